@@ -46,9 +46,8 @@ class Kind(NamedTuple):
         return None
 
     def planned(self, elements: int, link: plan.Link, n: int) -> float:
-        peers = self.pool.num_peers if self.pool else 0
-        size = elements * plan.BYTES[self.wire]
-        return plan.gossip_seconds(peers * size, link) if peers else plan.allreduce_seconds(size, n, link)
+        size = elements * plan.BYTES[self.wire] * (self.pool.num_peers if self.pool else 1)
+        return plan.gossip_seconds(size, link) if self.pool else plan.allreduce_seconds(size, n, link)
 
     def expected(self, x: np.ndarray, step: int, devices: int) -> np.ndarray:
         """`x`, `[workers, elements]`, as the matrices mix it; each device of a worker cuts its own part."""

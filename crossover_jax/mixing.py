@@ -213,11 +213,10 @@ def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = 
 def _means(parts: list[Array], axis: str) -> list[Array]:
     """The mean of each part, several of a dtype together: on CPU hosts an all-reduce is 2 (n − 1) serial messages."""
     means = list(parts)
-    for first, *others in _buckets(parts, -1 if is_simulated(axis) else BUCKET_BYTES):
-        if not others:
-            means[first] = _mean(parts[first], axis)
+    for at in _buckets(parts, -1 if is_simulated(axis) else BUCKET_BYTES):
+        if len(at) == 1:
+            means[at[0]] = _mean(parts[at[0]], axis)
             continue
-        at = [first, *others]
         packed = _mean(jnp.concatenate([parts[i].reshape(-1) for i in at]), axis)
         for i, piece in zip(at, jnp.split(packed, np.cumsum([parts[i].size for i in at])[:-1]), strict=True):
             means[i] = piece.reshape(parts[i].shape)

@@ -9,6 +9,7 @@ from typing import Any
 import jax
 
 MESSAGE = re.compile(r"%?(ppermute|collective-permute|send|recv|nccl)")  # how the names of such operations begin
+OTHER = re.compile(r"%?(all[-_]|psum|reduce[-_]scatter)")  # other collectives, such as a barrier, are no compute
 Span = tuple[float, float]  # start and end
 
 
@@ -26,7 +27,7 @@ def waiting_share(profile: Any) -> float | None:
         # On CPUs an operation may go on in other threads. Its end is then an event of its own, linked by a number.
         ends = {stats.get("_c"): event.end_ns for _, event, stats in events if event.name.startswith("end: ")}
         for line, event, stats in events:
-            if "hlo_op" in stats or line == "XLA Ops":
+            if ("hlo_op" in stats or line == "XLA Ops") and not OTHER.match(event.name):
                 span = event.start_ns, max(event.end_ns, ends.get(stats.get("_p", ""), 0))
                 spans = messages if MESSAGE.match(event.name) else compute
                 spans[plane.name, stats.get("device_ordinal")].append(span)

@@ -104,6 +104,7 @@ def test_waiting_is_the_time_with_a_permute_and_no_compute_on_the_same_device():
         events.append((name, start, start + length * (i % 2), stats))
         if i % 2 == 0:  # it ends in another thread
             events.append((f"end: {name}", start + length, start + length, {"_c": i}))
+    events += [(name, 0, 400, {"hlo_op": "", "device_ordinal": i}) for i, name in enumerate(["all-gather.1", "psum.2"])]
     expected = (runs[0] & ~runs[1]).sum() / runs.any(0).sum()
     assert profiles.waiting_share(profile_of(*events)) == pytest.approx(expected)
     assert profiles.waiting_share(profile_of(("fusion", 0, 9, {"hlo_op": ""}))) is None

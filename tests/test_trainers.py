@@ -230,6 +230,22 @@ def test_lines_that_gossip_adds_or_changes(name):
     assert (2 * len(added) > SHAPES[name].before) == (name in MORE_THAN_HALF)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("line", range(SHAPES["lookahead"].lines))
+def test_none_of_five_lines_can_be_left_out(line, ran, run):
+    """Without the optimizer's line the workers train alone. Without any other the program fails."""
+    original, gossip = code(original_of("lookahead")), code(gossip_of("lookahead"))
+    changes = [spans for tag, *spans in difflib.SequenceMatcher(None, original, gossip).get_opcodes() if tag != "equal"]
+    # A change of two lines is an added one, then one that replaces a line of the original.
+    at, was = [(i, original[a:b] if i == d - 1 else []) for a, b, c, d in changes for i in range(c, d)][line]
+    source = "\n".join([*gossip[:at], *was, *gossip[at + 1 :]])
+    if "as_optax" in gossip[at]:
+        assert_close(run(source, "lookahead", 8, 8)["model"], ran("lookahead", "alone")["model"], rtol=0, atol=ADAM)
+    else:
+        with pytest.raises(Exception, match=r"'cj' is not defined|shape|`copies`"):
+            run(source, "lookahead", 8, 8)
+
+
 @every_shape
 def test_workers_exchange(name, ran):
     together, alone = (cj.consensus_distance(SHAPES[name].params(ran(name, way))) for way in ("simulated", "alone"))
