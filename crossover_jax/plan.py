@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 BYTES = {"float32": 4.0, "bfloat16": 2.0, "int8": 65 / 64}  # per parameter; int8 has a scale for every 256
-OUTER_BYTES = {**BYTES, "int4": 33 / 64}  # outer steps may also send int4
+ALL_BYTES = {**BYTES, "int4": 33 / 64}  # outer steps and parts of a model may also travel in int4
 BACKWARD = 2 / 3  # of a gradient's time, in which gradients of the last layers can already travel
 
 
@@ -20,6 +20,7 @@ class Link(NamedTuple):
 
     rate: float  # bandwidth in bytes per second
     latency: float  # seconds
+    gap: float = 0.0  # seconds that a host needs for a message, however small: the g of the LogP model
 
     def __str__(self) -> str:
         return f"{8 * self.rate / 1e9:g} Gbit/s, {1e6 * self.latency:g} µs"
@@ -42,16 +43,19 @@ def allreduce_seconds(num_bytes: float, workers: int, link: Link) -> float:
     2.0
     """
     # No all-reduce reaches both: a tree waits log2 n times but sends more, a ring sends less but waits 2 (n − 1) times.
-    return math.ceil(math.log2(workers)) * link.latency + 2 * (workers - 1) / workers * num_bytes / link.rate
+    sending = 2 * (workers - 1) * max(num_bytes / workers / link.rate, link.gap)
+    return math.ceil(math.log2(workers)) * link.latency + sending
 
 
-def gossip_seconds(num_bytes: float, link: Link, rounds: int = 1) -> float:
+def gossip_seconds(num_bytes: float, link: Link, rounds: int = 1, swaps: float = 0.0) -> float:
     """Rounds run one after the other, each with all segments together: the number of workers does not matter.
+
+    For CPU hosts, `swaps` is the share of the bytes that two workers send to each other: Gloo takes twice as long.
 
     >>> gossip_seconds(100.0, Link(rate=100.0, latency=0.25), rounds=2)
     2.5
     """
-    return rounds * (link.latency + num_bytes / link.rate)
+    return rounds * (link.latency + max((1 + swaps) * num_bytes / link.rate, link.gap))
 
 
 def outer_ways(
@@ -68,7 +72,7 @@ def outer_ways(
             raise ValueError(f"`every` must be at least 1, got {k}.")
         sent, seconds = 2 * (workers - 1) / workers * 4 * params, allreduce_seconds(4 * params, workers, link)
         found.append(Way(f"DiLoCo, every {k}", "float32", sent / k, seconds, work + seconds / k))
-        for wire, each in OUTER_BYTES.items():
+        for wire, each in ALL_BYTES.items():
             sent, seconds = each * params, gossip_seconds(each * params, link)
             found.append(Way(f"gossip outer, every {k}", wire, sent / k, seconds, work + seconds / k))
             found.append(Way(f"gossip outer, every {k}, overlapped", wire, sent / k, seconds, max(work, seconds / k)))
@@ -107,8 +111,7 @@ def ways(params: float, workers: int, compute: float, link: Link, inside: float 
             found.append(Way(f"{name}, during", wire, sent, seconds, max(work, seconds)))
         # If an exchange takes longer than the work of a step, each step sends only a part of the model.
         if work and (parts := math.ceil(gossip_seconds(model, link) / work)) > 1:
-            seconds = link.latency + model / parts / link.rate
-            name = f"crossover, streamed over {parts} steps"
+            name, seconds = f"crossover, streamed over {parts} steps", gossip_seconds(model / parts, link)
             found.append(Way(name, wire, model / parts, seconds, max(work, seconds)))
     return sorted(found, key=lambda way: (way.step, way.sent))
 
@@ -174,7 +177,7 @@ class Advice(NamedTuple):
     reason: str
 
 
-PARTS = 4  # a smaller part of the model than a quarter at each step was less accurate: docs/performance.md
+STREAMS = (("int8", 2), ("int8", 3), ("int8", 4), ("int4", 4))  # smaller parts were less accurate: docs/performance.md
 MANY = 32  # from so many workers on, one exchange per step was less accurate than three in int8: docs/results.md
 
 
@@ -183,8 +186,8 @@ def recommend(params: float, workers: int, compute: float, link: Link, inside: f
 
     AllReduce changes nothing. Else as few workers as possible gossip, each made of members that average gradients over
     the same links; then the wire is as wide as possible. From 32 workers on, three int8 rounds come before one in any
-    wire. If none of these fits, each step sends a part of the model in int8, down to a quarter, which may double the
-    step. On still slower links all workers take outer steps, so often that they double the step.
+    wire. If none of these fits, each step sends a part of the model in int8, down to a quarter in int4, which may
+    double the step. On still slower links all workers take outer steps, so often that they double the step.
 
     It ignores memory and accuracy (docs/results.md). Raises `ValueError` as `ways` does, and without compute.
 
@@ -201,22 +204,21 @@ def recommend(params: float, workers: int, compute: float, link: Link, inside: f
     if allreduce <= longest:
         return Advice("allreduce_sgd(opt)", 1, workers, "float32", allreduce, "An all-reduce hides behind compute.")
     reason = f"An all-reduce would make a step {allreduce / work:.3g} times as long as its compute"
-    for gossiping in (own.gossiping for own in groups(params, workers, compute, link, inside)):
+    for i, (gossiping, members, *_) in enumerate(groups(params, workers, compute, link, inside)):
         for wire, rounds in [("int8", 3)] * (gossiping >= MANY) + [(wire, 1) for wire in BYTES]:
-            own = groups(params, workers, compute, link, inside, BYTES[wire], rounds)
-            (step,) = (one.step for one in own if one.gossiping == gossiping)
+            step = groups(params, workers, compute, link, inside, BYTES[wire], rounds)[i].step
             if step <= longest:
                 mix = f"crossover({gossiping}{'' if wire == 'float32' else f', wire={wire!r}'})".replace("'", '"')
                 mix = mix if rounds == 1 else f"repeat({rounds}, {mix})"
                 why = f"{wire} the widest wire" if rounds == 1 else "three in int8 are more accurate than one"
                 reason += f"; {gossiping} workers are the fewest whose exchange hides, {why}."
-                return Advice(f"mix_during(opt, {mix})", gossiping, workers // gossiping, wire, step, reason)
+                return Advice(f"mix_during(opt, {mix})", gossiping, members, wire, step, reason)
     reason += ", and no exchange of a whole model hides"
-    for parts in range(2, PARTS + 1):
-        step = max(work, gossip_seconds(BYTES["int8"] * params / parts, link))
-        if step <= (longest if parts < PARTS else 2 * work):
-            take = f'mix_during(opt, crossover({workers}, wire="int8", stream={parts}))'
-            return Advice(take, workers, 1, "int8", step, f"{reason}: each step sends 1/{parts} of it.")
+    for wire, parts in STREAMS:
+        step = max(work, gossip_seconds(ALL_BYTES[wire] * params / parts, link))
+        if step <= (2 * work if (wire, parts) == STREAMS[-1] else longest):
+            take = f'mix_during(opt, crossover({workers}, wire="{wire}", stream={parts}))'
+            return Advice(take, workers, 1, wire, step, f"{reason}: each step sends 1/{parts} of it.")
     seconds = gossip_seconds(BYTES["int8"] * params, link)
     every = math.ceil(seconds / work)
     take = f'outer(opt, outer_opt, crossover({workers}, wire="int8"), every={every})'

@@ -33,6 +33,14 @@ def test_steps_are_those_counted_by_hand():
     assert (streamed.sent, streamed.step) == (pytest.approx(4e6 / 3), pytest.approx(0.015))
 
 
+def test_small_messages_take_the_gap_and_swaps_take_twice_as_long():
+    link = LINK._replace(gap=2e-3)
+    assert plan.allreduce_seconds(8.0, 8, link) == pytest.approx(3e-3 + 14 * 2e-3)
+    assert plan.allreduce_seconds(4e6, 8, link) == pytest.approx(3e-3 + 14 * 5e-3)
+    assert plan.gossip_seconds(8.0, link, rounds=3) == pytest.approx(3 * 3e-3)
+    assert plan.gossip_seconds(4e6, link, swaps=1 / 3) == pytest.approx(1e-3 + (0.04 + 0.04 + 0.08) / 3)
+
+
 def test_gradients_averaged_inside_a_worker_hide_behind_its_backward_pass_first():
     assert step_of("crossover, during", inside=0.05).step == pytest.approx(0.09)
     assert step_of("crossover, during", inside=0.08).step == pytest.approx(0.11)
@@ -157,10 +165,12 @@ def by_trying_all(params, workers, compute, link, inside):
     for parts in (2, 3, 4):
         step = max(work, link.latency + bits["int8"] / 8 * params / parts / link.rate)
         choices[2, parts] = (f"stream {parts}", workers, "int8", step)
+    step = max(work, link.latency + (4 + 32 / 256) / 8 * params / 4 / link.rate)
+    choices[2, 5] = ("stream 4", workers, "int4", step)
     for every in range(1, 3000):
         step = work + (link.latency + bits["int8"] / 8 * params / link.rate) / every
         choices[3, every] = (f"every {every}", workers, "int8", step)
-    longest = lambda key: 2 if key >= (2, 4) else 1.05
+    longest = lambda key: 2 if key >= (2, 5) else 1.05
     return choices[min(key for key, (*_, step) in choices.items() if step <= longest(key) * work * (1 + 1e-12))]
 
 
@@ -180,12 +190,11 @@ def test_what_is_recommended_is_found_by_trying_all():
         shown = f"{seldom[1]} {seldom[2]}" if seldom else f"{rounds[1] if rounds else 1} rounds"
         assert ("allreduce" if "allreduce" in advice.take else shown) == name
         seen.add((name.split()[0] if seldom else name, wire))
-    assert seen == {("allreduce", "float32"), ("every", "int8"), ("stream", "int8"), ("3 rounds", "int8")} | {
-        ("1 rounds", wire) for wire in ("float32", "bfloat16", "int8")
-    }
+    whole = {("3 rounds", "int8")} | {("1 rounds", wire) for wire in ("float32", "bfloat16", "int8")}
+    assert seen == whole | {("allreduce", "float32"), ("every", "int8"), ("stream", "int8"), ("stream", "int4")}
 
 
-@pytest.mark.parametrize("rate", [1e10, 1.25e9, 2.5e8, 1e8, 5e7, 1e5])
+@pytest.mark.parametrize("rate", [1e10, 1.25e9, 2.5e8, 1e8, 5e7, 2e7, 1e5])
 @pytest.mark.parametrize("workers", [2, 8, 64])
 def test_what_is_recommended_can_be_written_so(workers, rate):
     import crossover_jax as cj
@@ -218,9 +227,10 @@ WAYS = {  # rows of the table in docs/choose.md, and their names in `plan`
 def test_the_thresholds_of_the_page_that_chooses_are_where_exchanges_begin_to_hide():
     page = (pathlib.Path(__file__).parents[1] / "docs" / "choose.md").read_text()
     rows = re.findall(r"^\| ([\d.]+) or more \| `(.*?)` \|", page, re.MULTILINE)
-    *whole, (least, name) = rows
-    assert name == 'mix_during(opt, crossover(n, wire="int8", stream=4))'
-    assert 4 * float(least) == pytest.approx(plan.BYTES["int8"] / 4 / 2, rel=0.02)  # a quarter of a model in two steps
+    whole, quarters = rows[:-2], rows[-2:]
+    for least, name in quarters:
+        fits, slower = (plan.recommend(1e6, 8, 1.0, plan.Link(k * float(least) * 4e6, 0.0)) for k in (1, 0.93))
+        assert fits.take == name.replace("(n,", "(8,") != slower.take
     assert [name for _, name in whole] == [*WAYS]
     for least, name in whole:
         link = plan.Link(rate=float(least) * 4e6, latency=0.0)  # `least` models of a million parameters per second

@@ -48,10 +48,11 @@ def test_the_hosts_parts_of_a_batch_make_it_up_and_an_epoch_is_all_examples_once
     np.testing.assert_array_equal(np.unique(seen, axis=0), np.unique(examples(task).inputs, axis=0))
 
 
-def test_all_reduce_is_momentum_on_one_big_batch():
+@pytest.mark.parametrize("text", ["allreduce", "plain"])
+def test_all_reduce_is_momentum_on_one_big_batch(text):
     """The oracle is a perceptron's gradient, written by hand in numpy."""
     task, n = SMALL["images"], 4
-    made = in_jax.Contender("allreduce", task, n, n)
+    made = in_jax.Contender(text, task, n, n)
     made.begin(0, 0.1)
     x = {k: v.astype(np.float64) for k, v in tasks.first_values(task, 0).items()}
     trace = {k: np.zeros_like(v) for k, v in x.items()}
@@ -198,6 +199,7 @@ def test_a_step_is_predicted_by_the_bytes_that_it_sends():
         "outer/8/int8/during",
     ):
         transfer = race.HEADERS * 8 * bytes_sent(text, task, n) / 5e6
+        transfer *= {"sgp": 4 / 3, "crossover": 8 / 7}.get(text, 1)  # one of 3 or 7 shifts is a swap, and counts twice
         expected = max(compute, transfer) if "during" in text else compute + transfer
         assert race.predict(text, task, n, "5mbit", compute) == pytest.approx(expected, rel=0.01), text
 
@@ -306,4 +308,9 @@ def test_ratios_and_bytes_count_the_steps_before_powersgd_begins(tmp_path):
         row = {"task": "images", "link": "5mbit", "wait": 0.05, "slowness": 1.0, "count": 20}
         made.add("seconds", **row, contender=race.without_warmup(contender), step_s=seconds, frame_bytes=sent)
     assert made.megabytes_to_level("images", "power/4/2") == pytest.approx(2 * 2 + 100 * 0.1)
-    assert f"| images, 50 ms | 5 Mbit/s | 51 s | 204 s (0.25) | 29 s ({51 / 29:.2f}) | |" in made.as_text()
+    for contender, seconds in (("alone", 0.1), ("streamed/4/int4/during", 0.103)):
+        made.add("seconds", **row, contender=contender, step_s=seconds, frame_bytes=0)
+    text = made.as_text()
+    assert f"| images, 50 ms | 5 Mbit/s | 51 s | 204 s (0.25) | 29 s ({51 / 29:.2f}) | | 10 s (5.00) |" in text
+    assert "| ours, a quarter in int4, during | +3.0 ms (1.03) |" in text
+    assert "+400.0 ms" not in text  # a whole model in int8 cannot hide on this link

@@ -19,12 +19,20 @@ from benchmarks.network.race_results import SHOWN, Form, markdown_table
 from experiments import csv_rows
 
 HOSTS, LINK, TURNS = 8, "200mbit", 3
-WIDTHS = {20: 1168, 5: 528}  # of hidden layers, by megabytes of the model
-WAITS = {20: [0.0], 5: [0.0, 0.35]}  # a ring all-reduce of 5 MB takes 0.35 s
-STEPS = {20: 3, 5: 6}  # of a turn: whole cycles of Decent-DP's three peers
+WIDTHS = {20: 1168, 5: 528, 0: 1}  # of hidden layers, by megabytes of the model; the last shows what messages cost
+WAITS = {20: [0.0], 5: [0.0, 0.35], 0: [0.05]}  # a ring all-reduce of 5 MB takes 0.35 s
+STEPS = {20: 3, 5: 6, 0: 18}  # of a turn: whole cycles of Decent-DP's three peers
+# XLA takes a step's temporaries as one block. By default glibc gives a large block back to the kernel after each step,
+# which must then clear its pages again. Peers get the same settings.
+ALLOCATOR = {
+    "MALLOC_ARENA_MAX": "1",
+    "MALLOC_MMAP_MAX_": "0",
+    "MALLOC_TRIM_THRESHOLD_": str(1 << 34),
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
+}
 TCP = {"Linux's own": {"limit_output_bytes": 1 << 22, "slow_start_after_idle": 1}, "advised": {}}
 PEERS = ("local", "ddp", "decent/one-peer-exp")
-OURS = ("alone", "allreduce", "whole", "rows", "rows/during", "int8/during")
+OURS = ("alone", "plain", "allreduce", "whole", "rows", "rows/during", "int8/during")
 COLUMNS = ("tcp", "megabytes", "contender", "wait", "step_s")
 
 
@@ -33,7 +41,8 @@ def measure(out: pathlib.Path, folder: pathlib.Path, tcp: str, megabytes: int, n
     sizes = {"in": 784, "hidden": WIDTHS[megabytes], "out": 10, "layers": 5}
     race = Race(Form(HOSTS, (), (), (), (), 0, changed={"sizes": sizes, "timed_batch": HOSTS}), out, folder)
     waits, periods = WAITS[megabytes] * TURNS, [(1, STEPS[megabytes])] * len(names)
-    outputs = race.run(LINK, TCP[tcp], kind="time", task="images", contenders=names, waits=waits, periods=periods)
+    job = {"kind": "time", "task": "images", "contenders": names, "waits": waits, "periods": periods}
+    outputs = race.run(LINK, TCP[tcp], ALLOCATOR, **job)
     rows = []
     for (i, name), (j, wait) in itertools.product(enumerate(names), enumerate(waits)):
         seconds = max(host["seconds"][i][j] for host in outputs)
@@ -49,7 +58,10 @@ def as_text(out: pathlib.Path) -> str:
         found.setdefault(key, []).append(float(row["step_s"]))
     shown = {key: f"{1e3 * statistics.median(seconds):.0f} ms" for key, seconds in found.items()}
     cells = [(megabytes, wait) for megabytes, waits in WAITS.items() for wait in waits]
-    header = [f"{megabytes} MB" + (f", a wait of {1e3 * wait:g} ms" if wait else "") for megabytes, wait in cells]
+    header = [
+        (f"{megabytes} MB" if megabytes else "3 kB") + (f", a wait of {1e3 * wait:g} ms" if wait else "")
+        for megabytes, wait in cells
+    ]
     tables = []
     for tcp in TCP:
         lines = [(SHOWN[name], *(shown.get((tcp, name, *cell), "") for cell in cells)) for name in PEERS + OURS]

@@ -52,6 +52,8 @@ from benchmarks.network.race_results import (
 )
 from experiments import csv_rows
 
+ENV = {"JAX_PLATFORMS": "cpu", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "eth0", "PYTHONWARNINGS": "ignore"}
+
 
 def main(argv: Sequence[str]) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -107,14 +109,13 @@ class Race(Results):
         print(kind, *row.values(), flush=True)
         csv_rows.append(self.out / f"race_{kind}.csv", [row], COLUMNS[kind])
 
-    def run(self, link: str | None, tcp: Mapping[str, int] | None = None, **job: object) -> list[dict]:
-        """What each host reports of a job; `tcp` is as in `hosts.run`."""
+    def run(self, link: str | None, tcp: Mapping | None = None, env: Mapping | None = None, **job) -> list[dict]:
+        """What each host reports of a job; `tcp` and `env` are as in `hosts.run`."""
         job = {"hosts": self.form.hosts, "folder": str(self.folder), "changed": self.form.changed or {}, **job}
         program = [sys.executable, "-m", "benchmarks.network.contenders.host"]
         commands = [[*program, json.dumps(job), "--host", str(i)] for i in range(self.form.hosts)]
-        env = {"JAX_PLATFORMS": "cpu", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "eth0", "PYTHONWARNINGS": "ignore"}
         burst = max(hosts.BURST, int(hosts.BURST_S * bits_per_second(link) / 8)) if link else hosts.BURST
-        outputs = hosts.run(commands, rate=link, burst=burst, tcp=tcp, env=env, timeout=3600)
+        outputs = hosts.run(commands, rate=link, burst=burst, tcp=tcp, env={**ENV, **(env or {})}, timeout=3600)
         return [json.loads(text.splitlines()[-1]) for text in outputs]
 
     def evaluate(self, name: str, part: str) -> Callable[[np.ndarray], float]:

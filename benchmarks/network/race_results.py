@@ -20,22 +20,25 @@ ISLANDS = (*SECONDS[:6], "learning_rate", "seed", "steps", "seconds", "best")
 COLUMNS = {"steps": STEPS, "seconds": SECONDS, "whole": WHOLE, "islands": ISLANDS}
 HEADERS = 1.05  # ratio of frame bytes to message bytes: docs/performance.md
 LATENCY = 1e-4  # seconds that a message takes between two idle hosts of `hosts.py`
+GAP = 2e-4  # seconds per message and host, as all hosts share two cores: from the all-reduce of 3 kB in `exchange.py`
 FIRST_SEED = 7  # of runs on test examples; earlier seeds were seen while settings were chosen
 STREAMED = ("streamed/4/during", "streamed/4/int4/during")
-OURS = ("allreduce", "sgp", "rows/during", "int8/during", "int8/3", *STREAMED, "outer/16/int8")
+OURS = ("allreduce", "sgp", "crossover", "rows/during", "int8/during", "int8/3", *STREAMED, "outer/16/int8")
 DECENT, LOCAL = ("decent/complete", "decent/one-peer-exp"), ("post_local/4/100", "post_local/16/0", "post_local/64/0")
 DILOCO, TORCHFT = ("diloco/4", "diloco/16", "diloco/64"), ("torchft/16", "torchft/64")
 OTHER_DILOCO, ACCUM = ("diloco/64/0.5", "torchft/64/32"), "decent/one-peer-exp/accum"
 THEIRS = ("ddp", "ddp/fp16", "power/4/2", *DECENT, *LOCAL, *DILOCO, "diloco/16/0.5", *TORCHFT, *OTHER_DILOCO)
 SLOWER = ("post_local/64/0", "diloco/4", *OTHER_DILOCO, ACCUM)  # not timed: other settings do better
 MAIN = ("allreduce", "int8/during", "ddp", "power/4/2", "decent/one-peer-exp", "diloco/16", "diloco/64")
-OF_TEXT = (*MAIN, "streamed/4/during", "ddp/fp16", "diloco/16/0.5", ACCUM)
+OF_TEXT = (*MAIN, *STREAMED, "ddp/fp16", "diloco/16/0.5", ACCUM)
 SHORT = (*MAIN, "streamed/4/int4/during", "rows/during", "post_local/16/0")
 SHOWN = {  # contenders, as pages and pictures call them
     "alone": "no exchange, JAX",
     "local": "no exchange, PyTorch",
     "allreduce": "ours, AllReduce",
+    "plain": "JAX's pmean with optax",
     "sgp": "ours, SGP",
+    "crossover": "ours, gossip with its defaults",
     "whole": "ours, gossip in one segment",
     "rows": "ours, gossip by rows",
     "rows/during": "ours, gossip by rows, during",
@@ -208,11 +211,16 @@ class Results:
         times = (statistics.median(self.seconds_to_level(name, c, link, wait) or [math.inf]) for c in contenders)
         return min(times, default=math.inf)
 
+    def compute_alone(self, name: str, link: str, wait: float) -> float:
+        """Seconds of AllReduce's steps if sending took no time; infinite if a part was not measured."""
+        steps = statistics.median(self.steps_to_level(name, "allreduce") or [math.inf])
+        return steps * (self.step_seconds(name, "alone", link, wait) or math.inf)
+
     # Tables
 
     def as_text(self) -> str:
         """Tables in Markdown, as they stand on the page."""
-        parts = [self._table_of_ratios()]
+        parts = [self._table_of_ratios(), self._table_of_hidden()]
         for name in self.form.tasks:
             for wait in self.form.waits:
                 parts += [self._table_of_levels(name, wait), self._table_of_steps(name, wait)]
@@ -226,9 +234,24 @@ class Results:
             kinds = ([c for c in self.contenders(name) if kind_of(c) == kind] for kind in KINDS)
             ours, *peers = (self.fastest(name, contenders, link, wait) for contenders in kinds)
             if math.isfinite(ours):
-                cells = [f"{each:.0f} s ({ours / each:.2f})" if math.isfinite(each) else "" for each in peers]
+                others = *peers, self.compute_alone(name, link, wait)
+                cells = [f"{each:.0f} s ({ours / each:.2f})" if math.isfinite(each) else "" for each in others]
                 lines.append((f"{name}, {1e3 * wait:g} ms", shown_rate(link), f"{ours:.0f} s", *cells))
-        return markdown_table(("task, wait", "link", *KINDS), lines)
+        return markdown_table(("task, wait", "link", *KINDS, "compute alone"), lines)
+
+    def _table_of_hidden(self) -> str:
+        """What an exchange adds to a step on images, wherever its transfer is shorter than the wait."""
+        lines, cells = [], list(itertools.product(self.form.waits, self.form.links))
+
+        def extra(contender: str, wait: float, link: str) -> str:
+            each, alone = (self.step_seconds("images", c, link, wait) for c in (contender, BASES[is_peer(contender)]))
+            hides = predict(contender, self.task("images"), self.form.hosts, link, wait) == wait
+            return f"{1e3 * (each - alone):+.1f} ms ({each / alone:.2f})" if hides and each and alone else ""
+
+        for contender in self.form.contenders:
+            if any(shown := [extra(contender, *cell) for cell in cells]):
+                lines.append((SHOWN[contender], *shown))
+        return markdown_table(("hidden", *(f"{1e3 * wait:g} ms, {shown_rate(link)}" for wait, link in cells)), lines)
 
     def _table_of_levels(self, name: str, wait: float) -> str:
         links, lines = self.form.links, []
@@ -334,7 +357,7 @@ def without_warmup(contender: str) -> str:
 
 def predict(contender: str, task: Task, n: int, link: str, compute: float) -> float:
     """Seconds of a step that `crossover_jax.plan` predicts; `compute` is the step's time without an exchange."""
-    on = plan.Link(bits_per_second(link) / 8 / HEADERS, LATENCY)
+    on = plan.Link(bits_per_second(link) / 8 / HEADERS, LATENCY, n * GAP)
     name, *options = contender.split("/")
     model, every = 4.0 * tasks.num_params(task), period_of(contender)
     if name in ("alone", "local"):
@@ -344,12 +367,14 @@ def predict(contender: str, task: Task, n: int, link: str, compute: float) -> fl
     elif name == "power":
         exchange = sum(plan.allreduce_seconds(4.0 * size, n, on) for size in low_rank_sizes(task, int(options[0])))
     elif name == "streamed":
-        each = plan.OUTER_BYTES["int4" if "int4" in options else "int8"]
+        each = plan.ALL_BYTES["int4" if "int4" in options else "int8"]
         exchange = plan.gossip_seconds(each * model / 4 / int(options[0]), on)
     elif "int8" in (name, *options):
         exchange = plan.gossip_seconds(plan.BYTES["int8"] * model / 4, on, rounds=3 if "3" in options else 1)
     else:
-        exchange = plan.gossip_seconds(model, on)
+        # One of these pools' rounds is the shift by n / 2. PyTorch's swaps are as fast as its other messages.
+        swaps = {"sgp": 1 / math.log2(n), "crossover": 1 / (n - 1)}.get(name, 0.0)
+        exchange = plan.gossip_seconds(model, on, swaps=swaps)
     if name == "torchft" and options[1:]:
         exchange = max(0.0, exchange - int(options[1]) * compute)
     hides = "during" in options or name == "decent"

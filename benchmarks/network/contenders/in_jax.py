@@ -5,7 +5,7 @@
 `rows` has eight segments by rows, one channel after the other; `int8` is the same in int8, and `int8/3` has three
 rounds. `during` uses `mix_during`. `streamed/H` sends one H-th of the model per step, in int8. `outer/H/…` uses such an
 exchange after every H steps, or beside them with `during`, and SGD with Nesterov's momentum, η 0.7, μ 0.5.
-`whole` sends the whole model to one peer. `streamed/H/int4` sends int4.
+`whole` sends the whole model to one peer. `streamed/H/int4` sends int4. `plain` is `pmean` and optax alone.
 """
 
 import functools
@@ -46,6 +46,16 @@ def mix_of(text: str, n: int) -> cj.Mix:
     return cj.repeat(3, mix) if "3" in options else mix
 
 
+def plain_allreduce(optimizer: optax.GradientTransformation) -> cj.Algorithm:
+    """Data parallelism as JAX's users write it: without buckets, and without a check that the update is finite."""
+
+    def update(grads, state, params, step):
+        updates, state = optimizer.update(jax.lax.pmean(grads, "worker"), state, params)
+        return optax.apply_updates(params, updates), state
+
+    return cj.Algorithm(optimizer.init, update)
+
+
 def algorithm_of(
     text: str, optimizer: optax.GradientTransformation, n: int, mix: Callable | None = None
 ) -> cj.Algorithm:
@@ -58,6 +68,8 @@ def algorithm_of(
         return (cj.mix_during if "during" in options else cj.mix_after)(optimizer, mix or mix_of(text, n))
     if name == "alone":
         return cj.mix_after(optimizer, cj.chain())
+    if name == "plain":
+        return plain_allreduce(optimizer)
     if name in ("allreduce", "sgp"):
         return cj.allreduce_sgd(optimizer) if name == "allreduce" else cj.sgp(optimizer, n)
     raise ValueError(f"a contender must be one that `race.py` lists, got {text!r}.")
