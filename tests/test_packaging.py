@@ -81,7 +81,8 @@ def test_the_wheel_runs_the_first_program_where_there_are_the_core_dependencies_
     """Installs what a user's `pip install` would, from the registry, which must be reachable."""
     subprocess.run([sys.executable, "-m", "venv", tmp_path / "venv"], check=True)
     python = tmp_path / "venv" / "bin" / "python"
-    install = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
+    # Without -I, pip would find a clone on PYTHONPATH and install nothing.
+    install = [python, "-I", "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
     subprocess.run([*install, f"--constraint={ROOT / 'constraints.txt'}", wheel], check=True)
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "JAX_", "XLA_"))}
     environment["JAX_PLATFORMS"] = "cpu"

@@ -12,6 +12,7 @@ from tests.islands.sockets import SEGMENTS, Peer, exchanges, run, until
 
 CASES, AT_ONCE = 400, 16
 FIRST = 100_000  # so that all exchange numbers have the same number of digits
+SERVING = set()  # asyncio holds tasks weakly: one that outlives its `Wire` would be collected with open sockets
 
 
 class Wire:
@@ -30,6 +31,8 @@ class Wire:
         self.server.close()
 
     async def on_connection(self, reader, writer):
+        SERVING.add(task := asyncio.current_task())
+        task.add_done_callback(SERVING.discard)
         try:
             if self.answers is not None:
                 writer.write(next(self.answers))
