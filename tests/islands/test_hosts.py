@@ -73,7 +73,8 @@ def test_the_application_trains_islands_of_two_processes_each(tmp_path):
                 f"--devices-per-process={DEVICES}",
             ],
             *["--", f"--workdir={tmp_path}", "--config=experiments/configs/lm.py", "--config.batch_size=16"],
-            *["--config.steps=30", "--config.log_every=5", "--config.checkpoint.every=10", "--pace_ms=200"],
+            *["--config.steps=30", "--config.log_every=5", "--config.checkpoint.every=10"],
+            "--pace_ms=1500",  # on a busy machine, one island must not end the run while the other still compiles
             *[f"--config.dataset.data_dir={text}", "--config.dataset.eval_split=validation[0%:5%]"],
             "--config.model.options={'num_layers': 1, 'width': 16, 'num_heads': 2, 'mlp_width': 16}",
         ],
@@ -87,5 +88,6 @@ def test_the_application_trains_islands_of_two_processes_each(tmp_path):
         rows = [json.loads(line) for line in (tmp_path / name / "metrics.jsonl").read_text().splitlines()]
         assert rows[-1]["clock"] >= 30 * 16
         assert rows[-1]["bits_per_byte"] < np.log2(256)
+        assert rows[-1]["participation"] > 0
         assert len(rows) == len({row["step"] for row in rows})  # only the first host writes
         assert any(path.name.isdigit() for path in (tmp_path / name / "checkpoints").iterdir())
