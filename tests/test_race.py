@@ -153,6 +153,14 @@ def test_a_best_learning_rate_at_an_end_of_the_grid_widens_it(tmp_path, monkeypa
     assert made.best_rate("images", "diloco/16") == 0.025
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the batch scheduler")
+def test_processes_of_a_race_inherit_its_scheduler_and_allocator():
+    child = [sys.executable, "-c", "import os; print(os.sched_getscheduler(0), os.environ['MALLOC_ARENA_MAX'])"]
+    parent = f"import subprocess; from benchmarks.network import race; race.share_cores(); subprocess.run({child})"
+    shown = subprocess.check_output([sys.executable, "-c", parent], text=True, cwd=ROOT)
+    assert shown.split() == [str(os.SCHED_BATCH), "1"]
+
+
 def test_a_decoder_hears_the_past_only():
     task = SMALL["text"]
     params = tasks.first_values(task, 0)

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from benchmarks.network import hosts
 from benchmarks.network.contenders import tasks
-from benchmarks.network.race import Race
+from benchmarks.network.race import ALLOCATOR, Race
 from benchmarks.network.race_results import SHOWN, Form, markdown_table
 from experiments import csv_rows
 
@@ -22,14 +22,6 @@ HOSTS, LINK, TURNS = 8, "200mbit", 3
 WIDTHS = {20: 1168, 5: 528, 0: 1}  # of hidden layers, by megabytes of the model; the last shows what messages cost
 WAITS = {20: [0.0], 5: [0.0, 0.35], 0: [0.05]}  # a ring all-reduce of 5 MB takes 0.35 s
 STEPS = {20: 3, 5: 6, 0: 18}  # of a turn: whole cycles of Decent-DP's three peers
-# XLA takes a step's temporaries as one block. By default glibc gives a large block back to the kernel after each step,
-# which must then clear its pages again. Peers get the same settings.
-ALLOCATOR = {
-    "MALLOC_ARENA_MAX": "1",
-    "MALLOC_MMAP_MAX_": "0",
-    "MALLOC_TRIM_THRESHOLD_": str(1 << 34),
-    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
-}
 TCP = {"Linux's own": {"limit_output_bytes": 1 << 22, "slow_start_after_idle": 1}, "advised": {}}
 PEERS = ("local", "ddp", "decent/one-peer-exp")
 OURS = ("alone", "plain", "allreduce", "whole", "rows", "rows/during", "int8/during")

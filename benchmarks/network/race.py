@@ -23,6 +23,7 @@ import argparse
 import contextlib
 import json
 import math
+import os
 import pathlib
 import statistics
 import sys
@@ -53,6 +54,14 @@ from benchmarks.network.race_results import (
 from experiments import csv_rows
 
 ENV = {"JAX_PLATFORMS": "cpu", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "eth0", "PYTHONWARNINGS": "ignore"}
+# XLA takes a step's temporaries as one block. By default glibc gives a large block back to the kernel after each step,
+# which must then clear its pages again. Peers get the same settings.
+ALLOCATOR = {
+    "MALLOC_ARENA_MAX": "1",
+    "MALLOC_MMAP_MAX_": "0",
+    "MALLOC_TRIM_THRESHOLD_": str(1 << 34),
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
+}
 
 
 def main(argv: Sequence[str]) -> None:
@@ -82,6 +91,8 @@ def main(argv: Sequence[str]) -> None:
     try:
         for name in form.tasks:
             tasks.prepare(args.folder, name, args.data_dir)
+        hosts.check()  # only Linux has the scheduler
+        share_cores()
         hosts.enter()
         measure = {
             "steps": race.measure_steps,
@@ -94,6 +105,14 @@ def main(argv: Sequence[str]) -> None:
                 measure[kind](name)
     except (hosts.Missing, RuntimeError, ValueError) as error:
         sys.exit(f"error: {error}")
+
+
+def share_cores() -> None:
+    """Set the allocator and the scheduler of all processes that this one starts, for many hosts on few cores."""
+    os.environ.update(ALLOCATOR)
+    # By default a thread that a message wakes may interrupt the running one. That slows down contenders with many
+    # small messages, such as PowerSGD.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 class Race(Results):

@@ -20,7 +20,7 @@ ISLANDS = (*SECONDS[:6], "learning_rate", "seed", "steps", "seconds", "best")
 COLUMNS = {"steps": STEPS, "seconds": SECONDS, "whole": WHOLE, "islands": ISLANDS}
 HEADERS = 1.05  # ratio of frame bytes to message bytes: docs/performance.md
 LATENCY = 1e-4  # seconds that a message takes between two idle hosts of `hosts.py`
-GAP = 2e-4  # seconds per message and host, as all hosts share two cores: from the all-reduce of 3 kB in `exchange.py`
+GAP = 1e-4  # seconds per message and host, on two cores: from an all-reduce of 3 kB with the race's scheduler
 FIRST_SEED = 7  # of runs on test examples; earlier seeds were seen while settings were chosen
 STREAMED = ("streamed/4/during", "streamed/4/int4/during")
 OURS = ("allreduce", "sgp", "crossover", "rows/during", "int8/during", "int8/3", *STREAMED, "outer/16/int8")
@@ -31,7 +31,7 @@ THEIRS = ("ddp", "ddp/fp16", "power/4/2", *DECENT, *LOCAL, *DILOCO, "diloco/16/0
 SLOWER = ("post_local/64/0", "diloco/4", *OTHER_DILOCO, ACCUM)  # not timed: other settings do better
 MAIN = ("allreduce", "int8/during", "ddp", "power/4/2", "decent/one-peer-exp", "diloco/16", "diloco/64")
 OF_TEXT = (*MAIN, *STREAMED, "ddp/fp16", "diloco/16/0.5", ACCUM)
-SHORT = (*MAIN, "streamed/4/int4/during", "rows/during", "post_local/16/0")
+SHORT = (*MAIN, "streamed/4/int4/during", "rows/during", "post_local/4/100")
 SHOWN = {  # contenders, as pages and pictures call them
     "alone": "no exchange, JAX",
     "local": "no exchange, PyTorch",
@@ -259,7 +259,7 @@ class Results:
             times = [self.seconds_to_level(name, contender, link, wait) for link in links]
             if any(times):
                 steps = self.steps_to_level(name, contender)
-                shown = [_with_range(each, ".0f") + " s" if each else "" for each in times]
+                shown = [_as_seconds(each) if each else "" for each in times]
                 rate, sent = self.best_rate(name, contender), self.megabytes_to_level(name, contender)
                 shown.append(f"{sent:.0f} MB" if math.isfinite(sent) else "")
                 cells = SHOWN[contender], f"{rate:g}", _with_range(steps, "g"), *shown
@@ -314,9 +314,9 @@ class Results:
             rows = self.rows("islands", contender=contender, link=link, wait=wait, slowness=slowness)
             steps, seconds = ([float(row[key] or "inf") for row in rows] for key in ("steps", "seconds"))
             ddp, ratio = self.seconds_to_level(rows[0]["task"], "ddp", link, wait, slowness), ""
-            if ddp:
+            if ddp and math.isfinite(statistics.median(seconds)):
                 ratio = f"{statistics.median(seconds) / statistics.median(ddp):.2f}"
-            shown = f"{_with_range(seconds, '.0f')} s", f"{statistics.median(ddp):.0f} s" if ddp else "", ratio
+            shown = _as_seconds(seconds), f"{statistics.median(ddp):.0f} s" if ddp else "", ratio
             slow = f"{slowness:g} times" if slowness != 1 else "no"
             lines.append((f"every {contender.split('/')[1]}", shown_rate(link), slow, _with_range(steps, "g"), *shown))
         return markdown_table(("islands", "link", "a slow host", "steps", "islands", "DDP", "ratio"), lines)
@@ -401,6 +401,14 @@ def _with_range(values: Sequence[float], form: str) -> str:
         f"{x:{form}}" if math.isfinite(x) else "never" for x in (statistics.median(values), min(values), max(values))
     )
     return f"{median} ({least} to {most})" if len(set(values)) > 1 else median
+
+
+def _as_seconds(values: Sequence[float]) -> str:
+    """
+    >>> _as_seconds([1, 2, math.inf]), _as_seconds([math.inf])
+    ('2 (1 to never) s', 'never')
+    """
+    return _with_range(values, ".0f") + (" s" if math.isfinite(min(values)) else "")
 
 
 def shown_rate(link: str) -> str:
