@@ -91,7 +91,6 @@ def main(argv: Sequence[str]) -> None:
     try:
         for name in form.tasks:
             tasks.prepare(args.folder, name, args.data_dir)
-        hosts.check()  # only Linux has the scheduler
         share_cores()
         hosts.enter()
         measure = {
@@ -112,7 +111,8 @@ def share_cores() -> None:
     os.environ.update(ALLOCATOR)
     # By default a thread that a message wakes may interrupt the running one. That slows down contenders with many
     # small messages, such as PowerSGD.
-    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    if sys.platform == "linux":  # elsewhere `hosts.enter` says what is missing
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 class Race(Results):
