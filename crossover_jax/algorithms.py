@@ -24,8 +24,13 @@ from crossover_jax.optimizers import (
     of_class,
 )
 
+Optimizer = optax.GradientTransformation
 # Names of squared gradients in the states of optax' optimizers: a step is divided by their root.
 SQUARES = ("nu", "exp_avg_sq", "sum_of_squares", "e_g")
+NOT_HIDDEN = (
+    "`mix` compiles to a conditional, so `{}` hides nothing of it: mix after the step, or use a mix without one "
+    "(`by_size`, and a pool whose size divides the number of segments; not `every`)."
+)
 
 
 def params_as_they_are(params: PyTree, state: PyTree) -> PyTree:
@@ -82,7 +87,7 @@ def _trained(params: PyTree, grads: PyTree) -> PyTree:
     return jax.tree.map(lambda g, x: None if g is None else x, grads, params, is_leaf=is_none)
 
 
-def mix_after(optimizer: optax.GradientTransformation, mix: AnyMix) -> Algorithm:
+def mix_after(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
     """Step, then mix: x <- W(x + u). "Adapt then combine", the order of Crossover-SGD and SGP.
 
     `init` raises `ValueError` for an optimizer that moves parameters of its own (`optax.contrib.schedule_free`): only x
@@ -105,7 +110,7 @@ def mix_after(optimizer: optax.GradientTransformation, mix: AnyMix) -> Algorithm
     return Algorithm(init_of(optimizer), update)
 
 
-def mix_during(optimizer: optax.GradientTransformation, mix: AnyMix) -> Algorithm:
+def mix_during(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
     """Mix while the gradient is computed: x <- W x + u. The exchange needs no result of this step, so both can overlap.
 
     The price is disagreement: under gradient noise, with one peer and a share of ½, its mean square is about twice that
@@ -121,11 +126,7 @@ def mix_during(optimizer: optax.GradientTransformation, mix: AnyMix) -> Algorith
     """
     optimizer = as_optimizer(optimizer)
     if not as_mix(mix).can_overlap:
-        warnings.warn(
-            "`mix` compiles to a conditional, so `mix_during` hides nothing of it: use `mix_after`, or a mix without "
-            "one (`by_size`, and a pool whose size divides the number of segments; not `every`).",
-            stacklevel=2,
-        )
+        warnings.warn(NOT_HIDDEN.format("mix_during"), stacklevel=2)
 
     def update(grads, state, params, step, **extra):
         updates, new = optimizer.update(grads, state, params, **extra)
@@ -135,9 +136,7 @@ def mix_during(optimizer: optax.GradientTransformation, mix: AnyMix) -> Algorith
 
 
 @renames(of_momentum="momentum_mix")
-def mix_with_momentum(
-    optimizer: optax.GradientTransformation, mix: AnyMix, momentum_mix: AnyMix | None = None
-) -> Algorithm:
+def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | None = None) -> Algorithm:
     """Step, then mix parameters and momentum: x <- W(x + u), m <- V m. Sends two models, and with Adam three.
 
     Everything that the optimizer keeps in the shape of the parameters is mixed too, by `momentum_mix` or else by `mix`.
@@ -202,13 +201,13 @@ class RelativeState(NamedTuple):
 
 
 @renames(renew="renew_every", axis=None, specs=None)
-def mix_relative(optimizer: optax.GradientTransformation, mix: AnyMix, renew_every: int) -> Algorithm:
+def mix_relative(optimizer: Optimizer, mix: AnyMix, renew_every: int, *, overlap: bool = False) -> Algorithm:
     """Step x <- x + u, then mix the difference to a reference r that all share: x <- x + (W d − d), d = x − r.
 
-    In exact arithmetic this is `mix_after`. A narrow wire, `gossip(..., wire="int8")`, rounds relative to the largest
-    of 256 values. Here these values are distances to r, not whole parameters, so the workers can agree more closely.
-    After every `renew_every` steps, an all-reduce sets r to the average of the workers, for the leaves that `mix` lets
-    travel. At the start r is the parameters, which must be the same on all workers.
+    In exact arithmetic this is `mix_after`; with `overlap` it is `mix_during`. A narrow wire rounds relative to the
+    largest of 256 values. Here these are distances to r, not whole parameters, so the workers can agree more closely.
+    At the start r is the parameters, which must be the same on all workers. After every `renew_every` steps, an
+    all-reduce sets r to the workers' average, for the leaves that `mix` lets travel. No compute hides that all-reduce.
 
     Raises `ValueError` for `renew_every` below 1. If parameters are narrower than float32, their differences travel as
     float32, or in the dtype of the wire. If a loop restores one worker's state, its reference is outdated until the
@@ -224,27 +223,27 @@ def mix_relative(optimizer: optax.GradientTransformation, mix: AnyMix, renew_eve
     """
     at_least(1, renew_every=renew_every)
     optimizer, mix = as_optimizer(optimizer), as_mix(mix)
-    first = init_of(optimizer)
-    mean = average(mix.axis, leaves=mix.leaves, specs=mix.specs)
+    if overlap and not mix.can_overlap:
+        warnings.warn(NOT_HIDDEN.format("overlap"), stacklevel=3)  # above `renames`
+    first, mean = init_of(optimizer), average(mix.axis, leaves=mix.leaves, specs=mix.specs)
     renewal = every(renew_every, Mix(lambda pair, step: (pair[0], mean(pair[0], step)), mix.axis))
 
     def init(params):
         # The reference needs its own buffer: a loop that donates parameters and state would donate a shared one twice.
-        reference = jax.tree.map(lambda x: jnp.copy(x) if travels(x) else x, params)
-        return RelativeState(first(params), reference)
+        return RelativeState(first(params), jax.tree.map(lambda x: jnp.copy(x) if travels(x) else x, params))
+
+    def mixed(params, reference, step):
+        def add(x, d, m):  # not r + W d: values that stay at home must not change in any bit
+            return (x.astype(d.dtype) + (m - d)).astype(x.dtype) if travels(x) else x
+
+        differences = jax.tree.map(lambda x, r: difference(x, r) if travels(x) else x, params, reference)
+        return jax.tree.map(add, params, differences, mix(differences, step))
 
     def update(grads, state, params, step, **extra):
         updates, new = optimizer.update(grads, state.optimizer, params, **extra)
-        params, new = apply_if_finite(params, updates, new, state.optimizer)
-        differences = jax.tree.map(lambda x, r: difference(x, r) if travels(x) else x, params, state.reference)
-        mixed = mix(differences, step)
-        # Not r + W d: values that stay at home must not change in any bit.
-        params = jax.tree.map(
-            lambda x, d, m: (x.astype(d.dtype) + (m - d)).astype(x.dtype) if travels(x) else x,
-            params,
-            differences,
-            mixed,
-        )
+        onto = mixed(params, state.reference, step) if overlap else params
+        params, new = apply_if_finite(params, updates, new, state.optimizer, onto=onto)
+        params = params if overlap else mixed(params, state.reference, step)
         _, reference = renewal((params, state.reference), step)
         return params, RelativeState(new, reference)
 

@@ -6,9 +6,8 @@
 from typing import Any
 
 import jax
-import optax
 
-from crossover_jax.algorithms import Algorithm, mix_after, mix_during, mix_relative, mix_with_momentum
+from crossover_jax.algorithms import Algorithm, Optimizer, mix_after, mix_during, mix_relative, mix_with_momentum
 from crossover_jax.checks import at_least
 from crossover_jax.cuts import Cut, by_size, check_cut, whole
 from crossover_jax.deprecated import renames, warn
@@ -22,8 +21,6 @@ from crossover_jax.topology.graphs import exponential, ring
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.random import advised_pool_size, balanced, latin, pull
 from crossover_jax.topology.tables import cycle, rotate, sample
-
-Optimizer = optax.GradientTransformation
 
 
 @renames(where="leaves")

@@ -52,11 +52,10 @@ def _crossover(
 ) -> cj.Algorithm:
     """The recommended form: `latin`, `shuffle`, `by_size`. The number of workers decides whatever is None."""
     del params
-    orders = {"during": during, "momentum_rounds": momentum_rounds, "renew_every": renew_every}
-    if len(found := [name for name, value in orders.items() if value]) > 1:
+    if momentum_rounds and (during or renew_every):
         raise ValueError(
-            f"of `config.crossover.during`, `momentum_rounds` and `renew_every` at most one must be set, got "
-            f"{' and '.join(found)}: they are three orders of step and exchange."
+            f"`config.crossover.momentum_rounds` must be None beside `{'during' if during else 'renew_every'}`, got "
+            f"{momentum_rounds}: momentum travels after the step, and without a reference."
         )
     parts = (
         max(1, segments // stream) if segments else pool_size or (ROWS if cut == "rows" else None)
@@ -75,7 +74,7 @@ def _crossover(
     if momentum_rounds:
         return cj.mix_with_momentum(optimizer, mix, cj.every(local_steps, cj.repeat(momentum_rounds, once)))
     if renew_every:
-        return cj.mix_relative(optimizer, mix, renew_every)
+        return cj.mix_relative(optimizer, mix, renew_every, overlap=during)
     return (cj.mix_during if during else cj.mix_after)(optimizer, mix)
 
 

@@ -49,8 +49,8 @@ def gossip(num_workers, **options):
     )
 
 
-def relative(optimizer, num_workers, params):
-    return cj.mix_relative(optimizer, gossip(num_workers), renew_every=3)
+def relative(optimizer, num_workers, params, **options):
+    return cj.mix_relative(optimizer, gossip(num_workers), renew_every=3, **options)
 
 
 def outer(optimizer, num_workers, **options):
@@ -109,6 +109,7 @@ ALGORITHMS = {
         all_reduces=1,
     ),
     "relative": Contract(relative, permutes=7, conditionals=1, all_reduces=1),
+    "relative_overlap": Contract(functools.partial(relative, overlap=True), permutes=7, conditionals=1, all_reduces=1),
     "shared_momentum": Contract(lambda o, n, p: cj.mix_with_momentum(o, cj.crossover(n)), permutes=14),
     "outer": Contract(lambda o, n, p: outer(o, n), permutes=7, conditionals=1),
     "outer_overlap": Contract(lambda o, n, p: outer(o, n, overlap=True), permutes=7, conditionals=1),
@@ -427,6 +428,27 @@ def test_differences_to_a_reference_mix_like_the_parameters_and_in_int8_to_a_clo
     assert apart[0] > np.abs(x.mean(0)).max() / 127 / 12
     assert apart[1] < 1e-4 * apart[0]
     np.testing.assert_allclose(fine.sum(0), x.sum(0), atol=1e-4)
+
+
+@pytest.mark.parametrize("place_of", [lambda: WORKERS, mesh], ids=["simulated", "mesh"])
+def test_with_overlap_the_differences_from_before_the_step_travel(place_of):
+    """x <- x + (W − I) Q(x − r) + u in numpy. The parameters are 100 times their differences, so Q(x) would be far."""
+    rng, where, pool = np.random.default_rng(0), place_of(), cj.topology.latin(WORKERS, 1)
+    mix = cj.gossip(pool, cj.whole(), wire="int4")
+    algorithm = cj.mix_relative(optax.sgd(1.0), mix, renew_every=2, overlap=True)
+    step = cj.per_worker(lambda x, state, g, t: algorithm.update(g, state, x, t), where, ["t"], donate=False)
+    first = jnp.asarray(100 * rng.normal(size=256), jnp.float32)
+    now, state = cj.copies(lambda: (first, algorithm.init(first)), where)
+    for t in range(4):
+        x, reference, grads = np.asarray(now), np.asarray(state.reference), rng.normal(size=now.shape).astype("f4")
+        unit = np.maximum(np.abs(x - reference).max(1, keepdims=True) / 7, 1e-30)
+        sent = np.round((x - reference) / unit) * unit
+        expected = x + pool.matrix(0) @ sent - sent - grads
+        now, state = step(now, state, place(jnp.asarray(grads), where), jnp.int32(t))
+        np.testing.assert_allclose(now, expected, atol=1e-3)
+        if t % 2 == 1:
+            reference = np.tile(expected.mean(0), (WORKERS, 1))
+        np.testing.assert_allclose(state.reference, reference, atol=1e-3)
 
 
 def test_a_reference_may_be_donated_beside_the_parameters():

@@ -101,7 +101,17 @@ def test_pools_alike_in_every_slice_compile_for_four_slices_without_a_conditiona
     ],
 )
 def test_mixing_during_the_step_sends_before_the_first_matmul_and_is_done_after_the_last(name, slices, options):
-    order = schedule(compiled_step(name, slices, during=True, **options))
+    assert_hidden(compiled_step(name, slices, during=True, **options), slices)
+
+
+def test_differences_to_a_reference_in_int4_hide_as_well():
+    n = len(chips(SLICES))
+    mix = cj.crossover(n, pool=POOLS["latin4"](n), wire="int4", stream=4)
+    assert_hidden(compiled(cj.mix_relative(optax.sgd(0.1, momentum=0.9), mix, 50, overlap=True), SLICES), SLICES)
+
+
+def assert_hidden(text, slices):
+    order = schedule(text)
     matmuls = [i for i, op in enumerate(order) if op == "matmul"]
     starts = [i for i, op in enumerate(order) if op in ("send", "recv", "collective-permute-start")]
     dones = [i for i, op in enumerate(order) if op in ("send-done", "recv-done", "collective-permute-done")]

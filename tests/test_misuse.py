@@ -117,6 +117,8 @@ def test_hiding_behind_a_conditional_is_warned_of_where_it_is_asked_for():
     for mix in (switch, cj.every(2, cj.crossover(WORKERS)), cj.chain(cj.average(), switch), cj.repeat(2, switch)):
         with pytest.warns(UserWarning, match="`mix` compiles to a conditional, so `mix_during` hides nothing"):
             cj.mix_during(SGD, mix)
+        with pytest.warns(UserWarning, match="`mix` compiles to a conditional, so `overlap` hides nothing"):
+            cj.mix_relative(SGD, mix, 3, overlap=True)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         for mix in (cj.crossover(WORKERS), cj.repeat(3, cj.crossover(WORKERS)), cj.average(), lambda x, t: x):

@@ -5,12 +5,16 @@ import math
 import pathlib
 
 import jax
+import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from jax.experimental import topologies
 
+import crossover_jax as cj
 from crossover_jax.traced import trace_worker
 from experiments import csv_rows, data, figures, preflight, train
+from experiments.algorithms import make_algorithm
 from experiments.configs import cifar10_resnet, fashion_mnist, fashion_mnist_study
 from experiments.program import make_program, place_workers, wire_bytes_per_step
 from experiments.settings import check_settings
@@ -220,6 +224,22 @@ def test_rows_and_a_reference_are_as_the_config_says():
         chosen = make_program(config, dataset, place_workers(config, jax.devices()[:1]), 100)
         sent = wire_bytes_per_step(chosen.algorithm, chosen.shapes.params, config)  # a switch would send more
         assert sent == pytest.approx(4 * size * (1 + 2 * (1 - 1 / workers) / 10), rel=1e-2)
+
+
+@pytest.mark.parametrize("during", [False, True])
+def test_a_reference_does_not_change_the_order_of_step_and_exchange(during):
+    config, rng = fashion_mnist.get_config(), np.random.default_rng(0)
+    config.num_workers, config.crossover.during = 4, during
+    x, grads = jnp.asarray(rng.normal(size=(2, 4, 12)), jnp.float32)
+
+    def stepped(renew_every):
+        config.crossover.renew_every = renew_every
+        algorithm = make_algorithm(config, optax.sgd(1.0), x[0])
+        return cj.per_worker(lambda x, g: algorithm.update(g, algorithm.init(0 * x), x, 0)[0], 4, donate=False)(
+            x, grads
+        )
+
+    np.testing.assert_allclose(stepped(10), stepped(None), atol=1e-6)
 
 
 def test_a_stream_sends_a_part_of_the_model_at_each_step():

@@ -439,7 +439,8 @@ def test_settings_that_do_not_fit_are_one_sentence(changes, message, config):
         (dict(simulate="no", num_workers=128), "`config.num_workers` must divide the number of devices, 64, got 128: "),
         (dict(micro_batches=3), "`micro_batches` must divide each worker's batch of 8, got 3"),
         (dict(batch_size=60), "`batch_size` must be a multiple of `num_workers`, got 60 and 8; .* 56 or 64"),
-        (dict(crossover__during=True, crossover__renew_every=9), "at most one must be set, got during and renew_every"),
+        (dict(crossover__during=True, crossover__momentum_rounds=2), "must be None beside `during`, got 2"),
+        (dict(crossover__renew_every=9, crossover__momentum_rounds=2), "must be None beside `renew_every`, got 2"),
         (
             dict(crossover__during=True, crossover__local_steps=2),
             "`config.crossover.during` must be False .* and `local_",
