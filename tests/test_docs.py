@@ -104,10 +104,16 @@ def test_the_page_that_chooses_has_its_figures_from_the_results():
     assert [figure for figure in figures if figure.strip() not in measured] == []
 
 
-def test_the_tables_of_the_race_are_made_from_its_rows():
+RACES = {
+    form: race_results.Results(race_results.FORMS[form], race_results.PUBLISHED / folder)
+    for form, folder in (("full", ""), ("slowest", "slowest"))
+}
+
+
+@pytest.mark.parametrize("form", RACES)
+def test_the_tables_of_the_race_are_made_from_its_rows(form):
     page = (ROOT / "docs" / "performance.md").read_text().splitlines()
-    results = race_results.Results(race_results.FORMS["full"], ROOT / "benchmarks" / "network" / "results")
-    made = [line for line in results.as_text().splitlines() if line and "---" not in line]
+    made = [line for line in RACES[form].as_text().splitlines() if line and "---" not in line]
     assert len(made) > 20
     assert [line for line in made if line not in page] == []
 
@@ -117,15 +123,16 @@ def test_the_tables_of_larger_models_are_made_from_their_rows():
 
 
 def test_the_conclusions_of_the_race_are_those_of_its_rows():
-    race = race_results.Results(race_results.FORMS["full"], race_results.PUBLISHED)
+    def median(contender, link, slowness=1.0, form="full"):
+        return statistics.median(RACES[form].seconds_to_level("images", contender, link, 0.05, slowness))
 
-    def median(contender, link, slowness=1.0):
-        return statistics.median(race.seconds_to_level("images", contender, link, 0.05, slowness))
+    def islands(link, form):
+        seconds = statistics.median(float(row["seconds"]) for row in RACES[form].rows("islands", link=link))
+        return seconds / median("ddp", link, 5.0, form)
 
     diloco = min(median(f"diloco/{every}", "5mbit") for every in (16, 64))
-    islands = [float(row["seconds"]) for row in race.rows("islands", link="50mbit")]
     ours = median("streamed/4/int4/during", "5mbit")
-    expected = ours / diloco, statistics.median(islands) / median("ddp", "50mbit", 5.0)
+    expected = ours / diloco, islands("50mbit", "full"), islands("5mbit", "slowest")
     page = (ROOT / "docs" / "results.md").read_text()
     assert re.findall(r"([\d.]+) of its time \| \[race\]", page) == [f"{ratio:.2f}" for ratio in expected]
 

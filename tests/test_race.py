@@ -15,7 +15,7 @@ import pytest
 
 import crossover_jax as cj
 from benchmarks.network import race_results as race
-from benchmarks.network.contenders import host, in_jax, tasks
+from benchmarks.network.contenders import host, in_islands, in_jax, tasks
 from benchmarks.network.race import Race
 from crossover_jax.traced import wire_bytes
 
@@ -72,7 +72,9 @@ def test_all_reduce_is_momentum_on_one_big_batch(text):
     np.testing.assert_allclose(made.vectors(), np.tile(tasks.as_vector(x, task), (n, 1)), rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.parametrize("text", ["rows/during", "streamed/4/during", "outer/4/rows/during", "outer/4/int8/during"])
+@pytest.mark.parametrize(
+    "text", ["rows/during", "streamed/4/during", race.RELATIVE, "outer/4/rows/during", "outer/4/int8/during"]
+)
 def test_an_exchange_in_a_program_of_its_own_is_that_of_the_algorithm(text):
     """Eleven steps match the library's algorithm, which is one program."""
     task, n = SMALL["images"]._replace(batch=64), 8
@@ -153,6 +155,45 @@ def test_a_best_learning_rate_at_an_end_of_the_grid_widens_it(tmp_path, monkeypa
     assert made.best_rate("images", "diloco/16") == 0.025
 
 
+def test_of_two_equally_good_learning_rates_the_higher_one_is_taken(tmp_path):
+    made = Race(race.FORMS["full"], tmp_path, tmp_path)
+    for rate, steps in ((0.025, 100), (0.05, 100), (0.1, 120)):
+        values = {"learning_rate": rate, "seed": 0, "steps": steps, "best": 0.9}
+        made.add("steps", task="images", contender="sgp", part="validation", **values)
+    assert made.best_rate("images", "sgp") == 0.05
+
+
+def test_ours_and_peers_are_timed_by_turns_and_the_median_counts(tmp_path, monkeypatch):
+    made = Race(race.FORMS["slowest"]._replace(contenders=("sgp", "ddp")), tmp_path, tmp_path)
+    jobs, seconds = [], iter([1.0, 10.0, 9.0, 90.0, 2.0, 20.0])
+
+    def run(link, contenders, **job):
+        jobs.append(contenders)
+        return [{"seconds": [[next(seconds)]] * 2, "frames": [[0]] * 2}]
+
+    monkeypatch.setattr(made, "run", run)
+    made.measure_seconds("images")
+    made.measure_seconds("images")  # nothing is left to do
+    assert jobs == 3 * [["alone", "sgp"], ["local", "ddp"]]
+    assert [made.step_seconds("images", c, "5mbit", 0.05) for c in ("sgp", "ddp")] == [2.0, 20.0]
+
+
+@pytest.mark.parametrize("is_relative", [False, True])
+def test_an_island_that_keeps_differences_takes_the_steps_of_the_parameters(is_relative):
+    """AdamW decays the parameters, not their differences."""
+    task = SMALL["text"]
+    made, first = in_jax.Contender("alone", task, 1, 1), tasks.first_values(task, 0)
+    made.begin(0, 1.0)
+    reference = first if is_relative else jax.tree.map(np.zeros_like, first)
+    state = in_islands._first_state(first, reference, task)
+    for t in range(2):
+        batch = tasks.batch_of(examples(task), task, 0, t, range(1), 1)
+        made.step(t, batch)
+        state = in_islands._update(state, reference, [x[0] for x in batch], tasks.rate_at(t, task, 1.0), task=task)
+    found = tasks.as_vector(state[0], task) + tasks.as_vector(reference, task)
+    np.testing.assert_allclose(found, made.vectors()[0], atol=1e-4)
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the batch scheduler")
 def test_processes_of_a_race_inherit_its_scheduler_and_allocator():
     child = [sys.executable, "-c", "import os; print(os.sched_getscheduler(0), os.environ['MALLOC_ARENA_MAX'])"]
@@ -202,6 +243,7 @@ def test_a_step_is_predicted_by_the_bytes_that_it_sends():
         "int8/during",
         "streamed/4/during",
         "streamed/4/int4/during",
+        race.RELATIVE,
         "outer/16/rows",
         "outer/16/int8/3",
         "outer/8/int8/during",

@@ -14,13 +14,14 @@ hours, so a time is a product:
               in PyTorch, a third is in the forward pass and the rest is spread over the layers of the backward pass
     whole     some runs end to end, to check the product
     islands   runs of islands end to end, with one slow host: a product cannot give their time. The learning
-              rate is that of `int8/3`, the same exchange on a mesh. DDP's steps are timed with the same slow host
+              rate is that of a like exchange on a mesh. DDP's steps are timed with the same slow host
 
 Each kind has a CSV, such as race_steps.csv. Evaluations are not timed. `--table` also has what `plan` predicts.
 """
 
 import argparse
 import contextlib
+import itertools
 import json
 import math
 import os
@@ -44,6 +45,7 @@ from benchmarks.network.race_results import (
     COLUMNS,
     FIRST_SEED,
     FORMS,
+    ON_A_MESH,
     Form,
     Results,
     best_of,
@@ -243,18 +245,19 @@ class Race(Results):
     def measure_seconds(self, name: str) -> None:
         timed = [c for c in self.contenders(name) if c not in self.form.untimed]
         waits = self.form.waits[:1] if name == "text" else self.form.waits
-        for link in self.form.links:
-            for of_peers in (False, True):
-                names = [c for c in timed if is_peer(c) == of_peers]
-                self._time(name, link, [BASES[of_peers], *names] if names else [], waits)
+        for turn, link, of_peers in itertools.product(range(self.form.turns), self.form.links, (False, True)):
+            names = [c for c in timed if is_peer(c) == of_peers]
+            self._time(name, link, [BASES[of_peers], *names] if names else [], waits, turn=turn)
 
-    def _time(self, name: str, link: str, names: list[str], waits: Sequence[float], slowness: float = 1.0) -> None:
-        """One job for all contenders that lack a row; a first phase of DDP is not timed, but takes DDP's seconds."""
+    def _time(
+        self, name: str, link: str, names: list[str], waits: Sequence[float], slowness: float = 1.0, turn: int = 0
+    ) -> None:
+        """One job for all that lack this turn's row; a first phase of DDP is not timed, but takes DDP's seconds."""
         same = {"task": name, "link": link, "slowness": slowness}
         missing = [
             c
             for c in map(without_warmup, names)
-            if any(not self.rows("seconds", contender=c, wait=w, **same) for w in waits)
+            if any(len(self.rows("seconds", contender=c, wait=w, **same)) <= turn for w in waits)
         ]
         if not missing:
             return
@@ -314,7 +317,7 @@ class Race(Results):
                 same |= {"slowness": slowness}
                 if self.rows("islands", **same):
                     continue
-                rate = self.best_rate(name, "int8/3")
+                rate = self.best_rate(name, ON_A_MESH[contender])
                 job = {"kind": "islands", "contender": contender, "wait": wait, "slow_host": 0, "slowness": slowness}
                 with self.trained(name, link, [(seed, rate)], task.steps // task.every, **job) as (outputs, models):
                     evaluate = self.evaluate(name, "test")

@@ -32,6 +32,8 @@ SLOWER = ("post_local/64/0", "diloco/4", *OTHER_DILOCO, ACCUM)  # not timed: oth
 MAIN = ("allreduce", "int8/during", "ddp", "power/4/2", "decent/one-peer-exp", "diloco/16", "diloco/64")
 OF_TEXT = (*MAIN, *STREAMED, "ddp/fp16", "diloco/16/0.5", ACCUM)
 SHORT = (*MAIN, "streamed/4/int4/during", "rows/during", "post_local/4/100")
+RELATIVE = "streamed/4/int4/relative/during"
+SLOWEST = ("allreduce", "streamed/4/int4/during", RELATIVE, "ddp", "power/4/2", "power/2/2", "diloco/64")
 SHOWN = {  # contenders, as pages and pictures call them
     "alone": "no exchange, JAX",
     "local": "no exchange, PyTorch",
@@ -47,11 +49,14 @@ SHOWN = {  # contenders, as pages and pictures call them
     "int8/3": "ours, gossip three times in int8",
     "streamed/4/during": "ours, a quarter in int8, during",
     "streamed/4/int4/during": "ours, a quarter in int4, during",
+    RELATIVE: "ours, a quarter in int4, relative, during",
+    "islands/1": "in int8",
+    "islands/1/int4/relative": "in int4, relative",
     "outer/4/rows": "ours, outer steps every 4, float32",
     "outer/16/int8": "ours, outer steps every 16",
     "ddp": "PyTorch DDP",
     "ddp/fp16": "DDP in float16",
-    **{f"power/{rank}/2": f"DDP with PowerSGD, rank {rank}" for rank in (1, 4)},
+    **{f"power/{rank}/2": f"DDP with PowerSGD, rank {rank}" for rank in (2, 4)},
     "decent/one-peer-exp/accum": "Decent-DP, one peer, AccumAdamW",
     "torchft/64/32": "torchft's DiLoCo every 64, overlapped",
     **{f"diloco/{h}/0.5": f"DiLoCo every {h}, μ 0.5" for h in (16, 64)},
@@ -64,6 +69,7 @@ SHOWN = {  # contenders, as pages and pictures call them
 }
 # Who takes its steps from whom. DDP in float16 gets the benefit of the doubt: its rounding costs no step.
 SAME = {"ddp": "allreduce", "ddp/fp16": "allreduce", "torchft/16": "diloco/16", "torchft/64": "diloco/64"}
+ON_A_MESH = {"islands/1": "int8/3", "islands/1/int4/relative": RELATIVE}  # from whom islands take their learning rate
 KINDS = ("ours", "peers at every step", "DDP with PowerSGD", "peers at an interval")
 BASES = {False: "alone", True: "local"}  # the contender without an exchange, by `is_peer`
 
@@ -85,6 +91,7 @@ class Form(NamedTuple):
     of_text: tuple[str, ...] = ()  # contenders of the text task, if fewer; timed with the first wait only
     untimed: tuple[str, ...] = ()
     tunes: bool = True  # learning rates; otherwise they come from the published rows
+    turns: int = 1  # times that each step is timed, by turns with all others; the median counts
 
 
 LINKS = ("5mbit", "50mbit", "200mbit")
@@ -134,6 +141,16 @@ FORMS = {
         of_text=OF_TEXT,
         untimed=SLOWER,
     ),
+    "slowest": Form(
+        hosts=8,
+        tasks=("images",),
+        contenders=SLOWEST,
+        links=LINKS[:1],
+        waits=(0.05,),
+        seeds=3,
+        islands=(("islands/1/int4/relative", "5mbit", 0.05),),
+        turns=3,
+    ),
 }
 PUBLISHED = pathlib.Path(__file__).parent / "results"
 
@@ -157,13 +174,13 @@ class Results:
         return self.form.of_text or self.form.contenders if name == "text" else self.form.contenders
 
     def best_rate(self, name: str, contender: str) -> float:
-        """The learning rate with fewest steps on held-out examples or, if none reaches the level, the best score."""
+        """The learning rate with fewest steps on held-out examples; of equals, the best score, then the highest."""
         if not self.form.tunes:
             return Results(FORMS["full"], PUBLISHED).best_rate(name, contender)
         sign = -1 if not TASKS[name].is_loss else 1
         rows = self.rows("steps", task=name, contender=self.as_trained(contender), part="validation")
-        best = min(rows, key=lambda row: (float(row["steps"] or "inf"), sign * float(row["best"])))
-        return float(best["learning_rate"])
+        ranks = {float(row["learning_rate"]): (float(row["steps"] or "inf"), sign * float(row["best"])) for row in rows}
+        return min(sorted(ranks, reverse=True), key=ranks.__getitem__)
 
     def as_trained(self, contender: str) -> str:
         """The contender whose steps are counted: if the same algorithm runs twice, one is enough."""
@@ -318,7 +335,7 @@ class Results:
                 ratio = f"{statistics.median(seconds) / statistics.median(ddp):.2f}"
             shown = _as_seconds(seconds), f"{statistics.median(ddp):.0f} s" if ddp else "", ratio
             slow = f"{slowness:g} times" if slowness != 1 else "no"
-            lines.append((f"every {contender.split('/')[1]}", shown_rate(link), slow, _with_range(steps, "g"), *shown))
+            lines.append((SHOWN[contender], shown_rate(link), slow, _with_range(steps, "g"), *shown))
         return markdown_table(("islands", "link", "a slow host", "steps", "islands", "DDP", "ratio"), lines)
 
 

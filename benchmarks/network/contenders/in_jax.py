@@ -6,6 +6,7 @@
 rounds. `during` uses `mix_during`. `streamed/H` sends one H-th of the model per step, in int8. `outer/H/…` uses such an
 exchange after every H steps, or beside them with `during`, and SGD with Nesterov's momentum, η 0.7, μ 0.5.
 `whole` sends the whole model to one peer. `streamed/H/int4` sends int4. `plain` is `pmean` and optax alone.
+`relative` sends differences to the first parameters, by `mix_relative`.
 """
 
 import functools
@@ -25,6 +26,7 @@ from benchmarks.network.contenders.tasks import Task
 from crossover_jax import topology
 
 SEGMENTS = 8
+RENEW_EVERY = 2000  # longer than a run: at 5 Mbit/s the all-reduce of a renewal takes as long as 45 steps
 OUTER = functools.partial(optax.sgd, 0.7, momentum=0.5, nesterov=True)
 Params = dict[str, Any]
 
@@ -64,6 +66,8 @@ def algorithm_of(
     if name == "outer":
         mix = mix or mix_of("/".join(options[1:]), n)
         return cj.outer(optimizer, OUTER(), mix, int(options[0]), overlap="during" in options)
+    if "relative" in options:
+        return cj.mix_relative(optimizer, mix or mix_of(text, n), RENEW_EVERY, overlap="during" in options)
     if name in ("crossover", "whole", "rows", "int8", "streamed"):
         return (cj.mix_during if "during" in options else cj.mix_after)(optimizer, mix or mix_of(text, n))
     if name == "alone":
@@ -155,7 +159,14 @@ class Contender:
         self.every, self.exchange = tasks.period_of(text), None
         if text.endswith("/during"):
             own = mix_of(text if self.every == 1 else text.split("/", 2)[2], n)
-            self.exchange = cj.per_worker(own, workers, replicated=(1,), donate=False)
+
+            def exchange(state, t):
+                params, inner = state
+                if "/relative" in text:
+                    return own(optax.tree.sub(params, inner.reference), t)
+                return own(params if self.every == 1 else inner.slow, t)
+
+            self.exchange = cj.per_worker(exchange, workers, replicated=(1,), donate=False)
 
         def update(state, mixed, batch, t, rate):
             params, inner = state
@@ -180,8 +191,7 @@ class Contender:
         # would see only how fast steps are queued.
         jax.block_until_ready(self.state)
         if self.exchange and t % self.every == 0:
-            sent = self.state[0] if self.every == 1 else self.state[1].slow
-            self.mixed = self.exchange(sent, np.int32(t // self.every))
+            self.mixed = self.exchange(self.state, np.int32(t // self.every))
         if wait:
             time.sleep(wait)
         arrays = (np.ascontiguousarray(x) for x in batch)
