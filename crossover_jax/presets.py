@@ -80,7 +80,7 @@ def crossover(
 def crossover_sgd(optimizer: Optimizer, num_workers: int, **of_crossover: Any) -> Algorithm:
     """Crossover-SGD: x <- W_s(x + u), `mix_after(optimizer, crossover(num_workers, ...))`, arXiv:2012.15198.
 
-    >>> import jax.numpy as jnp
+    >>> import jax.numpy as jnp, optax
     >>> algorithm = crossover_sgd(optax.sgd(0.1, momentum=0.9), num_workers=8)
     >>> state = algorithm.init({"w": jnp.zeros(100)})
     """
@@ -146,7 +146,7 @@ def crossover_sgd_phases(
     At step t, segment s takes hop 2**((s + t) mod log2 n). If n is a power of two, each segment is averaged exactly
     every log2 n steps, and a worker hears log2 n different peers at each step.
 
-    >>> import jax, jax.numpy as jnp
+    >>> import jax, jax.numpy as jnp, optax
     >>> algorithm, x = crossover_sgd_phases(optax.sgd(0.0), 4), jnp.arange(8.0).reshape(4, 2)
     >>> for t in range(2):
     ...     x, _ = jax.vmap(lambda x: algorithm.update(x, algorithm.init(x), x, t), axis_name="worker")(x)
@@ -172,7 +172,7 @@ def sgp(
     and are not stored. A `pool` that keeps only mass needs them (see `push_sum`).
     Reference: Assran et al., Stochastic Gradient Push, arXiv:1811.10792.
 
-    >>> import jax, jax.numpy as jnp
+    >>> import jax, jax.numpy as jnp, optax
     >>> algorithm, x = sgp(optax.sgd(0.0), 4), jnp.arange(4.0)
     >>> for t in range(2):
     ...     x, _ = jax.vmap(lambda x: algorithm.update(x, algorithm.init(x), x, t), axis_name="worker")(x)
@@ -191,7 +191,7 @@ def d_psgd(optimizer: Optimizer, num_workers: int, *, axis: str | None = None, s
     """Decentralised parallel SGD on a ring: x_i <- W x + u_i, where the worker and both neighbours weigh 1/3 each.
     Reference: Lian et al., Can Decentralized Algorithms Outperform Centralized Algorithms?, arXiv:1705.09056.
 
-    >>> import jax, jax.numpy as jnp
+    >>> import jax, jax.numpy as jnp, optax
     >>> algorithm, x = d_psgd(optax.sgd(0.0), 4), jnp.array([3.0, 0.0, 0.0, 0.0])
     >>> jax.vmap(lambda x: algorithm.update(x, algorithm.init(x), x, 0)[0], axis_name="worker")(x).round(3).tolist()
     [1.0, 1.0, 0.0, 1.0]
@@ -209,7 +209,7 @@ def allreduce_sgd(optimizer: Optimizer, axis: str | None = None, *, specs: PyTre
     or search along a line: workers would drift apart for ever. It also raises it for `gossip_adamw`, which needs a
     worker's own gradient, unless `axis` is given (that of a group).
 
-    >>> import jax, jax.numpy as jnp
+    >>> import jax, jax.numpy as jnp, optax
     >>> algorithm, x, grads = allreduce_sgd(optax.sgd(1.0)), jnp.zeros(4), jnp.arange(4.0)
     >>> jax.vmap(lambda g, x: algorithm.update(g, algorithm.init(x), x, 0)[0], axis_name="worker")(grads, x).tolist()
     [-1.5, -1.5, -1.5, -1.5]
@@ -243,7 +243,7 @@ def local_sgd(
     """Local SGD: all workers average their parameters after every `local_steps` steps; 1 is parameter averaging.
     Reference: Stich, Local SGD Converges Fast and Communicates Little, arXiv:1805.09767.
 
-    >>> import jax, jax.numpy as jnp
+    >>> import jax, jax.numpy as jnp, optax
     >>> algorithm, x, grads = local_sgd(optax.sgd(1.0), local_steps=2), jnp.zeros(4), jnp.arange(4.0)
     >>> update = lambda t: jax.vmap(lambda g, x: algorithm.update(g, algorithm.init(x), x, t)[0], axis_name="worker")
     >>> update(0)(grads, x).tolist(), update(1)(grads, x).tolist()
