@@ -38,7 +38,8 @@ def run(tmp_path_factory):
         while "a" not in b._node.links.members:  # earlier exchanges count as exchanged, but not as due
             assert time.monotonic() < end
             time.sleep(0.01)
-        while min(island.status()["exchanged"] for island in islands) < 8:
+        # An island learns its distance a call after it has added a difference.
+        while any(said["exchanged"] < 8 or said["distance"] is None for said in map(Island.status, islands)):
             assert time.monotonic() < end
             for k, island in enumerate(islands):
                 values[k] = island.exchange(values[k], {"w": PARAMS}, delivered=32.0)
