@@ -159,13 +159,7 @@ class Contender:
         self.every, self.exchange = tasks.period_of(text), None
         if text.endswith("/during"):
             own = mix_of(text if self.every == 1 else text.split("/", 2)[2], n)
-
-            def exchange(state, t):
-                params, inner = state
-                if "/relative" in text:
-                    return own(optax.tree.sub(params, inner.reference), t)
-                return own(params if self.every == 1 else inner.slow, t)
-
+            exchange = (lambda pair, t: own(optax.tree.sub(*pair), t)) if "/relative" in text else own
             self.exchange = cj.per_worker(exchange, workers, replicated=(1,), donate=False)
 
         def update(state, mixed, batch, t, rate):
@@ -191,7 +185,9 @@ class Contender:
         # would see only how fast steps are queued.
         jax.block_until_ready(self.state)
         if self.exchange and t % self.every == 0:
-            self.mixed = self.exchange(self.state, np.int32(t // self.every))
+            sent = self.state[0] if self.every == 1 else self.state[1].slow
+            sent = (sent, self.state[1].reference) if "/relative" in self.text else sent
+            self.mixed = self.exchange(sent, np.int32(t // self.every))
         if wait:
             time.sleep(wait)
         arrays = (np.ascontiguousarray(x) for x in batch)
