@@ -105,8 +105,8 @@ def test_the_page_that_chooses_has_its_figures_from_the_results():
 
 
 RACES = {
-    form: race_results.Results(race_results.FORMS[form], race_results.PUBLISHED / folder)
-    for form, folder in (("full", ""), ("slowest", "slowest"))
+    form: race_results.Results(race_results.FORMS[form], race_results.PUBLISHED / ("" if form == "full" else form))
+    for form in ("full", "slowest", "strict", "attention")
 }
 
 
@@ -114,7 +114,7 @@ RACES = {
 def test_the_tables_of_the_race_are_made_from_its_rows(form):
     page = (ROOT / "docs" / "performance.md").read_text().splitlines()
     made = [line for line in RACES[form].as_text().splitlines() if line and "---" not in line]
-    assert len(made) > 20
+    assert len(made) > 10
     assert [line for line in made if line not in page] == []
 
 

@@ -1,6 +1,7 @@
 """The race to a level of accuracy: its models, its contenders and its tiny form."""
 
 import csv
+import functools
 import math
 import os
 import pathlib
@@ -11,6 +12,7 @@ import time
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import crossover_jax as cj
@@ -73,7 +75,8 @@ def test_all_reduce_is_momentum_on_one_big_batch(text):
 
 
 @pytest.mark.parametrize(
-    "text", ["rows/during", "streamed/4/during", race.RELATIVE, "outer/4/rows/during", "outer/4/int8/during"]
+    "text",
+    ["rows/during", "streamed/4/during", race.RELATIVE, race.AHEAD, "outer/4/rows/during", "outer/4/int8/during"],
 )
 def test_an_exchange_in_a_program_of_its_own_is_that_of_the_algorithm(text):
     """Eleven steps match the library's algorithm, which is one program."""
@@ -82,7 +85,7 @@ def test_an_exchange_in_a_program_of_its_own_is_that_of_the_algorithm(text):
 
     def update(state, batch, t, rate):
         algorithm = in_jax.algorithm_of(text, in_jax.make_optimizer(task, rate), n)
-        return algorithm.update(in_jax.gradients(state[0], batch, task), state[1], state[0], t)
+        return algorithm.update(in_jax.gradients(algorithm.model(*state), batch, task), state[1], state[0], t)
 
     step = cj.per_worker(update, n, replicated=("t", "rate"))
     made.begin(0, 0.1)
@@ -94,6 +97,43 @@ def test_an_exchange_in_a_program_of_its_own_is_that_of_the_algorithm(text):
     for x, y in zip(jax.tree.leaves(made.state), jax.tree.leaves(state), strict=True):
         np.testing.assert_allclose(x, y, atol=1e-6)
     assert np.ptp(made.vectors(), 0).max() > 1e-4  # not every worker heard from all others
+
+
+def test_mixing_ahead_leaves_the_optimizer_as_it_is():
+    """x <- x + (W − I)(x + k u') + u, where u' is the update before: the workers' mean takes the optimizer's steps."""
+    n, k, grads = 4, 2.5, np.random.default_rng(0).normal(size=(5, 4, 3))
+    pool = cj.topology.ring(n, directed=True)
+    during = functools.partial(cj.mix_during, mix=cj.gossip(pool, cj.whole()))
+    algorithm = in_jax.ahead(during, optax.sgd(0.1, momentum=0.9), k)
+    update = jax.vmap(algorithm.update, in_axes=(0, 0, 0, None), axis_name="worker")
+    x, u, y = np.zeros((n, 3)), np.zeros((n, 3)), jnp.zeros((n, 3))
+    state = jax.vmap(algorithm.init)(y)
+    for t, g in enumerate(grads):
+        y, state = update(jnp.asarray(g, jnp.float32), state, y, t)
+        x += (pool.matrix(0) - np.eye(n)) @ (x + k * u)
+        u = 0.9 * u - 0.1 * g
+        x += u
+        np.testing.assert_allclose(algorithm.model(y, state), x, atol=1e-5)
+
+
+def heard(text, task, step):
+    """For each leaf, of how many workers the elements of worker 0 are made after one exchange."""
+    n, found = 8, {}
+    mix = jax.jit(jax.vmap(in_jax.mix_of(text, n), in_axes=(0, None), axis_name="worker"))
+    for j in range(n):
+        ones = {name: jnp.zeros((n, *shape)).at[j].set(1) for name, shape in tasks.shapes(task).items()}
+        for name, x in mix(ones, step).items():
+            found[name] = found.get(name, 0) + (np.asarray(x[0]) > 0.1)
+    return {name: set(counts.flat) for name, counts in found.items()}
+
+
+@pytest.mark.parametrize("step", [0, 1])
+def test_chosen_leaves_hear_more_workers_in_a_step_than_the_others(step):
+    always = {name: {2} for name in ("layer0/bias", "layer1/kernel", "layer1/bias")}
+    for text in (race.SMALL, race.AHEAD):
+        assert heard(text, SMALL["images"], step) == {"layer0/kernel": {1, 2}, **always}
+    twice = {f"layer{i}/{name}": {4} for i in range(2) for name in ("query", "key", "value", "out")}
+    assert heard(race.ATTENTION, SMALL["text"], step) == {name: {2} for name in tasks.shapes(SMALL["text"])} | twice
 
 
 def test_a_step_without_a_wait_still_waits_for_the_one_before():
@@ -178,6 +218,12 @@ def test_ours_and_peers_are_timed_by_turns_and_the_median_counts(tmp_path, monke
     assert [made.step_seconds("images", c, "5mbit", 0.05) for c in ("sgp", "ddp")] == [2.0, 20.0]
 
 
+@pytest.mark.parametrize(("form", "burst"), [("slowest", 65_536), ("strict", 6_250)])
+def test_a_strict_link_passes_only_ten_milliseconds_of_traffic_at_once(form, burst, tmp_path, monkeypatch):
+    monkeypatch.setattr("benchmarks.network.hosts.run", lambda commands, burst, **_: [str(burst)])
+    assert Race(race.FORMS[form], tmp_path, tmp_path).run("5mbit") == [burst]
+
+
 @pytest.mark.parametrize("is_relative", [False, True])
 def test_an_island_that_keeps_differences_takes_the_steps_of_the_parameters(is_relative):
     """AdamW decays the parameters, not their differences."""
@@ -232,7 +278,7 @@ def test_the_model_of_pytorch_has_the_loss_and_gradient_of_ours(name):
 
 def test_a_step_is_predicted_by_the_bytes_that_it_sends():
     """The payload of the traced program over the link, during or after the compute."""
-    task, n, compute = tasks.TASKS["images"], 8, 0.05
+    n, compute = 8, 0.01
     for text in (
         "allreduce",
         "sgp",
@@ -244,10 +290,14 @@ def test_a_step_is_predicted_by_the_bytes_that_it_sends():
         "streamed/4/during",
         "streamed/4/int4/during",
         race.RELATIVE,
+        race.SMALL,
+        race.AHEAD,
+        race.ATTENTION,
         "outer/16/rows",
         "outer/16/int8/3",
         "outer/8/int8/during",
     ):
+        task = tasks.TASKS["text" if text == race.ATTENTION else "images"]
         transfer = race.HEADERS * 8 * bytes_sent(text, task, n) / 5e6
         transfer *= {"sgp": 4 / 3, "crossover": 8 / 7}.get(text, 1)  # one of 3 or 7 shifts is a swap, and counts twice
         expected = max(compute, transfer) if "during" in text else compute + transfer

@@ -45,6 +45,7 @@ from benchmarks.network.race_results import (
     COLUMNS,
     FIRST_SEED,
     FORMS,
+    ISLAND_SEEDS,
     ON_A_MESH,
     Form,
     Results,
@@ -135,7 +136,7 @@ class Race(Results):
         job = {"hosts": self.form.hosts, "folder": str(self.folder), "changed": self.form.changed or {}, **job}
         program = [sys.executable, "-m", "benchmarks.network.contenders.host"]
         commands = [[*program, json.dumps(job), "--host", str(i)] for i in range(self.form.hosts)]
-        burst = max(hosts.BURST, int(hosts.BURST_S * bits_per_second(link) / 8)) if link else hosts.BURST
+        burst = max(self.form.burst, int(hosts.BURST_S * bits_per_second(link) / 8)) if link else hosts.BURST
         outputs = hosts.run(commands, rate=link, burst=burst, tcp=tcp, env={**ENV, **(env or {})}, timeout=3600)
         return [json.loads(text.splitlines()[-1]) for text in outputs]
 
@@ -312,7 +313,7 @@ class Race(Results):
         for contender, link, wait in self.form.islands if name == "images" else ():
             if "ddp" in self.form.contenders:
                 self._time(name, link, [BASES[True], "ddp"], [wait], slowness)
-            for seed in self.seeds:
+            for seed in self.seeds[:ISLAND_SEEDS]:
                 same = {"task": name, "contender": contender, "link": link, "wait": wait, "seed": seed}
                 same |= {"slowness": slowness}
                 if self.rows("islands", **same):

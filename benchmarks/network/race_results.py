@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from benchmarks.network.contenders import tasks
 from benchmarks.network.contenders.tasks import TASKS, Task, is_peer, period_of
-from benchmarks.network.hosts import bits_per_second
+from benchmarks.network.hosts import BURST, bits_per_second
 from crossover_jax import plan
 from experiments import csv_rows
 
@@ -22,6 +22,7 @@ HEADERS = 1.05  # ratio of frame bytes to message bytes: docs/performance.md
 LATENCY = 1e-4  # seconds that a message takes between two idle hosts of `hosts.py`
 GAP = 1e-4  # seconds per message and host, on two cores: from an all-reduce of 3 kB with the race's scheduler
 FIRST_SEED = 7  # of runs on test examples; earlier seeds were seen while settings were chosen
+ISLAND_SEEDS = 3  # at most: each is a run end to end
 STREAMED = ("streamed/4/during", "streamed/4/int4/during")
 OURS = ("allreduce", "sgp", "crossover", "rows/during", "int8/during", "int8/3", *STREAMED, "outer/16/int8")
 DECENT, LOCAL = ("decent/complete", "decent/one-peer-exp"), ("post_local/4/100", "post_local/16/0", "post_local/64/0")
@@ -33,7 +34,9 @@ MAIN = ("allreduce", "int8/during", "ddp", "power/4/2", "decent/one-peer-exp", "
 OF_TEXT = (*MAIN, *STREAMED, "ddp/fp16", "diloco/16/0.5", ACCUM)
 SHORT = (*MAIN, "streamed/4/int4/during", "rows/during", "post_local/4/100")
 RELATIVE = "streamed/4/int4/relative/during"
-SLOWEST = ("allreduce", "streamed/4/int4/during", RELATIVE, "ddp", "power/4/2", "power/2/2", "diloco/64")
+SMALL, ATTENTION = "streamed/4/int4/relative/small/during", "int8/attention/during"
+AHEAD = "streamed/4/int4/relative/small/ahead/during"
+SLOWEST = ("allreduce", "streamed/4/int4/during", RELATIVE, SMALL, AHEAD, "ddp", "power/4/2", "power/2/2", "diloco/64")
 SHOWN = {  # contenders, as pages and pictures call them
     "alone": "no exchange, JAX",
     "local": "no exchange, PyTorch",
@@ -50,6 +53,9 @@ SHOWN = {  # contenders, as pages and pictures call them
     "streamed/4/during": "ours, a quarter in int8, during",
     "streamed/4/int4/during": "ours, a quarter in int4, during",
     RELATIVE: "ours, a quarter in int4, relative, during",
+    SMALL: "ours, a quarter, relative, small leaves",
+    AHEAD: "ours, a quarter, relative, small leaves, ahead",
+    ATTENTION: "ours, gossip in int8, attention twice, during",
     "islands/1": "in int8",
     "islands/1/int4/relative": "in int4, relative",
     "outer/4/rows": "ours, outer steps every 4, float32",
@@ -92,6 +98,7 @@ class Form(NamedTuple):
     untimed: tuple[str, ...] = ()
     tunes: bool = True  # learning rates; otherwise they come from the published rows
     turns: int = 1  # times that each step is timed, by turns with all others; the median counts
+    burst: int = BURST  # bytes that an idle link passes at once, if that is more than 10 ms of its traffic
 
 
 LINKS = ("5mbit", "50mbit", "200mbit")
@@ -147,8 +154,31 @@ FORMS = {
         contenders=SLOWEST,
         links=LINKS[:1],
         waits=(0.05,),
-        seeds=3,
+        seeds=9,
+        whole=((AHEAD, "5mbit", 0.05),),
         islands=(("islands/1/int4/relative", "5mbit", 0.05),),
+        turns=3,
+    ),
+    "strict": Form(
+        hosts=8,
+        tasks=("images",),
+        contenders=("allreduce", AHEAD, "ddp", "power/4/2", "power/2/2", "diloco/64"),
+        links=LINKS[:1],
+        waits=(0.05,),
+        seeds=9,
+        whole=((AHEAD, "5mbit", 0.05),),
+        untimed=("allreduce",),
+        turns=3,
+        burst=0,
+    ),
+    "attention": Form(
+        hosts=8,
+        tasks=("text",),
+        contenders=("allreduce", "int8/during", ATTENTION),
+        links=("50mbit",),
+        waits=(0.05,),
+        seeds=9,
+        untimed=("allreduce",),
         turns=3,
     ),
 }
@@ -385,7 +415,11 @@ def predict(contender: str, task: Task, n: int, link: str, compute: float) -> fl
         exchange = sum(plan.allreduce_seconds(4.0 * size, n, on) for size in low_rank_sizes(task, int(options[0])))
     elif name == "streamed":
         each = plan.ALL_BYTES["int4" if "int4" in options else "int8"]
-        exchange = plan.gossip_seconds(each * model / 4 / int(options[0]), on)
+        small = tasks.num_params(task, tasks.is_small) if "small" in options else 0
+        exchange = plan.gossip_seconds(each * (model / 4 - small) / int(options[0]) + plan.BYTES["int8"] * small, on)
+    elif "attention" in options:
+        sizes = tasks.num_params(task), tasks.num_params(task, tasks.is_attention)
+        exchange = sum(plan.gossip_seconds(plan.BYTES["int8"] * size, on) for size in sizes)
     elif "int8" in (name, *options):
         exchange = plan.gossip_seconds(plan.BYTES["int8"] * model / 4, on, rounds=3 if "3" in options else 1)
     else:

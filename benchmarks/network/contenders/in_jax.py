@@ -6,14 +6,16 @@
 rounds. `during` uses `mix_during`. `streamed/H` sends one H-th of the model per step, in int8. `outer/H/…` uses such an
 exchange after every H steps, or beside them with `during`, and SGD with Nesterov's momentum, η 0.7, μ 0.5.
 `whole` sends the whole model to one peer. `streamed/H/int4` sends int4. `plain` is `pmean` and optax alone.
-`relative` sends differences to the first parameters, by `mix_relative`.
+`relative` sends differences to the first parameters, by `mix_relative`. Some leaves may travel more often than the
+rest: with `small`, a streamed perceptron's small leaves at every step; with `attention`, a decoder's attention twice.
+`ahead` mixes the parameters of 2.5 steps later, as the last update predicts them, along shifts in a fixed order.
 """
 
 import functools
 import math
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -27,8 +29,13 @@ from crossover_jax import topology
 
 SEGMENTS = 8
 RENEW_EVERY = 2000  # longer than a run: at 5 Mbit/s the all-reduce of a renewal takes as long as 45 steps
+AHEAD = 2.5  # steps: with overlap, the mean time until a quarter's next exchange has arrived
 OUTER = functools.partial(optax.sgd, 0.7, momentum=0.5, nesterov=True)
 Params = dict[str, Any]
+
+
+class Lead(NamedTuple):
+    last: Params  # the previous update
 
 
 def mix_of(text: str, n: int) -> cj.Mix:
@@ -43,9 +50,35 @@ def mix_of(text: str, n: int) -> cj.Mix:
     if name == "whole":
         return cj.crossover(n, pool=pool, cut=cj.whole(), table=topology.cycle)
     if name == "streamed":
-        return cj.crossover(n, pool=pool, stream=int(options[0]), wire=wire, in_flight=1)
+        every = int(options[0])
+        order = _in_order(n, [1, 6, 5, 6], every) if "ahead" in options else {"pool": pool, "stream": every}
+        if "small" not in options:
+            return cj.crossover(n, **order, wire=wire, in_flight=1)
+        large = cj.crossover(n, **order, wire=wire, in_flight=1, leaves=lambda leaf: not tasks.is_small(leaf))
+        return cj.chain(large, cj.crossover(n, **_in_order(n, [1, 3]), wire="int8", leaves=tasks.is_small))
+    if "attention" in options:  # an odd shift and then the shift by 2 average four different workers
+        again = cj.crossover(n, **_in_order(n, [2]), wire=wire, leaves=tasks.is_attention)
+        return cj.chain(cj.crossover(n, **_in_order(n, [1, 3]), wire=wire), again)
     mix = cj.crossover(n, pool=pool, cut=cj.by_rows(SEGMENTS), wire=wire, in_flight=1)
     return cj.repeat(3, mix) if "3" in options else mix
+
+
+def _in_order(n: int, shifts: list[int], every: int = 1) -> dict[str, Any]:
+    """Arguments of `crossover` by which each segment travels at one of `every` steps, along these shifts in turn."""
+    pool = topology.Pool.from_peers((np.arange(n) - np.reshape(shifts, (-1, 1, 1))) % n, 0.5)
+    table = np.kron(topology.rotate(len(shifts), len(shifts)) + 1, np.eye(every, dtype=int)) - 1
+    return {"pool": pool, "cut": cj.by_size(every * len(shifts)), "table": table}
+
+
+def ahead(algorithm: Callable[..., cj.Algorithm], optimizer: optax.GradientTransformation, k: float) -> cj.Algorithm:
+    """`algorithm(optimizer)` on y = x + k u, where u is the last update. Loss and evaluation still see x."""
+    lead = optax.GradientTransformation(
+        lambda params: Lead(optax.tree.zeros_like(params)),
+        lambda u, state, params=None: (jax.tree.map(lambda u, last: u + k * (u - last), u, state.last), Lead(u)),
+    )
+    return algorithm(optax.chain(optimizer, lead))._replace(
+        model=lambda y, state: optax.tree.add_scale(y, -k, optax.tree.get(state, "last"))
+    )
 
 
 def plain_allreduce(optimizer: optax.GradientTransformation) -> cj.Algorithm:
@@ -66,6 +99,9 @@ def algorithm_of(
     if name == "outer":
         mix = mix or mix_of("/".join(options[1:]), n)
         return cj.outer(optimizer, OUTER(), mix, int(options[0]), overlap="during" in options)
+    if "ahead" in options:
+        own = functools.partial(algorithm_of, text.replace("/ahead", ""), n=n, mix=mix or mix_of(text, n))
+        return ahead(own, optimizer, AHEAD)
     if "relative" in options:
         return cj.mix_relative(optimizer, mix or mix_of(text, n), RENEW_EVERY, overlap="during" in options)
     if name in ("crossover", "whole", "rows", "int8", "streamed"):
@@ -166,7 +202,7 @@ class Contender:
             params, inner = state
             came = (lambda x, step: x if mixed is None else mixed) if self.exchange else None
             algorithm = algorithm_of(text, make_optimizer(task, rate), n, came)
-            return algorithm.update(gradients(params, batch, task), inner, params, t)
+            return algorithm.update(gradients(algorithm.model(params, inner), batch, task), inner, params, t)
 
         # A step that donates arrays in flight would wait until they are sent.
         self.update = cj.per_worker(update, workers, replicated=(3, 4), donate=not self.exchange or self.every == 1)
@@ -176,7 +212,7 @@ class Contender:
         self.highest = highest
         first = jax.tree.map(jnp.asarray, tasks.first_values(self.task, seed))
         algorithm = algorithm_of(self.text, make_optimizer(self.task, jnp.float32(0)), self.n)
-        self.state = cj.copies(lambda: (first, algorithm.init(first)), self.workers)
+        self.state, self.model = cj.copies(lambda: (first, algorithm.init(first)), self.workers), algorithm.model
 
     def step(self, t: int, batch: tasks.Examples, wait: float = 0.0) -> None:
         """`batch` is `[workers, examples of each, ...]` of this process; `wait` seconds stand for a gradient."""
@@ -200,6 +236,6 @@ class Contender:
 
     def vectors(self) -> np.ndarray:
         """The models of this process's workers, `[workers, parameters]`."""
-        params = {k: np.concatenate([s.data for s in x.addressable_shards]) for k, x in self.state[0].items()}
+        params = self.model(*jax.tree.map(lambda x: np.concatenate([s.data for s in x.addressable_shards]), self.state))
         count = len(next(iter(params.values())))
         return np.stack([tasks.as_vector({k: x[i] for k, x in params.items()}, self.task) for i in range(count)])
