@@ -114,7 +114,7 @@ RACES = {
 def test_the_tables_of_the_race_are_made_from_its_rows(form):
     page = (ROOT / "docs" / "performance.md").read_text().splitlines()
     made = [line for line in RACES[form].as_text().splitlines() if line and "---" not in line]
-    assert len(made) > 10
+    assert len(made) > (10 if form == "attention" else 20)  # that form has only three contenders
     assert [line for line in made if line not in page] == []
 
 

@@ -99,6 +99,20 @@ def test_an_exchange_in_a_program_of_its_own_is_that_of_the_algorithm(text):
     assert np.ptp(made.vectors(), 0).max() > 1e-4  # not every worker heard from all others
 
 
+@pytest.mark.parametrize(("name", "text"), [("images", race.SMALL), ("images", race.AHEAD), ("text", race.ATTENTION)])
+def test_a_contender_trains_on_a_mesh_as_in_its_simulation(name, text):
+    """The race counts steps in a simulation, and times them on a mesh."""
+    task, n = SMALL[name]._replace(batch=64, steps=20), 8
+    mesh = cj.make_mesh(n, devices=jax.devices()[:n])
+    simulated, meshed = (in_jax.Contender(text, task, n, workers) for workers in (n, mesh))
+    for made in (simulated, meshed):
+        made.begin(0, 0.01)
+        for t in range(6):
+            made.step(t, tasks.batch_of(examples(task, 64), task, 0, t, range(n), n))
+    np.testing.assert_allclose(meshed.vectors(), simulated.vectors(), atol=1e-5)
+    assert np.ptp(meshed.vectors(), 0).max() > 1e-3
+
+
 def test_mixing_ahead_leaves_the_optimizer_as_it_is():
     """x <- x + (W − I)(x + k u') + u, where u' is the update before: the workers' mean takes the optimizer's steps."""
     n, k, grads = 4, 2.5, np.random.default_rng(0).normal(size=(5, 4, 3))
@@ -276,9 +290,10 @@ def test_the_model_of_pytorch_has_the_loss_and_gradient_of_ours(name):
         np.testing.assert_allclose(param.grad.numpy(), grads[key], rtol=1e-3, atol=1e-5)
 
 
-def test_a_step_is_predicted_by_the_bytes_that_it_sends():
+@pytest.mark.parametrize("compute", [0.01, 0.05])  # the first hides no exchange, the second those in int4
+def test_a_step_is_predicted_by_the_bytes_that_it_sends(compute):
     """The payload of the traced program over the link, during or after the compute."""
-    n, compute = 8, 0.01
+    n = 8
     for text in (
         "allreduce",
         "sgp",
