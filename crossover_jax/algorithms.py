@@ -208,6 +208,8 @@ def mix_relative(optimizer: Optimizer, mix: AnyMix, renew_every: int, *, overlap
     largest of 256 values. Here these are distances to r, not whole parameters, so the workers can agree more closely.
     At the start r is the parameters, which must be the same on all workers. After every `renew_every` steps, an
     all-reduce sets r to the workers' average, for the leaves that `mix` lets travel. No compute hides that all-reduce.
+    If `mix` is `average(wire=...)`, r also moves by its mean at every step. Then d is little more than one update, and
+    renewals can be rare.
 
     Raises `ValueError` for `renew_every` below 1. If parameters are narrower than float32, their differences travel as
     float32, or in the dtype of the wire. If a loop restores one worker's state, its reference is outdated until the
@@ -234,17 +236,21 @@ def mix_relative(optimizer: Optimizer, mix: AnyMix, renew_every: int, *, overlap
 
     def mixed(params, reference, step):
         def add(x, d, m):  # not r + W d: values that stay at home must not change in any bit
-            return (x.astype(d.dtype) + (m - d)).astype(x.dtype) if travels(x) else x
+            return (x.astype(m.dtype) + (m - d)).astype(x.dtype) if travels(x) else x
 
         differences = jax.tree.map(lambda x, r: difference(x, r) if travels(x) else x, params, reference)
-        return jax.tree.map(add, params, differences, mix(differences, step))
+        if mix.with_mean is None:
+            return jax.tree.map(add, params, differences, mix(differences, step)), reference
+        after, common = mix.with_mean(differences, step)
+        followed = jax.tree.map(lambda r, m: add(r, 0, m), reference, common)
+        return jax.tree.map(add, params, differences, after), followed
 
     def update(grads, state, params, step, **extra):
         updates, new = optimizer.update(grads, state.optimizer, params, **extra)
-        onto = mixed(params, state.reference, step) if overlap else params
+        onto, reference = mixed(params, state.reference, step) if overlap else (params, state.reference)
         params, new = apply_if_finite(params, updates, new, state.optimizer, onto=onto)
-        params = params if overlap else mixed(params, state.reference, step)
-        _, reference = renewal((params, state.reference), step)
+        params, reference = (params, reference) if overlap else mixed(params, reference, step)
+        _, reference = renewal((params, reference), step)
         return params, RelativeState(new, reference)
 
     return Algorithm(init, update)

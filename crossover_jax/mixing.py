@@ -10,14 +10,13 @@ from collections.abc import Callable, Sequence
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import lax
 from jaxtyping import Array
 
-from crossover_jax.axes import Axis, all_axes, axis_or_default, check_axis, is_simulated, same_on_all_workers, vary
+from crossover_jax.axes import Axis, all_axes, axis_or_default, check_axis, is_simulated, same_on_all_workers
 from crossover_jax.checks import at_least
 from crossover_jax.cuts import Cut, check_cut
 from crossover_jax.deprecated import renames
-from crossover_jax.leaves import PyTree, flatten, widened
+from crossover_jax.leaves import PyTree, flatten
 from crossover_jax.lowering import (
     Pieces,
     exchange_by_channels,
@@ -27,7 +26,8 @@ from crossover_jax.lowering import (
     static_channels,
     traced_channels,
 )
-from crossover_jax.packing import Leaves, map_packed, map_parts
+from crossover_jax.means import means, rounded_means
+from crossover_jax.packing import Leaves, map_packed, map_parts, map_to_pair
 from crossover_jax.steps import Step, after_each
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table, shuffle
@@ -54,6 +54,8 @@ class Mix:
     can_overlap: bool = True  # compiles without a conditional, which nothing can overlap
     stays: Callable[[PyTree, Step], PyTree] | None = None  # which elements stay at home at a step; None: none ever
     wires: tuple[str | None, ...] = ()  # dtypes of messages; None: that of the leaves
+    # In place of `function`: its result, and a mean of the tree that is the same on all workers, bit for bit.
+    with_mean: Callable[[PyTree, Step], tuple[PyTree, PyTree]] | None = None
 
     def __post_init__(self) -> None:
         if not isinstance(self.axis, Sequence | None):
@@ -65,7 +67,6 @@ class Mix:
         return self.function(tree, step)
 
 
-BUCKET_BYTES = 1 << 22  # of the leaves that `average` sends together
 AnyMix = Mix | Callable[[PyTree, Step], PyTree]
 
 
@@ -190,64 +191,36 @@ def _is_constant(table: Table) -> bool:
 
 
 @renames(where="leaves")
-def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = None) -> Mix:
+def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = None, wire: str | None = None) -> Mix:
     """Average over all workers, on two levels too, by all-reduce in float32 at least: x_i <- (1/n) Σ_j x_j.
 
     `leaves` chooses leaves by name; leaves that are not floating-point stay as they are. If a worker has several
     devices, each reduces its own part of every leaf, and `specs` says how leaves lie, as in `gossip`.
 
+    With a `wire`, as in `gossip`, messages are rounded twice: x_i <- x_i − Q(x_i) + Q((1/n) Σ_j Q(x_j)). For each value
+    one worker also takes n times the error of the outer Q, so the sum over workers is kept. That error grows with the
+    values: use `mix_relative`, which keeps them small. Raises `ValueError` for a wire on two levels at once.
+
     >>> x = jnp.arange(4.0)
     >>> jax.vmap(average(), in_axes=(0, None), axis_name="worker")(x, 0).tolist()
     [1.5, 1.5, 1.5, 1.5]
     """
+    check_wire(wire)
 
     def mix(tree: PyTree, _: Step) -> PyTree:
         for along in all_axes(axis):
             check_axis(along)
-            tree = map_parts(lambda names, parts, along=along: _means(parts, along), tree, along, leaves, specs)
+            tree = map_parts(lambda names, parts, along=along: means(parts, along), tree, along, leaves, specs)
         return tree
 
-    return Mix(mix, axis, leaves, specs)
+    def with_mean(tree: PyTree, _: Step) -> tuple[PyTree, PyTree]:
+        axes = all_axes(axis)
+        check_axis(along := axis_or_default(axes[0] if len(axes) == 1 else axes))
+        return map_to_pair(lambda parts: rounded_means(parts, along, Wire(wire)), tree, along, leaves, specs)
 
-
-def _means(parts: list[Array], axis: str) -> list[Array]:
-    """The mean of each part, several of a dtype together: on CPU hosts an all-reduce is 2 (n − 1) serial messages."""
-    means = list(parts)
-    for at in _buckets(parts, -1 if is_simulated(axis) else BUCKET_BYTES):
-        if len(at) == 1:
-            means[at[0]] = _mean(parts[at[0]], axis)
-            continue
-        packed = _mean(jnp.concatenate([parts[i].reshape(-1) for i in at]), axis)
-        for i, piece in zip(at, jnp.split(packed, np.cumsum([parts[i].size for i in at])[:-1]), strict=True):
-            means[i] = piece.reshape(parts[i].shape)
-    return means
-
-
-def _buckets(parts: list[Array], limit: int) -> list[list[int]]:
-    """Small buckets: in a single one the first part would wait for the last and could not overlap with the gradient."""
-    found: list[list[int]] = []
-    for i, part in enumerate(parts):
-        for at in reversed(found):
-            if parts[at[0]].dtype == part.dtype and sum(parts[j].nbytes for j in at) + part.nbytes <= limit:
-                at.append(i)
-                break
-        else:
-            found.append([i])
-    return found
-
-
-def _mean(leaf: Array, axis: str) -> Array:
-    wide = leaf.astype(widened(leaf.dtype))
-    if is_simulated(axis):
-        everyone = lax.all_gather(wide, axis)
-        # `pmean` computes the same sum, but XLA:CPU takes 8 times as long, because it adds number by number.
-        total = lax.platform_dependent(everyone, cpu=_add_in_turn, default=lambda x: x.sum(0))
-        return (total / lax.axis_size(axis)).astype(leaf.dtype)
-    return vary(lax.pmean(wide, axis).astype(leaf.dtype), axis)
-
-
-def _add_in_turn(x: Array) -> Array:
-    return lax.fori_loop(1, len(x), lambda i, total: total + x[i], x[0])
+    if wire is None:
+        return Mix(mix, axis, leaves, specs)
+    return Mix(lambda tree, step: with_mean(tree, step)[0], axis, leaves, specs, wires=(wire,), with_mean=with_mean)
 
 
 @renames(axis=None)
@@ -270,7 +243,8 @@ def every(k: int, mix: AnyMix) -> Mix:
     def stays(tree: PyTree, step: Step) -> PyTree:
         return jax.tree.map(lambda x: x | (step % k != k - 1), _at_home(mix, tree, step // k))
 
-    return mix if k == 1 else dataclasses.replace(mix, function=mix_sometimes, can_overlap=False, stays=stays)
+    seldom = dataclasses.replace(mix, function=mix_sometimes, can_overlap=False, stays=stays, with_mean=None)
+    return mix if k == 1 else seldom
 
 
 def repeat(k: int, mix: AnyMix) -> Mix:
@@ -294,7 +268,7 @@ def repeat(k: int, mix: AnyMix) -> Mix:
     def stays(tree: PyTree, step: Step) -> PyTree:
         return _all([_at_home(mix, tree, k * step + i) for i in range(k)])
 
-    return mix if k == 1 else dataclasses.replace(mix, function=mix_again, stays=mix.stays and stays)
+    return mix if k == 1 else dataclasses.replace(mix, function=mix_again, stays=mix.stays and stays, with_mean=None)
 
 
 def _at_home(mix: Mix, tree: PyTree, step: Step) -> PyTree:

@@ -65,6 +65,14 @@ def map_parts(function: OnParts, tree: PyTree, axis: str, leaves: Leaves, specs:
     return treedef.unflatten(values)
 
 
+def map_to_pair(function: Callable, tree: PyTree, axis: str, leaves: Leaves, specs: PyTree) -> tuple[PyTree, PyTree]:
+    """As `map_parts`, but `function(parts)` returns the parts of two trees, one after the other."""
+    moving_leaves(tree, leaves)  # its error has the names as the caller knows them
+    chosen = leaves and (lambda name: leaves(name.partition("/")[2]))
+    both = None if specs is None else (specs, specs)
+    return map_parts(lambda _, parts: function(parts[: len(parts) // 2]), (tree, tree), axis, chosen, both)
+
+
 def moving_leaves(tree: PyTree, leaves: Leaves) -> list[int]:
     """The numbers of the leaves that travel. Raises `ValueError` if `leaves` chooses none of a whole tree."""
     names, values, _ = flatten(tree)

@@ -97,7 +97,9 @@ def _sent(axis: str, n: int, eqn: Equation) -> float:
         return size * 2 * (n - 1) / n
     if name.startswith("all_gather"):
         return float(size * (n - 1))
-    raise ValueError(f"`wire_bytes` knows ppermute, psum, pmax, pmin and all_gather, got {name} over axis {axis!r}.")
+    if name == "all_to_all":
+        return size * (n - 1) / n
+    raise ValueError(f"`wire_bytes` does not know what {name} sends, which is called over axis {axis!r}.")
 
 
 def axes_of(params: dict[str, Any]) -> frozenset[str]:

@@ -26,7 +26,9 @@ ALLOWED = {  # which of our modules each part of the library may import
     "packing": {"axes", "cuts", "devices", "leaves"},
     "lowering": {"leaves", "topology", "wire"},
     "steps": {"axes", "leaves"},
-    "mixing": {"axes", "checks", "cuts", "deprecated", "leaves"} | {"lowering", "packing", "steps", "topology", "wire"},
+    "means": {"axes", "leaves", "wire"},
+    "mixing": {"axes", "checks", "cuts", "deprecated", "leaves"}
+    | {"lowering", "means", "packing", "steps", "topology", "wire"},
     "optimizers": {"guard", "leaves"},
     "algorithms": {"axes", "checks", "deprecated", "leaves", "mixing", "optimizers"},
     "push_sum": {"algorithms", "axes", "cuts", "deprecated", "leaves"}
@@ -128,7 +130,8 @@ def test_files_and_functions_hold_one_idea():
     # imports; 160 for errors that name a wrong argument; 100 for whole Equinox models; 140 for batches split by name,
     # Explicit axes, two levels and many processes; 140 for infinities, frozen layers, line searches, sums of gradients,
     # rematerialization, a part of the model at each step, and models of more than 2³¹ elements.
-    assert sum(lines.values()) - of_islands <= 5760
+    # 75 more are for an average with rounded messages.
+    assert sum(lines.values()) - of_islands <= 5835
 
 
 def test_private_names_of_jax_and_versions_are_in_no_room_but_axes():

@@ -110,6 +110,14 @@ def test_differences_to_a_reference_in_int4_hide_as_well():
     assert_hidden(compiled(cj.mix_relative(optax.sgd(0.1, momentum=0.9), mix, 50, overlap=True), SLICES), SLICES)
 
 
+def test_between_slices_only_the_second_half_of_a_rounded_average_is_beside_the_gradient():
+    """The guide says so. If a newer compiler hides both halves, change the guide."""
+    order = schedule(compiled(cj.mix_relative(optax.sgd(0.1), cj.average(wire="int4"), 50, overlap=True), SLICES))
+    matmuls = [i for i, op in enumerate(order) if op == "matmul"]
+    assert order[: matmuls[0]].count("recv") == 2 * LAYERS
+    assert order[: matmuls[0]].count("recv-done") == LAYERS
+
+
 def assert_hidden(text, slices):
     order = schedule(text)
     matmuls = [i for i, op in enumerate(order) if op == "matmul"]

@@ -167,3 +167,15 @@ def test_an_average_sends_each_part_once_whatever_the_sharding(inside):
     model = sum(4 * int(np.prod(shape)) for shape in SHAPES.values())
     ring = 2 * (WORKERS - 1) / WORKERS
     assert ring * model <= sum(row.bytes_per_worker for row in rows) <= ring * (model + 4 * 3 * len(SHAPES))
+
+
+@pytest.mark.parametrize("inside", INSIDE)
+def test_a_rounded_average_keeps_the_sum_whatever_the_sharding(inside):
+    mesh, specs, tree = mesh_of(), INSIDE[inside], random_tree()
+    every = {name: specs.get(name, P()) for name in SHAPES}
+    run, _ = lower(cj.average(specs=every, wire="int8", leaves=lambda name: name != "odd"), mesh, specs)
+    got = run(placed(tree, mesh, specs), jnp.int32(0))
+    np.testing.assert_array_equal(got.pop("odd"), tree["odd"])
+    for name, x in got.items():
+        np.testing.assert_allclose(np.sum(x, 0), tree[name].sum(0), atol=1e-5)
+        np.testing.assert_allclose(x, np.broadcast_to(tree[name].mean(0), x.shape), atol=0.05)

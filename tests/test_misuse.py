@@ -370,6 +370,7 @@ ALL = {
     "bfloat16": lambda: cj.crossover_sgd(SGD, WORKERS, wire="bfloat16"),
     "float16": lambda: cj.crossover_sgd(SGD, WORKERS, wire="float16"),
     "relative": lambda: cj.mix_relative(SGD, cj.crossover(WORKERS), 2),
+    "rounded average": lambda: cj.mix_relative(SGD, cj.average(wire="int4"), 2),
     "every": lambda: cj.mix_after(SGD, cj.every(2, cj.crossover(WORKERS))),
     "sgp": lambda: cj.sgp(SGD, WORKERS),
     "push-sum": lambda: cj.sgp(SGD, WORKERS, pool=cj.topology.pull(WORKERS, 3).transpose()),

@@ -9,7 +9,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax import lowering, mixing
+from crossover_jax import lowering, means
 from crossover_jax.mixing import is_channels
 from crossover_jax.traced import trace_worker, wire_bytes
 from tests.oracles import POOLS, has, mixed_by_matrices, pool_of
@@ -294,7 +294,7 @@ def test_leaves_of_an_average_travel_in_buckets_with_the_bits_that_each_has_alon
     tree |= {"half": jnp.asarray(tree["b"], jnp.bfloat16), "halves": jnp.asarray(tree["a"], jnp.bfloat16)}
     found = {}
     for bucket, messages in ((limit, 4), (-1, len(tree))):  # a; b, d and e; c; the halves
-        monkeypatch.setattr(mixing, "BUCKET_BYTES", bucket)
+        monkeypatch.setattr(means, "BUCKET_BYTES", bucket)
         found[bucket] = run(cj.average(), places(8)["mesh"], tree, 0)
         jaxpr = str(trace_worker(cj.average(), jax.tree.map(lambda x: x[0], tree), 0, axes={"worker": 8}))
         assert jaxpr.count("psum") == messages

@@ -113,6 +113,7 @@ STEPS = {
     "gradient through psum of a constant": lambda x: jax.grad(lambda t: lax.psum(t * x.sum(), AXIS))(1.0),
     "gradient through ppermute": lambda x: jax.grad(lambda x: (ring(x**2) * lax.axis_index(AXIS)).sum())(x),
     "gradient through all_gather": lambda x: jax.grad(lambda x: (lax.all_gather(x, AXIS) ** 3).sum())(x),
+    "rounded average": lambda x: cj.average(wire="int4")(x, 0),
     "average in a checkpoint": lambda x: jax.checkpoint(lambda x: cj.average()(x, 0))(x),
     "gossip in a scan": lambda x: lax.scan(lambda x, t: (cj.crossover(WORKERS)(x, t), None), x, jnp.arange(3))[0],
     "gossip in jit": lambda x: jax.jit(cj.crossover(WORKERS))(x, 1),

@@ -26,6 +26,7 @@ ALGORITHMS = {
     "with momentum": lambda o: cj.mix_with_momentum(o, cj.crossover(WORKERS)),
     "relative": lambda o: cj.mix_relative(o, cj.crossover(WORKERS), 3),
     "relative, overlap": lambda o: cj.mix_relative(o, cj.crossover(WORKERS), 3, overlap=True),
+    "rounded average": lambda o: cj.mix_relative(o, cj.average(wire="int4"), 3, overlap=True),
     "every": lambda o: cj.mix_after(o, cj.every(2, cj.crossover(WORKERS))),
     "sgp": lambda o: cj.sgp(o, WORKERS),
     "local sgd": lambda o: cj.local_sgd(o, 2),

@@ -165,5 +165,5 @@ def test_random_keys_python_numbers_and_none_are_arguments_and_results():
 
 
 def test_a_collective_of_unknown_cost_is_refused():
-    with pytest.raises(ValueError, match="knows ppermute, psum, pmax, pmin and all_gather, got all_to_all over axis"):
-        wire_bytes(lambda x: jax.lax.all_to_all(x, "worker", 0, 0), jnp.zeros(4), num_workers=4)
+    with pytest.raises(ValueError, match="does not know what reduce_scatter sends, which is called over axis"):
+        wire_bytes(lambda x: jax.lax.psum_scatter(x, "worker"), jnp.zeros(4), num_workers=4)

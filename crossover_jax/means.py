@@ -1,0 +1,86 @@
+"""How `average` computes the mean of all workers: by an all-reduce, or by its two halves with rounded messages."""
+
+from collections.abc import Callable
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+from jaxtyping import Array
+
+from crossover_jax.axes import is_simulated, vary
+from crossover_jax.leaves import widened
+from crossover_jax.wire import Wire
+
+BUCKET_BYTES = 1 << 22  # of the leaves that travel together
+
+
+def means(parts: list[Array], axis: str) -> list[Array]:
+    """The mean of each part, several of a dtype together: on CPU hosts an all-reduce is 2 (n − 1) serial messages."""
+    limit = -1 if is_simulated(axis) else BUCKET_BYTES
+    return [mean for (mean,) in _map_buckets(lambda x: (_mean(x, axis),), parts, limit)]
+
+
+def rounded_means(parts: list[Array], axis: str, wire: Wire) -> list[Array]:
+    """Each part after an exchange in `wire`, and behind all of them each part's rounded mean."""
+    # A simulation has the same buckets as a mesh, because they decide which values share a scale.
+    pairs = _map_buckets(lambda x: _rounded_mean(x, axis, wire), parts, BUCKET_BYTES)
+    return [mixed for mixed, _ in pairs] + [mean for _, mean in pairs]
+
+
+def _map_buckets(function: Callable[[Array], tuple], parts: list[Array], limit: int) -> list[tuple]:
+    """The results of `function` for each part, from one call for each bucket."""
+    found = {}
+    for at in _buckets(parts, limit):
+        if len(at) == 1:
+            found[at[0]] = function(parts[at[0]])
+            continue
+        ends = np.cumsum([parts[i].size for i in at])[:-1]
+        pieces = [jnp.split(y, ends) for y in function(jnp.concatenate([parts[i].reshape(-1) for i in at]))]
+        found |= {i: tuple(each[k].reshape(parts[i].shape) for each in pieces) for k, i in enumerate(at)}
+    return [found[i] for i in range(len(parts))]
+
+
+def _buckets(parts: list[Array], limit: int) -> list[list[int]]:
+    """Small buckets: in a single one the first part would wait for the last and could not overlap with the gradient."""
+    found: list[list[int]] = []
+    for i, part in enumerate(parts):
+        for at in reversed(found):
+            if parts[at[0]].dtype == part.dtype and sum(parts[j].nbytes for j in at) + part.nbytes <= limit:
+                at.append(i)
+                break
+        else:
+            found.append([i])
+    return found
+
+
+def _mean(leaf: Array, axis: str) -> Array:
+    wide = leaf.astype(widened(leaf.dtype))
+    if is_simulated(axis):
+        return (_add_rows(lax.all_gather(wide, axis)) / lax.axis_size(axis)).astype(leaf.dtype)
+    return vary(lax.pmean(wide, axis).astype(leaf.dtype), axis)
+
+
+def _add_rows(x: Array) -> Array:
+    """XLA:CPU takes 8 times as long for `sum`, or for a simulated `pmean`, because it adds number by number."""
+
+    def add_in_turn(x: Array) -> Array:
+        return lax.fori_loop(1, len(x), lambda i, total: total + x[i], x[0])
+
+    return lax.platform_dependent(x, cpu=add_in_turn, default=lambda x: x.sum(0))
+
+
+def _rounded_mean(leaf: Array, axis: str, wire: Wire) -> tuple[Array, ...]:
+    """Worker j gets row j of every worker's values and sends their mean to all. An all-reduce cannot add such bits."""
+    if not wire.is_narrower(leaf):
+        return (_mean(leaf, axis),) * 2
+    n, wide = lax.axis_size(axis), widened(leaf.dtype)
+    rows = jnp.pad(vary(leaf, axis).reshape(-1), (0, -leaf.size % n)).reshape(n, -1)
+    decode = jax.vmap(lambda message: wire.decode(message, rows[0]).astype(wide))
+    sent = jax.vmap(wire.encode)(rows)
+    exact = _add_rows(decode(lax.all_to_all(sent, axis, 0, 0)) / n)
+    mean = decode(lax.all_gather(wire.encode(exact.astype(leaf.dtype)), axis))
+    # The second rounding costs all n workers the same. The one that made it takes all of that, so the sum is kept.
+    is_own = (jnp.arange(n) == lax.axis_index(axis))[:, None]
+    mixed = rows.astype(wide) + (mean - decode(sent)) + jnp.where(is_own, n * (exact[None] - mean), 0)
+    return tuple(y.reshape(-1)[: leaf.size].reshape(leaf.shape).astype(leaf.dtype) for y in (mixed, mean))
