@@ -104,17 +104,13 @@ def test_the_page_that_chooses_has_its_figures_from_the_results():
     assert [figure for figure in figures if figure.strip() not in measured] == []
 
 
-RACES = {
-    form: race_results.Results(race_results.FORMS[form], race_results.PUBLISHED / ("" if form == "full" else form))
-    for form in ("full", "slowest", "strict", "attention")
-}
+RACE = race_results.Results(race_results.FORMS["full"], race_results.PUBLISHED)
 
 
-@pytest.mark.parametrize("form", RACES)
-def test_the_tables_of_the_race_are_made_from_its_rows(form):
+def test_the_tables_of_the_race_are_made_from_its_rows():
     page = (ROOT / "docs" / "performance.md").read_text().splitlines()
-    made = [line for line in RACES[form].as_text().splitlines() if line and "---" not in line]
-    assert len(made) > (10 if form == "attention" else 20)  # that form has only three contenders
+    made = [line for line in RACE.as_text().splitlines() if line and "---" not in line]
+    assert len(made) > 20
     assert [line for line in made if line not in page] == []
 
 
@@ -123,16 +119,16 @@ def test_the_tables_of_larger_models_are_made_from_their_rows():
 
 
 def test_the_conclusions_of_the_race_are_those_of_its_rows():
-    def median(contender, link, slowness=1.0, form="full"):
-        return statistics.median(RACES[form].seconds_to_level("images", contender, link, 0.05, slowness))
+    def median(contender, link, slowness=1.0):
+        return statistics.median(RACE.seconds_to_level("images", contender, link, 0.05, slowness))
 
-    def islands(link, form):
-        seconds = statistics.median(float(row["seconds"]) for row in RACES[form].rows("islands", link=link))
-        return seconds / median("ddp", link, 5.0, form)
+    def islands(link):
+        seconds = statistics.median(float(row["seconds"]) for row in RACE.rows("islands", link=link))
+        return seconds / median("ddp", link, 5.0)
 
     diloco = min(median(f"diloco/{every}", "5mbit") for every in (16, 64))
-    ours = median("streamed/4/int4/during", "5mbit")
-    expected = ours / diloco, islands("50mbit", "full"), islands("5mbit", "slowest")
+    ours = median(race_results.AHEAD, "5mbit")
+    expected = ours / diloco, islands("50mbit"), islands("5mbit")
     page = (ROOT / "docs" / "results.md").read_text()
     assert re.findall(r"([\d.]+) of its time \| \[race\]", page) == [f"{ratio:.2f}" for ratio in expected]
 

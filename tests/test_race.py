@@ -76,7 +76,10 @@ def test_all_reduce_is_momentum_on_one_big_batch(text):
 
 @pytest.mark.parametrize(
     "text",
-    ["rows/during", "streamed/4/during", race.RELATIVE, race.AHEAD, "outer/4/rows/during", "outer/4/int8/during"],
+    [
+        *("rows/during", "streamed/4/during", race.RELATIVE, race.AHEAD, race.AVERAGE),
+        *("outer/4/rows/during", "outer/4/int8/during"),
+    ],
 )
 def test_an_exchange_in_a_program_of_its_own_is_that_of_the_algorithm(text):
     """Eleven steps match the library's algorithm, which is one program."""
@@ -99,7 +102,7 @@ def test_an_exchange_in_a_program_of_its_own_is_that_of_the_algorithm(text):
     assert np.ptp(made.vectors(), 0).max() > 1e-4  # not every worker heard from all others
 
 
-@pytest.mark.parametrize(("name", "text"), [("images", race.SMALL), ("images", race.AHEAD), ("text", race.ATTENTION)])
+@pytest.mark.parametrize(("name", "text"), [("images", race.AHEAD), ("images", race.AVERAGE), ("text", race.AVERAGE)])
 def test_a_contender_trains_on_a_mesh_as_in_its_simulation(name, text):
     """The race counts steps in a simulation, and times them on a mesh."""
     task, n = SMALL[name]._replace(batch=64, steps=20), 8
@@ -144,10 +147,7 @@ def heard(text, task, step):
 @pytest.mark.parametrize("step", [0, 1])
 def test_chosen_leaves_hear_more_workers_in_a_step_than_the_others(step):
     always = {name: {2} for name in ("layer0/bias", "layer1/kernel", "layer1/bias")}
-    for text in (race.SMALL, race.AHEAD):
-        assert heard(text, SMALL["images"], step) == {"layer0/kernel": {1, 2}, **always}
-    twice = {f"layer{i}/{name}": {4} for i in range(2) for name in ("query", "key", "value", "out")}
-    assert heard(race.ATTENTION, SMALL["text"], step) == {name: {2} for name in tasks.shapes(SMALL["text"])} | twice
+    assert heard(race.AHEAD, SMALL["images"], step) == {"layer0/kernel": {1, 2}, **always}
 
 
 def test_a_step_without_a_wait_still_waits_for_the_one_before():
@@ -217,25 +217,27 @@ def test_of_two_equally_good_learning_rates_the_higher_one_is_taken(tmp_path):
     assert made.best_rate("images", "sgp") == 0.05
 
 
-def test_ours_and_peers_are_timed_by_turns_and_the_median_counts(tmp_path, monkeypatch):
-    made = Race(race.FORMS["slowest"]._replace(contenders=("sgp", "ddp")), tmp_path, tmp_path)
-    jobs, seconds = [], iter([1.0, 10.0, 9.0, 90.0, 2.0, 20.0])
+def test_close_contenders_are_timed_by_turns_and_the_median_counts(tmp_path, monkeypatch):
+    form = race.Form(8, ("images",), ("sgp", "rows", "ddp"), ("5mbit",), (0.05,), 1, close={"images": ("sgp", "ddp")})
+    made, jobs = Race(form, tmp_path, tmp_path), []
+    seconds = {"sgp": iter([1.0, 9.0, 2.0]), "ddp": iter([10.0, 90.0, 20.0])}
 
     def run(link, contenders, **job):
         jobs.append(contenders)
-        return [{"seconds": [[next(seconds)]] * 2, "frames": [[0]] * 2}]
+        each = [[next(seconds[c]) if c in seconds else 0.5] for c in contenders]
+        return [{"seconds": each, "frames": [[0]] * len(each)}]
 
     monkeypatch.setattr(made, "run", run)
     made.measure_seconds("images")
     made.measure_seconds("images")  # nothing is left to do
-    assert jobs == 3 * [["alone", "sgp"], ["local", "ddp"]]
+    assert jobs == [["alone", "sgp", "rows", *2 * ["alone", "sgp"]], 3 * ["local", "ddp"]]
     assert [made.step_seconds("images", c, "5mbit", 0.05) for c in ("sgp", "ddp")] == [2.0, 20.0]
 
 
-@pytest.mark.parametrize(("form", "burst"), [("slowest", 65_536), ("strict", 6_250)])
-def test_a_strict_link_passes_only_ten_milliseconds_of_traffic_at_once(form, burst, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("link", "burst"), [("5mbit", 6_250), ("200mbit", 250_000)])
+def test_a_link_passes_only_ten_milliseconds_of_traffic_at_once(link, burst, tmp_path, monkeypatch):
     monkeypatch.setattr("benchmarks.network.hosts.run", lambda commands, burst, **_: [str(burst)])
-    assert Race(race.FORMS[form], tmp_path, tmp_path).run("5mbit") == [burst]
+    assert Race(race.FORMS["full"], tmp_path, tmp_path).run(link) == [burst]
 
 
 @pytest.mark.parametrize("is_relative", [False, True])
@@ -305,14 +307,13 @@ def test_a_step_is_predicted_by_the_bytes_that_it_sends(compute):
         "streamed/4/during",
         "streamed/4/int4/during",
         race.RELATIVE,
-        race.SMALL,
         race.AHEAD,
-        race.ATTENTION,
+        race.AVERAGE,
         "outer/16/rows",
         "outer/16/int8/3",
         "outer/8/int8/during",
     ):
-        task = tasks.TASKS["text" if text == race.ATTENTION else "images"]
+        task = tasks.TASKS["images"]
         transfer = race.HEADERS * 8 * bytes_sent(text, task, n) / 5e6
         transfer *= {"sgp": 4 / 3, "crossover": 8 / 7}.get(text, 1)  # one of 3 or 7 shifts is a swap, and counts twice
         expected = max(compute, transfer) if "during" in text else compute + transfer

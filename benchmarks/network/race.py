@@ -42,10 +42,11 @@ from benchmarks.network.contenders.tasks import Task, is_peer, period_of
 from benchmarks.network.hosts import bits_per_second
 from benchmarks.network.race_results import (
     BASES,
+    CLOSE_SEEDS,
+    CLOSE_TURNS,
     COLUMNS,
     FIRST_SEED,
     FORMS,
-    ISLAND_SEEDS,
     ON_A_MESH,
     Form,
     Results,
@@ -86,7 +87,8 @@ def main(argv: Sequence[str]) -> None:
     for name, kind in (("tasks", str), ("contenders", str), ("links", str), ("waits", float)):
         if text := getattr(args, name):
             form = form._replace(**{name: tuple(map(kind, text.split(",")))})
-    form = form._replace(seeds=args.seeds or form.seeds, of_text=() if args.contenders else form.of_text)
+    form = form._replace(of_text=() if args.contenders else form.of_text)
+    form = form._replace(seeds=args.seeds, close={}) if args.seeds else form
     race = Race(form, args.out, args.folder)
     if args.table:
         print(race.as_text())
@@ -136,7 +138,8 @@ class Race(Results):
         job = {"hosts": self.form.hosts, "folder": str(self.folder), "changed": self.form.changed or {}, **job}
         program = [sys.executable, "-m", "benchmarks.network.contenders.host"]
         commands = [[*program, json.dumps(job), "--host", str(i)] for i in range(self.form.hosts)]
-        burst = max(self.form.burst, int(hosts.BURST_S * bits_per_second(link) / 8)) if link else hosts.BURST
+        # Not the 64 kB of other benchmarks: at 5 Mbit/s they would let a whole step's messages pass in no time.
+        burst = int(hosts.BURST_S * bits_per_second(link) / 8) if link else hosts.BURST
         outputs = hosts.run(commands, rate=link, burst=burst, tcp=tcp, env={**ENV, **(env or {})}, timeout=3600)
         return [json.loads(text.splitlines()[-1]) for text in outputs]
 
@@ -163,7 +166,9 @@ class Race(Results):
         for contender in dict.fromkeys(map(self.as_trained, self.contenders(name))):
             if self.form.tunes:
                 self._tune(name, contender, list(task.rates))
-            final = [(seed, self.best_rate(name, contender)) for seed in self.seeds]
+            more = CLOSE_SEEDS if contender in self.form.close.get(name, ()) else 0
+            seeds = range(FIRST_SEED, FIRST_SEED + max(more, self.form.seeds))
+            final = [(seed, self.best_rate(name, contender)) for seed in seeds]
             self._train(name, contender, "test", final)
 
     def _tune(self, name: str, contender: str, rates: list[float]) -> None:
@@ -246,39 +251,29 @@ class Race(Results):
     def measure_seconds(self, name: str) -> None:
         timed = [c for c in self.contenders(name) if c not in self.form.untimed]
         waits = self.form.waits[:1] if name == "text" else self.form.waits
-        for turn, link, of_peers in itertools.product(range(self.form.turns), self.form.links, (False, True)):
-            names = [c for c in timed if is_peer(c) == of_peers]
-            self._time(name, link, [BASES[of_peers], *names] if names else [], waits, turn=turn)
+        close = [c for c in timed if c in self.form.close.get(name, ())]
+        for wait, link, of_peers in itertools.product(waits, self.form.links, (False, True)):
+            turns = [timed, *[close] * (CLOSE_TURNS - 1)] if wait == waits[0] else [timed]
+            sides = ([c for c in turn if is_peer(c) == of_peers] for turn in turns)
+            self._time(name, link, [c for side in sides if side for c in (BASES[of_peers], *side)], wait)
 
-    def _time(
-        self, name: str, link: str, names: list[str], waits: Sequence[float], slowness: float = 1.0, turn: int = 0
-    ) -> None:
-        """One job for all that lack this turn's row; a first phase of DDP is not timed, but takes DDP's seconds."""
-        same = {"task": name, "link": link, "slowness": slowness}
-        missing = [
-            c
-            for c in map(without_warmup, names)
-            if any(len(self.rows("seconds", contender=c, wait=w, **same)) <= turn for w in waits)
-        ]
+    def _time(self, name: str, link: str, names: list[str], wait: float, slowness: float = 1.0) -> None:
+        """One job for all missing rows, one for each time that a name is given. A first phase of DDP is not timed."""
+        same = {"task": name, "link": link, "wait": wait, "slowness": slowness}
+        names = [without_warmup(c) for c in names]
+        done = {c: len(self.rows("seconds", contender=c, **same)) for c in names}
+        missing = [c for i, c in enumerate(names) if names[:i].count(c) >= done[c]]
         if not missing:
             return
-        counts = [self.count(self.task(name), c, link, max(waits) * slowness) for c in missing]
-        job = {
-            "kind": "time",
-            "task": name,
-            "contenders": missing,
-            "waits": waits,
-            "slow_host": 0,
-            "slowness": slowness,
-        }
+        counts = [self.count(self.task(name), c, link, wait * slowness) for c in missing]
+        job = {"kind": "time", "task": name, "contenders": missing, "waits": [wait]}
         job |= {"periods": [(period_of(c), count) for c, count in zip(missing, counts, strict=True)]}
-        outputs = self.run(link, **job)
+        outputs = self.run(link, **job, slow_host=0, slowness=slowness)
         for i, contender in enumerate(missing):
-            for j, wait in enumerate(waits):
-                seconds = max(host["seconds"][i][j] for host in outputs)
-                frames = statistics.mean(host["frames"][i][j] for host in outputs)
-                values = {"contender": contender, "wait": wait, "count": counts[i], "step_s": f"{seconds:.5f}"}
-                self.add("seconds", **same, **values, frame_bytes=round(frames))
+            seconds = max(host["seconds"][i][0] for host in outputs)
+            frames = statistics.mean(host["frames"][i][0] for host in outputs)
+            values = {"contender": contender, "count": counts[i], "step_s": f"{seconds:.5f}"}
+            self.add("seconds", **same, **values, frame_bytes=round(frames))
 
     def count(self, task: Task, contender: str, link: str, wait: float) -> int:
         """Steps to time, in whole periods: ten seconds' worth, at least eight if half a minute allows, at most 96."""
@@ -312,8 +307,8 @@ class Race(Results):
         slowness = self.form.slowness
         for contender, link, wait in self.form.islands if name == "images" else ():
             if "ddp" in self.form.contenders:
-                self._time(name, link, [BASES[True], "ddp"], [wait], slowness)
-            for seed in self.seeds[:ISLAND_SEEDS]:
+                self._time(name, link, [BASES[True], "ddp"], wait, slowness)
+            for seed in self.seeds:
                 same = {"task": name, "contender": contender, "link": link, "wait": wait, "seed": seed}
                 same |= {"slowness": slowness}
                 if self.rows("islands", **same):

@@ -4,12 +4,12 @@ import itertools
 import math
 import pathlib
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from benchmarks.network.contenders import tasks
 from benchmarks.network.contenders.tasks import TASKS, Task, is_peer, period_of
-from benchmarks.network.hosts import BURST, bits_per_second
+from benchmarks.network.hosts import bits_per_second
 from crossover_jax import plan
 from experiments import csv_rows
 
@@ -22,21 +22,24 @@ HEADERS = 1.05  # ratio of frame bytes to message bytes: docs/performance.md
 LATENCY = 1e-4  # seconds that a message takes between two idle hosts of `hosts.py`
 GAP = 1e-4  # seconds per message and host, on two cores: from an all-reduce of 3 kB with the race's scheduler
 FIRST_SEED = 7  # of runs on test examples; earlier seeds were seen while settings were chosen
-ISLAND_SEEDS = 3  # at most: each is a run end to end
+CLOSE_SEEDS, CLOSE_TURNS = 9, 3  # of contenders whose times are close to a goal; of the turns the median counts
+RELATIVE, AHEAD = "streamed/4/int4/relative/during", "streamed/4/int4/relative/small/ahead/during"
+AVERAGE = "average/int4/relative/during"
 STREAMED = ("streamed/4/during", "streamed/4/int4/during")
-OURS = ("allreduce", "sgp", "crossover", "rows/during", "int8/during", "int8/3", *STREAMED, "outer/16/int8")
+GOSSIP = ("sgp", "crossover", "rows/during", "int8/during", "int8/3", *STREAMED, RELATIVE, AHEAD, "outer/16/int8")
+OURS, POWER = ("allreduce", AVERAGE, *GOSSIP), ("power/4/2", "power/2/2")
 DECENT, LOCAL = ("decent/complete", "decent/one-peer-exp"), ("post_local/4/100", "post_local/16/0", "post_local/64/0")
 DILOCO, TORCHFT = ("diloco/4", "diloco/16", "diloco/64"), ("torchft/16", "torchft/64")
 OTHER_DILOCO, ACCUM = ("diloco/64/0.5", "torchft/64/32"), "decent/one-peer-exp/accum"
-THEIRS = ("ddp", "ddp/fp16", "power/4/2", *DECENT, *LOCAL, *DILOCO, "diloco/16/0.5", *TORCHFT, *OTHER_DILOCO)
+THEIRS = ("ddp", "ddp/fp16", *POWER, *DECENT, *LOCAL, *DILOCO, "diloco/16/0.5", *TORCHFT, *OTHER_DILOCO)
 SLOWER = ("post_local/64/0", "diloco/4", *OTHER_DILOCO, ACCUM)  # not timed: other settings do better
 MAIN = ("allreduce", "int8/during", "ddp", "power/4/2", "decent/one-peer-exp", "diloco/16", "diloco/64")
-OF_TEXT = (*MAIN, *STREAMED, "ddp/fp16", "diloco/16/0.5", ACCUM)
-SHORT = (*MAIN, "streamed/4/int4/during", "rows/during", "post_local/4/100")
-RELATIVE = "streamed/4/int4/relative/during"
-SMALL, ATTENTION = "streamed/4/int4/relative/small/during", "int8/attention/during"
-AHEAD = "streamed/4/int4/relative/small/ahead/during"
-SLOWEST = ("allreduce", "streamed/4/int4/during", RELATIVE, SMALL, AHEAD, "ddp", "power/4/2", "power/2/2", "diloco/64")
+OF_TEXT = (*MAIN, AVERAGE, *STREAMED, "ddp/fp16", "diloco/16/0.5", ACCUM)
+SHORT = (*MAIN, AVERAGE, AHEAD, "rows/during", "power/2/2", "post_local/4/100")
+CLOSE = {
+    "images": ("allreduce", "int8/during", STREAMED[1], RELATIVE, AHEAD, AVERAGE, *POWER, "diloco/64"),
+    "text": ("allreduce", "int8/during", AVERAGE),
+}
 SHOWN = {  # contenders, as pages and pictures call them
     "alone": "no exchange, JAX",
     "local": "no exchange, PyTorch",
@@ -53,9 +56,8 @@ SHOWN = {  # contenders, as pages and pictures call them
     "streamed/4/during": "ours, a quarter in int8, during",
     "streamed/4/int4/during": "ours, a quarter in int4, during",
     RELATIVE: "ours, a quarter in int4, relative, during",
-    SMALL: "ours, a quarter, relative, small leaves",
     AHEAD: "ours, a quarter, relative, small leaves, ahead",
-    ATTENTION: "ours, gossip in int8, attention twice, during",
+    AVERAGE: "ours, average in int4, during",
     "islands/1": "in int8",
     "islands/1/int4/relative": "in int4, relative",
     "outer/4/rows": "ours, outer steps every 4, float32",
@@ -97,8 +99,7 @@ class Form(NamedTuple):
     of_text: tuple[str, ...] = ()  # contenders of the text task, if fewer; timed with the first wait only
     untimed: tuple[str, ...] = ()
     tunes: bool = True  # learning rates; otherwise they come from the published rows
-    turns: int = 1  # times that each step is timed, by turns with all others; the median counts
-    burst: int = BURST  # bytes that an idle link passes at once, if that is more than 10 ms of its traffic
+    close: Mapping[str, tuple[str, ...]] = {}  # by task, contenders with more seeds, and more turns at the first wait
 
 
 LINKS = ("5mbit", "50mbit", "200mbit")
@@ -106,11 +107,11 @@ WHOLE_CELLS = (
     ("int8/during", "50mbit", 0.05),
     ("rows/during", "200mbit", 0.05),
     ("streamed/4/during", "5mbit", 0.05),
-    ("streamed/4/int4/during", "5mbit", 0.05),
-    ("post_local/16/0", "50mbit", 0.05),
+    (AHEAD, "5mbit", 0.05),
+    (AVERAGE, "50mbit", 0.05),
     ("decent/one-peer-exp", "50mbit", 0.05),
 )
-SLOW_CELLS = (("islands/1", "5mbit", 0.05), ("islands/1", "50mbit", 0.05))
+SLOW_CELLS = (("islands/1/int4/relative", "5mbit", 0.05), ("islands/1", "50mbit", 0.05))
 TINY = {"steps": 40, "level": 0.3, "held_out_level": 0.3, "rates": (0.1,)}
 FORMS = {
     "tiny": Form(
@@ -147,39 +148,7 @@ FORMS = {
         islands=SLOW_CELLS,
         of_text=OF_TEXT,
         untimed=SLOWER,
-    ),
-    "slowest": Form(
-        hosts=8,
-        tasks=("images",),
-        contenders=SLOWEST,
-        links=LINKS[:1],
-        waits=(0.05,),
-        seeds=9,
-        whole=((AHEAD, "5mbit", 0.05),),
-        islands=(("islands/1/int4/relative", "5mbit", 0.05),),
-        turns=3,
-    ),
-    "strict": Form(
-        hosts=8,
-        tasks=("images",),
-        contenders=("allreduce", AHEAD, "ddp", "power/4/2", "power/2/2", "diloco/64"),
-        links=LINKS[:1],
-        waits=(0.05,),
-        seeds=9,
-        whole=((AHEAD, "5mbit", 0.05),),
-        untimed=("allreduce",),
-        turns=3,
-        burst=0,
-    ),
-    "attention": Form(
-        hosts=8,
-        tasks=("text",),
-        contenders=("allreduce", "int8/during", ATTENTION),
-        links=("50mbit",),
-        waits=(0.05,),
-        seeds=9,
-        untimed=("allreduce",),
-        turns=3,
+        close=CLOSE,
     ),
 }
 PUBLISHED = pathlib.Path(__file__).parent / "results"
@@ -417,9 +386,8 @@ def predict(contender: str, task: Task, n: int, link: str, compute: float) -> fl
         each = plan.ALL_BYTES["int4" if "int4" in options else "int8"]
         small = tasks.num_params(task, tasks.is_small) if "small" in options else 0
         exchange = plan.gossip_seconds(each * (model / 4 - small) / int(options[0]) + plan.BYTES["int8"] * small, on)
-    elif "attention" in options:
-        sizes = tasks.num_params(task), tasks.num_params(task, tasks.is_attention)
-        exchange = sum(plan.gossip_seconds(plan.BYTES["int8"] * size, on) for size in sizes)
+    elif name == "average":
+        exchange = plan.allreduce_seconds(plan.ALL_BYTES["int4"] * model / 4, n, on)
     elif "int8" in (name, *options):
         exchange = plan.gossip_seconds(plan.BYTES["int8"] * model / 4, on, rounds=3 if "3" in options else 1)
     else:

@@ -6,6 +6,7 @@
 {"kind": "time", "contenders": ["ddp", ...], "waits": [0.05, ...], ...}: seconds and bytes of their steps
 """
 
+import functools
 import json
 import os
 import pathlib
@@ -121,7 +122,7 @@ def time_steps(
 
     The clock starts and stops in the middle of a run, because a message may hide behind the next step.
     """
-    seconds, frames = [], []
+    seconds, frames, make = [], [], functools.cache(make)  # a contender that has several turns compiles once
     for text, (period, count) in zip(job["contenders"], job["periods"], strict=True):
         contender = make(text)
         contender.begin(0, 0.0)

@@ -6,8 +6,8 @@
 rounds. `during` uses `mix_during`. `streamed/H` sends one H-th of the model per step, in int8. `outer/H/…` uses such an
 exchange after every H steps, or beside them with `during`, and SGD with Nesterov's momentum, η 0.7, μ 0.5.
 `whole` sends the whole model to one peer. `streamed/H/int4` sends int4. `plain` is `pmean` and optax alone.
-`relative` sends differences to the first parameters, by `mix_relative`. Some leaves may travel more often than the
-rest: with `small`, a streamed perceptron's small leaves at every step; with `attention`, a decoder's attention twice.
+`relative` sends differences to the first parameters, by `mix_relative`; with `average/int4`, to the latest average.
+With `small`, a streamed perceptron's small leaves travel at every step.
 `ahead` mixes the parameters of 2.5 steps later, as the last update predicts them, along shifts in a fixed order.
 """
 
@@ -43,6 +43,8 @@ def mix_of(text: str, n: int) -> cj.Mix:
     name, *options = text.split("/")
     if name == "crossover":
         return cj.crossover(n)
+    if name == "average":
+        return cj.average(wire=options[0])
     shifts = n - 1 - (n % 2 == 0)  # without n / 2, a swap: on Gloo a swap takes twice as long
     rounds = max((p for p in range(1, shifts + 1) if SEGMENTS % p == 0), default=1)
     pool = topology.latin(n, rounds, swaps=n == 2)
@@ -56,9 +58,6 @@ def mix_of(text: str, n: int) -> cj.Mix:
             return cj.crossover(n, **order, wire=wire, in_flight=1)
         large = cj.crossover(n, **order, wire=wire, in_flight=1, leaves=lambda leaf: not tasks.is_small(leaf))
         return cj.chain(large, cj.crossover(n, **_in_order(n, [1, 3]), wire="int8", leaves=tasks.is_small))
-    if "attention" in options:  # an odd shift and then the shift by 2 average four different workers
-        again = cj.crossover(n, **_in_order(n, [2]), wire=wire, leaves=tasks.is_attention)
-        return cj.chain(cj.crossover(n, **_in_order(n, [1, 3]), wire=wire), again)
     mix = cj.crossover(n, pool=pool, cut=cj.by_rows(SEGMENTS), wire=wire, in_flight=1)
     return cj.repeat(3, mix) if "3" in options else mix
 
@@ -192,15 +191,16 @@ class Contender:
     def __init__(self, text: str, task: Task, n: int, workers: Any):
         self.text, self.task, self.n, self.workers = text, task, n, workers
         # On CPUs an exchange waits for its program's products, so it is a separate program here, as in scaling.py.
-        self.every, self.exchange = tasks.period_of(text), None
+        self.every, self.exchange, own = tasks.period_of(text), None, None
         if text.endswith("/during"):
             own = mix_of(text if self.every == 1 else text.split("/", 2)[2], n)
-            exchange = (lambda pair, t: own(optax.tree.sub(*pair), t)) if "/relative" in text else own
+            send = own.with_mean or own
+            exchange = (lambda pair, t: send(optax.tree.sub(*pair), t)) if "/relative" in text else send
             self.exchange = cj.per_worker(exchange, workers, replicated=(1,), donate=False)
 
         def update(state, mixed, batch, t, rate):
             params, inner = state
-            came = (lambda x, step: x if mixed is None else mixed) if self.exchange else None
+            came = own and cj.Mix(lambda x, _: mixed or x, with_mean=own.with_mean and (lambda x, _: mixed))
             algorithm = algorithm_of(text, make_optimizer(task, rate), n, came)
             return algorithm.update(gradients(algorithm.model(params, inner), batch, task), inner, params, t)
 

@@ -121,8 +121,8 @@ def as_params(vector: np.ndarray, task: Task) -> dict[str, np.ndarray]:
 
 def num_params(task: Task, leaves: Callable[[str], bool] = lambda name: True) -> int:
     """
-    >>> num_params(TASKS["images"], is_small), num_params(TASKS["text"], is_attention)
-    (2826, 32768)
+    >>> num_params(TASKS["images"], is_small)
+    2826
     """
     return sum(math.prod(shape) for name, shape in shapes(task).items() if leaves(name))
 
@@ -130,10 +130,6 @@ def num_params(task: Task, leaves: Callable[[str], bool] = lambda name: True) ->
 def is_small(name: str) -> bool:
     """Of the perceptron's leaves, the biases and the output layer."""
     return name != "layer0/kernel"
-
-
-def is_attention(name: str) -> bool:
-    return name.endswith(("/query", "/key", "/value", "/out"))
 
 
 class Examples(NamedTuple):
