@@ -56,7 +56,7 @@ SHOWN = {  # contenders, as pages and pictures call them
     "streamed/4/during": "ours, a quarter in int8, during",
     "streamed/4/int4/during": "ours, a quarter in int4, during",
     RELATIVE: "ours, a quarter in int4, relative, during",
-    AHEAD: "ours, a quarter, relative, small leaves, ahead",
+    AHEAD: "ours, a quarter in int4, ahead",
     AVERAGE: "ours, average in int4, during",
     "islands/1": "in int8",
     "islands/1/int4/relative": "in int4, relative",
