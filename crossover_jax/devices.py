@@ -28,14 +28,17 @@ def has_inner_axes(axis: str) -> bool:
     return bool(inner_axes(axis)) and AxisType.Explicit not in jax.sharding.get_abstract_mesh().axis_types
 
 
-def on_parts(function: OnParts, leaves: list[jax.Array], specs: Sequence[P | None], axis: str, *replicated: Any):
+def on_parts(
+    function: OnParts, leaves: list[jax.Array], specs: Sequence[P | None], axis: str, replicated: tuple, results: int
+) -> list[jax.Array]:
     """Call `function(parts, *replicated)` on each device with its part of each leaf; returns leaves laid out as before.
 
     Inside the `shard_map` over `axis`, a nested one takes the inner axes too. Leaves whose spec names all of them enter
     as they lie. Leaves that are whole on every device enter flat, 1/n per device, and are gathered in the worker
     afterwards. Others are split further. Without inner axes, and under `vmap`, the leaves are the parts.
 
-    `specs` are over inner axes; None means as the type says (Explicit axes), or whole on every device.
+    `specs` are over inner axes; None means as the type says (Explicit axes), or whole on every device. `function`
+    returns `results` times as many parts as it gets.
     """
     mesh, inner = jax.sharding.get_abstract_mesh(), inner_axes(axis)
     if not inner:
@@ -43,6 +46,9 @@ def on_parts(function: OnParts, leaves: list[jax.Array], specs: Sequence[P | Non
     own = [jax.typeof(x).sharding.spec if spec is None else spec for x, spec in zip(leaves, specs, strict=True)]
     split = [_split_spec(leaf.shape, spec, inner) for leaf, spec in zip(leaves, own, strict=True)]
     parts = [_enter(leaf, o, s, inner, mesh) for leaf, o, s in zip(leaves, own, split, strict=True)]
+    every = P(tuple(inner))
+    in_specs = ([every if s is None else s for s in split], *[P()] * len(replicated))
+    leaves, own, split = results * leaves, results * own, results * split
     lying = {i: s for i, s in enumerate(split) if s is not None}
     flat: dict[Any, list[int]] = {}  # by dtype
     for i, leaf in enumerate(leaves):
@@ -56,8 +62,6 @@ def on_parts(function: OnParts, leaves: list[jax.Array], specs: Sequence[P | Non
         # A TPU gathers only multiples of 1024 elements. Other parts it reduces, at twice the bytes.
         return {i: parts[i] for i in lying}, [jnp.pad(x, (0, -x.size % 1024)) for x in packed]
 
-    every = P(tuple(inner))
-    in_specs = ([every if s is None else s for s in split], *[P()] * len(replicated))
     out_specs = (lying, [every] * len(flat))
     # Check types only if the outer `shard_map` does: otherwise the values that this one closes over have none.
     parts, packed = jax.shard_map(

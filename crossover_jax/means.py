@@ -77,10 +77,10 @@ def _rounded_mean(leaf: Array, axis: str, wire: Wire) -> tuple[Array, ...]:
     n, wide = lax.axis_size(axis), widened(leaf.dtype)
     rows = jnp.pad(vary(leaf, axis).reshape(-1), (0, -leaf.size % n)).reshape(n, -1)
     decode = jax.vmap(lambda message: wire.decode(message, rows[0]).astype(wide))
-    sent = jax.vmap(wire.encode)(rows)
+    sent = lax.optimization_barrier(jax.vmap(wire.encode)(rows))  # or XLA:CPU encodes again for `decode(sent)`
     exact = _add_rows(decode(lax.all_to_all(sent, axis, 0, 0)) / n)
     mean = decode(lax.all_gather(wire.encode(exact.astype(leaf.dtype)), axis))
     # The second rounding costs all n workers the same. The one that made it takes all of that, so the sum is kept.
-    is_own = (jnp.arange(n) == lax.axis_index(axis))[:, None]
-    mixed = rows.astype(wide) + (mean - decode(sent)) + jnp.where(is_own, n * (exact[None] - mean), 0)
+    mixed, me = rows.astype(wide) + (mean - decode(sent)), lax.axis_index(axis)
+    mixed = mixed.at[me].add(n * (exact - mean[me]))
     return tuple(y.reshape(-1)[: leaf.size].reshape(leaf.shape).astype(leaf.dtype) for y in (mixed, mean))

@@ -27,7 +27,7 @@ from crossover_jax.lowering import (
     traced_channels,
 )
 from crossover_jax.means import means, rounded_means
-from crossover_jax.packing import Leaves, map_packed, map_parts, map_to_pair
+from crossover_jax.packing import Leaves, map_packed, map_parts
 from crossover_jax.steps import Step, after_each
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table, shuffle
@@ -210,13 +210,13 @@ def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = 
     def mix(tree: PyTree, _: Step) -> PyTree:
         for along in all_axes(axis):
             check_axis(along)
-            tree = map_parts(lambda names, parts, along=along: means(parts, along), tree, along, leaves, specs)
+            (tree,) = map_parts(lambda names, parts, along=along: means(parts, along), tree, along, leaves, specs)
         return tree
 
     def with_mean(tree: PyTree, _: Step) -> tuple[PyTree, PyTree]:
         axes = all_axes(axis)
         check_axis(along := axis_or_default(axes[0] if len(axes) == 1 else axes))
-        return map_to_pair(lambda parts: rounded_means(parts, along, Wire(wire)), tree, along, leaves, specs)
+        return map_parts(lambda _, x: rounded_means(x, along, Wire(wire)), tree, along, leaves, specs, results=2)
 
     if wire is None:
         return Mix(mix, axis, leaves, specs)

@@ -1,5 +1,6 @@
 """From a tree to what an exchange sees: the leaves that travel, each device's part of them, packed as the cut says."""
 
+import itertools
 from collections.abc import Callable
 from functools import partial
 
@@ -36,7 +37,7 @@ def map_packed(
                 parts[i] = array[0]
         return parts
 
-    return map_parts(on_packed, tree, axis, leaves, specs, *replicated)
+    return map_parts(on_packed, tree, axis, leaves, specs, *replicated)[0]
 
 
 def _pack(leaves: list[Array], length: int) -> Array:
@@ -45,10 +46,13 @@ def _pack(leaves: list[Array], length: int) -> Array:
     return jnp.concatenate([x for x in pieces if x.size] or pieces[:1])  # XLA:CPU may end the process at an empty one
 
 
-def map_parts(function: OnParts, tree: PyTree, axis: str, leaves: Leaves, specs: PyTree, *replicated: Array) -> PyTree:
+def map_parts(
+    function: OnParts, tree: PyTree, axis: str, leaves: Leaves, specs: PyTree, *replicated: Array, results: int = 1
+) -> tuple[PyTree, ...]:
     """Apply `function(names, parts, *replicated)` to each device's parts of the leaves that travel.
 
-    Raises `ValueError` if `leaves` chooses none, and if `specs` are missing.
+    `function` returns the parts of `results` trees, one tree after the other. Raises `ValueError` if `leaves` chooses
+    none, and if `specs` are missing.
     """
     names, values, treedef = flatten(tree)
     moving = moving_leaves(tree, leaves)
@@ -59,18 +63,11 @@ def map_parts(function: OnParts, tree: PyTree, axis: str, leaves: Leaves, specs:
         )
     of_leaves = spec_of_each_leaf(specs, tree)
     apply = partial(function, [names[i] for i in moving])
-    mixed = on_parts(apply, [values[i] for i in moving], [of_leaves[i] for i in moving], axis, *replicated)
-    for i, leaf in zip(moving, mixed, strict=True):
-        values[i] = leaf
-    return treedef.unflatten(values)
-
-
-def map_to_pair(function: Callable, tree: PyTree, axis: str, leaves: Leaves, specs: PyTree) -> tuple[PyTree, PyTree]:
-    """As `map_parts`, but `function(parts)` returns the parts of two trees, one after the other."""
-    moving_leaves(tree, leaves)  # its error has the names as the caller knows them
-    chosen = leaves and (lambda name: leaves(name.partition("/")[2]))
-    both = None if specs is None else (specs, specs)
-    return map_parts(lambda _, parts: function(parts[: len(parts) // 2]), (tree, tree), axis, chosen, both)
+    mixed = on_parts(apply, [values[i] for i in moving], [of_leaves[i] for i in moving], axis, replicated, results)
+    trees = [list(values) for _ in range(results)]
+    for (each, i), leaf in zip(itertools.product(trees, moving), mixed, strict=True):
+        each[i] = leaf
+    return tuple(map(treedef.unflatten, trees))
 
 
 def moving_leaves(tree: PyTree, leaves: Leaves) -> list[int]:

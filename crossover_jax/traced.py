@@ -99,7 +99,8 @@ def _sent(axis: str, n: int, eqn: Equation) -> float:
         return float(size * (n - 1))
     if name == "all_to_all":
         return size * (n - 1) / n
-    raise ValueError(f"`wire_bytes` does not know what {name} sends, which is called over axis {axis!r}.")
+    known = "ppermute, psum, pmax, pmin, all_gather and all_to_all"
+    raise ValueError(f"`wire_bytes` knows {known}, got {name} over axis {axis!r}.")
 
 
 def axes_of(params: dict[str, Any]) -> frozenset[str]:

@@ -170,6 +170,16 @@ def test_an_average_sends_each_part_once_whatever_the_sharding(inside):
 
 
 @pytest.mark.parametrize("inside", INSIDE)
+def test_all_workers_get_the_same_rounded_mean_whatever_the_sharding(inside):
+    mesh, specs, tree = mesh_of(), INSIDE[inside], random_tree()
+    average = cj.average(specs={name: specs.get(name, P()) for name in SHAPES}, wire="int8")
+    run, _ = lower(lambda x, step: average.with_mean(x, step)[1], mesh, specs)
+    for name, x in run(placed(tree, mesh, specs), jnp.int32(0)).items():
+        np.testing.assert_array_equal(x, np.broadcast_to(np.asarray(x)[0], x.shape))
+        np.testing.assert_allclose(np.asarray(x)[0], tree[name].mean(0), atol=0.05)
+
+
+@pytest.mark.parametrize("inside", INSIDE)
 def test_a_rounded_average_keeps_the_sum_whatever_the_sharding(inside):
     mesh, specs, tree = mesh_of(), INSIDE[inside], random_tree()
     every = {name: specs.get(name, P()) for name in SHAPES}

@@ -165,5 +165,5 @@ def test_random_keys_python_numbers_and_none_are_arguments_and_results():
 
 
 def test_a_collective_of_unknown_cost_is_refused():
-    with pytest.raises(ValueError, match="does not know what reduce_scatter sends, which is called over axis"):
+    with pytest.raises(ValueError, match=r"knows ppermute, .* all_to_all, got reduce_scatter over axis"):
         wire_bytes(lambda x: jax.lax.psum_scatter(x, "worker"), jnp.zeros(4), num_workers=4)
