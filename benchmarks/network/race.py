@@ -79,7 +79,7 @@ def main(argv: Sequence[str]) -> None:
     parser.add_argument("--contenders", help="only these, separated by commas")
     parser.add_argument("--links", help="only these, separated by commas")
     parser.add_argument("--waits", help="only these, separated by commas")
-    parser.add_argument("--seeds", type=int, help="seeds of the runs on test examples, for `steps`")
+    parser.add_argument("--seeds", type=int, help="so many seeds for every contender, in `steps` and `islands`")
     parser.add_argument("--table", action="store_true", help="print existing results instead of measuring")
     args = parser.parse_args(argv)
     jax.config.update("jax_platforms", "cpu")

@@ -6,7 +6,6 @@
 {"kind": "time", "contenders": ["ddp", ...], "waits": [0.05, ...], ...}: seconds and bytes of their steps
 """
 
-import functools
 import json
 import os
 import pathlib
@@ -122,9 +121,11 @@ def time_steps(
 
     The clock starts and stops in the middle of a run, because a message may hide behind the next step.
     """
-    seconds, frames, make = [], [], functools.cache(make)  # a contender that has several turns compiles once
-    for text, (period, count) in zip(job["contenders"], job["periods"], strict=True):
-        contender = make(text)
+    seconds, frames, kept = [], [], {}
+    for turn, (text, (period, count)) in enumerate(zip(job["contenders"], job["periods"], strict=True)):
+        contender = kept.pop(text, None) or make(text)
+        if text in job["contenders"][turn + 1 :]:  # it then compiles once
+            kept[text] = contender
         contender.begin(0, 0.0)
         at = max(2, period)
         for t in range(at):
