@@ -16,6 +16,7 @@ import optax
 import pytest
 
 import crossover_jax as cj
+from benchmarks.network import hosts
 from benchmarks.network import race_results as race
 from benchmarks.network.contenders import host, in_islands, in_jax, tasks
 from benchmarks.network.race import Race
@@ -225,13 +226,38 @@ def test_close_contenders_are_timed_by_turns_and_the_median_counts(tmp_path, mon
     def run(link, contenders, **job):
         jobs.append(contenders)
         each = [[next(seconds[c]) if c in seconds else 0.5] for c in contenders]
-        return [{"seconds": each, "frames": [[0]] * len(each)}]
+        return [{"seconds": each, "frames": [[0]] * len(each), "steal": [[0]] * len(each)}]
 
     monkeypatch.setattr(made, "run", run)
     made.measure_seconds("images")
     made.measure_seconds("images")  # nothing is left to do
     assert jobs == [["alone", "sgp", "rows", *2 * ["alone", "sgp"]], 3 * ["local", "ddp"]]
     assert [made.step_seconds("images", c, "5mbit", 0.05) for c in ("sgp", "ddp")] == [2.0, 20.0]
+
+
+def test_a_timing_with_much_steal_is_repeated_on_request_and_then_does_not_count(tmp_path, monkeypatch):
+    """The quieter timings are slower here: steal decides, not the result."""
+    form, jobs = race.Form(8, ("images",), ("sgp",), ("5mbit",), (0.05,), 1), []
+    timings = iter([(0.5, 0.05), (1.0, 0.3), (3.0, 0.06), (2.0, 0.01)])
+
+    def run(_, link, contenders, **job):
+        jobs.append(contenders)
+        seconds, steal = np.transpose([[next(timings)] for _ in contenders], (2, 0, 1))
+        return [{"seconds": seconds, "frames": [[0]] * len(seconds), "steal": steal}]
+
+    monkeypatch.setattr(Race, "run", run)
+    for again, counts in ((False, 1.0), (False, 1.0), (True, 3.0), (True, 2.0), (True, 2.0)):
+        made = Race(form, tmp_path, tmp_path, again)
+        made.measure_seconds("images")
+        assert made.step_seconds("images", "sgp", "5mbit", 0.05) == counts
+    assert jobs == [["alone", "sgp"], ["sgp"], ["sgp"]]
+    assert len(made.rows("seconds")) == 4  # none is deleted
+
+
+def test_steal_is_the_eighth_number_of_the_kernel_for_each_core(monkeypatch):
+    text = "cpu  1 2 3 4 5 6 7 800 9 10\ncpu0 0\ncpu1 0\nintr 5\n"
+    monkeypatch.setattr("pathlib.Path.read_text", lambda _: text)
+    assert hosts.stolen_seconds() == 400 / os.sysconf("SC_CLK_TCK")
 
 
 @pytest.mark.parametrize(("link", "burst"), [("5mbit", 6_250), ("200mbit", 250_000)])

@@ -199,6 +199,12 @@ def sent_bytes() -> int:
     return int(found[1]) if found else 0
 
 
+def stolen_seconds() -> float:
+    """Steal time since boot, per core: how long this virtual machine had work, but its hypervisor ran another one."""
+    total, *rest = pathlib.Path("/proc/stat").read_text().splitlines()
+    return int(total.split()[8]) / os.sysconf("SC_CLK_TCK") / sum(line.startswith("cpu") for line in rest)
+
+
 def plug(i: int, pid: int, rate: str | None, burst: int) -> None:
     """Give the host with this process its link to the bridge."""
     _wait_for_namespace(pid)

@@ -17,6 +17,7 @@ hours, so a time is a product:
               rate is that of a like exchange on a mesh. DDP's steps are timed with the same slow host
 
 Each kind has a CSV, such as race_steps.csv. Evaluations are not timed. `--table` also has what `plan` predicts.
+On a virtual machine, a timing with more than 5 % of steal time counts only if there is no quiet one: see `--again`.
 """
 
 import argparse
@@ -80,6 +81,7 @@ def main(argv: Sequence[str]) -> None:
     parser.add_argument("--links", help="only these, separated by commas")
     parser.add_argument("--waits", help="only these, separated by commas")
     parser.add_argument("--seeds", type=int, help="so many seeds for every contender, in `steps` and `islands`")
+    parser.add_argument("--again", action="store_true", help="repeat the timings that had too much steal time")
     parser.add_argument("--table", action="store_true", help="print existing results instead of measuring")
     args = parser.parse_args(argv)
     jax.config.update("jax_platforms", "cpu")
@@ -89,7 +91,7 @@ def main(argv: Sequence[str]) -> None:
             form = form._replace(**{name: tuple(map(kind, text.split(",")))})
     form = form._replace(of_text=() if args.contenders else form.of_text)
     form = form._replace(seeds=args.seeds, close={}) if args.seeds else form
-    race = Race(form, args.out, args.folder)
+    race = Race(form, args.out, args.folder, args.again)
     if args.table:
         print(race.as_text())
         return
@@ -123,8 +125,9 @@ def share_cores() -> None:
 class Race(Results):
     """The measurements of a form."""
 
-    def __init__(self, form: Form, out: pathlib.Path, folder: pathlib.Path):
+    def __init__(self, form: Form, out: pathlib.Path, folder: pathlib.Path, again: bool = False):
         super().__init__(form, out)
+        self.finished = self.quiet_rows if again else self.rows
         self.folder, self.seeds = folder, range(FIRST_SEED, FIRST_SEED + form.seeds)
         out.mkdir(parents=True, exist_ok=True)
 
@@ -261,7 +264,7 @@ class Race(Results):
         """One job for all missing rows, one for each time that a name is given. A first phase of DDP is not timed."""
         same = {"task": name, "link": link, "wait": wait, "slowness": slowness}
         names = [without_warmup(c) for c in names]
-        done = {c: len(self.rows("seconds", contender=c, **same)) for c in names}
+        done = {c: len(self.finished("seconds", contender=c, **same)) for c in names}
         missing = [c for i, c in enumerate(names) if names[:i].count(c) >= done[c]]
         if not missing:
             return
@@ -273,7 +276,7 @@ class Race(Results):
             seconds = max(host["seconds"][i][0] for host in outputs)
             frames = statistics.mean(host["frames"][i][0] for host in outputs)
             values = {"contender": contender, "count": counts[i], "step_s": f"{seconds:.5f}"}
-            self.add("seconds", **same, **values, frame_bytes=round(frames))
+            self.add("seconds", **same, **values, frame_bytes=round(frames), steal=f"{outputs[0]['steal'][i][0]:.3f}")
 
     def count(self, task: Task, contender: str, link: str, wait: float) -> int:
         """Steps to time, in whole periods: ten seconds' worth, at least eight if half a minute allows, at most 96."""
@@ -288,7 +291,7 @@ class Race(Results):
         for contender, link, wait in self.form.whole if name == "images" else ():
             same = {"task": name, "contender": contender, "link": link, "wait": wait}
             found = self.tested(name, contender, seed=FIRST_SEED)
-            if self.rows("whole", **same) or not found or not found[0]["steps"]:
+            if self.finished("whole", **same) or not found or not found[0]["steps"]:
                 continue
             steps, rate = int(found[0]["steps"]), float(found[0]["learning_rate"])
             job = {"kind": "train", "contender": contender, "steps": steps, "wait": wait}
@@ -297,7 +300,7 @@ class Race(Results):
                 score = self.evaluate(name, "test")(models[0, -1].mean(0))
             seconds = max(host["seconds"][0][-1] for host in outputs)
             values = {"learning_rate": rate, "seed": FIRST_SEED, "steps": steps, "seconds": f"{seconds:.2f}"}
-            self.add("whole", **same, **values, score=f"{score:.4f}")
+            self.add("whole", **same, **values, score=f"{score:.4f}", steal=f"{outputs[0]['steal'][0]:.3f}")
 
     # Islands
 

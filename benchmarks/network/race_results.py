@@ -14,13 +14,14 @@ from crossover_jax import plan
 from experiments import csv_rows
 
 STEPS = ("task", "contender", "hosts", "part", "learning_rate", "seed", "steps", "best")
-SECONDS = ("task", "contender", "hosts", "link", "wait", "slowness", "count", "step_s", "frame_bytes")
-WHOLE = ("task", "contender", "hosts", "link", "wait", "learning_rate", "seed", "steps", "seconds", "score")
+SECONDS = ("task", "contender", "hosts", "link", "wait", "slowness", "count", "step_s", "frame_bytes", "steal")
+WHOLE = ("task", "contender", "hosts", "link", "wait", "learning_rate", "seed", "steps", "seconds", "score", "steal")
 ISLANDS = (*SECONDS[:6], "learning_rate", "seed", "steps", "seconds", "best")
 COLUMNS = {"steps": STEPS, "seconds": SECONDS, "whole": WHOLE, "islands": ISLANDS}
 HEADERS = 1.05  # ratio of frame bytes to message bytes: docs/performance.md
 LATENCY = 1e-4  # seconds that a message takes between two idle hosts of `hosts.py`
 GAP = 1e-4  # seconds per message and host, on two cores: from an all-reduce of 3 kB with the race's scheduler
+MAX_STEAL = 0.05  # a timing is disturbed if the hypervisor took more of the cores' time
 FIRST_SEED = 7  # of runs on test examples; earlier seeds were seen while settings were chosen
 CLOSE_SEEDS, CLOSE_TURNS = 9, 3  # of contenders whose times are close to a goal; of the turns the median counts
 RELATIVE, AHEAD = "streamed/4/int4/relative/during", "streamed/4/int4/relative/small/ahead/during"
@@ -166,6 +167,14 @@ class Results:
         like = {"hosts": self.form.hosts, **like}
         return [row for row in found if all(_same(row[name], value) for name, value in like.items())]
 
+    def quiet_rows(self, kind: str, **like: object) -> list[dict[str, str]]:
+        """The timings that were not disturbed. Their times play no part in this choice."""
+        return [row for row in self.rows(kind, **like) if float(row.get("steal") or 0) <= MAX_STEAL]
+
+    def counted_rows(self, kind: str, **like: object) -> list[dict[str, str]]:
+        """The quiet timings; without any, the least disturbed one."""
+        return self.quiet_rows(kind, **like) or sorted(self.rows(kind, **like), key=lambda r: float(r["steal"]))[:1]
+
     def task(self, name: str) -> Task:
         return TASKS[name]._replace(**self.form.changed or {})
 
@@ -187,9 +196,9 @@ class Results:
         return same if same in self.form.contenders else contender
 
     def step_seconds(self, name: str, contender: str, link: str, wait: float, slowness: float = 1.0) -> float | None:
-        """The median of what was measured; None if nothing was."""
+        """The median of the timings that count; None if nothing was measured."""
         same = {"task": name, "link": link, "wait": wait, "slowness": slowness}
-        rows = self.rows("seconds", contender=without_warmup(contender), **same)
+        rows = self.counted_rows("seconds", contender=without_warmup(contender), **same)
         return statistics.median([float(row["step_s"]) for row in rows]) if rows else None
 
     def tested(self, name: str, contender: str, **like: object) -> list[dict[str, str]]:
@@ -313,12 +322,13 @@ class Results:
 
     def _table_of_whole(self) -> str:
         lines = []
-        for row in self.rows("whole"):
-            each = self.step_seconds(row["task"], row["contender"], row["link"], float(row["wait"]))
-            if each is not None:
-                product, took = each * int(row["steps"]), float(row["seconds"])
-                shown = f"{took:.0f} s", f"{product:.0f} s", f"{product / took:.2f}", row["score"]
-                lines.append((SHOWN[row["contender"]], shown_rate(row["link"]), row["steps"], *shown))
+        for contender, link, wait in self.form.whole:
+            rows = self.counted_rows("whole", contender=contender, link=link, wait=wait)
+            each = self.step_seconds("images", contender, link, wait)
+            if rows and each is not None:
+                steps, took = int(rows[0]["steps"]), statistics.median(float(row["seconds"]) for row in rows)
+                shown = f"{took:.0f} s", f"{each * steps:.0f} s", f"{each * steps / took:.2f}", rows[0]["score"]
+                lines.append((SHOWN[contender], shown_rate(link), str(steps), *shown))
         return markdown_table(("end to end", "link", "steps", "took", "product", "ratio", "score"), lines)
 
     def _table_of_islands(self) -> str:

@@ -73,11 +73,11 @@ def join(names: list[str], task: tasks.Task, n: int, me: int) -> tuple[Callable[
 
 
 def train(job: dict, task: tasks.Task, me: int, make: Callable, barrier: Callable, step: Callable) -> dict[str, Any]:
-    """Seconds until each evaluation, `[runs, evaluations]`, without the evaluations themselves."""
+    """Seconds until each evaluation, `[runs, evaluations]`, without the evaluations themselves; each run's steal."""
     contender, evaluations = make(job["contender"]), job["steps"] // task.every
     models = np.lib.format.open_memmap(job["models"], "r+")  # [runs, evaluations, hosts, parameters]
     progress = np.lib.format.open_memmap(job["progress"], "r+") if "progress" in job else None
-    seconds = []
+    seconds, steal = [], []
     for run, (seed, highest) in enumerate(job["runs"]):
         contender.begin(seed, highest)
         if job["wait"]:  # compiling and connecting are not counted
@@ -86,7 +86,7 @@ def train(job: dict, task: tasks.Task, me: int, make: Callable, barrier: Callabl
             contender.finish()
             contender.begin(seed, highest)
         barrier()
-        took, began = [], time.perf_counter()
+        took, began, stolen = [], time.perf_counter(), hosts.stolen_seconds()
         for t in range(task.every * evaluations):
             step(contender, seed, t, job["wait"])
             if (t + 1) % task.every == 0:
@@ -97,9 +97,10 @@ def train(job: dict, task: tasks.Task, me: int, make: Callable, barrier: Callabl
                     break
                 began = time.perf_counter() - took[-1]
         seconds.append(took)
+        steal.append((hosts.stolen_seconds() - stolen) / took[-1])
         barrier()
     models.flush()
-    return {"seconds": seconds}
+    return {"seconds": seconds, "steal": steal}
 
 
 def goes_on(progress: np.ndarray, evaluation: int, me: int) -> bool:
@@ -117,11 +118,11 @@ def goes_on(progress: np.ndarray, evaluation: int, me: int) -> bool:
 def time_steps(
     job: dict, task: tasks.Task, me: int, make: Callable, barrier: Callable, step: Callable
 ) -> dict[str, Any]:
-    """Seconds and bytes of frames of a step, `[contenders, waits]`: each the mean of a series without barriers.
+    """Seconds, bytes of frames and steal of a step, `[contenders, waits]`: each the mean of a series without barriers.
 
     The clock starts and stops in the middle of a run, because a message may hide behind the next step.
     """
-    seconds, frames, kept = [], [], {}
+    seconds, frames, steal, kept = [], [], [], {}
     for turn, (text, (period, count)) in enumerate(zip(job["contenders"], job["periods"], strict=True)):
         contender = kept.pop(text, None) or make(text)
         if text in job["contenders"][turn + 1 :]:  # it then compiles once
@@ -131,7 +132,7 @@ def time_steps(
         for t in range(at):
             step(contender, 0, t, 0.0)
         contender.finish()
-        for found in (seconds, frames):
+        for found in (seconds, frames, steal):
             found.append([])
         for wait in job["waits"]:
             barrier()
@@ -139,14 +140,16 @@ def time_steps(
             sent, end = hosts.sent_bytes(), at + period + count
             for t in range(at, end):
                 if t == at + period:
-                    began = time.perf_counter()
+                    stolen, began = hosts.stolen_seconds(), time.perf_counter()
                 step(contender, 0, t, wait)
-            seconds[-1].append((time.perf_counter() - began) / count)
+            took = time.perf_counter() - began
+            seconds[-1].append(took / count)
+            steal[-1].append((hosts.stolen_seconds() - stolen) / took)
             contender.finish()
             barrier()
             frames[-1].append((hosts.sent_bytes() - sent) / (period + count))
             at = end
-    return {"seconds": seconds, "frames": frames}
+    return {"seconds": seconds, "frames": frames, "steal": steal}
 
 
 if __name__ == "__main__":
