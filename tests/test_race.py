@@ -238,7 +238,7 @@ def test_close_contenders_are_timed_by_turns_and_the_median_counts(tmp_path, mon
 def test_a_timing_with_much_steal_is_repeated_on_request_and_then_does_not_count(tmp_path, monkeypatch):
     """The quieter timings are slower here: steal decides, not the result."""
     form, jobs = race.Form(8, ("images",), ("sgp",), ("5mbit",), (0.05,), 1), []
-    timings = iter([(0.5, 0.05), (1.0, 0.3), (3.0, 0.06), (2.0, 0.01)])
+    timings = iter([(0.5, 0.05), (1.0, 0.3), (0.5, 0), (3.0, 0.06), (0.5, 0), (2.0, 0.01)])
 
     def run(_, link, contenders, **job):
         jobs.append(contenders)
@@ -250,8 +250,8 @@ def test_a_timing_with_much_steal_is_repeated_on_request_and_then_does_not_count
         made = Race(form, tmp_path, tmp_path, again)
         made.measure_seconds("images")
         assert made.step_seconds("images", "sgp", "5mbit", 0.05) == counts
-    assert jobs == [["alone", "sgp"], ["sgp"], ["sgp"]]
-    assert len(made.rows("seconds")) == 4  # none is deleted
+    assert jobs == 3 * [["alone", "sgp"]]  # never without its base
+    assert len(made.rows("seconds")) == 6  # none is deleted
 
 
 def test_steal_is_the_eighth_number_of_the_kernel_for_each_core(monkeypatch):

@@ -258,14 +258,16 @@ class Race(Results):
         for wait, link, of_peers in itertools.product(waits, self.form.links, (False, True)):
             turns = [timed, *[close] * (CLOSE_TURNS - 1)] if wait == waits[0] else [timed]
             sides = ([c for c in turn if is_peer(c) == of_peers] for turn in turns)
-            self._time(name, link, [c for side in sides if side for c in (BASES[of_peers], *side)], wait)
+            self._time(name, link, [side for side in sides if side], wait)
 
-    def _time(self, name: str, link: str, names: list[str], wait: float, slowness: float = 1.0) -> None:
-        """One job for all missing rows, one for each time that a name is given. A first phase of DDP is not timed."""
-        same = {"task": name, "link": link, "wait": wait, "slowness": slowness}
-        names = [without_warmup(c) for c in names]
-        done = {c: len(self.finished("seconds", contender=c, **same)) for c in names}
-        missing = [c for i, c in enumerate(names) if names[:i].count(c) >= done[c]]
+    def _time(self, name: str, link: str, turns: list[list[str]], wait: float, slowness: float = 1.0) -> None:
+        """One job for the missing rows of all turns. A first phase of DDP is not timed."""
+        same, missing = {"task": name, "link": link, "wait": wait, "slowness": slowness}, []
+        for i, turn in enumerate(turns):
+            base, *names = BASES[is_peer(turn[0])], *map(without_warmup, turn)
+            due = [c for c in (base, *names) if len(self.finished("seconds", contender=c, **same)) <= i]
+            if due:  # the machine's speed drifts, so the step without an exchange is always timed beside them
+                missing += dict.fromkeys([base, *due])
         if not missing:
             return
         counts = [self.count(self.task(name), c, link, wait * slowness) for c in missing]
@@ -310,7 +312,7 @@ class Race(Results):
         slowness = self.form.slowness
         for contender, link, wait in self.form.islands if name == "images" else ():
             if "ddp" in self.form.contenders:
-                self._time(name, link, [BASES[True], "ddp"], wait, slowness)
+                self._time(name, link, [["ddp"]], wait, slowness)
             for seed in self.seeds:
                 same = {"task": name, "contender": contender, "link": link, "wait": wait, "seed": seed}
                 same |= {"slowness": slowness}

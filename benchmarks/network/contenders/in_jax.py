@@ -185,6 +185,13 @@ def gradients(params: Params, batch: tuple[jax.Array, jax.Array], task: Task) ->
     return jax.grad(loss)(params, *batch, task)
 
 
+def finished(mix: cj.Mix, result: Any) -> cj.Mix:
+    """Stands for `mix` once another program has computed its `result`; None in a step that ends no exchange."""
+    if mix.with_mean:
+        return cj.Mix(lambda x, step: result[0], with_mean=lambda x, step: result)
+    return cj.Mix(lambda x, step: x if result is None else result)
+
+
 class Contender:
     """The training of all workers by one algorithm; `workers` is a mesh of hosts, or a number to simulate."""
 
@@ -200,8 +207,8 @@ class Contender:
 
         def update(state, mixed, batch, t, rate):
             params, inner = state
-            came = own and cj.Mix(lambda x, _: mixed or x, with_mean=own.with_mean and (lambda x, _: mixed))
-            algorithm = algorithm_of(text, make_optimizer(task, rate), n, came)
+            mix = None if own is None else finished(own, mixed)
+            algorithm = algorithm_of(text, make_optimizer(task, rate), n, mix)
             return algorithm.update(gradients(algorithm.model(params, inner), batch, task), inner, params, t)
 
         # A step that donates arrays in flight would wait until they are sent.
