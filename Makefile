@@ -2,6 +2,7 @@
 PYTHON ?= python3
 WORKDIR ?= runs/$(RUN)-$(shell date +%Y%m%d-%H%M%S)
 BIN := .venv/bin
+INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 
 .PHONY: train lm storm test test-tools test-all lint format docs linkcheck .venv
 
@@ -10,7 +11,8 @@ BIN := .venv/bin
 .venv/installed: pyproject.toml constraints.txt
 	@echo "setting up .venv: about 1.5 GB of packages, a minute or two"
 	$(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[experiments,test,dev]'
+	$(INSTALL) --editable '.[experiments,test,dev]'
+	$(INSTALL) libtpu || echo "warning: libtpu could not be installed, so the tests that compile for TPUs will be skipped"
 	@touch $@
 
 # Eight virtual devices, so that eight workers exchange real messages on a CPU; ignored where there is an accelerator.
@@ -42,7 +44,7 @@ test-all: .venv
 
 # The site in build/site; a link that leads nowhere is an error.
 docs: .venv
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[docs]'
+	$(INSTALL) --editable '.[docs]'
 	$(BIN)/python docs/build_site.py build/site
 
 # Links to other sites too; needs the internet.

@@ -11,6 +11,7 @@ os.environ.setdefault("ALLOW_MULTIPLE_LIBTPU_LOAD", "1")  # tests that compile f
 import jax
 import pytest
 from jax._src import compiler  # its options for all programs have no public name
+from jax.experimental import topologies
 from jaxtyping import install_import_hook
 
 jax.config.update("jax_num_cpu_devices", 64)
@@ -59,6 +60,25 @@ install_import_hook([".".join(path.relative_to(ROOT).with_suffix("").parts) for 
 
 # Wrappers of third-party packages are collected only where these are installed: `pip install -e '.[peers]'`.
 collect_ignore = [] if importlib.util.find_spec("torch") else ["benchmarks/network/contenders/in_torch.py"]
+
+# Compiling for TPUs needs libtpu, which not every platform or package index has.
+HAS_LIBTPU = importlib.util.find_spec("libtpu") is not None
+topology_of_jax = topologies.get_topology_desc
+
+
+def get_topology_desc(topology_name="", platform=None, **kwargs):
+    if platform == "tpu" and not HAS_LIBTPU:
+        pytest.skip("compiles for TPUs: pip install -e '.[preflight]'")
+    return topology_of_jax(topology_name, platform, **kwargs)
+
+
+topologies.get_topology_desc = get_topology_desc
+
+
+def pytest_terminal_summary(terminalreporter):
+    if not HAS_LIBTPU:
+        terminalreporter.write_line("libtpu is missing: nothing was compiled for TPUs", yellow=True)
+
 
 # Tracing makes hundreds of thousands of objects that live as long as their program: collect garbage less often.
 gc.set_threshold(100_000, 20, 50)
