@@ -35,7 +35,7 @@ OTHER_DILOCO, ACCUM = ("diloco/64/0.5", "torchft/64/32"), "decent/one-peer-exp/a
 THEIRS = ("ddp", "ddp/fp16", *POWER, *DECENT, *LOCAL, *DILOCO, "diloco/16/0.5", *TORCHFT, *OTHER_DILOCO)
 SLOWER = ("post_local/64/0", "diloco/4", *OTHER_DILOCO, ACCUM)  # not timed: other settings do better
 MAIN = ("allreduce", "int8/during", "ddp", "power/4/2", "decent/one-peer-exp", "diloco/16", "diloco/64")
-OF_TEXT = (*MAIN, AVERAGE, *STREAMED, "ddp/fp16", "diloco/16/0.5", ACCUM)
+OF_TEXT = (*MAIN, AVERAGE, *STREAMED, "ddp/fp16", "diloco/4/0.5", "diloco/16/0.5", *LOCAL, ACCUM)
 SHORT = (*MAIN, AVERAGE, AHEAD, "rows/during", "power/2/2", "post_local/4/100")
 CLOSE = {
     "images": ("allreduce", "int8/during", STREAMED[1], RELATIVE, AHEAD, AVERAGE, *POWER, "diloco/64"),
@@ -68,7 +68,7 @@ SHOWN = {  # contenders, as pages and pictures call them
     **{f"power/{rank}/2": f"DDP with PowerSGD, rank {rank}" for rank in (2, 4)},
     "decent/one-peer-exp/accum": "Decent-DP, one peer, AccumAdamW",
     "torchft/64/32": "torchft's DiLoCo every 64, overlapped",
-    **{f"diloco/{h}/0.5": f"DiLoCo every {h}, μ 0.5" for h in (16, 64)},
+    **{f"diloco/{h}/0.5": f"DiLoCo every {h}, μ 0.5" for h in (4, 16, 64)},
     "decent/complete": "Decent-DP, complete",
     "decent/one-peer-exp": "Decent-DP, one peer",
     "post_local/4/100": "PostLocalSGD every 4",
