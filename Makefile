@@ -28,7 +28,7 @@ lm: .venv
 # Islands under every fault, about 8 minutes; WORKDIR/storm.png shows the run. As root, links fail too.
 storm: RUN := storm
 storm: .venv
-	$(BIN)/python -m experiments.islands.storm --workdir=$(WORKDIR)
+	$(BIN)/python -m benchmarks.faults.storm --workdir=$(WORKDIR)
 
 # A file's tests run in one process, which makes their fixtures and compiles their programs once.
 test: .venv

@@ -55,11 +55,15 @@ def compiled_alike(monkeypatch):
 # Annotated shapes are checked at every call. Modules without them are left out: there the checks of plain types would
 # take half of the time of all tests.
 ROOT = pathlib.Path(__file__).parent
-annotated = [path for path in ROOT.glob("crossover_jax/**/*.py") if "from jaxtyping import" in path.read_text()]
+library = [path for path in ROOT.glob("crossover_jax/**/*.py") if "trainer" not in path.relative_to(ROOT).parts]
+annotated = [path for path in library if "from jaxtyping import" in path.read_text()]
 install_import_hook([".".join(path.relative_to(ROOT).with_suffix("").parts) for path in annotated], "beartype.beartype")
 
 # Wrappers of third-party packages are collected only where these are installed: `pip install -e '.[peers]'`.
 collect_ignore = [] if importlib.util.find_spec("torch") else ["benchmarks/network/contenders/in_torch.py"]
+# These only forward to the trainer, whose own files are collected.
+collect_ignore += [f"experiments/{name}.py" for name in ("train", "island", "export", "preflight", "report_page")]
+collect_ignore += ["experiments/launch/local.py", *(path for path in ROOT.glob("experiments/*/*") if path.is_symlink())]
 
 # Compiling for TPUs needs libtpu, which not every platform or package index has.
 HAS_LIBTPU = importlib.util.find_spec("libtpu") is not None

@@ -18,10 +18,11 @@ import jax
 import numpy as np
 
 import crossover_jax as cj
-from experiments import data, program
-from experiments.checkpoint import Checkpoints
-from experiments.configs import fashion_mnist
-from experiments.resume import as_json
+from crossover_jax.trainer import data
+from crossover_jax.trainer.checkpoints.checkpoint import Checkpoints
+from crossover_jax.trainer.checkpoints.resume import as_json
+from crossover_jax.trainer.configs import fashion_mnist
+from crossover_jax.trainer.core import program
 
 
 def main(argv: Sequence[str]) -> None:

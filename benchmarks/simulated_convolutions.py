@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from experiments import models
+from crossover_jax.trainer import models
 
 WORKERS, IMAGES, REPEATS = 8, 32, 5
 

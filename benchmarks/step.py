@@ -24,9 +24,10 @@ import numpy as np
 
 import crossover_jax as cj
 from crossover_jax.text import as_table
-from experiments import data, program
-from experiments.configs import fashion_mnist
-from experiments.settings import check_settings
+from crossover_jax.trainer import data
+from crossover_jax.trainer.configs import fashion_mnist
+from crossover_jax.trainer.core import program
+from crossover_jax.trainer.core.settings import check_settings
 
 OFF = "communication off"
 ARMS: dict[str, dict[str, Any]] = {

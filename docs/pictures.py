@@ -11,9 +11,9 @@ from benchmarks.network.contenders.tasks import is_peer
 from benchmarks.network.race_results import FORMS, SHOWN, Results, shown_rate
 from crossover_jax.topology import Pool, latin, shuffle
 from crossover_jax.topology.tables import Table
-from experiments import csv_rows
+from crossover_jax.trainer.files import csv_rows
+from crossover_jax.trainer.reporting.intervals import paired
 from experiments.frontier import final_bits
-from experiments.intervals import paired
 
 WORKERS, SEGMENTS = 4, 3
 COLOURS = ("#4477aa", "#ee8866", "#44aa77", "#aa4488", "#bbaa33", "#66bbdd", "#994433", "#777777")  # by worker

@@ -1,12 +1,5 @@
-"""The training application: everything that a run needs around the library."""
+"""The paper's configs, the studies and their results. The trainer is `crossover_jax.trainer`."""
 
-import glob
-import os
-import sys
+from crossover_jax.deprecated import modules
 
-import jax
-
-# libtpu, with which the preflight compiles, prints a dozen lines of complaints when JAX looks for a TPU and finds none.
-ACCELERATORS = ("/dev/accel*", "/dev/vfio/[0-9]*", "/dev/nvidia[0-9]*", "/dev/kfd", "/dev/dxg")
-if sys.platform == "linux" and "JAX_PLATFORMS" not in os.environ and not any(map(glob.glob, ACCELERATORS)):
-    jax.config.update("jax_platforms", "cpu")
+modules.install()  # `experiments.train` and the other paths that the trainer's modules were released under

@@ -19,10 +19,10 @@ from matplotlib.figure import Figure
 if not __package__:  # as a script
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[1])
 
-from experiments import csv_rows
+from crossover_jax.trainer.files import csv_rows
+from crossover_jax.trainer.files.paths import local_path
+from crossover_jax.trainer.reporting.intervals import Interval, interval, paired
 from experiments.frontier import bytes_per_token, draw_frontier, final_bits
-from experiments.intervals import Interval, interval, paired
-from experiments.paths import local_path
 from experiments.studies import lm_frontier, lm_others
 from experiments.studies.study import TUNING, Row, final_rows, run_of
 

@@ -11,7 +11,7 @@ from matplotlib.text import Text
 from matplotlib.ticker import LogLocator
 from matplotlib.transforms import Bbox
 
-from experiments.intervals import interval
+from crossover_jax.trainer.reporting.intervals import interval
 from experiments.studies.study import FINAL, Row, Run, Study, final_rows, run_config
 
 OF_OTHERS = ("DiLoCo", "NoLoCo")

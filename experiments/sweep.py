@@ -27,14 +27,15 @@ if not __package__:  # as a script
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[1])
 
 import crossover_jax as cj
-from experiments import csv_rows, data, processes
-from experiments.configs import default
-from experiments.evaluate import make_evaluate, on_split
-from experiments.intervals import interval
-from experiments.paths import local_path
-from experiments.program import load_data, make_program, steps_of, train_batches, wire_bytes_per_step
-from experiments.settings import as_json, check_settings
-from experiments.step import Diverged, TrainState, init_state
+from crossover_jax.trainer import data, processes
+from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.core.evaluate import make_evaluate, on_split
+from crossover_jax.trainer.core.program import load_data, make_program, steps_of, train_batches, wire_bytes_per_step
+from crossover_jax.trainer.core.settings import as_json, check_settings
+from crossover_jax.trainer.core.step import Diverged, TrainState, init_state
+from crossover_jax.trainer.files import csv_rows
+from crossover_jax.trainer.files.paths import local_path
+from crossover_jax.trainer.reporting.intervals import interval
 from experiments.studies.study import (
     BEFORE,
     FINAL,

@@ -68,7 +68,7 @@ def part_of(path):
     return path.relative_to(ROOT / "crossover_jax").parts[0].removesuffix(".py")
 
 
-SOURCES = [p for p in sorted((ROOT / "crossover_jax").rglob("*.py")) if part_of(p) != "__init__"]
+SOURCES = [p for p in sorted((ROOT / "crossover_jax").rglob("*.py")) if part_of(p) not in ("__init__", "trainer")]
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda p: str(p.relative_to(ROOT)))
@@ -108,35 +108,74 @@ def test_the_arrows_make_no_circle():
     assert list(graphlib.TopologicalSorter({part: to - {part} for part, to in arrows.items()}).static_order())
 
 
-def lines_of_functions(path):
-    for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.FunctionDef):
-            has_text = ast.get_docstring(node) is not None
-            first = node.body[1] if has_text and len(node.body) > 1 else node.body[0]
-            yield node.name, node.end_lineno - first.lineno + 1
-
-
-def test_files_and_functions_hold_one_idea():
-    for path in SOURCES:
-        assert len(path.read_text().splitlines()) <= 350, path
-        for name, length in lines_of_functions(path):
-            assert length <= 45, f"{name} in {path.name} has {length} lines"
-    lines = {path: len(path.read_text().splitlines()) for path in (ROOT / "crossover_jax").rglob("*.py")}
-    of_islands = sum(count for path, count in lines.items() if "islands" in path.parts)
-    # 500 of these lines are for islands of several hosts, the state that a newcomer starts from, kept connections,
-    # bad links, full disks, and others that are away, silent or stopped. 40 are the package's example.
-    assert of_islands <= 3070
-    # About 900 of these lines are not the method: 380 are for the doctor and the advice of `plan`, which no program
-    # imports; 160 for errors that name a wrong argument; 100 for whole Equinox models; 140 for batches split by name,
-    # Explicit axes, two levels and many processes; 140 for infinities, frozen layers, line searches, sums of gradients,
-    # rematerialization, a part of the model at each step, and models of more than 2³¹ elements.
-    # 75 more are for an average with rounded messages.
-    assert sum(lines.values()) - of_islands <= 5835
-
-
 def test_private_names_of_jax_and_versions_are_in_no_room_but_axes():
     for path in SOURCES:
         text = path.read_text()
         assert "jax._src" not in text, path
         assert "BatchTracer" not in text, path
         assert path.name == "axes.py" or "manual_axis_type" not in text, path
+
+
+# The trainer, and what lies above it
+
+TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
+    {"__init__"},
+    {"processes", "models", "configs"},
+    {"files"},
+    {"data"},
+    {"core"},
+    {"checkpoints"},
+    {"reporting"},
+    {"flags"},
+    {"train", "island", "export", "preflight", "launch"},
+]
+OUTER_LAYERS = ["crossover_jax", "benchmarks", "experiments"]
+
+
+def modules():
+    for top in OUTER_LAYERS:
+        for path in sorted((ROOT / top).rglob("*.py")):
+            parts = path.relative_to(ROOT).with_suffix("").parts
+            if not path.is_symlink():
+                yield ".".join(parts[:-1] if parts[-1] == "__init__" else parts), path
+
+
+PATHS = dict(modules())
+
+
+def own_imports(path):
+    """The modules of this project that a file imports, also inside functions."""
+    for name in imports(path):
+        module = name if name in PATHS else name.rpartition(".")[0]
+        if module in PATHS:
+            yield module
+
+
+GRAPH = {name: set(own_imports(path)) - {name} for name, path in PATHS.items()}
+
+
+def trainer_layer(module):
+    part = [*module.split("."), "__init__"][2]
+    return next(i for i, layer in enumerate(TRAINER_LAYERS) if part in layer)
+
+
+@pytest.mark.parametrize("module", [name for name in GRAPH if name.startswith("crossover_jax.trainer")])
+def test_the_trainer_imports_what_lies_below_it_only(module):
+    for other in GRAPH[module]:
+        if other.startswith("crossover_jax.trainer"):
+            assert trainer_layer(other) <= trainer_layer(module), f"{module} imports {other}"
+
+
+def test_the_package_imports_no_benchmark_and_benchmarks_no_experiment():
+    for module, path in PATHS.items():
+        above = OUTER_LAYERS[OUTER_LAYERS.index(module.partition(".")[0]) + 1 :]
+        for name in imports(path):
+            assert name.partition(".")[0] not in above, f"{module} imports {name}"
+
+
+def test_no_module_imports_itself_by_way_of_others():
+    import graphlib
+
+    # A package imports its own modules for its callers, and they name it to reach each other.
+    arrows = {name: {other for other in below if not name.startswith(f"{other}.")} for name, below in GRAPH.items()}
+    assert len(list(graphlib.TopologicalSorter(arrows).static_order())) == len(PATHS)

@@ -17,10 +17,11 @@ import pytest
 
 from benchmarks.network import exchange, race_results
 from crossover_jax.__main__ import main as crossover_jax
-from experiments import csv_rows, flags
-from experiments.configs import default
+from crossover_jax.trainer import flags
+from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.files import csv_rows
+from crossover_jax.trainer.reporting.intervals import paired
 from experiments.frontier import final_bits
-from experiments.intervals import paired
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 PAGES = [

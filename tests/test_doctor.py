@@ -14,7 +14,7 @@ import pytest
 import crossover_jax as cj
 from crossover_jax import doctor, mixing, plan, profiles
 from crossover_jax.__main__ import main
-from experiments.launch import local
+from crossover_jax.trainer.launch import local
 
 GOOD = {
     "title": "4 workers of 1 device(s), x, JAX y",

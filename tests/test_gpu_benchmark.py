@@ -15,7 +15,7 @@ import pytest
 
 import crossover_jax as cj
 from benchmarks import gpu
-from experiments.models import resnet
+from crossover_jax.trainer.models import resnet
 
 pytestmark = pytest.mark.tools
 ROOT = pathlib.Path(__file__).parents[1]

@@ -14,8 +14,8 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
+from crossover_jax.trainer.reporting.compiled import collectives
 from examples.own_algorithm import elastic
-from experiments.compiled import collectives
 
 WORKERS, BAD = 4, 1
 SGD = optax.sgd(0.1, momentum=0.9)

@@ -10,7 +10,7 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax.traced import trace_worker, wire_bytes
-from experiments.operations import operations
+from crossover_jax.trainer.reporting.operations import operations
 
 
 def model_bytes(params):

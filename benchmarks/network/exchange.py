@@ -16,7 +16,7 @@ from benchmarks.network import hosts
 from benchmarks.network.contenders import tasks
 from benchmarks.network.race import ALLOCATOR, Race
 from benchmarks.network.race_results import SHOWN, Form, markdown_table
-from experiments import csv_rows
+from crossover_jax.trainer.files import csv_rows
 
 HOSTS, LINK, TURNS = 8, "200mbit", 3
 WIDTHS = {20: 1168, 5: 528, 0: 1}  # of hidden layers, by megabytes of the model; the last shows what messages cost

@@ -16,7 +16,7 @@ import numpy as np
 
 from benchmarks.network.hosts import bits_per_second
 from crossover_jax.text import as_table
-from experiments import csv_rows
+from crossover_jax.trainer.files import csv_rows
 
 NEEDED = ("algorithm", "hosts", "rate", "compute_s", "step_s", "payload_bytes")  # columns
 Row = Mapping[str, Any]

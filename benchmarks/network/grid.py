@@ -21,7 +21,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from benchmarks.network.hosts import bits_per_second
-from experiments import csv_rows
+from crossover_jax.trainer.files import csv_rows
 
 SCALING = "benchmarks.network.scaling"
 HOSTS, COMPUTES = (2, 4, 8, 16), (0, 1, 3)

@@ -47,7 +47,7 @@ import crossover_jax as cj
 from benchmarks.network import hosts, turns
 from benchmarks.network.hosts import bits_per_second
 from crossover_jax.text import as_table
-from experiments import csv_rows
+from crossover_jax.trainer.files import csv_rows
 
 WIDTH = 512  # of the matrices
 TCP = ("limit_output_bytes", "slow_start_after_idle")

@@ -56,7 +56,7 @@ from benchmarks.network.race_results import (
     predict,
     without_warmup,
 )
-from experiments import csv_rows
+from crossover_jax.trainer.files import csv_rows
 
 ENV = {"JAX_PLATFORMS": "cpu", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "eth0", "PYTHONWARNINGS": "ignore"}
 # XLA takes a step's temporaries as one block. By default glibc gives a large block back to the kernel after each step,

@@ -11,7 +11,7 @@ from benchmarks.network.contenders import tasks
 from benchmarks.network.contenders.tasks import TASKS, Task, is_peer, period_of
 from benchmarks.network.hosts import bits_per_second
 from crossover_jax import plan
-from experiments import csv_rows
+from crossover_jax.trainer.files import csv_rows
 
 STEPS = ("task", "contender", "hosts", "part", "learning_rate", "seed", "steps", "best")
 SECONDS = ("task", "contender", "hosts", "link", "wait", "slowness", "count", "step_s", "frame_bytes", "steal")

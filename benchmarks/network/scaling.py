@@ -44,8 +44,8 @@ from benchmarks.network.hosts import bits_per_second
 from crossover_jax import topology
 from crossover_jax.text import as_table
 from crossover_jax.traced import wire_bytes
+from crossover_jax.trainer.files import csv_rows
 from crossover_jax.wire import WIRES
-from experiments import csv_rows
 
 LEAVES = 8
 DEVICES = 2  # of a host in `hierarchical`

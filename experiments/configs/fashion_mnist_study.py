@@ -19,7 +19,7 @@ import pathlib
 
 import ml_collections
 
-from experiments import csv_rows
+from crossover_jax.trainer.files import csv_rows
 from experiments.studies.study import FINAL, RESULTS, Run, final_rate, run_config, select_arms
 
 EXPERIMENTS = pathlib.Path(__file__).parents[1]

@@ -8,7 +8,7 @@
 
 import ml_collections
 
-from experiments.configs import imagenet
+from crossover_jax.trainer.configs import imagenet
 
 
 def get_config() -> ml_collections.ConfigDict:

@@ -9,7 +9,7 @@ Everything else: `as_the_paper` in `imagenet.py`.
 
 import ml_collections
 
-from experiments.configs import imagenet
+from crossover_jax.trainer.configs import imagenet
 
 
 def get_config() -> ml_collections.ConfigDict:

@@ -9,7 +9,7 @@ images per micro-batch). We have not run it. The authors' scripts have versions 
 
 import ml_collections
 
-from experiments.configs import imagenet
+from crossover_jax.trainer.configs import imagenet
 
 
 def get_config() -> ml_collections.ConfigDict:

@@ -21,12 +21,13 @@ import ml_collections
 import numpy as np
 
 import crossover_jax as cj
-from experiments import csv_rows, processes
-from experiments.configs import lm
-from experiments.evaluate import make_evaluate, on_split
-from experiments.islands.program import make_island_program
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs import lm
+from crossover_jax.trainer.core.evaluate import make_evaluate, on_split
+from crossover_jax.trainer.core.island_program import make_island_program
+from crossover_jax.trainer.core.program import load_data, make_program, steps_of, train_batches
+from crossover_jax.trainer.files import csv_rows
 from experiments.islands.virtual import Event, World, distances, train
-from experiments.program import load_data, make_program, steps_of, train_batches
 from experiments.studies import lm_frontier, workers
 
 DISTANCES = ("consensus_distance", "first_moments", "second_moments")

@@ -8,7 +8,7 @@ from the averaged model: 800 steps of 4096 bytes of an English dictionary, with 
 all, and three seeds. Rows of stage "before" give a model's result on the first text.
 """
 
-from experiments.configs import lm
+from crossover_jax.trainer.configs import lm
 from experiments.studies.lm_frontier import CROSSOVER
 from experiments.studies.lm_frontier import get_study as frontier
 from experiments.studies.study import Arm, Study

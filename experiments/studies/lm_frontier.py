@@ -8,7 +8,7 @@ learning rates on one seed and held-out text, then five seeds on the test text. 
 momentum, η .7. "corrected" is `gossip_adamw`. Comments after the arms give the budget in models per step.
 """
 
-from experiments.configs import lm
+from crossover_jax.trainer.configs import lm
 from experiments.studies.study import Arm, Study
 
 STEPS = 1600

@@ -6,7 +6,7 @@ The decoder of `configs/lm_1m.py`, four arms of `lm_frontier.py` with eight work
 tuned: each arm uses its learning rate from the results of `lm_frontier.py`.
 """
 
-from experiments.configs import lm_1m
+from crossover_jax.trainer.configs import lm_1m
 from experiments.studies.lm_frontier import get_study as frontier
 from experiments.studies.study import Study
 

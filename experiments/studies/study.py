@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 import ml_collections
 import numpy as np
 
-from experiments import csv_rows
-from experiments.settings import flat_settings
+from crossover_jax.trainer.core.settings import flat_settings
+from crossover_jax.trainer.files import csv_rows
 
 Row = dict[str, Any]
 TUNING, FINAL = "tuning", "final"

@@ -9,7 +9,7 @@ between g workers, each with its group's average gradient. "crossover 4" stands 
 
 import ml_collections
 
-from experiments.configs import fashion_mnist
+from crossover_jax.trainer.configs import fashion_mnist
 from experiments.studies.study import Arm, Study
 
 WORKERS = (4, 8, 16, 32, 64)

@@ -9,7 +9,7 @@ import sys
 import numpy as np
 import pytest
 
-from experiments.launch import local
+from crossover_jax.trainer.launch import local
 from tests.islands import island_of_hosts
 from tests.islands.island_of_hosts import DEVICES, STEPS, ramp
 

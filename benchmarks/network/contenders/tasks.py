@@ -167,7 +167,7 @@ def prepare(folder: pathlib.Path, name: str, data_dir: str) -> None:
 
 
 def _images(data_dir: str) -> dict[str, Examples]:
-    from experiments import data
+    from crossover_jax.trainer import data
 
     def split(part: str) -> Examples:
         found = data.load("fashion_mnist", part, data_dir=data_dir)
@@ -183,7 +183,7 @@ def _images(data_dir: str) -> dict[str, Examples]:
 def _text(sequence: int) -> dict[str, Examples]:
     import sysconfig
 
-    from experiments.data import text
+    from crossover_jax.trainer.data import text
 
     found = text.splits(f"{sysconfig.get_path('stdlib')}/*.py", sequence)
     # Only every eighth window is evaluated: all of them would take longer than training.

@@ -1,0 +1,1 @@
+"""The shipped configs. `default.py` has every key."""

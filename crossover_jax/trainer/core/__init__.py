@@ -1,0 +1,1 @@
+"""What a config describes: algorithm, optimizer, step and evaluation."""

@@ -1,0 +1,162 @@
+"""TFDS builders without TensorFlow: the stock builders, with other readers for the raw files."""
+
+import contextlib
+import fcntl
+import functools
+import os
+import pathlib
+import tempfile
+from collections.abc import Callable, Iterator
+
+import tensorflow_datasets as tfds
+from tensorflow_datasets.core.read_only_builder import builder_from_files
+from tensorflow_datasets.datasets.imagenet2012 import imagenet2012_dataset_builder as stock_imagenet
+from tensorflow_datasets.image_classification import cifar as stock_cifar
+from tensorflow_datasets.image_classification import mnist as stock_mnist
+
+from crossover_jax.trainer.data import convert, raw, sources
+from crossover_jax.trainer.data.sources import DataMissing
+from crossover_jax.trainer.files.paths import local_path
+
+Splits = dict[str, Callable[[], raw.Examples]]
+
+
+def prepare(
+    name: str,
+    *,
+    data_dir: str | pathlib.Path,
+    manual_dir: str | pathlib.Path | None = None,
+    from_tfrecord: str | pathlib.Path | None = None,
+    num_shards: int | None = None,
+) -> tfds.core.DatasetBuilder:
+    """The builder of data set `name` in `data_dir`. Prepares the data set first if it is missing.
+
+    Raw files come from `manual_dir`; for Fashion-MNIST they are found or fetched automatically. `from_tfrecord` is
+    another data directory, where TFDS has prepared `name` as TFRecord; it is converted. `num_shards` is per split; None
+    lets TFDS decide by size. Raises `DataMissing` with the commands to type if the files cannot be obtained or
+    written, and `ValueError` for an unknown name or a corrupt file.
+
+    If several processes start at the same time, one prepares and the others wait; if it cannot fetch the files, all
+    fail. An interrupted preparation leaves at most a folder `incomplete.*`, which is never read as data and may be
+    deleted.
+    """
+    if name not in BUILDERS:
+        raise ValueError(f"`name` must be one of {', '.join(BUILDERS)}, got {name!r}.")
+    if (builder := find(name, data_dir)) is not None:
+        return builder
+    data_dir = local_path("data_dir", data_dir)  # data can be read from a bucket, but not prepared in one
+    with sources.writing(name, data_dir), _one_at_a_time(data_dir, name) as has_failed:
+        if (builder := find(name, data_dir)) is not None:  # another process has prepared it in the meantime
+            return builder
+        if has_failed and manual_dir is None and from_tfrecord is None:  # many tries in turn could take hours
+            raise sources.missing(name, data_dir, ["Another process has just tried in vain; its message says why."])
+        if from_tfrecord is not None:
+            convert.convert(name, pathlib.Path(from_tfrecord).expanduser(), data_dir)
+        else:
+            _build(name, data_dir, manual_dir, num_shards)
+    return find(name, data_dir)
+
+
+def find(name: str, data_dir: str | pathlib.Path) -> tfds.core.DatasetBuilder | None:
+    """The builder of `name` as prepared in `data_dir`; None if it is missing.
+
+    Raises `DataMissing` if it exists only as TFRecord, which does not allow random access, and for a bucket whose
+    package is not installed.
+    """
+    try:
+        builder = builder_from_files(name, data_dir=os.path.expanduser(data_dir))  # as a string: a Path spoils gs://
+    except tfds.core.DatasetNotFoundError:
+        return None
+    except ImportError as error:
+        raise DataMissing(f"{name} in {data_dir} cannot be read: {error}.") from None
+    if builder.info.file_format.value != "array_record":
+        raise DataMissing(
+            f"{name} in {data_dir} is prepared as {builder.info.file_format.value}; training reads array_record.\n"
+            "Convert it into another folder and pass that as data_dir:\n"
+            f"  python -m experiments.data.prepare {name} --data_dir NEW --from_tfrecord {data_dir}"
+        )
+    return builder
+
+
+def _build(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | None, num_shards: int | None) -> None:
+    stock, package, read = BUILDERS[name]
+    with tempfile.TemporaryDirectory() as scratch:
+        found = sources.raw_files(name, data_dir, manual_dir, pathlib.Path(scratch))
+        splits, label_names = read(found)
+
+        # pyrefly: ignore[invalid-inheritance]  (the stock builder is chosen by name)
+        class Offline(stock, skip_registration=True):
+            pkg_dir_path = tfds.core.tfds_path(package)
+
+            def _split_generators(self, dl_manager):
+                if label_names is not None:
+                    self.info.features["label"].names = label_names
+                return {split: self._generate_examples(examples) for split, examples in splits.items()}
+
+            def _generate_examples(self, examples):
+                return examples()
+
+        Offline.name = name
+        print(f"{name}: written to {data_dir}.", flush=True)
+        # TFDS writes into a folder incomplete.* and renames it, so a killed run leaves no version folder.
+        Offline(data_dir=os.fspath(data_dir), file_format="array_record").download_and_prepare(
+            download_dir=scratch,
+            download_config=tfds.download.DownloadConfig(try_download_gcs=False, num_shards=num_shards),
+        )
+
+
+def _read_idx(name: str, files: list[pathlib.Path]) -> tuple[Splits, None]:
+    data = [sources.read_checked(name, file) for file in files]
+    return {
+        "train": functools.partial(raw.idx_examples, *data[:2]),
+        "test": functools.partial(raw.idx_examples, *data[2:]),
+    }, None
+
+
+def _read_cifar10(files: list[pathlib.Path]) -> tuple[Splits, list[str]]:
+    members = raw.cifar10_files(sources.read_checked("cifar10", files[0]))
+    train = [members[f"data_batch_{i}.bin"] for i in range(1, 6)]
+    return {
+        "train": functools.partial(raw.cifar10_examples, "train", train),
+        "test": functools.partial(raw.cifar10_examples, "test", [members["test_batch.bin"]]),
+    }, members["batches.meta.txt"].decode().split()
+
+
+def _read_imagenet(files: list[pathlib.Path]) -> tuple[Splits, None]:
+    return {
+        "train": functools.partial(raw.imagenet_train_examples, files[0]),
+        "validation": functools.partial(raw.imagenet_validation_examples, files[1]),
+    }, None
+
+
+# name -> stock builder, the location of its README and citations within TFDS, and the reader of its raw files.
+BUILDERS = {
+    "fashion_mnist": (stock_mnist.FashionMNIST, "image_classification", functools.partial(_read_idx, "fashion_mnist")),
+    "mnist": (stock_mnist.MNIST, "image_classification", functools.partial(_read_idx, "mnist")),
+    "cifar10": (stock_cifar.Cifar10, "image_classification", _read_cifar10),
+    "imagenet2012": (stock_imagenet.Builder, "datasets/imagenet2012", _read_imagenet),
+}
+
+
+@contextlib.contextmanager
+def _one_at_a_time(data_dir: pathlib.Path, name: str) -> Iterator[bool]:
+    """Hold the lock of `name` in `data_dir`; yields whether the process that had it before has failed meanwhile.
+
+    Without the lock, the second process to finish would fail at its last rename. Who fails says so in the locked file:
+    NFS shows its contents at once, but new folders only after a minute.
+    """
+    with open(data_dir / f".{name}.lock", "a+") as lock:
+        has_waited = False
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # released when the process ends, even if it is killed
+        except BlockingIOError:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            has_waited = True
+        lock.seek(0)
+        has_failed = has_waited and lock.read() == "failed"
+        lock.truncate(0)
+        try:
+            yield has_failed
+        except Exception:
+            lock.write("failed")
+            raise

@@ -1,0 +1,1 @@
+"""The files of a run: paths, the run's folder, tables."""

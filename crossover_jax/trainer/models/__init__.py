@@ -1,0 +1,132 @@
+"""Models of the experiments as pure functions: `build`, `apply` and `recalibrate`; and segments by module path.
+
+Parameters and model state are plain nested dicts of arrays, without keys or counters, so every leaf can get a leading
+axis of workers. Parameter names are paths such as 'layer1/0/conv1/kernel'.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from flax import nnx
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax.trainer.models.decoder import Decoder as Decoder
+from crossover_jax.trainer.models.decoder import decoder
+from crossover_jax.trainer.models.mlp import MLP as MLP
+from crossover_jax.trainer.models.mlp import mlp
+from crossover_jax.trainer.models.norm import MOMENTUM
+from crossover_jax.trainer.models.resnet import ResNet as ResNet
+from crossover_jax.trainer.models.resnet import imagenet_resnet, small_resnet
+from crossover_jax.trainer.models.segments import coarse as coarse
+from crossover_jax.trainer.models.segments import fine as fine
+
+PyTree = Any
+WEIGHTS = 0x57E16475  # separates the weights' key from the keys that step and worker fold from `seed`
+
+MODELS: dict[str, Callable[..., nnx.Module]] = {
+    "mlp": mlp,
+    "resnet8": partial(small_resnet, depth=8),
+    "resnet14": partial(small_resnet, depth=14),
+    "resnet20": partial(small_resnet, depth=20),
+    "resnet32": partial(small_resnet, depth=32),
+    "resnet44": partial(small_resnet, depth=44),
+    "resnet56": partial(small_resnet, depth=56),
+    "resnet18": partial(imagenet_resnet, depth=18),
+    "resnet34": partial(imagenet_resnet, depth=34),
+    "resnet50": partial(imagenet_resnet, depth=50),
+    "decoder": decoder,
+}
+
+
+def build(
+    name: str, *, num_classes: int, image_shape: Sequence[int], seed: int | jax.Array, **options: Any
+) -> tuple[nnx.GraphDef, PyTree, PyTree]:
+    """One worker's `(graphdef, params, model_state)` of the model called `name` in `MODELS`.
+
+    `image_shape` is (height, width, channels), or (sequence,) for text; `options` go to the constructor. `params` and
+    `model_state` are nested dicts of float32 arrays. `model_state` holds the BatchNorm statistics; it is empty for
+    models without BatchNorm. The graphdef is static and hashable; `jax.eval_shape(lambda: build(...)[1:])` gives shapes
+    without computing anything. Raises `ValueError` for an unknown name.
+    """
+    if name not in MODELS:
+        raise ValueError(f"`name` must be one of {', '.join(MODELS)}, got {name!r}.")
+    # A separate stream: drawn from the same bits, the first step's dropout masks would correlate with the weights.
+    rngs = nnx.Rngs(jax.random.fold_in(jax.random.key(seed), WEIGHTS))
+    model = MODELS[name](num_classes=num_classes, image_shape=image_shape, rngs=rngs, **options)
+    graphdef, params, statistics = nnx.split(model, nnx.Param, nnx.BatchStat)
+    return graphdef, nnx.to_pure_dict(params), nnx.to_pure_dict(statistics)
+
+
+def apply(
+    graphdef: nnx.GraphDef,
+    params: PyTree,
+    model_state: PyTree,
+    images: jax.Array,
+    *,
+    train: bool,
+    key: jax.Array | None,
+) -> tuple[jax.Array, PyTree]:
+    """Float32 logits `[batch, classes]` of one worker's images `[batch, height, width, channels]`, and its new state.
+
+    A decoder maps tokens `[batch, sequence]` to logits `[batch, sequence, classes]`.
+
+    With `train`, BatchNorm uses the batch's statistics and updates the running ones, and dropout draws from `key`.
+    Without it, the state is returned unchanged and `key` may be None. The function is pure and differentiable in
+    `params`. Give every worker its own `key`, or all workers drop the same units. Raises `ValueError` if dropout has no
+    key, or if `bn_groups` does not divide the batch.
+    """
+    # Copy, because flax does not allow changing variables at another trace level than the one that created them.
+    model = nnx.merge(graphdef, params, model_state, copy=True)
+    logits = model(images, train=train, key=key)
+    return logits, nnx.to_pure_dict(nnx.state(model, nnx.BatchStat)) if train else model_state
+
+
+def annotations(graphdef: nnx.GraphDef, params: PyTree, model_state: PyTree) -> PyTree | None:
+    """How the model's author would shard each parameter inside a worker; None if the model does not say.
+
+    A tree like `params` of PartitionSpecs over the axes "fsdp" and "tensor". P() replicates a parameter on every
+    device. The specs leave out the axis of workers, which comes first. The mesh need not have both axes, and the axes
+    need not divide the sizes. The arguments are those of `apply`; shapes can replace arrays.
+    """
+    model = nnx.merge(graphdef, params, model_state, copy=True)
+    specs = nnx.to_pure_dict(nnx.get_partition_spec(nnx.state(model, nnx.Param)))
+    return specs if any(spec != P() for spec in jax.tree.leaves(specs)) else None
+
+
+def recalibrate(
+    forward: Callable[[PyTree, jax.Array], PyTree], model_state: PyTree, batches: Iterable[jax.Array]
+) -> PyTree:
+    """Model state whose running statistics are those of each layer's inputs over all `batches` combined.
+
+    `forward` maps model state and images `[batch, height, width, channels]` to the state after a training step. All
+    `batches` must have one size; they count equally and compile once. Variances are the mean of the batches' plus the
+    variance of their means. No worker ever ran the average of the workers' parameters, so no worker's statistics fit
+    it. Evaluation uses the average of the workers' running statistics by default; this function is exact but more
+    expensive. A model without BatchNorm gets its empty state back. Raises `ValueError` without batches.
+
+    Reference: Wu and Johnson, Rethinking "Batch" in BatchNorm, arXiv:2105.07576, section 3 (PreciseBN).
+    """
+    if not jax.tree.leaves(model_state):
+        return model_state
+    zero, moved = jax.tree.map(jnp.zeros_like, model_state), jax.jit(forward)
+    seen = [jax.device_get(moved(zero, images)) for images in batches]
+    if not seen:
+        raise ValueError("`batches` must hold at least one batch, got none.")
+    # Starting from zero, a running statistic becomes (1 - MOMENTUM) times the batch's.
+    stacked = jax.tree.map(lambda *x: np.stack(x).astype(np.float64) / (1 - MOMENTUM), *seen)
+    return jax.tree.map(lambda new, old: new.astype(old.dtype), _together(stacked), model_state)
+
+
+def _together(batches: PyTree) -> PyTree:
+    """Combine means and variances of equal batches, `[batches, features]`, into those of all examples.
+
+    >>> _together({"norm": {"mean": np.array([[0.0], [2.0]]), "var": np.array([[1.0], [3.0]])}})
+    {'norm': {'mean': array([1.]), 'var': array([3.])}}
+    """
+    if "mean" in batches:
+        return {"mean": batches["mean"].mean(0), "var": batches["var"].mean(0) + batches["mean"].var(0)}
+    return {name: _together(below) for name, below in batches.items()}

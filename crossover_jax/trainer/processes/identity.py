@@ -1,0 +1,22 @@
+"""Digests that identify the code and abbreviate long values."""
+
+import hashlib
+import pathlib
+
+import numpy as np
+
+SOURCES = [pathlib.Path(__file__).resolve().parents[2]]
+
+
+def digest(*parts: bytes | np.ndarray) -> str:
+    """A digest of twelve characters."""
+    found = hashlib.sha256()
+    for part in parts:
+        found.update(np.ascontiguousarray(part).data if isinstance(part, np.ndarray) else part)
+    return found.hexdigest()[:12]
+
+
+def code_version() -> str:
+    """A digest of the source code of the library and of the trainer."""
+    files = sorted(path for source in SOURCES for path in source.rglob("*.py"))
+    return digest(*(part for path in files for part in (path.name.encode(), path.read_bytes())))

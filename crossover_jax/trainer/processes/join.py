@@ -1,0 +1,73 @@
+"""How a process joins the others of a run, and how it leaves them."""
+
+import logging
+import os
+import sys
+from typing import NoReturn
+
+import jax
+
+from crossover_jax.trainer.processes.log import LOG
+
+
+def join(
+    coordinator: str | None = None,
+    num_processes: int | None = None,
+    process_id: int | None = None,
+    *,
+    distributed: str = "auto",
+    initialization_timeout: int = 300,
+    heartbeat_timeout: int = 100,
+) -> None:
+    """Join the other processes, before the first use of JAX. Does nothing for a single process.
+
+    To join by hand, pass all of `coordinator` ("host:port", where process 0 listens), `num_processes` and `process_id`.
+    Otherwise `distributed` decides. With "yes", `jax.distributed` finds the cluster (TPU pods, Slurm, Open MPI,
+    Kubernetes); "auto" does so if Slurm or Open MPI started more than one task; "no" never does.
+
+    A process without a heartbeat for `heartbeat_timeout` seconds counts as dead, and all others end with an error.
+    `initialization_timeout` is the maximum wait for all processes, in seconds. Raises `ValueError` if only some of the
+    three flags are set, if `process_id` is out of range, and if JAX cannot join the others.
+    """
+    by_hand = {"--coordinator": coordinator, "--num_processes": num_processes, "--process_id": process_id}
+    missing = [name for name, value in by_hand.items() if value is None]
+    if missing and len(missing) < len(by_hand):
+        raise ValueError(f"{', '.join(by_hand)} must be given together, got no {' and no '.join(missing)}.")
+    if num_processes is not None and process_id is not None and not 0 <= process_id < num_processes:
+        raise ValueError(f"--process_id must be in 0..{num_processes - 1}, got {process_id}.")
+    if distributed == "no" or (missing and distributed == "auto" and not was_launched()):
+        return
+    jax.config.update("jax_cpu_collectives_implementation", "gloo")  # for CPU devices; others have their own
+    try:
+        jax.distributed.initialize(
+            coordinator,
+            num_processes,
+            process_id,
+            cluster_detection_method=None if missing else "deactivate",  # Slurm's would give each process only one GPU
+            initialization_timeout=initialization_timeout,
+            heartbeat_timeout_seconds=heartbeat_timeout,
+            shutdown_timeout_seconds=heartbeat_timeout,
+        )
+    except (ValueError, RuntimeError) as error:  # JAX supports only Open MPI 4, or Open MPI 5 with mpi4py
+        hint = f"; pass {', '.join(by_hand)} yourself" if missing else ""
+        raise ValueError(f"cannot join the other processes: {error}{hint}") from error
+
+
+def was_launched() -> bool:
+    """Whether Slurm or Open MPI started this process as one of several tasks."""
+    tasks = os.environ.get("SLURM_STEP_NUM_TASKS", os.environ.get("OMPI_COMM_WORLD_SIZE", "1"))
+    return int(tasks) > 1
+
+
+def leave(code: int | str) -> NoReturn:
+    """Like `sys.exit`, but one of many processes ends at once: a regular exit could deadlock with the others."""
+    if jax.process_count() == 1:
+        sys.exit(code)
+    if isinstance(code, str):
+        LOG.error(code)
+        print(f"process {jax.process_index()}: {code}", file=sys.stderr)
+        code = 1
+    logging.shutdown()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)

@@ -1,0 +1,1 @@
+"""What a run tells: progress, metrics, curves, reports."""

@@ -1,0 +1,50 @@
+"""Which workers mix with which: the mixing matrices of a config's first exchanges, measured on its algorithm."""
+
+import itertools
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import ml_collections
+import numpy as np
+import optax
+from jaxtyping import Float
+
+import crossover_jax as cj
+from crossover_jax.trainer.core.algorithms import make_algorithm
+
+PyTree = Any
+LAYERS, ROWS = 12, 70  # 840 rows: as many as most numbers of segments divide
+STEPS = 512  # steps in which to look for exchanges
+
+
+class Exchange(NamedTuple):
+    """One exchange as matrices: row i holds the share of each worker's parameters in what worker i has afterwards."""
+
+    step: int
+    layer: Float[np.ndarray, "workers workers"]  # of the first layer
+    model: Float[np.ndarray, "workers workers"]  # mean over all layers
+
+
+def exchanges(config: ml_collections.ConfigDict, count: int) -> list[Exchange]:
+    """The first `count` exchanges of a model of twelve equal layers; empty if parameters are never exchanged.
+
+    Every worker starts with a different vector, and the algorithm mixes them at learning rate zero. Raises `ValueError`
+    for config keys that do not fit together.
+    """
+    n = config.num_workers
+    one = {f"layer{i}/kernel": jnp.zeros((ROWS, n)) for i in range(LAYERS)}
+    algorithm = make_algorithm(config, optax.adam(0.0), one)  # with all momenta that may travel
+
+    def exchange(params: PyTree, step: jax.Array) -> PyTree:
+        zeros = jax.tree.map(jnp.zeros_like, params)
+        # A shared reference must start equal on all workers; outer steps start from a worker's parameters.
+        is_relative = config.algorithm == "crossover" and config.crossover.renew_every is not None
+        state = algorithm.init(zeros if is_relative else params)
+        return algorithm.update(zeros, state, params, step)[0]
+
+    apart = jax.tree.map(lambda x: jnp.broadcast_to(jnp.eye(n)[:, None], (n, *x.shape)), one)
+    mix = cj.per_worker(exchange, n, replicated=["step"], donate=False)
+    layers = ((step, [np.mean(x, 1) for x in jax.tree.leaves(mix(apart, step))]) for step in range(STEPS))
+    found = (Exchange(step, of_each[0], np.mean(of_each, 0)) for step, of_each in layers)
+    return list(itertools.islice((own for own in found if not np.allclose(own.model, np.eye(n), atol=1e-3)), count))

@@ -1,0 +1,59 @@
+"""Progress of a run: on a terminal a bar with the remaining time, elsewhere a line per minute."""
+
+import contextlib
+import sys
+import time
+
+from tqdm import tqdm
+
+from crossover_jax.trainer import processes
+
+INTERVAL = 60.0  # seconds between two lines
+
+
+class Progress:
+    """Batch jobs get lines instead of thousands of updates of a bar, and so does this process's own log file."""
+
+    def __init__(self, first_step: int, num_steps: int, *, shown: bool):
+        self._shown, self._is_terminal = shown, sys.stderr.isatty()
+        self._step = self._told_step = first_step
+        self._num_steps = num_steps
+        self._told_at = time.perf_counter()
+        self._values: dict[str, str] = {}
+        self._bar = tqdm(
+            total=num_steps,
+            initial=first_step,
+            unit="step",
+            dynamic_ncols=True,
+            mininterval=1.0,
+            disable=not (shown and self._is_terminal),
+        )
+
+    def tick(self, steps: int) -> None:
+        """Count steps, and report them if a minute has passed."""
+        self._step += steps
+        self._bar.update(steps)
+        now = time.perf_counter()
+        if self._shown and now - self._told_at >= INTERVAL:
+            rate = (self._step - self._told_step) / (now - self._told_at)
+            values = "".join(f", {name} {value}" for name, value in self._values.items())
+            left = tqdm.format_interval((self._num_steps - self._step) / rate)
+            processes.say(
+                f"step {self._step} of {self._num_steps}, {100 * self._step / self._num_steps:.0f} %, "
+                f"{rate:.3g} steps/s, {left} left{values}",
+                shown=not self._is_terminal,
+            )
+            self._told_step, self._told_at = self._step, now
+
+    def show(self, values: dict[str, str]) -> None:
+        """Set the values to show beside the steps from now on."""
+        self._values = values
+        self._bar.set_postfix(values)
+
+    def write(self, line: str) -> None:
+        """Print a separate line above the bar."""
+        with contextlib.suppress(OSError):  # the output may be a file on a full disk
+            self._bar.write(line)
+
+    def close(self) -> None:
+        self._bar.close()

@@ -1,0 +1,367 @@
+"""One HTML page about one or several runs: curves, who hears whom, settings and results. It only needs a browser.
+
+    python -m crossover_jax report runs/a runs/b --out report.html
+
+A run in progress is shown up to its latest row. A folder may also be an island's, or hold those of several islands.
+"""
+
+import argparse
+import functools
+import html
+import itertools
+import json
+import math
+import pathlib
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+if not __package__:  # as a script
+    sys.path[0] = str(pathlib.Path(__file__).resolve().parents[3])
+
+from crossover_jax.trainer.checkpoints import checkpoint
+from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.core.settings import as_json, config_of
+from crossover_jax.trainer.files.workdir import CONFIG, METRICS, OF_SEGMENT, STATUS, Row, all_rows, read_rows
+from crossover_jax.trainer.reporting import svg
+from crossover_jax.trainer.reporting.mixing_pattern import STEPS, exchanges
+from crossover_jax.trainer.reporting.svg import Line
+
+COLOURS = 8  # defined in report_page.css
+MOST_WORKERS = 64  # more would make the matrices unreadable
+EXCHANGES = 6
+OF_ISLANDS = {  # key of a row: title and caption of its chart
+    "train/loss": ("training loss", "of each island's own model; a gap: the island was away"),
+    "step": ("own steps", "a slow island makes fewer; a restart goes back to its checkpoint"),
+    "islands": ("islands in view", "how many each one finds in the roster, itself included"),
+    "participation": ("participation", "exchanges that took place, of those that were due"),
+    "distance": ("consensus distance", "as each island estimates it from its exchanges"),
+    "step_seconds": ("seconds per step", "median"),
+}
+STYLE = pathlib.Path(__file__).with_suffix(".css")
+
+
+class Run(NamedTuple):
+    """What the folder of a run contains."""
+
+    name: str
+    rows: list[Row]
+    config: dict[str, Any]  # by dotted names; empty if it was not recorded
+    num_steps: int | None  # planned steps; None: unknown
+
+
+def read_run(workdir: pathlib.Path, name: str) -> Run:
+    """Raises `ValueError` for a folder without rows of metrics."""
+    if not (workdir / METRICS).is_file() or not (rows := read_rows(workdir, sys.maxsize)):
+        raise ValueError(f"`WORKDIR` must hold the {METRICS} of a run with at least one row, got {workdir}.")
+    if "clock" in rows[-1]:  # an island that restarts counts some of its steps again
+        config = recorded_config(workdir)
+        return Run(name, list(all_rows(workdir)), config.get("given", config), None)
+    status = json.loads((workdir / STATUS).read_text()) if (workdir / STATUS).is_file() else {}
+    return Run(name, rows, recorded_config(workdir), status.get("num_steps"))
+
+
+def recorded_config(workdir: pathlib.Path) -> dict[str, Any]:
+    """The config from the run's own file, or for older runs from the record of a checkpoint."""
+    if (workdir / CONFIG).is_file():
+        return json.loads((workdir / CONFIG).read_text())
+    record, _ = checkpoint.newest_whole(workdir, functools.partial(checkpoint.read_record, workdir))
+    return {k: v for k, v in record["config"].items() if k != "data"} if record else {}
+
+
+def workdirs_in(folder: pathlib.Path) -> list[pathlib.Path]:
+    """The folder itself or, if it only holds the folders of runs or islands, those that have rows."""
+    below = sorted(path.parent for path in folder.glob(f"*/{METRICS}") if any(all_rows(path.parent)))
+    return below if below and not (folder / METRICS).is_file() else [folder]
+
+
+def names_of(workdirs: Sequence[pathlib.Path]) -> list[str]:
+    """The folders' names, or their paths if two names are equal.
+
+    >>> names_of([pathlib.Path("runs/a"), pathlib.Path("runs/b")])
+    ['a', 'b']
+    """
+    names = [path.resolve().name for path in workdirs]
+    return names if len(set(names)) == len(names) else [str(path) for path in workdirs]
+
+
+def page(runs: Sequence[Run]) -> str:
+    """The HTML page. Raises `ValueError` for a mixture of text and image runs, which share no axis."""
+    islands, meshes = ([run for run in runs if ("clock" in run.rows[-1]) == wanted] for wanted in (True, False))
+    of_text = {is_of_text(run) for run in meshes}
+    if len(of_text) > 1:
+        raise ValueError("`WORKDIR` must name runs of text or runs of images, got both: they share no axis.")
+    title = runs[0].name if len(runs) == 1 else f"{len(runs)} {'runs' if meshes else 'islands'}"
+    head = '<meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">'
+    body = [f"<h1>crossover_jax: {html.escape(title)}</h1>"]
+    if meshes:
+        body += [legend(meshes), results(meshes), charts(meshes, *of_text), segments(meshes), *patterns(meshes)]
+    if islands:
+        body += ["<h2>Islands</h2>", legend(islands), island_results(islands), island_charts(islands), errors(islands)]
+    body += [settings(runs), *map(details, runs)]
+    return (
+        f'<!doctype html><html lang="en"><head>{head}<title>{html.escape(title)}</title>'
+        f"<style>{STYLE.read_text()}</style></head><body>{''.join(body)}</body></html>\n"
+    )
+
+
+def is_of_text(run: Run) -> bool:
+    return "wire_bytes_per_token" in run.rows[-1]
+
+
+def legend(runs: Sequence[Run]) -> str:
+    items = []
+    for i, run in enumerate(runs):
+        c, step = run.config, run.rows[-1]["step"]
+        what = f"{c['algorithm']}, {c['num_workers']} workers, {c['model.name']} on {c['dataset.name']}" if c else ""
+        far = f"step {step}" if run.num_steps in (None, step) else f"step {step} of {run.num_steps}, not at its end"
+        told = html.escape(f"{what}: {far}" if what else far)
+        items.append(f'<li class="c{i % COLOURS}"><span><b>{html.escape(run.name)}</b> {told}</span></li>')
+    return f'<ul class="runs">{"".join(items)}</ul>'
+
+
+# Results
+
+
+def results(runs: Sequence[Run]) -> str:
+    """The last row that has an evaluation, with one column per run."""
+    columns = [results_of(run) for run in runs]
+    names = list(dict.fromkeys(name for column in columns for name in column))
+    rows = [(name, *(column.get(name, "") for column in columns)) for name in names]
+    return f"<h2>Results</h2>{table(('', *(run.name for run in runs)), rows)}"
+
+
+def results_of(run: Run) -> dict[str, str]:
+    last, ends = run.rows[-1], [row for row in run.rows if "eval/mean/loss" in row]
+    found = {"step": f"{last['step']}", "epoch": f"{last['epoch']:.2f}"}
+    if ends:
+        row = ends[-1]
+        workers = [row.get(f"eval/workers/accuracy{end}") for end in ("_min", "_max")]
+        if "bits_per_byte" in row:
+            found["bits per byte, averaged model"] = f"{row['bits_per_byte']:.4f}"
+            found["lowest of the run"] = f"{min(row['bits_per_byte'] for row in ends):.4f}"
+        found["accuracy, averaged model"] = f"{row['eval/mean/accuracy']:.4f}"
+        found["highest of the run"] = f"{max(row['eval/mean/accuracy'] for row in ends):.4f}"
+        if None not in workers:
+            found["accuracy, workers"] = "{:.4f} to {:.4f}".format(*workers)
+        found["loss, averaged model"] = f"{row['eval/mean/loss']:.4f}"
+        found["consensus distance"] = f"{row['consensus_distance']:.4f}"
+    rate = "tokens_per_second" if is_of_text(run) else "examples_per_second"
+    found[f"{rate.replace('_', ' ')}, median"] = f"{np.median([row[rate] for row in run.rows]):.0f}"
+    found["MB sent by a worker per step"] = f"{last['wire_bytes_per_step'] / 1e6:.4g}"
+    found["MB sent by a worker in all"] = f"{megabytes(run.rows)[-1]:.4g}"
+    if is_of_text(run):
+        found["bytes sent per token"] = f"{last['wire_bytes_per_token']:.1f}"
+    return found
+
+
+def megabytes(rows: Sequence[Row]) -> list[float]:
+    """What each worker has sent by each row. The bytes per step change if a run resumes with another exchange."""
+    steps = np.diff([row["step"] for row in rows], prepend=0)
+    return (np.cumsum(steps * [row["wire_bytes_per_step"] for row in rows]) / 1e6).tolist()
+
+
+def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
+    def line(tag: str, cells: Iterable[str]) -> str:
+        return f"<tr>{''.join(f'<{tag}>{html.escape(cell)}</{tag}>' for cell in cells)}</tr>"
+
+    body = "".join(line("td", row) for row in rows)
+    return f'<div class="scroll"><table><thead>{line("th", head)}</thead><tbody>{body}</tbody></table></div>'
+
+
+# Curves
+
+
+def charts(runs: Sequence[Run], of_text: bool) -> str:
+    x, rate = ("step", "tokens_per_second") if of_text else ("epoch", "examples_per_second")
+    accuracy = [line(i, run, "eval/mean/accuracy", x, 100.0, band=True) for i, run in enumerate(runs)]
+    distance = [line(i, run, "consensus_distance", x) for i, run in enumerate(runs)]
+    rates = [line(i, run, rate, x, is_thin=True) for i, run in enumerate(runs)]
+    key, scale = ("bits_per_byte", 1.0) if of_text else ("eval/mean/accuracy", 100.0)
+    to_bits = 1 / math.log(2) if of_text else 1.0
+    train = [line(i, run, "train/loss", x, to_bits, is_thin=True) for i, run in enumerate(runs)]
+    test = [line(i, run, "bits_per_byte" if of_text else "eval/mean/loss", x) for i, run in enumerate(runs)]
+    sent = [line(i, run, key, "sent", scale) for i, run in enumerate(runs)]
+    sent = [own for own in sent if any(own.x)]  # without workers that send nothing
+    loss = "bits per byte" if of_text else "loss"
+    score = "bits per byte" if of_text else "accuracy, %"
+    figures = [
+        ("accuracy, %", "averaged model; the band is from the worst to the best worker", accuracy, x, {}),
+        (loss, "thick: held-out data, averaged model; thin: training", [*train, *test], x, {"is_log": True}),
+        ("consensus distance", "of the workers from their average", distance, x, {"from_zero": True}),
+        (rate.replace("_", " "), "of all workers, without evaluations", rates, x, {"from_zero": True}),
+        (f"{score} by what was sent", "averaged model", sent, "MB sent by a worker", {}),
+    ]
+    if of_text:
+        figures[:2] = reversed(figures[:2])
+    drawn = (figure(name, told, lines, unit, **scales) for name, told, lines, unit, scales in figures)
+    return f'<h2>Curves</h2><div class="charts">{"".join(drawn)}</div>'
+
+
+def figure(name: str, caption: str, lines: Sequence[Line], unit: str, **scales: bool) -> str:
+    chart = svg.chart(lines, name, unit, **scales)
+    return f"<figure><h3>{html.escape(name)}</h3>{chart}<figcaption>{html.escape(caption)}</figcaption></figure>"
+
+
+def segments(runs: Sequence[Run]) -> str:
+    """Where in the model the workers disagree: one chart per segment."""
+    drawn = []
+    for key in dict.fromkeys(key for run in runs for row in run.rows for key in row if key.startswith(OF_SEGMENT)):
+        lines = [line(i, run, key, "step") for i, run in enumerate(runs)]
+        drawn.append(figure(key.removeprefix(OF_SEGMENT), "", lines, "step", from_zero=True))
+    about = "Segments as in the paper, one per block, whatever the run's cut. Their squares add up to the model's."
+    head = f'<h2>Consensus distance by segment</h2><p class="quiet">{about}</p>'
+    return f'{head}<div class="charts">{"".join(drawn)}</div>' if drawn else ""
+
+
+def line(i: int, run: Run, name: str, x: str, scale: float = 1.0, *, band: bool = False, is_thin: bool = False) -> Line:
+    """The values of `name` in the rows, against `x`; "sent" means the megabytes that a worker has sent by then."""
+    rows = [row | {"sent": sent} for row, sent in zip(run.rows, megabytes(run.rows), strict=True) if name in row]
+    xs = [row[x] for row in rows]
+    edges = [[scale * row.get(f"eval/workers/accuracy{end}", math.nan) for row in rows] for end in ("_min", "_max")]
+    low, high = edges if band and np.isfinite(edges).all() else (None, None)
+    return Line(i % COLOURS, xs, [scale * row[name] for row in rows], low, high, is_thin)
+
+
+# Islands
+
+
+def lives(run: Run) -> list[list[Row]]:
+    """The rows of each start of an island."""
+    return [list(rows) for _, rows in itertools.groupby(run.rows, lambda row: row.get("life"))]
+
+
+def island_results(runs: Sequence[Run]) -> str:
+    """Each island's last row. An island evaluates its own model, at the end of the run."""
+    known = {"clock": "examples of all", "train/loss": "training loss", "participation": "participation"}
+    known |= {"eval/mean/accuracy": "accuracy", "bits_per_byte": "bits per byte"}
+    names = {key: name for key, name in known.items() if any(key in run.rows[-1] for run in runs)}
+    rows = [(run.name, str(len(lives(run))), *(told_number(run.rows[-1].get(key)) for key in names)) for run in runs]
+    return table(("island", "starts", *names.values()), rows)
+
+
+def island_charts(runs: Sequence[Run]) -> str:
+    """The islands over time. Each start has a line of its own, so a gap shows when an island was away."""
+    times = [row.get("time") for run in runs for row in run.rows]
+    x, unit, first = ("clock", "examples", 0) if None in times else ("time", "seconds", min(filter(None, times)))
+
+    def lines(key: str) -> list[Line]:
+        return [
+            Line(i % COLOURS, [row[x] - first for row in rows], [row[key] for row in rows], is_thin=len(rows) > 50)
+            for i, run in enumerate(runs)
+            for rows in lives(run)
+        ]
+
+    drawn = (figure(name, told, lines(key), unit, from_zero=True) for key, (name, told) in OF_ISLANDS.items())
+    return f'<h2>Islands over time</h2><div class="charts">{"".join(drawn)}</div>'
+
+
+def errors(runs: Sequence[Run]) -> str:
+    """The last error that each island has reported of each link."""
+    last = {
+        (run.name, peer): f"{run.name} about {peer}, at its step {row['step']}: {why}"
+        for run in runs
+        for row in run.rows
+        for peer, why in row["errors"].items()
+    }
+    items = "".join(f"<li>{html.escape(text)}</li>" for text in last.values())
+    return f"<h2>The last error of each link</h2><ul>{items}</ul>" if last else ""
+
+
+# Who hears whom
+
+
+def patterns(runs: Sequence[Run]) -> Iterable[str]:
+    yield "<h2>Who hears whom</h2>"
+    yield (
+        '<p class="quiet">A row is a worker, a column whom it hears; the darker, the more of its parameters comes from '
+        "there. The first pictures are of one layer, the last of the whole model. Measured with this version of the "
+        "code, on a model of twelve equal layers.</p>"
+    )
+    for run in runs:
+        yield f"<h3>{html.escape(run.name)}</h3>{pattern(run)}"
+
+
+def pattern(run: Run) -> str:
+    if not run.config:
+        return '<p class="none">Nothing recorded the config of this run.</p>'
+    if run.config["num_workers"] > MOST_WORKERS:
+        return f'<p class="none">Of more than {MOST_WORKERS} workers no picture can be read.</p>'
+    try:
+        found = exchanges(config_of(run.config), EXCHANGES)
+    except (ValueError, KeyError, AttributeError, TypeError) as error:  # the config of another version
+        return f'<p class="none">{html.escape(f"This version cannot build the algorithm: {error}")}</p>'
+    if not found:
+        why = {
+            "allreduce": "Gradients are averaged over all workers at every step: parameters do not travel.",
+            "alone": "No worker hears another: parameters do not travel.",
+        }
+        return f'<p class="none">{why.get(run.config["algorithm"], f"No exchange in the first {STEPS} steps.")}</p>'
+    together = functools.reduce(lambda so_far, own: own.model @ so_far, found, np.eye(len(found[0].model)))
+    shown = [(f"layer, step {own.step}", own.layer) for own in found]
+    shown += [(f"model, step {found[0].step}", found[0].model), (f"model, {len(found)} exchanges", together)]
+    drawn = (f"<figure>{svg.matrix(shares, name)}<figcaption>{name}</figcaption></figure>" for name, shares in shown)
+    return f'<div class="strip">{"".join(drawn)}</div>'
+
+
+# Settings
+
+
+def settings(runs: Sequence[Run]) -> str:
+    """The settings in which several runs differ, or in which a single run differs from the defaults."""
+    known = [run for run in runs if run.config]
+    if not known:
+        return ""
+    columns = {run.name: run.config for run in known}
+    title = "Where the configs differ"
+    if len(known) == 1:
+        columns, title = {"default": as_json(default.get_config()), **columns}, "What is not at its default"
+    keys = sorted({key for column in columns.values() for key in column})
+    told = {key: [told_value(column, key) for column in columns.values()] for key in keys}
+    rows = [(key, *values) for key, values in told.items() if len(set(values)) > 1]
+    return f"<h2>{title}</h2>{table(('key', *columns), rows) if rows else '<p>Nowhere.</p>'}"
+
+
+def told_value(config: Mapping[str, Any], key: str) -> str:
+    return str(config[key]) if key in config else ""
+
+
+def told_number(value: float | None) -> str:
+    return "" if value is None else f"{value:.6g}"
+
+
+def details(run: Run) -> str:
+    """All settings and all evaluations, in a section that can be unfolded."""
+    rows = [row for row in run.rows if "eval/mean/loss" in row] or run.rows[-1:]
+    names = list(dict.fromkeys(name for row in rows for name in row if name not in ("time", "life", "errors")))
+    told = [[told_number(row.get(name)) for name in names] for row in rows]
+    whole = table(("key", "value"), [(key, told_value(run.config, key)) for key in sorted(run.config)])
+    name = html.escape(run.name)
+    return (
+        f'<details data-run="{name}"><summary>{name}: every evaluation</summary>{table(names, told)}</details>'
+        f"<details><summary>{name}: every setting</summary>{whole}</details>"
+    )
+
+
+def main(argv: Sequence[str]) -> int:
+    """Write the page; reports a problem with a folder in one sentence."""
+    parser = argparse.ArgumentParser(prog="python -m experiments.report_page", description=__doc__.splitlines()[0])
+    parser.add_argument("workdirs", metavar="WORKDIR", nargs="+", type=pathlib.Path)
+    parser.add_argument("--out", type=pathlib.Path, help="the page (default: report.html in the first WORKDIR)")
+    args = parser.parse_args(argv)
+    out = args.out or args.workdirs[0] / "report.html"
+    try:
+        workdirs = [path for folder in args.workdirs for path in workdirs_in(folder)]
+        runs = [read_run(path, name) for path, name in zip(workdirs, names_of(workdirs), strict=True)]
+        out.write_text(page(runs))
+    except (ValueError, OSError) as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 1
+    print(out)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,48 @@
+"""Sends rows of metrics to Weights & Biases, through its own library: `--wandb=PROJECT`, and `pip install wandb`."""
+
+import importlib
+import pathlib
+import secrets
+from typing import Any
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.files.workdir import Row
+
+ID = "wandb_id"  # in the workdir: a resumed run continues the same run there
+
+
+def library() -> Any:
+    """The module `wandb`. Raises `ValueError` if it is not installed."""
+    try:
+        return importlib.import_module("wandb")
+    except ImportError as error:
+        raise ValueError(f"`--wandb` needs its library: `pip install wandb`, or leave it out; {error}.") from None
+
+
+class Wandb:
+    """Sends the rows that metrics.jsonl and TensorBoard get. If that fails, it logs a warning and the run continues."""
+
+    def __init__(self, project: str, workdir: pathlib.Path, title: str, config: dict[str, Any]):
+        own = workdir / ID
+        if not own.exists():
+            own.write_text(secrets.token_hex(4))
+        names = {"project": project, "name": workdir.name, "notes": title, "id": own.read_text(), "resume": "allow"}
+        self._problem = ""
+        self._run = self._try(library().init, **names, dir=str(workdir), config=config)  # None if it is away
+
+    def add(self, row: Row) -> None:
+        if self._run is not None:
+            self._try(self._run.log, {name: value for name, value in row.items() if name != "step"}, step=row["step"])
+
+    def close(self) -> None:
+        if self._run is not None:
+            self._try(self._run.finish)
+
+    def _try(self, call: Any, *args: Any, **keys: Any) -> Any:
+        try:
+            return call(*args, **keys)
+        except Exception as error:  # from a service and its library, on which no run may depend
+            problem = f"WARNING: Weights & Biases takes nothing, the run goes on: {type(error).__name__}: {error}"
+            if problem != self._problem:
+                processes.say(problem)
+            self._problem = problem
