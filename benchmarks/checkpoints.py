@@ -19,7 +19,7 @@ import numpy as np
 
 import crossover_jax as cj
 from crossover_jax.trainer import data
-from crossover_jax.trainer.checkpoints.checkpoint import Checkpoints
+from crossover_jax.trainer.checkpoints import Checkpoints
 from crossover_jax.trainer.checkpoints.resume import as_json
 from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.core import program

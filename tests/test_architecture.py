@@ -126,7 +126,7 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
     {"core"},
     {"checkpoints"},
     {"reporting"},
-    {"flags"},
+    {"flags", "island_flags", "parsing"},
     {"train", "island", "export", "preflight", "launch"},
 ]
 OUTER_LAYERS = ["crossover_jax", "benchmarks", "experiments"]

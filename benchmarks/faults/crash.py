@@ -45,8 +45,7 @@ from benchmarks.faults.launch import (
     Setting,
     launched,
 )
-from crossover_jax.trainer import processes
-from crossover_jax.trainer.checkpoints import checkpoint
+from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.files.workdir import METRICS
@@ -224,7 +223,7 @@ def disturbed(
         crashes.append(crash._replace(reached=launch.reached()))  # the other processes may have advanced one step
     try:
         wrong = differences(folder / "run", reference / "run", setting.steps)
-    except (checkpoint.Damaged, ValueError, OSError) as error:
+    except (checkpoints.Damaged, ValueError, OSError) as error:
         wrong = f"its last checkpoint cannot be read: {error}"
     if wrong:
         return outcome(wrong)
@@ -240,14 +239,14 @@ def disturbed(
 
 def differences(workdir: pathlib.Path, reference: pathlib.Path, step: int) -> str:
     """Describes briefly how two completed runs differ; empty if they are equal."""
-    if step not in checkpoint.steps(workdir):
+    if step not in checkpoints.steps(workdir):
         return f"there is no checkpoint of step {step}"
     found, wanted = rows_of(workdir), rows_of(reference)
     if len(found) != len(wanted):
         return f"there are {len(found)} rows of metrics, not {len(wanted)}"
     if unequal := [i for i, (row, same) in enumerate(zip(found, wanted, strict=True)) if row != same]:
         return f"{len(unequal)} rows of metrics differ, first row {unequal[0] + 1}"
-    record, same = (checkpoint.read_record(path, step) for path in (workdir, reference))
+    record, same = (checkpoints.read_record(path, step) for path in (workdir, reference))
     for name in ("leaves", "workers", "examples", "rollbacks", "best"):
         if record[name] != same[name]:
             return f"{name} in the record of step {step} differ"
@@ -273,7 +272,7 @@ def rows_of(workdir: pathlib.Path) -> list[str]:
 def state_of(workdir: pathlib.Path, step: int) -> dict[str, tuple[Any, ...]]:
     """Dtype, shape and bytes of every leaf, as orbax reads them here, without any code of `train.py`."""
     handler = ocp.PyTreeCheckpointHandler()
-    path = epath.Path((workdir / checkpoint.FOLDER / str(step) / "state").absolute())
+    path = epath.Path((workdir / checkpoints.FOLDER / str(step) / "state").absolute())
     try:
         as_numpy = jax.tree.map(lambda _: ocp.RestoreArgs(restore_type=np.ndarray), handler.metadata(path).tree)
         state = handler.restore(path, args=ocp.args.PyTreeRestore(restore_args=as_numpy))

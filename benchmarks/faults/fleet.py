@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from crossover_jax.trainer.checkpoints.checkpoint import FOLDER
+from crossover_jax.trainer.checkpoints import FOLDER
 from crossover_jax.trainer.files.workdir import METRICS, rewrite
 from crossover_jax.trainer.launch import local
 

@@ -30,7 +30,7 @@ from crossover_jax.islands.ledger import Ledger
 from crossover_jax.islands.node import Node
 from crossover_jax.islands.stream import CHUNK
 from crossover_jax.trainer import flags, island
-from crossover_jax.trainer.checkpoints.checkpoint import Checkpoints
+from crossover_jax.trainer.checkpoints import Checkpoints
 from crossover_jax.trainer.files.workdir import rewrite
 
 WINDOWS = IDLE, SENDING, RECEIVING, BETWEEN, SAVING, FIRST = (

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from crossover_jax.trainer.checkpoints import checkpoint
+from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.files.workdir import STATUS
 from crossover_jax.trainer.launch import local
 
@@ -210,7 +210,7 @@ class Launch:
     def _unfinished(self) -> set[tuple[int, int]]:
         """Steps and inodes of the checkpoints that have no final name yet."""
         found = set()
-        with contextlib.suppress(FileNotFoundError), os.scandir(self._workdir / checkpoint.FOLDER) as entries:
+        with contextlib.suppress(FileNotFoundError), os.scandir(self._workdir / checkpoints.FOLDER) as entries:
             for entry in entries:
                 if match := UNFINISHED.fullmatch(entry.name):
                     found.add((int(match[1]), entry.inode()))

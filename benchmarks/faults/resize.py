@@ -18,8 +18,7 @@ from collections.abc import Sequence
 import ml_collections
 import numpy as np
 
-from crossover_jax.trainer import train
-from crossover_jax.trainer.checkpoints import checkpoint
+from crossover_jax.trainer import checkpoints, train
 from crossover_jax.trainer.checkpoints.resume import MATRICES, SAME, Resume
 from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.files import csv_rows
@@ -62,8 +61,8 @@ def compare(args: argparse.Namespace, workers: int, seed: int, cells: list) -> l
     with tempfile.TemporaryDirectory() as folder:
         root = pathlib.Path(folder)
         undisturbed = losses_of(make_config(args, workers, seed), root / "begun")
-        for later in (step for step in checkpoint.steps(root / "begun") if step > BEFORE):
-            shutil.rmtree(root / "begun" / checkpoint.FOLDER / str(later))
+        for later in (step for step in checkpoints.steps(root / "begun") if step > BEFORE):
+            shutil.rmtree(root / "begun" / checkpoints.FOLDER / str(later))
 
         def row(cell: tuple) -> dict:
             shutil.copytree(root / "begun", root / "resumed")

@@ -37,7 +37,7 @@ MOVED = {
     "experiments.program": "crossover_jax.trainer.core.program",
     "experiments.settings": "crossover_jax.trainer.core.settings",
     "experiments.islands.program": "crossover_jax.trainer.core.island_program",
-    "experiments.checkpoint": "crossover_jax.trainer.checkpoints.checkpoint",
+    "experiments.checkpoint": "crossover_jax.trainer.checkpoints",
     "experiments.checksums": "crossover_jax.trainer.checkpoints.checksums",
     "experiments.resume": "crossover_jax.trainer.checkpoints.resume",
     "experiments.report": "crossover_jax.trainer.reporting.report",

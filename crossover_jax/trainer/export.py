@@ -32,9 +32,8 @@ if not __package__:  # as a script
 import crossover_jax as cj
 from crossover_jax import islands
 from crossover_jax.islands.observe import OBSERVER
-from crossover_jax.trainer import data, models, processes
-from crossover_jax.trainer.checkpoints import checkpoint
-from crossover_jax.trainer.checkpoints.checkpoint import Damaged
+from crossover_jax.trainer import checkpoints, data, models, processes
+from crossover_jax.trainer.checkpoints import Damaged
 from crossover_jax.trainer.core.evaluate import make_evaluate
 from crossover_jax.trainer.core.program import Program, load_data, make_program
 from crossover_jax.trainer.core.settings import config_of
@@ -156,14 +155,14 @@ def _card(restored: Restored, workers: str, figures: Figures, statistics: str, t
 
 def restore(workdir: pathlib.Path, step: str, data_dir: str | None = None) -> Restored:
     """The verified checkpoint of `step`. Raises `Damaged`; for "last" only if all checkpoints are damaged."""
-    found = checkpoint.steps(workdir)
+    found = checkpoints.steps(workdir)
     if not found:
         raise ValueError(
             f"`WORKDIR` must hold the checkpoints of a run, got {workdir} without any: name a run's folder."
         )
     none_whole = f"`WORKDIR` must hold a whole checkpoint, got {workdir} where all {len(found)} are damaged."
     if step == "last":
-        restored, _ = checkpoint.newest_whole(
+        restored, _ = checkpoints.newest_whole(
             workdir,
             partial(restore_step, workdir, data_dir=data_dir),
             lambda _, error: processes.say(f"WARNING: {error}"),
@@ -172,7 +171,7 @@ def restore(workdir: pathlib.Path, step: str, data_dir: str | None = None) -> Re
             raise Damaged(none_whole)
         return restored
     if step == "best":
-        record, _ = checkpoint.newest_whole(workdir, partial(checkpoint.read_record, workdir))
+        record, _ = checkpoints.newest_whole(workdir, partial(checkpoints.read_record, workdir))
         if record is None:
             raise Damaged(none_whole)
         if record["best"] is None:
@@ -190,7 +189,7 @@ def restore(workdir: pathlib.Path, step: str, data_dir: str | None = None) -> Re
 def restore_step(workdir: pathlib.Path, step: int, data_dir: str | None) -> Restored:
     """One checkpoint. Raises `Damaged`, and `ValueError` if the data differ from those of the run."""
     try:
-        record = checkpoint.read_record(workdir, step)
+        record = checkpoints.read_record(workdir, step)
         config, workers = config_from(record), record["num_workers"]
         config.dataset.data_dir = os.fspath(data_dir or config.dataset.data_dir)
         train_set, eval_set = load_data(config)
@@ -201,8 +200,8 @@ def restore_step(workdir: pathlib.Path, step: int, data_dir: str | None) -> Rest
                 f"{config.dataset.data_dir}: name the folder that it was trained from."
             )
         program = make_program(config, train_set, workers, 1)
-        state = checkpoint.restore(workdir, record, cj.abstract_copies(program.shapes, workers))
-        checkpoint.verify(record, state)
+        state = checkpoints.restore(workdir, record, cj.abstract_copies(program.shapes, workers))
+        checkpoints.verify(record, state)
     except Damaged as error:
         raise Damaged(f"the checkpoint of step {step} in {workdir} is damaged: {error}; name another --step.") from None
     return Restored(record, config, train_set, eval_set, program, state)

@@ -30,30 +30,14 @@ if not __package__:  # as a script
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[2])
 
 from crossover_jax import islands
-from crossover_jax.trainer import data, flags, processes
-from crossover_jax.trainer.checkpoints import checkpoint
-from crossover_jax.trainer.checkpoints.checkpoint import Checkpoints, NotSaved
+from crossover_jax.trainer import checkpoints, data, flags, island_flags, processes
+from crossover_jax.trainer.checkpoints import Checkpoints, NotSaved
 from crossover_jax.trainer.checkpoints.resume import read_newest
 from crossover_jax.trainer.core.island_program import IslandProgram, make_island_program
 from crossover_jax.trainer.core.program import place_workers
 from crossover_jax.trainer.core.settings import run_identity, versions
 from crossover_jax.trainer.core.step import Diverged, TrainState, fetch
 from crossover_jax.trainer.files.workdir import METRICS, append, locked, open_workdir, saying
-
-ROSTER = absl_flags.DEFINE_string("roster", None, "The peers: a directory, dns:NAME:PORT, or a=HOST:PORT,b=HOST:PORT.")
-NAME = absl_flags.DEFINE_string("name", None, "Name of this island, unique in the run.")
-BIND = absl_flags.DEFINE_string("bind", "127.0.0.1:0", "host:port on which this island listens.")
-ADVERTISE = absl_flags.DEFINE_string("advertise", None, "host:port at which others reach this island, if not --bind.")
-KEYS = absl_flags.DEFINE_string("keys", None, "The directory of `python -m crossover_jax islands keys`, for TLS.")
-PLAIN_TEXT = absl_flags.DEFINE_bool("plain_text", False, "No TLS: anyone who reaches the port can change the model.")
-FOUND = absl_flags.DEFINE_bool(
-    "found", None, "Start the run from the seed if it has not begun; default: its directory decides."
-)
-PATIENCE = absl_flags.DEFINE_float("patience", 60.0, "Seconds after which an absent island counts as gone.")
-TIMEOUT = absl_flags.DEFINE_float("timeout", 10.0, "Seconds without progress after which a link counts as failed.")
-PACE_MS = absl_flags.DEFINE_float("pace_ms", 0.0, "Minimum milliseconds per step, to simulate an accelerator.")
-STEP_LOG = absl_flags.DEFINE_string("step_log", None, "File with one line per step: time, clock, seconds, loss.")
-
 
 ENDED = "ended"  # file in the roster's directory: the clock at which the run has ended
 AWAY = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)  # of a roster that may soon have room, or be back
@@ -261,34 +245,34 @@ def restored(workdir: pathlib.Path, made: IslandProgram) -> tuple[dict[str, Any]
     first = made.init()
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), first)
     found, damaged = read_newest(workdir, lambda record: like)
-    checkpoint.set_aside(workdir, damaged)
+    checkpoints.set_aside(workdir, damaged)
     return found or (None, first)
 
 
 def settings_of_flags() -> Settings:
     """Raises `ValueError` for missing flags."""
-    if ROSTER.value is None or NAME.value is None or flags.WORKDIR.value is None:
+    if island_flags.ROSTER.value is None or island_flags.NAME.value is None or flags.WORKDIR.value is None:
         raise ValueError(
             "`--roster`, `--name` and `--workdir` must be given: where islands find each other, and this one."
         )
     for flag in (flags.RESUME_WORKERS, flags.ALLOW_CONFIG_CHANGE, flags.PROFILE, flags.WANDB):
         if flag.present:
             raise ValueError(f"`--{flag.name}` must be left out for an island, which does not read it.")
-    if bool(KEYS.value) == PLAIN_TEXT.value:
+    if bool(island_flags.KEYS.value) == island_flags.PLAIN_TEXT.value:
         raise ValueError(
             "one of `--keys` and `--plain_text` must be given: what travels is encrypted, or said not to be."
         )
     return Settings(
-        islands.roster_of(ROSTER.value),
-        NAME.value,
-        islands.Tls.of(KEYS.value, NAME.value) if KEYS.value else None,
-        BIND.value,
-        ADVERTISE.value,
-        FOUND.value,
-        PATIENCE.value,
-        TIMEOUT.value,
-        PACE_MS.value / 1e3,
-        STEP_LOG.value,
+        islands.roster_of(island_flags.ROSTER.value),
+        island_flags.NAME.value,
+        islands.Tls.of(island_flags.KEYS.value, island_flags.NAME.value) if island_flags.KEYS.value else None,
+        island_flags.BIND.value,
+        island_flags.ADVERTISE.value,
+        island_flags.FOUND.value,
+        island_flags.PATIENCE.value,
+        island_flags.TIMEOUT.value,
+        island_flags.PACE_MS.value / 1e3,
+        island_flags.STEP_LOG.value,
     )
 
 

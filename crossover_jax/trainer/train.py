@@ -27,9 +27,8 @@ if not __package__:  # `python experiments/train.py`: import from the folder abo
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[2])
 
 import crossover_jax as cj
-from crossover_jax.trainer import data, flags, processes
-from crossover_jax.trainer.checkpoints import checkpoint
-from crossover_jax.trainer.checkpoints.checkpoint import Checkpoints, NotSaved
+from crossover_jax.trainer import checkpoints, data, flags, processes
+from crossover_jax.trainer.checkpoints import Checkpoints, NotSaved
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, first_or_restored
 from crossover_jax.trainer.core.evaluate import make_evaluate, on_split
 from crossover_jax.trainer.core.program import (
@@ -118,7 +117,7 @@ def train(
                 break
             except Diverged as error:
                 attempt = max(attempt, start.rollbacks) + 1
-                if config.on_nan == "stop" or attempt > config.max_rollbacks or not checkpoint.steps(workdir):
+                if config.on_nan == "stop" or attempt > config.max_rollbacks or not checkpoints.steps(workdir):
                     raise
                 told = str(error)
             gc.collect()  # the error's traceback kept the diverged state in memory
@@ -141,7 +140,7 @@ def open_run(
         if processes.is_first():
             stack.enter_context(locked(folder))
         processes.log_to(folder)
-        fields["the list of checkpoints in the shared `workdir`"] = saved = checkpoint.steps(folder)
+        fields["the list of checkpoints in the shared `workdir`"] = saved = checkpoints.steps(folder)
         if not saved:
             require_no_rows(folder)
         elif config.checkpoint.every is None:

@@ -19,8 +19,8 @@ import pytest
 from jax.experimental import multihost_utils
 
 import crossover_jax as cj
-from crossover_jax.trainer import data, flags, train
-from crossover_jax.trainer.checkpoints import checkpoint, checksums, resume
+from crossover_jax.trainer import checkpoints, data, flags, train
+from crossover_jax.trainer.checkpoints import checksums, resume
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.core import program, settings
@@ -63,9 +63,9 @@ def undisturbed(config, tmp_path_factory):
 def stopped_at(step, workdir, target):
     """A copy of the run, as if it was killed when `step` was the last checkpoint."""
     shutil.copytree(workdir, target)
-    for later in checkpoint.steps(target):
+    for later in checkpoints.steps(target):
         if later > step:
-            shutil.rmtree(target / checkpoint.FOLDER / str(later))
+            shutil.rmtree(target / checkpoints.FOLDER / str(later))
     return target
 
 
@@ -105,7 +105,7 @@ def test_a_run_resumed_is_the_run_that_was_never_stopped(name, config, tmp_path)
     config = changed(config, simulate="no", local_sgd__local_steps=3 if name == "local_sgd" else 1)
     devices = jax.devices()[:N]
     state, rows = train.train(config, tmp_path / "whole", devices=devices)
-    assert checkpoint.steps(tmp_path / "whole") == [4, 6]
+    assert checkpoints.steps(tmp_path / "whole") == [4, 6]
     workdir = stopped_at(4, tmp_path / "whole", tmp_path / "stopped")
     again, resumed_rows = train.train(config, workdir, devices=devices)
     status = json.loads((workdir / "status.json").read_text())
@@ -146,16 +146,16 @@ def test_the_best_model_that_could_be_saved_is_kept_beside_the_last(config, tmp_
     fill_the_disk(monkeypatch, refused=[3])
     config = changed(config, eval_every=1e-4, checkpoint__keep=1)  # every step
     train.train(config, tmp_path)
-    assert checkpoint.steps(tmp_path) == [4, 6]
-    assert checkpoint.read_record(tmp_path, 6)["best"] == [4, 0.8]
+    assert checkpoints.steps(tmp_path) == [4, 6]
+    assert checkpoints.read_record(tmp_path, 6)["best"] == [4, 0.8]
     stopped_at(4, tmp_path, tmp_path / "stopped")
     train.train(config, tmp_path / "stopped")
-    assert checkpoint.steps(tmp_path / "stopped") == [4, 6]
+    assert checkpoints.steps(tmp_path / "stopped") == [4, 6]
 
 
 def test_the_record_says_where_the_run_is_and_what_made_it(undisturbed):
     workdir, _, _ = undisturbed
-    record = checkpoint.read_record(workdir, 4)
+    record = checkpoints.read_record(workdir, 4)
     assert (record["step"], record["examples"], record["num_workers"], record["rollbacks"]) == (4, 4 * 48, N, 0)
     assert record["config"]["algorithm"] == "crossover"
     assert record["provenance"]["jax"] == jax.__version__
@@ -199,12 +199,12 @@ def test_what_is_named_may_change_and_where_checkpoints_go_may_anyway(undisturbe
     config = changed(config, steps=8, checkpoint__every=3, checkpoint__keep=9)
     _, rows = train.train(config, workdir, resume=Resume(allow=["steps"]))
     assert rows[-1]["step"] == 8
-    assert checkpoint.read_record(workdir, 8)["config"]["steps"] == 8
+    assert checkpoints.read_record(workdir, 8)["config"]["steps"] == 8
 
 
 def test_the_best_so_far_is_forgotten_if_and_only_if_it_was_evaluated_on_other_data(undisturbed, config, made_of):
     workdir, _, rows = undisturbed
-    digests = checkpoint.read_record(workdir, STEPS)["config"]["data"].split(", ")
+    digests = checkpoints.read_record(workdir, STEPS)["config"]["data"].split(", ")
     best = (STEPS, rows[-1]["eval/mean/accuracy"])
     for now, expected in ((digests, best), (["other", digests[1]], best), ([digests[0], "other"], None)):
         start = made_of(config, workdir, Resume(allow=["data"]), data_now=", ".join(now))
@@ -290,7 +290,7 @@ def test_a_run_on_other_workers_goes_on_to_its_end(undisturbed, config, tmp_path
     workdir = stopped_at(4, undisturbed[0], tmp_path / "run")
     _, rows = train.train(changed(config, num_workers=4), workdir, resume=Resume("overlap"))
     assert [row["step"] for row in read_rows(workdir)] == [3, 6]
-    assert checkpoint.read_record(workdir, 6)["num_workers"] == 4
+    assert checkpoints.read_record(workdir, 6)["num_workers"] == 4
     assert rows[-1]["train/loss"] == pytest.approx(undisturbed[2][-1]["train/loss"], rel=0.1)
 
 
@@ -301,7 +301,7 @@ def made_of():
     def start(config, workdir, options=resume.SAME, devices=None, data_now=None):
         train_set = data.load(config.dataset.name, "train", data_dir=config.dataset.data_dir)
         where = program.place_workers(config, devices or jax.devices())
-        made = {"data": data_now or checkpoint.read_record(workdir, min(checkpoint.steps(workdir)))["config"]["data"]}
+        made = {"data": data_now or checkpoints.read_record(workdir, min(checkpoints.steps(workdir)))["config"]["data"]}
         program_ = program.make_program(config, train_set, where, config.steps)
         return resume.first_or_restored(workdir, config, program_, where, made, options)
 
@@ -317,7 +317,7 @@ def restored(config, undisturbed):
     config = changed(config)
     train_set = data.load("fashion_mnist", "train", data_dir=config.dataset.data_dir)
     made_of_config = program.make_program(config, train_set, N, STEPS)
-    made = {"data": checkpoint.read_record(undisturbed[0], 6)["config"]["data"]}
+    made = {"data": checkpoints.read_record(undisturbed[0], 6)["config"]["data"]}
 
     def start(workdir):
         return resume.first_or_restored(workdir, config, made_of_config, N, made, resume.SAME)
@@ -403,7 +403,7 @@ def test_damage_is_said_and_an_older_whole_one_is_taken(damage, undisturbed, res
     assert_same_bits(start.state, states[4])
     assert (said := capsys.readouterr().out).startswith("WARNING: the checkpoint of step 6 is damaged: ")
     assert "going back to step 4" in said
-    assert checkpoint.steps(workdir) == [4]
+    assert checkpoints.steps(workdir) == [4]
     assert {path.name: path.read_bytes() for path in files(workdir / "damaged/6", "*")} == remains  # nothing is deleted
 
 
@@ -543,7 +543,7 @@ def test_sigterm_ends_at_a_step_that_is_saved_and_the_run_goes_on(undisturbed, c
         with pytest.raises(train.Preempted, match=r"ended at step 3 of 6 by SIGTERM: the same command goes on from"):
             train.train(changed(config), tmp_path)
         assert signal.getsignal(signal.SIGTERM) == before
-    assert checkpoint.steps(tmp_path) == [2, 3]
+    assert checkpoints.steps(tmp_path) == [2, 3]
     state, rows = train.train(changed(config), tmp_path)
     assert_same_bits(state, undisturbed[1])
     assert lasting(rows) == lasting(undisturbed[2])
@@ -586,7 +586,7 @@ with processes.Preemption() as preemption:
 def test_orbax_names_no_step_where_processes_agree_when_to_end(tmp_path, monkeypatch):
     named = []
     monkeypatch.setattr(multihost_utils, "reached_preemption_sync_point", named.append)
-    with contextlib.closing(checkpoint.Checkpoints(tmp_path, keep=1)) as saves:
+    with contextlib.closing(checkpoints.Checkpoints(tmp_path, keep=1)) as saves:
         saves.save(5, {"x": jnp.zeros((4, 3))}, {})
     assert named == []
 
@@ -628,7 +628,7 @@ def test_a_loss_that_is_nan_leaves_the_last_good_checkpoint_and_names_where(conf
     with pytest.raises(Diverged) as error:
         train.train(changed(config), tmp_path)
     assert str(error.value).startswith("loss of worker 5 is nan at step 4 (1 of 8 workers): lower")
-    assert checkpoint.steps(tmp_path) == [0, 2]
+    assert checkpoints.steps(tmp_path) == [0, 2]
 
 
 def test_a_gradient_names_its_parameter_and_segments(config, tmp_path, monkeypatch):
@@ -650,14 +650,14 @@ def test_a_state_that_is_not_finite_is_never_saved(config, tmp_path):
         train.train(
             changed(config, schedule__learning_rate=3e38, sgd__weight_decay=3e38, checkpoint__every=1), tmp_path
         )
-    assert checkpoint.steps(tmp_path) == [0]
+    assert checkpoints.steps(tmp_path) == [0]
 
 
 @pytest.mark.parametrize("large", [False, True])  # copied on the devices, or not
 def test_a_save_names_what_is_not_finite(large, tmp_path, monkeypatch):
-    monkeypatch.setattr(checkpoint, "SMALL", 0 if large else checkpoint.SMALL)
+    monkeypatch.setattr(checkpoints.saving, "SMALL", 0 if large else checkpoints.SMALL)
     state = {"a": jnp.zeros((4, 3)), "b": jnp.zeros((4, 2)).at[2, 1].set(jnp.inf)}
-    with contextlib.closing(checkpoint.Checkpoints(tmp_path, 2)) as saves:
+    with contextlib.closing(checkpoints.Checkpoints(tmp_path, 2)) as saves:
 
         def save(step, state):
             saves.save(step, state, {})
@@ -667,7 +667,7 @@ def test_a_save_names_what_is_not_finite(large, tmp_path, monkeypatch):
         with pytest.raises(Diverged, match=r"^b of worker 2 is not finite after step 2 \(1 of 4 workers\): lower"):
             save(2, state)
         save(3, {"a": state["a"], "b": state["a"]})
-    assert checkpoint.steps(tmp_path) == [1, 3]
+    assert checkpoints.steps(tmp_path) == [1, 3]
 
 
 def test_rollback_goes_on_with_other_data(config, undisturbed, tmp_path, monkeypatch, capsys):
@@ -678,7 +678,7 @@ def test_rollback_goes_on_with_other_data(config, undisturbed, tmp_path, monkeyp
     assert [row["step"] for row in rows] == [row["step"] for row in read_rows(tmp_path)] == [3, 6]
     assert rows[0]["train/loss"] == undisturbed[2][0]["train/loss"]
     assert rows[1]["train/loss"] != undisturbed[2][1]["train/loss"]
-    assert checkpoint.read_record(tmp_path, 6)["rollbacks"] == 1
+    assert checkpoints.read_record(tmp_path, 6)["rollbacks"] == 1
     workdir = stopped_at(4, tmp_path, tmp_path / "killed")  # before its next checkpoint: it goes the same way again
     again, _ = train.train(config, workdir)
     assert_same_bits(state, again)
@@ -701,7 +701,7 @@ def test_a_rollback_keeps_a_sigterm_but_not_the_diverged_state(config, tmp_path,
     config = changed(config, algorithm="alone", crossover__local_steps=1, on_nan="rollback")
     with pytest.raises(train.Preempted, match="ended at step 3 of 6 by SIGTERM"):
         train.train(config, tmp_path)
-    assert checkpoint.read_record(tmp_path, 3)["rollbacks"] == 1
+    assert checkpoints.read_record(tmp_path, 3)["rollbacks"] == 1
     state = as_numpy(tmp_path / "checkpoints/3/state")
     assert alive[1] - alive[0] < 0.5 * sum(x.nbytes for x in jax.tree.leaves(state))
 
@@ -711,7 +711,7 @@ def test_rollbacks_have_an_end(config, tmp_path, monkeypatch, capsys):
     with pytest.raises(Diverged, match="loss of worker 5 is nan at step 3"):
         train.train(changed(config, on_nan="rollback", max_rollbacks=2), tmp_path)
     assert capsys.readouterr().out.count("rollback ") == 2
-    assert checkpoint.steps(tmp_path) == [0, 2]
+    assert checkpoints.steps(tmp_path) == [0, 2]
 
 
 # ---- the disk ----
@@ -743,7 +743,7 @@ def test_what_cannot_be_written_is_said_and_the_run_goes_on(config, undisturbed,
     assert "WARNING: the checkpoint of step 6 could not be saved, the run goes on; the last whole one is" in done.stdout
     assert "error: the run is complete, but its last state could not be saved: make room, and the same " in done.stderr
     assert "Traceback" not in done.stderr
-    assert checkpoint.steps(workdir) == [4]
+    assert checkpoints.steps(workdir) == [4]
     assert lasting(read_rows(workdir)) == lasting(undisturbed[2])
 
 
@@ -761,9 +761,11 @@ def fill_the_disk(monkeypatch, refused=range(STEPS + 1)):
 
 def test_a_run_whose_first_checkpoint_cannot_be_written_does_not_go_on(config, tmp_path, monkeypatch):
     fill_the_disk(monkeypatch)
-    with pytest.raises(checkpoint.NotSaved, match=r"^the first checkpoint, of step 0, could not be saved, so the run "):
+    with pytest.raises(
+        checkpoints.NotSaved, match=r"^the first checkpoint, of step 0, could not be saved, so the run "
+    ):
         train.train(changed(config), tmp_path)
-    assert checkpoint.steps(tmp_path) == []
+    assert checkpoints.steps(tmp_path) == []
     assert read_rows(tmp_path) == []  # so the same command can run again
     monkeypatch.undo()
     _, rows = train.train(changed(config), tmp_path)
@@ -780,14 +782,14 @@ def test_a_save_that_fails_in_the_background_spoils_no_other_and_keeps_no_old_on
 
     monkeypatch.setattr(ocp.CheckpointManager, "_finalize_checkpoint", refuse)
     succeeded = []
-    with contextlib.closing(checkpoint.Checkpoints(tmp_path, keep=1)) as saves:
+    with contextlib.closing(checkpoints.Checkpoints(tmp_path, keep=1)) as saves:
         for step in range(1, 5):
             saves.save(step, {"x": jnp.zeros((4, 3))}, {})
             succeeded.append(saves.wait())
             # Orbax may write about the failed save when its folder is already gone.
             saves._manager._non_blocking_metadata_store.write(tmp_path / "gone" / "of the save", {})
     assert succeeded == [True, False, True, True]
-    assert checkpoint.steps(tmp_path) == [4]
+    assert checkpoints.steps(tmp_path) == [4]
 
 
 def test_one_process_does_not_ask_whether_it_shares_its_folder(tmp_path, monkeypatch):
@@ -795,7 +797,7 @@ def test_one_process_does_not_ask_whether_it_shares_its_folder(tmp_path, monkeyp
         raise OSError(errno.EDQUOT, "Disk quota exceeded")
 
     monkeypatch.setattr(pathlib.Path, "touch", refuse)
-    checkpoint.Checkpoints(tmp_path, keep=1).close()
+    checkpoints.Checkpoints(tmp_path, keep=1).close()
 
 
 def test_what_orbax_stumbles_over_behind_a_failed_save_does_not_hide_why_it_failed(config, tmp_path, monkeypatch):
@@ -806,13 +808,13 @@ def test_what_orbax_stumbles_over_behind_a_failed_save_does_not_hide_why_it_fail
         raise FileNotFoundError(2, "No such file or directory")
 
     monkeypatch.setattr(ocp.CheckpointManager, "close", stumble)
-    with pytest.raises(checkpoint.NotSaved, match=r"^the first checkpoint, of step 0, could not be saved"):
+    with pytest.raises(checkpoints.NotSaved, match=r"^the first checkpoint, of step 0, could not be saved"):
         train.train(changed(config), tmp_path)
 
 
 def test_a_folder_of_checkpoints_that_cannot_be_made_is_one_sentence(config, tmp_path):
-    (tmp_path / checkpoint.FOLDER).touch()
-    with pytest.raises(checkpoint.NotSaved, match=r"/checkpoints must be a folder that can be written: ") as error:
+    (tmp_path / checkpoints.FOLDER).touch()
+    with pytest.raises(checkpoints.NotSaved, match=r"/checkpoints must be a folder that can be written: ") as error:
         train.train(changed(config), tmp_path)
     assert "\n" not in str(error.value)
     assert read_rows(tmp_path) == []

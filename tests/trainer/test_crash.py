@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.faults import crash
 from benchmarks.faults.crash import EQUAL, SAVING, SETUP, TRAINING, Kill, Setting
-from crossover_jax.trainer.checkpoints import checkpoint
+from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.files import csv_rows
 
 # Kills training processes: run by `make test-tools`.
@@ -43,7 +43,7 @@ def test_killed_runs_end_bit_for_bit_as_one_that_was_left_alone(num_processes, k
 
 def run_of(workdir, state, rows, **changed):
     """Write the files of a run that are compared."""
-    saves = checkpoint.Checkpoints(workdir, keep=1)
+    saves = checkpoints.Checkpoints(workdir, keep=1)
     saves.save(3, state, {"examples": 24, "rollbacks": 0, "best": None} | changed)
     saves.close()
     (workdir / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))

@@ -18,8 +18,7 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax import topology
-from crossover_jax.trainer import data, export, models, train
-from crossover_jax.trainer.checkpoints import checkpoint
+from crossover_jax.trainer import checkpoints, data, export, models, train
 from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.core import algorithms
 from crossover_jax.trainer.core.program import make_program
@@ -83,7 +82,7 @@ def leave(workdir, config, change=lambda state: state):
         "provenance": versions(),
         "best": None,
     }
-    with contextlib.closing(checkpoint.Checkpoints(workdir, 1)) as saves:
+    with contextlib.closing(checkpoints.Checkpoints(workdir, 1)) as saves:
         saves.save(2, jax.device_put(state), record)
     return state
 
@@ -213,10 +212,10 @@ def test_the_step_is_the_last_the_best_or_the_one_that_was_asked_for(mlp, tmp_pa
     assert export.export(mlp.workdir, tmp_path / "0", step="0").step == 0
     close(saved(tmp_path / "0")["params"], pure(first))
     assert export.restore(mlp.workdir, "last").record["step"] == 2
-    read_record = checkpoint.read_record
-    monkeypatch.setattr(checkpoint, "read_record", lambda *args: read_record(*args) | {"best": [1, 0.9]})
+    read_record = checkpoints.read_record
+    monkeypatch.setattr(checkpoints, "read_record", lambda *args: read_record(*args) | {"best": [1, 0.9]})
     assert export.restore(mlp.workdir, "best").record["step"] == 1
-    monkeypatch.setattr(checkpoint, "read_record", lambda *args: read_record(*args) | {"best": None})
+    monkeypatch.setattr(checkpoints, "read_record", lambda *args: read_record(*args) | {"best": None})
     with pytest.raises(ValueError, match=r"must not be 'best' where .* has no evaluation up to step 2: name one"):
         export.restore(mlp.workdir, "best")
 

@@ -14,8 +14,7 @@ import orbax.checkpoint as ocp
 import pytest
 
 from crossover_jax import islands
-from crossover_jax.trainer import data, export, island
-from crossover_jax.trainer.checkpoints import checkpoint
+from crossover_jax.trainer import checkpoints, data, export, island
 from crossover_jax.trainer.configs import default, lm
 from crossover_jax.trainer.core.island_program import make_island_program
 from crossover_jax.trainer.core.settings import as_json
@@ -237,7 +236,7 @@ def test_the_mean_of_all_islands_is_exported_as_a_runs(config, tmp_path):
 
 def test_a_checkpoint_has_the_clock_and_no_config_of_many(config, tmp_path):
     train(config, tmp_path / "a", settings(tmp_path, "a"))
-    record = checkpoint.read_record(tmp_path / "a", checkpoint.steps(tmp_path / "a")[-1])
+    record = checkpoints.read_record(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])
     assert sum(record["clock"].values()) == 480
     assert record["num_workers"] == 1
     assert record["config"]["algorithm"] == "alone"

@@ -12,8 +12,7 @@ import jax
 import numpy as np
 import pytest
 
-from crossover_jax.trainer import processes, train
-from crossover_jax.trainer.checkpoints import checkpoint
+from crossover_jax.trainer import checkpoints, processes, train
 from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.core.program import make_program
 from crossover_jax.trainer.core.settings import fingerprint
@@ -149,7 +148,7 @@ def test_a_workdir_on_each_hosts_own_disk_is_refused_before_the_first_step(tmp_p
         assert process.returncode == 1
         assert "`workdir` must be one folder that all processes share" in errors
     assert not rows_of(tmp_path / "a")
-    assert checkpoint.steps(tmp_path / "a") == []
+    assert checkpoints.steps(tmp_path / "a") == []
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
@@ -177,17 +176,17 @@ def test_sigterm_ends_all_after_the_same_period_whenever_each_gets_it(tmp_path, 
         return [process.wait(60) for process in cleanup[-2:]]
 
     cleanup += start(2, 1, tmp_path, data_dir, *flags)
-    wait_until(lambda: len(checkpoint.steps(tmp_path)) > 1)
+    wait_until(lambda: len(checkpoints.steps(tmp_path)) > 1)
     cleanup[1].terminate()
     wait_until(lambda: have_said("ended at step", 1))
     cleanup[0].terminate()  # its first signal: it must not die of it
     assert codes() == [processes.PREEMPTED] * 2
-    end = checkpoint.steps(tmp_path)[-1]
+    end = checkpoints.steps(tmp_path)[-1]
     cleanup += start(2, 1, tmp_path, data_dir, *flags)
     wait_until(lambda: have_said("of 2, 1 devices", 2))  # they now read the data
     cleanup[2].terminate()
     assert codes() == [processes.PREEMPTED] * 2
-    assert checkpoint.steps(tmp_path)[-1] == end + 3
+    assert checkpoints.steps(tmp_path)[-1] == end + 3
 
 
 def test_reports_that_differ_are_named_by_field_process_and_value():

@@ -14,8 +14,7 @@ import numpy as np
 import pytest
 
 import crossover_jax as cj
-from crossover_jax.trainer import data, models, train
-from crossover_jax.trainer.checkpoints import checkpoint
+from crossover_jax.trainer import checkpoints, data, models, train
 from crossover_jax.trainer.configs import lm, lm_1m
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import make_optimizer, make_schedule
@@ -202,8 +201,8 @@ def test_the_best_model_of_text_is_that_of_fewest_bits_per_byte_whatever_its_acc
     monkeypatch.setattr(train, "make_evaluate", make_evaluate)
     config = changed(run[0], eval_every=1e-4, checkpoint__every=STEPS, checkpoint__keep=1)
     train.train(config, tmp_path)
-    assert checkpoint.steps(tmp_path) == [2, 4]
-    step, best = checkpoint.read_record(tmp_path, 4)["best"]
+    assert checkpoints.steps(tmp_path) == [2, 4]
+    step, best = checkpoints.read_record(tmp_path, 4)["best"]
     assert (step, best) == (2, pytest.approx(-2.0 / math.log(2)))
 
 

@@ -1,1 +1,22 @@
-"""Saving a run, and resuming it."""
+"""Checkpoints of a run: its state and its position, saved completely or not at all.
+
+    workdir/checkpoints/<step>/state    every worker's parameters, model state and optimizer, by orbax
+    workdir/checkpoints/<step>/record   JSON: step, examples, config, versions, log, and the checksums of every leaf
+
+A folder gets its final name only when it is complete, so an interrupted save leaves no checkpoint. Reads are checked
+too: a checkpoint is restored only if every leaf of every worker has the checksum that it had on the devices.
+"""
+
+# ruff: noqa: F401  # imported for callers
+
+from crossover_jax.trainer.checkpoints.folders import DAMAGED, FOLDER, set_aside, steps
+from crossover_jax.trainer.checkpoints.reading import (
+    FORMAT,
+    Damaged,
+    newest_whole,
+    read_record,
+    restore,
+    spread,
+    verify,
+)
+from crossover_jax.trainer.checkpoints.saving import SMALL, Checkpoints, NotSaved

@@ -10,9 +10,8 @@ import ml_collections
 from jax.sharding import Mesh
 
 import crossover_jax as cj
-from crossover_jax.trainer import processes
-from crossover_jax.trainer.checkpoints import checkpoint
-from crossover_jax.trainer.checkpoints.checkpoint import Damaged
+from crossover_jax.trainer import checkpoints, processes
+from crossover_jax.trainer.checkpoints import Damaged
 from crossover_jax.trainer.core.program import Program
 from crossover_jax.trainer.core.settings import as_json, completed
 from crossover_jax.trainer.core.step import TrainState
@@ -74,8 +73,8 @@ def first_or_restored(
     record, state = found
     num_workers = record["num_workers"]
     if damaged:
-        checkpoint.set_aside(workdir, damaged)
-        processes.say(f"going back to step {record['step']}; the damaged are in {workdir / checkpoint.DAMAGED}")
+        checkpoints.set_aside(workdir, damaged)
+        processes.say(f"going back to step {record['step']}; the damaged are in {workdir / checkpoints.DAMAGED}")
     if num_workers == config.num_workers:
         _warn_of_differences(provenance, record["provenance"])
     else:
@@ -97,7 +96,7 @@ def read_newest(
     def tell(step: int, error: Damaged) -> None:
         processes.say(f"WARNING: the checkpoint of step {step} is damaged: {error}")
 
-    return checkpoint.newest_whole(workdir, lambda step: read(workdir, step, like), tell)
+    return checkpoints.newest_whole(workdir, lambda step: read(workdir, step, like), tell)
 
 
 def read(
@@ -109,8 +108,8 @@ def read(
     """
     record, state, error = {}, None, None
     try:
-        record = checkpoint.read_record(workdir, step)
-        state = checkpoint.restore(workdir, record, like(record))
+        record = checkpoints.read_record(workdir, step)
+        state = checkpoints.restore(workdir, record, like(record))
     except (Damaged, ValueError) as caught:
         error = caught
     message = processes.failures(error)
@@ -118,7 +117,7 @@ def read(
         raise error
     if message:
         raise Damaged(message)
-    checkpoint.verify(record, state)
+    checkpoints.verify(record, state)
     assert state is not None
     return record, state
 
@@ -163,4 +162,4 @@ def _like(old: int, new: int, program: Program, workers: Mesh | int) -> TrainSta
         return cj.abstract_copies(program.shapes, workers, specs=program.specs)
     # Made from the new state: a program for the old workers may be impossible with settings that are for the new ones.
     resize = partial(cj.resize, matrix=cj.average_matrix(new, old))
-    return checkpoint.spread(jax.eval_shape(resize, cj.abstract_copies(program.shapes, new)), workers)
+    return checkpoints.spread(jax.eval_shape(resize, cj.abstract_copies(program.shapes, new)), workers)

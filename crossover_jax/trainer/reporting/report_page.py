@@ -21,7 +21,7 @@ import numpy as np
 if not __package__:  # as a script
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[3])
 
-from crossover_jax.trainer.checkpoints import checkpoint
+from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.settings import as_json, config_of
 from crossover_jax.trainer.files.workdir import CONFIG, METRICS, OF_SEGMENT, STATUS, Row, all_rows, read_rows
@@ -67,7 +67,7 @@ def recorded_config(workdir: pathlib.Path) -> dict[str, Any]:
     """The config from the run's own file, or for older runs from the record of a checkpoint."""
     if (workdir / CONFIG).is_file():
         return json.loads((workdir / CONFIG).read_text())
-    record, _ = checkpoint.newest_whole(workdir, functools.partial(checkpoint.read_record, workdir))
+    record, _ = checkpoints.newest_whole(workdir, functools.partial(checkpoints.read_record, workdir))
     return {k: v for k, v in record["config"].items() if k != "data"} if record else {}
 
 

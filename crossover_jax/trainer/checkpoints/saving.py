@@ -1,68 +1,29 @@
-"""Checkpoints of a run: its state and its position, saved completely or not at all.
-
-    workdir/checkpoints/<step>/state    every worker's parameters, model state and optimizer, by orbax
-    workdir/checkpoints/<step>/record   JSON: step, examples, config, versions, log, and the checksums of every leaf
-
-A folder gets its final name only when it is complete, so an interrupted save leaves no checkpoint. Reads are checked
-too: a checkpoint is restored only if every leaf of every worker has the checksum that it had on the devices.
-"""
+"""Saves checkpoints in the background, and deletes those that are not needed any more."""
 
 import contextlib
 import functools
-import json
-import logging
-import os
 import pathlib
 import shutil
-import sys
 import time
-import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-import absl.logging
 import jax
 import jax.numpy as jnp
 import numpy as np
 import orbax.checkpoint as ocp
-from etils import epath
-from jax.sharding import Mesh, NamedSharding
-from jax.sharding import PartitionSpec as P
 
 from crossover_jax.leaves import flatten
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints.checksums import inspect
+from crossover_jax.trainer.checkpoints.folders import FOLDER, steps
+from crossover_jax.trainer.checkpoints.quiet import quieten
+from crossover_jax.trainer.checkpoints.reading import FORMAT, record_digest
 from crossover_jax.trainer.core.step import Diverged
 
 PyTree = Any
-T = TypeVar("T")
-FOLDER = "checkpoints"
-DAMAGED = "damaged"
-FORMAT = 2  # 1: before each algorithm had its own group of config keys
 SMALL = 2**22  # bytes of a leaf, over all workers
-
-
-@functools.cache
-def _quieten() -> None:
-    """For one failed read or write, orbax and its threads print ten pages; `NotSaved` and `Damaged` summarise them."""
-    absl.logging.get_absl_handler().addFilter(lambda record: f"{os.sep}orbax{os.sep}" not in record.pathname)
-    for name in ("asyncio", "concurrent.futures"):
-        logging.getLogger(name).setLevel(logging.CRITICAL)
-    warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
-    before = sys.unraisablehook
-
-    def hook(unraisable):
-        code = getattr(unraisable.object, "cr_code", None)  # of a coroutine: another read or write that was abandoned
-        is_orbax = code is not None and f"{os.sep}orbax{os.sep}" in code.co_filename
-        if not is_orbax and str(unraisable.exc_value) != "Event loop is closed":
-            before(unraisable)
-
-    sys.unraisablehook = hook
-
-
-class Damaged(Exception):
-    """A checkpoint differs from what was saved."""
 
 
 class NotSaved(Exception):
@@ -105,7 +66,7 @@ class Checkpoints:
     """Saves in the background; all processes call every method. Keeps the last `keep` checkpoints and the best one."""
 
     def __init__(self, workdir: pathlib.Path, keep: int, best: int | None = None):
-        _quieten()
+        quieten()
         self._folder, self._best = workdir / FOLDER, [] if best is None else [best]
         self.last = max(steps(workdir), default=None)  # the last one known to be complete
         self._saving: tuple[int, bool] | None = None  # step, and whether it is the best
@@ -137,7 +98,7 @@ class Checkpoints:
         def begin(state: PyTree, inspected: tuple[jax.Array, ...]) -> None:
             with jax.transfer_guard("allow"):  # the copy to the host is intended
                 whole = {**record, "format": FORMAT, "step": step, **_described_leaves(step, state, inspected)}
-                whole["digest"] = _digest(whole)
+                whole["digest"] = record_digest(whole)
                 item = ocp.args.Composite(state=ocp.args.PyTreeSave(_gathered(state)), record=ocp.args.JsonSave(whole))
                 self._manager.save(step, args=item, force=True)
 
@@ -219,120 +180,6 @@ def _require_shared(workdir: pathlib.Path) -> None:
         )
 
 
-def steps(workdir: pathlib.Path) -> list[int]:
-    """The steps that have a checkpoint, damaged or not. Unfinished checkpoints have other names and are not listed."""
-    folder = workdir / FOLDER
-    return sorted(int(path.name) for path in folder.iterdir() if path.name.isdigit()) if folder.is_dir() else []
-
-
-def newest_whole(
-    workdir: pathlib.Path, attempt: Callable[[int], T], tell: Callable[[int, Damaged], None] = lambda *_: None
-) -> tuple[T | None, list[int]]:
-    """Try the steps, newest first, until `attempt` does not raise `Damaged`. Returns its result and the damaged steps.
-
-    The result is None if no step is whole. `tell` is called for each damaged one.
-    """
-    damaged: list[int] = []
-    for step in reversed(steps(workdir)):
-        try:
-            return attempt(step), damaged
-        except Damaged as error:
-            tell(step, error)
-            damaged.append(step)
-    return None, damaged
-
-
-def read_record(workdir: pathlib.Path, step: int) -> dict[str, Any]:
-    """The record that was saved with the state. Raises `Damaged`."""
-    path = workdir / FOLDER / str(step) / "record" / "metadata"
-    try:
-        record = json.loads(path.read_text())
-        found, told = _digest({k: v for k, v in record.items() if k != "digest"}), record["digest"]
-    except (OSError, ValueError, KeyError, AttributeError, TypeError) as error:
-        raise Damaged(f"its record cannot be read: {type(error).__name__}: {error}") from None
-    if found != told or record["step"] != step:
-        raise Damaged("its record is not as it was written")
-    if record["format"] != FORMAT:
-        raise ValueError(
-            f"the checkpoint of step {step} must have format {FORMAT}, got {record['format']}, of another version of "
-            "this code: go on with that one, or name another `workdir`."
-        )
-    return record
-
-
-def restore(workdir: pathlib.Path, record: dict[str, Any], like: PyTree) -> PyTree:
-    """The state that belongs to `record`, each array placed as its ShapeDtypeStruct in `like` says.
-
-    Does not wait for other processes. Raises `Damaged`, naming a leaf and worker that differ from what was saved, and
-    `ValueError` if `like` has other leaves than the checkpoint.
-    """
-    names, leaves, _ = flatten(like)
-    wanted = {name: [list(leaf.shape), str(leaf.dtype)] for name, leaf in zip(names, leaves, strict=True)}
-    saved = {name: leaf["array"] for name, leaf in record["leaves"].items()}
-    if wrong := [name for name in {**saved, **wanted} if saved.get(name) != wanted.get(name)]:
-        name = wrong[0]
-        raise ValueError(
-            f"the checkpoint of step {record['step']} must have the leaves of this config's state, but {len(wrong)} "
-            f"differ: {name} is {_described(saved.get(name))} there and {_described(wanted.get(name))} here."
-        )
-    path = workdir / FOLDER / str(record["step"]) / "state"
-    _quieten()
-    args = ocp.args.PyTreeRestore(like, restore_args=ocp.checkpoint_utils.construct_restore_args(like))
-    handler = ocp.PyTreeCheckpointHandler()
-    try:
-        with jax.transfer_guard("allow"):
-            return handler.restore(epath.Path(path.absolute()), args=args)
-    except Exception as error:  # from tensorstore, orbax or the file system: whatever the cause, it cannot be read
-        lines = str(error).splitlines() or [""]
-        raise Damaged(
-            f"it cannot be read: {type(error).__name__}: {lines[0].split(' See full TensorStore')[0][:300]}"
-        ) from None
-    finally:
-        handler.close()
-
-
-def verify(record: dict[str, Any], state: PyTree) -> None:
-    """Compare the checksums of all leaves on the devices of all processes. Raises `Damaged`, naming leaf and worker."""
-    of_leaves, of_workers, _ = processes.fetch(inspect(state))
-    told = np.array([leaf["sums"] for leaf in record["leaves"].values()], np.uint32)
-    if leaves := np.flatnonzero((of_leaves != told).any(-1)).tolist():
-        workers = np.flatnonzero((of_workers != np.array(record["workers"], np.uint32)).any(-1)).tolist()
-        raise Damaged(
-            f"{list(record['leaves'])[leaves[0]]} is not as it was saved ({len(leaves)} of {len(told)} leaves, of "
-            f"{len(workers)} of {len(of_workers)} workers)"
-        )
-
-
-def set_aside(workdir: pathlib.Path, damaged: Sequence[int]) -> None:
-    """Move damaged checkpoints aside so that new ones can take their names. All processes must call this."""
-    for step in damaged if processes.is_first() else ():
-        for i in range(1000):
-            target = workdir / DAMAGED / (f"{step}.{i}" if i else str(step))
-            if not target.exists():
-                target.parent.mkdir(exist_ok=True)
-                (workdir / FOLDER / str(step)).rename(target)
-                break
-    processes.failures(None)  # wait until process 0 is done
-
-
-def spread(states: PyTree, workers: Mesh | int) -> PyTree:
-    """The shapes `[workers, ...]` for another number of workers, each sharded along an axis other than the workers'.
-
-    The state can then be resized in place, in the memory that one state takes. Only leaves without a dimension that the
-    number of devices divides are replicated on every device.
-    """
-    if isinstance(workers, int):
-        return states
-
-    def place(x):
-        axes = [None] * x.ndim
-        if fits := [d for d in range(1, x.ndim) if x.shape[d] and x.shape[d] % workers.size == 0]:
-            axes[fits[0]] = workers.axis_names
-        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(workers, P(*axes)))
-
-    return jax.tree.map(place, states)
-
-
 def _gathered(state: PyTree) -> PyTree:
     """Small leaves as numpy arrays. Orbax would write sharded arrays as one piece per device, each a write of its own.
 
@@ -366,11 +213,3 @@ def _described_leaves(step: int, state: PyTree, inspected: tuple[jax.Array, ...]
         for name, leaf, sums in zip(names, leaves, of_leaves, strict=True)
     }
     return {"leaves": found, "workers": of_workers.tolist()}
-
-
-def _digest(record: dict[str, Any]) -> str:
-    return processes.digest(json.dumps(record, sort_keys=True).encode())
-
-
-def _described(array: list | None) -> str:
-    return "absent" if array is None else f"{array[1]}{array[0]}"

@@ -1,0 +1,131 @@
+"""Reads checkpoints, and checks them against the checksums that they were saved with."""
+
+import json
+import pathlib
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import jax
+import numpy as np
+import orbax.checkpoint as ocp
+from etils import epath
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax.leaves import flatten
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.checkpoints.checksums import inspect
+from crossover_jax.trainer.checkpoints.folders import FOLDER, steps
+from crossover_jax.trainer.checkpoints.quiet import quieten
+
+PyTree = Any
+T = TypeVar("T")
+FORMAT = 2  # 1: before each algorithm had its own group of config keys
+
+
+class Damaged(Exception):
+    """A checkpoint differs from what was saved."""
+
+
+def newest_whole(
+    workdir: pathlib.Path, attempt: Callable[[int], T], tell: Callable[[int, Damaged], None] = lambda *_: None
+) -> tuple[T | None, list[int]]:
+    """Try the steps, newest first, until `attempt` does not raise `Damaged`. Returns its result and the damaged steps.
+
+    The result is None if no step is whole. `tell` is called for each damaged one.
+    """
+    damaged: list[int] = []
+    for step in reversed(steps(workdir)):
+        try:
+            return attempt(step), damaged
+        except Damaged as error:
+            tell(step, error)
+            damaged.append(step)
+    return None, damaged
+
+
+def read_record(workdir: pathlib.Path, step: int) -> dict[str, Any]:
+    """The record that was saved with the state. Raises `Damaged`."""
+    path = workdir / FOLDER / str(step) / "record" / "metadata"
+    try:
+        record = json.loads(path.read_text())
+        found, told = record_digest({k: v for k, v in record.items() if k != "digest"}), record["digest"]
+    except (OSError, ValueError, KeyError, AttributeError, TypeError) as error:
+        raise Damaged(f"its record cannot be read: {type(error).__name__}: {error}") from None
+    if found != told or record["step"] != step:
+        raise Damaged("its record is not as it was written")
+    if record["format"] != FORMAT:
+        raise ValueError(
+            f"the checkpoint of step {step} must have format {FORMAT}, got {record['format']}, of another version of "
+            "this code: go on with that one, or name another `workdir`."
+        )
+    return record
+
+
+def restore(workdir: pathlib.Path, record: dict[str, Any], like: PyTree) -> PyTree:
+    """The state that belongs to `record`, each array placed as its ShapeDtypeStruct in `like` says.
+
+    Does not wait for other processes. Raises `Damaged`, naming a leaf and worker that differ from what was saved, and
+    `ValueError` if `like` has other leaves than the checkpoint.
+    """
+    names, leaves, _ = flatten(like)
+    wanted = {name: [list(leaf.shape), str(leaf.dtype)] for name, leaf in zip(names, leaves, strict=True)}
+    saved = {name: leaf["array"] for name, leaf in record["leaves"].items()}
+    if wrong := [name for name in {**saved, **wanted} if saved.get(name) != wanted.get(name)]:
+        name = wrong[0]
+        raise ValueError(
+            f"the checkpoint of step {record['step']} must have the leaves of this config's state, but {len(wrong)} "
+            f"differ: {name} is {_described(saved.get(name))} there and {_described(wanted.get(name))} here."
+        )
+    path = workdir / FOLDER / str(record["step"]) / "state"
+    quieten()
+    args = ocp.args.PyTreeRestore(like, restore_args=ocp.checkpoint_utils.construct_restore_args(like))
+    handler = ocp.PyTreeCheckpointHandler()
+    try:
+        with jax.transfer_guard("allow"):
+            return handler.restore(epath.Path(path.absolute()), args=args)
+    except Exception as error:  # from tensorstore, orbax or the file system: whatever the cause, it cannot be read
+        lines = str(error).splitlines() or [""]
+        raise Damaged(
+            f"it cannot be read: {type(error).__name__}: {lines[0].split(' See full TensorStore')[0][:300]}"
+        ) from None
+    finally:
+        handler.close()
+
+
+def verify(record: dict[str, Any], state: PyTree) -> None:
+    """Compare the checksums of all leaves on the devices of all processes. Raises `Damaged`, naming leaf and worker."""
+    of_leaves, of_workers, _ = processes.fetch(inspect(state))
+    told = np.array([leaf["sums"] for leaf in record["leaves"].values()], np.uint32)
+    if leaves := np.flatnonzero((of_leaves != told).any(-1)).tolist():
+        workers = np.flatnonzero((of_workers != np.array(record["workers"], np.uint32)).any(-1)).tolist()
+        raise Damaged(
+            f"{list(record['leaves'])[leaves[0]]} is not as it was saved ({len(leaves)} of {len(told)} leaves, of "
+            f"{len(workers)} of {len(of_workers)} workers)"
+        )
+
+
+def spread(states: PyTree, workers: Mesh | int) -> PyTree:
+    """The shapes `[workers, ...]` for another number of workers, each sharded along an axis other than the workers'.
+
+    The state can then be resized in place, in the memory that one state takes. Only leaves without a dimension that the
+    number of devices divides are replicated on every device.
+    """
+    if isinstance(workers, int):
+        return states
+
+    def place(x):
+        axes = [None] * x.ndim
+        if fits := [d for d in range(1, x.ndim) if x.shape[d] and x.shape[d] % workers.size == 0]:
+            axes[fits[0]] = workers.axis_names
+        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(workers, P(*axes)))
+
+    return jax.tree.map(place, states)
+
+
+def record_digest(record: dict[str, Any]) -> str:
+    return processes.digest(json.dumps(record, sort_keys=True).encode())
+
+
+def _described(array: list | None) -> str:
+    return "absent" if array is None else f"{array[1]}{array[0]}"
