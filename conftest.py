@@ -1,5 +1,6 @@
 """64 virtual CPU devices for every test and doctest; operands of different ranks are an error; cheap compilation."""
 
+import collections
 import gc
 import importlib.util
 import os
@@ -80,6 +81,15 @@ topologies.get_topology_desc = get_topology_desc
 
 
 def pytest_terminal_summary(terminalreporter):
+    """End by saying what was skipped, and why."""
+    reasons = collections.Counter()
+    for report in terminalreporter.stats.get("skipped", []):
+        _, _, reason = report.longrepr
+        reasons[reason.removeprefix("Skipped: ")] += 1
+    if reasons:
+        terminalreporter.section("skipped, and so not tested", yellow=True)
+    for reason, count in reasons.most_common():
+        terminalreporter.write_line(f"{count:4} {reason}", yellow=True)
     if not HAS_LIBTPU:
         terminalreporter.write_line("libtpu is missing: nothing was compiled for TPUs", yellow=True)
 

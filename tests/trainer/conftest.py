@@ -1,18 +1,38 @@
 import os
+import pathlib
 
 import pytest
 
 from crossover_jax.trainer import data
 from crossover_jax.trainer.data import builders
+from tests.needs import unavailable
+from tests.trainer import made_up
 
 
 @pytest.fixture(scope="session")
 def data_dir(tmp_path_factory):
-    """Fashion-MNIST, prepared once for all pytest-xdist processes, because `prepare` takes a lock."""
+    """Made-up images under the name fashion_mnist, prepared once for all pytest-xdist processes: `prepare` locks."""
     root = tmp_path_factory.getbasetemp()
-    root = (root.parent if "PYTEST_XDIST_WORKER" in os.environ else root) / "tfds"
+    if "PYTEST_XDIST_WORKER" in os.environ:
+        root = root.parent
+    made_up.prepare(root / "tfds", scratch=tmp_path_factory.mktemp("idx"))
+    return root / "tfds"
+
+
+@pytest.fixture(scope="session")
+def real_data_dir(request, tmp_path_factory):
+    """The real Fashion-MNIST, for tests of its counts, its constants or an accuracy on it.
+
+    It is fetched once into pytest's cache, or into the folder that $CROSSOVER_JAX_TEST_DATA names.
+    """
+    if "CROSSOVER_JAX_TEST_DATA" in os.environ:
+        root = pathlib.Path(os.environ["CROSSOVER_JAX_TEST_DATA"])
+    elif hasattr(request.config, "cache"):
+        root = request.config.cache.mkdir("tfds")
+    else:  # -p no:cacheprovider
+        root = tmp_path_factory.mktemp("real")
     try:
         builders.prepare("fashion_mnist", data_dir=root)
     except data.DataMissing as error:
-        pytest.skip(f"Fashion-MNIST is not to be had on this machine: {error}")
+        unavailable(f"the real Fashion-MNIST cannot be fetched: {error}")
     return root

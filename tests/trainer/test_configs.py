@@ -188,9 +188,9 @@ def test_cifar10_compiles_for_16_accelerators_on_four_hosts():
 
 @pytest.mark.slow  # `test_sweep` compares a study's run with train's; this test reproduces a row in `results/`
 @pytest.mark.parametrize("which", ["gap/allreduce", "gap/three rounds in int8"])
-def test_an_arm_s_run_by_train_is_the_row_of_the_study(which, data_dir, tmp_path):
+def test_an_arm_s_run_by_train_is_the_row_of_the_study(which, real_data_dir, tmp_path):
     config = fashion_mnist_study.get_config(which)
-    config.dataset.data_dir, config.checkpoint.every, config.eval_every = str(data_dir), None, 10.0
+    config.dataset.data_dir, config.checkpoint.every, config.eval_every = str(real_data_dir), None, 10.0
     _, rows = train.train(config, tmp_path)
     arm = (which.removeprefix("gap/"), FINAL, 0)
     rows_of_study = csv_rows.read(figures.PAPER.parent / "gap.csv")

@@ -40,15 +40,15 @@ def _without_tensorflow():
 
 
 @pytest.mark.parametrize(("split", "per_class"), [("train", 6000), ("test", 1000)])
-def test_fashion_mnist_has_all_examples_of_every_class(data_dir, split, per_class):
-    dataset = data.load("fashion_mnist", split, data_dir=data_dir)
+def test_fashion_mnist_has_all_examples_of_every_class(real_data_dir, split, per_class):
+    dataset = data.load("fashion_mnist", split, data_dir=real_data_dir)
     image, label = data.eval_arrays(dataset)
     assert image.shape == (10 * per_class, *dataset.image_shape)
     np.testing.assert_array_equal(np.bincount(label), [per_class] * dataset.num_classes)
 
 
-def test_constants_are_those_of_the_training_images(data_dir):
-    dataset = data.load("fashion_mnist", "train", data_dir=data_dir)
+def test_constants_are_those_of_the_training_images(real_data_dir):
+    dataset = data.load("fashion_mnist", "train", data_dir=real_data_dir)
     pixels = dataset.source.image / np.float32(255)
     np.testing.assert_allclose([pixels.mean(), pixels.std()], [dataset.mean[0], dataset.std[0]], atol=5e-5)
 
@@ -60,7 +60,7 @@ def test_a_split_is_decoded_once_and_held_out_parts_are_its_slices(data_dir):
     )
     assert all(np.shares_memory(whole.image, part.image) for part in (again, first, last))
     np.testing.assert_array_equal(np.concatenate([first.label, last.label]), whole.label)
-    assert len(last.label) == 6000
+    assert len(last.label) == len(whole.label) // 10
 
 
 def test_what_was_decoded_is_kept_for_the_next_process(tmp_path, monkeypatch):

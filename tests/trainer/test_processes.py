@@ -210,7 +210,7 @@ def test_the_digests_tell_pools_tables_and_data_apart(data_dir):
     assert found() == same
     changed = {
         ("pool and cut", "table"): {"crossover.pool_size": 3},
-        ("data",): {"dataset.eval_split": "test[:9999]"},
+        ("data",): {"dataset.eval_split": "test[:1999]"},
     }
     for fields, change in changed.items():
         other = found(**change)

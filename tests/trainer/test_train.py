@@ -1,4 +1,4 @@
-"""`train` end to end, on the real Fashion-MNIST."""
+"""`train` end to end, on made-up images."""
 
 import json
 import math
@@ -24,6 +24,7 @@ from crossover_jax.trainer.core.settings import check_settings
 from crossover_jax.trainer.core.step import Diverged, TrainState
 from crossover_jax.trainer.reporting import report
 from tests.trainer.helpers import BATCH, STEPS, arguments, changed, read_rows, scalars, small_config
+from tests.trainer.made_up import NUM_TEST, NUM_TRAIN
 
 ROOT = pathlib.Path(__file__).parents[2]
 N = 8
@@ -175,7 +176,7 @@ def test_an_algorithm_trains_and_reports_what_numpy_finds(name, config, tmp_path
     assert last["train/loss"] < rows[0]["train/loss"]
 
     assert [row["wire_bytes_per_step"] for row in rows] == pytest.approx([WIRE_BYTES[name]()] * STEPS)
-    assert [row["epoch"] for row in rows] == pytest.approx([step * BATCH / 60_000 for step in (1, 2, 3)])
+    assert [row["epoch"] for row in rows] == pytest.approx([step * BATCH / NUM_TRAIN for step in (1, 2, 3)])
     assert all(row["examples_per_second"] > 0 for row in rows)
 
     values = {(tag, row["step"]): value for row in rows for tag, value in row.items() if tag != "step"}
@@ -185,7 +186,7 @@ def test_an_algorithm_trains_and_reports_what_numpy_finds(name, config, tmp_path
 
 def test_the_rows_are_means_over_their_steps_whenever_they_are_written(config, tmp_path):
     _, every = train.train(changed(config, steps=5), tmp_path / "every")
-    sparse = changed(config, steps=5, log_every=2, eval_every=2.5 * BATCH / 60_000)
+    sparse = changed(config, steps=5, log_every=2, eval_every=2.5 * BATCH / NUM_TRAIN)
     _, some = train.train(sparse, tmp_path / "some")
     assert [row["step"] for row in some] == [2, 3, 4, 5]  # evaluated at 2.5 and 5
     assert [row["step"] for row in some if "eval/mean/loss" in row] == [3, 5]
@@ -268,7 +269,7 @@ def test_micro_batches_do_not_change_a_run_but_local_steps_do(config, tmp_path):
     changes = {"one": {}, "parts": {"micro_batches": 4}, "local": {"local_sgd.local_steps": 2}}
     rows = {}
     for name, change in changes.items():
-        other = changed(config, algorithm="local_sgd", eval_every=BATCH / 60_000)
+        other = changed(config, algorithm="local_sgd", eval_every=BATCH / NUM_TRAIN)
         other.update_from_flattened_dict(change)
         _, rows[name] = train.train(other, tmp_path / name)
     for row, same in zip(comparable(rows["parts"]), comparable(rows["one"]), strict=True):
@@ -470,7 +471,7 @@ def test_data_that_is_missing_or_corrupt_is_named(config, tmp_path, data_dir):
         (cut / path.name).write_bytes(content[: len(content) // 2] if "test.array_record" in path.name else content)
     with pytest.raises(ValueError, match=rf"{cut} is corrupt \(.*\): delete it and prepare fashion_mnist again\.$"):
         train.train(changed(config, dataset__data_dir=str(tmp_path)), tmp_path / "run")
-    assert len(whole) == 10_000
+    assert len(whole) == NUM_TEST
 
 
 def test_a_workdir_that_cannot_be_written_is_named(config, tmp_path):
