@@ -14,7 +14,7 @@ from crossover_jax.cuts import Cut, by_module, by_rows, by_size, whole
 from crossover_jax.deprecated import moved as _moved
 from crossover_jax.mesh import make_mesh
 from crossover_jax.mixing import Mix, average, chain, every, gossip, is_channels, repeat
-from crossover_jax.optimizers import apply_if_finite
+from crossover_jax.optimizers import TrackFiniteState, apply_if_finite, track_finite
 from crossover_jax.outer_steps import outer
 from crossover_jax.periods import period
 from crossover_jax.presets import (

@@ -21,6 +21,7 @@ from crossover_jax.optimizers import (
     evaluated_anew,
     init_of,
     is_like,
+    is_tracker,
     of_class,
 )
 
@@ -190,9 +191,11 @@ def _momenta(state: PyTree, params: PyTree) -> list[PyTree]:
 
 def _map_momenta(function: Callable[[PyTree], PyTree], state: PyTree, params: PyTree) -> PyTree:
     is_momentum = is_like(params)
-    return jax.tree.map(
-        lambda x: function(x) if is_momentum(x) else x, state, is_leaf=lambda x: is_own_gradient(x) or is_momentum(x)
-    )
+
+    def is_whole(node: PyTree) -> bool:  # the first two belong to one worker, whatever the shapes in them
+        return is_own_gradient(node) or is_tracker(node) or is_momentum(node)
+
+    return jax.tree.map(lambda x: function(x) if is_momentum(x) else x, state, is_leaf=is_whole)
 
 
 class RelativeState(NamedTuple):

@@ -18,6 +18,47 @@ class CountedState(NamedTuple):
     count: jax.Array  # shape=(), dtype=int32
 
 
+class TrackFiniteState(NamedTuple):
+    """The state of `track_finite`."""
+
+    last_finite: jax.Array  # shape=(), dtype=bool: whether the last update was applied
+    total_notfinite: jax.Array  # shape=(), dtype=int32: the number of skipped updates
+
+
+def is_tracker(node: Any) -> bool:
+    return isinstance(node, TrackFiniteState)
+
+
+def track_finite() -> optax.GradientTransformation:
+    """Chain this into an algorithm's optimizer to see in the state which updates the algorithm skipped.
+
+    Every algorithm skips an update that is not finite, so a run that skips all of them ends without having learned. The
+    fields are named as in `optax.apply_if_finite`: `last_finite` tells whether the last update was applied, and
+    `total_notfinite` counts the skipped ones. Each worker has its own.
+
+    Updates pass through unchanged, and the place in the chain does not matter: the algorithm fills in the state, by
+    `apply_if_finite`. Outside of an algorithm nothing is skipped, and the state stays as it began. In the outer
+    optimizer of `outer` it tracks the outer steps.
+
+    >>> from crossover_jax import average, mix_after
+    >>> algorithm = mix_after(optax.chain(optax.sgd(1.0), track_finite()), average())
+    >>> x, grads = jnp.zeros(3), jnp.array([1.0, jnp.nan, 1.0])
+    >>> _, state = jax.vmap(lambda g, x: algorithm.update(g, algorithm.init(x), x, 0), axis_name="worker")(grads, x)
+    >>> optax.tree.get(state, "last_finite").tolist(), optax.tree.get(state, "total_notfinite").tolist()
+    ([True, False, True], [0, 1, 0])
+    """
+
+    def init(params: PyTree) -> TrackFiniteState:
+        del params
+        return TrackFiniteState(last_finite=jnp.ones((), jnp.bool_), total_notfinite=jnp.zeros((), jnp.int32))
+
+    def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, PyTree]:
+        del params
+        return updates, state
+
+    return optax.GradientTransformation(init, update)
+
+
 def of_class(*names: str) -> Callable[[Any], bool]:
     """Whether a part of a state is of one of these classes, known by name because old versions of optax lack some."""
     return lambda node: type(node).__name__ in names
@@ -65,6 +106,7 @@ def apply_if_finite(
     With it an algorithm keeps one worker's bad step from all others. `new` and `old` are the optimizer's state after
     and before. The updates are added to `onto`, by default `params`; `sent` is the part of `new` that travels too.
     Counters and the scale of `reduce_on_plateau` always come from `new`, so that schedules continue, alike everywhere.
+    The state of `track_finite`, wherever it is in `new`, records whether the update was applied.
     Raises `ValueError` if an update has not the shape of its parameter.
 
     >>> x, momentum = apply_if_finite(jnp.ones(2), jnp.array([0.5, jnp.nan]), new=jnp.ones(2), old=jnp.zeros(2))
@@ -103,6 +145,9 @@ def _choose(ok: jax.Array, new: PyTree, old: PyTree) -> PyTree:
     is_sum = of_class("MultiStepsState")
 
     def choose(x: Any, y: Any) -> Any:
+        if is_tracker(x):
+            total = jnp.where(ok, y.total_notfinite, optax.safe_increment(y.total_notfinite))
+            return TrackFiniteState(last_finite=ok, total_notfinite=total)
         if is_sum(x):
             x = type(x)(*(_choose(ok, *fields) for fields in zip(x, y, strict=True)))
             is_used = x.mini_step == 0  # also if its update was not finite
@@ -110,7 +155,7 @@ def _choose(ok: jax.Array, new: PyTree, old: PyTree) -> PyTree:
         is_counter = is_schedule(x) or not (travels(x) or getattr(x, "dtype", None) == jnp.bool_)
         return x if is_counter else jnp.where(ok, x, y)
 
-    return jax.tree.map(choose, new, old, is_leaf=lambda x: is_schedule(x) or is_sum(x))
+    return jax.tree.map(choose, new, old, is_leaf=lambda x: is_schedule(x) or is_sum(x) or is_tracker(x))
 
 
 def difference(new: jax.Array, old: jax.Array) -> jax.Array:

@@ -10,7 +10,7 @@ from crossover_jax.algorithms import Algorithm, mix_after, params_as_they_are
 from crossover_jax.checks import at_least
 from crossover_jax.leaves import PyTree
 from crossover_jax.mixing import AnyMix, as_mix, chain
-from crossover_jax.optimizers import apply_if_finite, as_optimizer, difference, is_like, kept_parameters
+from crossover_jax.optimizers import apply_if_finite, as_optimizer, difference, is_like, is_tracker, kept_parameters
 from crossover_jax.packing import Leaves, moving_leaves
 from crossover_jax.steps import after_each
 
@@ -113,4 +113,9 @@ def _at_home(stays: PyTree, old: PyTree, new: PyTree) -> PyTree:
 def _state_at_home(stays: PyTree, old: PyTree, new: PyTree) -> PyTree:
     """Momenta of elements that take no outer step stay as they are."""
     is_momentum = is_like(stays)
-    return jax.tree.map(lambda x, y: _at_home(stays, x, y) if is_momentum(x) else y, old, new, is_leaf=is_momentum)
+    return jax.tree.map(
+        lambda x, y: _at_home(stays, x, y) if is_momentum(x) else y,
+        old,
+        new,
+        is_leaf=lambda x: is_tracker(x) or is_momentum(x),
+    )

@@ -10,6 +10,7 @@ from jaxtyping import Float64
 
 from crossover_jax.checks import at_least
 from crossover_jax.leaves import PyTree, flatten, fold_in, is_key, on_automatic_axes, seal, travels, widened
+from crossover_jax.optimizers import TrackFiniteState, is_tracker
 from crossover_jax.push_sum import PushSumState
 
 
@@ -45,7 +46,8 @@ def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
     of the row's workers: equal workers stay equal in every bit, and a row with a single 1 copies a worker bit for bit.
     Counters, `[n]` integers, become the highest of all, so that a worker that skipped a step catches up. All else
     (flags, keys) comes from the worker with the largest share; keys from the same worker are made different. Push-sum
-    weights `[n, segments, n]` are resized like the values that they divide: the model is (R x)/(R w).
+    weights `[n, segments, n]` are resized like the values that they divide: the model is (R x)/(R w). In the state of
+    `track_finite` a new worker gets the worst record among the workers that it is made from.
 
     Raises `ValueError` for any other matrix, and for a leaf without the leading axis of n workers. Resize a sharded
     state in place by `jax.jit(partial(resize, matrix=matrix), out_shardings=...)(state)`. If the state is sharded by
@@ -112,9 +114,18 @@ def _resized(tree: PyTree, sources: jax.Array, shares: jax.Array, earlier: jax.A
         own = jnp.diagonal(w, axis1=0, axis2=2)  # [segments, n]: what each worker says of itself
         return jnp.broadcast_to(mixed(own.T).T, (sources.shape[1], w.shape[1], sources.shape[1]))
 
+    def worst(tracker):
+        takes_part = shares != 0
+        return TrackFiniteState(
+            last_finite=jnp.all(tracker.last_finite[sources], axis=0, where=takes_part),
+            total_notfinite=jnp.max(tracker.total_notfinite[sources], axis=0, where=takes_part, initial=0),
+        )
+
     def one(node):
+        if is_tracker(node):
+            return worst(node)
         if isinstance(node, PushSumState):
-            return PushSumState(jax.tree.map(one, node.optimizer), weights(node.weights))
+            return PushSumState(jax.tree.map(one, node.optimizer, is_leaf=is_tracker), weights(node.weights))
         return mixed(node) if travels(node) else copied(node)
 
-    return jax.tree.map(one, tree, is_leaf=lambda node: isinstance(node, PushSumState))
+    return jax.tree.map(one, tree, is_leaf=lambda node: isinstance(node, PushSumState) or is_tracker(node))

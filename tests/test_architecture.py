@@ -38,7 +38,7 @@ ALLOWED = {  # which of our modules each part of the library may import
     "adam": {"axes", "checks", "leaves"},
     "presets": {"algorithms", "checks", "cuts", "deprecated", "leaves", "mixing"}
     | {"optimizers", "packing", "push_sum", "topology"},
-    "resize": {"checks", "leaves", "push_sum"},
+    "resize": {"checks", "leaves", "optimizers", "push_sum"},
     "copies": {"axes", "deprecated", "leaves", "mesh"},
     "workers": {"axes", "copies", "deprecated", "guard", "leaves", "mesh"},
     "islands": {"checks", "cuts", "leaves", "text", "topology", "wire"},
