@@ -1,0 +1,1 @@
+../../crossover_jax/trainer/launch/templates/by_hand.sh

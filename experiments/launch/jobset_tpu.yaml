@@ -1,0 +1,1 @@
+../../crossover_jax/trainer/launch/templates/jobset_tpu.yaml

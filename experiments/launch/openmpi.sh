@@ -1,0 +1,1 @@
+../../crossover_jax/trainer/launch/templates/openmpi.sh
