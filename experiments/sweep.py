@@ -131,7 +131,7 @@ def run_missing(study: Study, out: pathlib.Path, lanes: int) -> list[Row]:
 def settings_of(study: Study, arm: str, stage: str) -> str:
     """A digest of the settings that all runs of an arm share and that are not defaults, also in the study before."""
     config, defaults = run_config(study, Run(arm, stage, 0.0, 0)), as_json(default.get_config())
-    left_out = ("seed", "schedule.learning_rate", "dataset.data_dir")  # columns, and a place that may change
+    left_out = ("seed", "schedule.learning_rate", "dataset.data_dir", "dataset.num_threads")  # columns, or no effect
     own = {key: value for key, value in as_json(config).items() if key not in left_out and defaults.get(key) != value}
     before = study.before and [final_rate(study.before, [], arm), settings_of(study.before, arm, FINAL)]
     return processes.digest(json.dumps([own, before], sort_keys=True).encode())

@@ -17,7 +17,8 @@ from crossover_jax.trainer.core.settings import as_json, completed
 from crossover_jax.trainer.core.step import TrainState
 
 MATRICES = {"overlap": cj.overlap_matrix, "average": cj.average_matrix}
-FREE = ("dataset.data_dir", "checkpoint.every", "checkpoint.keep", "on_nan", "max_rollbacks")  # no effect on results
+# No effect on results.
+FREE = ("dataset.data_dir", "dataset.num_threads", "checkpoint.every", "checkpoint.keep", "on_nan", "max_rollbacks")
 OF_WORKERS = ("num_workers", "simulate", "inner.fsdp", "inner.tensor")  # may change with --resume_workers
 
 

@@ -44,6 +44,7 @@ def get_config() -> ml_collections.ConfigDict:
     config.dataset.eval_split = "test"
     config.dataset.augment = False  # random shifts and flips; they pay off in longer runs
     config.dataset.sequence = 256  # bytes per example (text only)
+    config.dataset.num_threads = placeholder(int)  # that decode ImageNet; None: one for each core of the process
 
     config.model = ml_collections.ConfigDict()
     config.model.name = "resnet8"

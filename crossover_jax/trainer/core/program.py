@@ -144,6 +144,7 @@ def train_batches(
         start_step=start_step,
         augment=config.dataset.augment,
         part=part((config.num_workers, config.batch_size // config.num_workers)),
+        num_threads=config.dataset.num_threads,
     )
 
 

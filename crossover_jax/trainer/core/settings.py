@@ -132,7 +132,7 @@ def _requirements(config: ml_collections.ConfigDict) -> dict[str, tuple[bool, st
     )
     none_or_at_least_1 = (
         *("steps", "checkpoint.every", "crossover.pool_size", "crossover.segments", "crossover.in_flight"),
-        *("crossover.momentum_rounds", "crossover.renew_every", "crossover_paper.segments"),
+        *("crossover.momentum_rounds", "crossover.renew_every", "crossover_paper.segments", "dataset.num_threads"),
     )
     flat = flat_settings(config)
     tail = schedule.polynomial.tail
@@ -203,8 +203,9 @@ def _check_options(config: ml_collections.ConfigDict) -> None:
 
 
 def run_identity(config: ml_collections.ConfigDict) -> dict[str, Any]:
-    """Config, code and versions by readable names. The data folder is left out, because it may differ between hosts."""
-    own = {f"config.{key}": value for key, value in flat_settings(config).items() if key != "dataset.data_dir"}
+    """Config, code and versions by readable names. Data folder and threads are left out: hosts may differ in them."""
+    of_host = ("dataset.data_dir", "dataset.num_threads")
+    own = {f"config.{key}": value for key, value in flat_settings(config).items() if key not in of_host}
     return {**own, **versions()}
 
 

@@ -1,7 +1,8 @@
 """Batches for any number of workers and processes, from one stream of examples that they all share."""
 
 import functools
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable
 
 import grain
 import jax
@@ -10,6 +11,10 @@ from jaxtyping import Int
 
 from crossover_jax.trainer.data import augment as augmentation
 from crossover_jax.trainer.data.datasets import Arrays, Dataset
+from crossover_jax.trainer.data.host import available_cores
+from crossover_jax.trainer.data.prefetch import PIECE, Batch, Prefetched
+
+_DRAWING = threading.Lock()  # at the start of an epoch, one thread draws its permutation for all
 
 
 def train_batches(
@@ -21,7 +26,7 @@ def train_batches(
     part: tuple[slice, slice] | None = None,
     augment: bool = True,
     start_step: int = 0,
-    num_threads: int = 1,
+    num_threads: int | None = None,
 ) -> grain.DatasetIterator:
     """Endless training batches of one process, from `start_step` on.
 
@@ -34,8 +39,9 @@ def train_batches(
     `label` are `[local workers, per worker, sequence]`.
 
     The iterator is grain's. Its state is `{"next_index": step}`, and `set_state` resumes a run at any step, even with
-    another number of workers. `num_threads` batches are read at once; more than one helps only for data sets on disk.
-    Raises `ValueError` if the workers do not divide `batch_size`, and for `augment` with text.
+    another number of workers; `close` ends its threads. Images on disk are decoded on `num_threads` threads (None: one
+    for each core of this process), which changes no batch. Raises `ValueError` if the workers do not divide
+    `batch_size`, and for `augment` with text.
     """
     if augment and dataset.in_memory and dataset.pad is None:
         raise ValueError(f"`augment` must be False for {dataset.name}, got {augment}.")
@@ -43,33 +49,36 @@ def train_batches(
     if seed < 0:
         raise ValueError(f"`seed` must not be negative, got {seed}.")
     rows = np.arange(batch_size).reshape(num_workers, -1)[part or ...]
-    shape, rows = rows.shape, rows.reshape(-1)
 
-    def read(step: int) -> dict[str, np.ndarray]:  # a pure function of the step, so reading can start anywhere
-        places = shuffled(int(step) * batch_size + rows, len(dataset), seed)
+    def read(step: int, rows: np.ndarray) -> Batch:  # a pure function, so reading can start anywhere
+        places = shuffled(step * batch_size + rows, len(dataset), seed)
         if augment:
-            image, label = _read_augmented(dataset, places, rows, batch_size, seed, int(step))
-        else:
-            image, label = _read(dataset, places)
-        return {"image": image.reshape(*shape, *image.shape[1:]), "label": label.reshape(*shape, *label.shape[1:])}
+            return _read_augmented(dataset, places, rows, batch_size, seed, step)._asdict()
+        return _read(dataset, places)._asdict()
 
-    batches = grain.MapDataset.range(2**62).map(read)
-    # One batch ahead per thread: waiting batches take memory, up to 77 MB for 512 images of ImageNet.
-    iterator = iter(batches.to_iter_dataset(grain.ReadOptions(num_threads, prefetch_buffer_size=num_threads + 1)))
+    iterator = _prefetched(dataset, read, rows, None, num_threads)
     iterator.set_state({"next_index": start_step})
     return iterator
 
 
-def eval_batches(dataset: Dataset, *, batch_size: int, num_threads: int = 1) -> Iterator[dict[str, np.ndarray]]:
+def eval_batches(
+    dataset: Dataset, *, batch_size: int, rows: np.ndarray | None = None, num_threads: int | None = None
+) -> grain.DatasetIterator:
     """All examples of a split, each exactly once, in batches of equal size.
 
     Each is a dict of `image`, uint8 `[rows, height, width, channels]`, `label`, int32 `[rows]`, and `mask`, bool
-    `[rows]`. `mask` is False for examples that fill up the last batch and have already been counted. Every process
-    reads the whole split, because each of its workers is evaluated on all of it.
+    `[rows]`. `mask` is False for examples that fill up the last batch and have already been counted. A process reads
+    only `rows` of each batch, what its devices hold (None: all). `num_threads` and `close` are as in `train_batches`.
     """
-    num_batches = -(-len(dataset) // batch_size)
-    batches = grain.MapDataset.range(num_batches).map(functools.partial(_eval_batch, dataset, batch_size))
-    return iter(batches.to_iter_dataset(grain.ReadOptions(num_threads, prefetch_buffer_size=num_threads + 1)))
+
+    def read(batch: int, rows: np.ndarray) -> Batch:
+        places = batch * batch_size + rows
+        mask = places < len(dataset)
+        return {**_read(dataset, np.where(mask, places, 0))._asdict(), "mask": mask}
+
+    if rows is None:
+        rows = np.arange(batch_size)
+    return _prefetched(dataset, read, rows, -(-len(dataset) // batch_size), num_threads)
 
 
 def batch_shapes(dataset: Dataset, rows: int) -> dict[str, jax.ShapeDtypeStruct]:
@@ -90,10 +99,18 @@ def eval_arrays(dataset: Dataset) -> Arrays:
     return dataset.source
 
 
-def _eval_batch(dataset: Dataset, batch_size: int, batch: int) -> dict[str, np.ndarray]:
-    places = int(batch) * batch_size + np.arange(batch_size)
-    mask = places < len(dataset)
-    return {**_read(dataset, np.where(mask, places, 0))._asdict(), "mask": mask}
+def _prefetched(
+    dataset: Dataset,
+    read: Callable[[int, np.ndarray], Batch],
+    rows: np.ndarray,
+    num_batches: int | None,
+    num_threads: int | None,
+) -> Prefetched:
+    if dataset.in_memory:  # nothing is decoded, and numpy is fastest on whole batches
+        return Prefetched(read, rows, num_batches=num_batches, piece=rows.size, num_threads=1)
+    if num_threads is None:
+        num_threads = available_cores()
+    return Prefetched(read, rows, num_batches=num_batches, piece=PIECE, num_threads=num_threads)
 
 
 def _read(dataset: Dataset, places: np.ndarray) -> Arrays:
@@ -123,7 +140,7 @@ def _size(dataset: Dataset) -> tuple[int, int]:
 
 
 def _read_encoded(dataset: Dataset, places: np.ndarray, crops: list) -> Arrays:
-    examples = dataset.source.__getitems__(places.tolist())
+    examples = [dataset.source[place] for place in places]  # `__getitems__` would start a thread for each shard
     images = np.empty((len(places), *dataset.image_shape), np.uint8)
     for image, example, crop in zip(images, examples, crops, strict=True):
         image[:] = crop(example["image"])
@@ -139,13 +156,17 @@ def shuffled(positions: Int[np.ndarray, "rows"], num_examples: int, seed: int) -
     epochs, within = np.divmod(positions, num_examples)
     examples = np.empty_like(within)
     for epoch in np.unique(epochs):
-        examples[epochs == epoch] = _permutation(num_examples, seed, int(epoch))[within[epochs == epoch]]
+        with _DRAWING:
+            permutation = _permutation(num_examples, seed, int(epoch))
+        examples[epochs == epoch] = permutation[within[epochs == epoch]]
     return examples
 
 
-@functools.lru_cache(maxsize=4)  # a batch can span two epochs; drawing a permutation again takes 20 ms for 1.28 million
+@functools.lru_cache(maxsize=2)  # a batch can span two epochs; drawing a permutation again takes 20 ms for 1.28 million
 def _permutation(num_examples: int, seed: int, epoch: int) -> np.ndarray:
-    return np.random.default_rng((seed, augmentation.SHUFFLE, epoch)).permutation(num_examples)
+    order = np.arange(num_examples, dtype=np.min_scalar_type(num_examples))  # half the memory of `permutation`
+    np.random.default_rng((seed, augmentation.SHUFFLE, epoch)).shuffle(order)
+    return order
 
 
 def _require_multiple(name: str, value: int, of: str, divisor: int) -> None:

@@ -19,6 +19,7 @@ from PIL import Image
 
 from crossover_jax.trainer.data import text
 from crossover_jax.trainer.data.builders import find, prepare
+from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.sources import missing
 
 
@@ -136,7 +137,9 @@ def _prepared(name: str, split: str, data_dir: str | pathlib.Path) -> Any:
 
 
 def _encoded(builder: tfds.core.DatasetBuilder, split: str):
-    """A TFDS source of examples whose images are still JPEG or PNG bytes."""
+    """A TFDS source of examples whose images are still JPEG or PNG bytes. It keeps open every shard it has read."""
+    shards = sum(info.num_shards for info in builder.info.splits.values())
+    allow_open_files(shards, f"the {shards} shards of {builder.name}")
     return builder.as_data_source(split=split, decoders={"image": tfds.decode.SkipDecoding()})
 
 

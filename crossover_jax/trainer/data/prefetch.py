@@ -1,0 +1,71 @@
+"""Batches that threads read ahead in small pieces, so that neither memory nor waiting grows with the batch."""
+
+import math
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import grain
+import numpy as np
+
+Batch = dict[str, np.ndarray]
+PIECE = 16  # images that a thread decodes in one go, in about 40 ms
+READ_AHEAD = 128  # pieces: 300 MB of ImageNet. With more than 64 threads, two for each.
+
+
+class Prefetched(grain.DatasetIterator[Batch]):
+    """Batch t is `read(t, rows)`, with `rows.shape` as its leading axes. The state is `{"next_index": t}`.
+
+    `read` must be a pure function of a batch's number and a vector of rows. It is called for `piece` rows at a time on
+    `num_threads` threads, so the batches are the same for any number of threads. `num_batches` None means endless.
+    """
+
+    def __init__(
+        self,
+        read: Callable[[int, np.ndarray], Batch],
+        rows: np.ndarray,
+        *,
+        num_batches: int | None,
+        piece: int,
+        num_threads: int,
+    ):
+        per_batch = math.ceil(rows.size / piece)
+        pieces = np.array_split(rows.reshape(-1), per_batch)
+        threads: set[threading.Thread] = set()
+
+        def read_piece(index: int) -> Batch:
+            threads.add(threading.current_thread())
+            batch, within = divmod(int(index), per_batch)
+            return read(batch, pieces[within])
+
+        ahead = max(2 * num_threads, min(per_batch, READ_AHEAD))
+        stream = grain.MapDataset.range(2**62 if num_batches is None else num_batches * per_batch).map(read_piece)
+        super().__init__(iter(stream.to_iter_dataset(grain.ReadOptions(num_threads, prefetch_buffer_size=ahead))))
+        self._shape = rows.shape
+        self._per_batch = per_batch
+        self._threads = threads
+
+    def __next__(self) -> Batch:
+        size = math.prod(self._shape)
+        batch: Batch = {}
+        filled = 0
+        for _ in range(self._per_batch):
+            piece = next(self._parent)
+            if not batch:
+                batch = {name: np.empty((size, *x.shape[1:]), x.dtype) for name, x in piece.items()}
+            for name, x in piece.items():
+                batch[name][filled : filled + len(x)] = x
+            filled += len(piece["label"])
+        return {name: x.reshape(*self._shape, *x.shape[1:]) for name, x in batch.items()}
+
+    def get_state(self) -> dict[str, Any]:
+        return {"next_index": self._parent.get_state()["next_index"] // self._per_batch}
+
+    def set_state(self, state: dict[str, Any]) -> None:
+        self._parent.set_state({"next_index": state["next_index"] * self._per_batch})
+
+    def close(self) -> None:
+        """Drop what was read ahead, and wait for the threads, each of which finishes at most one piece."""
+        super().close()
+        for thread in list(self._threads):
+            thread.join()

@@ -1,0 +1,102 @@
+"""Evaluation in pieces, against numpy on the whole set."""
+
+import dataclasses
+import threading
+
+import jax
+import numpy as np
+import pytest
+import scipy.special
+
+import crossover_jax as cj
+from crossover_jax.trainer import data
+from crossover_jax.trainer.configs import fashion_mnist
+from crossover_jax.trainer.core import evaluate
+from crossover_jax.trainer.core.program import make_program, place_workers
+
+RNG = np.random.default_rng(0)
+EXAMPLES = 100  # three batches of 32, and four examples
+IMAGES = dataclasses.replace(
+    data.DATASETS["fashion_mnist"],
+    source=data.Arrays(RNG.integers(0, 256, (EXAMPLES, 28, 28, 1), np.uint8), RNG.integers(0, 10, EXAMPLES, np.int32)),
+)
+
+
+def linear(num_workers, num_devices, eval_batch_size=32, fsdp=1):
+    """An evaluator of a linear model, the program, and the shapes of the state."""
+    config = fashion_mnist.get_config()
+    config.model.name = "mlp"
+    config.model.options = {"hidden": ()}
+    config.algorithm = "alone"
+    config.num_workers = num_workers
+    config.inner.fsdp = fsdp
+    config.eval_batch_size = eval_batch_size
+    workers = place_workers(config, jax.devices()[:num_devices])
+    program = make_program(config, IMAGES, workers, 10)
+    like = cj.abstract_copies(program.shapes, workers, specs=program.specs)
+    return evaluate.make_evaluator(config, program, workers, IMAGES), like
+
+
+def random_state(like):
+    def draw(x):
+        return jax.device_put(RNG.normal(0, 0.1, x.shape).astype(x.dtype), x.sharding)
+
+    return jax.tree.map(draw, like)
+
+
+@pytest.mark.parametrize(("num_devices", "fsdp"), [(1, 1), (4, 1), (16, 2)], ids=["simulated", "mesh", "sharded"])
+def test_every_worker_is_evaluated_on_every_example_by_what_was_compiled_ahead(num_devices, fsdp):
+    evaluator, like = linear(4, num_devices, fsdp=fsdp)
+    assert all(isinstance(stage, jax.stages.Compiled) for stage in evaluator.compile(like))
+    state = random_state(like)
+    calls = []
+    with jax.transfer_guard("disallow"):
+        row = evaluator(7, state, lambda: calls.append(None))
+    assert len(calls) == 4
+
+    bias, kernel = sorted(jax.device_get(jax.tree.leaves(state.params)), key=np.ndim)
+    image, label = IMAGES.source
+    pixels = (image.reshape(EXAMPLES, -1) / 255 - IMAGES.mean[0]) / IMAGES.std[0]
+    logits = pixels @ kernel + bias[:, None]
+    accuracies = (logits.argmax(-1) == label).mean(1)
+    assert accuracies.min() < accuracies.max()
+    of_mean = scipy.special.log_softmax(logits.mean(0), axis=-1)
+    expected = {
+        "eval/workers/accuracy": accuracies.mean(),
+        "eval/workers/accuracy_min": accuracies.min(),
+        "eval/workers/accuracy_max": accuracies.max(),
+        "eval/mean/accuracy": (of_mean.argmax(-1) == label).mean(),
+        "eval/mean/loss": -of_mean[np.arange(EXAMPLES), label].mean(),
+    }
+    assert {name: row[name] for name in expected} == pytest.approx(expected, rel=1e-5)
+
+
+def test_an_evaluation_that_is_ended_between_batches_leaves_no_thread():
+    evaluator, like = linear(4, 1)
+    state = random_state(like)
+    before = set(threading.enumerate())
+    during = set()
+
+    def end():
+        during.update(threading.enumerate())
+        raise InterruptedError
+
+    with pytest.raises(InterruptedError):
+        evaluator(7, state, end)
+    assert during - before
+    assert set(threading.enumerate()) <= before
+
+
+def memory(compiled):
+    found = compiled.memory_analysis()
+    held = found.argument_size_in_bytes + found.output_size_in_bytes - found.alias_size_in_bytes
+    return held + found.temp_size_in_bytes
+
+
+def test_a_device_needs_no_more_memory_for_more_workers():
+    """With 32 examples for each worker, as the launch files choose."""
+    needed = []
+    for num_workers in (2, 32):
+        evaluator, like = linear(num_workers, num_workers, eval_batch_size=32 * num_workers)
+        needed.append(memory(evaluator.compile(like).of_workers))
+    assert needed[1] < 1.01 * needed[0]
