@@ -40,13 +40,13 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax import topology
+from crossover_jax.compiled import collectives, schedule
 from crossover_jax.text import as_table
 from crossover_jax.trainer import data, models
 from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.core import program
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.settings import check_settings
-from crossover_jax.trainer.reporting.compiled import collectives, schedule
 
 NO_ACCELERATOR = "JAX finds no accelerator here; --platform=cpu measures the CPU instead."
 NO_COMPILER = "this jaxlib cannot compile for GPUs: install jax[cuda12], which needs no GPU for it."

@@ -12,6 +12,7 @@ from crossover_jax.consensus import check_copies, consensus_distance
 from crossover_jax.copies import abstract_copies, copies, from_local, local_part, mean_over_workers, one_worker, split
 from crossover_jax.cuts import Cut, by_module, by_rows, by_size, whole
 from crossover_jax.deprecated import moved as _moved
+from crossover_jax.lars import lars, scale_by_trust_ratio
 from crossover_jax.mesh import make_mesh
 from crossover_jax.mixing import Mix, average, chain, every, gossip, is_channels, repeat
 from crossover_jax.optimizers import TrackFiniteState, apply_if_finite, track_finite

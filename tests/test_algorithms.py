@@ -13,9 +13,9 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
+from crossover_jax.compiled import collectives
 from crossover_jax.push_sum import PushSumState
 from crossover_jax.trainer.core.step import init_state, make_train_step
-from crossover_jax.trainer.reporting.compiled import collectives
 from examples.own_algorithm import elastic
 from tests.oracles import mixed_by_matrices
 

@@ -12,7 +12,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax.trainer.reporting.compiled import collectives, in_flight, schedule, traffic
+from crossover_jax.compiled import collectives, in_flight, schedule, traffic
 
 pytestmark = pytest.mark.full_compilation
 SLICES, LAYERS, WIDTH = 4, 3, 1024

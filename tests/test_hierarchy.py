@@ -15,8 +15,8 @@ from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
+from crossover_jax.compiled import collectives, schedule, traffic
 from crossover_jax.topology.spectral import messages
-from crossover_jax.trainer.reporting.compiled import collectives, schedule, traffic
 from tests.oracles import mixed_by_matrices
 
 SLOW, FAST, EVERY = 3, 4, 2

@@ -10,7 +10,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax.trainer.reporting.compiled import collectives
+from crossover_jax.compiled import collectives
 from tests.oracles import mixed_by_matrices
 
 WORKERS, EVERY = 8, 4

@@ -14,7 +14,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax.trainer.reporting.compiled import collectives
+from crossover_jax.compiled import collectives
 from examples.own_algorithm import elastic
 
 WORKERS, BAD = 4, 1

@@ -9,8 +9,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax.traced import trace_worker, wire_bytes
-from crossover_jax.trainer.reporting.operations import operations
+from crossover_jax.traced import operations, trace_worker, wire_bytes
 
 
 def model_bytes(params):

@@ -49,8 +49,6 @@ def renames(cut_at: int = -1, **new_names: str | None) -> Callable[[Callable[P, 
 
 def moved(package: Any, name: str) -> Any:
     """The object that an old name of the package stands for. Raises `AttributeError` for a name that never existed."""
-    if name in ("lars", "scale_by_trust_ratio"):
-        raise AttributeError(f"`{name}` is no part of the library any more: it is in experiments/optimizers.py.")
     if name not in MOVED:
         raise AttributeError(f"module {package.__name__!r} has no attribute {name!r}")
     warn(f"`crossover_jax.{name}` is the name of version 0.1: use `crossover_jax.{MOVED[name]}`.")

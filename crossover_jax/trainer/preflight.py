@@ -31,14 +31,14 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
+from crossover_jax.compiled import collectives, in_flight, traffic
+from crossover_jax.traced import operations
 from crossover_jax.trainer import data, flags
 from crossover_jax.trainer.core.algorithms import make_algorithm, own_keys
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import Program, batch_spec, make_program, place_workers
 from crossover_jax.trainer.core.settings import check_settings
 from crossover_jax.trainer.reporting import report
-from crossover_jax.trainer.reporting.compiled import collectives, in_flight, traffic
-from crossover_jax.trainer.reporting.operations import operations
 
 PyTree = Any
 PLATFORM = DEFINE_enum("platform", "tpu", ["tpu", "cpu", "gpu"], "What to compile for.")

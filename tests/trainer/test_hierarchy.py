@@ -13,9 +13,9 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax import topology
+from crossover_jax.compiled import collectives, traffic
 from crossover_jax.trainer import models
 from crossover_jax.trainer.core.step import init_state, make_train_step
-from crossover_jax.trainer.reporting.compiled import collectives, traffic
 from tests.oracles import mixed_by_matrices
 
 WORKERS, BATCH, IMAGE, CLASSES, STEPS = 4, 8, (8, 8, 3), 5, 3

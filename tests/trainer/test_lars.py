@@ -9,9 +9,9 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
+from crossover_jax.compiled import collectives
 from crossover_jax.traced import wire_bytes
 from crossover_jax.trainer.core.optimizers import lars, scale_by_trust_ratio
-from crossover_jax.trainer.reporting.compiled import collectives
 
 WORKERS, STEPS = 4, 5
 ETA, BETA, EPS = 0.0025, 0.96, 1e-9

@@ -11,11 +11,11 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
+from crossover_jax.compiled import traffic
 from crossover_jax.trainer import data
 from crossover_jax.trainer.configs import decoder
 from crossover_jax.trainer.core.evaluate import make_evaluate
 from crossover_jax.trainer.core.program import make_program, place_workers
-from crossover_jax.trainer.reporting.compiled import traffic
 
 WORKERS, BATCH, STEPS = 4, 16, 3
 INSIDE = {"data": (1, 1), "fsdp": (4, 1), "tensor": (1, 4), "both": (2, 2), "all": (2, 1)}  # the rest is data parallel
