@@ -16,7 +16,7 @@ ALLOWED = {  # which of our modules each part of the library may import
     "calibration": {"text"},
     "lars": {"leaves"},
     "text": set(),
-    "deprecated": set(),
+    "deprecated": {"calibration", "text"},
     "plan": set(),
     "profiles": set(),
     "cuts": {"checks", "leaves"},
@@ -46,7 +46,8 @@ ALLOWED = {  # which of our modules each part of the library may import
     "workers": {"axes", "copies", "deprecated", "guard", "leaves", "mesh"},
     "islands": {"checks", "cuts", "leaves", "text", "topology", "wire"},
     "doctor": {"cuts", "mixing", "plan", "profiles", "text", "topology", "workers"},
-    "__main__": {"topology", "plan", "text", "islands", "doctor", "mesh"},
+    "commands": {"topology", "plan", "text", "islands", "doctor", "mesh"},
+    "__main__": {"__version__", "commands", "deprecated"},  # and by name the one module of the trainer that was chosen
 }
 LIBRARIES = {"jax", "numpy", "optax", "jaxtyping"}
 EXTRAS = {

@@ -1,18 +1,15 @@
-"""The command line of islands: one view of all of them, and their keys."""
+"""One view of all islands of a run."""
 
-import argparse
 import json
 import shutil
-import sys
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, TypeGuard
 
-from crossover_jax.islands import keys
 from crossover_jax.islands.clock import Clock
 from crossover_jax.islands.heads import as_dict, short
 from crossover_jax.islands.observe import look
-from crossover_jax.islands.roster import OBSERVER, Roster, directory, roster_of
+from crossover_jax.islands.roster import Roster
 from crossover_jax.islands.stream import Head
 from crossover_jax.islands.transport import Tls
 from crossover_jax.text import as_table
@@ -21,59 +18,16 @@ TIMEOUT = 5.0  # seconds that one island may take to answer
 HEADER = ("island", "steps", "clock", "age", "participation", "delivered", "distance", "state from")
 
 
-def add_commands(commands: Any) -> None:
-    """`islands` and `islands keys`, for the subparsers of a command line."""
-    command = commands.add_parser("islands", help="show all islands of a run", description=_ABOUT_VIEW)
-    command.set_defaults(run=_run_view)
-    command.add_argument("roster", metavar="ROSTER", help='a directory, dns:NAME:PORT, or "a=HOST:PORT,b=HOST:PORT"')
-    command.add_argument("--keys", metavar="DIR", help=f"where ca.crt and the key of {OBSERVER!r} are")
-    command.add_argument("--plain-text", action="store_true", help="the run does not use TLS")
-    command.add_argument("--json", action="store_true", help="print everything that the islands say, as JSON")
-    command.add_argument("--every", type=float, default=2.0, help="seconds between updates (default: 2)")
-    command = commands.add_parser("islands keys", help="make keys for islands", description=_ABOUT_KEYS)
-    command.set_defaults(run=_run_keys)
-    command.add_argument("directory", metavar="DIR", help="where the keys are, or will be")
-    command.add_argument("names", metavar="NAME", nargs="+", help="name of an island")
-    command.add_argument("--days", type=float, default=90.0, help="days that certificates are valid (default: 90)")
-
-
-_ABOUT_VIEW = """Show all islands: live in a terminal, until Ctrl-C, and once elsewhere. The command
-`islands keys DIR NAME [NAME ...]` makes their keys."""
-_ABOUT_KEYS = """Make the run's certificate authority, unless DIR has one, and a key and a certificate for each name. An
-island needs ca.crt, NAME.crt and NAME.key. Keep ca.key to yourself."""
-
-
-def _run_keys(args: argparse.Namespace) -> str:
-    made = keys.make_keys(args.directory, args.names, days=args.days)
-    rows = [(name, f"ca.crt, {name}.crt, {name}.key", f"{ends:%Y-%m-%d}") for name, ends in made.items()]
-    return as_table(("name", f"needs from {args.directory}", "until"), rows)
-
-
-def _run_view(args: argparse.Namespace) -> str:
-    if bool(args.keys) == args.plain_text:
-        got = "both" if args.keys else "neither"
-        raise ValueError(
-            f"`islands` must have either `--keys DIR` or, where keys are not used, `--plain-text`, got {got}."
-        )
-    if not args.every > 0:
-        raise ValueError(f"`--every` must be positive, got {args.every:g}.")
-    roster, tls = roster_of(args.roster), Tls.of(args.keys, OBSERVER) if args.keys else None
-    if isinstance(roster, directory) and not roster.path.is_dir():
-        raise ValueError(f"ROSTER must be a directory, or else addresses, got {args.roster!r}, which is not there.")
-    if sys.stdout.isatty() and not args.json:
-        return _watch(lambda: as_text(overview(_look(roster, tls))), args.every)
-    found = overview(_look(roster, tls))
-    return json.dumps(found, indent=2) if args.json else as_text(found)
-
-
-def _look(roster: Roster, tls: Tls | None) -> dict[str, Head]:
+def ask(roster: Roster, tls: Tls | None) -> dict[str, Head]:
+    """What each island says. Raises `ValueError` if the roster cannot be read."""
     try:
         return look(roster, tls=tls, timeout=TIMEOUT)
     except OSError as error:
         raise ValueError(f"the roster could not be read: {error}.") from error
 
 
-def _watch(show: Callable[[], str], every: float) -> str:
+def watch(show: Callable[[], str], every: float) -> str:
+    """Fill the terminal with what `show` returns, every so many seconds, until Ctrl-C."""
     try:
         while True:
             try:

@@ -1,7 +1,7 @@
 """Export one model from a run's checkpoint, for users who have flax and orbax but not this library.
 
-    python -m experiments.export runs/fashion_mnist models/fashion_mnist
-    python -m experiments.export runs/fashion_mnist models/worker_3 --step=best --workers=3
+    crossover-jax export runs/fashion_mnist models/fashion_mnist
+    crossover-jax export runs/fashion_mnist models/worker_3 --step=best --workers=3
 
     OUT/model         orbax: nested dicts "params" and "model_state" of numpy arrays
     OUT/README.md     the model card: what it is, how good it is, and the lines that load it
@@ -10,7 +10,6 @@
 No worker ever ran the averaged model, so its BatchNorm statistics are recomputed unless --batch_norm=average.
 """
 
-import argparse
 import itertools
 import os
 import pathlib
@@ -18,7 +17,7 @@ import shutil
 import sys
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 import jax
 import ml_collections
@@ -31,6 +30,8 @@ if not __package__:  # as a script
 
 import crossover_jax as cj
 from crossover_jax import islands
+from crossover_jax.commands.parser import parse
+from crossover_jax.commands.tools import EXPORT
 from crossover_jax.islands.observe import OBSERVER
 from crossover_jax.trainer import checkpoints, data, models, processes
 from crossover_jax.trainer.checkpoints import Damaged
@@ -293,34 +294,9 @@ def write(out: pathlib.Path, tree: PyTree, readme: str, config: str) -> None:
         shutil.rmtree(unfinished, ignore_errors=True)
 
 
-# ---- the command line ----
-
-
-class Parser(argparse.ArgumentParser):
-    """Reports a mistake in one line, as train.py does."""
-
-    def error(self, message: str) -> NoReturn:
-        sys.exit(f"error: {message}; --help tells more.")
-
-
-def parse(argv: Sequence[str]) -> argparse.Namespace:
-    parser = Parser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("workdir", metavar="WORKDIR", help="the folder of a run: train.py's --workdir")
-    parser.add_argument("out", metavar="OUT", help="a new or empty folder")
-    parser.add_argument("--step", default="last", metavar="N|best|last", help="which checkpoint; default: last")
-    parser.add_argument("--workers", default="mean", metavar="mean|I", help="the averaged model, or worker I's")
-    parser.add_argument("--batch_norm", default="recalibrate", choices=BATCH_NORM, help="which statistics to use")
-    parser.add_argument("--examples", type=int, default=8192, help="training examples for recalibration; default: 8192")
-    parser.add_argument("--data_dir", help="where the data are; default: as in the run")
-    parser.add_argument("--roster", help="of running islands: export their mean; WORKDIR is that of one of them")
-    parser.add_argument("--keys", metavar="DIR", help="with --roster: the folder made by `islands keys`")
-    parser.add_argument("--plain_text", action="store_true", help="with --roster: the islands do not use TLS")
-    return parser.parse_args(argv)
-
-
 def main(argv: Sequence[str]) -> None:
     """Reports a user's mistake in one sentence, and anything else as a traceback."""
-    args = parse(argv)
+    args = parse(EXPORT, argv, fail=sys.exit)
     logging.set_verbosity(logging.WARNING)  # TFDS logs each file that it reads
     try:
         figures = export(**vars(args))

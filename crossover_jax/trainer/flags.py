@@ -1,39 +1,62 @@
-"""The flags of `train`, shared with `island`, `preflight` and `launch`."""
+"""The flags of `train`, shared with `island`, `preflight` and `launch`. `commands.training` declares them."""
+
+import pathlib
+from collections.abc import Sequence
+from typing import Any
 
 from absl import flags
 
-from crossover_jax.trainer import processes
-from crossover_jax.trainer.checkpoints.resume import MATRICES
-from crossover_jax.trainer.parsing import CONFIG, DEFAULT_CONFIG, parse_flags, split_none  # noqa: F401  # for callers
+from crossover_jax.commands import training
+from crossover_jax.commands.declaration import Flag, path
+from crossover_jax.commands.parser import exit_after_help, respelled
+from crossover_jax.trainer import parsing, processes
+from crossover_jax.trainer.parsing import CONFIG, DEFAULT_CONFIG, split_none  # noqa: F401  # for callers
 
-WORKDIR = flags.DEFINE_string(
-    "workdir", None, "Folder for metrics, curves, logs and checkpoints; a run in it is resumed."
-)
-RESUME_WORKERS = flags.DEFINE_enum(
-    "resume_workers",
-    None,
-    list(MATRICES),
-    "How to resume with another number of workers: average or copy neighbours, or start all from the overall average.",
-)
-ALLOW_CONFIG_CHANGE = flags.DEFINE_list(
-    "allow_config_change", [], "Config keys that may differ from those of the run in --workdir."
-)
-PROFILE = flags.DEFINE_bool("profile", False, "Record steps 10 to 15 in WORKDIR/profile, for TensorBoard or Perfetto.")
-WANDB = flags.DEFINE_string("wandb", None, "Also send metrics to this project of Weights & Biases: pip install wandb.")
-COORDINATOR = flags.DEFINE_string("coordinator", None, "host:port of process 0, for processes started by hand.")
-NUM_PROCESSES = flags.DEFINE_integer("num_processes", None, "Number of processes, with --coordinator.")
-PROCESS_ID = flags.DEFINE_integer("process_id", None, "Number of this process, from 0, with --coordinator.")
-DISTRIBUTED = flags.DEFINE_enum(
-    "distributed",
-    "auto",
-    ["auto", "yes", "no"],
-    "Join other processes: yes lets JAX find the cluster (TPU pods, Slurm, Open MPI, Kubernetes), auto does so where "
-    "Slurm or Open MPI started several tasks.",
-)
-INITIALIZATION_TIMEOUT = flags.DEFINE_integer("initialization_timeout", 300, "Seconds to wait for all processes.")
-HEARTBEAT_TIMEOUT = flags.DEFINE_integer(
-    "heartbeat_timeout", 100, "Seconds without a heartbeat after which a process counts as dead, and all others end."
-)
+
+class _PathParser(flags.ArgumentParser):
+    def parse(self, argument: str) -> str:
+        return path(argument)
+
+
+def define(flag: Flag) -> flags.FlagHolder[Any]:
+    """The absl flag of a declaration."""
+    name = flag.name.removeprefix("--")
+    if flag.choices is not None:
+        return flags.DEFINE_enum(name, flag.default, flag.choices, flag.help)
+    if flag.type is path:
+        return flags.DEFINE(_PathParser(), name, flag.default, flag.help, serializer=flags.ArgumentSerializer())
+    if flag.type is list:
+        return flags.DEFINE_list(name, list(flag.default), flag.help)
+    by_type: dict[Any, Any] = {
+        str: flags.DEFINE_string,
+        int: flags.DEFINE_integer,
+        float: flags.DEFINE_float,
+        bool: flags.DEFINE_bool,
+    }
+    return by_type[flag.type](name, flag.default, flag.help)
+
+
+WORKDIR = define(training.WORKDIR)
+RESUME_WORKERS = define(training.RESUME_WORKERS)
+ALLOW_CONFIG_CHANGE = define(training.ALLOW_CONFIG_CHANGE)
+PROFILE = define(training.PROFILE)
+WANDB = define(training.WANDB)
+COORDINATOR = define(training.COORDINATOR)
+NUM_PROCESSES = define(training.NUM_PROCESSES)
+PROCESS_ID = define(training.PROCESS_ID)
+DISTRIBUTED = define(training.DISTRIBUTED)
+INITIALIZATION_TIMEOUT = define(training.INITIALIZATION_TIMEOUT)
+HEARTBEAT_TIMEOUT = define(training.HEARTBEAT_TIMEOUT)
+
+
+def parse_flags(argv: Sequence[str]) -> list[str]:
+    """The parser for `absl.app.run`: takes hyphens for underscores, and reports a mistake in one line."""
+    program, *words = argv
+    for command in (training.TRAIN, training.ISLAND, training.PREFLIGHT):
+        if pathlib.Path(program).stem == command.name:  # started as a module or by its path
+            exit_after_help(command, words)
+    names = [f"--{negation}{name}" for name in flags.FLAGS for negation in ("", "no")]
+    return parsing.parse_flags([program, *respelled(words, names)])
 
 
 def join_processes() -> None:

@@ -1,17 +1,16 @@
 """The flags that only `island` has."""
 
-from absl import flags
+from crossover_jax.commands import training
+from crossover_jax.trainer.flags import define
 
-ROSTER = flags.DEFINE_string("roster", None, "The peers: a directory, dns:NAME:PORT, or a=HOST:PORT,b=HOST:PORT.")
-NAME = flags.DEFINE_string("name", None, "Name of this island, unique in the run.")
-BIND = flags.DEFINE_string("bind", "127.0.0.1:0", "host:port on which this island listens.")
-ADVERTISE = flags.DEFINE_string("advertise", None, "host:port at which others reach this island, if not --bind.")
-KEYS = flags.DEFINE_string("keys", None, "The directory of `python -m crossover_jax islands keys`, for TLS.")
-PLAIN_TEXT = flags.DEFINE_bool("plain_text", False, "No TLS: anyone who reaches the port can change the model.")
-FOUND = flags.DEFINE_bool(
-    "found", None, "Start the run from the seed if it has not begun; default: its directory decides."
-)
-PATIENCE = flags.DEFINE_float("patience", 60.0, "Seconds after which an absent island counts as gone.")
-TIMEOUT = flags.DEFINE_float("timeout", 10.0, "Seconds without progress after which a link counts as failed.")
-PACE_MS = flags.DEFINE_float("pace_ms", 0.0, "Minimum milliseconds per step, to simulate an accelerator.")
-STEP_LOG = flags.DEFINE_string("step_log", None, "File with one line per step: time, clock, seconds, loss.")
+ROSTER = define(training.ROSTER)
+NAME = define(training.NAME)
+BIND = define(training.BIND)
+ADVERTISE = define(training.ADVERTISE)
+KEYS = define(training.KEYS)
+PLAIN_TEXT = define(training.PLAIN_TEXT)
+FOUND = define(training.FOUND)
+PATIENCE = define(training.PATIENCE)
+TIMEOUT = define(training.TIMEOUT)
+PACE_MS = define(training.PACE_MS)
+STEP_LOG = define(training.STEP_LOG)

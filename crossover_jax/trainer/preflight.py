@@ -25,12 +25,12 @@ import ml_collections
 import numpy as np
 import optax
 from absl import app
-from absl.flags import DEFINE_bool, DEFINE_enum, DEFINE_integer, DEFINE_string
 from jax.experimental import topologies
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
+from crossover_jax.commands import training
 from crossover_jax.compiled import collectives, in_flight, traffic
 from crossover_jax.traced import operations
 from crossover_jax.trainer import data, flags
@@ -41,14 +41,12 @@ from crossover_jax.trainer.core.settings import check_settings
 from crossover_jax.trainer.reporting import report
 
 PyTree = Any
-PLATFORM = DEFINE_enum("platform", "tpu", ["tpu", "cpu", "gpu"], "What to compile for.")
-TOPOLOGY = DEFINE_string("topology", "v5e:2x4", "The slice, in libtpu's notation: v5e:16x16, v5p:4x4x4, v6e:16x16.")
-NUM_SLICES = DEFINE_integer("num_slices", 1, "Number of slices, connected by the data centre's network (DCN).")
-NUM_DEVICES = DEFINE_integer(
-    "num_devices", None, "Number of CPU or GPU devices; default: on a CPU as many as the config needs, else all."
-)
-EXCHANGE_ONLY = DEFINE_bool("exchange_only", False, "Compile one round of the exchange, without the training step.")
-JSON = DEFINE_bool("json", False, "Print one JSON object; sizes in bytes.")
+PLATFORM = flags.define(training.PLATFORM)
+TOPOLOGY = flags.define(training.TOPOLOGY)
+NUM_SLICES = flags.define(training.NUM_SLICES)
+NUM_DEVICES = flags.define(training.NUM_DEVICES)
+EXCHANGE_ONLY = flags.define(training.EXCHANGE_ONLY)
+JSON = flags.define(training.JSON)
 
 
 class DoesNotFit(Exception):

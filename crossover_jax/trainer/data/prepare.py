@@ -1,9 +1,9 @@
 """Prepare a data set as TFDS would, without TensorFlow, or a corpus as a file of plain text.
 
-    python -m experiments.data.prepare fashion_mnist --data_dir D
-    python -m experiments.data.prepare cifar10 --data_dir D --manual_dir M
-    python -m experiments.data.prepare imagenet2012 --data_dir D --from_tfrecord OLD
-    python -m experiments.data.prepare gcide --data_dir D
+    crossover-jax prepare fashion_mnist --data_dir D
+    crossover-jax prepare cifar10 --data_dir D --manual_dir M
+    crossover-jax prepare imagenet2012 --data_dir D --from_tfrecord OLD
+    crossover-jax prepare gcide --data_dir D
 
 The result has the standard name, version, features and files, as ArrayRecord, so `tfds.data_source` finds it. A corpus
 becomes D/gcide.txt, for --config.dataset.name=text --config.dataset.data_dir=D/gcide.txt.
@@ -12,19 +12,15 @@ becomes D/gcide.txt, for --config.dataset.name=text --config.dataset.data_dir=D/
 import argparse
 import sys
 
-from crossover_jax.trainer.data.builders import BUILDERS, prepare
+from crossover_jax.commands.parser import parse
+from crossover_jax.commands.tools import PREPARE
+from crossover_jax.trainer.data.builders import prepare
 from crossover_jax.trainer.data.corpora import CORPORA, prepare_text
 from crossover_jax.trainer.data.sources import DataMissing
 
 
 def main(argv: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("name", choices=[*BUILDERS, *CORPORA])
-    parser.add_argument("--data_dir", required=True, help="folder for TFDS data sets and text")
-    parser.add_argument("--manual_dir", help="folder with the raw files")
-    parser.add_argument("--from_tfrecord", help="data_dir that holds the data set as TFRecord, to convert")
-    parser.add_argument("--num_shards", type=int, help="files per split (default: by size, as TFDS decides)")
-    arguments = parser.parse_args(argv)
+    arguments = parse(PREPARE, sys.argv[1:] if argv is None else argv)
     try:
         if arguments.name in CORPORA:
             print(_text_of(arguments))

@@ -1,6 +1,6 @@
 """One HTML page about one or several runs: curves, who hears whom, settings and results. It only needs a browser.
 
-    python -m crossover_jax report runs/a runs/b --out report.html
+    crossover-jax report runs/a runs/b --out report.html
 
 A run in progress is shown up to its latest row. A folder may also be an island's, or hold those of several islands.
 """
@@ -21,6 +21,9 @@ import numpy as np
 if not __package__:  # as a script
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[3])
 
+from crossover_jax.commands.outputs import writable
+from crossover_jax.commands.parser import parse
+from crossover_jax.commands.tools import REPORT
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.settings import as_json, config_of
@@ -345,21 +348,23 @@ def details(run: Run) -> str:
     )
 
 
+def run(args: argparse.Namespace) -> str:
+    """Write the page and return its path. Raises `ValueError` and `OSError` for a problem with a folder."""
+    folders = [pathlib.Path(name) for name in args.workdirs]
+    workdirs = [path for folder in folders for path in workdirs_in(folder)]
+    text = page([read_run(path, name) for path, name in zip(workdirs, names_of(workdirs), strict=True)])
+    out = writable("--out", args.out or str(folders[0] / "report.html"))
+    out.write_text(text, encoding="utf-8")
+    return str(out)
+
+
 def main(argv: Sequence[str]) -> int:
     """Write the page; reports a problem with a folder in one sentence."""
-    parser = argparse.ArgumentParser(prog="python -m experiments.report_page", description=__doc__.splitlines()[0])
-    parser.add_argument("workdirs", metavar="WORKDIR", nargs="+", type=pathlib.Path)
-    parser.add_argument("--out", type=pathlib.Path, help="the page (default: report.html in the first WORKDIR)")
-    args = parser.parse_args(argv)
-    out = args.out or args.workdirs[0] / "report.html"
     try:
-        workdirs = [path for folder in args.workdirs for path in workdirs_in(folder)]
-        runs = [read_run(path, name) for path, name in zip(workdirs, names_of(workdirs), strict=True)]
-        out.write_text(page(runs))
+        print(run(parse(REPORT, argv)))
     except (ValueError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
-    print(out)
     return 0
 
 

@@ -1,0 +1,47 @@
+"""How a command and its flags are declared. Help screens, argparse's parsers and absl's flags are made from this."""
+
+import os
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+
+class Flag(NamedTuple):
+    """One argument of a command."""
+
+    name: str  # "--plain_text", or without dashes a positional argument
+    metavar: str  # stands for the value in the help; empty for a switch
+    help: str
+    type: Callable[[str], Any] = str  # `bool` makes a switch, `list` a list with commas
+    default: Any = None
+    choices: tuple[str, ...] | None = None
+    nargs: str | None = None  # as in argparse
+    required: bool = False
+    is_rare: bool = False  # --help only names it, --helpfull explains it
+
+    @property
+    def is_positional(self) -> bool:
+        return not self.name.startswith("-")
+
+
+class Command(NamedTuple):
+    """One command, with all that its help says."""
+
+    name: str
+    summary: str  # one line in the list of commands
+    about: str  # paragraphs, separated by empty lines
+    flags: tuple[Flag, ...]
+    examples: tuple[str, ...]  # what follows the command's name
+
+
+def switch(name: str, help: str, *, default: bool | None = False, is_rare: bool = False) -> Flag:
+    """A flag without a value."""
+    return Flag(name, "", help, bool, default, is_rare=is_rare)
+
+
+def path(word: str) -> str:
+    """The type of arguments that name files. Shells leave the `~` of `--out=~/x` as it is; URLs stay whole.
+
+    >>> path("~/x") == os.path.join(os.path.expanduser("~"), "x"), path("gs://bucket/run")
+    (True, 'gs://bucket/run')
+    """
+    return os.path.expanduser(word)

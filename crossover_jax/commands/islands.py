@@ -1,0 +1,61 @@
+"""`islands` and `islands keys`: one view of all islands of a run, and their keys."""
+
+import argparse
+import json
+import sys
+
+from crossover_jax.commands.declaration import Command, Flag, path, switch
+from crossover_jax.islands import keys, view
+from crossover_jax.islands.roster import OBSERVER, directory, roster_of
+from crossover_jax.islands.transport import Tls
+from crossover_jax.text import as_table
+
+VIEW = Command(
+    "islands",
+    "show all islands of a run",
+    """Show all islands: live in a terminal, until Ctrl-C, and once elsewhere. It needs --keys or --plain-text. The
+    command `crossover-jax islands keys DIR NAME ...` makes the keys.""",
+    (
+        Flag("roster", "ROSTER", "a directory, dns:NAME:PORT or a=HOST:PORT,b=HOST:PORT", path),
+        Flag("--keys", "DIR", f"where ca.crt and the key of {OBSERVER!r} are", path),
+        switch("--plain-text", "the run does not use TLS"),
+        switch("--json", "print everything that the islands say, as JSON"),
+        Flag("--every", "S", "seconds between updates", float, 2.0),
+    ),
+    ("runs/roster --plain-text",),
+)
+KEYS = Command(
+    "islands keys",
+    "make the keys with which islands use TLS",
+    """Make the run's certificate authority, unless DIR has one, and a key and a certificate for each name. An island
+    needs ca.crt, NAME.crt and NAME.key. Keep ca.key to yourself.""",
+    (
+        Flag("directory", "DIR", "where the keys are, or will be", path),
+        Flag("names", "NAME", "name of an island", nargs="+"),
+        Flag("--days", "N", "days that certificates are valid", float, 90.0),
+    ),
+    ("keys a b",),
+)
+
+
+def run_view(args: argparse.Namespace) -> str:
+    if bool(args.keys) == args.plain_text:
+        got = "both" if args.keys else "neither"
+        raise ValueError(
+            f"`islands` must have either `--keys DIR` or, where keys are not used, `--plain-text`, got {got}."
+        )
+    if not args.every > 0:
+        raise ValueError(f"`--every` must be positive, got {args.every:g}.")
+    roster, tls = roster_of(args.roster), Tls.of(args.keys, OBSERVER) if args.keys else None
+    if isinstance(roster, directory) and not roster.path.is_dir():
+        raise ValueError(f"ROSTER must be a directory, or else addresses, got {args.roster!r}, which is not there.")
+    if sys.stdout.isatty() and not args.json:
+        return view.watch(lambda: view.as_text(view.overview(view.ask(roster, tls))), args.every)
+    found = view.overview(view.ask(roster, tls))
+    return json.dumps(found, indent=2) if args.json else view.as_text(found)
+
+
+def run_keys(args: argparse.Namespace) -> str:
+    made = keys.make_keys(args.directory, args.names, days=args.days)
+    rows = [(name, f"ca.crt, {name}.crt, {name}.key", f"{ends:%Y-%m-%d}") for name, ends in made.items()]
+    return as_table(("name", f"needs from {args.directory}", "until"), rows)

@@ -1,0 +1,17 @@
+"""Files that commands write."""
+
+import pathlib
+
+
+def writable(flag: str, name: str) -> pathlib.Path:
+    """The path of a file to write, with its folder made. Raises `ValueError` if there can be no such file."""
+    file = pathlib.Path(name)
+    if "://" in name:
+        raise ValueError(f"`{flag}` must be a path of this machine, got {name}: write the file here and copy it.")
+    if file.is_dir():
+        raise ValueError(f"`{flag}` must name a file, got the folder {name}.")
+    try:
+        file.parent.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ValueError(f"`{flag}` must be in a folder that can be made, got {name}: {error.strerror}.") from None
+    return file

@@ -1,0 +1,87 @@
+"""Reads a command line as its command declares it."""
+
+import argparse
+import itertools
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NoReturn
+
+from crossover_jax.commands.declaration import Command, Flag
+from crossover_jax.commands.screens import PROGRAM, screen
+
+
+def refuse(message: str) -> NoReturn:
+    """End the process for a mistake in its command line, with argparse's exit code."""
+    print(message, file=sys.stderr)
+    sys.exit(2)
+
+
+def parse(command: Command, words: Sequence[str], fail: Callable[[str], NoReturn] = refuse) -> argparse.Namespace:
+    """The values of the command's flags. Ends the process after `--help`, and gives a mistake to `fail` as one line."""
+    exit_after_help(command, words)
+    parser = _Parser(command, fail)
+    for flag in command.flags:
+        parser.add_argument(flag.name, **_options(flag))
+    return parser.parse_args(respelled(words, [flag.name for flag in command.flags]))
+
+
+def exit_after_help(command: Command, words: Sequence[str]) -> None:
+    """If the words ask for help, print it and end the process."""
+    own = set(_before_separator(words))
+    if own & {"-h", "-help", "--help", "--helpshort", "--helpfull"}:
+        print(screen(command, is_full="--helpfull" in own))
+        sys.exit(0)
+
+
+def respelled(words: Sequence[str], names: Iterable[str]) -> list[str]:
+    """The words, with each flag spelt as in `names`, whether it was written with hyphens or with underscores.
+
+    >>> respelled(["--plain-text", "--pool_size=a_b", "--config.num-workers=2"], ["--plain_text", "--pool-size"])
+    ['--plain_text', '--pool-size=a_b', '--config.num-workers=2']
+    """
+    declared = {_with_hyphens(name): name for name in names if "." not in name}  # config keys have one spelling
+    own = _before_separator(words)
+    found = []
+    for word in own:
+        name, equals, value = word.partition("=")
+        if name.startswith("--"):
+            name = declared.get(_with_hyphens(name), name)
+        found.append(name + equals + value)
+    return [*found, *words[len(own) :]]
+
+
+def require(flag: str, value: float | None, holds: bool, requirement: str) -> None:
+    """Raise `ValueError` about a flag's number unless the requirement `holds`."""
+    if not holds:
+        got = "nothing" if value is None else f"{value:g}"
+        raise ValueError(f"`--{_with_hyphens(flag)}` must {requirement}, got {got}.")
+
+
+class _Parser(argparse.ArgumentParser):
+    """Reports a mistake in one line."""
+
+    def __init__(self, command: Command, fail: Callable[[str], NoReturn]) -> None:
+        super().__init__(prog=f"{PROGRAM} {command.name}", add_help=False)
+        self.fail = fail
+
+    def error(self, message: str) -> NoReturn:
+        self.fail(f"error: {message}; --help tells more.")
+
+
+def _options(flag: Flag) -> dict[str, Any]:
+    if flag.type is bool:
+        return {"action": "store_true"}
+    options = {"metavar": flag.metavar, "type": flag.type, "choices": flag.choices, "nargs": flag.nargs}
+    if not flag.is_positional:
+        return options | {"default": flag.default, "required": flag.required}
+    if flag.nargs == "*":
+        return options | {"default": []}  # without one, argparse lists it among the required arguments
+    return options
+
+
+def _before_separator(words: Sequence[str]) -> list[str]:
+    return list(itertools.takewhile(lambda word: word != "--", words))
+
+
+def _with_hyphens(name: str) -> str:
+    return name.replace("_", "-")

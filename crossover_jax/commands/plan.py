@@ -1,0 +1,99 @@
+"""`plan`: how long a step takes on given links, for every algorithm."""
+
+import argparse
+
+from crossover_jax import plan
+from crossover_jax.commands.declaration import Command, Flag
+from crossover_jax.commands.parser import require
+from crossover_jax.text import as_table
+
+COMMAND = Command(
+    "plan",
+    "print how long a step takes on given links, for every algorithm",
+    "Predict the time of a step from latency and bandwidth, for every algorithm, and say which one to take.",
+    (
+        Flag("--params", "N", "parameters of the model", float, required=True),
+        Flag("--workers", "N", "how many copies of the model gossip", int, required=True),
+        Flag("--compute-ms", "MS", "time of a step without communication", float, required=True),
+        Flag("--dcn-gbps", "GBPS", "bandwidth of a worker's link to the others", float, required=True),
+        Flag("--dcn-us", "US", "latency of that link", float, 50.0),
+        Flag("--every", "N", "show outer steps too, every N steps", int, (), nargs="+"),
+        Flag("--tokens", "N", "tokens per worker and step, to show bytes per token too", float),
+        Flag("--chips", "N", "chips of a worker, which average gradients (default: 1)", int),
+        Flag("--ici-gbps", "GBPS", "bandwidth of a chip's link to the others of its worker", float),
+        Flag("--ici-us", "US", "latency of that link", float, 1.0),
+    ),
+    ("--params 25.6e6 --workers 64 --compute-ms 200 --dcn-gbps 10",),
+)
+
+
+def run(args: argparse.Namespace) -> str:
+    if args.chips is None:
+        require("chips", None, args.ici_gbps is None, "be given with `--ici-gbps`")
+        args.chips = 1
+    for name in ("params", "workers", "dcn_gbps", "chips", *(["tokens"] if args.tokens is not None else [])):
+        require(name, getattr(args, name), getattr(args, name) > 0, "be positive")
+    for name in ("compute_ms", "dcn_us", "ici_us"):
+        require(name, getattr(args, name), getattr(args, name) >= 0, "not be negative")
+    inside = 0.0
+    if args.chips > 1:
+        require("ici_gbps", args.ici_gbps, (args.ici_gbps or 0) > 0, f"be positive for {args.chips} chips")
+        ici = plan.Link(1e9 * args.ici_gbps / 8, 1e-6 * args.ici_us)
+        inside = plan.allreduce_seconds(4 * args.params, args.chips, ici)
+    link = plan.Link(1e9 * args.dcn_gbps / 8, 1e-6 * args.dcn_us)
+    given = args.params, args.workers, 1e-3 * args.compute_ms, link, inside
+    text = _text_of_plan(*given, args.tokens)
+    if not args.every:
+        return text
+    outer = _table_of_ways(plan.outer_ways(*given, args.every), args.tokens)
+    return f"{text}\n\nLess often, per step; what it costs in accuracy is another question:\n\n{outer}"
+
+
+def _table_of_ways(found: list[plan.Way], tokens: float | None) -> str:
+    rows = [
+        (way.name, way.wire, f"{way.sent / 1e6:.4g} MB", _time(way.transfer), _time(way.step))
+        + ((f"{way.sent / tokens:.4g} B",) if tokens else ())
+        for way in found
+    ]
+    return as_table(("algorithm", "wire", "sent", "exchange", "step", *(["per token"] if tokens else [])), rows)
+
+
+def _text_of_plan(
+    params: float, workers: int, compute: float, link: plan.Link, inside: float, tokens: float | None
+) -> str:
+    found = plan.ways(params, workers, compute, link, inside)
+    title = f"{workers} workers, {params / 1e6:g} million parameters, {1e3 * compute:g} ms of compute, links of {link}"
+    title += f", {1e3 * inside:.3g} ms inside a worker" if inside else ""
+    groups = plan.groups(params, workers, compute, link, inside)
+    fewer = [(own.gossiping, own.members, _time(own.averaging), _time(own.step)) for own in groups]
+    return f"""{title}
+
+{_advice(params, workers, compute, link, inside)}{_table_of_ways(found, tokens)}
+
+Crossover, during, saves 5 % of the step of AllReduce beside the backward pass, both in float32, \
+{_rates(plan.where_it_pays(params, workers, compute, link, inside))}.
+
+The same workers in groups whose members average gradients over the same links (float32, during):
+
+{as_table(("gossiping", "members", "averaging", "step"), fewer)}"""
+
+
+def _advice(params: float, workers: int, compute: float, link: plan.Link, inside: float) -> str:
+    if not compute:  # nothing to hide an exchange behind
+        return ""
+    advice = plan.recommend(params, workers, compute, link, inside)
+    members = f", each of {advice.members} that average gradients" if 1 < advice.gossiping < workers else ""
+    return f"Take  {advice.take}{members}: {_time(advice.step)} a step.\n{advice.reason}\n\n"
+
+
+def _time(seconds: float) -> str:
+    return f"{1e3 * seconds:.4g} ms" if seconds < 10 else f"{seconds:.4g} s"
+
+
+def _rates(pays: tuple[float, float] | None) -> str:
+    if pays is None:
+        return "at no rate"
+    low, high = (None if rate in plan.RATES[[0, -1]] else f"{8 * rate / 1e9:.3g} Gbit/s" for rate in pays)
+    if low and high:
+        return f"on links from {low} to {high}"
+    return f"on links above {low}" if low else f"on links below {high}" if high else "at every rate"

@@ -1,0 +1,81 @@
+"""The help screens."""
+
+import textwrap
+from collections.abc import Iterable, Sequence
+
+from crossover_jax.commands.declaration import Command, Flag
+
+PROGRAM = "crossover-jax"
+WIDTH = 100
+
+
+def overview(commands: Iterable[Command]) -> str:
+    """The help of the whole program."""
+    return f"""\
+usage: {PROGRAM} COMMAND [FLAGS]
+
+Gossip training in JAX. `python -m crossover_jax` is the same program.
+
+{_columns([(command.name, command.summary) for command in commands])}
+
+`{PROGRAM} COMMAND --help` explains a command, and `{PROGRAM} --version` prints the version.
+Flags take hyphens or underscores alike: --plain-text is --plain_text.
+
+examples:
+  {PROGRAM} train --workdir=runs/first
+  {PROGRAM} report runs/first
+  {PROGRAM} export runs/first models/first"""
+
+
+def screen(command: Command, *, is_full: bool = False) -> str:
+    """The help of one command. Rare flags are only named, unless it `is_full`."""
+    explained = [flag for flag in command.flags if is_full or not flag.is_rare]
+    named = [flag.name for flag in command.flags if flag not in explained]
+    parts = [_usage(command), *map(_filled, command.about.split("\n\n"))]
+    parts.append(_columns([(_with_value(flag), _explanation(flag)) for flag in explained]))
+    if named:
+        parts.append(_filled(f"--helpfull also explains {', '.join(named)}."))
+    title = "example:" if len(command.examples) == 1 else "examples:"
+    examples = [f"  {PROGRAM} {command.name} {example}".rstrip() for example in command.examples]
+    parts.append("\n".join([title, *examples]))
+    return "\n\n".join(parts)
+
+
+def _usage(command: Command) -> str:
+    words = [PROGRAM, command.name]
+    words += [_with_value(flag) for flag in command.flags if flag.is_positional or flag.required]
+    if any(not flag.is_positional and not flag.required for flag in command.flags):
+        # What follows `--` belongs to another program, so our flags come before it.
+        place = len(words) - 1 if words[-1].startswith("[-- ") else len(words)
+        words.insert(place, "[FLAGS]")
+    return f"usage: {' '.join(words)}"
+
+
+def _with_value(flag: Flag) -> str:
+    value = flag.metavar
+    if flag.nargs is not None:
+        value += " ..."
+    if flag.nargs == "*":
+        value = f"[{value}]"
+    if flag.is_positional:
+        return value
+    return f"{flag.name} {value}".rstrip()
+
+
+def _explanation(flag: Flag) -> str:
+    if flag.type is bool or flag.default is None or flag.default == ():
+        return flag.help
+    if isinstance(flag.default, float):
+        return f"{flag.help} (default: {flag.default:g})"
+    return f"{flag.help} (default: {flag.default})"
+
+
+def _columns(rows: Sequence[tuple[str, str]]) -> str:
+    width = max(len(left) for left, _ in rows)
+    return "\n".join(_filled(right, f"  {left:<{width}}  ") for left, right in rows)
+
+
+def _filled(text: str, beginning: str = "") -> str:
+    indent = " " * len(beginning)
+    text = " ".join(text.split())
+    return textwrap.fill(text, WIDTH, initial_indent=beginning, subsequent_indent=indent, break_on_hyphens=False)

@@ -1,0 +1,96 @@
+"""The trainer's commands that take no config: `launch`, `launch-files`, `export`, `report` and `prepare`."""
+
+from crossover_jax.commands.declaration import Command, Flag, path, switch
+
+LAUNCH = Command(
+    "launch",
+    "run several processes or islands on this machine, and restart those that are killed",
+    """Run one job of several processes on this machine, with CPU devices, or several islands. Islands are named a, b,
+    c, ..., each with a folder below --workdir, and talk in plain text unless --keys follows `--`.
+
+    What was killed or preempted restarts from its last checkpoint; what ends with an error does not. SIGTERM makes all
+    processes save and end, and a second one kills them. The exit code is that of the first process that fails, or 128
+    + the signal that killed it.""",
+    (
+        Flag("--processes", "N", "processes of the job, or of each island (default: 2, or 1 per island)", int),
+        Flag("--islands", "N", "run so many islands instead of one job", int, 0),
+        Flag("--devices-per-process", "N", "virtual CPU devices of a process (default: 4, or 1 in an island)", int),
+        Flag("--restarts", "N", "how often to restart at most", int, 0),
+        switch("--shrink", "restart a job without the processes that were killed"),
+        Flag("--grace", "S", "seconds that the other processes have after a failure", float, 120.0),
+        Flag("train_flags", "-- TRAIN_FLAGS", "flags of `train`, or with --islands of `island`", nargs="*"),
+    ),
+    (
+        "--processes 4 --devices-per-process 2 -- --workdir=runs/local",
+        "--islands 2 --restarts 3 -- --workdir=runs/islands",
+    ),
+)
+
+LAUNCH_FILES = Command(
+    "launch-files",
+    "write the launch files for Slurm, Kubernetes and TPU pods into a folder",
+    "Write the shipped launch files into a folder, to be edited for your cluster, and print their paths.",
+    (
+        Flag("directory", "DIR", "where to write them", path),
+        Flag("names", "NAME", "only the files with these names (default: all)", nargs="*"),
+    ),
+    ("launch", "launch tpu_pod.sh"),
+)
+
+EXPORT = Command(
+    "export",
+    "write one model of a run, for users of flax and orbax",
+    """Export one model from a run's checkpoint. OUT gets model/ (orbax), config.json and README.md, a model card with
+    the lines that load it. No worker ever ran the averaged model, so its BatchNorm statistics are recomputed unless
+    --batch_norm=average.""",
+    (
+        Flag("workdir", "WORKDIR", "the folder or gs:// URL of a run", path),
+        Flag("out", "OUT", "a new or empty folder, or such a gs:// URL", path),
+        Flag("--step", "N|best|last", "which checkpoint", default="last"),
+        Flag("--workers", "mean|I", "the averaged model, or that of worker I", default="mean"),
+        Flag(
+            "--batch_norm",
+            "HOW",
+            "`recalibrate` the statistics, or `average` the workers'",
+            default="recalibrate",
+            choices=("recalibrate", "average"),
+        ),
+        Flag("--examples", "N", "training examples for recalibration", int, 8192),
+        Flag("--data_dir", "DIR", "where the data are (default: as in the run)", path),
+        Flag("--roster", "ROSTER", "export the mean of these running islands; WORKDIR is that of one", path),
+        Flag("--keys", "DIR", "with --roster: the keys that `crossover-jax islands keys` made", path),
+        switch("--plain_text", "with --roster: the islands use no TLS"),
+    ),
+    ("runs/first models/first", "runs/first models/worker_3 --step=best --workers=3"),
+)
+
+REPORT = Command(
+    "report",
+    "write one HTML page about one or several runs",
+    """Write one self-contained HTML page about runs: results, curves, which workers exchange, and settings. A run in
+    progress is shown up to its latest row.""",
+    (
+        Flag("workdirs", "WORKDIR", "folder or gs:// URL of a run, an island, or several of them", path, nargs="+"),
+        Flag("--out", "FILE", "the page, a file or gs:// URL (default: report.html in the first WORKDIR)", path),
+    ),
+    ("runs/first", "runs/crossover runs/allreduce --out=~/both.html"),
+)
+
+DATA = ("fashion_mnist", "mnist", "cifar10", "imagenet2012", "gcide")
+PREPARE = Command(
+    "prepare",
+    "prepare a data set or a corpus for training",
+    """Prepare a data set as TFDS would, without TensorFlow. The corpus gcide becomes DIR/gcide.txt, for
+    --config.dataset.name=text --config.dataset.data_dir=DIR/gcide.txt.
+
+    Raw files that are not in --manual_dir may be fetched, with `apt-get download` or from the web, unless
+    CROSSOVER_JAX_OFFLINE=1 is set.""",
+    (
+        Flag("name", "NAME", ", ".join(DATA), choices=DATA),
+        Flag("--data_dir", "DIR", "folder for prepared data sets and text", path, "data"),
+        Flag("--manual_dir", "DIR", "folder with the raw files", path),
+        Flag("--from_tfrecord", "DIR", "a data_dir that holds the data set as TFRecord, to convert", path),
+        Flag("--num_shards", "N", "files per split (default: by size, as TFDS decides)", int),
+    ),
+    ("fashion_mnist", "cifar10 --manual_dir=~/Downloads"),
+)

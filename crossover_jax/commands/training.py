@@ -1,0 +1,137 @@
+"""The commands that take a config: `train`, `island` and `preflight`. The trainer makes absl's flags of these."""
+
+from crossover_jax.commands.declaration import Command, Flag, path, switch
+
+# ml_collections and absl define these three; they stand here for the help.
+CONFIG = Flag("--config", "NAME|FILE", "a shipped config (fashion_mnist, lm, imagenet, ...) or your own file")
+CONFIG_KEY = Flag("--config.KEY", "VALUE", "set one key of the config, as in --config.num_workers=4")
+VERBOSITY = Flag("--verbosity", "N", "1 adds the traceback to an error, and what libraries log", is_rare=True)
+
+# train
+
+WORKDIR = Flag(
+    "--workdir",
+    "DIR",
+    "folder or gs:// URL for metrics, curves and checkpoints; a run in it is resumed (default: a new one in runs/)",
+    path,
+)
+RESUME_WORKERS = Flag(
+    "--resume_workers",
+    "HOW",
+    "resume with another number of workers: `overlap` averages or copies neighbours, `average` starts all at the mean",
+    choices=("overlap", "average"),
+)
+ALLOW_CONFIG_CHANGE = Flag(
+    "--allow_config_change", "KEY,KEY", "config keys that may differ from those of the run in --workdir", list, ()
+)
+PROFILE = switch("--profile", "record steps 10 to 15 in WORKDIR/profile, for TensorBoard or Perfetto")
+WANDB = Flag("--wandb", "PROJECT", "also send metrics to Weights & Biases; needs `pip install wandb`")
+
+COORDINATOR = Flag("--coordinator", "HOST:PORT", "address of process 0, for processes started by hand", is_rare=True)
+NUM_PROCESSES = Flag("--num_processes", "N", "number of processes, with --coordinator", int, is_rare=True)
+PROCESS_ID = Flag("--process_id", "I", "number of this process, from 0, with --coordinator", int, is_rare=True)
+DISTRIBUTED = Flag(
+    "--distributed",
+    "auto|yes|no",
+    "join other processes: yes lets JAX find the cluster (TPU pods, Slurm, Open MPI, Kubernetes), auto does so where "
+    "Slurm or Open MPI started several tasks",
+    default="auto",
+    choices=("auto", "yes", "no"),
+    is_rare=True,
+)
+INITIALIZATION_TIMEOUT = Flag(
+    "--initialization_timeout", "S", "seconds to wait for all processes", int, 300, is_rare=True
+)
+HEARTBEAT_TIMEOUT = Flag(
+    "--heartbeat_timeout",
+    "S",
+    "seconds without a heartbeat after which a process counts as dead, and all others end",
+    int,
+    100,
+    is_rare=True,
+)
+OF_PROCESSES = (COORDINATOR, NUM_PROCESSES, PROCESS_ID, DISTRIBUTED, INITIALIZATION_TIMEOUT, HEARTBEAT_TIMEOUT)
+
+TRAIN = Command(
+    "train",
+    "train a model, on a mesh of devices or with workers simulated on one",
+    """Train a model by Crossover-SGD, SGP, AllReduce-SGD or a related algorithm. Without flags, eight workers train on
+    Fashion-MNIST.
+
+    The first run fetches its data into data/, with `apt-get download` or from the web. To refuse that, set
+    CROSSOVER_JAX_OFFLINE=1 and bring the files yourself (`crossover-jax prepare --help`).""",
+    (CONFIG, CONFIG_KEY, WORKDIR, RESUME_WORKERS, ALLOW_CONFIG_CHANGE, PROFILE, WANDB, *OF_PROCESSES, VERBOSITY),
+    ("", "--config=lm --config.steps=200 --workdir=runs/lm"),
+)
+
+# island
+
+ROSTER = Flag("--roster", "ROSTER", "the peers: a directory, dns:NAME:PORT or a=HOST:PORT,b=HOST:PORT", path)
+NAME = Flag("--name", "NAME", "name of this island, unique in the run")
+KEYS = Flag("--keys", "DIR", "use TLS, with the keys that `crossover-jax islands keys` made", path)
+PLAIN_TEXT = switch("--plain_text", "use no TLS: anyone who reaches the port can change the model")
+BIND = Flag("--bind", "HOST:PORT", "where this island listens", default="127.0.0.1:0")
+ADVERTISE = Flag("--advertise", "HOST:PORT", "where others reach this island, if not at --bind")
+PATIENCE = Flag("--patience", "S", "seconds after which an absent island counts as gone", float, 60.0)
+FOUND = switch(
+    "--found",
+    "start the run from the seed if it has not begun, or with --nofound never (default: its directory decides)",
+    default=None,
+    is_rare=True,
+)
+TIMEOUT = Flag("--timeout", "S", "seconds without progress after which a link has failed", float, 10.0, is_rare=True)
+PACE_MS = Flag("--pace_ms", "MS", "shortest time of a step, to simulate an accelerator", float, 0.0, is_rare=True)
+STEP_LOG = Flag("--step_log", "FILE", "write one line per step: time, clock, seconds, loss", path, is_rare=True)
+
+ISLAND = Command(
+    "island",
+    "train one island: a process that exchanges with its peers and waits for none",
+    """Train one of the `config.num_workers` islands of a run. Islands exchange in the background, and may join, leave
+    or fail at any time. The same command resumes an island. It needs --roster, --name, and --keys or --plain_text. Data
+    are fetched as by `train`.""",
+    (
+        ROSTER._replace(required=True),
+        NAME._replace(required=True),
+        KEYS,
+        PLAIN_TEXT,
+        CONFIG,
+        CONFIG_KEY,
+        WORKDIR._replace(help="folder or gs:// URL of this island alone (default: runs/island-NAME)"),
+        BIND,
+        ADVERTISE,
+        PATIENCE,
+        FOUND,
+        TIMEOUT,
+        PACE_MS,
+        STEP_LOG,
+        *(flag._replace(is_rare=True) for flag in (ALLOW_CONFIG_CHANGE, PROFILE, WANDB)),
+        *OF_PROCESSES,
+        VERBOSITY,
+    ),
+    (
+        "--roster=runs/roster --name=a --plain_text --config.num_workers=2",
+        "--roster=runs/roster --name=b --plain_text --config.num_workers=2",
+    ),
+)
+
+# preflight
+
+PLATFORM = Flag("--platform", "tpu|cpu|gpu", "what to compile for", default="tpu", choices=("tpu", "cpu", "gpu"))
+TOPOLOGY = Flag("--topology", "SLICE", "in libtpu's notation: v5e:16x16, v5p:4x4x4, v6e:16x16", default="v5e:2x4")
+NUM_SLICES = Flag("--num_slices", "N", "slices, connected by the data centre's network (DCN)", int, 1)
+NUM_DEVICES = Flag(
+    "--num_devices", "N", "CPU or GPU devices (default: on a CPU as many as the config needs, else all)", int
+)
+EXCHANGE_ONLY = switch("--exchange_only", "compile one round of the exchange, without the training step")
+JSON = switch("--json", "print one JSON object; sizes in bytes")
+
+PREFLIGHT = Command(
+    "preflight",
+    "compile a config's step for a pod, without one: what it sends, whether it fits",
+    """Compile a config's real train step, and report what it sends and whether it fits into memory. Compiling for TPUs
+    needs the extra `preflight`, but no TPU; compiling for GPUs needs this machine's.
+
+    Exit code 0: it compiles and fits; 2: it does not fit; 1: anything else.""",
+    (CONFIG, CONFIG_KEY, PLATFORM, TOPOLOGY, NUM_SLICES, NUM_DEVICES, EXCHANGE_ONLY, JSON),
+    ("--platform=cpu", "--config=fashion_mnist --topology=v5e:2x2 --num_slices=2"),
+)
