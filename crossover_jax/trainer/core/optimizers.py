@@ -30,13 +30,37 @@ def make_optimizer(
     """
     scheduled = partial(make_schedule, config.schedule, num_steps)
     if learning_rate is None:
-        rate = scheduled(config.schedule.learning_rate)
+        rate = learning_rate_schedule(config, num_steps)
     else:
         shape = scheduled(1.0)
 
         def rate(step):  # optax' own schedules take no traced rate
             return learning_rate * shape(step)
 
+    return _chain(config, rate, scheduled)
+
+
+def optimizer_at(config: ml_collections.ConfigDict, rate: ScalarOrSchedule) -> optax.GradientTransformation:
+    """The optimizer of `make_optimizer`, with the same state, at a learning rate that the caller gives.
+
+    `rate` is a schedule, or a number, which may be traced. `config.schedule` is not read. Raises `ValueError` for
+    LARS, whose weight decay follows that schedule.
+    """
+    if config.optimizer == "lars":
+        raise ValueError("`config.optimizer` must not be 'lars' at a given rate: its weight decay needs the schedule.")
+    if callable(rate):
+        return _chain(config, rate, None)
+    return _chain(config, lambda count: rate, None)  # for a plain number, optax would keep no count in the state
+
+
+def learning_rate_schedule(config: ml_collections.ConfigDict, num_steps: int) -> optax.Schedule:
+    """The learning rate of a run's update by the number of updates before it."""
+    return make_schedule(config.schedule, num_steps, config.schedule.learning_rate)
+
+
+def _chain(
+    config: ml_collections.ConfigDict, rate: Callable, scheduled: Callable[[float], optax.Schedule] | None
+) -> optax.GradientTransformation:
     clip = [] if config.clip_norm is None else [optax.clip_by_global_norm(config.clip_norm)]
     optimizer = OPTIMIZERS[config.optimizer](rate, scheduled, config.num_workers, **config[config.optimizer])
     return optax.chain(*clip, optimizer, note_updates())
@@ -78,8 +102,9 @@ def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float
     `config` is `config.schedule`. The first of w warm-up steps uses 1 / (w + 1) of the peak. A polynomial decay ends at
     `polynomial.end` of the peak. `warmup` and `polynomial.tail`, the time at that end, are fractions of all steps.
 
-    >>> from experiments.configs import imagenet_resnet50_crossover
-    >>> schedule = make_schedule(imagenet_resnet50_crossover.get_config().schedule, 100, peak=1.0)
+    >>> polynomial = {"power": 2.2, "end": 0.0025, "tail": 0.02}
+    >>> config = ml_collections.ConfigDict({"warmup": 0.4, "decay": "polynomial", "polynomial": polynomial})
+    >>> schedule = make_schedule(config, 100, peak=1.0)
     >>> [round(float(schedule(step)), 4) for step in (0, 40, 70, 98, 100)]
     [0.0244, 1.0, 0.2035, 0.0025, 0.0025]
     """
