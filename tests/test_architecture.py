@@ -50,6 +50,7 @@ ALLOWED = {  # which of our modules each part of the library may import
     "__main__": {"__version__", "commands", "deprecated"},  # and by name the one module of the trainer that was chosen
 }
 LIBRARIES = {"jax", "numpy", "optax", "jaxtyping"}
+FOR_THE_TRAINER = {"configs.py": {"ml_collections"}, "config_flags.py": {"absl", "ml_collections"}}  # in deprecated/
 EXTRAS = {
     "keys.py": {"cryptography"},
     "describe.py": {"matplotlib"},
@@ -90,8 +91,8 @@ def test_imports_follow_the_arrows(path):
 def test_the_library_needs_jax_numpy_optax_and_jaxtyping_only():
     import sys
 
-    allowed = LIBRARIES | {"crossover_jax"} | set(sys.stdlib_module_names)
     for path in SOURCES:
+        allowed = LIBRARIES | {"crossover_jax"} | set(sys.stdlib_module_names) | FOR_THE_TRAINER.get(path.name, set())
         found = {name.split(".")[0] for name in imports(path)}
         assert found <= allowed | EXTRAS.get(path.name, set()), path
         first = {name.split(".")[0] for node in ast.parse(path.read_text()).body for name in imports_of(node)}

@@ -1,42 +1,50 @@
 """Turns a command line into a config: `--config` and the keys that follow it."""
 
+import os
 import pathlib
 import re
 import sys
 from collections.abc import Sequence
+from typing import NamedTuple
 
+import ml_collections
 from absl import flags
 from ml_collections import config_flags
 
+from crossover_jax.deprecated import config_flags as old_flags
+from crossover_jax.deprecated import config_keys as old_keys
+from crossover_jax.deprecated import configs as old_configs
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.core.settings import flat_settings, reset_unread
+from crossover_jax.trainer.core.settings import flat_settings, reset_unread, upgraded
 
-DEFAULT_CONFIG = pathlib.Path(__file__).parent / "configs/fashion_mnist.py"
+CONFIGS = pathlib.Path(__file__).parent / "configs"
+SHIPPED = sorted(path.stem for path in CONFIGS.glob("[a-z]*.py") if path.stem != "default")
+DEFAULT_CONFIG = CONFIGS / "fashion_mnist.py"
 CONFIG = config_flags.DEFINE_config_file(
-    "config", None, f"Config of the experiment, a Python file; default {DEFAULT_CONFIG.name}."
+    "config", None, f"A Python file, or one of {', '.join(SHIPPED)}; default {DEFAULT_CONFIG.stem}."
 )
+OPTIONS = "model.options."
+
+_chosen = DEFAULT_CONFIG.stem
+
+
+class _Override(NamedTuple):
+    """`--config.KEY=WORD`."""
+
+    key: str
+    word: str
 
 
 def parse_flags(argv: Sequence[str]) -> list[str]:
     """absl's parser, except that a mistake is reported in one line. A misspelt key gets a suggestion."""
-    argv, left_out = split_none(argv)
-    if not any(arg.split("=")[0].lstrip("-") == "config" for arg in argv):
-        argv = [argv[0], f"--config={DEFAULT_CONFIG}", *argv[1:]]
+    global _chosen
     try:
-        argv = flags.FLAGS(argv)
+        words = flags.FLAGS.read_flags_from_files(argv[1:])
+        source, overrides, others = _split(words)
+        argv = flags.FLAGS([argv[0], *others])
         if argv[1:]:  # absl takes `--switch False` for `--switch=True` and a word of its own
             sys.exit(f"error: {argv[1]!r} belongs to no flag: write --flag=value, without spaces.")
-        config = CONFIG.value  # raises if the file cannot be read
-        given = {*config_flags.get_override_values(flags.FLAGS["config"]), *left_out}
-        config.update_from_flattened_dict(dict.fromkeys(left_out))
-        reset_unread(config, given)
-        if "epochs" in given and config.steps is not None:
-            sys.exit(
-                f"error: `config.epochs` must be left out where `config.steps` is {config.steps}, which decides, got "
-                f"{config.epochs}: add --config.steps=None."
-            )
-        config.lock()
-        return argv
+        config, is_old = _overridden(_load(source), overrides)
     except flags.Error as error:
         advice = _advice(getattr(error, "flagname", ""))
         sys.exit(f"error: {str(error).partition('. Did')[0] + advice if advice else error}")
@@ -44,7 +52,147 @@ def parse_flags(argv: Sequence[str]) -> list[str]:
         key, *hint = str(error.args[0]).replace("\\n", "\n").replace("\\'", "").replace("'", "").splitlines()
         sys.exit(f"error: unknown key in --config: {'; '.join([key, *hint])}{_advice(key)}")
     except Exception as error:  # from the config file, which may run any code
-        sys.exit(f"error: --config cannot be loaded: {type(error).__name__}: {str(error).splitlines()[-1].strip()}")
+        sys.exit(f"error: --config cannot be loaded: {type(error).__name__}: {_last_line(error)}")
+    flags.FLAGS.config = config.lock()
+    _chosen = pathlib.Path(source.partition(":")[0]).stem
+    if "allow_config_change" in flags.FLAGS:
+        resizes = is_old and flags.FLAGS.resume_workers is not None
+        allowed = flags.FLAGS.allow_config_change
+        flags.FLAGS.allow_config_change = old_flags.todays_changes(allowed, resizes_old_config=resizes)
+    return argv
+
+
+def config_name() -> str:
+    """The name of the config that `parse_flags` read: a shipped one's, or its file's without folder and ending."""
+    return _chosen
+
+
+def _split(words: Sequence[str]) -> tuple[str, list[_Override], list[str]]:
+    """The value of `--config`, its overrides, and all other words.
+
+    >>> _split(["--config", "lm", "--config.seed", "1", "--noconfig.sgd.nesterov", "--profile"])
+    ('lm', [_Override(key='seed', word='1'), _Override(key='sgd.nesterov', word='false')], ['--profile'])
+    """
+    defaults = {**flat_settings(default.get_config()), **old_keys.DEFAULTS}
+    source = DEFAULT_CONFIG.stem
+    overrides = []
+    others = []
+    left = list(words)
+    while left:
+        word = left.pop(0)
+        found = re.fullmatch(r"--?(no)?config(?:\.([^=]+))?(?:=(.*))?", word, re.DOTALL)
+        if found is None or (found[1] and (found[2] is None or found[3] is not None)):
+            others.append(word)
+            continue
+        is_negated, key, value = found.groups()
+        if is_negated:
+            value = "false"
+        elif value is None:
+            has_value = bool(left) and not re.match(r"--|-[a-z]", left[0])
+            if has_value and not isinstance(defaults.get(key), bool):
+                value = left.pop(0)
+            elif key is not None and isinstance(defaults.get(key, False), bool):
+                value = "true"
+            else:
+                raise flags.Error(f"{word} must have a value, as in {word}=VALUE.")
+        if key is None:
+            source = value
+        else:
+            overrides.append(_Override(key, value))
+    return source, overrides, others
+
+
+def _load(source: str) -> ml_collections.ConfigDict:
+    """The config of a shipped name or of a file. What follows a colon goes to its `get_config`."""
+    path, colon, argument = source.partition(":")
+    if path in SHIPPED and not os.path.isfile(path):
+        path = os.fspath(CONFIGS / f"{path}.py")
+    elif not os.path.isfile(path) and not path.endswith(".py"):
+        raise flags.Error(f"--config must be a Python file or one of {', '.join(SHIPPED)}, got {source!r}.")
+    own = flags.FlagValues()
+    holder = config_flags.DEFINE_config_file("config", flag_values=own, sys_argv=[])
+    try:
+        own(["", f"--config={os.path.expanduser(path)}{colon}{argument}"])
+    except flags.IllegalFlagValueError as error:  # holds the whole traceback of the file's error
+        raise flags.Error(f"--config cannot be loaded: {_last_line(error)}") from None
+    return holder.value.lock()  # raises if the file cannot be read
+
+
+def _overridden(
+    config: ml_collections.ConfigDict, overrides: Sequence[_Override]
+) -> tuple[ml_collections.ConfigDict, bool]:
+    """`config` with the keys of the command line, and whether either was written for version 0.1."""
+    config = old_configs.with_todays_keys(config, default.get_config())
+    loaded = flat_settings(config)
+    old = {key: word for key, word in overrides if old_flags.is_old_key(key)}
+    overrides = [override for override in overrides if override.key not in old]
+    _set_keys(config, overrides)
+    old_flags.set_old_keys(config, old)
+    is_old = old_configs.is_old(config)
+    given = {override.key for override in overrides}
+    if "epochs" in given and config.epochs and config.steps is not None and not is_old:
+        raise flags.Error(
+            f"`config.epochs` must be left out where `config.steps` is {config.steps}, which decides, got "
+            f"{config.epochs}: add --config.steps=None."
+        )
+    config = upgraded(config)
+    reset_unread(config, given)
+    if old:
+        old_flags.tell_todays_flags(loaded, config)
+    return config, is_old
+
+
+def _set_keys(config: ml_collections.ConfigDict, overrides: Sequence[_Override]) -> None:
+    """Let ml_collections parse each value by the type of its key. It knows neither None nor `1e3` for an integer."""
+    defaults = default.get_config()
+    values = flat_settings(config)
+    known = flat_settings(defaults)
+    last_words = dict(overrides)
+    words = []
+    for key, word in overrides:
+        if key in known and key in values:
+            group, _, name = key.rpartition(".")
+            kind = _group(defaults, group).get_type(name)
+            if word == "None":
+                if known[key] is not None and key != "checkpoint.every":
+                    raise flags.Error(f"`config.{key}` must have a value, got None.")
+                continue
+            if values[key] is None:  # a copy of a config has lost the types of its placeholders
+                _group(config, group)[name] = ml_collections.config_dict.placeholder(kind)
+        elif key.startswith(OPTIONS) and values.get(key) is None and re.fullmatch(r"\w+", key.removeprefix(OPTIONS)):
+            with config.unlocked():  # `check_settings` knows which options the model takes
+                config.model.options[key.removeprefix(OPTIONS)] = ml_collections.config_dict.placeholder(object)
+            kind = object
+        else:
+            kind = type(values.get(key))
+        words.append(f"--config.{key}={_integer(word) if kind is int else word}")
+    own = flags.FlagValues()
+    config_flags.DEFINE_config_dict("config", config, flag_values=own, sys_argv=["", *words])
+    own(["", *words])
+    config.update_from_flattened_dict({key: None for key in known if last_words.get(key) == "None"})
+
+
+def _group(config: ml_collections.ConfigDict, name: str) -> ml_collections.ConfigDict:
+    return config[name] if name else config
+
+
+def _integer(word: str) -> str:
+    """A whole number in digits, however it is written. Any other word stays.
+
+    >>> _integer("1e3"), _integer("2.5e3"), _integer("2.5"), _integer("12")
+    ('1000', '2500', '2.5', '12')
+    """
+    if re.fullmatch(r"[+-]?[0-9_]+", word):
+        return word
+    try:
+        number = float(word)
+    except ValueError:
+        return word
+    return str(int(number)) if number.is_integer() else word
+
+
+def _last_line(error: Exception) -> str:
+    return str(error).strip().rpartition("\n")[2].strip()
 
 
 def _advice(word: str) -> str:
@@ -56,33 +204,3 @@ def _advice(word: str) -> str:
     word = word.strip('"').rpartition(".")[2]
     found = [f"--config.{key}" for key in flat_settings(default.get_config()) if key.rpartition(".")[2] == word]
     return f"; write {' or '.join(found)}" if found else ""
-
-
-def split_none(argv: Sequence[str]) -> tuple[list[str], list[str]]:
-    """The arguments without those that set a config key to None, and the names of these keys.
-
-    ml_collections parses a value by the type of its key, so None would become a word or an invalid number. Ends the
-    process with one line for a key that cannot be None, and for a key below a value.
-
-    >>> split_none(["train.py", "--config.steps=None", "--config.seed=1"])
-    (['train.py', '--config.seed=1'], ['steps'])
-    """
-    settings = flat_settings(default.get_config())
-    optional = {"checkpoint.every"} | {name for name, value in settings.items() if value is None}
-    kept, left_out = [], []
-    for arg in argv:
-        if found := re.match(r"--?config\.(algorithm|optimizer)\.(\w+)", arg):
-            choice, key = found.groups()
-            sys.exit(
-                f"error: `config.{choice}` is a name, as in --config.{choice}=NAME; its keys are in a group of that "
-                f"name, as in --config.NAME.{key}, got {arg}."
-            )
-        if not (found := re.fullmatch(r"--?config\.([\w.]+)=None", arg)):
-            kept.append(arg)
-        elif found[1] in optional:
-            left_out.append(found[1])
-        elif found[1] in settings:
-            sys.exit(f"error: `config.{found[1]}` must have a value, got None.")
-        else:
-            kept.append(arg)  # a model option, or a misspelt key
-    return kept, left_out

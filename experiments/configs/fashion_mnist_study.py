@@ -1,6 +1,6 @@
 """Trains one arm of a study with `train.py`, with all rows and curves, at the learning rate that the study chose.
 
-    python -m experiments.train --config=experiments/configs/fashion_mnist_study.py:gap/crossover --workdir=runs/gap
+    crossover-jax train --config=experiments/configs/fashion_mnist_study.py:gap/crossover --workdir=runs/gap
 
 The part after the colon is STUDY/ARM; quote it if it contains spaces. These runs match claims of the paper, and take a
 minute or less each on two cores:

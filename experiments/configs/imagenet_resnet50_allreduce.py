@@ -1,6 +1,6 @@
 """AllReduce-SGD on ImageNet as the paper ran it (figures 6 to 8): ResNet-50, global batch 86,016, LARS, 90 epochs.
 
-    python -m experiments.train --config=experiments/configs/imagenet_resnet50_allreduce.py --workdir=runs/allreduce
+    crossover-jax train --config=experiments/configs/imagenet_resnet50_allreduce.py --workdir=runs/allreduce
 
 8 workers of one accelerator each. The paper's top-1: 75.67 (4 nodes of 2 V100). We have not run it. Everything else:
 `as_the_paper` in `imagenet.py`.

@@ -1,5 +1,6 @@
 """Mistakes in a config, and how a command line becomes a config."""
 
+import importlib
 import os
 import pathlib
 import subprocess
@@ -7,7 +8,7 @@ import sys
 
 import pytest
 
-from crossover_jax.trainer import flags, train
+from crossover_jax.trainer import flags, parsing, train
 from crossover_jax.trainer.checkpoints import resume
 from crossover_jax.trainer.configs import default, lm
 from crossover_jax.trainer.core import settings
@@ -85,6 +86,70 @@ def test_an_optimizer_for_one_worker_s_gradients_is_refused_where_it_would_see_t
 
 
 # ---- the command line ----
+
+
+def parsed(*words):
+    flags.parse_flags(["train.py", *words])
+    return flags.CONFIG.value
+
+
+@LOAD_MODULE
+@pytest.mark.parametrize(
+    "name", ["cifar10_resnet", "decoder", "decoder_1b", "fashion_mnist", "imagenet", "lm", "lm_1m"]
+)
+def test_a_shipped_config_has_a_name(name):
+    expected = importlib.import_module(f"crossover_jax.trainer.configs.{name}").get_config().to_dict()
+    for words in ([f"--config={name}"], ["--config", name], [f"--config={ROOT}/experiments/configs/{name}.py"]):
+        assert parsed(*words).to_dict() == expected
+        assert parsing.config_name() == name
+
+
+@LOAD_MODULE
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("--config.steps=1e3 --config.checkpoint.every 2.5e2", {"steps": 1000, "checkpoint.every": 250}),
+        ("--config.model.options.width=1e1 --config.seed=-1", {"model.options.width": 10, "seed": -1}),
+        ("--config.crossover.during --noconfig.sgd.nesterov", {"crossover.during": True, "sgd.nesterov": False}),
+        ("--config.steps=None --config.steps=3", {"steps": 3}),
+        ("--config.seed=1 --config=lm --config.steps=None", {"seed": 1, "steps": None, "batch_size": 64}),
+        (f"--config={ROOT}/experiments/configs/fashion_mnist_study.py:gap/crossover --config.steps=2", {"steps": 2}),
+        (
+            "--config=lm --config.dataset.name=mnist --config.model.name=mlp",
+            {"dataset.data_dir": "data", "dataset.eval_split": "test", "dataset.sequence": 256},
+        ),
+        ("--config=imagenet --config.dataset.name=cifar10", {"dataset.eval_split": "test", "dataset.augment": True}),
+    ],
+)
+def test_values_on_the_command_line(words, expected):
+    config = parsed(*words.split())
+    check_settings(config)
+    assert {key: config[key] for key in expected} == expected
+    assert [type(config[key]) for key in expected] == [type(value) for value in expected.values()]
+
+
+@LOAD_MODULE
+@pytest.mark.parametrize(
+    ("words", "options"),
+    [
+        ("--config.model.name=mlp", {}),
+        ("--config.model.name=mlp --config.model.options.hidden=(32,)", {"hidden": (32,)}),
+        ("--config.model.name=mlp --config.model.options={'hidden':(8,)}", {"hidden": (8,)}),
+        ("--config.model.name=decoder --config.dataset.name=text --config.model.options.width=32", {"width": 32}),
+        ("--config.model.name=resnet20", {"width": 16, "stem_stride": 2, "norm": "batch"}),
+    ],
+)
+def test_another_model_keeps_the_config_s_options_only_if_it_takes_them_all(words, options):
+    config = parsed(*words.split())
+    check_settings(config)
+    assert config.model.options.to_dict() == options
+
+
+@LOAD_MODULE
+def test_a_flagfile_may_hold_the_config_and_its_keys(tmp_path):
+    (tmp_path / "flags").write_text("--config=lm\n--config.steps=None\n")
+    config = parsed(f"--flagfile={tmp_path / 'flags'}")
+    assert (config.dataset.name, config.steps) == ("text", None)
 
 
 @LOAD_MODULE
@@ -166,14 +231,12 @@ def test_the_command_line_s_own_keys_that_nothing_reads_are_refused(words, messa
     [
         ("config.algorithm=sgp", r"'config\.algorithm=sgp' belongs to no flag: write --flag=value, without spaces\."),
         ("--config.seed=None", r"`config\.seed` must have a value, got None\."),
-        (
-            "--config.algorithm.name=sgp",
-            r"`config\.algorithm` is a name, .*--config\.algorithm=NAME; .*\.algorithm\.name=sgp",
-        ),
-        (
-            "--config.optimizer.momentum=0",
-            r"`config\.optimizer` is a name, .* as in --config\.NAME\.momentum, got .*=0\.",
-        ),
+        ("--config.optimizer.b1=0", r"`config\.optimizer` is a name, here sgd; .*, got `config\.optimizer\.b1`\."),
+        ("--config.algorithm.rounds=many", r"flag --config\.algorithm\.rounds=many: invalid literal"),
+        ("--config.steps=2.5", r"flag --config\.steps=2\.5: invalid literal"),
+        ("--config.steps", r"--config\.steps must have a value"),
+        ("--config=fashion", r"--config must be a Python file or one of cifar10_resnet, .*, lm_1m, got 'fashion'\.$"),
+        ("--config=default", r"--config must be a Python file or one of "),
     ],
 )
 def test_a_key_without_a_value_or_below_a_name_is_one_line(argument, message, tmp_path):

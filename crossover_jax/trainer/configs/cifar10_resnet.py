@@ -1,7 +1,7 @@
 """ResNet-20 on CIFAR-10 with 16 workers and an exchange at every step: the timing task of the paper's figure 9.
 
-    python -m experiments.data.prepare cifar10
-    python -m experiments.train --config=experiments/configs/cifar10_resnet.py --workdir=runs/cifar10
+    crossover-jax prepare cifar10
+    crossover-jax train --config=cifar10_resnet
 
 For hosts with accelerators; 64 images per worker and step, 200 epochs. The paper compares the speed-up of 16 workers
 over 4: AllReduce 2.4, SGP 3.4, Crossover-SGD 3.3. Its caption says ResNet-50, its program builds a ResNet-18, and it

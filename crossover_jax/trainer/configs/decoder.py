@@ -1,6 +1,6 @@
 """Eight workers train a small byte-level decoder on Python's own standard library with Crossover-SGD.
 
-    JAX_NUM_CPU_DEVICES=8 python -m experiments.train --config=experiments/configs/decoder.py --workdir=runs/decoder
+    JAX_NUM_CPU_DEVICES=8 crossover-jax train --config=decoder
 
 Nothing is downloaded: the text is the modules next to `os.py`, 4.7 MB in Python 3.11. After 400 steps, 347 s on two
 busy cores, the averaged model's loss is 1.609 (2.32 bits per byte; before training, 8 and more). It predicts 57 % of

@@ -1,6 +1,6 @@
 """`decoder.py` with 1.03 billion parameters, for pods: 20 layers of width 2048, sequences of 2048 bytes, bfloat16.
 
-    python -m experiments.preflight --config=experiments/configs/decoder_1b.py --topology=v5p:4x4x4
+    crossover-jax preflight --config=decoder_1b --topology=v5p:4x4x4
 
 compiles it for a pod, without needing one: four workers, each sharded over 16 chips. We have never trained it.
 Everything else: `decoder.py`.

@@ -1,6 +1,6 @@
 """Every key of the config, with its default and its meaning. The other files in this folder change some of them.
 
-    python -m experiments.train --config=experiments/configs/fashion_mnist.py --config.crossover.wire=int8
+    crossover-jax train --config=fashion_mnist --config.crossover.wire=int8
 
 Each algorithm and each optimizer reads only the group of keys that has its name. Groups that are not chosen must keep
 their defaults. Optional keys are None, on the command line too: `--config.crossover.wire=None`.
@@ -9,9 +9,11 @@ their defaults. Optional keys are None, on the command line too: `--config.cross
 import ml_collections
 from ml_collections.config_dict import placeholder
 
+from crossover_jax.deprecated.configs import Config
 
-def get_config() -> ml_collections.ConfigDict:
-    config = ml_collections.ConfigDict()
+
+def get_config() -> Config:
+    config = Config()  # a ConfigDict that also takes the keys of version 0.1
     config.seed = 0
     config.num_workers = 8
     config.simulate = "auto"  # "yes": all workers on one device; "no": a mesh; "auto": "yes" where there is one device
@@ -159,7 +161,7 @@ def add_algorithms(config: ml_collections.ConfigDict) -> None:
     config.outer.rounds = 1
     config.outer.seed = 0
 
-    # Algorithms of others, for comparison (`experiments/others.py`).
+    # Algorithms of others, for comparison (`core/others.py`).
     config.noloco = ml_collections.ConfigDict()
     config.noloco.every = 16  # inner steps
     config.noloco.learning_rate = 0.7

@@ -1,6 +1,6 @@
 """Eight workers train a small ResNet on the full Fashion-MNIST with Crossover-SGD: what `make train` runs.
 
-    python -m experiments.train --config=experiments/configs/fashion_mnist.py --workdir=runs/fashion_mnist
+    crossover-jax train --config=fashion_mnist
 
 Everything else: `default.py`. `--config.key=value` changes one key.
 """

@@ -1,6 +1,6 @@
 """ResNet-50 on ImageNet, for pods and hosts with accelerators: 90 epochs, 32 images per single-device worker.
 
-    python -m experiments.preflight --config=experiments/configs/imagenet.py --topology=v5e:16x16
+    crossover-jax preflight --config=imagenet --topology=v5e:16x16
 
 compiles it for a pod, without needing one. We have never trained it. Everything else: `default.py`.
 """

@@ -1,6 +1,6 @@
 """Eight workers train a byte-level decoder of 0.15 million parameters with Crossover-SGD: what `make lm` runs.
 
-    python -m experiments.train --config=experiments/configs/lm.py --workdir=runs/lm
+    crossover-jax train --config=lm
 
 The text is Python's standard library, as in `decoder.py`. Evaluation uses ten places of its second-to-last tenth, on
 which learning rates are tuned; the last tenth, "test", is for the end of a study. After 800 steps (7 minutes on two

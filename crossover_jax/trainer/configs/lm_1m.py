@@ -1,6 +1,6 @@
 """`lm.py` with a million parameters: four layers of width 128.
 
-    python -m experiments.train --config=experiments/configs/lm_1m.py --workdir=runs/lm_1m
+    crossover-jax train --config=lm_1m
 
 Everything else: `lm.py`.
 """

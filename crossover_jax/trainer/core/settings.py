@@ -5,6 +5,7 @@ import importlib.metadata
 import inspect
 import json
 import operator
+import os
 import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import reduce
@@ -15,6 +16,7 @@ import jax.numpy as jnp
 import ml_collections
 import numpy as np
 
+from crossover_jax.deprecated import configs as old_configs
 from crossover_jax.traced import trace_worker
 from crossover_jax.trainer import data, models, processes
 from crossover_jax.trainer.configs import default
@@ -78,6 +80,19 @@ def config_of(recorded: dict[str, Any]) -> ml_collections.ConfigDict:
     return ml_collections.ConfigDict(nested)
 
 
+def upgraded(config: ml_collections.ConfigDict) -> ml_collections.ConfigDict:
+    """A copy of a config of an earlier version that means the same in today's keys. One of today is returned as it is.
+
+    >>> config = default.get_config()
+    >>> upgraded(config) is config
+    True
+    >>> config.steps = 0
+    >>> upgraded(config).steps is None
+    True
+    """
+    return old_configs.upgraded(config, default.get_config())
+
+
 # Invalid settings
 
 
@@ -99,7 +114,33 @@ def reset_unread(config: ml_collections.ConfigDict, given: Iterable[str]) -> Non
     """
     given, unchanged = set(given), flat_settings(default.get_config())
     left = {key: unchanged[key] for key, choice, _ in _unread(config) if choice in given and key not in given}
+    if "dataset.name" in given:
+        left |= {key: unchanged[key] for key in _keys_of_another_dataset(config) if key not in given}
     config.update_from_flattened_dict(left)
+    if "model.name" in given and "model.options" not in given:
+        _drop_options_of_another_model(config, given)
+
+
+def _keys_of_another_dataset(config: ml_collections.ConfigDict) -> Iterator[str]:
+    """The keys whose values the chosen data set cannot use."""
+    own = config.dataset
+    if own.name == "text":
+        return
+    if os.path.isfile(own.data_dir) or "*" in own.data_dir:  # images are in a folder
+        yield "dataset.data_dir"
+    if own.name != "imagenet2012":
+        yield from (f"dataset.{key}" for key in ("train_split", "eval_split") if "validation" in own[key])
+
+
+def _drop_options_of_another_model(config: ml_collections.ConfigDict, given: set[str]) -> None:
+    """Options stay within a family of models, such as the small ResNets, whose members all take them."""
+    if config.model.name not in models.MODELS:
+        return
+    inherited = [name for name in config.model.options if f"model.options.{name}" not in given]
+    if not set(inherited) <= set(_options_of(config.model.name)):
+        with config.unlocked():
+            for name in inherited:
+                del config.model.options[name]
 
 
 def require_known(key: str, name: str, names: Iterable[str]) -> None:
@@ -189,9 +230,13 @@ def _unread(config: ml_collections.ConfigDict) -> Iterator[tuple[str, str, str]]
             yield own, key, message
 
 
+def _options_of(model: str) -> list[str]:
+    taken = inspect.signature(models.MODELS[model]).parameters
+    return [name for name in taken if name not in ("depth", "num_classes", "image_shape", "rngs")]
+
+
 def _check_options(config: ml_collections.ConfigDict) -> None:
-    taken = inspect.signature(models.MODELS[config.model.name]).parameters
-    options = [name for name in taken if name not in ("depth", "num_classes", "image_shape", "rngs")]
+    options = _options_of(config.model.name)
     if unknown := [name for name in config.model.options if name not in options]:
         raise ValueError(
             f"`config.model.options` must be among {', '.join(options)} for {config.model.name}, got "

@@ -35,6 +35,7 @@ def splits(data_dir: str | pathlib.Path, sequence: int) -> dict[str, Windows]:
     return {
         "train": (inputs[:held_out], labels[:held_out]),
         "validation": (inputs[held_out:], labels[held_out:]),
+        "trainval": (inputs, labels),  # both under one name, which can be sliced
         "test": windows(text[border:], sequence),
     }
 

@@ -1,0 +1,49 @@
+"""Command lines written for version 0.1: `--config.algorithm.name=sgp`, `--config.steps=0`."""
+
+import sys
+from collections.abc import Mapping, Sequence
+
+import ml_collections
+from absl import flags
+
+from crossover_jax.deprecated import config_keys, configs
+
+PARSERS = {
+    bool: flags.BooleanParser(),
+    int: flags.IntegerParser(),
+    float: flags.FloatParser(),
+    str: flags.ArgumentParser(),
+}
+
+
+def is_old_key(key: str) -> bool:
+    """Whether `key` lies in one of the groups of version 0.1, whose names are keys today."""
+    choice, dot, _ = key.partition(".")
+    return bool(dot) and choice in configs.CHOICES
+
+
+def set_old_keys(config: configs.Config, words: Mapping[str, str]) -> None:
+    """Set keys of version 0.1 to the values that `words` spell. Raises `flags.Error` for a wrong key or value."""
+    for key, word in words.items():
+        try:
+            parser = PARSERS[type(config_keys.DEFAULTS.get(key, ""))]
+            configs.set_old(config, key, parser.parse(word))
+        except KeyError as error:
+            raise flags.Error(error.args[0]) from None
+        except ValueError as error:
+            raise flags.IllegalFlagValueError(f"flag --config.{key}={word}: {error}") from None
+
+
+def tell_todays_flags(loaded: Mapping[str, object], config: ml_collections.ConfigDict) -> None:
+    """Say how to write a command line today that turned the values `loaded` from a config file into `config`."""
+    changed = [f"--config.{key}={value}" for key, value in configs.flat(config).items() if loaded.get(key) != value]
+    advice = f"write {' '.join(changed)}" if changed else "they change nothing here"
+    print(f"WARNING: the command line has config keys of version 0.1: {advice}", file=sys.stderr)
+
+
+def todays_changes(allowed: Sequence[str], *, resizes_old_config: bool) -> list[str]:
+    """`--allow_config_change` in today's keys."""
+    keys = config_keys.todays_keys(allowed)
+    if resizes_old_config:  # it followed the number of workers, and translation wrote it down
+        keys.append("crossover.pool_size")
+    return keys

@@ -1,0 +1,186 @@
+"""Configs written for version 0.1, whether from scratch or by changing a shipped one. Only the trainer imports this."""
+
+import copy
+from collections.abc import Mapping
+from typing import Any
+
+import ml_collections
+
+from crossover_jax.deprecated import config_keys, warn
+
+CHOICES = ("algorithm", "optimizer")
+
+
+class Config(ml_collections.ConfigDict):
+    """A config with today's keys, which also takes those of version 0.1.
+
+    `config.algorithm = "sgp"` and `config.algorithm.name = "sgp"` do the same. Only today's keys are stored.
+    """
+
+    _old: dict[str, Any]  # all keys of version 0.1 once one of them is set: a later choice may read them
+
+    def __init__(self, *args: Any, **kwargs: Any):
+        object.__setattr__(self, "_old", {})
+        super().__init__(*args, **kwargs)
+
+    def __getattr__(self, attribute: str) -> Any:
+        value = super().__getattr__(attribute)
+        if attribute in CHOICES and isinstance(value, str):
+            return _Name(self, attribute)
+        return value
+
+    def __getitem__(self, key: str) -> Any:
+        if key in config_keys.DEFAULTS and self._is_name(key.partition(".")[0]):
+            return old_values(self)[key]
+        return super().__getitem__(key)
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        if isinstance(value, _Name):
+            value = str(value)
+        if self._is_name(key) and isinstance(value, Mapping | ml_collections.ConfigDict):
+            _Name(self, key).update(value)
+        else:
+            super().__setitem__(key, value)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ml_collections.ConfigDict) and self.eq_as_configdict(other)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        self._old.update(state["_old"])
+
+    def copy_and_resolve_references(self, visit_map: Any = None) -> ml_collections.ConfigDict:
+        resolved = super().copy_and_resolve_references(visit_map)
+        resolved._old.update(self._old)
+        return resolved
+
+    def get_type(self, key: str) -> type:
+        return str if self._is_name(key) else super().get_type(key)
+
+    def update_from_flattened_dict(self, flattened_dict: Mapping[str, Any], strip_prefix: str = "") -> None:
+        rest = {}
+        for name, value in flattened_dict.items():
+            choice, _, key = name.removeprefix(strip_prefix).partition(".")
+            if key and name.startswith(strip_prefix) and self._is_name(choice):
+                _Name(self, choice)[key] = value
+            else:
+                rest[name] = value
+        super().update_from_flattened_dict(rest, strip_prefix)
+
+    def _is_name(self, key: str) -> bool:
+        return key in CHOICES and isinstance(self.get(key), str)
+
+
+class _Name(str):
+    """The name of a config's algorithm or optimizer, which also acts as the group that version 0.1 had there."""
+
+    _config: Config
+    _choice: str
+
+    def __new__(cls, config: Config, choice: str):
+        name = super().__new__(cls, config[choice])
+        vars(name).update(_config=config, _choice=choice)
+        return name
+
+    def __reduce__(self) -> tuple[type, tuple[str]]:
+        return str, (str(self),)
+
+    def __getattr__(self, key: str) -> Any:
+        if f"{self._choice}.{key}" not in config_keys.DEFAULTS:
+            raise AttributeError(f"`config.{self._choice}` is a name, and has no key {key!r}.")
+        return self._config[f"{self._choice}.{key}"]
+
+    def __setattr__(self, key: str, value: Any) -> None:
+        try:
+            self[key] = value
+        except KeyError as error:
+            raise AttributeError(error.args[0]) from None
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        name = f"{self._choice}.{key}"
+        set_old(self._config, name, value)
+        todays = [f"`config.{new}`" for new, source in config_keys.SOURCES.items() if source == name]
+        warn(f"`config.{name}` is a key of version 0.1: set {' or '.join(todays)}.")
+
+    def update(self, values: Any = (), **more: Any) -> None:
+        for key, value in dict(values, **more).items():
+            self[key] = value
+
+
+def flat(config: ml_collections.ConfigDict, prefix: str = "") -> dict[str, Any]:
+    """A config's values by their dotted names."""
+    found = {}
+    for key, value in config.items():
+        if isinstance(value, ml_collections.ConfigDict):
+            found |= flat(value, f"{prefix}{key}.")
+        else:
+            found[f"{prefix}{key}"] = value
+    return found
+
+
+def old_values(config: Config) -> dict[str, Any]:
+    """The values that the keys of version 0.1 have in `config`."""
+    return config_keys.old_values(flat(config), config._old)
+
+
+def set_old(config: Config, key: str, value: Any) -> None:
+    """Set a key of version 0.1, by changing today's keys. Raises `KeyError` if there is none of this name."""
+    old = old_values(config)
+    config_keys.require_key(key, old)
+    before = config_keys.translated(old)
+    old[key] = value
+    after = config_keys.translated(old)
+    config.update_from_flattened_dict({name: new for name, new in after.items() if new != before[name]})
+    config._old.update(old)
+
+
+def with_todays_keys(config: ml_collections.ConfigDict, defaults: Config) -> Config:
+    """A copy of `config` that has all of today's keys, those that it lacks from `defaults`, and takes the old ones."""
+    new = Config(copy.deepcopy(config)).unlock()
+    if isinstance(config, Config):
+        new._old.update(config._old)
+    old = {}
+    for choice in CHOICES:
+        if isinstance(new.get(choice), ml_collections.ConfigDict):
+            old |= flat(new[choice], f"{choice}.")
+            del new[choice]
+    _complete(new, copy.deepcopy(defaults))
+    for key, value in old.items():
+        if key in config_keys.DEFAULTS:  # nothing read any other
+            set_old(new, key, value)
+    if config.is_locked:
+        new.lock()
+    return new
+
+
+def is_old(config: ml_collections.ConfigDict) -> bool:
+    """Whether `config` has a key or a value that only version 0.1 took."""
+    if isinstance(config, Config) and config._old:
+        return True
+    return _has_old_groups(config) or config_keys.has_old_values(flat(config))
+
+
+def upgraded(config: ml_collections.ConfigDict, defaults: Config) -> ml_collections.ConfigDict:
+    """The config that means today what `config` meant in an earlier version. One of today is returned as it is."""
+    if not flat(defaults).keys() <= flat(config).keys():
+        config = with_todays_keys(config, defaults)
+    if is_old(config):
+        config = with_todays_keys(config, defaults)
+        config.update_from_flattened_dict(config_keys.changed_meanings(flat(config), flat(defaults)))
+        config._old.clear()
+    if epochs := config_keys.unread_epochs(flat(config), flat(defaults)):
+        config = copy.deepcopy(config)
+        config.update(epochs)
+    return config
+
+
+def _complete(config: ml_collections.ConfigDict, defaults: ml_collections.ConfigDict) -> None:
+    for key, value in defaults.items(preserve_field_references=True):
+        if key not in config:
+            config[key] = value
+        elif isinstance(value, ml_collections.ConfigDict):
+            _complete(config[key], value)
+
+
+def _has_old_groups(config: ml_collections.ConfigDict) -> bool:
+    return any(isinstance(config.get(choice), ml_collections.ConfigDict) for choice in CHOICES)
