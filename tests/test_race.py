@@ -7,7 +7,7 @@ import os
 import pathlib
 import subprocess
 import sys
-import time
+import types
 
 import jax
 import jax.numpy as jnp
@@ -171,8 +171,15 @@ def test_a_score_is_exact_and_reaches_the_level_that_it_equals():
     assert race.is_reached(score, task)
 
 
-def test_a_message_that_the_next_step_hides_costs_nothing():
-    """Steps of 20 and 80 ms, and messages of 50 ms that the next step waits for."""
+def test_a_message_that_the_next_step_hides_costs_nothing(monkeypatch):
+    """Steps of 20 and 80 ms, and messages of 50 ms that the next step waits for, in virtual time."""
+    now = 0.0
+
+    def sleep(seconds):
+        nonlocal now
+        now += seconds
+
+    monkeypatch.setattr(host, "time", types.SimpleNamespace(sleep=sleep, perf_counter=lambda: now))
 
     class Overlapping:
         arrives = 0.0
@@ -181,16 +188,16 @@ def test_a_message_that_the_next_step_hides_costs_nothing():
             pass
 
         def finish(self):
-            time.sleep(max(0.0, self.arrives - time.perf_counter()))
+            sleep(max(0.0, self.arrives - now))
 
     def step(contender, seed, t, wait):
-        time.sleep(wait)
+        sleep(wait)
         contender.finish()
-        contender.arrives = time.perf_counter() + 0.05
+        contender.arrives = now + 0.05
 
     job = {"contenders": [""], "periods": [(1, 4)], "waits": [0.02, 0.08]}
     found = host.time_steps(job, None, 0, lambda text: Overlapping(), lambda: None, step)
-    np.testing.assert_allclose(found["seconds"], [[0.05, 0.08]], rtol=0.1)
+    np.testing.assert_allclose(found["seconds"], [[0.05, 0.08]])
 
 
 def test_a_best_learning_rate_at_an_end_of_the_grid_widens_it(tmp_path, monkeypatch):

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import gc
 import logging
+import selectors
 import time
 
 import numpy as np
@@ -100,11 +101,49 @@ async def exchanges(a, b, number=8):
 
 
 async def until(holds, seconds=30.0):
-    """Wait until `holds()` is true, or fail."""
-    end = time.monotonic() + seconds
+    """Wait until `holds()` is true, or fail after `seconds` on the loop's clock."""
+    loop = asyncio.get_running_loop()
+    end = loop.time() + seconds
     while not holds():
-        assert time.monotonic() < end, "it did not come about in time"
+        assert loop.time() < end, "it did not come about in time"
         await asyncio.sleep(0.005)
+
+
+class SteadyTime(asyncio.SelectorEventLoop):
+    """An event loop whose clock stands still while the machine runs other programs.
+
+    Both ends of every connection are in this loop. So a time-out expires because an end is silent, never because the
+    machine is busy, and timers and messages come in the same order under any load.
+    """
+
+    def __init__(self):
+        self.steady = SteadySelector()
+        super().__init__(self.steady)
+
+    def time(self):
+        return self.steady.now
+
+
+class SteadySelector(selectors.DefaultSelector):
+    """Counts the real time of each turn of the loop, but no more than the wait that was asked for and `LONGEST_TURN`."""
+
+    LONGEST_TURN = 0.005
+
+    def __init__(self):
+        super().__init__()
+        self.now = 0.0
+        self.last = time.monotonic()
+
+    def select(self, timeout=None):
+        events = super().select(timeout)
+        real = time.monotonic()
+        passed = real - self.last
+        self.last = real
+        if events or timeout is None:  # the wait was cut short, and nobody knows when
+            self.now += min(passed, self.LONGEST_TURN)
+        else:
+            self.now += min(passed, timeout + self.LONGEST_TURN)
+        return events
 
 
 class Faults(logging.Handler):
@@ -136,7 +175,8 @@ def run(coroutine, seconds=60.0):
     for logger in loggers:
         logger.addHandler(faults)
     try:
-        found = asyncio.run(watched())
+        with asyncio.Runner(loop_factory=SteadyTime) as runner:
+            found = runner.run(watched())
         gc.collect(1)  # asyncio reports an unhandled exception when its task is collected
     finally:
         for logger in loggers:

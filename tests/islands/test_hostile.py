@@ -415,11 +415,9 @@ def test_nan_and_absurdly_large_segments_are_applied_by_neither(how, bad):
         async with pair(**how) as (a, b):
             h = await Peer("h", **how).start()
             h.meets(a), h.values.fill(bad), h.step()
-            end = time.monotonic() + 30
             while not re.search(
                 "refused: segment 0 must be finite and at most 100 times", h.node.links.errors.get("a", "")
             ):
-                assert time.monotonic() < end
                 assert not await h.node.exchange(0, "a")  # a may be busy
                 await asyncio.sleep(0.003)
             await until(lambda: "segment 0 must be finite and at most 100 times" in a.node.links.errors.get("h", ""))

@@ -9,7 +9,6 @@ import os
 import re
 import socket
 import struct
-import time
 import tracemalloc
 
 import jax.numpy as jnp
@@ -306,19 +305,25 @@ def test_what_is_not_tls_is_refused_with_a_sentence(data, certified, caplog):
     assert [record.getMessage() for record in caplog.records] == [said]  # logged once, however often it is tried
 
 
+async def times_out(call, after, before):
+    """`call` fails between two timers of the same loop, which fire in their order under any load."""
+    task = asyncio.create_task(call)
+    await asyncio.wait([task], timeout=after)
+    assert not task.done()
+    with pytest.raises(LinkError, match="nothing moved for the time-out"):
+        await asyncio.wait_for(task, before - after)
+
+
 def test_a_link_on_which_nothing_moves_fails_in_time(tls_of):
     async def talk():
         async def mute(conversation):
             await asyncio.sleep(60.0)
 
         async with served(mute, tls_of("a"), timeout=0.3) as (_, address):
-            client, begin = Tcp("127.0.0.1:0", tls=tls_of("b"), timeout=0.3), time.monotonic()
+            client = Tcp("127.0.0.1:0", tls=tls_of("b"), timeout=0.3)
             async with client.connect(address, "a") as conversation:
-                with pytest.raises(LinkError, match="nothing moved for the time-out"):
-                    await conversation.receive()
-                with pytest.raises(LinkError, match="nothing moved for the time-out"):
-                    await conversation.send({}, bytes(50_000_000))  # which nobody reads
-            assert 0.5 < time.monotonic() - begin < 10.0
+                await times_out(conversation.receive(), after=0.25, before=5.0)
+                await times_out(conversation.send({}, bytes(50_000_000)), after=0.25, before=5.0)  # nobody reads it
             own = conversation.writer.get_extra_info("socket")
             await until(lambda: own.fileno() < 0, 10.0)  # unread data does not keep the connection open
 
@@ -330,24 +335,23 @@ def test_who_drips_bytes_does_not_hold_a_conversation(certified):
         errors = []
 
         async def answer(conversation):
-            begin = time.monotonic()
             with pytest.raises(LinkError) as error:
                 await conversation.receive(100)
-            errors.append((str(error.value), time.monotonic() - begin))
+            errors.append(str(error.value))
 
         async with served(answer, timeout=0.4) as (_, address):
             host, port = split_address(address)
             _, writer = await asyncio.open_connection(host, port)
             writer.write(framed({}, b"", 100))
-            for _ in range(40):
-                if errors:
-                    break
+            dripped = 0
+            while not errors and dripped < 100:
                 writer.write(b"x")
+                dripped += 1
                 await asyncio.sleep(0.05)
             writer.close()
-        ((error, seconds),) = errors
+        (error,) = errors
         assert "nothing moved" in error
-        assert seconds < 1.5
+        assert dripped < 30  # 8 bytes fit into the time-out
 
     run(talk())
 
