@@ -15,6 +15,8 @@ from jax._src import compiler  # its options for all programs have no public nam
 from jax.experimental import topologies
 from jaxtyping import install_import_hook
 
+from tests.cases import mark_repeats_as_slow
+
 jax.config.update("jax_num_cpu_devices", 64)
 jax.config.update("jax_numpy_rank_promotion", "raise")
 
@@ -78,6 +80,28 @@ def get_topology_desc(topology_name="", platform=None, **kwargs):
 
 
 topologies.get_topology_desc = get_topology_desc
+
+
+def pytest_configure(config):
+    config.option.loadscopereorder = False  # pytest-xdist would sort files by their number of tests
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m selects
+def pytest_collection_modifyitems(items):
+    """Mark repeats, and put long files first, so that the processes of pytest-xdist end together."""
+    mark_repeats_as_slow(items)
+    with_tools = {item.path for item in items if item.get_closest_marker("tools")}
+
+    def rank(item):
+        if item.path in with_tools:
+            return 0
+        if item.path.is_relative_to(ROOT / "tests" / "trainer"):
+            return 1
+        if item.path.is_relative_to(ROOT / "tests"):
+            return 2
+        return 3  # doctests
+
+    items.sort(key=rank)
 
 
 def pytest_terminal_summary(terminalreporter):
