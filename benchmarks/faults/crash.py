@@ -10,7 +10,7 @@ uninterrupted run. With several processes, one dies first and the others seconds
 A crash may cost `--every` steps, plus the steps trained while a checkpoint was written. Those are at most as many,
 because a save waits for the previous one.
 
-With `--out`, trials that already have a row there are skipped. Flags after `--` go to `train.py`. The exit code is 1 if
+With `--out`, trials that already have a row there are skipped. Flags after `--` go to `train`. The exit code is 1 if
 a trial failed; its folder is kept.
 """
 
@@ -136,7 +136,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--every", type=int, default=20, help="steps between two checkpoints")
     parser.add_argument("--workdir", help="folder for runs in progress; default: a temporary folder")
     parser.add_argument("--out", help="CSV with one row per trial")
-    parser.add_argument("train_flags", nargs="*", metavar="-- train.py's flags")
+    parser.add_argument("train_flags", nargs="*", metavar="-- flags of train")
     args = parser.parse_args(argv)
     try:
         args.workdir = args.workdir and local_path("--workdir", args.workdir)
@@ -270,7 +270,7 @@ def rows_of(workdir: pathlib.Path) -> list[str]:
 
 
 def state_of(workdir: pathlib.Path, step: int) -> dict[str, tuple[Any, ...]]:
-    """Dtype, shape and bytes of every leaf, as orbax reads them here, without any code of `train.py`."""
+    """Dtype, shape and bytes of every leaf, as orbax reads them here, without any code of the trainer."""
     handler = ocp.PyTreeCheckpointHandler()
     path = epath.Path((workdir / checkpoints.FOLDER / str(step) / "state").absolute())
     try:

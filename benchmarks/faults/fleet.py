@@ -1,11 +1,11 @@
 """Islands as processes on one machine, which can be started, hit and restarted one by one."""
 
 import contextlib
-import os
 import pathlib
 import shutil
 import signal
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -13,7 +13,9 @@ from typing import NamedTuple
 
 from crossover_jax.trainer.checkpoints import FOLDER
 from crossover_jax.trainer.files.workdir import METRICS, rewrite
-from crossover_jax.trainer.launch import local
+from crossover_jax.trainer.launch import job
+from crossover_jax.trainer.launch.islands import island_flags
+from crossover_jax.trainer.launch.supervisor import ProcessGroup
 
 LOOK = 0.02  # seconds between two checks of which processes live
 BEGIN_S = 900.0  # seconds that islands have to begin; on a busy machine starting can take minutes
@@ -36,7 +38,7 @@ class Fleet:
     """Islands, and the files that they write below `folder`.
 
         NAME/               an island's workdir
-        control/NAME/       the control folder of hooks.py
+        control/NAME/       the control folder of control.py
         steps/NAME          one line per step, from all lives of the island
         logs/NAME           its printed output
 
@@ -57,7 +59,7 @@ class Fleet:
         self.folder, self.flags, self.environment, self.islands = folder, list(flags), dict(environment), islands
         self.inside, self.address = inside, address
         self.lives: list[Life] = []
-        self._processes: list[subprocess.Popen] = []  # one per life
+        self._group = ProcessGroup()  # one process per life
         self._lock, self._over = threading.Lock(), threading.Event()
         for part in ("steps", "logs"):
             (folder / part).mkdir(parents=True)
@@ -71,18 +73,12 @@ class Fleet:
         """
         self.control(name).mkdir(parents=True, exist_ok=True)
         flags = [f"--workdir={self.folder}", f"--bind={self.address(name)}", f"--step_log={self.steps(name)}"]
-        python, _, *line = local.island_command([*flags, *self.flags], name, self.islands)
-        command = [*self.inside(name), python, "-m", "benchmarks.faults.hooks", str(self.control(name)), *line]
+        flags = island_flags([*flags, *self.flags], name, self.islands)
+        program = [sys.executable, "-P", "-m", "benchmarks.faults.hooks", str(self.control(name))]
         with open(self.folder / "logs" / name, "ab") as log, self._lock:
             began = time.time()
-            process = subprocess.Popen(
-                local.dying_with_us(command),
-                env=self.environment,
-                cwd=local.TRAIN.parents[2],
-                stdout=log,
-                stderr=subprocess.STDOUT,
-            )
-            self._processes.append(process)
+            command = [*self.inside(name), *program, *flags]
+            self._group.start(command, env=self.environment, stdout=log, stderr=subprocess.STDOUT)
             self.lives.append(Life(name, began))
         return began
 
@@ -103,9 +99,8 @@ class Fleet:
     def _process(self, name: str) -> subprocess.Popen:
         """The process of an island's latest life."""
         with self._lock:
-            return next(
-                p for p, life in zip(reversed(self._processes), reversed(self.lives), strict=True) if life.name == name
-            )
+            latest = max(i for i, life in enumerate(self.lives) if life.name == name)
+            return self._group.processes[latest]
 
     def wait_until(self, condition: Callable[[], bool], names: Sequence[str]) -> None:
         """Wait until `condition` holds while these islands start. Raises `NotBegun`."""
@@ -179,20 +174,15 @@ class Fleet:
 
     def end(self, grace: float = 60.0) -> dict[str, int | None]:
         """Send SIGTERM to all; returns the return codes of those that were alive."""
-        alive, until = self.alive(), time.monotonic() + grace
-        for name in alive:
-            self._process(name).send_signal(signal.SIGCONT)
-            self._process(name).terminate()
-        for name in alive:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process(name).wait(max(0.1, until - time.monotonic()))
+        alive = self.alive()
+        self._group.send_signal(signal.SIGCONT)
+        self._group.send_signal(signal.SIGTERM)
+        self._group.wait(timeout=grace)
         return {name: self._process(name).poll() for name in alive}
 
     def close(self) -> None:
         """Kill all remaining processes."""
-        for process in self._processes:
-            process.kill()
-            process.wait()
+        self._group.kill()
         self._over.set()
         self._thread.join()
 
@@ -202,7 +192,7 @@ class Fleet:
         while not is_over:
             is_over = self._over.is_set()
             with self._lock:
-                for i, (life, process) in enumerate(zip(self.lives, self._processes, strict=True)):
+                for i, (life, process) in enumerate(zip(self.lives, self._group.processes, strict=True)):
                     if life.code is None and (code := process.poll()) is not None:
                         self.lives[i] = life._replace(ended=time.time(), code=code)
             time.sleep(LOOK)
@@ -211,9 +201,7 @@ class Fleet:
 def environment(folder: pathlib.Path) -> dict[str, str]:
     """Environment of the islands: they share a compilation cache in `folder`, also with their later lives."""
     return {
-        **os.environ,
-        "JAX_PLATFORMS": "cpu",
-        "JAX_NUM_CPU_DEVICES": "1",
+        **job.environment(devices=1),
         "JAX_COMPILATION_CACHE_DIR": str(folder / "jax-cache"),
         "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
         "JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES": "-1",

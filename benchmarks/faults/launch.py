@@ -1,20 +1,17 @@
-"""Runs `train.py`, watches it, and kills it at a chosen moment."""
+"""Runs `crossover-jax train`, watches it, and kills it at a chosen moment."""
 
 import contextlib
 import json
-import os
 import pathlib
-import re
-import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from crossover_jax.trainer import checkpoints
+from benchmarks.faults.saves import SaveWatcher
 from crossover_jax.trainer.files.workdir import STATUS
-from crossover_jax.trainer.launch import local
+from crossover_jax.trainer.launch import job
+from crossover_jax.trainer.launch.supervisor import ProcessGroup
 
 DEVICES = 8  # over all processes, with one worker on each
 FLAGS = (
@@ -30,7 +27,6 @@ FLAGS = (
 SETUP, TRAINING, SAVING, ENDING = MOMENTS = ("set-up", "training", "saving", "ending")
 POLL = 0.002  # seconds; a save takes about fifty times as long
 PATIENCE = 600  # seconds in which a run must end
-UNFINISHED = re.compile(r"(\d+)\.orbax-checkpoint-tmp.*")
 
 
 class Setting(NamedTuple):
@@ -71,17 +67,20 @@ class Failed(Exception):
 class Launch:
     """The processes of a run, and its progress as seen in its folder."""
 
-    def __init__(self, setting: Setting, workdir: pathlib.Path, output: pathlib.Path):
-        self._setting, self._workdir, self._output = setting, workdir, output
+    def __init__(self, setting: Setting, workdir: pathlib.Path, output: pathlib.Path, group: ProcessGroup):
+        self._setting = setting
+        self._workdir = workdir
+        self._output = output
+        self._group = group
         self._before = self._read_status()
-        self._stale = self._unfinished()  # unfinished saves of the previous run
-        self._processes: list[subprocess.Popen] = []
+        self._saves = SaveWatcher(workdir)
 
     def begin(self) -> None:
-        num_processes, port = self._setting.processes, local.free_port()
+        num_processes = self._setting.processes
+        port = job.free_port()
+        environment = job.environment(DEVICES // num_processes)
         # With a compilation cache, a resumed run would not compile its own step, which must give the same bits.
-        environment = {name: value for name, value in os.environ.items() if name != "JAX_COMPILATION_CACHE_DIR"}
-        environment |= {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(DEVICES // num_processes)}
+        environment.pop("JAX_COMPILATION_CACHE_DIR", None)
         flags = [
             *FLAGS,
             f"--config.algorithm={self._setting.algorithm}",
@@ -92,35 +91,19 @@ class Launch:
         ]
         with open(self._output, "wb") as output:
             for i in range(num_processes):
-                alone = [sys.executable, str(local.TRAIN), *flags]
-                line = local.command(flags, port, num_processes, i) if num_processes > 1 else alone
-                self._processes.append(
-                    subprocess.Popen(
-                        local.dying_with_us(line), env=environment, stdout=output, stderr=subprocess.STDOUT
-                    )
-                )
-
-    def end(self) -> None:
-        for process in self._processes:
-            process.kill()
-        for process in self._processes:
-            process.wait()
+                line = job.command(flags, port, num_processes, i)
+                self._group.start(line, env=environment, stdout=output, stderr=subprocess.STDOUT)
 
     def is_alive(self) -> bool:
-        return all(process.poll() is None for process in self._processes)
+        return all(process.poll() is None for process in self._group.processes)
 
     def wait(self) -> None:
         """Wait for the run to end by itself. Raises `Failed` unless it succeeds."""
-        deadline = time.monotonic() + PATIENCE
-        while None in (codes := [process.poll() for process in self._processes]):
-            if any(codes) or time.monotonic() > deadline:
-                break
-            time.sleep(0.05)
-        if any(codes):
-            text = self._output.read_text(errors="replace").replace("\r", "\n").strip()
-            raise Failed(f"process {[bool(code) for code in codes].index(True)} ended by itself: {text[-300:]!r}")
-        if None in codes:
+        if not self._group.wait(grace=0, timeout=PATIENCE):
             raise Failed(f"it did not end within {PATIENCE} s")
+        if self._group.first_failures:
+            text = self._output.read_text(errors="replace").replace("\r", "\n").strip()
+            raise Failed(f"process {min(self._group.first_failures)} ended by itself: {text[-300:]!r}")
 
     def kill(self, kill: Kill, setup: float) -> Crash | None:
         """Kill the run at its moment; `setup` is the set-up time in seconds. None if it ends first. Raises `Failed`."""
@@ -130,23 +113,20 @@ class Launch:
                 time.sleep(POLL)
                 continue
             time.sleep(delay)
-            with self._frozen():  # so that the observed state is the state at its death
+            with self._group.frozen():  # so that the observed state is the state at its death
                 crash = Crash(self._moment(), self.reached())
                 if kill.moment != SAVING or crash.moment == SAVING:
-                    victims = self._processes if kill.victim is None else [self._processes[kill.victim]]
-                    for process in victims:
-                        process.kill()
-                    for process in victims:
-                        process.wait()
+                    if kill.victim is None:
+                        self._group.kill()
+                    else:
+                        self._group.processes[kill.victim].kill()
+                        self._group.processes[kill.victim].wait()
                     break
             delay /= 2  # the save had ended
         else:
             self.wait()
             return None
-        deadline = time.monotonic() + kill.grace
-        while None in [process.poll() for process in self._processes] and time.monotonic() < deadline:
-            time.sleep(POLL)
-        self.end()
+        self._group.wait(grace=kill.grace)
         return crash
 
     def start(self) -> int | None:
@@ -159,16 +139,10 @@ class Launch:
         status = self._status()
         return None if status is None else status["step"]
 
-    def _saving(self) -> int | None:
-        """The step whose checkpoint is being written."""
-        now = self._unfinished()
-        self._stale &= now
-        return max((step for step, _ in now - self._stale), default=None)
-
     def _moment(self) -> str:
         if self.start() is None:
             return SETUP
-        if self._saving() is not None:
+        if self._saves.saving() is not None:
             return SAVING
         return ENDING if self.reached() == self._setting.steps else TRAINING
 
@@ -181,20 +155,8 @@ class Launch:
         target = start + kill.place * (self._setting.steps - start)
         if kill.moment == TRAINING:
             return reached >= target
-        step = self._saving()
+        step = self._saves.saving()
         return step is not None and step >= target
-
-    @contextlib.contextmanager
-    def _frozen(self) -> Iterator[None]:
-        """Stop all processes of the run inside the block; those that are not killed continue afterwards."""
-        for process in self._processes:
-            process.send_signal(signal.SIGSTOP)
-        for process in self._processes:
-            with contextlib.suppress(ChildProcessError):  # it has already ended
-                os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-        yield
-        for process in self._processes:
-            process.send_signal(signal.SIGCONT)
 
     def _status(self) -> dict[str, Any] | None:
         """The run's own status file; None while the file is still that of the previous run."""
@@ -207,22 +169,11 @@ class Launch:
         except FileNotFoundError:
             return None
 
-    def _unfinished(self) -> set[tuple[int, int]]:
-        """Steps and inodes of the checkpoints that have no final name yet."""
-        found = set()
-        with contextlib.suppress(FileNotFoundError), os.scandir(self._workdir / checkpoints.FOLDER) as entries:
-            for entry in entries:
-                if match := UNFINISHED.fullmatch(entry.name):
-                    found.add((int(match[1]), entry.inode()))
-        return found
-
 
 @contextlib.contextmanager
 def launched(setting: Setting, workdir: pathlib.Path, output: pathlib.Path) -> Iterator[Launch]:
-    """A run of `train.py`, whose processes are all killed at the end of the block."""
-    launch = Launch(setting, workdir, output)
-    try:
+    """A run whose processes are all killed at the end of the block."""
+    with ProcessGroup() as group:
+        launch = Launch(setting, workdir, output, group)
         launch.begin()
         yield launch
-    finally:
-        launch.end()

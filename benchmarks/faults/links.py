@@ -7,6 +7,7 @@ import subprocess
 from collections.abc import Iterator, Sequence
 
 from benchmarks.network import hosts
+from crossover_jax.trainer.launch.supervisor import ProcessGroup
 
 PORT = 7000
 OBSERVER = "10.99.0.254"  # the address, on the bridge, from which the islands are observed
@@ -90,17 +91,13 @@ class Links:
 @contextlib.contextmanager
 def linked(names: Sequence[str], rate: str) -> Iterator[Links]:
     """Create a link for each island, and remove them at the end. Needs `hosts.enter`."""
-    processes: list[subprocess.Popen] = []
     hosts.ip("link add bridge0 type bridge", f"addr add {OBSERVER}/24 dev bridge0", "link set bridge0 up")
     try:
-        for i in range(len(names)):
-            processes.append(subprocess.Popen(HOLD))
-            hosts.plug(i, processes[i].pid, rate, hosts.BURST)
-        yield Links(names, rate, processes)
+        with ProcessGroup() as holders:
+            for i in range(len(names)):
+                hosts.plug(i, holders.start(HOLD).pid, rate, hosts.BURST)
+            yield Links(names, rate, holders.processes)
     finally:
-        for process in processes:
-            process.kill()
-            process.wait()
         hosts.ip("link del bridge0")
 
 

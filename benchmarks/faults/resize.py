@@ -38,7 +38,7 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=6)
     parser.add_argument("--algorithm", default="crossover")
-    parser.add_argument("--data_dir", default="data")
+    parser.add_argument("--data_dir", "--data-dir", default="data")
     parser.add_argument("--out", required=True)
     args = parser.parse_args(argv)
     try:

@@ -2,7 +2,7 @@
 
     python -m benchmarks.faults.storm --workdir=runs/storm                           # every fault, about 8 minutes
     python -m benchmarks.faults.storm --workdir=runs/few --faults killed:saving,slow,late
-    python -m benchmarks.faults.storm --workdir=runs/lm --config=experiments/configs/lm.py -- --config.seed=1
+    python -m benchmarks.faults.storm --workdir=runs/lm --config=lm -- --config.seed=1
     python -m benchmarks.faults.storm --workdir=runs/waits --nobody-waits            # does anybody wait for a victim?
 
 Islands train a small model while a seeded schedule of faults hits one victim at a time. Each step includes a timed wait
@@ -44,12 +44,13 @@ from benchmarks.faults.fleet import Fleet, Life, NotBegun, environment
 from benchmarks.faults.measures import machine, participation, returns, row_of, track
 from benchmarks.faults.picture import draw
 from benchmarks.faults.watcher import Watcher, watching
+from crossover_jax.commands.parser import respelled
 from crossover_jax.text import as_table
-from crossover_jax.trainer import data, flags, processes
+from crossover_jax.trainer import data, flags, island_flags, processes  # noqa: F401  # defines an island's flags
 from crossover_jax.trainer.core.island_program import IslandProgram, make_island_program
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.paths import local_path
-from crossover_jax.trainer.launch import local
+from crossover_jax.trainer.launch.islands import island_names
 
 PERCEPTRON = (
     "--config.model.name=mlp",
@@ -99,12 +100,12 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--timeout", type=float, default=3.0, help="seconds without progress until a link fails")
     parser.add_argument("--network", choices=("yes", "no"), help="link faults; default: if they are possible here")
     parser.add_argument("--rate", default="50mbit", help="bandwidth of each link, in tc's notation")
-    parser.add_argument("--config", help="default: a perceptron on Fashion-MNIST, or lm.py")
+    parser.add_argument("--config", help="default: a perceptron on Fashion-MNIST, or lm")
     parser.add_argument("--data-dir", default="data", help="where Fashion-MNIST is")
     parser.add_argument("--nobody-waits", action="store_true", help="measure whether anybody waits for a victim")
     parser.add_argument("--steps", type=int, default=2200, help="steps of an undisturbed island (--nobody-waits)")
-    parser.add_argument("island_flags", nargs="*", metavar="-- island.py's flags")
-    args = parser.parse_args(argv)
+    parser.add_argument("island_flags", nargs="*", metavar="-- flags of island")
+    args = parser.parse_args(respelled(argv, ["--pace_ms", "--data-dir", "--nobody-waits"]))
     if args.islands < 2:
         parser.error("--islands must be at least 2")
     try:
@@ -130,9 +131,8 @@ def config_flags(args: argparse.Namespace) -> list[str]:
     try:
         data.load("fashion_mnist", "test[:1]", data_dir=args.data_dir)
     except data.DataMissing:
-        lm = flags.DEFAULT_CONFIG.with_name("lm.py")
-        return [f"--config={lm}", "--config.dataset.eval_split=validation[:5%]", *args.island_flags]
-    return [f"--config={flags.DEFAULT_CONFIG}", place, *PERCEPTRON, *args.island_flags]
+        return ["--config=lm", "--config.dataset.eval_split=validation[:5%]", *args.island_flags]
+    return ["--config=fashion_mnist", place, *PERCEPTRON, *args.island_flags]
 
 
 # The storm
@@ -141,7 +141,7 @@ def config_flags(args: argparse.Namespace) -> list[str]:
 def storm(args: argparse.Namespace) -> int:
     """Start islands, run the faults and report; returns the exit code."""
     late = sum(planned.fault == faults.LATE for planned in args.planned)
-    names = list(itertools.islice(local.island_names(), args.islands + late))
+    names = list(itertools.islice(island_names(), args.islands + late))
     first = names[: args.islands]
     pace_ms = args.pace_ms or 100.0
     seconds = 40 + sum(25 + args.calm for _ in args.planned)  # an estimate
@@ -175,13 +175,9 @@ def storm(args: argparse.Namespace) -> int:
     return report(args, fleet, events, watcher, ready, ended, codes)
 
 
-def program(island_flags: Sequence[str]) -> IslandProgram:
+def program(words: Sequence[str]) -> IslandProgram:
     """The program that the islands train, to evaluate it here. Ends this process with one line if it cannot load."""
-    before, sys.argv = sys.argv, ["island.py", *island_flags]  # where ml_collections looks for config keys
-    try:
-        flags.parse_flags(sys.argv)  # absl knows the island's flags, because hooks.py imports `experiments.island`
-    finally:
-        sys.argv = before
+    flags.parse_flags(["island", *words])
     return make_island_program(flags.CONFIG.value)
 
 

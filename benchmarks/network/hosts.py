@@ -9,19 +9,19 @@ however it ends: the machine's own network stays untouched, and nothing is left 
 
 import argparse
 import contextlib
-import ctypes
 import json
 import os
 import pathlib
 import re
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from crossover_jax.trainer.launch.supervisor import ProcessGroup, exit_code
 
 INSIDE = "CROSSOVER_JAX_LABORATORY"  # set for the process that holds the bridge
 NEEDED = ("unshare", "nsenter", "ip", "tc", "mount", "hostname")
@@ -44,7 +44,6 @@ QUEUED, PACKET = 1 / 2, 1 / 4
 # many: with a slow start, the kernel's default, rounds of 0.87 s took 0.91 s (permutes.py).
 AFTER_IDLE = 0
 BURST_S = 0.01  # with JAX on the hosts: how long the kernel may neglect a link before it loses capacity
-ENDS = ("out", "err")
 NETWORK = "10.99.0.0/24"
 MAX_HOSTS = 250
 UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}  # per second
@@ -92,12 +91,8 @@ def enter() -> None:
     check()
     # The first process of a PID namespace ends all others with it. It ends with `unshare`, and `unshare` with this one.
     command = [*OWN, sys.executable, *sys.orig_argv[1:]]
-    sys.exit(subprocess.call(command, env={**os.environ, INSIDE: "1"}, preexec_fn=_end_with_parent))
-
-
-def _end_with_parent() -> None:
-    pr_set_pdeathsig = 1
-    ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
+    with ProcessGroup() as group:
+        sys.exit(exit_code(group.start(command, env={**os.environ, INSIDE: "1"}).wait()))
 
 
 def run(
@@ -121,32 +116,24 @@ def run(
     """
     _check_count(len(commands))
     tcp = {"limit_output_bytes": int(QUEUED * burst), "slow_start_after_idle": AFTER_IDLE, **(tcp or {})}
-    with tempfile.TemporaryDirectory(dir=FOLDER) as folder, contextlib.ExitStack() as opened:
+    with tempfile.TemporaryDirectory(dir=FOLDER) as name:
+        folder = pathlib.Path(name)
         names = [f"{address(i)} host{i}\n" for i in range(len(commands))]
-        pathlib.Path(folder, "hosts").write_text("".join(["127.0.0.1 localhost\n", *names]))
-        ip("link add bridge0 type bridge", "link set bridge0 up")
-        started: list[Host] = []
-        try:
+        (folder / "hosts").write_text("".join(["127.0.0.1 localhost\n", *names]))
+        with _bridge(len(commands)), ProcessGroup() as group:
             for i, command in enumerate(commands):
-                ends = [opened.enter_context(open(pathlib.Path(folder, f"{i}.{end}"), "w+")) for end in ENDS]
-                started.append(_start(i, command, f"{folder}/hosts", ends, env or {}))
-                plug(i, started[i].process.pid, rate, burst)
-                _tune(started[i].process.pid, congestion, tcp)
-            for host in started:
-                host.process.stdin.write("go\n")
-                host.process.stdin.close()
-            _wait([host.process for host in started], timeout)
-            for i, host in enumerate(started):
-                if host.process.returncode:
-                    raise RuntimeError(f"host {i} ended with {host.process.returncode}: {_whole(host.err)[-2000:]}")
-            return [_whole(host.out) for host in started]
-        finally:
-            for host in started:
-                host.process.kill()
-                host.process.wait()
-            ip("link del bridge0")
-            for i in range(len(started)):  # a link ends with its host, but some time later
-                subprocess.run(["ip", "link", "del", f"port{i}"], capture_output=True)
+                host = _start(group, i, command, folder, env or {})
+                plug(i, host.pid, rate, burst)
+                _tune(host.pid, congestion, tcp)
+            for host in group.processes:
+                host.stdin.write("go\n")
+                host.stdin.close()
+            if not group.wait(grace=0, timeout=timeout):
+                raise RuntimeError(f"`timeout` must be longer: after {timeout} s hosts are still at work")
+        if group.first_failures:
+            i, code = min(group.first_failures.items())
+            raise RuntimeError(f"host {i} ended with {code}: {(folder / f'{i}.err').read_text()[-2000:]}")
+        return [(folder / f"{i}.out").read_text() for i in range(len(commands))]
 
 
 def _check_count(hosts: int) -> None:
@@ -154,29 +141,24 @@ def _check_count(hosts: int) -> None:
         raise ValueError(f"`commands` must be for at most {MAX_HOSTS} hosts, got {hosts}.")
 
 
-class Host(NamedTuple):
-    process: subprocess.Popen
-    out: Any
-    err: Any
+@contextlib.contextmanager
+def _bridge(num_hosts: int) -> Iterator[None]:
+    ip("link add bridge0 type bridge", "link set bridge0 up")
+    try:
+        yield
+    finally:
+        ip("link del bridge0")
+        for i in range(num_hosts):  # a link ends with its host, but some time later
+            subprocess.run(["ip", "link", "del", f"port{i}"], capture_output=True)
 
 
-def _start(i: int, command: Sequence[str], names: str, ends: Sequence[Any], env: Mapping[str, str]) -> Host:
-    """A host whose command waits for its link, and for a line on its stdin."""
-    inside = ["unshare", "--net", "--uts", "--mount", "sh", "-c", HOST, f"host{i}", names, *command]
-    out, err = ends
-    process = subprocess.Popen(
-        inside, stdin=subprocess.PIPE, stdout=out, stderr=err, text=True, env={**os.environ, **env}
-    )
-    return Host(process, out, err)
-
-
-def _wait(processes: Sequence[subprocess.Popen], timeout: float) -> None:
-    """Wait until all have ended or one has failed."""
-    until = time.monotonic() + timeout
-    while any(process.poll() is None for process in processes) and not any(process.poll() for process in processes):
-        if time.monotonic() > until:
-            raise RuntimeError(f"`timeout` must be longer: after {timeout} s hosts are still at work")
-        time.sleep(0.05)
+def _start(
+    group: ProcessGroup, i: int, command: Sequence[str], folder: pathlib.Path, env: Mapping[str, str]
+) -> subprocess.Popen:
+    """A host whose command waits for its link, and for a line on its stdin. Its output goes to `folder`."""
+    inside = ["unshare", "--net", "--uts", "--mount", "sh", "-c", HOST, f"host{i}", str(folder / "hosts"), *command]
+    with open(folder / f"{i}.out", "w") as out, open(folder / f"{i}.err", "w") as err:
+        return group.start(inside, stdin=subprocess.PIPE, stdout=out, stderr=err, text=True, env={**os.environ, **env})
 
 
 def run_self(num_hosts: int, rate: str, **settings: Any) -> list[Any]:
@@ -243,11 +225,6 @@ def ip(*commands: str, inside: Sequence[str] = ()) -> None:
     """Run commands of `ip`, after the prefix `inside`: "nsenter" with the namespaces of a host."""
     for command in commands:
         subprocess.run([*inside, "ip", *command.split()], check=True)
-
-
-def _whole(file) -> str:
-    file.seek(0)
-    return file.read()
 
 
 def main() -> None:

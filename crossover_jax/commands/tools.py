@@ -6,7 +6,8 @@ LAUNCH = Command(
     "launch",
     "run several processes or islands on this machine, and restart those that are killed",
     """Run one job of several processes on this machine, with CPU devices, or several islands. Islands are named a, b,
-    c, ..., each with a folder below --workdir, and talk in plain text unless --keys follows `--`.
+    c, ..., each with a folder below --workdir, and talk in plain text unless --keys follows `--`. Without
+    --workdir, the launcher makes a folder in runs/ and says which.
 
     What was killed or preempted restarts from its last checkpoint; what ends with an error does not. SIGTERM makes all
     processes save and end, and a second one kills them. The exit code is that of the first process that fails, or 128

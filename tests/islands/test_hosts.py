@@ -1,7 +1,6 @@
 """Two islands of two hosts each: four processes on real sockets, with a known sum."""
 
 import json
-import os
 import pathlib
 import subprocess
 import sys
@@ -9,7 +8,8 @@ import sys
 import numpy as np
 import pytest
 
-from crossover_jax.trainer.launch import local
+from crossover_jax.trainer.launch import job
+from crossover_jax.trainer.launch.supervisor import ProcessGroup
 from tests.islands import island_of_hosts
 from tests.islands.island_of_hosts import DEVICES, STEPS, ramp
 
@@ -22,26 +22,17 @@ ROOT = pathlib.Path(__file__).parents[2]
 
 @pytest.mark.parametrize("wire", ["", "int8"])
 def test_hosts_exchange_each_their_rows_and_hold_the_same_model(tmp_path, wire):
-    environment = {**os.environ, "JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(DEVICES)}
-    environment["PYTHONPATH"] = str(ROOT)
-    started = {}
-    try:
+    environment = job.environment(DEVICES) | {"PYTHONPATH": str(ROOT)}
+    started = []
+    with ProcessGroup() as group:
         for name in "ab":
-            port = local.free_port()
+            port = job.free_port()
             for index in range(HOSTS):
                 arguments = [str(x) for x in (port, HOSTS, index, name, tmp_path, wire)]
-                started[name, index] = subprocess.Popen(
-                    [sys.executable, island_of_hosts.__file__, *arguments],
-                    env=environment,
-                    stderr=subprocess.PIPE,
-                    text=True,
-                )
-        for who, process in started.items():
-            _, errors = process.communicate(timeout=120)
-            assert process.returncode == 0, (who, errors[-3000:])
-    finally:
-        for process in started.values():
-            process.kill()
+                group.start([sys.executable, island_of_hosts.__file__, *arguments], env=environment)
+                started.append((name, index))
+        assert group.wait(grace=0, timeout=600)
+    assert group.first_failures == {}
     found = {who: json.loads((tmp_path / f"{who[0]}{who[1]}.json").read_text()) for who in started}
     for name in "ab":
         first, second = found[name, 0], found[name, 1]
@@ -65,14 +56,9 @@ def test_the_application_trains_islands_of_two_processes_each(tmp_path):
     text.write_bytes(np.random.default_rng(0).integers(97, 123, 200_000, np.uint8).tobytes())
     done = subprocess.run(
         [
-            *[
-                sys.executable,
-                local.__file__,
-                "--islands=2",
-                f"--processes={HOSTS}",
-                f"--devices-per-process={DEVICES}",
-            ],
-            *["--", f"--workdir={tmp_path}", "--config=experiments/configs/lm.py", "--config.batch_size=16"],
+            *[sys.executable, "-m", "crossover_jax", "launch"],
+            *["--islands=2", f"--processes={HOSTS}", f"--devices-per-process={DEVICES}"],
+            *["--", f"--workdir={tmp_path}", "--config=lm", "--config.batch_size=16"],
             *["--config.steps=30", "--config.log_every=5", "--config.checkpoint.every=10"],
             "--pace_ms=1500",  # on a busy machine, one island must not end the run while the other still compiles
             *[f"--config.dataset.data_dir={text}", "--config.dataset.eval_split=validation[0%:5%]"],
@@ -81,7 +67,7 @@ def test_the_application_trains_islands_of_two_processes_each(tmp_path):
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=300,
+        timeout=600,
     )
     assert done.returncode == 0, done.stderr[-3000:]
     for name in "ab":

@@ -1,6 +1,8 @@
-"""What the stand-ins for train.py and island.py share, and how tests of the launchers watch them."""
+"""What the stand-ins for `train` and `island` share, and how tests of the launchers watch them."""
 
 import pathlib
+import subprocess
+import sys
 import time
 
 # The end of each stand-in: it does what `todo` says.
@@ -9,12 +11,33 @@ if isinstance(todo, int):
     sys.exit(todo)
 if todo.startswith("SIG"):
     os.kill(os.getpid(), getattr(signal, todo))
-for _ in range(1000):  # not for ever, should the launcher forget this process
-    if told and todo != "ignore":
+for _ in range(15000):  # not for ever, should the launcher forget this process
+    if told:
+        pathlib.Path(flags["workdir"], f"told.{os.getpid()}").touch()
+    if told and todo == "wait":
+        sys.exit(75)
+    if pathlib.Path(flags["workdir"], "release").exists():
+        pathlib.Path(flags["workdir"], "released").touch()
         sys.exit(75)
     time.sleep(0.02)
 sys.exit(99)
 """
+LAUNCHER = """
+import signal, sys
+from crossover_jax.trainer.launch import local
+signal.signal(signal.SIGINT, signal.default_int_handler)  # which a shell's background job ignores
+sys.exit(local.main(sys.argv[2:], program=[sys.executable, "-S", "-c", sys.argv[1]]))
+"""
+
+
+def program(source):
+    return [sys.executable, "-S", "-c", source]
+
+
+def start_launcher(source, arguments):
+    """The launcher in a process of its own, with this stand-in."""
+    line = [sys.executable, "-c", LAUNCHER, source, *arguments]
+    return subprocess.Popen(line, cwd=pathlib.Path(__file__).parents[2], stderr=subprocess.PIPE, text=True)
 
 
 def is_alive(pid):
@@ -25,7 +48,7 @@ def is_alive(pid):
 
 
 def wait_until(condition):
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + 120
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.02)

@@ -1,36 +1,37 @@
-"""The launcher of islands on one machine, with a stand-in for island.py: it restarts each island alone."""
+"""The launcher of islands on one machine, with a stand-in for `island`: it restarts each island alone."""
 
 import itertools
 import json
 import os
-import pathlib
 import signal
-import subprocess
 import sys
-import time
 
 import pytest
 
 from crossover_jax.trainer.launch import local
+from crossover_jax.trainer.launch.islands import default_roster
 from tests.trainer import stand_in
 from tests.trainer.stand_in import is_alive, wait_until
 
 pytestmark = pytest.mark.tools
 
-ROOT = pathlib.Path(__file__).parents[2]
 # Records how it was called, and does what the plan says for its name and this start: end with a code, die of a signal,
 # wait for SIGTERM and end with 75 (the default), or ignore SIGTERM.
 STAND_IN = """
 import json, os, pathlib, signal, sys, time
 
-flags = dict(arg[2:].partition("=")[::2] for arg in sys.argv[1:])
+flags = dict(arg[2:].partition("=")[::2] for arg in sys.argv[2:])
 name, folder = flags["name"], pathlib.Path(flags["workdir"])
+assert sys.argv[1] == "island"
+if flags.get("process_id", "0") != "0":  # it waits for its end
+    time.sleep(300)
 folder.mkdir(parents=True, exist_ok=True)
 start = len(list(folder.glob("start-*")))
 todo = (json.loads(flags["plan"]).get(name, []) + ["wait"] * 9)[start]
 told = []
 signal.signal(signal.SIGTERM, lambda *_: told.append(1))
 called = {"flags": flags, "pid": os.getpid(), "devices": os.environ["JAX_NUM_CPU_DEVICES"]}
+called["on host"] = os.environ["LOCAL_WORLD_SIZE"]
 (folder / ".start").write_text(json.dumps(called))
 (folder / ".start").rename(folder / f"start-{start}")
 """
@@ -38,13 +39,13 @@ STAND_IN += stand_in.AS_TOLD
 
 
 @pytest.fixture
-def folder(tmp_path, monkeypatch):
-    """The parent of the islands' folders. The stand-in replaces island.py in this process."""
-    script = tmp_path / "stand_in.py"
-    script.write_text(STAND_IN)
-    monkeypatch.setattr(local, "ISLAND", script)
-    monkeypatch.setattr(local, "POLL", 0.02)
+def folder(tmp_path):
+    """The parent of the islands' folders."""
     return tmp_path / "run"
+
+
+def main(argv):
+    return local.main(argv, program=stand_in.program(STAND_IN))
 
 
 def arguments(folder, plan, *options, islands=3, flags=()):
@@ -59,7 +60,7 @@ def starts(folder):
 
 def test_each_island_has_a_name_and_a_folder_and_all_have_one_roster(folder, capsys):
     plan = {"a": [0], "b": [0], "c": [0]}
-    assert local.main(arguments(folder, plan, flags=["--config.seed", "1"])) == 0
+    assert main(arguments(folder, plan, flags=["--config.seed", "1"])) == 0
     found = starts(folder)
     assert list(found) == ["a", "b", "c"]
     for name, [call] in found.items():
@@ -67,13 +68,13 @@ def test_each_island_has_a_name_and_a_folder_and_all_have_one_roster(folder, cap
         assert (flags["name"], flags["workdir"]) == (name, f"{folder}/{name}")
         assert (flags["roster"], flags["config.num_workers"]) == (f"{folder}/roster", "3")
         assert flags["plain_text"] == ""
-        assert call["devices"] == "1"
+        assert (call["devices"], call["on host"]) == ("1", "3")
     assert capsys.readouterr().err == ""
 
 
 def test_what_is_said_of_roster_keys_and_number_stays(folder):
     said = ["--roster=elsewhere", "--keys=some/keys", "--config.num_workers=8"]
-    assert local.main(arguments(folder, {"a": [0]}, "--devices-per-process=2", islands=1, flags=said)) == 0
+    assert main(arguments(folder, {"a": [0]}, "--devices-per-process=2", islands=1, flags=said)) == 0
     [call] = starts(folder)["a"]
     assert {f"--{name}={call['flags'][name]}" for name in ("roster", "keys", "config.num_workers")} == set(said)
     assert "plain_text" not in call["flags"]
@@ -82,34 +83,57 @@ def test_what_is_said_of_roster_keys_and_number_stays(folder):
 
 def test_an_island_that_was_killed_is_started_again_alone(folder, capsys):
     plan = {"a": ["SIGKILL", "SIGSEGV", 0], "b": [0], "c": [75, 0]}
-    assert local.main(arguments(folder, plan, "--restarts=2")) == 0
+    assert main(arguments(folder, plan, "--restarts=2")) == 0
     assert {name: len(calls) for name, calls in starts(folder).items()} == {"a": 3, "b": 1, "c": 2}
     for first, *others in starts(folder).values():
         assert all(other["flags"] == first["flags"] for other in others)
     assert sorted(capsys.readouterr().err.splitlines()) == [
-        "local.py: island a was killed by SIGKILL; restart 1 of 2",
-        "local.py: island a was killed by SIGSEGV; restart 2 of 2",
-        "local.py: island c was preempted; restart 1 of 2",
+        "launch: island a was killed by SIGKILL; restart 1 of 2",
+        "launch: island a was killed by SIGSEGV; restart 2 of 2",
+        "launch: island c was preempted; restart 1 of 2",
     ]
 
 
 @pytest.mark.parametrize(("failure", "code"), [("SIGKILL", 137), (75, 75), (1, 1)])
 def test_who_stays_away_does_not_end_the_others(failure, code, folder, capsys):
     plan = {"a": [failure, failure, failure], "b": ["SIGKILL", 0]}
-    assert local.main(arguments(folder, plan, "--restarts=1", islands=2)) == code
+    assert main(arguments(folder, plan, "--restarts=1", islands=2)) == code
     assert len(starts(folder)["a"]) == (1 if failure == 1 else 2)  # an error would only repeat
     assert len(starts(folder)["b"]) == 2
     assert "island a" in capsys.readouterr().err
 
 
-def test_islands_need_a_workdir_and_do_not_shrink(capsys):
-    for wrong, said in (
-        (["--islands=2"], "needs a --workdir"),
-        (["--islands=2", "--shrink", "--restarts=1"], "shrink"),
-    ):
-        with pytest.raises(SystemExit, match="2"):
-            local.main(wrong)
-        assert said in capsys.readouterr().err
+def test_an_island_of_several_processes_is_started_again_as_a_whole(folder, capsys):
+    plan = {"a": ["SIGSEGV", 1], "b": [1]}
+    assert main(arguments(folder, plan, "--processes=2", "--restarts=1", "--grace=0", islands=2)) == 1
+    found = starts(folder)
+    assert {name: len(calls) for name, calls in found.items()} == {"a": 2, "b": 1}
+    for call in itertools.chain(*found.values()):
+        assert (call["flags"]["num_processes"], call["on host"]) == ("2", "4")
+    assert "island a was killed by SIGSEGV; restart 1 of 1" in capsys.readouterr().err
+
+
+def test_without_a_workdir_all_islands_and_their_restarts_share_a_new_one(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    plan = {"a": ["SIGKILL", 0], "b": [0]}
+    assert main(["--islands=2", "--restarts=1", "--", f"--plan={json.dumps(plan)}"]) == 0
+    (folder,) = (tmp_path / "runs").iterdir()
+    assert {name: len(calls) for name, calls in starts(folder).items()} == {"a": 2, "b": 1}
+    assert f"--workdir=runs/{folder.name} " in capsys.readouterr().err
+
+
+def test_a_bucket_keeps_its_url_and_the_roster_is_on_this_machine(capfd):
+    assert local.main(["--islands=1", "--", "--workdir", "gs://bucket/run/"], program=["echo"]) == 0
+    out, err = capfd.readouterr()
+    roster = default_roster("gs://bucket/run")
+    assert roster.startswith("runs/roster-")
+    assert {"--workdir=gs://bucket/run/a", f"--roster={roster}"} <= set(out.split())
+    assert roster in err
+
+
+def test_a_job_that_is_one_island_is_left_to_take_its_folder_by_its_name(capfd):
+    assert local.main(["--processes=1", "--", "--roster=peers", "--name=a"], program=["echo"]) == 0
+    assert capfd.readouterr() == ("island --roster=peers --name=a --distributed=no\n", "")
 
 
 # Signals to the launcher itself, which runs in its own process
@@ -118,16 +142,10 @@ def test_islands_need_a_workdir_and_do_not_shrink(capsys):
 @pytest.fixture
 def launch(folder):
     """Start the launcher, and wait until all its islands have been started."""
-    code = (
-        "import pathlib, signal, sys; from experiments.launch import local\n"
-        f"local.ISLAND, local.POLL = pathlib.Path({str(local.ISLAND)!r}), 0.02\n"
-        "sys.exit(local.main(sys.argv[1:]))"
-    )
     launched = []
 
     def start(plan, *options, islands=3):
-        line = [sys.executable, "-c", code, *arguments(folder, plan, *options, islands=islands)]
-        launched.append(subprocess.Popen(line, cwd=ROOT, stderr=subprocess.PIPE, text=True))
+        launched.append(stand_in.start_launcher(STAND_IN, arguments(folder, plan, *options, islands=islands)))
         wait_until(lambda: len(list(folder.glob("*/start-*"))) == islands)
         return launched[0]
 
@@ -147,7 +165,7 @@ def pids(folder):
 def test_sigterm_goes_on_to_all_islands_and_none_is_started_again(launch, folder):
     launcher = launch({}, "--restarts=3")
     launcher.terminate()
-    _, said = launcher.communicate(timeout=60)
+    _, said = launcher.communicate(timeout=120)
     assert (launcher.returncode, said) == (75, "")
     assert len(pids(folder)) == 3
     assert not any(map(is_alive, pids(folder)))
@@ -156,10 +174,11 @@ def test_sigterm_goes_on_to_all_islands_and_none_is_started_again(launch, folder
 @pytest.mark.parametrize("terms", [1, 2])
 def test_who_does_not_end_after_sigterm_is_killed_after_the_grace_or_a_second_one(terms, launch, folder):
     launcher = launch({"b": ["ignore"]}, "--restarts=3", f"--grace={1 if terms == 1 else 600}")
-    for _ in range(terms):
+    launcher.terminate()
+    if terms == 2:
+        wait_until(lambda: any(folder.glob("b/told.*")))
         launcher.terminate()
-        time.sleep(0.3)
-    _, said = launcher.communicate(timeout=60)
+    _, said = launcher.communicate(timeout=120)
     assert launcher.returncode in (75, 137)
     assert said == ""
     assert not any(map(is_alive, pids(folder)))

@@ -1,0 +1,97 @@
+"""What return codes tell: which process is to blame, whether a restart may help, and how to say so."""
+
+import signal
+import sys
+from collections.abc import Mapping
+
+from crossover_jax.trainer.launch.supervisor import exit_code
+
+PREEMPTED = 75  # as in trainer/processes/preemption.py, which the launcher need not import
+
+
+def to_blame(failed: Mapping[int, int]) -> dict[int, int]:
+    """Of processes that failed at once, those whose failure was not caused by the others.
+
+    A process that loses a peer ends with an error or aborts; JAX aborts when its coordinator is gone.
+
+    >>> to_blame({0: -6, 1: -9, 2: 1})
+    {1: -9}
+    >>> to_blame({0: 1, 1: -6})
+    {0: 1}
+    """
+    for likely in (was_killed, is_preempted, is_error):
+        if found := {i: code for i, code in failed.items() if likely(code)}:
+            return found
+    return dict(failed)
+
+
+def code_of(blamed: Mapping[int, int]) -> int:
+    """The return code of a job: that of the first process to blame, else 0."""
+    return next(iter(blamed.values()), 0)
+
+
+def was_killed(code: int) -> bool:
+    """Whether a signal ended the process. An abort does not count: the process ended itself, and would do so again."""
+    return code < 0 and code != -signal.SIGABRT
+
+
+def is_preempted(code: int) -> bool:
+    """Whether the process wrote a checkpoint and ended because it got SIGTERM."""
+    return code == PREEMPTED
+
+
+def is_error(code: int) -> bool:
+    """Whether the process reported an error."""
+    return code > 0
+
+
+def is_transient(code: int) -> bool:
+    """Whether a rerun of the same command may succeed."""
+    return code < 0 or is_preempted(code) or code == exit_code(-signal.SIGKILL)  # as reported by a shell
+
+
+def how_it_ended(code: int) -> str:
+    """The end of a sentence about one process or island.
+
+    >>> how_it_ended(-9), how_it_ended(75), how_it_ended(1)
+    ('was killed by SIGKILL', 'was preempted', 'ended with 1')
+    """
+    if code < 0:
+        return f"was killed by {_signal_name(-code)}"
+    if is_preempted(code):
+        return "was preempted"
+    return f"ended with {code}"
+
+
+def described(blamed: Mapping[int, int]) -> str:
+    """Which processes of a job failed, and how.
+
+    >>> described({1: -9, 2: -9})
+    'processes 1, 2 were killed by SIGKILL'
+    >>> described({0: 75, 1: 75})
+    'the job was preempted'
+    >>> described({1: 137})
+    'process 1 ended with 137'
+    """
+    code = code_of(blamed)
+    if is_preempted(code):
+        return "the job was preempted"
+    who = ", ".join(map(str, blamed))
+    if len(blamed) == 1:
+        return f"process {who} {how_it_ended(code)}"
+    if code > 0:
+        return f"processes {who} {how_it_ended(code)}"
+    names = dict.fromkeys(_signal_name(-own) for own in blamed.values())
+    return f"processes {who} were killed by {', '.join(names)}"
+
+
+def say(message: str) -> None:
+    """Print to stderr, so that it is separate from the output of the processes."""
+    print(f"launch: {message}", file=sys.stderr, flush=True)
+
+
+def _signal_name(number: int) -> str:
+    try:
+        return signal.Signals(number).name
+    except ValueError:  # real-time signals have no names
+        return f"signal {number}"

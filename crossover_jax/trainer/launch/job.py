@@ -1,0 +1,63 @@
+"""A job: the processes of one JAX runtime, on CPU devices of this machine."""
+
+import os
+import socket
+import sys
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from crossover_jax.trainer.launch.flags import value_of
+from crossover_jax.trainer.launch.supervisor import ProcessGroup
+
+# Without -P, a folder `crossover_jax` in the working directory would take the place of this package.
+PROGRAM = (sys.executable, "-P", "-m", "crossover_jax")
+
+
+class Job(NamedTuple):
+    """What is started. `program` is followed by `train`, or by `island` if the flags name a roster, and the flags."""
+
+    flags: Sequence[str]
+    processes: int
+    devices: int  # per process
+    program: Sequence[str] = PROGRAM
+
+    def start(self, group: ProcessGroup, *, jobs_on_host: int = 1) -> None:
+        """Start all processes in `group`, where they have the index of their `--process_id`."""
+        port = free_port()
+        variables = environment(self.devices)
+        variables["LOCAL_WORLD_SIZE"] = str(jobs_on_host * self.processes)  # they share the cores for decoding
+        for process_id in range(self.processes):
+            line = command(self.flags, port, self.processes, process_id, program=self.program)
+            group.start(line, env=variables)
+
+
+def command(
+    flags: Sequence[str], port: int, num_processes: int, process_id: int, *, program: Sequence[str] = PROGRAM
+) -> list[str]:
+    """The command line of one process. A single one joins nobody, not even the other tasks of Slurm."""
+    loop = "train" if value_of(flags, "roster") is None else "island"
+    if num_processes == 1:
+        return [*program, loop, *flags, "--distributed=no"]
+    by_hand = [f"--coordinator=localhost:{port}", f"--num_processes={num_processes}", f"--process_id={process_id}"]
+    return [*program, loop, *flags, *by_hand]
+
+
+def environment(devices: int) -> dict[str, str]:
+    """The variables of a process with so many CPU devices, which finds modules where this process finds them."""
+    # Of all places, only the first depends on how Python was started: it is the clone, if that is not installed.
+    places = [os.path.abspath(sys.path[0])]
+    if os.environ.get("PYTHONPATH"):
+        places.append(os.environ["PYTHONPATH"])
+    return {
+        **os.environ,
+        "PYTHONPATH": os.pathsep.join(places),
+        "JAX_PLATFORMS": "cpu",
+        "JAX_NUM_CPU_DEVICES": str(devices),
+    }
+
+
+def free_port() -> int:
+    """A port that is currently free."""
+    with socket.socket() as listener:
+        listener.bind(("localhost", 0))
+        return listener.getsockname()[1]

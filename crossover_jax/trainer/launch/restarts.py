@@ -1,0 +1,40 @@
+"""Runs one job, and starts all of it again after a failure that may pass."""
+
+import time
+
+from crossover_jax.trainer.launch import failures, shrinking
+from crossover_jax.trainer.launch.failures import say
+from crossover_jax.trainer.launch.job import Job
+from crossover_jax.trainer.launch.supervisor import POLL, ProcessGroup, Terminations, exit_code
+
+
+def run_with_restarts(job: Job, *, restarts: int, grace: float, shape: shrinking.Shape | None = None) -> int:
+    """Returns the exit code of the last start. Given its `shape`, the job restarts without the killed processes."""
+    restart = 0
+    with Terminations() as terminations:
+        while True:
+            blamed = run(job, grace, terminations)
+            code = failures.code_of(blamed)
+            if terminations.received or restart >= restarts or not failures.is_transient(code):
+                return exit_code(code)
+            restart += 1
+            note = f"{failures.described(blamed)}; restart {restart} of {restarts}"
+            if shape is not None and failures.was_killed(code):
+                smaller = shrinking.shrunk(shape, dead=len(blamed))
+                if smaller is None:
+                    say(f"{failures.described(blamed)}; nothing is left that could train")
+                    return exit_code(code)
+                note += f" with {shrinking.difference(shape, smaller, dead=len(blamed))}"
+                shape = smaller
+                job = shrinking.resized(job, shape)
+            say(note)
+
+
+def run(job: Job, grace: float, terminations: Terminations) -> dict[int, int]:
+    """Run the job once; returns the return codes of the processes to blame for its failure, by process."""
+    with ProcessGroup() as group:
+        job.start(group)
+        while not group.poll(grace=grace):
+            terminations.pass_on([group])
+            time.sleep(POLL)
+    return failures.to_blame(group.first_failures)

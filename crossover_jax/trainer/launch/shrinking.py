@@ -1,0 +1,93 @@
+"""The largest job that the remaining processes can run, after some were lost."""
+
+from typing import NamedTuple
+
+from crossover_jax.trainer.launch.flags import replaced
+from crossover_jax.trainer.launch.job import Job
+
+
+class Shape(NamedTuple):
+    """The size of a job, and the numbers that must stay divisible when it shrinks."""
+
+    processes: int
+    workers: int
+    devices: int  # per process
+    batch_size: int
+    eval_batch_size: int
+    micro_batches: int = 1
+    tensor: int = 1  # devices over which a model's layers are split, and which see the same examples
+
+
+def read_shape(job: Job) -> Shape:
+    """The job's shape from the flags of `train`. Ends this process with one line if the config cannot be loaded."""
+    from crossover_jax.trainer import flags  # takes seconds to import, and only shrinking needs it
+
+    flags.parse_flags(["train", *job.flags])
+    config = flags.CONFIG.value
+    return Shape(
+        processes=job.processes,
+        workers=config.num_workers,
+        devices=job.devices,
+        batch_size=config.batch_size,
+        eval_batch_size=config.eval_batch_size,
+        micro_batches=config.micro_batches,
+        tensor=config.inner.tensor,
+    )
+
+
+def resized(job: Job, shape: Shape) -> Job:
+    """The job that resumes the run of `job` in another shape."""
+    new = {"config.num_workers": str(shape.workers), "resume_workers": "overlap"}
+    return job._replace(processes=shape.processes, flags=replaced(job.flags, new))
+
+
+def shrunk(shape: Shape, dead: int) -> Shape | None:
+    """The shape with the most of the remaining processes that can train, each with as many workers as before, or None.
+
+    >>> shrunk(Shape(4, 8, devices=2, batch_size=256, eval_batch_size=1024), dead=1)[:2]
+    (2, 4)
+    """
+    for processes in range(shape.processes - dead, 0, -1):
+        if not misfit(shape, processes):
+            return shape._replace(processes=processes, workers=shape.workers * processes // shape.processes)
+    return None
+
+
+def misfit(shape: Shape, processes: int) -> str:
+    """The reason why `processes`, with as many workers each as in `shape`, cannot train; empty if they can.
+
+    >>> misfit(Shape(4, 8, devices=2, batch_size=256, eval_batch_size=1024), 3)
+    '3 processes would be 6 workers, which do not divide the batch of 256'
+    >>> misfit(Shape(4, 2, devices=2, batch_size=256, eval_batch_size=1024), 3)
+    '3 processes would be 1.5 workers'
+    """
+    workers, part = divmod(shape.workers * processes, shape.processes)
+    reason = f"{counted(processes, 'process')} would be {shape.workers * processes / shape.processes:g} workers"
+    if part:
+        return reason
+    if shape.batch_size % (workers * shape.micro_batches):
+        times = f" times {shape.micro_batches} micro-batches" if shape.micro_batches > 1 else ""
+        return f"{reason}, which{times} do not divide the batch of {shape.batch_size}"
+    sharing = processes * shape.devices // shape.tensor
+    for size in (shape.batch_size, shape.eval_batch_size):
+        if size % sharing:
+            return f"{reason} of {sharing} devices, which do not divide the batch of {size}"
+    return ""
+
+
+def difference(before: Shape, after: Shape, dead: int) -> str:
+    """Describes briefly how a job has shrunk."""
+    reason = misfit(before, before.processes - dead)
+    return (
+        f"{after.processes} of {counted(before.processes, 'process')} and {after.workers} of "
+        f"{counted(before.workers, 'worker')}" + (f" ({reason})" if reason else "")
+    )
+
+
+def counted(number: int, noun: str) -> str:
+    """A number with its noun, in the plural if needed.
+
+    >>> counted(1, "process"), counted(2, "process"), counted(2, "worker")
+    ('1 process', '2 processes', '2 workers')
+    """
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}{'es' if noun.endswith('s') else 's'}"

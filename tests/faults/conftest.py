@@ -1,0 +1,1 @@
+from tests.trainer.conftest import data_dir  # noqa: F401  # a fixture
