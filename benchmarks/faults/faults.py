@@ -6,8 +6,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from benchmarks.faults.control import FIRST, WINDOWS
 from benchmarks.faults.fleet import Fleet
-from benchmarks.faults.hooks import FIRST, WINDOWS
 from benchmarks.faults.links import Links
 
 KILLED, STOPPED, SLOW, LATE, OLD, EMPTY, ALL_BUT_ONE, DOWN, HALF, LOSS, PARTITION = FAULTS = (

@@ -1,10 +1,8 @@
 """A storm of faults over islands: its plan, its measurements, and a small storm with real processes."""
 
-import asyncio
 import csv
 import math
 import pathlib
-import signal
 import subprocess
 import sys
 import types
@@ -12,7 +10,8 @@ import types
 import numpy as np
 import pytest
 
-from benchmarks.faults import faults, fleet, hooks, links, measures, picture, storm
+from benchmarks.faults import faults, fleet, links, measures, picture, storm
+from benchmarks.faults.control import WINDOWS
 from benchmarks.faults.faults import Event, Planned
 from benchmarks.faults.fleet import Life
 from benchmarks.faults.measures import Track
@@ -27,7 +26,7 @@ def test_a_schedule_has_all_faults_and_is_a_function_of_its_seed():
     assert plan == faults.schedule(3, with_links=True) != faults.schedule(4, with_links=True)
     assert {planned.fault for planned in plan} == set(faults.FAULTS)
     for fault in faults.AIMED:
-        assert {planned.window for planned in plan if planned.fault == fault} == set(hooks.WINDOWS)
+        assert {planned.window for planned in plan if planned.fault == fault} == set(WINDOWS)
     without = {planned.fault for planned in faults.schedule(3, with_links=False)}
     assert without == set(faults.FAULTS) - set(faults.OF_LINKS)
 
@@ -52,74 +51,6 @@ def test_what_cannot_be_is_one_line(line, said, capsys, tmp_path):
     with pytest.raises(SystemExit, match="2"):
         storm.parse([f"--workdir={tmp_path / 'storm'}", *line])
     assert said in capsys.readouterr().err
-
-
-# Hooks
-
-
-class Recorded(hooks.Control):
-    """A control that records signals instead of sending them."""
-
-    def __init__(self, folder, seen):
-        super().__init__(folder)
-        self.seen = seen
-
-    def hit(self, window):
-        if self.is_aimed(window):
-            (self.folder / "aim").unlink()
-            self.seen.append(window)
-
-
-@pytest.fixture
-def control(tmp_path):
-    found = Recorded(tmp_path, [])
-    yield found
-    found.exchanges.close()
-
-
-def aim(control, window):
-    (control.folder / "aim").write_text(f"{window} 9")
-
-
-def test_half_of_a_segment_is_sent_when_the_signal_comes_and_all_if_it_goes_on(control):
-    control.seen = sent = []
-    writer = hooks.HalfWriter(types.SimpleNamespace(write=lambda data: sent.append(bytes(data))), control, size=8)
-    writer.write(b"{}")  # a message before the segment
-    aim(control, hooks.SENDING)
-    writer.write(memoryview(b"abcdefgh"))
-    assert sent == [b"{}", b"abcd", hooks.SENDING, b"efgh"]
-
-
-def test_half_of_a_segment_has_come_when_the_signal_comes(control):
-    async def read():
-        stream = asyncio.StreamReader()
-        stream.feed_data(b"12abcdefgh")
-        reader = hooks.HalfReader(stream, control, size=8)
-        return await reader.readexactly(2), await reader.readexactly(8)
-
-    aim(control, hooks.RECEIVING)
-    assert asyncio.run(read()) == (b"12", b"abcdefgh")
-    assert control.seen == [hooks.RECEIVING]
-
-
-def test_a_signal_comes_once_and_only_in_its_window(tmp_path, monkeypatch):
-    sent = []
-    monkeypatch.setattr(hooks.os, "kill", lambda pid, number: sent.append(number))
-    control = hooks.Control(tmp_path)
-    aim(control, hooks.IDLE)
-    control.hit(hooks.SENDING)
-    assert not sent
-    control.hit(hooks.IDLE)
-    control.hit(hooks.IDLE)
-    control.exchanges.close()
-    assert sent == [signal.SIGKILL]
-    assert float((tmp_path / "hit").read_text()) > 0
-
-
-def test_the_pace_is_the_flag_s_until_another_is_given(control):
-    assert control.pace(0.1) == 0.1
-    (control.folder / "pace").write_text("500")
-    assert control.pace(0.1) == 0.5
 
 
 # What is measured from the islands' lines
@@ -256,9 +187,9 @@ def test_what_an_island_comes_back_with(tmp_path):
 
 
 TINY = [
-    "--config=experiments/configs/lm.py",
+    "--config=lm",
     "--",
-    "--config.dataset.data_dir=experiments/*.py",
+    "--config.dataset.data_dir=crossover_jax/*.py",
     "--config.dataset.eval_split=validation",
     "--config.model.options={'num_layers': 1, 'width': 16, 'num_heads': 2, 'mlp_width': 32, 'dtype': 'float32'}",
     "--config.batch_size=16",

@@ -1,0 +1,182 @@
+"""Transports around an island's own: one sees the windows of its conversations, one keeps it from exchanging."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from typing import Any
+
+from benchmarks.faults.control import BETWEEN, FIRST, IDLE, RECEIVING, SENDING, Control
+from crossover_jax.islands.ledger import COMMITTED
+from crossover_jax.islands.stream import Head, LinkError, Stream
+from crossover_jax.islands.transport import Conversation, Tcp, Transport
+
+QUIET = 0.02  # seconds without a conversation that count as idle
+Answer = Callable[[Conversation], Awaitable[None]]
+
+
+class Watched:
+    """TCP that tells `control` of each window and of each committed exchange, and changes no byte."""
+
+    def __init__(self, tcp: Tcp, control: Control):
+        self._tcp = tcp
+        self._control = control
+        self._open = 0  # conversations
+        self.refused = tcp.refused  # for the island's status
+
+    async def serve(self, answer: Answer) -> str:
+        async def watched_answer(stream: Any) -> None:
+            with self._counted():
+                await answer(WatchedConversation(stream, self._control))
+
+        return await self._tcp.serve(watched_answer)
+
+    @contextlib.asynccontextmanager
+    async def connect(self, address: str, name: str | None) -> AsyncIterator[Conversation]:
+        with self._counted():
+            async with self._tcp.connect(address, name) as stream:
+                conversation = WatchedConversation(stream, self._control)
+                yield conversation
+        if conversation.has_committed:  # the island enters it in its ledger before the loop goes on
+            asyncio.get_running_loop().call_soon(self._control.hit, BETWEEN)
+
+    async def close(self) -> None:
+        await self._tcp.close()
+
+    @contextlib.contextmanager
+    def _counted(self) -> Iterator[None]:
+        self._open += 1
+        try:
+            yield
+        finally:
+            self._open -= 1
+            asyncio.get_running_loop().call_later(QUIET, self._hit_if_idle)
+
+    def _hit_if_idle(self) -> None:
+        if not self._open:
+            self._control.hit(IDLE)
+
+
+class WatchedConversation:
+    """Either side of a conversation, read as `islands.node.Node` defines it. In an exchange, a body is a segment."""
+
+    def __init__(self, stream: Stream, control: Control):
+        self._stream = stream
+        self._control = control
+        self._request: Head = {}  # the first message, whoever sent it
+        self.peer = stream.peer
+        self.has_committed = False
+
+    async def send(self, head: Head, *body: Any) -> None:
+        self._request = self._request or head
+        is_exchange = self._request.get("do") == "exchange"
+        if is_exchange:  # an answer to "outcome" only repeats what was decided here before
+            self._record_if_committed(head)
+        stream = self._stream
+        if is_exchange and body and self._control.is_aimed(SENDING):
+            writer = HalfWriter(stream.writer, self._control, size=sum(part.nbytes for part in body))
+            stream = Stream(stream.reader, writer, stream.whom, stream.timeout)
+        await stream.send(head, *body)
+        if is_exchange and body and not self._control.exchanged:
+            self._control.hit(FIRST)
+
+    async def receive(self, longest: int = 0) -> tuple[Head, bytearray]:
+        stream = self._stream
+        if self._request.get("do") == "exchange" and longest and self._control.is_aimed(RECEIVING):
+            reader = HalfReader(stream.reader, self._control, size=longest)
+            stream = Stream(reader, stream.writer, stream.whom, stream.timeout)
+        head, body = await stream.receive(longest)
+        self._request = self._request or head
+        self._record_if_committed(head)
+        return head, body
+
+    def packets(self) -> tuple[int, int]:
+        return self._stream.packets()
+
+    def _record_if_committed(self, head: Head) -> None:
+        if head.get("outcome") == COMMITTED:
+            self.has_committed = True
+            self._control.record_exchange(self._request["id"])
+
+
+class HalfWriter:
+    """A stream writer that triggers the hit when half of `size` bytes have been passed to the system."""
+
+    def __init__(self, writer: asyncio.StreamWriter, control: Control, size: int):
+        self._writer = writer
+        self._control = control
+        self._until_half = size // 2
+
+    def write(self, data: bytes | memoryview) -> None:
+        first = self._until_half
+        self._until_half -= len(data)
+        if 0 <= first < len(data):
+            self._writer.write(data[:first])
+            self._control.hit(SENDING)
+            data = data[first:]
+        self._writer.write(data)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._writer, name)
+
+
+class HalfReader:
+    """A stream reader that triggers the hit when half of `size` bytes have arrived."""
+
+    def __init__(self, reader: asyncio.StreamReader, control: Control, size: int):
+        self._reader = reader
+        self._control = control
+        self._until_half = size // 2
+
+    async def readexactly(self, size: int) -> bytes:
+        first = self._until_half
+        self._until_half -= size
+        if not 0 <= first < size:
+            return await self._reader.readexactly(size)
+        begun = await self._reader.readexactly(first)
+        self._control.hit(RECEIVING)
+        return begun + await self._reader.readexactly(size - first)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._reader, name)
+
+
+class Alone:
+    """A transport on which no request for an exchange leaves the island. States and statuses pass."""
+
+    def __init__(self, transport: Transport):
+        self._transport = transport
+
+    async def serve(self, answer: Answer) -> str:
+        return await self._transport.serve(answer)
+
+    @contextlib.asynccontextmanager
+    async def connect(self, address: str, name: str | None) -> AsyncIterator[Conversation]:
+        async with contextlib.AsyncExitStack() as stack:
+            yield _NoExchange(lambda: stack.enter_async_context(self._transport.connect(address, name)))
+
+    async def close(self) -> None:
+        await self._transport.close()
+
+
+class _NoExchange:
+    """A conversation that connects only when its first message has shown that it is no exchange."""
+
+    def __init__(self, connect: Callable[[], Awaitable[Conversation]]):
+        self._connect = connect
+        self._connected: Conversation | None = None
+        self.peer: str | None = None
+
+    async def send(self, head: Head, *body: Any) -> None:
+        if head.get("do") == "exchange":
+            raise LinkError("this island is to stay alone")
+        if self._connected is None:
+            self._connected = await self._connect()
+            self.peer = self._connected.peer
+        await self._connected.send(head, *body)
+
+    async def receive(self, longest: int = 0) -> tuple[Head, bytearray]:
+        assert self._connected is not None  # who connects speaks first
+        return await self._connected.receive(longest)
+
+    def packets(self) -> tuple[int, int]:
+        return 0, 0
