@@ -13,89 +13,55 @@ import shlex
 import shutil
 import subprocess
 import sys
-import time
-import types
+import tempfile
 from typing import NamedTuple
 
 import pytest
-import yaml
 from absl import flags
-from jax._src.clusters import k8s_cluster
 
 from crossover_jax.islands.roster import check_name
-from crossover_jax.trainer import flags as train_flags
 from crossover_jax.trainer import island, processes  # noqa: F401  # island: its flags
+from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.settings import check_settings
-from crossover_jax.trainer.launch import local
+from crossover_jax.trainer.launch import files, local
+from tests.trainer.launchers import (
+    CACHE,
+    ROOT,
+    SUBMITTED,
+    Pod,
+    asked_of_slurm,
+    calls,
+    documents,
+    kubernetes_island,
+    make_stub,
+    recorded,
+    slurm_calls,
+    slurm_island,
+    trained,
+    values,
+    variables_of,
+    wait_for,
+    write_script,
+)
 
 pytestmark = pytest.mark.tools
-ROOT = pathlib.Path(__file__).parents[2]
-LAUNCH = ROOT / "experiments/launch"
-SHELL = [LAUNCH / name for name in ("slurm.sbatch", "openmpi.sh", "by_hand.sh", "tpu_pod.sh")]
-ISLAND_SHELL = [LAUNCH / name for name in ("islands.sbatch", "spot.sh")]
-ISLAND_YAML = LAUNCH / "islands.yaml"
-YAML = [LAUNCH / name for name in ("indexed_job.yaml", "jobset.yaml", "jobset_tpu.yaml")]
-TEXT = "\n".join(
-    path.read_text() for path in [*SHELL, *YAML, *ISLAND_SHELL, ISLAND_YAML]
-)  # comments too: they recommend flags
-CACHE = {"JAX_COMPILATION_CACHE_DIR", "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"}
-SUBMITTED = {"PATH": "", "SHARED": "/shared", "REPO": str(ROOT), "WORKDIR": "/shared/runs/a run"}
+LAUNCH = files.TEMPLATES
+SHELL = ["slurm.sbatch", "openmpi.sh", "by_hand.sh", "tpu_pod.sh", "islands.sbatch", "spot.sh"]
+YAML = ["indexed_job.yaml", "jobset.yaml", "jobset_tpu.yaml"]
+TEXT = "\n".join((LAUNCH / name).read_text() for name in files.available())  # comments too: they recommend flags
 
 
 class Process(NamedTuple):
-    args: list[str]  # of train.py
+    args: list[str]  # of `train`
     env: dict[str, str]
-
-
-# Stand-ins: each records how it was called
 
 
 @pytest.fixture(scope="module")
 def stub(tmp_path_factory):
-    """A folder of commands that record their arguments and environment."""
-    folder, called = tmp_path_factory.mktemp("bin"), tmp_path_factory.mktemp("called")
-    script = folder / "python"
-    script.write_text(
-        f"#!/bin/sh\nout=$(/usr/bin/mktemp {called}/XXXXXX)\n"
-        '{ /usr/bin/env -0; printf \'\\001\'; printf \'%s\\0\' "$0" "$@"; } > "$out"\n'
-        'case "$0" in */srun) exit "${SRUN_ENDS:-0}";; esac\n'
-    )
-    script.chmod(0o755)
-    for name in ("srun", "scontrol", "mpirun", "ssh", "gcloud"):
-        (folder / name).symlink_to(script)
-    (folder / "called").symlink_to(called)
-    return folder
-
-
-def calls(stub, command, env, code=0):
-    """Run `command` with no environment but `env`; it must end with `code`. Returns `[(name, args, env), ...]`."""
-    env = {**env, "PATH": f"{stub}:/usr/bin:/bin", "PYTHON": str(stub / "python")}
-    done = subprocess.run(command, env=env, cwd=ROOT, capture_output=True, text=True, timeout=60)
-    assert done.returncode == code, done.stderr
-    found = []
-    for path in sorted((stub / "called").iterdir()):
-        before, after = path.read_bytes().decode().split("\1")
-        name, *args = after.removesuffix("\0").split("\0")
-        found.append((pathlib.Path(name).name, args, dict(x.split("=", 1) for x in before.split("\0") if x)))
-        path.unlink()
-    return found
-
-
-def trained(command, program="train.py"):
-    """The arguments for train.py, or for island.py, in a Python command."""
-    python, script, *args = command
-    assert pathlib.Path(python).name == "python"
-    assert (ROOT / script).resolve() == ROOT / "experiments" / program
-    return args
+    return make_stub(tmp_path_factory.mktemp("bin"))
 
 
 # What each launcher starts
-
-
-def asked_of_slurm(file="slurm.sbatch"):
-    """The options in a file. sbatch reads them only up to the first command."""
-    before, _ = (LAUNCH / file).read_text().split("\nset ", 1)
-    return dict(re.findall(r"^#SBATCH --([\w-]+)=?(\S*)$", before, re.MULTILINE))
 
 
 def slurm(stub):
@@ -112,14 +78,6 @@ def slurm(stub):
         Process(trained(args[first:]), env | step | {"SLURM_PROCID": str(i), "SLURM_LOCALID": str(i % tasks)})
         for i in range(nodes * tasks)
     ]
-
-
-def slurm_calls(stub, code=0):
-    """What slurm.sbatch calls if its tasks end with `code`."""
-    asked = asked_of_slurm()
-    env = {"SLURM_JOB_ID": "4242", "SLURM_JOB_NUM_NODES": asked["nodes"], "SRUN_ENDS": str(code)}
-    env |= {"SLURM_NTASKS_PER_NODE": asked["ntasks-per-node"], "SLURM_CPUS_PER_TASK": asked["cpus-per-task"]}
-    return calls(stub, ["bash", LAUNCH / "slurm.sbatch"], SUBMITTED | env | {"SLURM_SUBMIT_DIR": str(ROOT)}, code)
 
 
 def openmpi(stub, *, version=4):
@@ -150,7 +108,7 @@ def by_hand(stub):
     for _, [flag, host, command], _ in sorted(called, key=lambda call: call[1][1]):
         assert (flag, host) == ("-tt", ["alpha", "beta", "gamma"][len(found)])
         *env, folder = shlex.split(command)[:3]  # as the shell of the other host does
-        assert (env, folder) == (["env", "-C"], str(ROOT))
+        assert (env, folder) == (["env", "-C"], str(stub))
         rest = shlex.split(command)[3:]
         variables = [x for x in rest if re.match(r"\w+=", x)]
         found.append(Process(trained(rest[len(variables) :]), dict(x.split("=", 1) for x in variables)))
@@ -158,12 +116,12 @@ def by_hand(stub):
 
 
 def tpu_pod(stub, *, slices=3):
-    env = SUBMITTED | {"PROJECT": "p", "ZONE": "z", "NAME": "n", "SLICES": str(slices)}
-    [(name, args, _)] = calls(stub, ["bash", LAUNCH / "tpu_pod.sh", "run"], env)
-    assert name == "gcloud"
-    assert {"--node=all", "--worker=all", f"--batch-size={slices * 64}"} <= set(args)  # all at once, or none can start
-    [command] = [arg.removeprefix("--command=") for arg in args if arg.startswith("--command=")]
-    [(name, args, env)] = calls(stub, ["bash", "-c", f"{command} wait"], {"HOME": str(stub)})
+    pod = Pod(pathlib.Path(tempfile.mkdtemp(dir=stub)), [{}], SLICES=str(slices))  # all hosts get the same command
+    pod("create")
+    pod("run", PYTHON=str(stub / "python"), **SUBMITTED)
+    for args in pod.asked()[1:]:  # all at once, or none can start
+        assert {"--node=all", "--worker=all", f"--batch-size={slices * 64}"} <= set(args)
+    [(name, args, env)] = recorded(stub)
     metadata = {"worker-network-endpoints": ",".join(f"::10.0.0.{i}" for i in range(64))}
     megascale = "MEGASCALE_COORDINATOR_ADDRESS: '10.0.0.0'\nMEGASCALE_NUM_SLICES: '{}'\nMEGASCALE_SLICE_ID: '{}'"
     return [
@@ -185,14 +143,9 @@ def tpu_pod(stub, *, slices=3):
     ]
 
 
-def documents(path):
-    text = path.read_text().replace("${IMAGE}", "an/image").replace("${CLAIM}", "a-claim").replace("${RUN}", "a-run")
-    return list(yaml.safe_load_all(text))
-
-
-def pods(path):
+def pods(file):
     """`(index of the replica, index in the job, container)` of every pod."""
-    spec = documents(path)[-1]["spec"]
+    spec = documents(file)[-1]["spec"]
     for job in spec.get("replicatedJobs", [{"replicas": 1, "template": {"spec": spec}}]):
         inner = job["template"]["spec"]
         [container] = inner["template"]["spec"]["containers"]
@@ -200,10 +153,10 @@ def pods(path):
             yield from ((replica, i, container) for i in range(inner["completions"]))
 
 
-def kubernetes(stub, path, env_of=lambda replica, i: {}):
+def kubernetes(stub, file, env_of=lambda replica, i: {}):
     found = []
-    for replica, i, container in pods(path):
-        env = {x["name"]: x["value"] for x in container["env"]}
+    for replica, i, container in pods(file):
+        env = variables_of(container)
         env |= {"JOB_COMPLETION_INDEX": str(i), "KUBERNETES_SERVICE_HOST": "10.0.0.1"} | env_of(replica, i)
         command = [*container["command"], *container["args"]]
         if not found or "process_id" in " ".join(command):  # all pods of a TPU slice run the same command
@@ -245,7 +198,7 @@ import contextlib, io, json, os, sys, types
 import jax
 from jax._src import distributed
 from jax._src.clusters import cloud_tpu_cluster, cluster
-from experiments import processes
+from crossover_jax.trainer import processes
 
 found = {}
 def client(address, process_id, **_):
@@ -304,24 +257,18 @@ def join(started):
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
-def values(args):
-    return dict(arg.removeprefix("--").split("=", 1) for arg in args)
-
-
 @pytest.mark.parametrize("name", STARTED)
 def test_every_process_has_flags_that_train_knows_and_joins_in_its_place(name, launched):
     expected = STARTED[name]
     started, joined = launched[name]
     assert len(started) == expected.processes
-    namespace: dict = {}
-    exec(train_flags.DEFAULT_CONFIG.read_text(), namespace)
-    config = namespace["get_config"]()
+    config = default.get_config()
     for args, env in started:
         for key, value in values(args).items():
             if key.startswith("config."):
                 operator.attrgetter(key.removeprefix("config."))(config)
             elif key == "config":
-                assert (ROOT / value).exists()
+                assert importlib.import_module(f"crossover_jax.trainer.configs.{value}").get_config()
             else:
                 flags.FLAGS[key].parser.parse(value)
         assert env.keys() >= CACHE
@@ -347,46 +294,57 @@ def test_a_launcher_sets_no_key_that_another_config_would_not_read(name, config,
     check_settings(found)
 
 
-def test_what_follows_a_launchers_command_goes_to_train(stub):
+def started_by(file, stub, *more, cwd=None, **variables):
+    """The words of the command that a script starts, launcher first, and its environment. No PYTHON is set."""
+    (stub / "hosts").write_text("alpha slots=8\n")
+    env = {"SLURM_JOB_ID": "1", "SLURM_JOB_NUM_NODES": "8", "SLURM_NTASKS_PER_NODE": "8", "SLURM_CPUS_PER_TASK": "8"}
+    env |= {"SLURM_ARRAY_JOB_ID": "1", "SLURM_ARRAY_TASK_ID": "0", "SLURM_ARRAY_TASK_COUNT": "8", "ADDRESS": "a:1"}
+    env |= {"SLURM_SUBMIT_DIR": str(cwd or stub), "HOSTFILE": str(stub / "hosts"), "HOSTS": "alpha", "PYTHON": ""}
+    env |= {"KEYS": "k", "ROSTER": "r", "NAME": "n"}
+    [(name, args, env)] = calls(stub, [file, *more], SUBMITTED | env | variables, cwd=cwd)
+    if name == "ssh":
+        return shlex.split(args[-1]), env
+    return [name, *args], env
+
+
+ON_THIS_MACHINE = [name for name in SHELL if name != "tpu_pod.sh"]
+
+
+@pytest.mark.parametrize("name", ON_THIS_MACHINE)
+def test_what_follows_a_launchers_command_goes_to_the_trainer(name, stub):
     more = ["--config.crossover.during=True", "--config.seed=1 2"]
-    env = SUBMITTED | {"SLURM_JOB_ID": "1", "SLURM_JOB_NUM_NODES": "8", "SLURM_NTASKS_PER_NODE": "8"}
-    env |= {"SLURM_CPUS_PER_TASK": "8", "SLURM_SUBMIT_DIR": str(ROOT), "PROJECT": "p", "ZONE": "z", "NAME": "n"}
-    hosts = stub / "hosts"
-    hosts.write_text("alpha slots=8\n")
-    env |= {"HOSTFILE": str(hosts)}
-    for path in SHELL:
-        run = ["run"] if path.name == "tpu_pod.sh" else []
-        own = {} if run else {"HOSTS": "alpha"}
-        [(_, args, _)] = calls(stub, ["bash", path, *run, *more], env | own)
-        words = [word for arg in args for word in (shlex.split(arg) if " " in arg else [arg])]
-        assert "--config.crossover.during=True" in words, path.name
-        assert "--config.seed=1 2" in args + words, path.name
+    words, _ = started_by(LAUNCH / name, stub, *more)
+    assert [word for word in words if not word.startswith("--process_id")][-2:] == more
 
 
-@pytest.mark.parametrize("name", ["by_hand.sh", "tpu_pod.sh"])
-def test_a_config_may_be_named_relative_to_the_repository_though_ssh_starts_elsewhere(name, tmp_path):
-    python, remote = tmp_path / "python", tmp_path / "ssh"
-    python.write_text(f"#!/bin/sh\npwd -P > {tmp_path}/started\n")
-    remote.write_text('#!/bin/bash\ncd /\nexec bash -c "${!##--command=}\nwait"\n')  # the last argument
-    (tmp_path / "gcloud").symlink_to(remote)
-    for script in (python, remote):
-        script.chmod(0o755)
-    env = SUBMITTED | {"PATH": f"{tmp_path}:/usr/bin:/bin", "PYTHON": str(python), "HOME": str(tmp_path)}
-    env |= {"CONFIG": "experiments/configs/imagenet.py", "HOSTS": "1", "PROJECT": "p", "ZONE": "z", "NAME": "n"}
-    subprocess.run(["bash", LAUNCH / name, "run"], env=env, timeout=30, check=True)
-    assert (tmp_path / "started").read_text() == f"{ROOT}\n"
+@pytest.mark.parametrize("name", ON_THIS_MACHINE)
+def test_without_a_clone_the_active_python_runs_a_named_config(name, stub, tmp_path):
+    [script] = files.write(tmp_path, [name])
+    words, _ = started_by(script, stub, cwd=tmp_path)
+    assert words[words.index("crossover_jax") - 2] in (str(stub / "python3"), "python3")
+    assert "--config=fashion_mnist" in words
 
 
-@pytest.mark.parametrize("slices", [1, 2])
-def test_a_queued_resource_has_as_many_nodes_as_slices(stub, slices):
-    env = SUBMITTED | {"PROJECT": "p", "ZONE": "z", "NAME": "n", "SLICES": str(slices)}
-    [(_, args, _)] = calls(stub, ["bash", LAUNCH / "tpu_pod.sh", "create"], env)
-    assert ("--node-id=n" in args) == (slices == 1)
-    assert ("--node-count=2" in args) == (slices == 2)
+@pytest.mark.parametrize("name", ON_THIS_MACHINE)
+@pytest.mark.parametrize("is_inside", [True, False], ids=["in its folder", "by REPO"])
+def test_a_clone_is_used_with_its_python_and_its_code_as_in_earlier_versions(name, is_inside, stub, tmp_path):
+    python = write_script(tmp_path / ".venv/bin/python", (stub / "python").read_text())
+    where = {"cwd": tmp_path} if is_inside else {"REPO": str(tmp_path)}
+    config = "experiments/configs/imagenet.py"
+    words, env = started_by(ROOT / "experiments/launch" / name, stub, CONFIG=config, **where)
+    assert words[words.index("crossover_jax") - 2] == ("python" if name == "spot.sh" else str(python))
+    assert f"--config={config}" in words
+    if name == "by_hand.sh":  # ssh starts elsewhere; -m looks in the current folder
+        assert words[:3] == ["env", "-C", str(tmp_path)]
+    else:
+        assert env["PYTHONPATH"] == str(tmp_path)
+    if name == "openmpi.sh":
+        assert ("-x", "PYTHONPATH") in itertools.pairwise(words)
 
 
-@pytest.mark.parametrize("path", [*SHELL, *ISLAND_SHELL], ids=lambda p: p.name)
-def test_shell_files_stop_at_the_first_error(path):
+@pytest.mark.parametrize("name", SHELL)
+def test_shell_files_stop_at_the_first_error(name):
+    path = LAUNCH / name
     assert "set -euo pipefail" in path.read_text()
     subprocess.run(["bash", "-n", path], check=True)
     if shutil.which("shellcheck"):
@@ -408,26 +366,6 @@ def test_all_mean_the_same_exit_code():
     assert processes.PREEMPTED == local.PREEMPTED == 75  # as in the launch files
 
 
-@pytest.mark.parametrize(("code", "requeued"), [(0, False), (1, False), (75, True), (134, False), (137, False)])
-def test_slurm_queues_a_job_again_if_it_was_preempted(code, requeued, stub):
-    called = {name: args for name, args, _ in slurm_calls(stub, code)}
-    assert called.pop("srun")
-    assert called == ({"scontrol": ["requeue", "4242"]} if requeued else {})
-
-
-def test_slurm_tells_the_tasks_before_the_time_is_up_and_lets_all_of_them_end(stub):
-    asked = asked_of_slurm()
-    who, seconds = asked["signal"].split("@")
-    assert who == "TERM"  # "B:TERM" would reach only the batch shell
-    assert int(seconds) >= 120
-    assert "requeue" in asked
-    assert asked["open-mode"] == "append"
-    [(_, args, _)] = slurm_calls(stub)
-    assert "--kill-on-bad-exit=0" in args
-    [wait] = [arg.removeprefix("--wait=") for arg in args if arg.startswith("--wait=")]
-    assert int(wait) >= 120
-
-
 @pytest.mark.parametrize(("code", "both"), [(75, True), (7, False)])
 def test_by_hand_a_host_that_was_preempted_lets_the_others_end(code, both, tmp_path):
     ssh, late = tmp_path / "ssh", tmp_path / "late"
@@ -438,111 +376,12 @@ def test_by_hand_a_host_that_was_preempted_lets_the_others_end(code, both, tmp_p
     assert late.exists() == both
 
 
-def becomes(path, code):
-    """What Kubernetes does with a job if one of its pods ends with `code`."""
-    [top] = [document["spec"] for document in documents(path) if document["kind"] != "Service"]
-    jobs = [job["template"]["spec"] for job in top["replicatedJobs"]] if "replicatedJobs" in top else [top]
-    found = set()
-    for job in jobs:
-        [container] = job["template"]["spec"]["containers"]
-        action = "Count"
-        for rule in reversed(job["podFailurePolicy"]["rules"]):  # the first match counts
-            assert rule["onExitCodes"].keys() == {"containerName", "operator", "values"}
-            assert (rule["onExitCodes"]["containerName"], rule["onExitCodes"]["operator"]) == (container["name"], "In")
-            action = rule["action"] if code in rule["onExitCodes"]["values"] else action
-        if action == "Ignore":
-            found.add("pods are replaced")
-            continue
-        reason = {"FailJob": "PodFailurePolicy", "Count": "BackoffLimitExceeded"}[action]
-        policy = top.get("failurePolicy", {"rules": []})
-        actions = [rule["action"] for rule in policy["rules"] if reason in rule["onJobFailureReasons"]]
-        assert policy.get("maxRestarts", 0) == 0
-        found.add(actions[0] if actions else "fails")
-    return found
-
-
-@pytest.mark.parametrize("path", YAML, ids=lambda p: p.name)
-def test_kubernetes_starts_all_pods_again_uncounted_if_they_were_preempted(path):
-    assert becomes(path, 1) == becomes(path, 134) == becomes(path, 137) == {"fails"}
-    again = "pods are replaced" if path == YAML[0] else "RestartJobSetAndIgnoreMaxRestarts"
-    assert becomes(path, 75) == {again}
-
-
-@pytest.mark.parametrize("path", YAML, ids=lambda p: p.name)
-def test_kubernetes_tells_python_itself_and_gives_it_time(path):
-    spec = documents(path)[-1]["spec"]
-    for job in spec.get("replicatedJobs", [{"template": {"spec": spec}}]):
-        pod = job["template"]["spec"]["template"]["spec"]
-        assert pod["terminationGracePeriodSeconds"] >= 120
-        assert (
-            "\nexec python " in pod["containers"][0]["args"][0]
-        )  # else the shell would get SIGTERM, and not pass it on
-
-
-@pytest.mark.parametrize("path", YAML, ids=lambda p: p.name)
-def test_jobs_run_all_their_pods_at_once_and_are_found_where_jax_would_look(path, monkeypatch):
-    *others, last = documents(path)
-    replicated = last["spec"].get("replicatedJobs", [{"name": "", "replicas": 1, "template": last}])
-    [job] = replicated
-    spec = job["template"]["spec"]
-    pod = spec["template"]["spec"]
-    [container] = pod["containers"]
-    env = {x["name"]: x["value"] for x in container["env"]}
-    assert container["image"] == "an/image"
-    assert (spec["completionMode"], spec["backoffLimit"], pod["restartPolicy"]) == ("Indexed", 0, "Never")
-    assert spec["completions"] == spec["parallelism"]
-    if "google.com/tpu" in container["resources"]["limits"]:
-        x, y = map(int, pod["nodeSelector"]["cloud.google.com/gke-tpu-topology"].split("x"))
-        assert spec["completions"] * container["resources"]["limits"]["google.com/tpu"] == x * y
-        return
-    assert int(env["NUM_PROCESSES"]) == job["replicas"] * spec["completions"]
-    if last["kind"] == "Job":
-        [service] = others
-        assert service["spec"]["clusterIP"] == "None"
-        assert service["spec"]["selector"] == {"job-name": last["metadata"]["name"]}
-        assert service["metadata"]["name"] == pod["subdomain"]
-        name, labels = last["metadata"]["name"], {}
-    else:  # a JobSet is its own service, and names its jobs
-        assert not others
-        name = f"{last['metadata']['name']}-{job['name']}-0"
-        labels = {"jobset.sigs.k8s.io/jobset-name": last["metadata"]["name"]}
-    meta = types.SimpleNamespace(metadata=types.SimpleNamespace(name=name, labels=labels))
-    cluster = k8s_cluster.K8sCluster
-    monkeypatch.setattr(cluster, "_controller", lambda: types.SimpleNamespace(kind="Job"))
-    monkeypatch.setattr(cluster, "_job", lambda: meta)
-    monkeypatch.setattr(
-        cluster, "_pod", lambda: types.SimpleNamespace(spec=types.SimpleNamespace(subdomain=pod.get("subdomain")))
-    )
-    address = cluster.get_coordinator_address(timeout_secs=None, override_coordinator_port="8476")
-    assert f"--coordinator={address} " in container["args"][0]
-
-
 # Islands: each is started alone, and restarted when it was lost
 
 
-def slurm_island(stub, number=3, *more, code=0, restarts=0):
-    """What islands.sbatch calls for one job of its array."""
-    env = {"SLURM_JOB_ID": "4245", "SLURM_ARRAY_JOB_ID": "4242", "SLURM_ARRAY_TASK_ID": str(number)}
-    env |= {"SLURM_ARRAY_TASK_COUNT": "8", "SLURMD_NODENAME": "node007", "SLURM_SUBMIT_DIR": str(ROOT)}
-    env |= {"SLURM_CPUS_PER_TASK": "64", "SLURM_RESTART_COUNT": str(restarts), "SRUN_ENDS": str(code)}
-    return calls(stub, ["bash", ISLAND_SHELL[0], *more], SUBMITTED | {"KEYS": "/shared/keys"} | env, code)
-
-
-def spot_island(stub, number=3, *more):
+def spot_island(stub, number=3):
     env = {"ROSTER": "/shared/roster", "KEYS": "/etc/island", "NAME": f"spot-{number}", "ADDRESS": "10.0.3.7:7000"}
-    return calls(stub, ["bash", ISLAND_SHELL[1], *more], {"REPO": str(ROOT)} | env)
-
-
-def island_job():
-    return documents(ISLAND_YAML)[-1]["spec"]
-
-
-def kubernetes_island(stub, number=3):
-    [container] = island_job()["template"]["spec"]["containers"]
-    env = {x["name"]: x["value"] for x in container["env"] if "value" in x}
-    assert {"name": "ADDRESS", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}} in container["env"]
-    env |= {"ADDRESS": "10.0.3.7", "JOB_COMPLETION_INDEX": str(number)}
-    return calls(stub, [*container["command"], *container["args"]], env)
+    return calls(stub, ["bash", LAUNCH / "spot.sh"], env)
 
 
 ISLANDS = {  # what starts the third of eight islands, and the address at which the others reach it
@@ -562,11 +401,11 @@ def test_every_island_has_flags_that_it_knows_and_a_name_a_folder_and_an_address
         if command == "srun":
             first = next(i for i, arg in enumerate(args) if not arg.startswith("-"))
             command, args = args[first], args[first + 1 :]
-        args = trained([command, *args], "island.py")
+        args = trained([command, *args], "island")
         assert env.keys() >= CACHE
         found.append(values(args))
     one, other = found
-    changed = importlib.import_module(f"experiments.configs.{config}").get_config()
+    changed = importlib.import_module(f"crossover_jax.trainer.configs.{config}").get_config()
     for key, value in one.items():
         if key.startswith("config."):
             kind = type(operator.attrgetter(key.removeprefix("config."))(changed))
@@ -587,79 +426,6 @@ def test_every_island_has_flags_that_it_knows_and_a_name_a_folder_and_an_address
     assert one.keys() >= {"roster", "config"}
 
 
-@pytest.mark.parametrize("start", [slurm_island, spot_island])
-def test_what_follows_an_islands_command_goes_to_it(start, stub):
-    [(_, args, _)] = start(stub, 3, "--found=True", "--config.seed=1 2")
-    assert args[-2:] == ["--found=True", "--config.seed=1 2"]
-
-
-@pytest.mark.parametrize(
-    ("code", "restarts", "requeued"),
-    [(0, 0, False), (1, 0, False), (75, 0, True), (75, 99, True), (137, 0, True), (134, 19, True), (137, 20, False)],
-)
-def test_slurm_queues_one_island_again_and_not_the_array(code, restarts, requeued, stub):
-    called = {name: args for name, args, _ in slurm_island(stub, code=code, restarts=restarts)}
-    assert called.pop("srun")
-    assert called == ({"scontrol": ["requeue", "4242_3"]} if requeued else {})
-
-
-def test_slurm_needs_no_two_islands_at_once_and_tells_each_before_its_time_is_up():
-    asked = asked_of_slurm("islands.sbatch")
-    assert (asked["nodes"], asked["ntasks"]) == ("1", "1")
-    first, last = map(int, asked["array"].split("-"))
-    assert last - first + 1 == 8
-    assert asked["output"].count("%a") == 1  # one file per island
-    who, seconds = asked["signal"].split("@")
-    assert who == "TERM"
-    assert int(seconds) >= 120
-    assert asked.keys() >= {"requeue", "open-mode"}
-
-
-def what_becomes_of(code=None, condition=None):
-    for rule in island_job()["podFailurePolicy"]["rules"]:  # the first match counts
-        codes, conditions = rule.get("onExitCodes"), rule.get("onPodConditions", [])
-        if codes and code in codes["values"]:
-            assert codes == {"containerName": "island", "operator": "In", "values": sorted(codes["values"])}
-            return rule["action"]
-        if condition in [x["type"] for x in conditions]:
-            return rule["action"]
-    return "Count"
-
-
-def test_kubernetes_replaces_an_island_alone_and_gives_up_none_for_another():
-    spec = island_job()
-    pod = spec["template"]["spec"]
-    assert (spec["completionMode"], pod["restartPolicy"]) == ("Indexed", "Never")  # podFailurePolicy requires this
-    assert "backoffLimit" not in spec  # it would count all pods together
-    assert spec["backoffLimitPerIndex"] > 0
-    assert what_becomes_of(75) == what_becomes_of(137, "DisruptionTarget") == "Ignore"
-    assert what_becomes_of(1) == "FailIndex"
-    assert what_becomes_of(137) == "Count"
-    assert pod["terminationGracePeriodSeconds"] >= 120
-    assert "\nexec python " in pod["containers"][0]["args"][0]  # else the shell would get SIGTERM, and not pass it on
-    budget, _ = documents(ISLAND_YAML)
-    assert budget["spec"]["selector"]["matchLabels"] == {"job-name": documents(ISLAND_YAML)[-1]["metadata"]["name"]}
-    assert 0 < budget["spec"]["minAvailable"] < spec["completions"] == spec["parallelism"]
-
-
-def test_a_pod_is_ready_that_has_made_a_step_and_has_its_keys_from_a_secret(stub, tmp_path):
-    pod = island_job()["template"]["spec"]
-    [container] = pod["containers"]
-    [(_, args, _)] = kubernetes_island(stub)
-    found = values(args[1:])
-    mounted = {mount["mountPath"]: mount["name"] for mount in container["volumeMounts"]}
-    volumes = {volume["name"]: volume for volume in pod["volumes"]}
-    assert volumes[mounted[found["keys"]]]["secret"]["secretName"] == "islands"
-    bash, option, probe = container["readinessProbe"]["exec"]["command"]
-    assert found["step_log"] in probe
-    here = probe.replace(found["step_log"], str(tmp_path / "steps"))
-    assert subprocess.run([bash, option, here], capture_output=True).returncode == 1
-    (tmp_path / "steps").write_text("a step\n")
-    assert subprocess.run([bash, option, here], capture_output=True).returncode == 0
-    os.utime(tmp_path / "steps", (0, 0))
-    assert subprocess.run([bash, option, here], capture_output=True).returncode == 1
-
-
 @pytest.fixture
 def spot(tmp_path):
     """Start spot.sh. Its island does the next thing in `todo` at each start: end with a code, or wait."""
@@ -674,7 +440,7 @@ def spot(tmp_path):
         )
         script.chmod(0o755)
         env = {"PATH": "/usr/bin:/bin", "PYTHON": str(script), "REPO": str(ROOT), "PAUSE": "0.1", "ROSTER": "r"}
-        return subprocess.Popen(["bash", ISLAND_SHELL[1]], env=env | {"KEYS": "k", "NAME": "a", "ADDRESS": "b:1"})
+        return subprocess.Popen(["bash", LAUNCH / "spot.sh"], env=env | {"KEYS": "k", "NAME": "a", "ADDRESS": "b:1"})
 
     start.number = lambda: len(list(tmp_path.glob("start-*")))
     return start
@@ -690,11 +456,7 @@ def test_a_spot_machine_starts_its_island_again_if_it_was_killed(todo, code, sta
 
 def test_a_spot_machines_notice_ends_its_island_and_nothing_is_started_again(spot):
     process = spot("KILL", "wait")
-    deadline = time.monotonic() + 30
-    while spot.number() < 2:
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-    time.sleep(0.3)  # until the stand-in has set its trap
+    wait_for(lambda: spot.number() == 2)  # the stand-in has set its trap by then
     process.terminate()
     assert process.wait(timeout=60) == 75
     assert spot.number() == 2

@@ -1,26 +1,28 @@
 #!/bin/bash
 # For hosts connected only by ssh: one process per host, which drives all its GPUs; one worker per host.
 #
-#   SHARED=/a/shared/folder HOSTS="first second" experiments/launch/by_hand.sh     in the repository's folder
+#   SHARED=/a/shared/folder HOSTS="first second" ./by_hand.sh
 #
-# Repository, Python environment and SHARED must have the same paths on all hosts. All hosts must reach the first one at
-# PORT, and each other at the ports that NCCL chooses.
+# This folder, Python environment and SHARED must have the same paths on all hosts. All hosts must reach the first one
+# at PORT, and each other at the ports that NCCL chooses.
 #
-# Arguments after the command go to train.py. Algorithm and keys come from the config: with fashion_mnist.py,
+# Arguments after the command go to `train`. Algorithm and keys come from the config: with fashion_mnist,
 # --config.crossover.during=True hides the messages behind the gradient.
 #
-# Exit code 75: a process got SIGTERM (ssh second pkill -f experiments/train.py), so all wrote a checkpoint and ended.
+# Exit code 75: a process got SIGTERM (ssh second pkill -f crossover_jax.train), so all wrote a checkpoint and ended.
 # To resume from there with the same WORKDIR:
-#   until WORKDIR=... experiments/launch/by_hand.sh; do [ $? -eq 75 ] || break; done
+#   until WORKDIR=... ./by_hand.sh; do [ $? -eq 75 ] || break; done
 set -euo pipefail
 
-: "${SHARED:?must name a folder that all hosts mount}"
+: "${SHARED:?must name a bucket, or a folder that all hosts mount}"
 : "${HOSTS:?must name the hosts, separated by spaces}"
 PORT="${PORT:-8476}"                                        # any free port of the first host
 GPUS="${GPUS:-8}"                                           # per host
+# PYTHON has crossover_jax. By default it is that of a .venv in this folder or in the clone REPO, else the active one.
+if [ -z "${REPO:-}" ] && [ ! -d "$PWD/.venv" ]; then PYTHON="${PYTHON:-$(command -v python3)}"; fi
 REPO="${REPO:-$PWD}"
 PYTHON="${PYTHON:-$REPO/.venv/bin/python}"
-CONFIG="${CONFIG:-$REPO/experiments/configs/fashion_mnist.py}"
+CONFIG="${CONFIG:-fashion_mnist}"  # the name of a config, or a file
 WORKDIR="${WORKDIR:-$SHARED/runs/crossover-$(date +%Y%m%d-%H%M%S)}"
 
 read -ra hosts <<< "$HOSTS"
@@ -33,7 +35,7 @@ command=(
   XLA_FLAGS="--xla_gpu_enable_latency_hiding_scheduler=true"
   # Process 0 writes the cache, all read it. By default it keeps only what took a second to compile.
   JAX_COMPILATION_CACHE_DIR="$SHARED/jax-cache" JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS=0
-  "$PYTHON" "$REPO/experiments/train.py"
+  "$PYTHON" -m crossover_jax train
   --coordinator="${hosts[0]}:$PORT"
   --num_processes="${#hosts[@]}"
   --config="$CONFIG"

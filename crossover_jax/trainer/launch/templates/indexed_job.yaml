@@ -1,18 +1,21 @@
 # Plain Kubernetes, for nodes of eight GPUs: an Indexed Job with one pod, one process and one worker per node.
 #
 #   export IMAGE=... CLAIM=... RUN=first
-#   envsubst '$IMAGE $CLAIM $RUN' < experiments/launch/indexed_job.yaml | kubectl apply -f -
+#   envsubst '$IMAGE $CLAIM $RUN' < indexed_job.yaml | kubectl apply -f -
 #
-#   IMAGE  a container image with this repository as its working directory and its Python environment
-#   CLAIM  a PersistentVolumeClaim that many nodes may mount (ReadWriteMany)
+#   IMAGE  built from the Dockerfile that comes with this file, with ACCELERATOR=cuda12
+#   CLAIM  a PersistentVolumeClaim that many nodes may mount (ReadWriteMany), with the prepared data in data/
 #   RUN    names the folder of this run
+#
+# Prefer jobset.yaml where JobSet is installed. A Job does not survive a lost node, and it replaces pods after a delay:
+# 10 s, doubled for each pod that has ended, up to 10 minutes. With eight pods, the first preemption costs all ten.
 #
 # Coordinator and process id are passed explicitly; an Indexed Job and a headless Service fix the names. JAX's own
 # detection needs the package `kubernetes` and a service account that may read pods, jobs and services. There is one pod
 # per node, not per GPU, because NCCL uses NVLink only between GPUs that one container sees.
 # To change the number of nodes, edit completions, parallelism, NUM_PROCESSES and BATCH_SIZE.
 #
-# Algorithm and keys come from the config: with fashion_mnist.py, --config.crossover.during=True, added below, hides the
+# Algorithm and keys come from the config: with fashion_mnist, --config.crossover.during=True, added below, hides the
 # messages behind the gradient.
 apiVersion: v1
 kind: Service
@@ -48,27 +51,28 @@ spec:
         - name: train
           image: ${IMAGE}
           env:
+            - {name: SHARED, value: /shared}  # or gs://a-bucket/folder: then remove the volume `shared`
             - {name: NUM_PROCESSES, value: "8"}
             - {name: BATCH_SIZE, value: "2048"}  # over all workers; a multiple of the number of GPUs
             # Overlaps messages with compute: off by default in jaxlib 0.10; 0.12 decides by the kind of GPU.
             - {name: XLA_FLAGS, value: --xla_gpu_enable_latency_hiding_scheduler=true}
             # Process 0 writes the cache, all read it. By default it keeps only what took a second to compile.
-            - {name: JAX_COMPILATION_CACHE_DIR, value: /shared/jax-cache}
+            - {name: JAX_COMPILATION_CACHE_DIR, value: "$(SHARED)/jax-cache"}
             - {name: JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS, value: "0"}
           command: [bash, -c]
           args:
             - |
               set -euo pipefail
-              exec python experiments/train.py \
+              exec python -m crossover_jax train \
                 --coordinator=crossover-0.crossover:8476 \
                 --num_processes="$NUM_PROCESSES" \
                 --process_id="$JOB_COMPLETION_INDEX" \
-                --config=experiments/configs/fashion_mnist.py \
+                --config=fashion_mnist \
                 --config.num_workers="$NUM_PROCESSES" \
                 --config.batch_size="$BATCH_SIZE" \
                 --config.eval_batch_size="$BATCH_SIZE" \
-                --config.dataset.data_dir=/shared/data \
-                --workdir=/shared/runs/${RUN} \
+                --config.dataset.data_dir="$SHARED/data" \
+                --workdir="$SHARED/runs/${RUN}" \
                 --initialization_timeout=600
           resources:
             limits: {nvidia.com/gpu: 8}

@@ -13,30 +13,33 @@
 #
 # Islands on Slurm: an array of jobs that need not run together. Each is one island on one node, with all its GPUs.
 #
-#   python -m crossover_jax islands keys "$SHARED/keys" island-{0..7}                     once, in the repository's folder
-#   SHARED=/a/shared/folder KEYS=$SHARED/keys sbatch experiments/launch/islands.sbatch
+#   crossover-jax islands keys "$SHARED/keys" island-{0..7}                     once
+#   SHARED=/a/shared/folder KEYS=$SHARED/keys sbatch islands.sbatch
 #
 # Slurm starts each job as soon as it has a node. The first one begins the run, and later ones take its state. Several
 # partitions or clusters that mount SHARED can join one run: give all of them the same WORKDIR, and each its own range,
 # such as --array=8-15.
 #
-# Arguments after the command go to island.py.
+# Arguments after the command go to `island`.
 #
 # The island gets SIGTERM 120 s before its time is up, writes a checkpoint and ends with 75. Its job is requeued alone.
-# So is one that was killed, up to RESTARTS times; for a lost node, Slurm does it. The other islands continue. A
-# job that gets its node after the end of the run ends at once, with 0.
+# So is one that was killed, also for want of memory, up to RESTARTS times; for a lost node, Slurm does it. The other
+# islands continue. A job that gets its node after the end of the run ends at once, with 0.
 set -euo pipefail
 
 : "${SHARED:?must name a folder that all nodes mount}"
-: "${KEYS:?must name the folder that python -m crossover_jax islands keys has made}"
+: "${KEYS:?must name the folder that crossover-jax islands keys has made}"
+# PYTHON has crossover_jax. By default it is that of a .venv in this folder or in the clone REPO, else the active one.
+if [ -z "${REPO:-}" ] && [ ! -d "$SLURM_SUBMIT_DIR/.venv" ]; then PYTHON="${PYTHON:-$(command -v python3)}"; fi
 REPO="${REPO:-$SLURM_SUBMIT_DIR}"
 PYTHON="${PYTHON:-$REPO/.venv/bin/python}"
-CONFIG="${CONFIG:-$REPO/experiments/configs/fashion_mnist.py}"
+export PYTHONPATH="$REPO${PYTHONPATH:+:$PYTHONPATH}"  # a clone need not be installed
+CONFIG="${CONFIG:-fashion_mnist}"  # the name of a config, or a file
 WORKDIR="${WORKDIR:-$SHARED/runs/islands-$SLURM_ARRAY_JOB_ID}"
 ISLANDS="${ISLANDS:-$SLURM_ARRAY_TASK_COUNT}"         # over all arrays
 BATCH_SIZE="${BATCH_SIZE:-$((256 * ISLANDS))}"        # over all islands
 # This node's address for the others; 0: any free port. If /etc/hosts maps a node's own name to 127.0.1.1, as Debian's
-# does, island.py refuses it: then write the command here that prints the node's IP address.
+# does, the island refuses it: then write the command here that prints the node's IP address.
 ADDRESS="${ADDRESS:-$SLURMD_NODENAME:0}"
 RESTARTS="${RESTARTS:-20}"
 NAME="island-$SLURM_ARRAY_TASK_ID"
@@ -44,20 +47,39 @@ NAME="island-$SLURM_ARRAY_TASK_ID"
 # By default the cache keeps only what took a second to compile. With 0, a restarted island compiles nothing.
 export JAX_COMPILATION_CACHE_DIR="$SHARED/jax-cache" JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS=0
 
+island() {
+  srun --cpus-per-task="$SLURM_CPUS_PER_TASK" \
+    "$PYTHON" -m crossover_jax island \
+    --roster="$WORKDIR/roster" \
+    --name="$NAME" \
+    --workdir="$WORKDIR/$NAME" \
+    --bind="$ADDRESS" \
+    --keys="$KEYS" \
+    --config="$CONFIG" \
+    --config.num_workers="$ISLANDS" \
+    --config.batch_size="$BATCH_SIZE" \
+    --config.dataset.data_dir="$SHARED/data" "$@"
+}
+
+# If the task ran out of memory, srun returns 1, as for any error. Only its message tells them apart, so keep a copy.
+errors="$(mktemp)"
+trap 'rm -f "$errors"' EXIT
 code=0
-srun --cpus-per-task="$SLURM_CPUS_PER_TASK" \
-  "$PYTHON" "$REPO/experiments/island.py" \
-  --roster="$WORKDIR/roster" \
-  --name="$NAME" \
-  --workdir="$WORKDIR/$NAME" \
-  --bind="$ADDRESS" \
-  --keys="$KEYS" \
-  --config="$CONFIG" \
-  --config.num_workers="$ISLANDS" \
-  --config.batch_size="$BATCH_SIZE" \
-  --config.dataset.data_dir="$SHARED/data" "$@" || code=$?
-# 128 or more: killed. Any other error would recur. The job's own id would requeue the whole array.
-if [ "$code" -eq 75 ] || { [ "$code" -ge 128 ] && [ "${SLURM_RESTART_COUNT:-0}" -lt "$RESTARTS" ]; }; then
-  scontrol requeue "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"
+{ island "$@" 2>&1 >&3 | tee "$errors" >&2; } 3>&1 || code=$?
+if [ "$code" -eq 1 ] && grep -q 'srun: error: .*: Out Of Memory' "$errors"; then code=137; fi
+
+TASK="${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"  # the job's own id would requeue the whole array
+if [ "$code" -eq 75 ]; then
+  scontrol requeue "$TASK"
+elif [ "$code" -ge 128 ]; then  # killed. Any other error would recur
+  # One line for each kill, beside the job's output. Slurm's own count includes the requeues at the time limit.
+  record="$SLURM_SUBMIT_DIR/islands-$TASK.killed"
+  kills=$((${SLURM_RESTART_COUNT:-0} + 1))
+  if echo "$(date) $code" >> "$record"; then kills="$(wc -l < "$record")"; fi
+  if [ "$kills" -le "$RESTARTS" ]; then
+    scontrol requeue "$TASK"
+  else
+    echo "$NAME was killed $kills times, more than RESTARTS=$RESTARTS, and is not started again" >&2
+  fi
 fi
 exit "$code"

@@ -1,18 +1,20 @@
 # Islands on Kubernetes: an Indexed Job whose pods need not run together, with one island per node of eight GPUs.
 #
-#   python -m crossover_jax islands keys my-keys island-{0..7}
+#   crossover-jax islands keys my-keys island-{0..7}
 #   kubectl create secret generic islands $(printf -- '--from-file=%s ' my-keys/{ca.crt,island-*})    without ca.key
 #   export IMAGE=... CLAIM=... RUN=first
-#   envsubst '$IMAGE $CLAIM $RUN' < experiments/launch/islands.yaml | kubectl apply -f -
+#   envsubst '$IMAGE $CLAIM $RUN' < islands.yaml | kubectl apply -f -
 #
-#   IMAGE  a container image with this repository as its working directory and its Python environment
-#   CLAIM  a PersistentVolumeClaim that many nodes may mount (ReadWriteMany)
+#   IMAGE  built from the Dockerfile that comes with this file, with ACCELERATOR=cuda12
+#   CLAIM  a PersistentVolumeClaim that many nodes may mount (ReadWriteMany), with the prepared data in data/
 #   RUN    names the folder of this run
 #
 # A lost pod is replaced alone, and the new one takes the state of a running island. Islands find each other by files on
 # the shared volume, so a newcomer's address need not be known. Without such a volume, use a headless Service named
 # islands with publishNotReadyAddresses, `subdomain: islands` in the pod, --roster=dns:islands:7000, and --found=True on
-# one island until the run has begun. Then no file says that the run has ended: delete the Job if a pod that lost its folder starts after that.
+# one island until the run has begun. Then no file says that the run has ended: delete the Job if a pod that lost its
+# folder starts after that.
+# Kubernetes replaces a pod after a delay: 10 s, doubled for each pod of that island that has ended, up to 10 minutes.
 # To change the number of islands, edit completions, parallelism, ISLANDS, BATCH_SIZE and minAvailable.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -39,7 +41,7 @@ spec:
         onExitCodes: {containerName: island, operator: In, values: [75]}
       - action: Ignore  # its node was drained or lost
         onPodConditions: [{type: DisruptionTarget, status: "True"}]
-      - action: FailIndex  # an error of island.py would recur; the others continue
+      - action: FailIndex  # an error of the island would recur; the others continue
         onExitCodes: {containerName: island, operator: In, values: [1]}
   template:
     spec:
@@ -63,14 +65,14 @@ spec:
           args:
             - |
               set -euo pipefail
-              exec python experiments/island.py \
+              exec python -m crossover_jax island \
                 --roster=/shared/runs/${RUN}/roster \
                 --name="island-$JOB_COMPLETION_INDEX" \
                 --workdir="/shared/runs/${RUN}/island-$JOB_COMPLETION_INDEX" \
                 --bind="$ADDRESS:7000" \
                 --keys=/keys \
                 --step_log=/tmp/steps \
-                --config=experiments/configs/fashion_mnist.py \
+                --config=fashion_mnist \
                 --config.num_workers="$ISLANDS" \
                 --config.batch_size="$BATCH_SIZE" \
                 --config.dataset.data_dir=/shared/data

@@ -1,17 +1,17 @@
 # Kubernetes with JobSet, for nodes of eight GPUs: one pod, one process and one worker per node.
 #
 #   export IMAGE=... CLAIM=... RUN=first
-#   envsubst '$IMAGE $CLAIM $RUN' < experiments/launch/jobset.yaml | kubectl apply -f -
+#   envsubst '$IMAGE $CLAIM $RUN' < jobset.yaml | kubectl apply -f -
 #
-#   IMAGE  a container image with this repository as its working directory and its Python environment
-#   CLAIM  a PersistentVolumeClaim that many nodes may mount (ReadWriteMany)
+#   IMAGE  built from the Dockerfile that comes with this file, with ACCELERATOR=cuda12
+#   CLAIM  a PersistentVolumeClaim that many nodes may mount (ReadWriteMany), with the prepared data in data/
 #   RUN    names the folder of this run
 #
-# Like indexed_job.yaml without a separate Service, for clusters that queue JobSets (Kueue). Coordinator and process id
+# All pods start again after a preemption, a lost node or a save that came too late. Coordinator and process id
 # are explicit: JAX's own detection needs the package `kubernetes` and a service account that may read pods, jobs and
 # services. To change the number of nodes, edit completions, parallelism, NUM_PROCESSES and BATCH_SIZE.
 #
-# Algorithm and keys come from the config: with fashion_mnist.py, --config.crossover.during=True, added below, hides the
+# Algorithm and keys come from the config: with fashion_mnist, --config.crossover.during=True, added below, hides the
 # messages behind the gradient.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
@@ -22,9 +22,11 @@ spec:
     enableDNSHostnames: true  # pod i is <JobSet>-<replicated job>-<its index>-i.<JobSet>
     publishNotReadyAddresses: true  # process 0 is looked up before it is ready
   failurePolicy:
-    maxRestarts: 0  # an error would recur
+    # Counts all other failures. If a node is lost or a save outlasts the notice, a peer's error may be seen first.
+    maxRestarts: 5
     rules:
-      - action: RestartJobSetAndIgnoreMaxRestarts  # preempted: see podFailurePolicy
+      - name: preempted  # see podFailurePolicy
+        action: RestartJobSetAndIgnoreMaxRestarts
         onJobFailureReasons: [PodFailurePolicy]
   replicatedJobs:
     - name: host
@@ -41,6 +43,9 @@ spec:
               # failurePolicy then restarts all pods, which resume from there.
               - action: FailJob
                 onExitCodes: {containerName: train, operator: In, values: [75]}
+              # Likewise if its node was lost, or took it away before the checkpoint was whole: an older one is resumed.
+              - action: FailJob
+                onPodConditions: [{type: DisruptionTarget, status: "True"}]
           template:
             spec:
               terminationGracePeriodSeconds: 150  # for the checkpoint; the default of 30 s may cut it off
@@ -49,27 +54,28 @@ spec:
                 - name: train
                   image: ${IMAGE}
                   env:
+                    - {name: SHARED, value: /shared}  # or gs://a-bucket/folder: then remove the volume `shared`
                     - {name: NUM_PROCESSES, value: "8"}
                     - {name: BATCH_SIZE, value: "2048"}  # over all workers; a multiple of the number of GPUs
                     # Overlaps messages with compute: off by default in jaxlib 0.10; 0.12 decides by the kind of GPU.
                     - {name: XLA_FLAGS, value: --xla_gpu_enable_latency_hiding_scheduler=true}
                     # Process 0 writes the cache, all read it. By default it keeps only what took a second to compile.
-                    - {name: JAX_COMPILATION_CACHE_DIR, value: /shared/jax-cache}
+                    - {name: JAX_COMPILATION_CACHE_DIR, value: "$(SHARED)/jax-cache"}
                     - {name: JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS, value: "0"}
                   command: [bash, -c]
                   args:
                     - |
                       set -euo pipefail
-                      exec python experiments/train.py \
+                      exec python -m crossover_jax train \
                         --coordinator=crossover-host-0-0.crossover:8476 \
                         --num_processes="$NUM_PROCESSES" \
                         --process_id="$JOB_COMPLETION_INDEX" \
-                        --config=experiments/configs/fashion_mnist.py \
+                        --config=fashion_mnist \
                         --config.num_workers="$NUM_PROCESSES" \
                         --config.batch_size="$BATCH_SIZE" \
                         --config.eval_batch_size="$BATCH_SIZE" \
-                        --config.dataset.data_dir=/shared/data \
-                        --workdir=/shared/runs/${RUN} \
+                        --config.dataset.data_dir="$SHARED/data" \
+                        --workdir="$SHARED/runs/${RUN}" \
                         --initialization_timeout=600
                   resources:
                     limits: {nvidia.com/gpu: 8}

@@ -1,17 +1,18 @@
 # GKE with JobSet: two v5e slices of 256 chips on 64 hosts, joined by the data centre's network; one worker per slice.
 #
 #   export IMAGE=... CLAIM=... RUN=first
-#   envsubst '$IMAGE $CLAIM $RUN' < experiments/launch/jobset_tpu.yaml | kubectl apply -f -
+#   envsubst '$IMAGE $CLAIM $RUN' < jobset_tpu.yaml | kubectl apply -f -
 #
-#   IMAGE  a container image with this repository as its working directory and its Python environment (jax[tpu])
-#   CLAIM  a PersistentVolumeClaim that many nodes may mount (ReadWriteMany)
+#   IMAGE  built from the Dockerfile that comes with this file, with ACCELERATOR=tpu
+#   CLAIM  a PersistentVolumeClaim that many nodes may mount (ReadWriteMany), with the prepared data in data/
 #   RUN    names the folder of this run
 #
 # GKE tells each pod its place (TPU_WORKER_ID, TPU_WORKER_HOSTNAMES, and MEGASCALE_* for several slices), and JAX reads
 # it. No coordinator or service account is needed. completions = parallelism = chips per slice / chips per host.
+# The TPU runtime numbers the processes, so any pod may be the one that prints: read the run's logs/process-0.log.
 # To change the number of slices, edit replicas, WORKERS and BATCH_SIZE.
 #
-# Algorithm and keys come from the config: with fashion_mnist.py, --config.crossover.during=True, added below, hides the
+# Algorithm and keys come from the config: with fashion_mnist, --config.crossover.during=True, added below, hides the
 # messages behind the gradient.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
@@ -21,9 +22,12 @@ metadata:
     alpha.jobset.sigs.k8s.io/exclusive-topology: cloud.google.com/gke-nodepool  # one slice, one node pool
 spec:
   failurePolicy:
-    maxRestarts: 0  # an error would recur
+    # Counts all other failures. If a node is lost or a save outlasts the notice, a peer's error may be seen first.
+    maxRestarts: 5
+    restartStrategy: BlockingRecreate  # no new slice may meet an old one
     rules:
-      - action: RestartJobSetAndIgnoreMaxRestarts  # preempted: see podFailurePolicy
+      - name: preempted  # see podFailurePolicy
+        action: RestartJobSetAndIgnoreMaxRestarts
         onJobFailureReasons: [PodFailurePolicy]
   replicatedJobs:
     - name: slice
@@ -40,6 +44,9 @@ spec:
               # failurePolicy then restarts all pods, which resume from there.
               - action: FailJob
                 onExitCodes: {containerName: train, operator: In, values: [75]}
+              # Likewise if its node was lost, or took it away before the checkpoint was whole: an older one is resumed.
+              - action: FailJob
+                onPodConditions: [{type: DisruptionTarget, status: "True"}]
           template:
             spec:
               terminationGracePeriodSeconds: 150  # for the checkpoint; the default of 30 s may cut it off
@@ -53,24 +60,24 @@ spec:
                 - name: train
                   image: ${IMAGE}
                   env:
+                    - {name: SHARED, value: /shared}  # or gs://a-bucket/folder: then remove the volume `shared`
                     - {name: WORKERS, value: "2"}  # one worker per slice; it can also be a host or a part of one
                     - {name: BATCH_SIZE, value: "16384"}  # over all workers; a multiple of the number of chips
-                    # No LIBTPU_INIT_ARGS: libtpu 0.0.52 overlaps sends with compute by default (docs/scaling.md).
                     # Process 0 writes the cache, all read it. By default it keeps only what took a second to compile.
-                    - {name: JAX_COMPILATION_CACHE_DIR, value: /shared/jax-cache}
+                    - {name: JAX_COMPILATION_CACHE_DIR, value: "$(SHARED)/jax-cache"}
                     - {name: JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS, value: "0"}
                   command: [bash, -c]
                   args:
                     - |
                       set -euo pipefail
-                      exec python experiments/train.py \
+                      exec python -m crossover_jax train \
                         --distributed=yes \
-                        --config=experiments/configs/fashion_mnist.py \
+                        --config=fashion_mnist \
                         --config.num_workers="$WORKERS" \
                         --config.batch_size="$BATCH_SIZE" \
                         --config.eval_batch_size="$BATCH_SIZE" \
-                        --config.dataset.data_dir=/shared/data \
-                        --workdir=/shared/runs/${RUN} \
+                        --config.dataset.data_dir="$SHARED/data" \
+                        --workdir="$SHARED/runs/${RUN}" \
                         --initialization_timeout=600
                   resources:
                     limits: {google.com/tpu: 4}

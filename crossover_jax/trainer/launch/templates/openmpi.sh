@@ -1,27 +1,30 @@
 #!/bin/bash
 # Open MPI 4 or 5, for hosts with several GPUs: one process per GPU, one worker per host.
 #
-#   SHARED=/a/shared/folder HOSTFILE=hosts GPUS=8 experiments/launch/openmpi.sh     in the repository's folder
+#   SHARED=/a/shared/folder HOSTFILE=hosts GPUS=8 ./openmpi.sh
 #
 # HOSTFILE: one host per line. Coordinator and ranks are passed explicitly. JAX by itself reads only Open MPI 4's
 # variables, and since 0.12 those of Open MPI 5 if mpi4py is installed (jax-ml/jax #14576, #40512). It also assumes that
 # process 0 runs on the host of mpirun. NCCL carries all data, MPI none.
 #
-# Arguments after the command go to train.py. Algorithm and keys come from the config: with fashion_mnist.py,
+# Arguments after the command go to `train`. Algorithm and keys come from the config: with fashion_mnist,
 # --config.crossover.during=True hides the messages behind the gradient.
 #
 # Exit code 75: a process got SIGTERM, so all wrote a checkpoint and ended. To resume with the same WORKDIR:
-#   until WORKDIR=... experiments/launch/openmpi.sh; do [ $? -eq 75 ] || break; done
+#   until WORKDIR=... ./openmpi.sh; do [ $? -eq 75 ] || break; done
 # Send SIGTERM to a process, not to mpirun, which would kill all processes a second later.
 set -euo pipefail
 
-: "${SHARED:?must name a folder that all hosts mount}"
+: "${SHARED:?must name a bucket, or a folder that all hosts mount}"
 : "${HOSTFILE:?must name a file with one host a line}"
 GPUS="${GPUS:-8}"                                           # per host
 PORT="${PORT:-8476}"                                        # any free port of the first host
+# PYTHON has crossover_jax. By default it is that of a .venv in this folder or in the clone REPO, else the active one.
+if [ -z "${REPO:-}" ] && [ ! -d "$PWD/.venv" ]; then PYTHON="${PYTHON:-$(command -v python3)}"; fi
 REPO="${REPO:-$PWD}"
 PYTHON="${PYTHON:-$REPO/.venv/bin/python}"
-CONFIG="${CONFIG:-$REPO/experiments/configs/fashion_mnist.py}"
+export PYTHONPATH="$REPO${PYTHONPATH:+:$PYTHONPATH}"  # a clone need not be installed
+CONFIG="${CONFIG:-fashion_mnist}"  # the name of a config, or a file
 WORKDIR="${WORKDIR:-$SHARED/runs/crossover-$(date +%Y%m%d-%H%M%S)}"
 
 mapfile -t hosts < <(awk '!/^#/ && NF {print $1}' "$HOSTFILE")
@@ -36,12 +39,12 @@ export JAX_COMPILATION_CACHE_DIR="$SHARED/jax-cache" JAX_PERSISTENT_CACHE_MIN_CO
 # Rank i of a host drives its i-th GPU. Without JAX_LOCAL_DEVICE_IDS, each process would take all GPUs.
 # shellcheck disable=SC2016  # expanded by each process
 mpirun --hostfile "$HOSTFILE" -np "$((${#hosts[@]} * GPUS))" --map-by "ppr:$GPUS:node" --bind-to none \
-  -x XLA_FLAGS -x JAX_COMPILATION_CACHE_DIR -x JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS \
+  -x PYTHONPATH -x XLA_FLAGS -x JAX_COMPILATION_CACHE_DIR -x JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS \
   bash -c '
     set -euo pipefail
     export JAX_LOCAL_DEVICE_IDS="$OMPI_COMM_WORLD_LOCAL_RANK"
     exec "$@" --num_processes="$OMPI_COMM_WORLD_SIZE" --process_id="$OMPI_COMM_WORLD_RANK"
-  ' bash "$PYTHON" "$REPO/experiments/train.py" \
+  ' bash "$PYTHON" -m crossover_jax train \
   --coordinator="${hosts[0]}:$PORT" \
   --config="$CONFIG" \
   --config.num_workers="$WORKERS" \

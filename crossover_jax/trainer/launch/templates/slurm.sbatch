@@ -12,16 +12,16 @@
 #
 # Slurm, for nodes with several GPUs: one process per GPU, one worker per node.
 #
-#   SHARED=/a/shared/folder sbatch experiments/launch/slurm.sbatch      in the repository's folder
+#   SHARED=/a/shared/folder sbatch slurm.sbatch
 #
 # There is one process per GPU, because JAX detects Slurm and then gives task i of a node only its i-th GPU. With one
 # task per node, seven of eight GPUs would idle, unless JAX_LOCAL_DEVICE_IDS=0,1,2,3,4,5,6,7 is set.
 # All tasks must see all GPUs of their node: --gpus-per-node, never --gpus-per-task (jax-ml/jax #28194).
 #
 # Nodes without internet cannot fetch the data. First run this where there is internet:
-#   python -m experiments.data.prepare fashion_mnist --data_dir "$SHARED/data"
+#   crossover-jax prepare fashion_mnist --data_dir "$SHARED/data"
 #
-# Arguments after the command go to train.py. Algorithm and keys come from the config: with fashion_mnist.py,
+# Arguments after the command go to `train`. Algorithm and keys come from the config: with fashion_mnist,
 # --config.crossover.during=True hides the messages behind the gradient.
 #
 # 120 s before the time is up, srun's tasks get SIGTERM, but not this shell ("B:" would signal only the shell). They
@@ -29,10 +29,13 @@
 # output is appended, because a requeue would otherwise empty the log.
 set -euo pipefail
 
-: "${SHARED:?must name a folder that all nodes mount}"
+: "${SHARED:?must name a bucket, or a folder that all nodes mount}"
+# PYTHON has crossover_jax. By default it is that of a .venv in this folder or in the clone REPO, else the active one.
+if [ -z "${REPO:-}" ] && [ ! -d "$SLURM_SUBMIT_DIR/.venv" ]; then PYTHON="${PYTHON:-$(command -v python3)}"; fi
 REPO="${REPO:-$SLURM_SUBMIT_DIR}"
 PYTHON="${PYTHON:-$REPO/.venv/bin/python}"
-CONFIG="${CONFIG:-$REPO/experiments/configs/fashion_mnist.py}"
+export PYTHONPATH="$REPO${PYTHONPATH:+:$PYTHONPATH}"  # a clone need not be installed
+CONFIG="${CONFIG:-fashion_mnist}"  # the name of a config, or a file
 WORKDIR="${WORKDIR:-$SHARED/runs/crossover-$SLURM_JOB_ID}"
 WORKERS="${WORKERS:-$SLURM_JOB_NUM_NODES}"  # gossip between nodes, gradients over NVLink
 # Over all workers; a multiple of the number of GPUs.
@@ -48,7 +51,7 @@ export JAX_COMPILATION_CACHE_DIR="$SHARED/jax-cache" JAX_PERSISTENT_CACHE_MIN_CO
 # first task to end with 75 would get the others killed, and 137 would hide the 75. --wait gives them time.
 code=0
 srun --distribution=block --gpu-bind=none --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=0 --wait=120 \
-  "$PYTHON" "$REPO/experiments/train.py" \
+  "$PYTHON" -m crossover_jax train \
   --config="$CONFIG" \
   --config.num_workers="$WORKERS" \
   --config.batch_size="$BATCH_SIZE" \

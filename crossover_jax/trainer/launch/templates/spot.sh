@@ -1,25 +1,26 @@
 #!/bin/bash
 # Runs a spot machine as one island. Restarts it after a kill and at the next boot, until the run ends.
 #
-#   ROSTER=/a/shared/roster KEYS=/etc/island NAME=spot-1 ADDRESS=10.0.3.7:7000 experiments/launch/spot.sh
+#   ROSTER=/a/shared/roster KEYS=/etc/island NAME=spot-1 ADDRESS=10.0.3.7:7000 ./spot.sh
 #
-# Run this in the repository's folder on each machine, with its own NAME and ADDRESS. ROSTER is a folder that all
-# machines mount, or the same list on all, spot-1=10.0.3.7:7000,spot-2=...; with a list, one island needs --found=True
-# until the run has begun. A machine that lost its WORKDIR does not see that the run has ended: stop it yourself. KEYS needs ca.crt, NAME.crt and NAME.key; `python -m crossover_jax islands keys` makes them
-# for any names in advance. WORKDIR is on the machine's own disk: an island that restarts without it takes a peer's
-# state.
+# Run this on each machine, with its own NAME and ADDRESS. ROSTER is a folder that all machines mount, or the same list
+# on all, spot-1=10.0.3.7:7000,spot-2=...; with a list, one island needs --found=True until the run has begun, and a
+# machine that lost its WORKDIR does not see that the run has ended: stop it yourself. KEYS needs ca.crt, NAME.crt and
+# NAME.key; `crossover-jax islands keys` makes them for any names in advance. WORKDIR is on the machine's own disk: an
+# island that restarts without it takes a peer's state.
 #
-# Arguments after the command go to island.py, such as --advertise=HOST:PORT if others use another address.
+# Arguments after the command go to `island`, such as --advertise=HOST:PORT if others use another address.
 #
 # SIGTERM announces the end: the island writes a checkpoint, and this script ends with 75 without a restart. Clouds give
-# 30 to 120 s of notice, and systemd then sends services a SIGTERM. To start at every boot, use a unit:
+# 30 to 120 s of notice, and systemd then sends services a SIGTERM. To start at every boot, use a unit, with
+# the variables above and PYTHON in its environment file:
 #
 #   [Unit]
 #   After=network-online.target remote-fs.target
 #   [Service]
 #   WorkingDirectory=/opt/crossover
 #   EnvironmentFile=/etc/island/environment
-#   ExecStart=/opt/crossover/experiments/launch/spot.sh
+#   ExecStart=/opt/crossover/spot.sh
 #   KillMode=mixed
 #   TimeoutStopSec=25
 #   [Install]
@@ -30,9 +31,12 @@ set -euo pipefail
 : "${KEYS:?must name the folder of this island\'s keys}"
 : "${NAME:?must name this island}"
 : "${ADDRESS:?must be the host:port of this machine at which the others reach it}"
+# PYTHON has crossover_jax. By default it is that of a .venv in this folder or in the clone REPO, else the active one.
+if [ -z "${REPO:-}" ] && [ ! -d "$PWD/.venv" ]; then PYTHON="${PYTHON:-$(command -v python3)}"; fi
 REPO="${REPO:-$PWD}"
 PYTHON="${PYTHON:-$REPO/.venv/bin/python}"
-CONFIG="${CONFIG:-$REPO/experiments/configs/fashion_mnist.py}"
+export PYTHONPATH="$REPO${PYTHONPATH:+:$PYTHONPATH}"  # a clone need not be installed
+CONFIG="${CONFIG:-fashion_mnist}"  # the name of a config, or a file
 WORKDIR="${WORKDIR:-$REPO/runs/$NAME}"
 ISLANDS="${ISLANDS:-8}"                           # the expected number
 BATCH_SIZE="${BATCH_SIZE:-$((256 * ISLANDS))}"    # over all islands
@@ -45,7 +49,7 @@ export JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS=0
 told="" island=""
 trap 'told=yes; [ -z "$island" ] || kill -TERM "$island" 2> /dev/null || true' TERM INT
 while [ -z "$told" ]; do
-  "$PYTHON" "$REPO/experiments/island.py" \
+  "$PYTHON" -m crossover_jax island \
     --roster="$ROSTER" \
     --name="$NAME" \
     --workdir="$WORKDIR" \

@@ -1,0 +1,201 @@
+"""What the tests of the launch files share: stand-ins that record their calls, and readers of the files."""
+
+import json
+import pathlib
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import time
+
+import yaml
+
+from crossover_jax.trainer.launch.files import TEMPLATES
+
+ROOT = pathlib.Path(__file__).parents[2]
+CACHE = {"JAX_COMPILATION_CACHE_DIR", "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"}
+SUBMITTED = {"SHARED": "/shared", "WORKDIR": "/shared/runs/a run"}
+TINY = ["--config.model.name=mlp", "--config.model.options={'hidden': (8,)}", "--config.dataset.eval_split=test[:64]"]
+
+
+def write_script(path, text):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    path.chmod(0o755)
+    return path
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return server.getsockname()[1]
+
+
+def wait_for(condition, describe=lambda: ""):
+    """The limit only guards against hanging."""
+    deadline = time.monotonic() + 600
+    while not condition():
+        assert time.monotonic() < deadline, describe()
+        time.sleep(0.2)
+
+
+# Stand-ins: each records how it was called
+
+
+def make_stub(folder):
+    """A folder of commands that record their arguments and environment."""
+    (folder / "called").mkdir()
+    script = write_script(
+        folder / "python",
+        f"#!/bin/sh\nout=$(/usr/bin/mktemp {folder}/called/XXXXXX)\n"
+        '{ /usr/bin/env -0; printf \'\\001\'; printf \'%s\\0\' "$0" "$@"; } > "$out"\n'
+        'case "$0" in */srun) echo "${SRUN_SAYS:-}" >&2; exit "${SRUN_ENDS:-0}";; esac\n',
+    )
+    for name in ("python3", "srun", "scontrol", "mpirun", "ssh"):
+        (folder / name).symlink_to(script)
+    return folder
+
+
+def calls(stub, command, env, code=0, cwd=None):
+    """Run `command` with no environment but `env`; it must end with `code`. Returns `[(name, args, env), ...]`."""
+    env = {"PYTHON": str(stub / "python"), **env, "PATH": f"{stub}:/usr/bin:/bin"}
+    done = subprocess.run(command, env=env, cwd=cwd or stub, capture_output=True, text=True, timeout=300)
+    assert done.returncode == code, done.stderr
+    return recorded(stub)
+
+
+def recorded(stub):
+    """The calls since the last look."""
+    found = []
+    for path in sorted((stub / "called").iterdir()):
+        before, after = path.read_bytes().decode().split("\1")
+        name, *args = after.removesuffix("\0").split("\0")
+        found.append((pathlib.Path(name).name, args, dict(x.split("=", 1) for x in before.split("\0") if x)))
+        path.unlink()
+    return found
+
+
+def trained(command, subcommand="train"):
+    """The arguments for `train`, or for `island`, in a Python command."""
+    assert pathlib.Path(command[0]).name == "python"
+    assert command[1:4] == ["-m", "crossover_jax", subcommand]
+    return command[4:]
+
+
+def values(args):
+    return dict(arg.removeprefix("--").split("=", 1) for arg in args)
+
+
+# Slurm
+
+
+def asked_of_slurm(file="slurm.sbatch"):
+    """The options in a file. sbatch reads them only up to the first command."""
+    before, _ = (TEMPLATES / file).read_text().split("\nset ", 1)
+    return dict(re.findall(r"^#SBATCH --([\w-]+)=?(\S*)$", before, re.MULTILINE))
+
+
+def slurm_calls(stub, *more, code=0):
+    """What slurm.sbatch calls if its tasks end with `code`."""
+    asked = asked_of_slurm()
+    env = {"SLURM_JOB_ID": "4242", "SLURM_JOB_NUM_NODES": asked["nodes"], "SRUN_ENDS": str(code)}
+    env |= {"SLURM_NTASKS_PER_NODE": asked["ntasks-per-node"], "SLURM_CPUS_PER_TASK": asked["cpus-per-task"]}
+    env |= {"SLURM_SUBMIT_DIR": str(stub)}
+    return calls(stub, ["bash", TEMPLATES / "slurm.sbatch", *more], SUBMITTED | env, code)
+
+
+def slurm_island(stub, number=3, *more, code=0, **variables):
+    """What islands.sbatch calls for one job of its array."""
+    env = {"SLURM_JOB_ID": "4245", "SLURM_ARRAY_JOB_ID": "4242", "SLURM_ARRAY_TASK_ID": str(number)}
+    env |= {"SLURM_ARRAY_TASK_COUNT": "8", "SLURMD_NODENAME": "node007", "SLURM_SUBMIT_DIR": str(stub)}
+    env |= {"SLURM_CPUS_PER_TASK": "64", "SRUN_ENDS": str(code), "KEYS": "/shared/keys"}
+    return calls(stub, ["bash", TEMPLATES / "islands.sbatch", *more], SUBMITTED | env | variables, code)
+
+
+# Kubernetes
+
+
+def documents(name):
+    text = (TEMPLATES / name).read_text()
+    text = text.replace("${IMAGE}", "an/image").replace("${CLAIM}", "a-claim").replace("${RUN}", "a-run")
+    return list(yaml.safe_load_all(text))
+
+
+def variables_of(container):
+    """Its environment. Kubernetes replaces $(NAME) by the value of an earlier entry."""
+    env = {}
+    for entry in container["env"]:
+        if "value" in entry:
+            env[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], entry["value"])
+    return env
+
+
+def island_job():
+    return documents("islands.yaml")[-1]["spec"]
+
+
+def kubernetes_island(stub, number=3):
+    [container] = island_job()["template"]["spec"]["containers"]
+    env = variables_of(container)
+    assert {"name": "ADDRESS", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}} in container["env"]
+    env |= {"ADDRESS": "10.0.3.7", "JOB_COMPLETION_INDEX": str(number)}
+    return calls(stub, [*container["command"], *container["args"]], env)
+
+
+# TPU pods
+
+
+class Pod:
+    """tpu_pod.sh with a stand-in for gcloud, whose hosts are empty home folders with the environments in `hosts`."""
+
+    def __init__(self, folder, hosts, **variables):
+        self.folder = folder
+        folder.mkdir(exist_ok=True)
+        (folder / "hosts.json").write_text(json.dumps([{"PATH": "/usr/bin:/bin"} | env for env in hosts]))
+        stand_in = pathlib.Path(__file__).with_name("stand_in_gcloud.py")
+        write_script(folder / "bin/gcloud", f'#!/bin/sh\nexec "{sys.executable}" -IS "{stand_in}" "{folder}" "$@"\n')
+        write_script(folder / "bin/python3", f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
+        self.env = {"PROJECT": "p", "ZONE": "z", "NAME": "n", "PAUSE": "0.1", "SHARED": "/shared", **variables}
+        self.env["PATH"] = f"{folder}/bin:/usr/bin:/bin"
+
+    def __call__(self, *arguments, code=0, script=TEMPLATES / "tpu_pod.sh", **variables):
+        command = ["bash", script, *arguments]
+        env = self.env | variables
+        done = subprocess.run(command, env=env, cwd=self.folder, capture_output=True, text=True, timeout=1800)
+        assert done.returncode == code, done.stdout + done.stderr
+        return done
+
+    def home(self, worker):
+        return self.folder / f"home-{worker}"
+
+    def asked(self):
+        """The arguments of each call of gcloud."""
+        return [json.loads(line) for line in (self.folder / "calls.jsonl").read_text().splitlines()]
+
+
+# Installing
+
+INSTALLER_SETTINGS = ("PIP_", "UV_", "SSL_", "REQUESTS_CA_BUNDLE", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
+
+
+def installer_settings(environment):
+    """What pip and uv need of an environment to reach their index."""
+    return {name: value for name, value in environment.items() if name.upper().startswith(INSTALLER_SETTINGS)}
+
+
+def copy_of_the_clone(folder):
+    """What a wheel is built from. setuptools would add leftovers of earlier builds in the clone itself."""
+    shutil.copytree(ROOT / "crossover_jax", folder / "crossover_jax", ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, folder)
+    return folder
+
+
+def python_of(version):
+    """The interpreter of this version, if the machine has one, else the one that runs the tests."""
+    command = shutil.which(f"python{version}")
+    if command is not None:
+        done = subprocess.run([command, "-c", "import sys; print(sys.executable)"], capture_output=True, text=True)
+        if done.returncode == 0:  # pyenv has commands for versions that are not active
+            return pathlib.Path(done.stdout.strip())
+    return pathlib.Path(sys.executable)

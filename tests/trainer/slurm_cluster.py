@@ -1,0 +1,133 @@
+"""A real Slurm of two nodes for one test: munge, a controller and two slurmd, in namespaces of their own.
+
+They have one loopback device as their network, and their own host name and /etc/hosts. All processes end with them.
+"""
+
+import contextlib
+import os
+import pathlib
+import re
+import shutil
+import subprocess
+import sys
+
+import psutil
+
+from tests.needs import unavailable
+from tests.trainer.launchers import ROOT, wait_for
+
+PACKAGES = "apt-get install --no-install-recommends slurmctld slurmd slurm-client munge iproute2"
+PROGRAMS = ("slurmctld", "slurmd", "sbatch", "munged", "mungekey", "ip", "unshare", "nsenter")
+NAMESPACES = ("--net", "--uts", "--mount", "--pid")
+PATH = f"{pathlib.Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
+
+# Addresses that are reserved for examples. Islands refuse to name 127.0.0.1 to others.
+HOSTS = "127.0.0.1 localhost\n192.0.2.1 node-a\n192.0.2.2 node-b\n"
+
+# A job of the partition `urgent` preempts the others. They get SIGTERM, and GraceTime seconds to end.
+CONFIGURATION = """
+ClusterName=test
+SlurmctldHost=node-a
+SlurmUser=root
+AuthInfo=socket={folder}/munge.socket,cred_expire=10
+StateSaveLocation={folder}/state
+SlurmctldPidFile={folder}/controller.pid
+SlurmdSpoolDir={folder}/spool-%n
+SlurmdPidFile={folder}/%n.pid
+ProctrackType=proctrack/linuxproc
+SelectType=select/cons_tres
+SelectTypeParameters=CR_CPU
+SlurmdParameters=config_overrides
+SchedulerParameters=sched_interval=1,batch_sched_delay=0
+MessageTimeout=60
+MinJobAge=3600
+PreemptType=preempt/partition_prio
+PreemptMode=REQUEUE
+NodeName=node-a Port=7001 CPUs=1
+NodeName=node-b Port=7002 CPUs=1
+PartitionName=usual Nodes=ALL Default=YES PriorityTier=1 GraceTime=600
+PartitionName=urgent Nodes=ALL PriorityTier=2
+"""
+
+DAEMONS = """
+set -e
+ip link set lo up
+ip address add 192.0.2.1/32 dev lo
+ip address add 192.0.2.2/32 dev lo
+hostname node-a
+mount --bind hosts /etc/hosts
+mungekey --create --keyfile=munge.key
+# --force: the socket lies in a folder that only root can enter.
+munged --foreground --force --socket="$PWD/munge.socket" --key-file="$PWD/munge.key" \
+  --pid-file="$PWD/munge.pid" --seed-file="$PWD/munge.seed" &
+until [ -S munge.socket ]; do sleep 0.1; done
+slurmctld -D &
+slurmd -D -N node-a &
+slurmd -D -N node-b &
+touch started
+wait
+"""
+
+
+class Cluster:
+    """Slurm's commands, run in the folder `shared` with this interpreter as the active one."""
+
+    def __init__(self, shared, first_process, env):
+        self.shared = shared
+        self.enter = ["nsenter", f"--target={first_process}", *NAMESPACES, "env", "-C", shared]
+        self.env = env
+
+    def run(self, *command, **variables):
+        done = subprocess.run([*self.enter, *command], env=self.env | variables, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr + self.logs()
+        return done.stdout.strip()
+
+    def submit(self, *arguments, **variables):
+        return self.run("sbatch", "--parsable", *arguments, SHARED=str(self.shared), **variables)
+
+    def show(self, job):
+        return dict(re.findall(r"(\S+?)=(\S*)", self.run("scontrol", "--oneliner", "show", "job", job)))
+
+    def wait_for(self, condition, *jobs):
+        """Fails as soon as one of the jobs has."""
+
+        def holds():
+            for job in jobs:
+                assert self.show(job)["JobState"] not in ("FAILED", "CANCELLED", "NODE_FAIL"), self.logs()
+            return condition()
+
+        wait_for(holds, self.logs)
+
+    def logs(self):
+        paths = [self.shared / "slurm/daemons.log", *self.shared.glob("*.out")]
+        return "\n".join(f"{path.name}:\n{path.read_text()[-3000:]}" for path in paths)
+
+
+@contextlib.contextmanager
+def started(shared):
+    missing = [name for name in PROGRAMS if shutil.which(name, path=PATH) is None]
+    if missing:
+        unavailable(f"a real Slurm needs {', '.join(missing)}: {PACKAGES}")
+    unshare = ["unshare", *NAMESPACES, "--mount-proc", "--fork", "--kill-child"]
+    if os.geteuid() != 0 or subprocess.run([*unshare, "true"], capture_output=True).returncode != 0:
+        unavailable("a real Slurm needs root, and the right to make namespaces")
+
+    folder = shared / "slurm"
+    (folder / "state").mkdir(parents=True)
+    (folder / "hosts").write_text(HOSTS)
+    (folder / "slurm.conf").write_text(CONFIGURATION.format(folder=folder))
+    env = {"PATH": PATH, "HOME": str(shared), "SLURM_CONF": str(folder / "slurm.conf"), "PYTHONPATH": str(ROOT)}
+    env |= {"JAX_PLATFORMS": "cpu", "GRPC_DNS_RESOLVER": "native"}
+    with open(folder / "daemons.log", "w") as log:
+        daemons = subprocess.Popen([*unshare, "bash", "-c", DAEMONS], cwd=folder, env=env, stdout=log, stderr=log)
+    try:
+        wait_for(lambda: (folder / "started").exists() or daemons.poll() is not None)
+        assert daemons.poll() is None, (folder / "daemons.log").read_text()
+        [first_process] = psutil.Process(daemons.pid).children()
+        cluster = Cluster(shared, first_process.pid, env)
+        idle = ("sinfo", "--noheader", "--partition=usual", "--states=idle", "--format=%D")
+        cluster.wait_for(lambda: cluster.run(*idle) == "2")
+        yield cluster
+    finally:
+        daemons.kill()
+        daemons.wait()

@@ -1,0 +1,168 @@
+"""tpu_pod.sh against a stand-in for gcloud, which executes its commands in an empty home folder for each host."""
+
+import contextlib
+import os
+import signal
+
+import pytest
+
+from tests.trainer.launchers import (
+    ROOT,
+    Pod,
+    wait_for,
+    write_script,
+)
+
+pytestmark = pytest.mark.tools
+
+# Stands in for `python -m crossover_jax train`. $TODO tells each host what to do.
+TRAINER = """#!/bin/bash
+printf '%s\\n' "$PWD" "$@" > ~/started
+for argument; do [[ "$argument" != --workdir=* ]] || workdir="${argument#*=}"; done
+if [ "$TODO" = fail ]; then echo "error: no data on this host"; exit 1; fi
+trap 'sleep 0.5; touch ~/saved; exit 75' TERM
+if [ "$TODO" = train ]; then
+  mkdir -p "$workdir/logs"
+  echo "I am process $PROCESS" > "$workdir/logs/process-$PROCESS.log"
+  until [ "$(ls "$workdir/logs" | wc -l)" = 2 ]; do sleep 0.05; done
+  [ "$PROCESS" != 0 ] || echo "2 processes, 8 devices, set up in 1 s; training 5 steps"
+fi
+for _ in $(seq 6000); do sleep 0.1; done
+"""
+
+
+@pytest.fixture
+def make_pod(tmp_path):
+    """Creates a pod. Processes that a test leaves on its hosts are ended."""
+    folder = tmp_path / "pod"
+
+    def make(hosts, **variables):
+        pod = Pod(folder, hosts, **variables)
+        pod("create")
+        return pod
+
+    yield make
+    for path in folder.glob("home-*/crossover/pid"):
+        if not path.with_name("code").exists():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(int(path.read_text()), signal.SIGKILL)
+
+
+@pytest.fixture
+def pod_that(make_pod, tmp_path):
+    """A pod of two hosts with the trainer's stand-in. Process 0 is on worker 1."""
+    python = write_script(tmp_path / ".venv/bin/python", TRAINER)
+
+    def make(first, second):
+        hosts = [{"TODO": first, "PROCESS": "1"}, {"TODO": second, "PROCESS": "0"}]
+        return make_pod(hosts, PYTHON=str(python), SHARED=str(tmp_path / "a shared folder"))
+
+    return make
+
+
+@pytest.mark.parametrize("slices", [1, 2])
+@pytest.mark.parametrize("more", [[], ["--spot"], ["--reserved", "--network=a b"]])
+def test_create_asks_for_a_node_for_each_slice_and_passes_on_what_follows(slices, more, tmp_path):
+    pod = Pod(tmp_path, [{}], SLICES=str(slices))
+    pod("create", *more)
+    [args] = pod.asked()
+    assert ("--node-id=n" in args) == (slices == 1)
+    assert ("--node-count=2" in args) == (slices == 2)
+    assert args[len(args) - len(more) :] == more
+
+
+def test_setup_waits_for_the_slices_and_installs_the_wheel_with_jax_for_tpus(make_pod):
+    pod = make_pod([{}, {}])
+    for worker in (0, 1):
+        write_script(pod.home(worker) / "crossover/uv/bin/uv", '#!/bin/sh\nprintf "%s\\n" "$@" >> ~/asked\n')
+    (pod.folder / "crossover_jax-0.3.0-py3-none-any.whl").write_text("a wheel")
+    pod("setup", "crossover_jax-0.3.0-py3-none-any.whl", "wandb")
+    assert [args[3] for args in pod.asked()][:5] == ["create", "describe", "describe", "describe", "ssh"]
+    for worker in (0, 1):
+        wheel = pod.home(worker) / "crossover_jax-0.3.0-py3-none-any.whl"
+        assert wheel.read_text() == "a wheel"
+        asked = (pod.home(worker) / "asked").read_text().splitlines()
+        assert asked[-3:] == [f"crossover_jax[trainer,gcs] @ file://{wheel}", "jax[tpu]", "wandb"]
+
+
+def test_setup_fails_if_one_host_cannot_install(make_pod):
+    pod = make_pod([{}, {}])
+    for worker in (0, 1):
+        write_script(pod.home(worker) / "crossover/uv/bin/uv", f'#!/bin/sh\n[ "$1" != venv ] || exit {worker}\n')
+    (pod.folder / "a.whl").touch()
+    assert "installed" not in pod("setup", "a.whl", code=1).stdout
+
+
+@pytest.mark.parametrize(
+    ("package", "message"),
+    [([], "must be followed by"), (["no.whl"], "no wheel no.whl"), (["crossover_jax"], "got crossover_jax")],
+)
+def test_setup_refuses_what_is_no_package_before_it_waits(package, message, make_pod):
+    pod = make_pod([{}])
+    assert message in pod("setup", *package, code=1).stderr
+    assert len(pod.asked()) == 1
+
+
+def test_setup_does_not_wait_for_slices_that_were_taken_away(make_pod):
+    pod = make_pod([{}])
+    (pod.folder / "states").write_text("PROVISIONING SUSPENDED")
+    (pod.folder / "a.whl").touch()
+    assert "n is SUSPENDED" in pod("setup", "a.whl", code=1).stderr
+
+
+def test_a_run_is_started_shown_stopped_and_deleted(pod_that):
+    pod = pod_that("train", "train")
+    more = ["--config.crossover.during=True", "--config.seed=1 2"]
+    assert "started" in pod("run", *more).stdout
+    for worker in (0, 1):
+        assert (pod.home(worker) / "started").read_text().splitlines()[-2:] == more
+    assert pod("log").stdout == "I am process 0\n"
+    assert pod("log", "1").stdout == "I am process 1\n"
+
+    assert "a run is under way" in pod("run", code=1).stderr
+    assert pod("status").stdout.count("1 running") == 2
+
+    assert pod("stop").stdout.split() == ["2", "ended", "with", "75"]
+    assert all((pod.home(worker) / "saved").exists() for worker in (0, 1))
+    pod("delete", "--quiet")
+    assert "NOT_FOUND" in pod("status", code=1).stderr
+
+
+def test_a_run_that_fails_on_one_host_is_not_called_started_and_frees_the_others(pod_that):
+    pod = pod_that("fail", "wait")
+    done = pod("run", code=1)
+    assert "started" not in done.stdout
+    assert "error: no data on this host" in done.stderr
+    wait_for(lambda: "running" not in pod("status").stdout)
+    assert "error: no data on this host" in pod("log").stdout  # it has written no log
+
+
+def test_a_run_without_setup_is_not_called_started(make_pod):
+    done = make_pod([{}, {}])("run", code=1)
+    assert "started" not in done.stdout
+    assert "crossover/venv/bin/python" in done.stderr
+
+
+def test_a_run_that_takes_long_to_set_up_is_neither_called_started_nor_ended(pod_that):
+    pod = pod_that("wait", "wait")
+    assert "started" not in pod("run", code=1, PATIENCE="0").stdout
+    assert pod("status").stdout.split() == ["2", "running"]
+
+
+def test_a_config_file_of_this_machine_is_copied_to_the_hosts(pod_that):
+    pod = pod_that("train", "train")
+    (pod.folder / "mine.py").write_text("my config")
+    pod("run", CONFIG="mine.py")
+    for worker in (0, 1):
+        words = (pod.home(worker) / "started").read_text().splitlines()
+        [config] = [word.removeprefix("--config=") for word in words if word.startswith("--config=")]
+        assert (pod.home(worker) / config).read_text() == "my config"
+
+
+def test_a_clone_that_all_hosts_mount_is_used_as_in_earlier_versions(pod_that, tmp_path):
+    pod = pod_that("train", "train")
+    variables = {"REPO": str(tmp_path), "PYTHON": "", "CONFIG": "experiments/configs/imagenet.py"}
+    pod("run", script=ROOT / "experiments/launch/tpu_pod.sh", **variables)
+    folder, *words = (pod.home(1) / "started").read_text().splitlines()
+    assert folder == str(tmp_path)
+    assert "--config=experiments/configs/imagenet.py" in words
