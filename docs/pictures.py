@@ -12,6 +12,7 @@ from benchmarks.network.race_results import FORMS, SHOWN, Results, shown_rate
 from crossover_jax.topology import Pool, latin, shuffle
 from crossover_jax.topology.tables import Table
 from crossover_jax.trainer.files import csv_rows
+from crossover_jax.trainer.reporting import svg
 from crossover_jax.trainer.reporting.intervals import paired
 from experiments.frontier import final_bits
 
@@ -23,13 +24,13 @@ STYLE = 'font-family="sans-serif" font-size="13"'
 POOL_OF, ROUNDS, STEPS = 8, 7, 6  # of pool and table
 RESULTS = pathlib.Path(__file__).parents[1] / "experiments" / "results"
 MODEL = 4 * 151_872  # bytes of the language model of the studies
-ARMS = {  # of the studies, as shown: name, its side of the point, and how far below it is
-    "three rounds in int8 corrected": ("gossip at every step", "end", -8),
-    "gossip outer 8 three rounds in int8": ("gossip every 8", "end", 18),
-    "gossip outer 16 three rounds in int8": ("gossip every 16", "end", -8),
-    "DiLoCo 16": ("DiLoCo every 16", "start", 18),
-    "NoLoCo 16": ("NoLoCo every 16", "start", -8),
-    "allreduce": ("AllReduce", "end", -8),
+ARMS = {  # of the studies, as shown: name, the end of it that is at the point, and how far above it is
+    "three rounds in int8 corrected": ("gossip at every step", "right", 8),
+    "gossip outer 8 three rounds in int8": ("gossip every 8", "right", -18),
+    "gossip outer 16 three rounds in int8": ("gossip every 16", "right", 8),
+    "DiLoCo 16": ("DiLoCo every 16", "left", -18),
+    "NoLoCo 16": ("NoLoCo every 16", "left", 8),
+    "allreduce": ("AllReduce", "right", 8),
 }
 
 RACE = pathlib.Path(__file__).parents[1] / "benchmarks" / "network" / "results"
@@ -136,55 +137,61 @@ def frontier() -> str:
     """What gossip costs a language model: bits per byte above AllReduce, against what a worker sends."""
     rows = [row for name in ("lm_frontier", "lm_others") for row in csv_rows.read(RESULTS / f"{name}.csv")]
     bits, sent = final_bits(rows), {row["arm"]: row["wire_bytes_per_step"] / MODEL for row in rows}
-    left, bottom, wide, high = 90, 250, 780, 2400  # where the axes meet; a decade and a half, and a bit, in pixels
-
-    def x_of(models: float) -> float:
-        return left + wide * math.log(models / 0.03) / math.log(3 / 0.03)
-
-    parts = [_text(left - 10, 16, "bits per byte above AllReduce", anchor="start")]
-    for y in (0.0, 0.02, 0.04, 0.06, 0.08):
-        height = bottom - 25 - high * y
-        parts.append(f'<path d="M{left} {height:g}H{left + wide}" stroke="#dddddd"/>')
-        parts.append(_text(left - 10, height + 4, f"{y:.2f}", anchor="end"))
-    for models in (0.03, 0.1, 0.3, 1.0, 3.0):
-        parts.append(_text(x_of(models), bottom + 18, f"{models:g}"))
-    parts.append(_text(left + wide / 2, bottom + 38, "models that a worker sends per step"))
-    for arm, (name, side, below) in ARMS.items():
-        own, x = paired(bits[arm], bits["allreduce"]), x_of(sent[arm])
-        colour = COLOURS[1] if "LoCo" in arm else "#000000" if arm == "allreduce" else COLOURS[0]
-        y, half = bottom - 25 - high * own.mean, high * own.half
-        parts.append(f'<path d="M{x:.1f} {y - half:.1f}V{y + half:.1f}" stroke="{colour}" stroke-width="2"/>')
-        parts.append(f'<circle cx="{x:.1f}" cy="{y:.1f}" r="5" fill="{colour}"/>')
-        parts.append(_text(x + (10 if side == "start" else -10), y + below, name, anchor=side, colour=colour))
-    title = "Gossip loses nothing at every step, and with outer steps less than DiLoCo for fewer bytes"
-    return _picture(title, WIDTH, bottom + 50, parts)
+    with svg.plain_style(font_size=13):
+        figure = svg.figure_of_size(WIDTH, 300, "white")
+        axes = figure.add_axes((0.1, 0.17, 0.87, 0.73), xscale="log", xlim=(0.03, 3), ylim=(-0.01, 0.085))
+        for arm, (name, side, above) in ARMS.items():
+            loss = paired(bits[arm], bits["allreduce"])
+            colour = COLOURS[1] if "LoCo" in arm else "#000000" if arm == "allreduce" else COLOURS[0]
+            axes.errorbar(sent[arm], loss.mean, loss.half, color=colour, marker="o", markersize=9, linewidth=2)
+            offset = (10 if side == "left" else -10, above)
+            axes.annotate(name, (sent[arm], loss.mean), offset, textcoords="offset points", ha=side, color=colour)
+        axes.minorticks_off()
+        axes.set_xticks([0.03, 0.1, 0.3, 1, 3])
+        axes.xaxis.set_major_formatter("{x:g}")
+        axes.set_xlabel("models that a worker sends per step")
+        axes.set_title("bits per byte above AllReduce", loc="left", fontsize=13)
+        axes.grid(axis="y", color="#dddddd")
+        return (
+            svg.as_svg(
+                figure, "Gossip loses nothing at every step, and with outer steps less than DiLoCo for fewer bytes"
+            )
+            + "\n"
+        )
 
 
 def race() -> str:
     """Seconds to a level of accuracy on eight hosts, for our and others' programs at each link: medians of seeds."""
     made = Results(FORMS["short"], RACE)
-    (wait,), links, left, wide = made.form.waits, made.form.links, 250, 190
+    (wait,) = made.form.waits
+    links = made.form.links
     racers = made.form.contenders
     times = {
         link: {c: statistics.median(made.seconds_to_level("images", c, link, wait)) for c in racers} for link in links
     }
-    order, parts = sorted(racers, key=lambda c: times[links[0]][c]), []
-    for row, contender in enumerate(order):
-        colour = COLOURS[1 if is_peer(contender) else 0]
-        parts.append(_text(left - 12, 54 + 26 * row, SHOWN[contender], anchor="end", colour=colour))
-    for column, link in enumerate(links):
-        x, longest = left + column * (wide + 30), max(filter(math.isfinite, times[link].values()))
-        parts.append(_text(x, 22, shown_rate(link), anchor="start"))
-        for row, contender in enumerate(order):
-            y, seconds = 40 + 26 * row, times[link][contender]
-            if math.isinf(seconds):
-                parts.append(_text(x, y + 14, "not by most seeds", anchor="start"))
-                continue
-            length = (wide - 60) * seconds / longest
-            parts.append(_bar(x, y, length, COLOURS[1 if is_peer(contender) else 0], 18))
-            parts.append(_text(x + length + 6, y + 14, f"{seconds:.0f} s", anchor="start"))
-    title = "Seconds to 88 % on Fashion-MNIST, eight hosts: crossover_jax in blue, PyTorch's in orange"
-    return _picture(title, WIDTH, 40 + 26 * len(order) + 6, parts)
+    order = sorted(racers, key=lambda c: times[links[0]][c])
+    colours = [COLOURS[1 if is_peer(contender) else 0] for contender in order]
+    height = 46 + 26 * len(order)
+    with svg.plain_style(font_size=13):
+        figure = svg.figure_of_size(WIDTH, height, "white")
+        margins = {"left": 0.3, "right": 0.99, "top": 1 - 34 / height, "bottom": 0.01, "wspace": 0.08}
+        panels = figure.subplots(1, len(links), sharey=True, gridspec_kw=margins)
+        for axes, link in zip(panels, links, strict=True):
+            seconds = [times[link][contender] for contender in order]
+            lengths = [own if math.isfinite(own) else 0 for own in seconds]
+            bars = axes.barh(range(len(order)), lengths, height=0.7, color=colours)
+            axes.bar_label(bars, [f"{own:.0f} s" if own else "not by most seeds" for own in lengths], padding=6)
+            axes.set(xlim=(0, 1.4 * max(lengths)), xticks=[], ylim=(len(order) - 0.5, -0.5))
+            axes.set_title(shown_rate(link), loc="left", fontsize=13)
+        panels[0].set_yticks(range(len(order)), [SHOWN[contender] for contender in order])
+        for label, colour in zip(panels[0].get_yticklabels(), colours, strict=True):
+            label.set_color(colour)
+        return (
+            svg.as_svg(
+                figure, "Seconds to 88 % on Fashion-MNIST, eight hosts: crossover_jax in blue, PyTorch's in orange"
+            )
+            + "\n"
+        )
 
 
 def _step(gradient: str, update: str, sent: str = "") -> list[tuple[float, float, str]]:

@@ -3,7 +3,7 @@
 from crossover_jax.commands.declaration import Command, Flag, path, switch
 
 # ml_collections and absl define these three; they stand here for the help.
-CONFIG = Flag("--config", "NAME|FILE", "a shipped config (fashion_mnist, lm, imagenet, ...) or your own file")
+CONFIG = Flag("--config", "NAME|FILE", "a shipped config (fashion_mnist, lm, imagenet, ...) or a file")
 CONFIG_KEY = Flag("--config.KEY", "VALUE", "set one key of the config, as in --config.num_workers=4")
 VERBOSITY = Flag("--verbosity", "N", "1 adds the traceback to an error, and what libraries log", is_rare=True)
 
@@ -109,7 +109,7 @@ ISLAND = Command(
         VERBOSITY,
     ),
     (
-        "--roster=runs/roster --name=a --plain_text --config.num_workers=2",
+        "--roster=runs/roster --name=a --plain_text --config.num_workers=2 &",
         "--roster=runs/roster --name=b --plain_text --config.num_workers=2",
     ),
 )

@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import xml.etree.ElementTree as ET
 
+import matplotlib
 import numpy as np
 import pytest
 
@@ -109,25 +110,59 @@ def test_the_page_needs_nothing_from_elsewhere(two_runs):
     assert not re.search(r"https?:|//|@import|url\(|<script|<link|<img|\bsrc=", text)
 
 
-def test_points_and_bands_are_where_the_ticks_say():
-    x, y = [0.0, 1.0, 4.0], [2.0, 7.0, 3.0]
-    for is_log in (False, True):
-        drawn = svg.chart([svg.Line(1, x, y, [v / 2 for v in y], [v * 2 for v in y])], "what", "epoch", is_log=is_log)
-        root = ET.fromstring(drawn)
-        scale = np.log if is_log else np.asarray
-        places = {kind: [] for kind in "xy"}
-        for text in root.iter("text"):
-            if re.fullmatch(r"[\d.]+", text.text):
-                places[text.get("class")].append((float(text.text), float(text.get(text.get("class")))))
-        of_x = np.polyfit(*zip(*places["x"], strict=True), 1)
-        of_y = np.polyfit(scale([v for v, _ in places["y"]]), [at for _, at in places["y"]], 1)
-        circles = [(float(c.get("cx")), float(c.get("cy"))) for c in root.iter("circle")]
-        expected = np.stack([np.polyval(of_x, x), np.polyval(of_y, scale(y))], 1)
-        np.testing.assert_allclose(circles, expected, atol=0.05)
-        band = np.array([p.split(",") for p in root.find("polygon").get("points").split()], float)[:, 1]
-        edges = [*(2 * v for v in y), *(v / 2 for v in reversed(y))]
-        np.testing.assert_allclose(band, np.polyval(of_y, scale(edges)), atol=0.05)
-        assert [c.find("title").text for c in root.iter("circle")] == ["epoch 0: 2", "epoch 1: 7", "epoch 4: 3"]
+def drawn_chart(text, label):
+    """A chart's element. In HTML the prefix `xlink` needs no declaration."""
+    chart = re.search(rf'<svg[^>]*aria-label="{label}">.*?</svg>', text)[0]
+    return ET.fromstring(chart.replace("xlink:", ""))
+
+
+def scales_of(chart, is_log=False):
+    """Functions from places to values, as a reader finds them: from the numbers at the axes, and the grid."""
+    numbers = [text for text in chart.iter("text") if re.fullmatch(r"[-−\d.e+]+", text.text)]
+    below = [text for text in numbers if "middle" in text.get("style")]
+    beside = [float(text.text.replace("−", "-")) for text in numbers if text not in below]
+    grid = [float(path.get("d").split()[2]) for path in chart.iter("path") if "--rule" in path.get("style", "")]
+    of_x = np.poly1d(np.polyfit([float(text.get("x")) for text in below], [float(text.text) for text in below], 1))
+    if is_log:
+        of_logs = np.poly1d(np.polyfit(grid, np.log(beside), 1))
+        return of_x, lambda y: np.exp(of_logs(y))
+    return of_x, np.poly1d(np.polyfit(grid, beside, 1))
+
+
+def points_of(text, label, is_log=False):
+    """The values at the points of a chart, line by line."""
+    chart = drawn_chart(text, label)
+    of_x, of_y = scales_of(chart, is_log)
+    lines = [[use for use in group.findall("use") if "opacity" not in use.get("style")] for group in chart.iter("g")]
+    return [[(of_x(float(use.get("x"))), of_y(float(use.get("y")))) for use in uses] for uses in lines if uses]
+
+
+def assert_points(found, expected):
+    assert [len(line) for line in found] == [len(line) for line in expected]
+    expected = np.concatenate(expected)
+    assert np.all(np.abs(np.concatenate(found) - expected) <= 1e-3 * np.abs(expected).max(0))
+
+
+@pytest.mark.parametrize(
+    ("y", "is_log"), [([2.0, 7.0, 3.0], False), ([2.0, 7.0, 3.0], True), ([0.01, 7.0, 300.0], True)], ids=str
+)
+def test_points_and_bands_are_where_the_ticks_say(y, is_log):
+    x, low, high = [0.0, 1.0, 4.0], [v / 2 for v in y], [v * 2 for v in y]
+    text = svg.chart([svg.Line(1, x, y, low, high)], "what", "epoch", is_log=is_log)
+    assert_points(points_of(text, "what", is_log), [list(zip(x, y, strict=True))])
+    chart = drawn_chart(text, "what")
+    (band,) = (path for path in chart.iter("path") if "fill-opacity: 0.16" in path.get("style", ""))
+    assert "var(--c1)" in band.get("style")
+    heights = np.unique(np.array(re.findall(r"[-\d.]+", band.get("d")), float)[1::2])
+    np.testing.assert_allclose(np.sort(scales_of(chart, is_log)[1](heights)), sorted(low + high), rtol=2e-3)
+
+
+def test_a_chart_is_the_same_text_each_time_whatever_the_user_s_settings():
+    line = svg.Line(0, [1, 2], [0.31, 0.32])
+    first = svg.chart([line], "what", "step", is_log=True)
+    with matplotlib.rc_context({"lines.linestyle": ":", "font.size": 30, "savefig.bbox": "tight"}):
+        assert svg.chart([line], "what", "step", is_log=True) == first
+    assert_points(points_of(first, "what", is_log=True), [[(1, 0.31), (2, 0.32)]])
 
 
 def test_what_was_sent_adds_up_over_exchanges_of_different_size():
@@ -140,8 +175,8 @@ def test_what_was_sent_adds_up_over_exchanges_of_different_size():
 
 def test_what_cannot_be_drawn_is_left_out():
     line = svg.Line(0, [1, 2, 3], [math.nan, -1.0, 2.0])
-    assert len(list(ET.fromstring(svg.chart([line], "what", "step")).iter("circle"))) == 2
-    assert len(list(ET.fromstring(svg.chart([line], "what", "step", is_log=True)).iter("circle"))) == 1
+    assert_points(points_of(svg.chart([line], "what", "step"), "what"), [[(2, -1), (3, 2)]])
+    assert_points(points_of(svg.chart([line], "what", "step", is_log=True), "what", is_log=True), [[(3, 2)]])
     assert "No row has" in svg.chart([svg.Line(0, [], [])], "what", "step")
     long = svg.Line(0, range(100_000), range(100_000), is_thin=True)
     assert len(svg.chart([long], "what", "step")) < 30_000
@@ -207,7 +242,8 @@ def test_text_has_bits_per_byte_and_no_common_page_with_images(tmp_path, capsys)
     results = dict(Page(out.read_text()).tables[0][1:])
     assert results["bits per byte, averaged model"] == f"{rows[-1]['bits_per_byte']:.4f}"
     assert results["bytes sent per token"] == "241.1"
-    assert f"step 60: {rows[-1]['bits_per_byte']:.6g}" in out.read_text()
+    expected = [(row["step"], row["bits_per_byte"]) for row in rows[1::2]]
+    assert_points(points_of(out.read_text(), "bits per byte", is_log=True), [expected])
     assert report_page.main([str(tmp_path / "text"), str(tmp_path / "image")]) == 1
     assert "error: `WORKDIR` must name runs of text or runs of images, got both" in capsys.readouterr().err
 
@@ -219,17 +255,30 @@ def test_a_folder_without_a_run_is_one_sentence(tmp_path, capsys):
     )
 
 
-def points_of(text, label):
-    """What the pointer shows at the points of a chart, line by line."""
-    chart = re.search(rf'<svg[^>]*aria-label="{label}">.*?</svg>', text)[0]
-    return [re.findall("<title>(.*?)</title>", part) for part in chart.split("<polyline")[1:]]
-
-
 def test_each_segment_has_a_chart_of_all_runs(two_runs):
     rows, text = two_runs
     for name in ("fc", "layers/0"):
-        expected = [[f"step {row['step']}: {row[f'eval/consensus/{name}']:.6g}" for row in own[1::2]] for own in rows]
-        assert points_of(text, name) == expected
+        expected = [[(row["step"], row[f"eval/consensus/{name}"]) for row in own[1::2]] for own in rows]
+        assert_points(points_of(text, name), expected)
+
+
+def test_the_learning_rate_has_a_chart_if_rows_have_it(tmp_path):
+    rows = write_run(tmp_path / "run")
+    assert "learning rate" not in report_page.charts([report_page.Run("run", rows, {}, 60)], False)
+    rows = [row | {"learning_rate": 1 / row["step"]} for row in rows]
+    chart = drawn_chart(report_page.charts([report_page.Run("run", rows, {}, 60)], False), "learning rate")
+    (curve,) = (path for path in chart.iter("path") if "--c0" in path.get("style", ""))
+    heights = np.array(re.findall(r"[\d.]+", curve.get("d")), float)[1::2]
+    np.testing.assert_allclose(scales_of(chart)[1](heights), [row["learning_rate"] for row in rows], atol=1e-4)
+
+
+def test_the_page_is_written_below_the_home_and_into_a_folder_that_is_missing(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    write_island(tmp_path / "run", (1, "a@1", 10))
+    assert main(["report", "~/run", "--out=~/pages/x.html"]) == 0
+    assert capsys.readouterr().out == f"{tmp_path}/pages/x.html\n"
+    assert "<h1>crossover_jax: run</h1>" in (tmp_path / "pages" / "x.html").read_text()
 
 
 def write_island(folder, *moments):
@@ -252,12 +301,21 @@ def test_islands_share_one_time_and_a_restart_begins_a_new_line(tmp_path, capsys
     assert main(["report", str(tmp_path / "isl"), str(tmp_path / "mesh"), f"--out={out}"]) == 0
     assert capsys.readouterr().out == f"{out}\n"
     text = out.read_text()
-    expected = [["seconds 1: 10", "seconds 2: 20"], ["seconds 8: 20"], ["seconds 0: 10", "seconds 4: 20"]]
-    assert points_of(text, "own steps") == expected
+    assert_points(points_of(text, "own steps"), [[(1, 10), (2, 20)], [(8, 20)], [(0, 10), (4, 20)]])
     of_mesh, of_islands, *_ = Page(text).tables
     assert of_mesh[0] == ["", "mesh"]
     assert of_islands[1:] == [["a", "2", "72", "1", "0.9"], ["b", "1", "40", "1", "0.9"]]
     assert "a about c, at its step 20: &lt;cut&gt; 9" in text
+
+
+def test_evaluations_in_the_middle_of_an_island_s_run_are_drawn_and_the_latest_is_its_result(tmp_path):
+    write_island(tmp_path / "a", (0, "a@1", 10), (1, "a@1", 20), (2, "a@1", 30), (3, "a@1", 40))
+    run = report_page.read_run(tmp_path / "a", "a")
+    run.rows[0]["eval/mean/accuracy"] = 0.5
+    run.rows[2]["eval/mean/accuracy"] = 0.75
+    text = report_page.page([run])
+    assert_points(points_of(text, "accuracy"), [[(0, 0.5), (2, 0.75)]])
+    assert dict(zip(*Page(text).tables[0], strict=True))["accuracy"] == "0.75"
 
 
 def test_a_run_that_recorded_no_config_is_shown_without(tmp_path):

@@ -37,6 +37,9 @@ MOST_WORKERS = 64  # more would make the matrices unreadable
 EXCHANGES = 6
 OF_ISLANDS = {  # key of a row: title and caption of its chart
     "train/loss": ("training loss", "of each island's own model; a gap: the island was away"),
+    "eval/mean/accuracy": ("accuracy", "of each island's own model, on held-out data"),
+    "bits_per_byte": ("bits per byte", "of each island's own model, on held-out data"),
+    "learning_rate": ("learning rate", "it follows the examples of all islands"),
     "step": ("own steps", "a slow island makes fewer; a restart goes back to its checkpoint"),
     "islands": ("islands in view", "how many each one finds in the roster, itself included"),
     "participation": ("participation", "exchanges that took place, of those that were due"),
@@ -197,6 +200,9 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
         (rate.replace("_", " "), "of all workers, without evaluations", rates, x, {"from_zero": True}),
         (f"{score} by what was sent", "averaged model", sent, "MB sent by a worker", {}),
     ]
+    if any("learning_rate" in row for run in runs for row in run.rows):
+        schedules = [line(i, run, "learning_rate", x, is_thin=True) for i, run in enumerate(runs)]
+        figures.append(("learning rate", "of the optimizer", schedules, x, {"from_zero": True}))
     if of_text:
         figures[:2] = reversed(figures[:2])
     drawn = (figure(name, told, lines, unit, **scales) for name, told, lines, unit, scales in figures)
@@ -237,11 +243,14 @@ def lives(run: Run) -> list[list[Row]]:
 
 
 def island_results(runs: Sequence[Run]) -> str:
-    """Each island's last row. An island evaluates its own model, at the end of the run."""
+    """Each island's latest values. An island evaluates its own model."""
     known = {"clock": "examples of all", "train/loss": "training loss", "participation": "participation"}
     known |= {"eval/mean/accuracy": "accuracy", "bits_per_byte": "bits per byte"}
-    names = {key: name for key, name in known.items() if any(key in run.rows[-1] for run in runs)}
-    rows = [(run.name, str(len(lives(run))), *(told_number(run.rows[-1].get(key)) for key in names)) for run in runs]
+    latest = {run.name: {key: value for row in run.rows for key, value in row.items()} for run in runs}
+    names = {key: name for key, name in known.items() if any(key in values for values in latest.values())}
+    rows = [
+        (run.name, str(len(lives(run))), *(told_number(latest[run.name].get(key)) for key in names)) for run in runs
+    ]
     return table(("island", "starts", *names.values()), rows)
 
 
@@ -251,13 +260,20 @@ def island_charts(runs: Sequence[Run]) -> str:
     x, unit, first = ("clock", "examples", 0) if None in times else ("time", "seconds", min(filter(None, times)))
 
     def lines(key: str) -> list[Line]:
-        return [
-            Line(i % COLOURS, [row[x] - first for row in rows], [row[key] for row in rows], is_thin=len(rows) > 50)
-            for i, run in enumerate(runs)
-            for rows in lives(run)
-        ]
+        found = []
+        for i, run in enumerate(runs):
+            for life in lives(run):
+                rows = [row for row in life if key in row]
+                xs = [row[x] - first for row in rows]
+                found.append(Line(i % COLOURS, xs, [row[key] for row in rows], is_thin=len(rows) > 50))
+        return found
 
-    drawn = (figure(name, told, lines(key), unit, from_zero=True) for key, (name, told) in OF_ISLANDS.items())
+    present = {key for run in runs for row in run.rows for key in row}
+    drawn = [
+        figure(name, told, lines(key), unit, from_zero=True)
+        for key, (name, told) in OF_ISLANDS.items()
+        if key in present
+    ]
     return f'<h2>Islands over time</h2><div class="charts">{"".join(drawn)}</div>'
 
 
@@ -267,7 +283,7 @@ def errors(runs: Sequence[Run]) -> str:
         (run.name, peer): f"{run.name} about {peer}, at its step {row['step']}: {why}"
         for run in runs
         for row in run.rows
-        for peer, why in row["errors"].items()
+        for peer, why in row.get("errors", {}).items()
     }
     items = "".join(f"<li>{html.escape(text)}</li>" for text in last.values())
     return f"<h2>The last error of each link</h2><ul>{items}</ul>" if last else ""

@@ -1,16 +1,25 @@
-"""Charts as SVG inside an HTML page: no scripts, colours from CSS, exact values under the pointer."""
+"""Pictures as SVG inside an HTML page: no scripts, and colours from the page's CSS."""
 
+import contextlib
 import html
+import io
 import math
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+import matplotlib.style
 import numpy as np
 from jaxtyping import Float
+from matplotlib import ticker
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 
-WIDTH, HEIGHT = 360, 230
-LEFT, RIGHT, TOP, BOTTOM = 52, 348, 10, 196  # edges of the plot
 POINTS = 1000  # per line: more would not be visible
+NAMESPACES = ' xmlns="http://www.w3.org/2000/svg" xmlns:xlink="http://www.w3.org/1999/xlink"'
+# matplotlib knows no CSS variables. It draws in these stand-ins, which `chart` replaces, so that dark pages work too.
+VARIABLES = ("quiet", "rule", *(f"c{i}" for i in range(8)))  # defined in report_page.css
+STAND_INS = {name: f"#fe01{i:02x}" for i, name in enumerate(VARIABLES)}
 
 
 class Line(NamedTuple):
@@ -24,89 +33,99 @@ class Line(NamedTuple):
     is_thin: bool = False  # for noisy values from every row; drawn without points
 
 
-class Axis(NamedTuple):
-    """Maps values to positions between `start` and `end`."""
-
-    first: float
-    last: float
-    start: float
-    end: float
-    is_log: bool = False
-
-    def place(self, value: float) -> float:
-        first, last, value = (math.log(x) if self.is_log else x for x in (self.first, self.last, value))
-        return self.start + (self.end - self.start) * (value - first) / (last - first)
-
-
 def chart(lines: Sequence[Line], label: str, unit: str, *, from_zero: bool = False, is_log: bool = False) -> str:
     """A chart of `lines` against `unit`. Leaves out values that are not finite, or on log scales not positive."""
     lines = [clean(line, is_log) for line in lines]
-    values = [y for line in lines for part in (line.y, line.low or (), line.high or ()) for y in part]
-    if not values:
+    if not any(line.x for line in lines):
         return f'<p class="none">No row has {html.escape(label)}.</p>'
-    last_x = max(x for line in lines for x in line.x)
-    x_axis = Axis(0.0, last_x or 1.0, LEFT, RIGHT)
-    first, last = widened(0.0 if from_zero else min(values), max(values), is_log)
-    y_axis = Axis(first, last, BOTTOM, TOP, is_log)
-    parts = [f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{html.escape(label)}">']
-    for value in ticks(first, last, is_log):
-        y = f"{y_axis.place(value):.2f}"
-        parts.append(f'<path class="grid" d="M{LEFT} {y}H{RIGHT}"/>')
-        parts.append(f'<text class="y" x="{LEFT - 5}" y="{y}">{value:g}</text>')
-    for value in ticks(0.0, x_axis.last):
-        parts.append(f'<text class="x" x="{x_axis.place(value):.2f}" y="{BOTTOM + 14}">{value:g}</text>')
-    parts.append(f'<text class="x" x="{(LEFT + RIGHT) / 2}" y="{HEIGHT - 4}">{html.escape(unit)}</text>')
-    parts += [drawn(line, x_axis, y_axis, unit) for line in lines]
-    return "".join([*parts, "</svg>"])
+    with plain_style(font_size=11):
+        figure = figure_of_size(360, 230)
+        axes = figure.add_axes((0.155, 0.16, 0.8, 0.8))
+        for line in lines:
+            _draw_line(axes, line)
+        _draw_axes(axes, unit, from_zero, is_log)
+        text = as_svg(figure, label).replace(NAMESPACES, "")  # HTML knows both
+    for name, colour in STAND_INS.items():
+        text = text.replace(colour, f"var(--{name})")
+    return text
 
 
 def clean(line: Line, is_log: bool) -> Line:
     """Drop values that cannot be drawn, and thin out long lines."""
     columns = [np.asarray(column, float) for column in (line.x, line.y, line.low, line.high) if column is not None]
     keep = np.all([np.isfinite(column) & (column > 0 if is_log and i else True) for i, column in enumerate(columns)], 0)
-    every = -(-max(keep.sum(), 1) // POINTS)
+    every = math.ceil(max(keep.sum(), 1) / POINTS)
     x, y, *band = ([*map(float, column[keep][::every])] for column in columns)
     return line._replace(x=x, y=y, low=band[0] if band else None, high=band[1] if band else None)
 
 
-def widened(first: float, last: float, is_log: bool) -> tuple[float, float]:
-    """The ends of an axis for values from `first` to `last`, with a small margin."""
-    if is_log:
-        return first / 1.1, last * 1.1
-    room = 0.05 * (last - first) or abs(last) * 0.1 or 1.0
-    return (0.0 if first == 0 else first - room), last + room
-
-
-def ticks(first: float, last: float, is_log: bool = False) -> list[float]:
-    """About five round values between two ends.
-
-    >>> ticks(0, 10), ticks(0.3, 2.4, True)
-    ([0.0, 2.0, 4.0, 6.0, 8.0, 10.0], [0.5, 1.0, 2.0])
-    """
-    if is_log and last / first > 3:
-        decades = range(math.floor(math.log10(first)), math.ceil(math.log10(last)) + 1)
-        factors = (1, 2, 5) if last / first < 1000 else (1,)
-        return [m * 10.0**d for d in decades for m in factors if first <= m * 10.0**d <= last]
-    rough = (last - first) / 5
-    base = 10.0 ** math.floor(math.log10(rough))
-    step = next(m * base for m in (1, 2, 5, 10) if m * base >= 0.999 * rough)
-    return [round(i * step, 12) for i in range(math.ceil(first / step - 1e-9), math.floor(last / step + 1e-9) + 1)]
-
-
-def drawn(line: Line, x_axis: Axis, y_axis: Axis, unit: str) -> str:
-    def path(x: Sequence[float], y: Sequence[float]) -> str:
-        return " ".join(f"{x_axis.place(a):.2f},{y_axis.place(b):.2f}" for a, b in zip(x, y, strict=True))
-
-    parts = []
+def _draw_line(axes: Axes, line: Line) -> None:
+    colour = STAND_INS[f"c{line.colour}"]
     if line.low is not None and line.high is not None:
-        edge = path([*line.x, *reversed(line.x)], [*line.high, *reversed(line.low)])
-        parts.append(f'<polygon class="band c{line.colour}" points="{edge}"/>')
-    kind = "thin" if line.is_thin else "line"
-    parts.append(f'<polyline class="{kind} c{line.colour}" points="{path(line.x, line.y)}"/>')
-    for x, y in zip(line.x, line.y, strict=True) if not line.is_thin else ():
-        place = f'cx="{x_axis.place(x):.2f}" cy="{y_axis.place(y):.2f}"'
-        parts.append(f'<circle class="c{line.colour}" {place} r="2.2"><title>{unit} {x:g}: {y:.6g}</title></circle>')
-    return "".join(parts)
+        axes.fill_between(line.x, line.low, line.high, color=colour, alpha=0.16, linewidth=0)
+    if line.is_thin and len(line.x) > 1:  # a single value shows as a point only
+        axes.plot(line.x, line.y, color=colour, linewidth=0.8, alpha=0.65)
+    else:
+        axes.plot(line.x, line.y, color=colour, linewidth=1.8, marker="o", markersize=3.4)
+
+
+def _draw_axes(axes: Axes, unit: str, from_zero: bool, is_log: bool) -> None:
+    axes.set_xlim(left=0)
+    axes.locator_params(nbins=5, steps=[1, 2, 5, 10])
+    if is_log:
+        axes.set_yscale("log")
+        axes.minorticks_off()
+        low, high = axes.get_ylim()
+        if high / low < 1000:  # whole decades would be too few
+            axes.yaxis.set_major_locator(ticker.LogLocator(subs=(1, 2, 5)))
+        if high / low < 5:
+            axes.yaxis.set_major_locator(ticker.MaxNLocator(nbins=5, steps=[1, 2, 5, 10]))
+    elif from_zero:
+        axes.set_ylim(0, 1.05 * axes.dataLim.ymax or 1.0)
+    axes.xaxis.set_major_formatter("{x:g}")
+    axes.yaxis.set_major_formatter("{x:g}")
+    axes.set_xlabel(unit, color=STAND_INS["quiet"])
+    axes.tick_params(labelcolor=STAND_INS["quiet"])
+    axes.grid(axis="y", color=STAND_INS["rule"], linewidth=0.7)
+
+
+@contextlib.contextmanager
+def plain_style(font_size: float) -> Iterator[None]:
+    """matplotlib's settings for charts without frame and ticks, whatever the user's own settings are."""
+    settings = {
+        "font.size": font_size,
+        "font.sans-serif": ["DejaVu Sans"],  # which comes with matplotlib, so the layout is the same everywhere
+        "svg.fonttype": "none",  # text stays text
+        "axes.axisbelow": True,
+        "axes.facecolor": "none",
+        "xtick.major.size": 0,
+        "ytick.major.size": 0,
+    }
+    settings |= {f"axes.spines.{side}": False for side in ("left", "right", "top", "bottom")}
+    with matplotlib.style.context(["default", settings]):
+        yield
+
+
+def figure_of_size(width: float, height: float, ground: str = "none") -> Figure:
+    """A figure whose size is given in the units of its SVG."""
+    return Figure(figsize=(width / 72, height / 72), facecolor=ground)
+
+
+def as_svg(figure: Figure, label: str) -> str:
+    """A small SVG that is as wide as its container. The same figure always gives the same text."""
+    for artist in figure.findobj():
+        artist.set_clip_on(False)  # points on an axis stay whole
+    file = io.StringIO()
+    with matplotlib.rc_context({"svg.hashsalt": label}):  # else names of markers are random
+        figure.savefig(file, format="svg")
+    text = file.getvalue()
+    body = text[text.index('<g id="figure_1">') :]  # without the date and a style sheet that would reach the whole page
+    body = re.sub(r'<g id="\w+"', "<g", body)  # ids would repeat in a page
+    body = re.sub(r"\s+", " ", body).replace("> <", "><")
+    body = re.sub(r"<[^>]+>", lambda tag: re.sub(r"(\.\d\d)\d+", r"\1", tag[0]), body)  # two decimals are enough
+    width, height = 72 * figure.get_size_inches()
+    head = f'<svg{NAMESPACES} viewBox="0 0 {width:g} {height:g}" role="img" aria-label="{html.escape(label)}">'
+    return head + body.strip()
 
 
 def matrix(shares: Float[np.ndarray, "workers workers"], label: str) -> str:
