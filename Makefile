@@ -1,4 +1,4 @@
-# Each target builds .venv first if it is missing; nothing else needs to be set up.
+# Each target installs what it needs into .venv first; nothing else needs to be set up.
 PYTHON ?= python3
 WORKDIR ?= runs/$(RUN)-$(shell date +%Y%m%d-%H%M%S)
 BIN := .venv/bin
@@ -6,44 +6,60 @@ INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --co
 
 .PHONY: train lm storm test test-tools test-all lint format docs linkcheck .venv
 
-.venv: .venv/installed
+.NOTPARALLEL:  # two pips must not write into .venv at once
 
-.venv/installed: pyproject.toml constraints.txt
-	@echo "setting up .venv: about 1.5 GB of packages, a minute or two"
+# Everything for development.
+.venv: .venv/for-tests .venv/for-lint
+
+.venv/pyvenv.cfg:
 	$(PYTHON) -m venv .venv
-	$(INSTALL) --editable '.[experiments,test,dev]'
-	$(INSTALL) libtpu || echo "warning: libtpu could not be installed, so the tests that compile for TPUs will be skipped"
+
+.venv/for-training: pyproject.toml constraints.txt | .venv/pyvenv.cfg
+	@echo "installing the trainer into .venv: a minute or two"
+	$(INSTALL) --editable '.[trainer]'
+	@touch $@
+
+# jax[tpu] names the libtpu that fits the installed JAX. Not every platform or package index has it.
+.venv/for-tests: .venv/for-training
+	$(INSTALL) --editable '.[trainer,test]'
+	@$(INSTALL) 'jax[tpu]' > .venv/libtpu.log 2>&1 \
+		|| echo "note: tests that compile for TPUs are skipped, for lack of libtpu (.venv/libtpu.log says why)"
+	@touch $@
+
+# pyrefly reads the packages that the source imports.
+.venv/for-lint: .venv/for-training
+	$(INSTALL) --editable '.[trainer,islands,dev]'
 	@touch $@
 
 # Eight virtual devices, so that eight workers exchange real messages on a CPU; ignored where there is an accelerator.
 train: RUN := fashion_mnist
-train: .venv
-	JAX_NUM_CPU_DEVICES=8 $(BIN)/python experiments/train.py --config=experiments/configs/fashion_mnist.py --workdir=$(WORKDIR)
+train: .venv/for-training
+	JAX_NUM_CPU_DEVICES=8 $(BIN)/crossover-jax train --config=fashion_mnist --workdir=$(WORKDIR)
 
 # A small byte-level language model, some minutes; WORKDIR/curves.png has bits per byte, consensus and bytes per token.
 lm: RUN := lm
-lm: .venv
-	JAX_NUM_CPU_DEVICES=8 $(BIN)/python experiments/train.py --config=experiments/configs/lm.py --workdir=$(WORKDIR)
+lm: .venv/for-training
+	JAX_NUM_CPU_DEVICES=8 $(BIN)/crossover-jax train --config=lm --workdir=$(WORKDIR)
 
 # Islands under every fault, about 8 minutes; WORKDIR/storm.png shows the run. As root, links fail too.
 storm: RUN := storm
-storm: .venv
+storm: .venv/for-tests
 	$(BIN)/python -m benchmarks.faults.storm --workdir=$(WORKDIR)
 
 # A file's tests run in one process, which makes their fixtures and compiles their programs once.
-test: .venv
+test: .venv/for-tests
 	$(BIN)/python -m pytest -n auto --maxprocesses=8 --dist loadfile -m "not slow and not tools"
 
-# Tests of benchmarks and launchers: run them if benchmarks/ or experiments/launch/ change.
-test-tools: .venv
+# Tests of benchmarks and launchers: run them if benchmarks/ or crossover_jax/trainer/launch/ change.
+test-tools: .venv/for-tests
 	$(BIN)/python -m pytest -n auto --maxprocesses=8 --dist loadfile -m "tools and not slow"
 
 # All tests, each compiled with all of XLA's optimizations.
-test-all: .venv
+test-all: .venv/for-tests
 	JAX_DISABLE_MOST_OPTIMIZATIONS=0 $(BIN)/python -m pytest -n auto --maxprocesses=8 --dist loadfile
 
 # The site in build/site; a link that leads nowhere is an error.
-docs: .venv
+docs: .venv/for-training
 	$(INSTALL) --editable '.[docs]'
 	$(BIN)/python docs/build_site.py build/site
 
@@ -51,11 +67,11 @@ docs: .venv
 linkcheck: docs
 	$(BIN)/python -m sphinx -W -q -b linkcheck build/site-sources build/linkcheck
 
-lint: .venv
+lint: .venv/for-lint
 	$(BIN)/ruff format --check --diff
 	$(BIN)/ruff check
 	$(BIN)/pyrefly check
 
-format: .venv
+format: .venv/for-lint
 	$(BIN)/ruff format
 	$(BIN)/ruff check --fix

@@ -1,4 +1,4 @@
-"""The release: a typed wheel that holds only the library, one version, and how to cite."""
+"""The release: a typed wheel with the library and the trainer, one version, and how to cite."""
 
 import importlib.metadata
 import os
@@ -14,6 +14,7 @@ import pytest
 import yaml
 
 import crossover_jax as cj
+from crossover_jax.commands import extra
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -36,20 +37,43 @@ def test_the_citation_has_the_paper_and_what_the_format_asks_for():
     assert paper["identifiers"] == [{"type": "other", "value": "arXiv:2012.15198"}]
 
 
-def test_every_module_that_the_application_imports_is_in_an_extra():
+def test_every_module_that_the_trainer_imports_is_in_an_extra():
     """Modules are matched to their distributions. What only tests or tools need is in their own extras."""
     extras = PROJECT["project"]["optional-dependencies"]
-    named = {re.split(r"[><=\[;]", name)[0].lower().replace("_", "-") for name in extras["experiments"]}
+    named = {re.split(r"[><=\[;]", name)[0].lower().replace("_", "-") for name in extras["trainer"]}
     named |= {re.split(r"[><=]", name)[0].lower() for name in PROJECT["project"]["dependencies"]}
+    named |= {re.split(r"[><=]", name)[0].lower() for name in extras.get("gcs", ())} | {"fsspec"}  # only for gs://
     named |= {"protobuf", "jaxlib"}  # installed by tensorboardX and jax
     found = set()
-    for path in (ROOT / "experiments").rglob("*.py"):
+    for path in [*(ROOT / "crossover_jax" / "trainer").rglob("*.py"), *(ROOT / "experiments").rglob("*.py")]:
         found |= set(re.findall(r"^\s*(?:from|import) (\w+)", path.read_text(), re.MULTILINE))
-    ours = {"crossover_jax", "experiments", *sys.stdlib_module_names}
+    ours = {"crossover_jax", "benchmarks", "experiments", *sys.stdlib_module_names}
     distributions = importlib.metadata.packages_distributions()
     for module in sorted(found - ours):
         owners = {name.lower().replace("_", "-") for name in distributions.get(module, ())}
         assert not owners or owners & named, f"{module} of {owners}"
+
+
+def test_the_extra_has_its_old_name_too_and_holds_what_the_command_looks_for():
+    extras = PROJECT["project"]["optional-dependencies"]
+    assert extras["experiments"] == ["crossover_jax[trainer]"]
+    named = " ".join(extras["trainer"]).replace("-", "_")
+    assert [name for name in extra.PACKAGES if name not in named] == []
+
+
+def test_make_train_installs_the_trainer_alone_and_tests_the_libtpu_that_jax_asks_for(tmp_path):
+    for name in ("Makefile", "pyproject.toml", "constraints.txt"):
+        shutil.copy(ROOT / name, tmp_path)
+
+    def planned(target):
+        return subprocess.run(["make", "-n", target], cwd=tmp_path, capture_output=True, text=True, check=True).stdout
+
+    for target in ("train", "lm"):
+        assert re.findall(r"pip install.*'(.*)'", planned(target)) == [".[trainer]"]
+        assert "tpu" not in planned(target)
+        assert ".venv/bin/crossover-jax train" in planned(target)
+    assert "'jax[tpu]'" in planned("test")
+    assert "libtpu" not in (ROOT / "constraints.txt").read_text()
 
 
 @pytest.fixture(scope="module")
@@ -67,13 +91,16 @@ def wheel(tmp_path_factory):
 
 
 @pytest.mark.tools
-def test_the_wheel_is_typed_and_holds_the_library_only(wheel):
+def test_the_wheel_is_typed_and_holds_the_trainer_with_all_its_files(wheel):
     with zipfile.ZipFile(wheel) as archive:
         names = {pathlib.PurePath(name) for name in archive.namelist()}
     assert {name.parts[0] for name in names} == {"crossover_jax", f"crossover_jax-{cj.__version__}.dist-info"}
-    assert pathlib.PurePath("crossover_jax/py.typed") in names
-    sources = {path.relative_to(ROOT) for path in (ROOT / "crossover_jax").rglob("*.py")}
-    assert {name for name in names if name.suffix == ".py"} == {pathlib.PurePath(path) for path in sources}
+    packed = {name.relative_to("crossover_jax").as_posix() for name in names if name.parts[0] == "crossover_jax"}
+    package = ROOT / "crossover_jax"
+    files = [path for path in package.rglob("*") if path.is_file() and "__pycache__" not in path.parts]
+    assert packed == {path.relative_to(package).as_posix() for path in files}
+    assert {"py.typed", "trainer/train.py", "trainer/configs/lm.py", "trainer/reporting/report_page.css"} <= packed
+    assert {"trainer/launch/templates/Dockerfile", "trainer/launch/templates/slurm.sbatch"} <= packed
 
 
 @pytest.mark.tools
@@ -87,11 +114,11 @@ def test_the_wheel_runs_the_first_program_where_there_are_the_core_dependencies_
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "JAX_", "XLA_"))}
     environment["JAX_PLATFORMS"] = "cpu"
 
-    def run(*arguments, **options):
-        command = [python, *arguments]
-        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, **options)
+    def run(*arguments, program=python):
+        command = [program, *arguments]
+        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=600)
 
-    done = run(ROOT / "examples" / "first.py", timeout=60)  # the longest that a user may wait for the first result
+    done = run(ROOT / "examples" / "first.py")
     assert done.returncode == 0, done.stderr
     assert float(done.stdout.split()[-1]) < 0.05
     for module in ("flax", "matplotlib", "experiments"):
@@ -101,5 +128,14 @@ def test_the_wheel_runs_the_first_program_where_there_are_the_core_dependencies_
     described = run("-m", "crossover_jax", "describe", "latin", "--workers", "8", "--plot", "latin.png")
     assert described.returncode == 2
     assert described.stderr == "`--plot` needs matplotlib, which is missing: `pip install matplotlib`.\n"
-    reported = run("-m", "crossover_jax", "report", ".")
-    assert (reported.returncode, reported.stderr.endswith("run it in a clone.\n")) == (2, True)
+    script = python.with_name("crossover-jax")
+    assert run("--version", program=script).stdout == f"crossover-jax {cj.__version__}\n"
+    assert run("train", "--help", program=script).stdout.startswith("usage: crossover-jax train")
+    for command in ("train", "report"):
+        refused = run(command, program=script)
+        (said,) = refused.stderr.splitlines()
+        assert refused.returncode == 2
+        assert said.startswith(f"`{command}` needs the extra `trainer`")
+        assert "pip install '.[trainer]'" in said
+    assert run("launch-files", "launch", "slurm.sbatch", program=script).stdout == "launch/slurm.sbatch\n"
+    assert (tmp_path / "launch" / "slurm.sbatch").read_text().startswith("#!")
