@@ -87,9 +87,9 @@ def _run_main(module: str, command: Command, words: list[str]) -> int:
 def _run_under_absl(module: str, command: Command, words: list[str]) -> int:
     """Run a module of the trainer that takes a config. absl ends the process."""
     del command
-    sys.argv = [sys.argv[0], *words]  # where ml_collections looks for config keys
     program = _trainer(module)
-    return importlib.import_module("absl.app").run(program.main, flags_parser=_trainer("flags").parse_flags)
+    app = importlib.import_module("absl.app")
+    return app.run(program.main, argv=[PROGRAM, *words], flags_parser=_trainer("flags").parse_flags)
 
 
 def _report(args: argparse.Namespace) -> str:

@@ -8,7 +8,7 @@ import pathlib
 import statistics
 
 from benchmarks.network.contenders.tasks import is_peer
-from benchmarks.network.race_results import FORMS, SHOWN, Results, shown_rate
+from benchmarks.network.race_results import AHEAD, FORMS, RELATIVE, SHOWN, Results, shown_rate
 from crossover_jax.topology import Pool, latin, shuffle
 from crossover_jax.topology.tables import Table
 from crossover_jax.trainer.files import csv_rows
@@ -84,7 +84,7 @@ def pool() -> str:
         f'markerUnits="userSpaceOnUse"><path d="M0 0L9 4L0 8z" fill="{colour}"/></marker>'
         for i, colour in enumerate(COLOURS)
     )
-    title = "Three rounds of a pool: in each every worker speaks to one other and hears one other"
+    title = "Three rounds of a pool: in each every worker sends to one other and receives from one other"
     return _picture(title, WIDTH, 250, [f"<defs>{heads}</defs>", *parts])
 
 
@@ -98,8 +98,8 @@ def table() -> str:
         for s in range(ROUNDS):
             j = int(rounds.receive_from[chosen[step, s], 0, 0])
             parts.append(_bar(LEFT + 100 * s + 2, y, 96, COLOURS[j]))
-            parts.append(_text(LEFT + 100 * s + 50, y + 15, f"hears {j}", colour="#ffffff"))
-    title = "A table: at each step each segment of worker 0 hears another worker"
+            parts.append(_text(LEFT + 100 * s + 50, y + 15, f"from {j}", colour="#ffffff"))
+    title = "A table: at each step each segment of worker 0 receives from another worker"
     return _picture(title, LEFT + 100 * ROUNDS + 20, 36 + ROW * STEPS, parts)
 
 
@@ -139,7 +139,7 @@ def frontier() -> str:
     bits, sent = final_bits(rows), {row["arm"]: row["wire_bytes_per_step"] / MODEL for row in rows}
     with svg.plain_style(font_size=13):
         figure = svg.figure_of_size(WIDTH, 300, "white")
-        axes = figure.add_axes((0.1, 0.17, 0.87, 0.73), xscale="log", xlim=(0.03, 3), ylim=(-0.01, 0.085))
+        axes = figure.add_axes((0.1, 0.17, 0.87, 0.73), xscale="log", xlim=(0.025, 3), ylim=(-0.015, 0.095))
         for arm, (name, side, above) in ARMS.items():
             loss = paired(bits[arm], bits["allreduce"])
             colour = COLOURS[1] if "LoCo" in arm else "#000000" if arm == "allreduce" else COLOURS[0]
@@ -165,7 +165,8 @@ def race() -> str:
     made = Results(FORMS["short"], RACE)
     (wait,) = made.form.waits
     links = made.form.links
-    racers = made.form.contenders
+    # `ahead` is a part of the benchmark, not of the library: the picture shows what a user can run.
+    racers = [RELATIVE if contender == AHEAD else contender for contender in made.form.contenders]
     times = {
         link: {c: statistics.median(made.seconds_to_level("images", c, link, wait)) for c in racers} for link in links
     }

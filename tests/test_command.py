@@ -186,6 +186,14 @@ def test_a_file_that_cannot_be_written_is_refused_before_the_work(tmp_path, monk
     assert capsys.readouterr().err.startswith("`--out` must be in a folder that can be made")
 
 
+def test_launch_files_are_written_and_named(tmp_path, capsys):
+    assert main(["launch-files", str(tmp_path / "new"), "tpu_pod.sh"]) == 0
+    assert capsys.readouterr().out == f"{tmp_path}/new/tpu_pod.sh\n"
+    assert [file.name for file in (tmp_path / "new").iterdir()] == ["tpu_pod.sh"]
+    assert main(["launch_files", str(tmp_path / "new"), "nonsense"]) == 2
+    assert capsys.readouterr().err.endswith("got 'nonsense'.\n")
+
+
 def test_plan_fits_and_checks_measurements_as_in_version_0_1(tmp_path, capsys):
     """16 Mbit take 2 s at 8 Mbit/s. 2.2 s are 1.1 times that, and 20 % less than 2.75 s."""
     head = "algorithm,hosts,rate,compute_s,step_s,payload_bytes\n"

@@ -193,6 +193,7 @@ def test_what_push_sum_trains_is_exported_without_its_bias(data_dir, tmp_path, m
         close(mean, averaged(state.params), rtol=1e-2)
 
 
+@pytest.mark.slow
 def test_sharded_workers_export_what_they_would_unsharded(data_dir, tmp_path):
     config = config_for(data_dir, inner__fsdp=2, simulate="auto")
     config.model.options = {"hidden": (128,)}

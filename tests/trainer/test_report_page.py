@@ -118,9 +118,9 @@ def drawn_chart(text, label):
 
 def scales_of(chart, is_log=False):
     """Functions from places to values, as a reader finds them: from the numbers at the axes, and the grid."""
-    numbers = [text for text in chart.iter("text") if re.fullmatch(r"[-−\d.e+]+", text.text)]
+    numbers = [text for text in chart.iter("text") if re.fullmatch(r"[-\u2212\d.e+]+", text.text)]
     below = [text for text in numbers if "middle" in text.get("style")]
-    beside = [float(text.text.replace("−", "-")) for text in numbers if text not in below]
+    beside = [float(text.text.replace("\N{MINUS SIGN}", "-")) for text in numbers if text not in below]
     grid = [float(path.get("d").split()[2]) for path in chart.iter("path") if "--rule" in path.get("style", "")]
     of_x = np.poly1d(np.polyfit([float(text.get("x")) for text in below], [float(text.text) for text in below], 1))
     if is_log:
@@ -151,9 +151,10 @@ def test_points_and_bands_are_where_the_ticks_say(y, is_log):
     text = svg.chart([svg.Line(1, x, y, low, high)], "what", "epoch", is_log=is_log)
     assert_points(points_of(text, "what", is_log), [list(zip(x, y, strict=True))])
     chart = drawn_chart(text, "what")
-    (band,) = (path for path in chart.iter("path") if "fill-opacity: 0.16" in path.get("style", ""))
+    (band,) = (use for use in chart.iter("use") if "fill-opacity: 0.16" in use.get("style"))
     assert "var(--c1)" in band.get("style")
-    heights = np.unique(np.array(re.findall(r"[-\d.]+", band.get("d")), float)[1::2])
+    outline = chart.find(f".//path[@id='{band.get('href').removeprefix('#')}']").get("d")
+    heights = float(band.get("y")) + np.unique(np.array(re.findall(r"[-\d.]+", outline), float)[1::2])
     np.testing.assert_allclose(np.sort(scales_of(chart, is_log)[1](heights)), sorted(low + high), rtol=2e-3)
 
 
@@ -200,10 +201,10 @@ def test_who_hears_whom_is_the_pools_matrices_by_the_table():
     [
         ({"algorithm": "outer", "outer__every": 5, "outer__wire": "int8"}, [4, 9]),
         ({"crossover__renew_every": 50}, [0, 1]),
-        ({"crossover__local_steps": 3}, [2, 5]),
-        ({"crossover__momentum_rounds": 1, "crossover__cut": "rows"}, [0, 1]),
-        ({"algorithm": "crossover_paper"}, [0, 1]),
-        ({"algorithm": "des_loc"}, [0, 1]),
+        pytest.param({"crossover__local_steps": 3}, [2, 5], marks=pytest.mark.slow),
+        pytest.param({"crossover__momentum_rounds": 1, "crossover__cut": "rows"}, [0, 1], marks=pytest.mark.slow),
+        pytest.param({"algorithm": "crossover_paper"}, [0, 1], marks=pytest.mark.slow),
+        pytest.param({"algorithm": "des_loc"}, [0, 1], marks=pytest.mark.slow),
     ],
     ids=str,
 )

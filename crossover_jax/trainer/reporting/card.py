@@ -14,7 +14,7 @@ CARD = """\
 # {config[model.name]} on {config[dataset.name]}, trained by {config[algorithm]}
 
 {what} after step {record[step]} ({record[examples]} examples, {epochs:.2f} epochs), taken from a run of
-crossover_jax by `experiments/export.py`.
+crossover_jax by `crossover-jax export`.
 
 | on the {evaluated} examples of `{dataset.split}` | accuracy | loss |
 |---|---|---|
