@@ -64,7 +64,7 @@ def outer_ways(
     """Ways to train that exchange only after every `every` steps, the fastest first; seconds and bytes are per step.
 
     An "overlapped" exchange overlaps with all these steps (`outer(..., overlap=True)` in a `period`). `ways` has none
-    of these: they exchange less, which costs accuracy (docs/language_models.md). Raises `ValueError` for `every` < 1.
+    of these: they exchange less, which costs accuracy (docs/results.md). Raises `ValueError` for `every` < 1.
     """
     found, work = [], max(compute, (1 - BACKWARD) * compute + inside)
     for k in every:
@@ -222,5 +222,5 @@ def recommend(params: float, workers: int, compute: float, link: Link, inside: f
     seconds = gossip_seconds(BYTES["int8"] * params, link)
     every = math.ceil(seconds / work)
     take = f'outer(opt, outer_opt, crossover({workers}, wire="int8"), every={every})'
-    reason += f": one after every {every} steps takes as long as they do. It costs accuracy, see docs/choose.md."
+    reason += f": one after every {every} steps takes as long as they do. It costs accuracy, see docs/algorithms.md."
     return Advice(take, workers, 1, "int8", work + seconds / every, reason)

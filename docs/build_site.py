@@ -1,11 +1,13 @@
-"""The documentation as a site: the pages of this folder, the README's, the examples, and every public name.
+"""The documentation as a site: the pages of this folder, the README, the examples, and the references.
 
     make docs    # or: python docs/build_site.py build/site
 
-Links and anchors that lead nowhere are errors. Needs `pip install '.[docs]'`; does not import the library.
+The references of the API, of the commands and of the config keys are made from the code. Links and anchors that lead
+nowhere are errors. Needs `pip install '.[docs]'`, but not the trainer's packages.
 """
 
 import ast
+import itertools
 import pathlib
 import posixpath
 import re
@@ -13,33 +15,25 @@ import shutil
 import sys
 import textwrap
 from collections.abc import Iterator
+from typing import NamedTuple
+
+from crossover_jax.__main__ import COMMANDS
+from crossover_jax.commands import screens
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 OTHERS = {
     "README.md": "index.md",
-    "experiments/README.md": "application.md",
-    "experiments/LOG.md": "log.md",
+    "experiments/README.md": "studies.md",
     "CONTRIBUTING.md": "contributing.md",
     "CHANGELOG.md": "changes.md",
 }
 CONTENTS = {
-    "Use it": [
-        "start",
-        "concepts",
-        "examples",
-        "choose",
-        "guide",
-        "language_models",
-        "islands",
-        "islands_security",
-        "scaling",
-        "gpus",
-        "faq",
-        "api",
-    ],
-    "What was found": ["results", "performance", "reliability"],
-    "Behind it": ["paper", "design", "application", "log", "contributing", "changes"],
+    "Use it": ["trainer", "start", "algorithms", "scaling", "cluster", "islands", "reliability", "troubleshooting"],
+    "Reference": ["concepts", "commands", "config", "api", "examples", "changes"],
+    "Measurements": ["results", "performance", "studies"],
+    "Development": ["design", "contributing"],
 }
+DEFAULTS = "crossover_jax/trainer/configs/default.py"
 PARTS = {
     name: f"{name.replace('.', '/')}/__init__.py"
     for name in ("crossover_jax", "crossover_jax.topology", "crossover_jax.islands")
@@ -71,12 +65,13 @@ def rewritten(text: str, page: str) -> str:
             # On the site a page has a title, not the name of a file.
             told = title_of(whole) if re.fullmatch(r"`[\w/.]+\.md`|`experiments/`", told) else told
             return f"[{told}]({names[whole]}{'#' if anchor else ''}{anchor})"
+        if whole == DEFAULTS:
+            return "[The config reference](config.md)"
         if found := re.fullmatch(r"examples/(\w+)\.py", whole):
             return f"[{told}](examples.md#{found[1]})"
         return f"[{told}]({posixpath.basename(whole)})" if whole.endswith(".svg") else told  # all are in one folder
 
-    text = re.sub(r"\[([^\]]+)\]\((?!https?:)([^)\s]+)\)", link, text)
-    return text.replace("```console", "```text")  # commands with a $ before them and no output
+    return re.sub(r"\[([^\]]+)\]\((?!https?:)([^)\s]+)\)", link, text)
 
 
 def title_of(page: str) -> str:
@@ -91,6 +86,65 @@ def examples() -> str:
     return "\n\n".join(parts) + "\n"
 
 
+def commands() -> str:
+    """The full help of every command."""
+    parts = ["# Commands", f"```text\n{screens.overview(COMMANDS)}\n```"]
+    for command in COMMANDS:
+        parts.append(f"## {command.name}\n\n```text\n{screens.screen(command, is_full=True)}\n```")
+    return "\n\n".join(parts) + "\n"
+
+
+class Key(NamedTuple):
+    """One assignment of the default config."""
+
+    name: str
+    default: str | None  # None for a group of keys
+    meaning: str
+
+
+def config() -> str:
+    """Every config key with its default and its comment. Each function of the default config is a section."""
+    source = (ROOT / DEFAULTS).read_text()
+    parts = [
+        "# Config keys",
+        "Set a key with `--config.KEY=VALUE`, or in [a config file](trainer.md#configs). Shipped configs change some "
+        "of these defaults. An algorithm or optimizer reads only the group that has its name.",
+    ]
+    for function in ast.parse(source).body:
+        if not isinstance(function, ast.FunctionDef):
+            continue
+        title = "General" if function.name == "get_config" else function.name.removeprefix("add_").capitalize()
+        rows = ["| key | default | meaning |", "|---|---|---|"]
+        for key in keys_of(function, source.splitlines()):
+            if key.default is not None:
+                rows.append(f"| `{key.name}` | `{key.default}` | {key.meaning} |")
+            elif key.meaning:
+                rows.append(f"| **`{key.name}`** | | {key.meaning} |")
+        parts += [f"## {title}", ast.get_docstring(function) or "", "\n".join(rows)]
+    return "\n\n".join(parts) + "\n"
+
+
+def keys_of(function: ast.FunctionDef, lines: list[str]) -> Iterator[Key]:
+    for node in function.body:
+        if not isinstance(node, ast.Assign) or not ast.unparse(node.targets[0]).startswith("config."):
+            continue
+        name = ast.unparse(node.targets[0]).removeprefix("config.")
+        default = ast.unparse(node.value)
+        if default.startswith("placeholder("):
+            default = "None"
+        elif default.endswith("ConfigDict()"):
+            default = None
+        yield Key(name, default, comment_of(node, lines))
+
+
+def comment_of(node: ast.stmt, lines: list[str]) -> str:
+    """The lines of comment directly above a statement, and the comment at its end, for a cell of a table."""
+    above = itertools.takewhile(lambda line: line.lstrip().startswith("#"), reversed(lines[: node.lineno - 1]))
+    comments = [*reversed(list(above)), lines[(node.end_lineno or node.lineno) - 1]]
+    text = " ".join(line.partition("# ")[2] for line in comments).strip()
+    return text.replace("|", "\\|")
+
+
 def public_names(part: str) -> Iterator[tuple[str, str]]:
     """Public names of a package, each with the module that it is imported from."""
     for node in ast.parse((ROOT / PARTS[part]).read_text()).body:
@@ -100,7 +154,7 @@ def public_names(part: str) -> Iterator[tuple[str, str]]:
 
 def reference() -> str:
     """Every public name with its signature and docstring."""
-    parts = ["# Reference\n\nEvery public name. Every example here is run by the tests."]
+    parts = ["# API\n\nEvery public name. Every example here is run by the tests."]
     for part in PARTS:
         about = ast.get_docstring(ast.parse((ROOT / PARTS[part]).read_text()))
         parts.append(f"## {part}\n\n{as_markdown(about)}")
@@ -172,6 +226,8 @@ def assemble(folder: pathlib.Path) -> None:
     for picture in (ROOT / "docs").glob("*.svg"):
         shutil.copy(picture, folder)
     (folder / "examples.md").write_text(examples())
+    (folder / "commands.md").write_text(commands())
+    (folder / "config.md").write_text(config())
     (folder / "api.md").write_text(reference())
     (folder / "conf.py").write_text(CONF)
     trees = [

@@ -216,7 +216,7 @@ def test_the_command_says_what_to_take_and_why(capsys):
         plan.recommend(1e6, 4, 0.0, LINK)
 
 
-WAYS = {  # rows of the table in docs/choose.md, and their names in `plan`
+WAYS = {  # rows of the table in docs/algorithms.md, and their names in `plan`
     "allreduce_sgd(opt)": ("allreduce, beside the backward pass", "float32"),
     "mix_during(opt, crossover(n))": ("crossover, during", "float32"),
     'mix_during(opt, crossover(n, wire="bfloat16"))': ("crossover, during", "bfloat16"),
@@ -225,7 +225,7 @@ WAYS = {  # rows of the table in docs/choose.md, and their names in `plan`
 
 
 def test_the_thresholds_of_the_page_that_chooses_are_where_exchanges_begin_to_hide():
-    page = (pathlib.Path(__file__).parents[1] / "docs" / "choose.md").read_text()
+    page = (pathlib.Path(__file__).parents[1] / "docs" / "algorithms.md").read_text()
     rows = re.findall(r"^\| ([\d.]+) or more \| `(.*?)` \|", page, re.MULTILINE)
     whole, quarters = rows[:-2], rows[-2:]
     for least, name in quarters:

@@ -1,5 +1,6 @@
 """The site has all pages and all public names, and no broken links."""
 
+import ast
 import doctest
 import importlib.util
 import inspect
@@ -13,6 +14,9 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax import islands, topology
+from crossover_jax.__main__ import COMMANDS
+from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.core.settings import flat_settings
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 BUILD = ROOT / "docs" / "build_site.py"
@@ -56,6 +60,25 @@ def test_the_reference_has_constructors_and_methods(sources):
         assert inspect.getdoc(method).split("\n")[0].replace("<-", "←") in reference
 
 
+def test_the_reference_has_every_config_key_with_its_default(sources):
+    page = (sources / "config.md").read_text()
+    shown = {
+        key: ast.literal_eval(value) for key, value in re.findall(r"^\| `(\S+)` \| `(.*?)` \|", page, re.MULTILINE)
+    }
+    assert shown == flat_settings(default.get_config())
+    assert "| `batch_size` | `256` | of all workers together |" in page
+    assert re.search(r"`model.options`.* \| The model's own options", page)  # a comment above its line
+
+
+def test_the_reference_has_every_flag_of_every_command(sources):
+    parts = re.split(r"^## (.*)$", (sources / "commands.md").read_text(), flags=re.MULTILINE)[1:]
+    sections = dict(zip(parts[::2], parts[1::2], strict=True))
+    for command in COMMANDS:
+        text = " ".join(sections[command.name].split())
+        for flag in command.flags:
+            assert flag.help in text, (command.name, flag.name)
+
+
 @pytest.mark.parametrize("package", [cj, topology, islands], ids=lambda package: package.__name__)
 def test_every_public_name_has_an_example(site, package):
     """In its own docstring, or in the code of its package's. pytest runs both."""
@@ -77,7 +100,7 @@ def test_every_page_is_in_the_contents_and_every_link_leads_to_one(site, sources
 
 
 def test_pictures_are_there_and_that_of_an_exchange_is_what_its_pool_says(sources):
-    for name in ("index", "start", "concepts", "paper"):
+    for name in ("index", "concepts", "results", "performance"):
         for picture in re.findall(r"!\[[^\]]*\]\(([^)]*)\)", (sources / f"{name}.md").read_text()):
             assert (sources / picture).exists(), (name, picture)
     spec = importlib.util.spec_from_file_location("pictures", ROOT / "docs" / "pictures.py")
@@ -106,7 +129,7 @@ def test_the_site_is_built_without_a_warning_and_a_dead_link_is_one(site, source
     assert (done.returncode, done.stderr) == (0, "")
     assert len(list((tmp_path / "site").glob("*.html"))) > 15
     with open(sources / "start.md", "a") as page:
-        page.write("\n[nowhere](guide.md#nowhere)\n")
+        page.write("\n[nowhere](algorithms.md#nowhere)\n")
     build = [sys.executable, "-m", "sphinx", "-W", "-q", "-b", "html", sources, tmp_path / "dead"]
     done = subprocess.run(build, capture_output=True, text=True)
     assert done.returncode != 0
