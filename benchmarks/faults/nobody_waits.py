@@ -49,12 +49,16 @@ def measure(folder: pathlib.Path, flags: Sequence[str], pace_ms: float, steps: i
 
 
 def run_islands(folder: pathlib.Path, flags: Sequence[str], pace_ms: float, steps: int, how: str) -> Measured:
-    """Run five islands: one is slow, one is killed and restarted, one is stopped for 10 s; then a sixth one joins."""
+    """Run five islands: one is slow, one is killed and restarted, one is stopped for 10 s; then a sixth one joins.
+
+    Without exchange, islands still pack their parameters and offer them, but no request leaves them.
+    """
     own = [
         f"--pace_ms={pace_ms}",
         "--timeout=3",
         f"--config.steps={20 * steps}",  # the run must not end before the measurement
         "--config.log_every=100",
+        f"--config.eval_every={NEVER}",
         f"--config.checkpoint.every={NEVER}",  # the killed island comes back with a peer's state
     ]
     config, *more = flags

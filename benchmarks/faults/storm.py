@@ -153,6 +153,7 @@ def storm(args: argparse.Namespace) -> int:
         f"--config.steps={math.ceil(1.5 * seconds / (pace_ms / 1e3))}",  # the run must not end before the storm
         "--config.log_every=50",
         "--config.checkpoint.every=50",
+        f"--config.eval_every={nobody_waits.NEVER}",  # an evaluation would count as a slow step
         *more,
     ]
     with contextlib.ExitStack() as stack:

@@ -9,7 +9,6 @@ Its flags and help are `commands.tools.LAUNCH`. One job is run by `restarts`, an
 
 import argparse
 import contextlib
-import itertools
 import pathlib
 import signal
 import sys
@@ -77,12 +76,15 @@ def _with_workdir(job: Job, islands: int) -> Iterator[Job]:
 def _new_folder() -> pathlib.Path:
     pathlib.Path("runs").mkdir(exist_ok=True)
     name = time.strftime("launch-%Y%m%d-%H%M%S")
-    for number in itertools.count(1):
-        folder = pathlib.Path("runs", name if number == 1 else f"{name}-{number}")
-        with contextlib.suppress(FileExistsError):
+    folder = pathlib.Path("runs", name)
+    number = 1
+    while True:
+        try:
             folder.mkdir()
             return folder
-    raise AssertionError
+        except FileExistsError:  # another launch has begun in the same second
+            number += 1
+            folder = pathlib.Path("runs", f"{name}-{number}")
 
 
 if __name__ == "__main__":
