@@ -117,7 +117,7 @@ def saved_arrays(workdir, step):
 
 
 def test_a_preempted_job_requeues_and_ends_with_the_bits_of_an_undisturbed_one(slurm, tmp_path):
-    steps = 1000
+    steps = 600
     small = ["--nodes=2", "--ntasks-per-node=1", "--cpus-per-task=1", "--gpus-per-node=0", "--time=60"]
     flags = [*TINY, f"--config.steps={steps}", "--config.log_every=20", "--config.eval_every=100"]
     flags += ["--config.checkpoint.every=500", "--config.schedule.learning_rate=0.01"]
@@ -125,6 +125,7 @@ def test_a_preempted_job_requeues_and_ends_with_the_bits_of_an_undisturbed_one(s
     job = slurm.submit(*small, "slurm.sbatch", *flags)
     workdir = tmp_path / "runs" / f"crossover-{job}"
     slurm.wait_for(lambda: rows_so_far(workdir), job)
+    slurm.run("scancel", "--signal=STOP", f"{job}.0")  # it must not finish first; a preemption sends CONT and TERM
     slurm.submit("--partition=urgent", "--nodes=2", "--exclusive", "--wrap=true")
     slurm.wait_for(lambda: slurm.show(job)["JobState"] == "COMPLETED", job)
     assert slurm.show(job)["Restarts"] == "1"
