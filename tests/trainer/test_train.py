@@ -19,7 +19,7 @@ from crossover_jax.trainer import data, flags, models, train
 from crossover_jax.trainer.core import program
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, make_algorithm
 from crossover_jax.trainer.core.evaluate import make_evaluate
-from crossover_jax.trainer.core.optimizers import NoteState, make_optimizer, make_schedule
+from crossover_jax.trainer.core.optimizers import make_optimizer, make_schedule
 from crossover_jax.trainer.core.settings import check_settings
 from crossover_jax.trainer.core.step import Diverged, TrainState
 from crossover_jax.trainer.reporting import report
@@ -437,14 +437,6 @@ def test_settings_that_do_not_fit_are_one_sentence(changes, message, config):
         (dict(batch_size=60), "`batch_size` must be a multiple of `num_workers`, got 60 and 8; .* 56 or 64"),
         (dict(crossover__during=True, crossover__momentum_rounds=2), "must be None beside `during`, got 2"),
         (dict(crossover__renew_every=9, crossover__momentum_rounds=2), "must be None beside `renew_every`, got 2"),
-        (
-            dict(crossover__during=True, crossover__local_steps=2),
-            "`config.crossover.during` must be False .* and `local_",
-        ),
-        (
-            dict(crossover__during=True, crossover__segments=13, crossover__pool_size=7),
-            "`config.crossover.during` must be False where .* got 13 segments of a pool of 7 and `local_steps` 1: take",
-        ),
         (dict(crossover__segments=30_000), "`cut` must make at most .*, 25450, but it makes 30000"),
         (dict(dataset__eval_split="tset"), "Unknown split 'tset'"),
         (dict(simulate="no", inner__tensor=8, eval_batch_size=192), "must be 1 for mlp, which does not say how to"),
@@ -596,9 +588,7 @@ def test_the_note_tells_of_which_worker_an_update_was_left_out_and_only_then(nam
         if t in (1, 2):
             grads["fc"]["bias"] = grads["fc"]["bias"].at[3, 5].set(jnp.nan)
         state = step(state, grads, jnp.int32(t))
-        is_note = lambda x: isinstance(x, NoteState)
-        (note,) = (x for x in jax.tree.leaves(state[1], is_leaf=is_note) if is_note(x))
-        seen.append(note.is_left_out.tolist())
+        seen.append((~optax.tree.get(state[1], "last_finite")).tolist())
     wrong = [name == "allreduce" or i == 3 for i in range(N)]
     assert seen == [[False] * N, wrong, wrong, [False] * N]
 

@@ -12,15 +12,19 @@ from etils import epath
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from crossover_jax.deprecated import checkpoints as old_formats
 from crossover_jax.leaves import flatten
+from crossover_jax.optimizers import is_tracker
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints.checksums import inspect
 from crossover_jax.trainer.checkpoints.folders import FOLDER, steps
 from crossover_jax.trainer.checkpoints.quiet import quieten
+from crossover_jax.trainer.core.settings import completed
+from crossover_jax.trainer.files.workdir import read_rows
 
 PyTree = Any
 T = TypeVar("T")
-FORMAT = 2  # 1: before each algorithm had its own group of config keys
+FORMAT = 3  # a new one needs a migration in deprecated/checkpoints.py
 
 
 class Damaged(Exception):
@@ -45,7 +49,10 @@ def newest_whole(
 
 
 def read_record(workdir: pathlib.Path, step: int) -> dict[str, Any]:
-    """The record that was saved with the state. Raises `Damaged`."""
+    """The record that was saved with the state, in today's keys also if its format is an earlier one.
+
+    Raises `Damaged`, and `ValueError` for a format of a later version.
+    """
     path = workdir / FOLDER / str(step) / "record" / "metadata"
     try:
         record = json.loads(path.read_text())
@@ -54,10 +61,12 @@ def read_record(workdir: pathlib.Path, step: int) -> dict[str, Any]:
         raise Damaged(f"its record cannot be read: {type(error).__name__}: {error}") from None
     if found != told or record["step"] != step:
         raise Damaged("its record is not as it was written")
+    if record["format"] in old_formats.FORMATS:
+        return old_formats.migrated_record(record, completed({}), lambda: _rows(workdir, step))
     if record["format"] != FORMAT:
         raise ValueError(
-            f"the checkpoint of step {step} must have format {FORMAT}, got {record['format']}, of another version of "
-            "this code: go on with that one, or name another `workdir`."
+            f"the checkpoint of step {step} must have format {FORMAT} or an earlier one, got {record['format']}, of "
+            "another version of this code: go on with that one, or name another `workdir`."
         )
     return record
 
@@ -68,6 +77,17 @@ def restore(workdir: pathlib.Path, record: dict[str, Any], like: PyTree) -> PyTr
     Does not wait for other processes. Raises `Damaged`, naming a leaf and worker that differ from what was saved, and
     `ValueError` if `like` has other leaves than the checkpoint.
     """
+    if record["format"] == FORMAT:
+        return _read_state(workdir, record, like)
+    stored_like = old_formats.stored_like(like, record["format"], is_tracker)
+    stored = _read_state(workdir, record, stored_like)
+    with jax.transfer_guard("allow"):
+        _verify_replaced(record, stored_like, stored)
+        state = old_formats.migrated_state(stored, like, record["format"], is_tracker)
+        return jax.tree.map(_placed, state, like)
+
+
+def _read_state(workdir: pathlib.Path, record: dict[str, Any], like: PyTree) -> PyTree:
     names, leaves, _ = flatten(like)
     wanted = {name: [list(leaf.shape), str(leaf.dtype)] for name, leaf in zip(names, leaves, strict=True)}
     saved = {name: leaf["array"] for name, leaf in record["leaves"].items()}
@@ -95,6 +115,9 @@ def restore(workdir: pathlib.Path, record: dict[str, Any], like: PyTree) -> PyTr
 
 def verify(record: dict[str, Any], state: PyTree) -> None:
     """Compare the checksums of all leaves on the devices of all processes. Raises `Damaged`, naming leaf and worker."""
+    if record["format"] != FORMAT:
+        _verify_kept(record, old_formats.stored_like(state, record["format"], is_tracker))
+        return
     of_leaves, of_workers, _ = processes.fetch(inspect(state))
     told = np.array([leaf["sums"] for leaf in record["leaves"].values()], np.uint32)
     if leaves := np.flatnonzero((of_leaves != told).any(-1)).tolist():
@@ -103,6 +126,45 @@ def verify(record: dict[str, Any], state: PyTree) -> None:
             f"{list(record['leaves'])[leaves[0]]} is not as it was saved ({len(leaves)} of {len(told)} leaves, of "
             f"{len(workers)} of {len(of_workers)} workers)"
         )
+
+
+def _verify_replaced(record: dict[str, Any], stored_like: PyTree, stored: PyTree) -> None:
+    """Check the leaves of an earlier format that its migration replaces. Every process has read all of these."""
+    names, leaves, _ = flatten(stored)
+    likes = jax.tree.leaves(stored_like)
+    replaced = {name: x for name, x, like in zip(names, leaves, likes, strict=True) if isinstance(like, np.ndarray)}
+    if replaced:
+        sums, _, _ = inspect(list(replaced.values()))
+        _compare(record, list(replaced), np.asarray(sums))
+
+
+def _verify_kept(record: dict[str, Any], stored: PyTree) -> None:
+    """Check the leaves of an earlier format that its migration takes as they are."""
+    names, leaves, _ = flatten(stored)
+    kept = {name: leaf for name, leaf in zip(names, leaves, strict=True) if isinstance(leaf, jax.Array)}
+    sums, _, _ = processes.fetch(inspect(list(kept.values())))
+    _compare(record, list(kept), sums)
+
+
+def _compare(record: dict[str, Any], names: list[str], sums: np.ndarray) -> None:
+    wrong = [name for name, found in zip(names, sums.tolist(), strict=True) if found != record["leaves"][name]["sums"]]
+    if wrong:
+        raise Damaged(f"{wrong[0]} is not as it was saved ({len(wrong)} of {len(record['leaves'])} leaves)")
+
+
+def _placed(leaf: jax.Array | np.ndarray, like: jax.ShapeDtypeStruct) -> jax.Array:
+    if isinstance(leaf, jax.Array):
+        return leaf
+    if like.sharding is None:
+        return jax.device_put(leaf)
+    return jax.make_array_from_callback(leaf.shape, like.sharding, lambda index: leaf[index])
+
+
+def _rows(workdir: pathlib.Path, last_step: int) -> list[dict[str, Any]]:
+    try:
+        return read_rows(workdir, last_step)
+    except FileNotFoundError:  # a checkpoint may be copied without its run
+        return []
 
 
 def spread(states: PyTree, workers: Mesh | int) -> PyTree:

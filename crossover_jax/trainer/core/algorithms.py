@@ -66,12 +66,6 @@ def _crossover(
     table = topology.stream(pieces.num_segments, chosen.num_rounds, stream, seed=seed)  # for 1 the same as `shuffle`
     once = cj.crossover(num_workers, pool=chosen, cut=pieces, table=table, specs=specs, **messages)
     mix = cj.every(local_steps, cj.repeat(rounds, once))
-    if during and not mix.can_overlap:
-        raise ValueError(
-            "`config.crossover.during` must be False where the exchange compiles to a conditional, beside which "
-            f"nothing runs, got {pieces.num_segments} segments of a pool of {size} and `local_steps` {local_steps}: "
-            f"take a multiple of {stream * size} segments, and an exchange at every step."
-        )
     if momentum_rounds:
         return cj.mix_with_momentum(optimizer, mix, cj.every(local_steps, cj.repeat(momentum_rounds, once)))
     if renew_every:

@@ -1,8 +1,8 @@
-"""The optimizers of the experiments by name, their schedule, and LARS for workers with different gradients."""
+"""The trainer's optimizers by name, and their schedule."""
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -14,7 +14,7 @@ import crossover_jax as cj
 
 PyTree = Any
 ScalarOrSchedule = float | jax.Array | optax.Schedule
-Mask = Callable[[PyTree], PyTree]  # params -> which leaves have a trust ratio and weight decay
+
 
 
 def make_optimizer(
@@ -63,37 +63,7 @@ def _chain(
 ) -> optax.GradientTransformation:
     clip = [] if config.clip_norm is None else [optax.clip_by_global_norm(config.clip_norm)]
     optimizer = OPTIMIZERS[config.optimizer](rate, scheduled, config.num_workers, **config[config.optimizer])
-    return optax.chain(*clip, optimizer, note_updates())
-
-
-class NoteState(NamedTuple):
-    count: jax.Array  # shape=(), dtype=int32: number of all updates
-    taken: jax.Array  # shape=(), dtype=float32, exact up to 2**24: `count` after the last applied update
-
-    @property
-    def is_left_out(self) -> jax.Array:
-        """Whether the algorithm skipped the last update."""
-        return self.taken != self.count.astype(self.taken.dtype)
-
-
-def note_updates() -> optax.GradientTransformation:
-    """Record in the state whether the algorithm applied the last update; changes nothing else.
-
-    The algorithms skip an update that is not finite, so that peers do not receive a NaN. A run that skips every update
-    would continue to its end without learning; `train_step` detects this here. An algorithm that skips an update keeps
-    integer counts but restores floating-point state, so a number kept in both types differs.
-    """
-
-    def init(params: PyTree) -> NoteState:
-        del params
-        return NoteState(jnp.zeros((), jnp.int32), jnp.zeros((), jnp.float32))
-
-    def update(updates: PyTree, state: Any, params: PyTree = None) -> tuple[PyTree, NoteState]:
-        del params
-        count = jnp.asarray(optax.safe_increment(state.count))
-        return updates, NoteState(count, count.astype(jnp.float32))
-
-    return optax.GradientTransformation(init, update)
+    return optax.chain(*clip, optimizer, cj.track_finite())
 
 
 def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float) -> optax.Schedule:
@@ -214,80 +184,8 @@ def matrices_of_layers(params: PyTree) -> PyTree:
     return jax.tree_util.tree_map_with_path(axes, params)
 
 
-def lars(
-    learning_rate: ScalarOrSchedule,
-    *,
-    momentum: float = 0.9,
-    weight_decay: ScalarOrSchedule = 0.0,
-    coefficient: float = 0.001,
-    eps: float = 1e-9,
-    nesterov: bool = False,
-    mask: Mask = matrices,
-    axis: str | None = None,
-) -> optax.GradientTransformationExtraArgs:
-    """Layer-wise adaptive rate scaling: m <- β m + γ f (g + λ w), w <- w − m, with one trust ratio f per leaf.
-
-    The buffer includes the learning rate, as in the paper and its reference code, so a change of the rate does not
-    rescale earlier terms. The arguments from `weight_decay` on are those of `scale_by_trust_ratio`.
-
-    Reference: You et al., Large Batch Training of Convolutional Networks, arXiv:1708.03888, Algorithm 1.
-
-    >>> tx, params = lars(1.0, momentum=0.9, coefficient=0.1), {"w": jnp.full((2, 2), 3.0)}
-    >>> updates, _ = tx.update({"w": jnp.full((2, 2), 5.0)}, tx.init(params), params)  # of 0.1 of the norm of w
-    >>> round(updates["w"][0, 0].item(), 4)
-    -0.3
-    """
-    return optax.chain(
-        scale_by_trust_ratio(coefficient, weight_decay=weight_decay, eps=eps, mask=mask, axis=axis),
-        optax.scale_by_learning_rate(learning_rate),
-        optax.trace(decay=momentum, nesterov=nesterov),
-    )
-
-
-def scale_by_trust_ratio(
-    coefficient: float = 0.001,
-    *,
-    weight_decay: ScalarOrSchedule = 0.0,
-    eps: float = 1e-9,
-    mask: Mask = matrices,
-    axis: str | None = None,
-) -> optax.GradientTransformation:
-    """Scale a gradient relative to its parameter: f (g + λ w), f = η |w| / (|g| + λ |w| + ε), or 1 if a norm is zero.
-
-    Leaves for which `mask` is False stay unchanged. Unlike in `optax.scale_by_trust_ratio`, the norm is that of the
-    gradient alone, not of its sum with the decay.
-
-    In gossip, every worker divides by the norm of its own gradient, which is noisier the smaller its batch is. With
-    more workers at the same global batch, the ratios shrink and differ between workers. With an `axis`, which must be
-    bound, norms are first averaged over its workers (one all-reduce, two float32 per leaf), so all use the same ratio.
-
-    Raises `ValueError` if `update` gets no parameters.
-
-    >>> tx, params = scale_by_trust_ratio(0.1, weight_decay=0.5), {"w": jnp.full((2, 2), 3.0), "b": jnp.zeros(2)}
-    >>> updates, _ = tx.update({"w": jnp.full((2, 2), 0.5), "b": jnp.ones(2)}, tx.init(params), params)
-    >>> round(updates["w"][0, 0].item(), 4), updates["b"].tolist()
-    (0.3, [1.0, 1.0])
-    """
-
-    def init(params: PyTree) -> optax.ScaleByScheduleState:
-        del params
-        return optax.ScaleByScheduleState(jnp.zeros((), jnp.int32))
-
-    def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, optax.ScaleByScheduleState]:
-        if params is None:
-            raise ValueError("`params` must be passed to `update`, as `tx.update(grads, state, params)`, got None.")
-        decay = weight_decay(state.count) if callable(weight_decay) else weight_decay
-        grads, treedef = jax.tree.flatten(updates)
-        own, masked = treedef.flatten_up_to(params), treedef.flatten_up_to(mask(params))
-        scaled = [i for i, is_scaled in enumerate(masked) if is_scaled]
-        norms = _norms([(own[i], grads[i]) for i in scaled], axis)
-        for i, (of_param, of_grad) in zip(scaled, norms, strict=True):
-            ratio = coefficient * of_param / (of_grad + decay * of_param + eps)
-            ratio = jnp.where((of_param == 0) | (of_grad == 0), 1, ratio)
-            grads[i] = (ratio * (grads[i] + decay * own[i])).astype(grads[i].dtype)
-        return treedef.unflatten(grads), optax.ScaleByScheduleState(optax.safe_increment(state.count))
-
-    return optax.GradientTransformation(init, update)
+lars = partial(cj.lars, mask=matrices)
+scale_by_trust_ratio = partial(cj.scale_by_trust_ratio, mask=matrices)
 
 
 def scale_by_oracle_adam(b1: float, b2: float, eps: float = 1e-8, axis: str = "worker") -> optax.GradientTransformation:
@@ -315,11 +213,3 @@ def scale_by_oracle_adam(b1: float, b2: float, eps: float = 1e-8, axis: str = "w
         return steps, new._replace(mu=mu)
 
     return optax.GradientTransformation(adam.init, update)
-
-
-def _norms(pairs: list[tuple[Any, Any]], axis: str | None) -> jax.Array | list:
-    """Norms of the parameter and the gradient in each pair, `[pairs, 2]`."""
-    if not pairs:
-        return []
-    norms = jnp.stack([jnp.stack([optax.tree.norm(x.astype(jnp.float32)) for x in pair]) for pair in pairs])
-    return norms if axis is None else lax.pmean(norms, axis)

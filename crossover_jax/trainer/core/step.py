@@ -13,8 +13,8 @@ from jax.sharding import Mesh
 
 from crossover_jax import Algorithm, per_worker
 from crossover_jax import period as period_of
+from crossover_jax.optimizers import is_tracker
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.core.optimizers import NoteState
 
 PyTree = Any
 # (params, model_state, batch, key) -> (loss, (model_state, metrics))
@@ -67,14 +67,10 @@ def train_step(
     bad = jnp.stack([~jnp.isfinite(optax.tree.norm(leaf)) for leaf in jax.tree.leaves(grads)])
     metrics = {**metrics, "grad_norm": optax.tree.norm(grads), "bad_leaves": bad.sum(), "first_bad": bad.argmax()}
     params, own = algorithm.update(grads, state.algorithm, state.params, step)
-    left_out = [x.is_left_out for x in jax.tree.leaves(own, is_leaf=_is_note) if _is_note(x)]
-    if left_out:  # no other metric shows a skipped update, so report NaN, which `fetch` detects
-        metrics["update"] = jnp.where(jnp.stack(left_out).any(), jnp.nan, 0.0)
+    applied = [node.last_finite for node in jax.tree.leaves(own, is_leaf=is_tracker) if is_tracker(node)]
+    if applied:  # no other metric shows a skipped update, so report NaN, which `fetch` detects
+        metrics["update"] = jnp.where(jnp.stack(applied).all(), 0.0, jnp.nan)
     return TrainState(params, model_state, own), metrics
-
-
-def _is_note(node: Any) -> bool:
-    return isinstance(node, NoteState)
 
 
 def _accumulate(one: Callable, model_state: PyTree, batch: PyTree, micro_batches: int) -> tuple[PyTree, PyTree]:

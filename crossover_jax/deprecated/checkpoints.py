@@ -1,0 +1,125 @@
+"""How checkpoints of earlier formats differ from today's. Only the trainer uses this; it reads and checks the files.
+
+Format 1 (version 0.1) has that version's config keys, and an optimizer's state without anything around it.
+Format 2 (version 0.2) has a chain around it, which ends in a `Note` where today's ends in a `TrackFiniteState`.
+Nothing else in a state differs: parameters, statistics and moments are taken as they are.
+"""
+
+import math
+import re
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from crossover_jax.deprecated import config_keys
+
+PyTree = Any
+Record = dict[str, Any]
+FORMATS = (1, 2)
+
+
+class Note(NamedTuple):
+    """How format 2 shows a skipped update: the two numbers differ."""
+
+    count: np.ndarray  # int32: the number of all updates
+    taken: np.ndarray  # float32: `count` after the last applied update
+
+
+def migrated_record(record: Record, defaults: Mapping[str, Any], rows: Callable[[], Iterable[Record]]) -> Record:
+    """The record with today's keys and meanings. Its format, leaves and checksums still describe the files.
+
+    `defaults` are today's config values by dotted names, and `rows` reads the run's metrics.
+    """
+    if record["format"] == 1:
+        record = _from_format_1(record, defaults, rows)
+    config = _completed(record["config"], defaults)
+    if "given" in config:  # of an island
+        config["given"] = _completed(config["given"], defaults)
+    return record | {"config": config}
+
+
+def migrated_rows(rows: list[Record], config: Mapping[str, Any]) -> list[Record]:
+    """The metrics of a run with this config, with those of text that version 0.1 did not write."""
+    if config.get("dataset.name") != "text":
+        return rows
+    tokens = config["dataset.sequence"]
+    migrated = []
+    for row in rows:
+        derived = {
+            "tokens_per_second": row["examples_per_second"] * tokens,
+            "wire_bytes_per_token": row["wire_bytes_per_step"] * config["num_workers"] / (config["batch_size"] * tokens),
+        }
+        if "eval/mean/loss" in row:
+            derived["bits_per_byte"] = row["eval/mean/loss"] / math.log(2)
+        migrated.append(derived | row)
+    return migrated
+
+
+def stored_like(like: PyTree, number: int, is_tracker: Callable[[Any], bool]) -> PyTree:
+    """The tree that format `number` has for a state like `like`. The leaves that today's lacks are numpy arrays."""
+
+    def stored(node: Any) -> Any:
+        if not _is_chain(node, is_tracker):
+            return node
+        *before, tracker = node
+        if number == 1:
+            return before[-1]
+        shape = tracker.last_finite.shape
+        return (*before, Note(np.zeros(shape, np.int32), np.zeros(shape, np.float32)))
+
+    return jax.tree.map(stored, like, is_leaf=lambda node: _is_chain(node, is_tracker))
+
+
+def migrated_state(stored: PyTree, like: PyTree, number: int, is_tracker: Callable[[Any], bool]) -> PyTree:
+    """The state like `like` for a tree of format `number`. The leaves that it lacked are numpy arrays."""
+
+    def migrated(node: Any, found: Any) -> Any:
+        if not _is_chain(node, is_tracker):
+            return found
+        *before, tracker = node
+        if number == 1:
+            before[-1] = found
+            is_applied = np.ones(tracker.last_finite.shape, bool)
+        else:
+            *before, note = found
+            is_applied = note.taken == note.count.astype(np.float32)
+        return (*before, tracker._replace(last_finite=is_applied, total_notfinite=(~is_applied).astype(np.int32)))
+
+    return jax.tree.map(migrated, like, stored, is_leaf=lambda node: _is_chain(node, is_tracker))
+
+
+def _is_chain(node: Any, is_tracker: Callable[[Any], bool]) -> bool:
+    """Whether this is the state of the trainer's optimizer: a clip or none, the optimizer proper, and the tracker."""
+    return type(node) is tuple and len(node) > 1 and is_tracker(node[-1])
+
+
+def _completed(config: Record, defaults: Mapping[str, Any]) -> Record:
+    config = {**defaults, **config}
+    return config | config_keys.unread_epochs(config, defaults)
+
+
+def _from_format_1(record: Record, defaults: Mapping[str, Any], rows: Callable[[], Iterable[Record]]) -> Record:
+    old = record["config"]
+    config = {key: value for key, value in old.items() if key not in config_keys.DEFAULTS}
+    config |= config_keys.translated({**config_keys.DEFAULTS, **old})
+    config |= config_keys.changed_meanings(config, defaults)
+    best = record["best"]
+    if config["dataset.name"] == "text":
+        # A digest has its split's name in it: text[train]:112:0a1b2c.
+        config["data"] = re.sub(r"(?<=text\[).*?(?=\]:\d+:)", lambda name: config_keys.text_split(name[0]), old["data"])
+        best = _best_by_bits(best, rows)
+    rest = {key: value for key, value in record.items() if key != "made"}
+    return rest | {"config": config, "provenance": record["made"] | {"data": config["data"]}, "best": best}
+
+
+def _best_by_bits(best: list | None, rows: Callable[[], Iterable[Record]]) -> list | None:
+    """Format 1 scored a model of text by its accuracy, which no score of today, minus the bits per byte, would beat."""
+    if best is None:
+        return None
+    step = best[0]
+    for row in rows():
+        if row["step"] == step and "eval/mean/loss" in row:
+            return [step, -row["eval/mean/loss"] / math.log(2)]
+    return [step, -8.0]  # its row is lost: count it as a guess
