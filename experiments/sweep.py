@@ -7,7 +7,7 @@ buffers again at every step, and with small pages that takes as long as the arit
 
 `studies/study.py` describes how arms are tuned and compared. Workers are simulated; a run equals that of `train.py`,
 batch for batch. Runs that differ only in seed and learning rate share a compiled program, which trains `--lanes` of
-them at once. If a study continues another one, that study's runs are trained again, because only their rows are kept.
+them at once.
 """
 
 import argparse
@@ -32,12 +32,11 @@ from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.evaluate import make_evaluate, on_split
 from crossover_jax.trainer.core.program import load_data, make_program, steps_of, train_batches, wire_bytes_per_step
 from crossover_jax.trainer.core.settings import as_json, check_settings
-from crossover_jax.trainer.core.step import Diverged, TrainState, init_state
+from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.reporting.intervals import interval
 from experiments.studies.study import (
-    BEFORE,
     FINAL,
     KEY,
     Run,
@@ -54,7 +53,6 @@ from experiments.studies.study import (
 
 PyTree = Any
 Row = dict[str, Any]
-Model = tuple[PyTree, PyTree]  # parameters and model state
 COLUMNS = (
     *KEY,
     *("step", "epoch", "train_loss", "accuracy", "loss", "bits_per_byte", "workers_accuracy", "workers_accuracy_min"),
@@ -114,7 +112,7 @@ def run_missing(study: Study, out: pathlib.Path, lanes: int) -> list[Row]:
             trainer = Trainer(study, group[0])
             for i in range(0, len(group), lanes):
                 some = group[i : i + lanes]
-                own, _ = train(study, trainer, some)
+                own = train(study, trainer, some)
                 if not is_old:
                     own = [{**row, "made_with": made_with(row)} for row in own]
                 csv_rows.append(out, own, COLUMNS)
@@ -129,19 +127,18 @@ def run_missing(study: Study, out: pathlib.Path, lanes: int) -> list[Row]:
 
 
 def settings_of(study: Study, arm: str, stage: str) -> str:
-    """A digest of the settings that all runs of an arm share and that are not defaults, also in the study before."""
+    """A digest of the settings that all runs of an arm share and that are not defaults."""
     config, defaults = run_config(study, Run(arm, stage, 0.0, 0)), as_json(default.get_config())
     left_out = ("seed", "schedule.learning_rate", "dataset.data_dir", "dataset.num_threads")  # columns, or no effect
     own = {key: value for key, value in as_json(config).items() if key not in left_out and defaults.get(key) != value}
-    before = study.before and [final_rate(study.before, [], arm), settings_of(study.before, arm, FINAL)]
-    return processes.digest(json.dumps([own, before], sort_keys=True).encode())
+    return processes.digest(json.dumps([own, None], sort_keys=True).encode())  # None: as in the digests of results/
 
 
 def data_of(study: Study, arm: str, stage: str) -> str:
-    """A digest of the data of all runs of an arm, also in the study before."""
+    """A digest of the data of all runs of an arm."""
     c = run_config(study, Run(arm, stage, 0.0, 0)).dataset
     splits = [digest_of_data(c.name, split, c.data_dir, c.sequence) for split in (c.train_split, c.eval_split)]
-    return processes.digest(json.dumps([splits, study.before and data_of(study.before, arm, FINAL)]).encode())
+    return processes.digest(json.dumps([splits, None]).encode())  # None: as in the digests of results/
 
 
 @functools.cache
@@ -183,12 +180,6 @@ class Trainer:
         config.seed = seed
         return train_batches(config, self.train_set, self.program.batch_part)
 
-    def begin_with(self, models: Sequence[Model]) -> PyTree:
-        """The state before the first step, for runs whose workers start from these models."""
-        algorithm, workers = self.program.algorithm, self.config.num_workers
-        states = [cj.copies(init_state(*model, algorithm), workers) for model in models]
-        return jax.tree.map(lambda *x: jnp.stack(x), *states)
-
 
 def over_runs(function: Callable, in_axes: Any = 0) -> Callable:
     """`vmap`, except for a single run, which XLA compiles better without the extra axis."""
@@ -204,12 +195,11 @@ def over_runs(function: Callable, in_axes: Any = 0) -> Callable:
     return run
 
 
-def train(study: Study, trainer: Trainer, runs: Sequence[Run]) -> tuple[list[Row], list[Model]]:
-    """Train these runs together, from the first step to the last. Returns their rows and their averaged models."""
+def train(study: Study, trainer: Trainer, runs: Sequence[Run]) -> list[Row]:
+    """Train these runs together, from the first step to the last. Returns their rows."""
     seeds, rates = np.array([run.seed for run in runs]), np.array([run.learning_rate for run in runs], np.float32)
-    first, models = ([], None) if study.before is None else train_before(study.before, runs)
     began = time.perf_counter()
-    state = trainer.init(seeds) if models is None else trainer.begin_with(models)
+    state = trainer.init(seeds)
     batches = zip(*(trainer.batches(run.seed) for run in runs), strict=True)
     marks = {round(trainer.num_steps * (i + 1) / study.curve) for i in range(study.curve)} | {trainer.num_steps}
     rows: list[Row] = []
@@ -231,25 +221,7 @@ def train(study: Study, trainer: Trainer, runs: Sequence[Run]) -> tuple[list[Row
                 row |= run_row(trainer, run, step, own, float(means[i]))
                 rows.append({**run._asdict(), **row, "code": processes.code_version()})
     seconds = round((time.perf_counter() - began) / len(runs), 1)
-    rows = sorted(({**row, "seconds": seconds} for row in rows), key=lambda row: runs.index(run_of(row)))
-    return first + rows, [averaged(trainer, jax.tree.map(lambda x, i=i: x[i], state)) for i in range(len(runs))]
-
-
-def train_before(study: Study, runs: Sequence[Run]) -> tuple[list[Row], list[Model]]:
-    """Train the runs of the earlier study that `runs` continue, as `train` does. Their rows have stage "before"."""
-    rows: list[Row] = []
-    models = {}
-    for group in groups_of(study, [Run(run.arm, FINAL, final_rate(study, [], run.arm), run.seed) for run in runs]):
-        own, found = train(study, Trainer(study, group[0]), group)
-        rows += [{**row, "stage": BEFORE} for row in own]
-        models |= dict(zip(((run.arm, run.seed) for run in group), found, strict=True))
-    return rows, [models[run.arm, run.seed] for run in runs]
-
-
-def averaged(trainer: Trainer, state: TrainState) -> Model:
-    """The average of the workers' models."""
-    algorithm = trainer.program.algorithm
-    return cj.mean_over_workers((algorithm.model(state.params, state.algorithm), state.model_state))
+    return sorted(({**row, "seconds": seconds} for row in rows), key=lambda row: runs.index(run_of(row)))
 
 
 def run_row(trainer: Trainer, run: Run, step: int, state: PyTree, loss: float) -> Row:

@@ -26,14 +26,12 @@ EXPERIMENTS = pathlib.Path(__file__).parents[1]
 
 
 def get_config(which: str = "gap/three rounds in int8") -> ml_collections.ConfigDict:
-    """Raises `ValueError` for a study or arm that is unknown or not tuned, or that continues another study."""
+    """Raises `ValueError` for a study or arm that is unknown or not tuned."""
     name, _, arm = which.partition("/")
     names = sorted(path.stem for path in (EXPERIMENTS / "studies").glob("[a-z]*.py") if path.stem != "study")
     if name not in names:
         raise ValueError(f"`study/arm` must begin with one of {', '.join(names)}, got {which!r}.")
     study = importlib.import_module(f"experiments.studies.{name}").get_study()
-    if study.before is not None:
-        raise ValueError(f"`study/arm` must be of a study whose runs begin anew, got {which!r}: only sweep goes on.")
     select_arms(study.arms, [arm])
     rate = final_rate(study, csv_rows.read(RESULTS / f"{name}.csv"), arm)
     config = run_config(study, Run(arm, FINAL, rate, seed=0))

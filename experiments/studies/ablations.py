@@ -1,4 +1,4 @@
-"""C: the benefit of load balancing and of segments, with 8 to 64 workers (the ablation bars of the paper's revision).
+"""The benefit of load balancing and of segments, with 8 to 64 workers (the ablation bars of the paper's revision).
 
     python -m experiments.sweep experiments/studies/ablations.py --out experiments/results/ablations.csv
 

@@ -1,4 +1,4 @@
-"""A: accuracy by global batch size with 8 workers (the paper's figures 6 and 7).
+"""Accuracy by global batch size with 8 workers (the paper's figures 6 and 7).
 
     python -m experiments.sweep experiments/studies/batch.py --out experiments/results/batch.csv
 

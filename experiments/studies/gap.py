@@ -1,4 +1,4 @@
-"""E: what closes the gap between flat gossip of 64 workers and AllReduce, within one float32 model sent per step.
+"""What closes the gap between flat gossip of 64 workers and AllReduce, within one float32 model sent per step.
 
     python -m experiments.sweep experiments/studies/gap.py --out experiments/results/gap.csv
 

@@ -1,4 +1,4 @@
-"""E: does gossip beat AllReduce at a large batch size if AllReduce's warm-up is tuned as well?
+"""Does gossip beat AllReduce at a large batch size if AllReduce's warm-up is tuned as well?
 
     python -m experiments.sweep experiments/studies/large.py --out experiments/results/large.csv
 

@@ -1,4 +1,4 @@
-"""E: `large.py` with the paper's optimizer: does gossip beat AllReduce with LARS, if both have their best warm-up?
+"""`large.py` with the paper's optimizer: does gossip beat AllReduce with LARS, if both have their best warm-up?
 
     python -m experiments.sweep experiments/studies/large_lars.py --out experiments/results/large_lars.csv
 

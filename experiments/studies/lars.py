@@ -1,4 +1,4 @@
-"""D: LARS with trust ratios from each worker's own norms, or from norms averaged over workers.
+"""LARS with trust ratios from each worker's own norms, or from norms averaged over workers.
 
     python -m experiments.sweep experiments/studies/lars.py --out experiments/results/lars.csv
 

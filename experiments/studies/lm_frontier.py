@@ -1,4 +1,4 @@
-"""A8: bits per byte against bytes sent per token, for eight workers: what to send, and how often.
+"""Bits per byte against bytes sent per token, for eight workers: what to send, and how often.
 
     python -m experiments.sweep experiments/studies/lm_frontier.py --out experiments/results/lm_frontier.csv
 

@@ -1,4 +1,4 @@
-"""A8, continued: what else could close the gap? One setting per arm, for comparison with the arms of `lm_frontier.py`.
+"""What else could close the gap? One setting per arm, for comparison with the arms of `lm_frontier.py`.
 
     python -m experiments.sweep experiments/studies/lm_others.py --out experiments/results/lm_others.csv
 
@@ -6,7 +6,7 @@ As in `lm_frontier.py`, with eight workers but three seeds. Comments after the a
 NoLoCo sends two models per period, φ and φ − θ. LARS and Muon replace AdamW in "three rounds in int8", the arm to
 compare them with; LARS has its own learning rate. "Moments on clocks" is DES-LOC's Adam with gossip: x at every step,
 Adam's first moment at every third and its second at every sixth. It uses float32, because its moments do not tolerate
-int8 (`LOG.md`); compare it with "crossover".
+int8 (`docs/algorithms.md`); compare it with "crossover".
 """
 
 from experiments.studies.lm_frontier import CORRECTED, CROSSOVER, INT4

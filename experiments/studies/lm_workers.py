@@ -1,4 +1,4 @@
-"""A32: `lm_frontier.py` with 32 workers of two examples each, where one worker's gradient is almost all noise.
+"""`lm_frontier.py` with 32 workers of two examples each, where one worker's gradient is almost all noise.
 
     python -m experiments.sweep experiments/studies/lm_workers.py --out experiments/results/lm_workers.csv
 

@@ -18,12 +18,11 @@ from typing import Any, NamedTuple
 import ml_collections
 import numpy as np
 
-from crossover_jax.trainer.core.settings import flat_settings
+from crossover_jax.trainer.core.settings import flat_settings, upgraded
 from crossover_jax.trainer.files import csv_rows
 
 Row = dict[str, Any]
 TUNING, FINAL = "tuning", "final"
-BEFORE = "before"  # a run of the earlier study that a final run continues
 RESULTS = pathlib.Path(__file__).parents[1] / "results"
 HELD_OUT = 10_000  # examples at the end of the training set, on which arms are tuned
 FIRST_TUNING_SEED = 1000  # final runs use lower seeds
@@ -49,7 +48,6 @@ class Study(NamedTuple):
     seeds: int = 10  # for final runs
     curve: int = 5  # rows per run; only the first run of each arm and rate keeps more than the last
     rates_of: str | None = None  # the study whose results give the learning rates of arms with the same names
-    before: "Study | None" = None  # each run continues from the averaged model of the same arm and seed there
 
 
 class Run(NamedTuple):
@@ -171,6 +169,7 @@ def run_config(study: Study, run: Run) -> ml_collections.ConfigDict:
     config = study.config.copy_and_resolve_references()
     config.simulate, config.period = "yes", 1
     config.update_from_flattened_dict(dict(study.arms[run.arm].overrides))
+    config = upgraded(config)
     if run.stage == TUNING and config.dataset.name == "text":  # `eval_split` is a part of "test"
         config.dataset.eval_split = config.dataset.eval_split.replace("test", "validation")
     elif run.stage == TUNING:

@@ -1,4 +1,4 @@
-"""B: how accuracy falls with the number of gossiping workers, at a fixed global batch (the paper's figure 8).
+"""How accuracy falls with the number of gossiping workers, at a fixed global batch (the paper's figure 8).
 
     python -m experiments.sweep experiments/studies/workers.py --out experiments/results/workers.csv
 

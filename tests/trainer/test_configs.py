@@ -142,7 +142,6 @@ def test_a_study_can_be_run(name):
     """Every arm has a program. An arm that borrows its learning rate takes it from a tuned arm."""
     study = study_of(name)
     assert study.rates_of is None or study.arms.keys() <= study_of(study.rates_of).arms.keys()
-    assert study.before is None or study.arms.keys() <= study.before.arms.keys()
     for arm, (_, _, rate_of) in study.arms.items():
         assert rate_of is None or study.arms[rate_of].rate_of is None
         config = run_config(study, Run(arm, TUNING, 0.1, 0))
@@ -206,8 +205,6 @@ def test_a_study_or_an_arm_that_there_is_not_is_refused_with_those_that_there_ar
         fashion_mnist_study.get_config("gaps/crossover")
     with pytest.raises(ValueError, match=r"must be among allreduce, .* got 'crossing'"):
         fashion_mnist_study.get_config("gap/crossing")
-    with pytest.raises(ValueError, match=r"must be of a study whose runs begin anew, got 'lm_after/allreduce'"):
-        fashion_mnist_study.get_config("lm_after/allreduce")
 
 
 def test_rows_and_a_reference_are_as_the_config_says():

@@ -187,6 +187,7 @@ def test_a_choice_on_the_command_line_leaves_the_keys_of_the_old_choice_behind(g
     assert all(now[key] == value for key, value in before.items() if key not in given and not key.startswith(unread))
 
 
+@LOAD_MODULE
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -213,16 +214,14 @@ def test_a_choice_on_the_command_line_leaves_the_keys_of_the_old_choice_behind(g
     ],
 )
 def test_the_command_line_s_own_keys_that_nothing_reads_are_refused(words, message):
-    words = ["--config=experiments/configs/lm.py", *words]
-    code = "from experiments import flags, settings; import sys; flags.parse_flags(sys.argv);"
-    done = subprocess.run(
-        [sys.executable, "-c", f"{code} settings.check_settings(flags.CONFIG.value)", *words],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-    )
-    assert message in done.stderr
-    assert (done.returncode == 0) == (message == "")
+    try:
+        check_settings(parsed("--config=lm", *words))
+    except (SystemExit, ValueError) as error:
+        told = f"{error}\n"
+    else:
+        told = ""
+    assert message in told
+    assert (told == "") == (message == "")
 
 
 @LOAD_MODULE
@@ -245,7 +244,11 @@ def test_a_key_without_a_value_or_below_a_name_is_one_line(argument, message, tm
     assert "\n" not in error.value.code
 
 
-@pytest.mark.parametrize("way", [["-m", "experiments.train"], ["experiments/preflight.py"]], ids=" ".join)
+@pytest.mark.parametrize(
+    "way",
+    [["-m", "experiments.train"], pytest.param(["experiments/preflight.py"], marks=pytest.mark.slow)],
+    ids=" ".join,
+)
 def test_as_a_script_and_as_a_module_a_misspelt_key_is_one_line(way, tmp_path):
     """The script starts in another folder. It must import from its own folder, not from the current one."""
     script = [os.fspath(ROOT / way[0])] if len(way) == 1 else way

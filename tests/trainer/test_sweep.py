@@ -16,7 +16,6 @@ from crossover_jax.trainer.files import csv_rows
 from experiments import sweep
 from experiments.studies import study as study_module
 from experiments.studies.study import (
-    BEFORE,
     FINAL,
     FIRST_TUNING_SEED,
     TUNING,
@@ -119,7 +118,7 @@ def test_a_run_that_skipped_an_update_has_diverged_wherever_that_was(skipped, ac
         evaluate=lambda *_, **__: {"eval/mean/accuracy": 0.9, "eval/mean/loss": 1.0, "consensus_distance": 0.0},
     )
     study = Study(trainer.config, {"a": Arm("p", {})}, learning_rates=(0.1, 0.2), curve=3)
-    rows, _ = sweep.train(study, trainer, [Run("a", TUNING, 0.1, FIRST_TUNING_SEED)])
+    rows = sweep.train(study, trainer, [Run("a", TUNING, 0.1, FIRST_TUNING_SEED)])
     assert (rows[-1]["step"], rows[-1].get("accuracy")) == (STEPS, accuracy)
 
 
@@ -160,30 +159,6 @@ def test_an_arm_that_was_not_tuned_has_no_learning_rate(study):
         final_rate(study, tuned({"a": 0.2})([Run("a", TUNING, 0.2, 1000)]), "d")
 
 
-@pytest.mark.parametrize("lanes", [pytest.param(1, marks=pytest.mark.slow), 2])
-def test_a_run_may_go_on_from_the_averaged_model_of_the_same_arm_and_seed_before(lanes, data_dir):
-    """With learning rate 0 it ends where the run before ended. That run is the same without a later study."""
-    config = small_config()
-    config.dataset.data_dir = str(data_dir)
-    arms = {"a": Arm("p", {"algorithm": "crossover"}), "b": Arm("p", {"algorithm": "local_sgd"})}
-    before = Study(config, arms, learning_rates=(0.1,), curve=1)
-    alone = Arm("p", {"algorithm": "alone", "num_workers": 1})
-    study = Study(config, dict.fromkeys(arms, alone), learning_rates=(0.0,), curve=1, before=before)
-    runs = [Run("a", FINAL, 0.0, 7), Run("b", FINAL, 0.0, 0)]
-    trainer = sweep.Trainer(study, runs[0])
-    rows = [row for i in range(0, 2, lanes) for row in sweep.train(study, trainer, runs[i : i + lanes])[0]]
-    ended = {(row["arm"], row["seed"]): row for row in rows if row["stage"] == BEFORE}
-    after = {(row["arm"], row["seed"]): row for row in rows if row["stage"] == FINAL}
-    assert set(ended) == set(after) == {("a", 7), ("b", 0)}
-    assert ended["a", 7]["loss"] != ended["b", 0]["loss"]
-    for key, row in after.items():
-        assert row["loss"] == pytest.approx(ended[key]["loss"], abs=2e-5)
-        assert (ended[key]["learning_rate"], row["learning_rate"]) == (0.1, 0.0)
-    first = Run("a", FINAL, 0.1, 7)
-    (alone,), _ = sweep.train(before, sweep.Trainer(before, first), [first])
-    assert alone["loss"] == pytest.approx(ended["a", 7]["loss"], abs=2e-5)
-
-
 def test_runs_of_one_program_are_one_group(study):
     groups = list(groups_of(study, missing_runs(study, [])))
     assert sorted(len(group) for group in groups) == [6, 12]  # a and c set nothing, so they share a group
@@ -196,7 +171,7 @@ def test_a_run_is_that_of_train_py(lanes, data_dir, tmp_path):
     study.config.dataset.data_dir = str(data_dir)
     runs = [Run("a", FINAL, 0.1, 0), Run("a", FINAL, 0.2, 7)]
     trainer = sweep.Trainer(study, runs[0])
-    rows = [row for i in range(0, 2, lanes) for row in sweep.train(study, trainer, runs[i : i + lanes])[0]]
+    rows = [row for i in range(0, 2, lanes) for row in sweep.train(study, trainer, runs[i : i + lanes])]
     for run, row in zip(runs, rows, strict=True):
         config = run_config(study, run)
         config.seed, config.schedule.learning_rate = run.seed, run.learning_rate
@@ -264,7 +239,7 @@ def on_text(tmp_path, monkeypatch):
 
     def train_none(study, trainer, runs):
         trained.extend(runs)
-        return [{**run._asdict(), "seconds": 0.0, "bits_per_byte": 2.0} for run in runs], []
+        return [{**run._asdict(), "seconds": 0.0, "bits_per_byte": 2.0} for run in runs]
 
     monkeypatch.setattr(sweep, "train", train_none)
     return Study(config, {"x": Arm("p", {}), "y": Arm("p", {})}, learning_rates=(0.1,), seeds=2), trained
@@ -284,7 +259,7 @@ def test_rows_of_other_settings_or_data_are_not_taken_for_those_of_a_study(on_te
     assert len(trained) == len(set(trained)) == 9
     before = out.read_bytes()
     other_text = {"dataset__data_dir": str(tmp_path / "b")}
-    others = [edited(**other_text)._replace(seeds=4), edited(**other_text, steps=9), moved._replace(before=study)]
+    others = [edited(**other_text)._replace(seeds=4), edited(**other_text, steps=9)]
     others += [moved._replace(arms={"y": Arm("p", {"num_workers": 4})})]
     for other in others:
         arm = next(iter(other.arms))
