@@ -49,7 +49,9 @@ def migrated_rows(rows: list[Record], config: Mapping[str, Any]) -> list[Record]
     for row in rows:
         derived = {
             "tokens_per_second": row["examples_per_second"] * tokens,
-            "wire_bytes_per_token": row["wire_bytes_per_step"] * config["num_workers"] / (config["batch_size"] * tokens),
+            "wire_bytes_per_token": row["wire_bytes_per_step"]
+            * config["num_workers"]
+            / (config["batch_size"] * tokens),
         }
         if "eval/mean/loss" in row:
             derived["bits_per_byte"] = row["eval/mean/loss"] / math.log(2)
