@@ -45,17 +45,17 @@ def migrated_rows(rows: list[Record], config: Mapping[str, Any]) -> list[Record]
     if config.get("dataset.name") != "text":
         return rows
     tokens = config["dataset.sequence"]
+    tokens_per_worker = tokens * config["batch_size"] / config["num_workers"]
     migrated = []
     for row in rows:
-        derived = {
-            "tokens_per_second": row["examples_per_second"] * tokens,
-            "wire_bytes_per_token": row["wire_bytes_per_step"]
-            * config["num_workers"]
-            / (config["batch_size"] * tokens),
-        }
-        if "eval/mean/loss" in row:
-            derived["bits_per_byte"] = row["eval/mean/loss"] / math.log(2)
-        migrated.append(derived | row)
+        if "wire_bytes_per_token" not in row:
+            row = row | {
+                "tokens_per_second": row["examples_per_second"] * tokens,
+                "wire_bytes_per_token": row["wire_bytes_per_step"] / tokens_per_worker,
+            }
+            if "eval/mean/loss" in row:
+                row["bits_per_byte"] = row["eval/mean/loss"] / math.log(2)
+        migrated.append(row)
     return migrated
 
 

@@ -1,4 +1,4 @@
-"""Old paths of modules. Importing one gives the module at today's path, and `python -m` runs that."""
+"""Old paths of modules, and of names in them. Importing one gives today's object, and `python -m` runs that."""
 
 import importlib
 import importlib.abc
@@ -7,6 +7,9 @@ import importlib.util
 import sys
 from collections.abc import Sequence
 from types import CodeType, ModuleType
+from typing import Any
+
+from crossover_jax.deprecated import warn
 
 # Old path -> today's. A package takes its modules along.
 MOVED = {
@@ -52,6 +55,8 @@ MOVED = {
     "experiments.operations": "crossover_jax.traced",
     "experiments.intervals": "crossover_jax.trainer.reporting.intervals",
     "experiments.launch.local": "crossover_jax.trainer.launch.local",
+    "experiments.crash_test": "benchmarks.faults.crash",
+    "experiments.resize_test": "benchmarks.faults.resize",
     "experiments.trials": "benchmarks.faults",
     "experiments.islands.faults": "benchmarks.faults.faults",
     "experiments.islands.fleet": "benchmarks.faults.fleet",
@@ -62,6 +67,48 @@ MOVED = {
     "experiments.islands.picture": "benchmarks.faults.picture",
     "experiments.islands.storm": "benchmarks.faults.storm",
     "experiments.islands.watcher": "benchmarks.faults.watcher",
+}
+
+
+def _in(module: str, names: str = "", **renamed: str) -> dict[str, str]:
+    """Today's paths of `names`, separated by spaces, and of `old="new"`, all of which are in `module`."""
+    todays = {name: name for name in names.split()} | renamed
+    return {old: f"{module}.{new}" for old, new in todays.items()}
+
+
+# Old path of a module -> the names that have left it -> today's path of each.
+NAMES = {
+    "experiments.algorithms": _in("crossover_jax.trainer.core.optimizers", "make_optimizer make_schedule")
+    | _in("crossover_jax.trainer.core.settings", "require_known"),
+    "experiments.export": _in("crossover_jax.trainer.reporting.card", "config_text how_to_call versions_table"),
+    "experiments.island": _in(
+        "crossover_jax.trainer.island_flags",
+        "ADVERTISE BIND FOUND KEYS NAME PACE_MS PATIENCE PLAIN_TEXT ROSTER STEP_LOG TIMEOUT",
+    ),
+    "experiments.launch.local": _in("crossover_jax.trainer.launch.shrinking", "Shape shrunk"),
+    "experiments.processes": _in("crossover_jax.trainer.processes.join", "was_launched"),
+    "experiments.program": _in(
+        "crossover_jax.trainer.core.settings",
+        "check_settings device_counts exchange_digests fingerprint flat_settings versions",
+        settings="run_identity",
+    ),
+    "experiments.report": _in("crossover_jax.trainer.files.workdir", "locked open_workdir require_no_rows"),
+    "experiments.resume": _in("crossover_jax.trainer.core.settings", settings_of="as_json"),
+    "experiments.sweep": _in("crossover_jax.trainer.files.csv_rows", "read")
+    | _in(
+        "experiments.studies.study",
+        "Arm FIRST_TUNING_SEED HELD_OUT TUNING WIDER grid_of",
+        chosen="select_arms",
+        config_of="run_config",
+        grouped="groups_of",
+        missing="missing_runs",
+        tuned="tuning_scores",
+    ),
+    "experiments.train": _in(
+        "crossover_jax.trainer.flags",
+        "ALLOW_CONFIG_CHANGE CONFIG COORDINATOR DEFAULT_CONFIG DISTRIBUTED HEARTBEAT_TIMEOUT INITIALIZATION_TIMEOUT "
+        "NUM_PROCESSES PROCESS_ID RESUME_WORKERS WORKDIR parse_flags",
+    ),
 }
 
 
@@ -77,26 +124,57 @@ def new_path(name: str) -> str | None:
     return None
 
 
+def _forward_names(old: str, module: ModuleType) -> None:
+    """Let `module` serve the names that it had under the path `old`."""
+    if old not in NAMES:
+        return
+
+    def forwarded(name: str) -> Any:
+        if name not in NAMES[old]:
+            raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+        warn(f"`{old}.{name}` has moved: use `{NAMES[old][name]}`.")
+        path, _, new = NAMES[old][name].rpartition(".")
+        return getattr(importlib.import_module(path), new)
+
+    vars(module)["__getattr__"] = forwarded
+
+
+class _WithOldNames(importlib.machinery.SourceFileLoader):
+    """Loads a module that is where it was, but has lost names."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        _forward_names(module.__name__, module)
+
+
 class _Forwarder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     """Finds modules by their old paths. Both paths give the same object, so flags and classes exist only once."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> importlib.machinery.ModuleSpec | None:
-        del path, target
         new = new_path(fullname)
-        found = None if new is None else importlib.util.find_spec(new)
-        if found is None:
-            return None
-        return importlib.machinery.ModuleSpec(fullname, self, origin=found.origin, loader_state=new)
+        if new is not None:
+            found = importlib.util.find_spec(new)
+            if found is None:
+                return None
+            return importlib.machinery.ModuleSpec(fullname, self, origin=found.origin, loader_state=new)
+        if fullname in NAMES:
+            found = importlib.machinery.PathFinder.find_spec(fullname, path, target)
+            if found is not None and found.origin is not None:
+                found.loader = _WithOldNames(fullname, found.origin)
+            return found
+        return None
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None
         old, new = module.__name__, module.__spec__.loader_state
-        sys.modules[old] = importlib.import_module(new)
+        importlib.import_module(new)
         # Importing a submodule binds its name in the package again, which would replace a function of that name.
-        for name in [name for name in sys.modules if name.startswith(f"{new}.")]:
-            sys.modules[old + name.removeprefix(new)] = sys.modules[name]
+        for name in [name for name in sys.modules if name == new or name.startswith(f"{new}.")]:
+            alias = old + name.removeprefix(new)
+            sys.modules[alias] = sys.modules[name]
+            _forward_names(alias, sys.modules[name])
 
     def get_code(self, fullname: str) -> CodeType:
         """What `python -m` runs."""
@@ -104,7 +182,20 @@ class _Forwarder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         return compile(source, fullname, "exec")
 
 
+class _OutsideOfAClone(importlib.abc.MetaPathFinder):
+    """Finds the packages above the old paths, empty, where no folder `experiments` is found."""
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> importlib.machinery.ModuleSpec | None:
+        del path, target
+        if any(old.startswith(f"{fullname}.") for old in MOVED):
+            return importlib.machinery.ModuleSpec(fullname, None, is_package=True)
+        return None
+
+
 def install() -> None:
     """Serve the old paths from now on."""
     if not any(isinstance(finder, _Forwarder) for finder in sys.meta_path):
         sys.meta_path.insert(0, _Forwarder())
+        sys.meta_path.append(_OutsideOfAClone())

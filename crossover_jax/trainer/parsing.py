@@ -14,6 +14,7 @@ from ml_collections import config_flags
 from crossover_jax.deprecated import config_flags as old_flags
 from crossover_jax.deprecated import config_keys as old_keys
 from crossover_jax.deprecated import configs as old_configs
+from crossover_jax.deprecated import modules as old_modules
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.settings import flat_settings, reset_unread, upgraded
 
@@ -105,14 +106,19 @@ def _split(words: Sequence[str]) -> tuple[str, list[_Override], list[str]]:
 def _load(source: str) -> ml_collections.ConfigDict:
     """The config of a shipped name or of a file. What follows a colon goes to its `get_config`."""
     path, colon, argument = source.partition(":")
+    path = os.path.expanduser(path)
     if path in SHIPPED and not os.path.isfile(path):
         path = os.fspath(CONFIGS / f"{path}.py")
     elif not os.path.isfile(path) and not path.endswith(".py"):
         raise flags.Error(f"--config must be a Python file or one of {', '.join(SHIPPED)}, got {source!r}.")
+    else:  # a file may import from the current folder, as under `python -m`, and the shipped configs by their old paths
+        old_modules.install()
+        if os.getcwd() not in sys.path:
+            sys.path.append(os.getcwd())
     own = flags.FlagValues()
     holder = config_flags.DEFINE_config_file("config", flag_values=own, sys_argv=[])
     try:
-        own(["", f"--config={os.path.expanduser(path)}{colon}{argument}"])
+        own(["", f"--config={path}{colon}{argument}"])
     except flags.IllegalFlagValueError as error:  # holds the whole traceback of the file's error
         raise flags.Error(f"--config cannot be loaded: {_last_line(error)}") from None
     return holder.value.lock()  # raises if the file cannot be read

@@ -4,10 +4,12 @@ import copy
 import pickle
 
 import ml_collections
+import optax
 import pytest
 
 from crossover_jax.trainer import data, flags
 from crossover_jax.trainer.configs import default, fashion_mnist, imagenet
+from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.settings import check_settings, flat_settings, upgraded
 
 pytestmark = pytest.mark.filterwarnings("ignore:the load_module")  # ml_collections reads configs by it
@@ -202,3 +204,9 @@ def test_a_config_of_today_is_left_alone():
     config.crossover.segments = 12
     assert upgraded(config) is config
     assert (config.dataset.train_split, config.crossover.pool_size) == ("train", None)
+
+
+def test_an_exchange_that_cannot_overlap_its_gradient_is_made_with_a_warning():
+    config = parsed("--config.algorithm.during", "--config.algorithm.local_steps=2")
+    with pytest.warns(UserWarning, match="compiles to a conditional"):
+        make_algorithm(config, optax.sgd(0.1), params=None)

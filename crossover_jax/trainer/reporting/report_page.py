@@ -24,6 +24,7 @@ if not __package__:  # as a script
 from crossover_jax.commands.outputs import writable
 from crossover_jax.commands.parser import parse
 from crossover_jax.commands.tools import REPORT
+from crossover_jax.deprecated.checkpoints import migrated_rows
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.settings import as_json, config_of
@@ -66,7 +67,8 @@ def read_run(workdir: pathlib.Path, name: str) -> Run:
         config = recorded_config(workdir)
         return Run(name, list(all_rows(workdir)), config.get("given", config), None)
     status = json.loads((workdir / STATUS).read_text()) if (workdir / STATUS).is_file() else {}
-    return Run(name, rows, recorded_config(workdir), status.get("num_steps"))
+    config = recorded_config(workdir)
+    return Run(name, migrated_rows(rows, config), config, status.get("num_steps"))
 
 
 def recorded_config(workdir: pathlib.Path) -> dict[str, Any]:
