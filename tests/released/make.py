@@ -1,0 +1,120 @@
+"""Lets the code of a released version write the small runs in this folder. Each release adds its own, once.
+
+    mkdir /tmp/0.2 && git archive 3aa14ce | tar -x -C /tmp/0.2
+    python -m tests.released.make 0.2 /tmp/0.2
+
+A run trains to its end, and then loses every checkpoint but that of step 3, as if it had been killed before its last
+save. Its later rows show how that version went on. An island is stopped by SIGTERM. Data are made, not stored.
+"""
+
+import os
+import pathlib
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+
+import numpy as np
+
+HERE = pathlib.Path(__file__).parent
+KEPT_STEP = 3
+NUM_DEVICES = 4
+
+_SHORT = "--config.steps=6 --config.log_every=1 --config.checkpoint.every=3 --config.checkpoint.keep=9"
+_IMAGES = (
+    f"experiments/train.py --config=experiments/configs/fashion_mnist.py --workdir=run {_SHORT} --config.num_workers=4 "
+    "--config.batch_size=32 --config.dataset.train_split=train[:96] --config.dataset.eval_split=test[:64] "
+    "--config.eval_batch_size=64 --config.model.options.width=1"
+)
+_TEXT = (
+    "--config.dataset.data_dir=text.txt --config.dataset.sequence=8 --config.dataset.eval_split=test "
+    "--config.model.options.num_layers=1 --config.model.options.width=4 --config.model.options.num_heads=1 "
+    "--config.model.options.mlp_width=4 --config.num_workers=2"
+)
+# What followed `python`, in a folder that has `experiments`, `data` and `text.txt`.
+COMMANDS = {
+    "0.1-images": f"{_IMAGES} --config.optimizer.name=adamw --config.optimizer.learning_rate=0.01 "
+    "--config.optimizer.beta2=0.99 --config.algorithm.segments=4",
+    "0.1-text": f"experiments/train.py --config=experiments/configs/decoder.py --workdir=run {_SHORT} {_TEXT} "
+    "--config.simulate=yes --config.algorithm.name=crossover_paper --config.eval_every=0.2",
+    "0.2-images": f"{_IMAGES} --config.optimizer=adamw --config.schedule.learning_rate=0.01 --config.clip_norm=1.0 "
+    "--config.algorithm=outer --config.outer.every=2",
+    "0.2-island": f"-m experiments.island --config=experiments/configs/lm.py --workdir=run {_TEXT} --config.steps=20 "
+    "--config.log_every=2 --config.checkpoint.keep=1 --config.simulate=yes --roster=roster --name=a --plain_text "
+    "--found --patience=1 --pace_ms=50",
+}
+EXPORT = "-m experiments.export run exported --batch_norm=average"
+
+
+def write_text(path):
+    words = np.random.RandomState(0).choice(["the", "workers", "send", "a", "segment", "to", "their", "peers"], 800)
+    path.write_text(" ".join(words))
+
+
+def environment(tree):
+    own = {"PYTHONPATH": os.fspath(tree), "JAX_NUM_CPU_DEVICES": str(NUM_DEVICES)}
+    return {**os.environ, **own, "JAX_DISABLE_MOST_OPTIMIZATIONS": "1"}  # compiling takes longer than these runs
+
+
+def furnish(folder, tree, data_dir):
+    """Put into `folder` what the commands name."""
+    (folder / "experiments").symlink_to(tree / "experiments")
+    (folder / "data").symlink_to(data_dir)
+    write_text(folder / "text.txt")
+
+
+def write_run(name, folder, tree):
+    command = [sys.executable, *COMMANDS[name].split()]
+    with subprocess.Popen(command, cwd=folder, env=environment(tree)) as process:
+        if name.endswith("island"):
+            rows = folder / "run/metrics.jsonl"
+            while process.poll() is None and not (rows.exists() and rows.read_text().count("\n") >= 2):
+                time.sleep(0.01)
+            process.send_signal(signal.SIGTERM)
+    if name.endswith("island"):
+        assert process.returncode == os.EX_TEMPFAIL
+        return
+    assert process.returncode == 0
+    for checkpoint in (folder / "run/checkpoints").iterdir():
+        if checkpoint.name != str(KEPT_STEP):
+            shutil.rmtree(checkpoint)
+    if name == "0.2-images":
+        subprocess.run([sys.executable, *EXPORT.split()], cwd=folder, env=environment(tree), check=True)
+
+
+def packed(member):
+    """Leaves out the picture, and what names the machine."""
+    name = pathlib.PurePath(member.name).name
+    if name.startswith("events.") or name in ("curves.png", "logs"):
+        return None
+    if name == "commit_success.txt":  # orbax asks only whether it exists, and writes its own path into it
+        member.size = 0
+    member.uid = member.gid = 0
+    member.uname = member.gname = ""
+    return member
+
+
+def main(version, tree):
+    from tests.trainer import made_up
+
+    with open(HERE / f"{version}-states.jsonl", "w") as file:
+        subprocess.run([sys.executable, HERE / "states.py", version], env=environment(tree), stdout=file, check=True)
+    with tempfile.TemporaryDirectory() as temporary:
+        scratch = pathlib.Path(temporary)
+        made_up.prepare(scratch / "data", scratch)
+        for name in [name for name in COMMANDS if name.startswith(f"{version}-")]:
+            folder = scratch / name
+            folder.mkdir()
+            furnish(folder, tree, scratch / "data")
+            write_run(name, folder, tree)
+            with tarfile.open(HERE / f"{name}.tar.xz", "w:xz") as archive:
+                for part in ("run", "roster", "exported"):
+                    if (folder / part).exists():
+                        archive.add(folder / part, part, filter=packed)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], pathlib.Path(sys.argv[2]).resolve())
