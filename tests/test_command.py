@@ -134,7 +134,7 @@ def test_examples_parse_and_every_flag_has_both_spellings(command):
             assert getattr(args, flag.name[2:].replace("-", "_")) == expected
 
 
-def test_the_flags_of_absl_have_both_spellings_and_config_keys_one(tmp_path):
+def test_the_flags_of_absl_have_both_spellings_and_their_values_stay(tmp_path):
     code = """
 import sys
 from crossover_jax.__main__ import main
@@ -146,6 +146,17 @@ main()
     words = ["--plain-text", "--pace-ms", "3", "--nofound", "--step-log=~/a-b", "--allow-config-change=a_b,c"]
     done = python(code, "island", *words, "--workdir=gs://b/a-b", "--config.num_workers=3", HOME=str(tmp_path))
     assert done.stdout == f"True 3.0 False {tmp_path}/a-b ['a_b', 'c'] gs://b/a-b 3\n", done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", [["experiments/island.py"], ["-m", "experiments.island"]], ids=" ".join)
+def test_the_paths_of_a_clone_have_the_same_help_and_spellings(start, capsys):
+    def run(*words):
+        return subprocess.run([sys.executable, *start, *words], cwd=ROOT, capture_output=True, text=True)
+
+    assert run("--help").stdout == help_of(capsys, "island", "--help")
+    (said,) = run("--plain-text", "--pace-ms=slow").stderr.splitlines()
+    assert said.startswith("error: flag --pace_ms=slow")
 
 
 def test_the_choices_in_the_help_are_those_of_the_trainer():
