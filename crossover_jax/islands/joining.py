@@ -1,10 +1,12 @@
 """What an island begins with: a peer's state, its own checkpoint, or the run's seed."""
 
 import asyncio
+import dataclasses
+import enum
 import random
 import socket
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from crossover_jax.islands.heads import as_dict, is_incarnation
 from crossover_jax.islands.node import STATE, Node
@@ -30,6 +32,78 @@ class NoState(RuntimeError):
     """There is nothing to begin with: no peer, no checkpoint, and the run has begun already."""
 
 
+class Action(enum.Enum):
+    """What an island without a first state does next."""
+
+    FETCH = enum.auto()  # ask peers for their state
+    CHECKPOINT = enum.auto()  # begin with its own
+    SEED = enum.auto()  # found the run, if the roster agrees
+    WAIT = enum.auto()  # and poll again
+    FAIL = enum.auto()
+
+
+class Deadlines(NamedTuple):
+    """Times of the event loop."""
+
+    settle: float  # from then on a checkpoint will do, or the seed although a peer is silent
+    give_up: float  # later, because whoever founds the run may have started later
+
+
+@dataclasses.dataclass
+class Poll:
+    """What the roster and the peers said when they were asked once, and what has been tried since."""
+
+    heads: dict[str, Head]  # the status of each peer that answered and may have a state
+    problems: dict[str, str]  # by peer or "roster", why it does not help
+    has_begun: bool = False  # some peer knows of something that was delivered
+    is_cut_off: bool = False  # there may be peers, but none answered
+    has_tried_fetching: bool = False
+    has_tried_founding: bool = False
+
+    @property
+    def donors(self) -> list[str]:
+        """The peers that have met others."""
+        return [peer for peer, head in self.heads.items() if head.get("donor")]
+
+    @property
+    def loners(self) -> list[str]:
+        """The peers that have a state, but have met nobody."""
+        return [peer for peer, head in self.heads.items() if head.get("origin") and not head.get("donor")]
+
+
+def decide(poll: Poll, is_restored: bool, now: float, deadlines: Deadlines) -> Action:
+    """What to do after a poll. `is_restored` says whether this island has a state of the run."""
+    if not poll.has_tried_fetching and (poll.donors or _last_resorts(poll, is_restored, now, deadlines)):
+        return Action.FETCH
+    if is_restored:
+        # Roster and links may come back, and peers be far ahead of this checkpoint.
+        misses_somebody = poll.is_cut_off or any(peer in poll.problems for peer in poll.donors)
+        if misses_somebody and now < deadlines.settle:
+            return Action.WAIT
+        return Action.CHECKPOINT
+    if poll.donors:  # perhaps they are still compiling
+        return Action.WAIT
+    if not poll.has_tried_founding and _seems_new(poll, now, deadlines):
+        return Action.SEED
+    if poll.loners or now <= deadlines.give_up:  # loners may be compiling too
+        return Action.WAIT
+    return Action.FAIL
+
+
+def _last_resorts(poll: Poll, is_restored: bool, now: float, deadlines: Deadlines) -> list[str]:
+    """A loner's state is only its checkpoint or the seed: it is for an island that has waited and has nothing."""
+    if is_restored or now <= deadlines.settle:
+        return []
+    return poll.loners
+
+
+def _seems_new(poll: Poll, now: float, deadlines: Deadlines) -> bool:
+    """Whether the run has delivered nothing, as far as anybody tells. A silent peer has until `settle` to object."""
+    if poll.has_begun or "roster" in poll.problems:
+        return False
+    return not poll.problems or now > deadlines.settle
+
+
 async def first_state(
     node: Node,
     state: PyTree,
@@ -46,71 +120,127 @@ async def first_state(
     `patience` seconds to say so. `roster` and `found` say who it is. `blocking` calls a function while others are
     answered. Raises `NoState`, also if a peer began a second run, and `ValueError` if a peer's state has other shapes.
     """
-    loop, longest = asyncio.get_running_loop(), longest_of(state)
-    alone = loop.time() + node.patience  # when a peer's checkpoint will do, or the seed although a peer is silent
-    until = alone + node.patience  # when this gives up: whoever founds the run may have started later
-    rng, pause = random.Random(f"{node.name}@{node.incarnation}"), min(1.0, node.patience / 10)
-    bad: dict[str, str] = {}  # states with a NaN
+    now = asyncio.get_running_loop().time
+    deadlines = _deadlines_from(now(), node.patience)
+    rng = random.Random(f"{node.name}@{node.incarnation}")
+    longest = longest_of(state)
+    spoiled: dict[str, str] = {}  # states with a NaN
     while True:
-        wrong = dict(bad)  # by peer, why it does not help
-        try:
-            wrong |= await look_around()
-        except Exception as error:
-            _note(node, wrong, "roster", f"{type(error).__name__}: {error}")
-            if loop.time() > alone and getattr(error, "errno", 0) in (socket.EAI_NONAME, socket.EAI_NODATA):
-                del wrong["roster"]  # a DNS name has no address before its first island runs
-        said = await _ask_all(node, wrong)
-        is_cut_off = not said and any(f"the state of {peer}" not in bad for peer in node.links.members or wrong)
-        newest = max((_newest(head, node.name) for head in said.values()), default=0)
-        # The last life may have begun on a machine whose clock is ahead of this one's.
-        if newest > node.incarnation and not node.origin:
-            node.incarnation = newest + 1
-        has_begun = any(head.get("total") and head.get("model") == node.layout.model for head in said.values())
-        for peer, head in said.items():
-            if why := _unable(head, node):
-                _note(node, wrong, peer, why)
-        said = {peer: head for peer, head in said.items() if peer not in wrong}
-        donors = [peer for peer, head in said.items() if head.get("donor")]
-        if is_restored and node.clock.total and not node.origin:
-            for peer in donors:  # in the same run, this checkpoint's clock would know the founder's life
-                if said[peer]["origin"] == SEED and f"{peer}@{said[peer]['incarnation']}" not in node.clock.counts:
-                    raise NoState(_SECOND_RUN.format(peer=peer, name=node.name))
-        others = [peer for peer, head in said.items() if head.get("origin") and peer not in donors]
-        last_resort = others if not is_restored and loop.time() > alone else []
-        for peer in rng.sample(donors, len(donors)) + rng.sample(last_resort, len(last_resort)):
-            try:
-                head, body = await node.fetch(peer, STATE, longest, digest=digest_of(state))
-            except LinkError as error:
-                _note(node, wrong, peer, str(error))
-                continue
-            if not await blocking(has_nan, body, state):
-                node.origin = f"{peer}, at its step {head.get('steps')}"
-                node.hear(head)  # only now is its clock this island's
-                return body
-            _note(node, bad, f"the state of {peer}", "it has a NaN in it, and was not taken")
+        poll = await poll_peers(node, look_around, spoiled, deadlines)
         if is_restored:
-            if loop.time() < alone and (is_cut_off or not wrong.keys().isdisjoint(donors)):
-                await asyncio.sleep(pause)  # roster and links may come back, and peers be far ahead of this checkpoint
-                continue
-            node.origin = node.origin or CHECKPOINT
-            return b""
-        may_begin = not has_begun and (not wrong or ("roster" not in wrong and loop.time() > alone))
-        if donors:  # perhaps still compiling
-            alone, until = loop.time() + node.patience, loop.time() + 2 * node.patience
-        elif may_begin and await blocking(roster.may_found, node.name, found):
-            node.is_founder, node.origin = True, SEED
-            return b""
-        elif others:  # so may be who has a state but has met nobody
-            until = loop.time() + node.patience
-        if loop.time() > until:
-            wrong = dict.fromkeys(said, "it has none either") | wrong
-            why = "; ".join(f"{peer}: {why}" for peer, why in wrong.items()) or "the roster names no other island"
-            raise NoState(_NO_STATE.format(name=node.name, seconds=2 * node.patience, why=why))
-        await asyncio.sleep(pause)
+            _check_same_run(node, poll)
+        while (action := decide(poll, is_restored, now(), deadlines)) is not Action.WAIT:
+            if action is Action.FETCH:
+                last_resorts = _last_resorts(poll, is_restored, now(), deadlines)
+                peers = rng.sample(poll.donors, len(poll.donors)) + rng.sample(last_resorts, len(last_resorts))
+                body = await _fetch(node, peers, state, longest, blocking, poll.problems, spoiled)
+                if body is not None:
+                    return body
+                poll.has_tried_fetching = True
+            elif action is Action.CHECKPOINT:
+                node.origin = node.origin or CHECKPOINT
+                return b""
+            elif action is Action.SEED:
+                if await blocking(roster.may_found, node.name, found):
+                    node.is_founder = True
+                    node.origin = SEED
+                    return b""
+                poll.has_tried_founding = True
+            else:
+                raise NoState(_NO_STATE.format(name=node.name, seconds=2 * node.patience, why=_why_none(poll)))
+        if not is_restored:
+            deadlines = _postponed(deadlines, poll, now(), node.patience)
+        await asyncio.sleep(min(1.0, node.patience / 10))
 
 
-def _note(node: Node, wrong: dict[str, str], who: str, why: str) -> None:
-    wrong[who] = why
+def _deadlines_from(now: float, patience: float) -> Deadlines:
+    return Deadlines(settle=now + patience, give_up=now + 2 * patience)
+
+
+def _postponed(deadlines: Deadlines, poll: Poll, now: float, patience: float) -> Deadlines:
+    """An island does not give up while a peer has a state, and settles for nothing less while one is a donor."""
+    if poll.donors:
+        return _deadlines_from(now, patience)
+    if poll.loners:
+        return deadlines._replace(give_up=now + patience)
+    return deadlines
+
+
+async def poll_peers(
+    node: Node, look_around: Callable[[], Awaitable[dict[str, str]]], spoiled: dict[str, str], deadlines: Deadlines
+) -> Poll:
+    """Read the roster, and ask every peer whose state is not `spoiled` for its status.
+
+    If peers know a later incarnation of this island's name, and it has not begun yet, it takes the next one.
+    """
+    problems = dict(spoiled)
+    try:
+        problems |= await look_around()
+    except Exception as error:
+        _note(node, problems, "roster", f"{type(error).__name__}: {error}")
+        has_no_address = getattr(error, "errno", 0) in (socket.EAI_NONAME, socket.EAI_NODATA)
+        if has_no_address and asyncio.get_running_loop().time() > deadlines.settle:
+            del problems["roster"]  # a DNS name has no address before its first island runs
+    heads = await _ask_all(node, problems)
+    is_cut_off = not heads and any(_state_of(peer) not in spoiled for peer in node.links.members or problems)
+    has_begun = any(head.get("total") and head.get("model") == node.layout.model for head in heads.values())
+    # The last life may have begun on a machine whose clock is ahead of this one's.
+    newest = max((_newest(head, node.name) for head in heads.values()), default=0)
+    if newest > node.incarnation and not node.origin:
+        node.incarnation = newest + 1
+    for peer, head in heads.items():
+        if why := _unable(head, node):
+            _note(node, problems, peer, why)
+    able = {peer: head for peer, head in heads.items() if peer not in problems}
+    return Poll(able, problems, has_begun=has_begun, is_cut_off=is_cut_off)
+
+
+def _check_same_run(node: Node, poll: Poll) -> None:
+    """Raise `NoState` if a donor founded another run than that of this island's checkpoint."""
+    if not node.clock.total or node.origin:
+        return
+    for peer in poll.donors:  # in the same run, this checkpoint's clock would know the founder's life
+        head = poll.heads[peer]
+        if head["origin"] == SEED and f"{peer}@{head['incarnation']}" not in node.clock.counts:
+            raise NoState(_SECOND_RUN.format(peer=peer, name=node.name))
+
+
+async def _fetch(
+    node: Node,
+    peers: list[str],
+    like: PyTree,
+    longest: int,
+    blocking: Callable[..., Awaitable[Any]],
+    problems: dict[str, str],
+    spoiled: dict[str, str],
+) -> bytes | bytearray | None:
+    """The state of the first of `peers` that gives one without a NaN; None if none does. Notes why they did not."""
+    for peer in peers:
+        try:
+            head, body = await node.fetch(peer, STATE, longest, digest=digest_of(like))
+        except LinkError as error:
+            _note(node, problems, peer, str(error))
+            continue
+        if not await blocking(has_nan, body, like):
+            node.origin = f"{peer}, at its step {head.get('steps')}"
+            node.hear(head)  # only now is its clock this island's
+            return body
+        _note(node, spoiled, _state_of(peer), "it has a NaN in it, and was not taken")
+    return None
+
+
+def _why_none(poll: Poll) -> str:
+    reasons = dict.fromkeys(poll.heads, "it has none either") | poll.problems
+    return "; ".join(f"{peer}: {why}" for peer, why in reasons.items()) or "the roster names no other island"
+
+
+def _state_of(peer: str) -> str:
+    """Under this key a peer's state is noted as spoiled; its link, under its name, may be fine."""
+    return f"the state of {peer}"
+
+
+def _note(node: Node, problems: dict[str, str], who: str, why: str) -> None:
+    problems[who] = why
     node.links.keep_error(who, why, "failed")
 
 
@@ -128,15 +258,15 @@ def _newest(head: Head, name: str) -> int:
     return found if is_incarnation(found) else 0
 
 
-async def _ask_all(node: Node, wrong: dict[str, str]) -> dict[str, Head]:
-    """The status of each other island that answers and is not `wrong` yet; the others then are."""
+async def _ask_all(node: Node, problems: dict[str, str]) -> dict[str, Head]:
+    """The status of each other island that answers and whose state is not spoiled; failures go into `problems`."""
     found: dict[str, Head] = {}
 
     async def ask(peer: str) -> None:
         try:
             found[peer] = await node.status(peer)
         except LinkError as error:
-            _note(node, wrong, peer, str(error))
+            _note(node, problems, peer, str(error))
 
-    await asyncio.gather(*(ask(peer) for peer in node.links.members if f"the state of {peer}" not in wrong))
+    await asyncio.gather(*(ask(peer) for peer in node.links.members if _state_of(peer) not in problems))
     return found

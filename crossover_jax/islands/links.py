@@ -4,18 +4,47 @@ import collections
 import logging
 import re
 import statistics
-from typing import Any
+from typing import Any, NamedTuple
 
 from crossover_jax.islands.heads import OTHERS
 
 log = logging.getLogger("crossover_jax.islands")
 TRIED = 64  # exchanges after which a link is judged; older ones count for less and less
 KNOWN = 0.63 * TRIED  # the sum of their weights by then
-# A link counts as slow from the first pair on, and until the second: share of the other links' median pace, and extra
-# seconds per exchange. Without the seconds, a few milliseconds of processor time would decide for small messages.
-(SLOW, COSTLY), (FAST, CHEAP) = (0.55, 0.015), (0.75, 0.0075)
-LOSSY, CLEAN = 0.005, 0.0025  # likewise, the share of packets sent again
+# A link becomes impaired beyond one limit and recovers only beyond a second one, so that it does not flicker.
+SLOW = 0.55  # its pace, as a share of the other links' median
+FAST = 0.75
+COSTLY = 0.015  # extra seconds per exchange; else milliseconds of processor time would decide for small messages
+CHEAP = 0.0075
+LOSSY = 0.005  # the share of packets that are sent again
+CLEAN = 0.0025
 NUMBER = re.compile(r"\d[\d.e+-]*")
+
+
+class _Record(NamedTuple):
+    """Sums over the exchanges of a link, in which older ones count for less, and how it was last judged."""
+
+    exchanges: float = 0.0
+    num_bytes: float = 0.0
+    seconds: float = 0.0
+    packets: float = 0.0
+    resent: float = 0.0  # packets that were sent again
+    is_slow: bool = False
+    is_lossy: bool = False
+
+    @property
+    def pace(self) -> float:
+        return self.num_bytes / self.seconds
+
+    def with_exchange(self, num_bytes: int, seconds: float, packets: int, resent: int) -> "_Record":
+        keep = 1 - 1 / TRIED
+        return self._replace(
+            exchanges=keep * self.exchanges + 1,
+            num_bytes=keep * self.num_bytes + num_bytes,
+            seconds=keep * self.seconds + max(seconds, 1e-9),
+            packets=keep * self.packets + packets,
+            resent=keep * self.resent + resent,
+        )
 
 
 class Links:
@@ -40,7 +69,7 @@ class Links:
         self.impaired: dict[str, str] = {}
         self.counts: collections.Counter[str] = collections.Counter()
         self._not_before: dict[str, tuple[float, float]] = {}  # peers that failed: next try, and the wait after it
-        self._sums: dict[str, tuple[float, ...]] = {}  # exchanges, bytes, seconds, packets, packets sent again
+        self._records: dict[str, _Record] = {}
 
     def living(self, now: float) -> list[str]:
         """The peers that are not known to be away."""
@@ -67,13 +96,20 @@ class Links:
 
     def count(self, peer: str, num_bytes: int, seconds: float, packets: tuple[int, int]) -> None:
         """Judge a link by one more exchange: bytes each way, packets sent, and packets sent again."""
-        keep, old, new = 1 - 1 / TRIED, self._sums.pop(peer, (0.0,) * 5), (1.0, num_bytes, max(seconds, 1e-9), *packets)
-        self._sums[peer] = tuple(keep * a + b for a, b in zip(old, new, strict=True))
-        self.forget_the_oldest(self._sums)
-        why, was = self._impairment(peer), self.impaired.pop(peer, "")
+        record = self._records.pop(peer, _Record()).with_exchange(num_bytes, seconds, *packets)
+        median = self._median_pace(without=peer)
+        is_judged = record.exchanges > KNOWN and peer in self.members
+        record = record._replace(
+            is_slow=is_judged and _is_slow(record, median),
+            is_lossy=is_judged and _is_lossy(record),
+        )
+        self._records[peer] = record
+        self.forget_the_oldest(self._records)
+        why = _impairment(record, median)
+        was_impaired = self.impaired.pop(peer, None) is not None
         if why:
             self.impaired[peer] = why
-        if bool(why) != bool(was):
+        if bool(why) != was_impaired:
             log.warning("%s, link to %s: %s", self.name, peer, why or "it is as good as others again")
 
     def forget_the_oldest(self, of_peers: dict[str, Any]) -> None:
@@ -81,16 +117,31 @@ class Links:
         if len(of_peers) > OTHERS + len(self.members):
             del of_peers[next(iter(of_peers))]
 
-    def _impairment(self, peer: str) -> str:
-        number, num_bytes, seconds, sent, again = self._sums[peer]
-        if number <= KNOWN or peer not in self.members:
-            return ""
-        known = (self._sums[other] for other in self.members if other != peer and other in self._sums)
-        median = statistics.median([sums[1] / sums[2] for sums in known if sums[0] > KNOWN] or [0.0])
-        was, pace, found = self.impaired.get(peer, ""), num_bytes / seconds, []
-        slow, costly = (FAST, CHEAP) if "Mbit" in was else (SLOW, COSTLY)
-        if pace < slow * median and (seconds - num_bytes / median) / number > costly:
-            found.append(f"{8e-6 * pace:.3g} Mbit/s, {pace / median:.0%} of the other links")
-        if sent and again / sent > (CLEAN if "packets" in was else LOSSY):
-            found.append(f"{again / sent:.1%} of packets are sent again")
-        return "; ".join(found)
+    def _median_pace(self, without: str) -> float:
+        """Of the other members' links that can be judged; 0 if there is none."""
+        others = [self._records[peer] for peer in self.members if peer != without and peer in self._records]
+        return statistics.median([record.pace for record in others if record.exchanges > KNOWN] or [0.0])
+
+
+def _is_slow(record: _Record, median: float) -> bool:
+    if not median:
+        return False
+    extra_seconds = (record.seconds - record.num_bytes / median) / record.exchanges
+    if record.is_slow:
+        return record.pace < FAST * median and extra_seconds > CHEAP
+    return record.pace < SLOW * median and extra_seconds > COSTLY
+
+
+def _is_lossy(record: _Record) -> bool:
+    limit = CLEAN if record.is_lossy else LOSSY
+    return record.packets > 0 and record.resent / record.packets > limit
+
+
+def _impairment(record: _Record, median: float) -> str:
+    """What is wrong with a link, in words; empty if nothing is."""
+    found = []
+    if record.is_slow:
+        found.append(f"{8e-6 * record.pace:.3g} Mbit/s, {record.pace / median:.0%} of the other links")
+    if record.is_lossy:
+        found.append(f"{record.resent / record.packets:.1%} of packets are sent again")
+    return "; ".join(found)

@@ -191,7 +191,7 @@ def test_the_founder_may_begin_again_while_nothing_is_delivered(begin):
 
 
 def test_a_fresh_process_alone_is_nobodys_donor(begin):
-    alone = begin("a", patience=0.5)
+    alone = begin("a")
     restored = alone.join(state(3), clock={"a@1": 10.0})
     alone.exchange(restored["params"], restored)
     assert not alone.status()["donor"]

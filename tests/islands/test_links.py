@@ -88,7 +88,7 @@ def test_who_has_left_is_nothing_to_compare_with_and_names_without_end_are_forgo
     assert not links.impaired
     for i in range(1000):
         links.count(f"stranger {i}", 1000, 0.1, (0, 0))
-    assert len(links._sums) < 100
+    assert len(links._records) < 100
 
 
 def test_a_connection_says_how_many_packets_it_has_sent_since_it_was_asked_last():
