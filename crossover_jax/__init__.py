@@ -2,16 +2,13 @@
 
 # ruff: noqa: F401  # imported for callers
 
-import sys
-from typing import Any
-
 from crossover_jax import topology
 from crossover_jax.adam import gossip_adamw, scale_by_gossip_adam
 from crossover_jax.algorithms import Algorithm, as_optax, mix_after, mix_during, mix_relative, mix_with_momentum
 from crossover_jax.consensus import check_copies, consensus_distance
 from crossover_jax.copies import abstract_copies, copies, from_local, local_part, mean_over_workers, one_worker, split
 from crossover_jax.cuts import Cut, by_module, by_rows, by_size, whole
-from crossover_jax.deprecated import moved as _moved
+from crossover_jax.deprecated import names as _old_names
 from crossover_jax.lars import lars, scale_by_trust_ratio
 from crossover_jax.mesh import make_mesh
 from crossover_jax.mixing import Mix, average, chain, every, gossip, is_channels, repeat
@@ -35,6 +32,4 @@ from crossover_jax.workers import in_place, per_worker
 
 __version__ = "0.3.0"
 
-
-def __getattr__(name: str) -> Any:
-    return _moved(sys.modules[__name__], name)
+_old_names.install()  # last, because it builds on all of the above

@@ -1,16 +1,14 @@
 """How exchange and optimizer are combined: `Algorithm`, in the spirit of `optax.GradientTransformation`."""
 
-import warnings
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
 from crossover_jax.axes import highest
-from crossover_jax.checks import at_least
-from crossover_jax.deprecated import renames
+from crossover_jax.checks import at_least, warn_caller
 from crossover_jax.leaves import PyTree, arrays_of, holds, is_none, is_own_gradient, travels
 from crossover_jax.mixing import AnyMix, Mix, as_mix, average, every
 from crossover_jax.optimizers import (
@@ -24,6 +22,7 @@ from crossover_jax.optimizers import (
     is_tracker,
     of_class,
 )
+from crossover_jax.steps import Step
 
 Optimizer = optax.GradientTransformation
 # Names of squared gradients in the states of optax' optimizers: a step is divided by their root.
@@ -47,9 +46,12 @@ class Algorithm(NamedTuple("Functions", [("init", Callable), ("update", Callable
     `model(params, state) -> params` is what loss and evaluation see: the identity, but push-sum divides by its weights.
 
     A worker whose update is not finite keeps its old parameters and exchanges those. So no message contains bad values,
-    and the sum over workers is kept; in an algorithm of your own, `apply_if_finite` does this. A parameter without a
-    gradient (None), such as a function in a model of Equinox, stays as it is, and so does what the state keeps for it.
-    `update` raises `ValueError` if it gets no step.
+    and the sum over workers is kept; in an algorithm of your own, `apply_if_finite` does this.
+
+    The fields `init` and `update` wrap the functions that you pass, here or to `_replace`, so that yours see only what
+    is trained. In `init`, values in Equinox modules that are not arrays become None. In `update`, a parameter without a
+    gradient (None) is left out: it stays as it is, and so does what the state keeps for it. The wrapper also makes line
+    searches evaluate their loss anew after the exchange, and raises `ValueError` if it gets no step.
 
     >>> descent = Algorithm(lambda params: (), lambda grads, state, params, step: (params - 0.5 * grads, state))
     >>> descent.update(jnp.ones(1), (), jnp.zeros(1), 0)
@@ -59,28 +61,65 @@ class Algorithm(NamedTuple("Functions", [("init", Callable), ("update", Callable
     __slots__ = ()
 
     def __new__(cls, init: Callable, update: Callable, model: Callable = params_as_they_are) -> "Algorithm":
-        def at(grads, state, params=None, step=None, **extra):
-            if step is None:
-                raise ValueError(
-                    "`step` must be given, the number of steps before, got None: where an optimizer is expected put "
-                    "`as_optax(algorithm)`, which counts."
-                )
-            if not holds(grads, is_none) or isinstance(params, optax.LookaheadParams):  # it has two trees
-                new, state = update(grads, state, params, step, **extra)
-                return new, evaluated_anew(state)
-            grads = jax.tree.map(  # a None may stand for a whole layer
-                lambda g, x: jax.tree.map(lambda _: None, x) if g is None else g, grads, params, is_leaf=is_none
-            )
-            trained = _trained(params, grads)
-            # The state may have been made from more than what is trained: `update` gets its part, by the leaves' paths.
-            kept = dict(jax.tree.leaves_with_path(state))
-            part = jax.tree.map_with_path(lambda path, _: kept.get(path), jax.eval_shape(init, trained))
-            new, part = update(grads, part, trained, step, **extra)
-            kept |= jax.tree.leaves_with_path(part)
-            new = jax.tree.map(lambda x, old: old if x is None else x, new, params, is_leaf=is_none)
-            return new, evaluated_anew(jax.tree.map_with_path(lambda path, _: kept[path], state))
+        # The fields of another algorithm are wrapped already, as they are in a copy.
+        if not isinstance(init, _SkipConstants):
+            init = _SkipConstants(init)
+        if not (isinstance(update, _SkipFrozenLeaves) and update.init is init):
+            update = _SkipFrozenLeaves(update, init)
+        return super().__new__(cls, init, update, model)
 
-        return super().__new__(cls, lambda params: init(arrays_of(params)), at, model)
+    @classmethod
+    def _make(cls, iterable: Iterable[Callable]) -> "Algorithm":
+        """`_replace` ends here. A named tuple's own `_make` would go around the constructor."""
+        return cls(*iterable)
+
+
+class _SkipConstants:
+    """An `init` that gets None for the values in Equinox modules that are not arrays."""
+
+    def __init__(self, init: Callable) -> None:
+        self.init = init
+
+    def __call__(self, params: PyTree) -> PyTree:
+        return self.init(arrays_of(params))
+
+
+class _SkipFrozenLeaves:
+    """An `update` that gets only the parameters that have a gradient, and only their part of the state."""
+
+    def __init__(self, update: Callable, init: Callable) -> None:
+        self.update = update
+        self.init = init
+
+    def __call__(
+        self, grads: PyTree, state: PyTree, params: PyTree = None, step: Step | None = None, **extra: Any
+    ) -> tuple[PyTree, PyTree]:
+        if step is None:
+            raise ValueError(
+                "`step` must be given, the number of steps before, got None: where an optimizer is expected put "
+                "`as_optax(algorithm)`, which counts."
+            )
+        is_lookahead = isinstance(params, optax.LookaheadParams)  # two trees of parameters for one of gradients
+        if holds(grads, is_none) and not is_lookahead:
+            params, state = self._update_trained(grads, state, params, step, extra)
+        else:
+            params, state = self.update(grads, state, params, step, **extra)
+        return params, evaluated_anew(state)
+
+    def _update_trained(
+        self, grads: PyTree, state: PyTree, params: PyTree, step: Step, extra: dict[str, Any]
+    ) -> tuple[PyTree, PyTree]:
+        grads = jax.tree.map(  # a None may stand for a whole layer
+            lambda g, x: jax.tree.map(lambda _: None, x) if g is None else g, grads, params, is_leaf=is_none
+        )
+        trained = _trained(params, grads)
+        # The state may have been made from more than what is trained: `update` gets its part, by the leaves' paths.
+        by_path = dict(jax.tree.leaves_with_path(state))
+        part = jax.tree.map_with_path(lambda path, _: by_path.get(path), jax.eval_shape(self.init, trained))
+        trained, part = self.update(grads, part, trained, step, **extra)
+        by_path.update(jax.tree.leaves_with_path(part))
+        params = jax.tree.map(lambda new, old: old if new is None else new, trained, params, is_leaf=is_none)
+        return params, jax.tree.map_with_path(lambda path, _: by_path[path], state)
 
 
 def _trained(params: PyTree, grads: PyTree) -> PyTree:
@@ -127,7 +166,7 @@ def mix_during(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
     """
     optimizer = as_optimizer(optimizer)
     if not as_mix(mix).can_overlap:
-        warnings.warn(NOT_HIDDEN.format("mix_during"), stacklevel=2)
+        warn_caller(NOT_HIDDEN.format("mix_during"))
 
     def update(grads, state, params, step, **extra):
         updates, new = optimizer.update(grads, state, params, **extra)
@@ -136,7 +175,6 @@ def mix_during(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
     return Algorithm(init_of(optimizer), update)
 
 
-@renames(of_momentum="momentum_mix")
 def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | None = None) -> Algorithm:
     """Step, then mix parameters and momentum: x <- W(x + u), m <- V m. Sends two models, and with Adam three.
 
@@ -203,7 +241,6 @@ class RelativeState(NamedTuple):
     reference: PyTree  # like the parameters, the same on all workers
 
 
-@renames(renew="renew_every", axis=None, specs=None)
 def mix_relative(optimizer: Optimizer, mix: AnyMix, renew_every: int, *, overlap: bool = False) -> Algorithm:
     """Step x <- x + u, then mix the difference to a reference r that all share: x <- x + (W d − d), d = x − r.
 
@@ -229,7 +266,7 @@ def mix_relative(optimizer: Optimizer, mix: AnyMix, renew_every: int, *, overlap
     at_least(1, renew_every=renew_every)
     optimizer, mix = as_optimizer(optimizer), as_mix(mix)
     if overlap and not mix.can_overlap:
-        warnings.warn(NOT_HIDDEN.format("overlap"), stacklevel=3)  # above `renames`
+        warn_caller(NOT_HIDDEN.format("overlap"))
     first, mean = init_of(optimizer), average(mix.axis, leaves=mix.leaves, specs=mix.specs)
     renewal = every(renew_every, Mix(lambda pair, step: (pair[0], mean(pair[0], step)), mix.axis))
 

@@ -1,6 +1,12 @@
-"""Checks of arguments that many functions share."""
+"""Checks of arguments that many functions share, and warnings about them."""
+
+import inspect
+import warnings
+from types import FrameType
 
 import numpy as np
+
+INTERNAL = ("crossover_jax", "importlib", "_frozen_importlib")  # frames of these packages are not the caller's
 
 
 def at_least(minimum: int, **arguments: int) -> None:
@@ -9,3 +15,20 @@ def at_least(minimum: int, **arguments: int) -> None:
         kind = "" if isinstance(value, int | np.integer) else "an integer of "
         if kind or value < minimum:
             raise ValueError(f"`{name}` must be {kind}at least {minimum}, got {value}.")
+
+
+def warn_caller(message: str, category: type[Warning] = UserWarning) -> None:
+    """Warn about the line that called into the package. Python shows a `DeprecationWarning` for no other line."""
+    warnings.warn(message, category, stacklevel=frame_of_caller()[1])
+
+
+def frame_of_caller() -> tuple[FrameType, int]:
+    """The nearest frame outside of the package, and its `stacklevel` for a warning by the function that asks."""
+    frame = inspect.currentframe()
+    assert frame is not None
+    level = 0
+    while frame.f_back and (package := frame.f_globals.get("__name__", "").partition(".")[0]) in INTERNAL:
+        frame = frame.f_back
+        if package == "crossover_jax":  # `warnings` does not count the frames of imports
+            level += 1
+    return frame, level

@@ -12,7 +12,6 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax.axes import Axis
-from crossover_jax.deprecated import renames
 from crossover_jax.leaves import (
     PyTree,
     averaged,
@@ -29,7 +28,6 @@ from crossover_jax.leaves import (
 from crossover_jax.mesh import Workers, axis_sizes, shardings_of
 
 
-@renames(where="workers")
 def copies(
     tree: PyTree | Callable[[], PyTree], workers: Workers, *, specs: PyTree = None, axis: Axis = "worker"
 ) -> PyTree:
@@ -57,7 +55,6 @@ def copies(
     return jax.jit(stack, out_shardings=shardings)(tree)
 
 
-@renames(where="workers")
 def abstract_copies(
     tree: PyTree | Callable[[], PyTree], workers: Workers, *, specs: PyTree = None, axis: Axis = "worker"
 ) -> PyTree:
@@ -132,7 +129,6 @@ def _check_untied(tree: PyTree) -> None:
             )
 
 
-@renames(where="workers")
 def split(batch: PyTree, workers: Workers, spec: P | None = None, *, axis: Axis = "worker") -> PyTree:
     """Split a flat batch `[batch, ...]` among the workers, `[workers, per worker, ...]`, and place it on their devices.
 
@@ -170,7 +166,6 @@ def deal_out(batch: PyTree, num_workers: int) -> PyTree:
     return treedef.unflatten([x.reshape(num_workers, len(x) // num_workers, *x.shape[1:]) for x in leaves])
 
 
-@renames(where="workers")
 def local_part(
     shape: Sequence[int], workers: Mesh, spec: P | None = None, *, axis: Axis = "worker"
 ) -> tuple[slice, ...]:
@@ -200,7 +195,6 @@ def _volume(box: Iterable[tuple[int, int]]) -> int:
     return math.prod(stop - start for start, stop in box)
 
 
-@renames(where="workers")
 def from_local(batch: PyTree, workers: Mesh, spec: P | None = None, *, axis: Axis = "worker") -> PyTree:
     """Global arrays `[workers, per worker, ...]`, made from the parts that the devices of each process hold.
 

@@ -15,7 +15,6 @@ from jaxtyping import Array
 from crossover_jax.axes import Axis, all_axes, axis_or_default, check_axis, is_simulated, same_on_all_workers
 from crossover_jax.checks import at_least
 from crossover_jax.cuts import Cut, check_cut
-from crossover_jax.deprecated import renames
 from crossover_jax.leaves import PyTree, flatten
 from crossover_jax.lowering import (
     Pieces,
@@ -77,7 +76,6 @@ def as_mix(mix: AnyMix) -> Mix:
     return mix if isinstance(mix, Mix) else Mix(mix)
 
 
-@renames(cut_at=1, where="leaves")
 def gossip(
     pool: Pool,
     cut: Cut,
@@ -190,7 +188,6 @@ def _is_constant(table: Table) -> bool:
     return bool((table == table[0]).all())
 
 
-@renames(where="leaves")
 def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = None, wire: str | None = None) -> Mix:
     """Average over all workers, on two levels too, by all-reduce in float32 at least: x_i <- (1/n) Σ_j x_j.
 
@@ -223,7 +220,6 @@ def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = 
     return Mix(lambda tree, step: with_mean(tree, step)[0], axis, leaves, specs, wires=(wire,), with_mean=with_mean)
 
 
-@renames(axis=None)
 def every(k: int, mix: AnyMix) -> Mix:
     """Apply `mix` after every `k` steps, with the number of exchanges so far as its step. In between nothing travels.
 

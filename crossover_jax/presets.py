@@ -7,12 +7,11 @@ from typing import Any
 
 import jax
 
-from crossover_jax.algorithms import Algorithm, Optimizer, mix_after, mix_during, mix_relative, mix_with_momentum
+from crossover_jax.algorithms import Algorithm, Optimizer, mix_after, mix_during
 from crossover_jax.checks import at_least
 from crossover_jax.cuts import Cut, by_size, check_cut, whole
-from crossover_jax.deprecated import renames, warn
 from crossover_jax.leaves import PyTree, holds, is_key, is_own_gradient
-from crossover_jax.mixing import Mix, TableOrFunction, average, every, gossip, repeat
+from crossover_jax.mixing import Mix, TableOrFunction, average, every, gossip
 from crossover_jax.optimizers import apply_if_finite, as_optimizer, is_line_search
 from crossover_jax.packing import Leaves
 from crossover_jax.push_sum import push_sum
@@ -23,7 +22,6 @@ from crossover_jax.topology.random import advised_pool_size, balanced, latin, pu
 from crossover_jax.topology.tables import cycle, rotate, sample
 
 
-@renames(where="leaves")
 def crossover(
     num_workers: int,
     *,
@@ -84,30 +82,7 @@ def crossover_sgd(optimizer: Optimizer, num_workers: int, **of_crossover: Any) -
     >>> algorithm = crossover_sgd(optax.sgd(0.1, momentum=0.9), num_workers=8)
     >>> state = algorithm.init({"w": jnp.zeros(100)})
     """
-    old = {key: of_crossover.pop(key) for key in ORDERS if key in of_crossover}
-    mix = crossover(num_workers, **of_crossover)
-    return _in_old_order(optimizer, mix, **old) if old else mix_after(optimizer, mix)
-
-
-ORDERS = ("during", "local_steps", "rounds", "momentum_rounds", "renew")
-
-
-def _in_old_order(optimizer, once, *, during=False, local_steps=1, rounds=1, momentum_rounds=0, renew=0) -> Algorithm:
-    """The arguments of version 0.1, kept for one version."""
-    warn(
-        f"`crossover_sgd` with any of {', '.join(ORDERS)} is of version 0.1: compose `crossover(n)` with `mix_during`, "
-        "`every`, `repeat`, `mix_with_momentum` and `mix_relative`."
-    )
-    if during + (momentum_rounds > 0) + (renew > 0) > 1:
-        raise ValueError(
-            f"of `during`, `momentum_rounds` and `renew` one may be set, got {during}, {momentum_rounds}, {renew}."
-        )
-    mix = every(local_steps, repeat(rounds, once))
-    if momentum_rounds:
-        return mix_with_momentum(optimizer, mix, every(local_steps, repeat(momentum_rounds, once)))
-    if renew:
-        return mix_relative(optimizer, mix, renew)
-    return (mix_during if during else mix_after)(optimizer, mix)
+    return mix_after(optimizer, crossover(num_workers, **of_crossover))
 
 
 def crossover_sgd_paper(

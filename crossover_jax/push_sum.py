@@ -12,7 +12,6 @@ from jaxtyping import Array
 from crossover_jax.algorithms import Algorithm
 from crossover_jax.axes import axis_or_default, check_axis, vary
 from crossover_jax.cuts import Cut
-from crossover_jax.deprecated import renames
 from crossover_jax.leaves import PyTree, widened
 from crossover_jax.lowering import Pieces, row_at
 from crossover_jax.mixing import TableOrFunction, by_segment, exchange, make_table
@@ -27,7 +26,6 @@ class PushSumState(NamedTuple):
     weights: jax.Array  # [segments, workers], the same on all workers
 
 
-@renames(cut_at=2, where="leaves")
 def push_sum(
     optimizer: optax.GradientTransformation,
     pool: Pool,

@@ -1,8 +1,8 @@
 """From the step of one worker to all workers: on a mesh, or simulated on one device."""
 
-import inspect
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections import OrderedDict
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,19 +14,14 @@ from jax.extend.core import jaxpr_as_fun
 from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from crossover_jax.arguments import BY_NAME, Arguments, Place, Role, Roles, parameters_of, takes
 from crossover_jax.axes import AROUND, Around, Axis, all_axes, holding, is_simulated
 from crossover_jax.copies import deal_out
-from crossover_jax.deprecated import renames
 from crossover_jax.guard import SHARED, check_collectives, collectives, is_argument
 from crossover_jax.leaves import PyTree, as_spec, flatten, fold_in, is_frozen, is_key, is_spec, seal, unseal
 from crossover_jax.mesh import Workers, axis_sizes, shardings_of
 
-Arguments = int | str | Sequence[int | str]  # one or several, by position or by name
-BY_POSITION = inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD
-BY_NAME = (inspect.Parameter.KEYWORD_ONLY,)
 
-
-@renames(where="workers")
 def per_worker(
     step: Callable[..., PyTree],
     workers: Workers,
@@ -72,51 +67,64 @@ def per_worker(
     >>> total(jnp.arange(4.0)).tolist()
     [6.0, 6.0, 6.0, 6.0]
     """
-    sizes, names, parameters = axis_sizes(workers, axis), all_axes(axis), _parameters(step)
-    if set(names) & set(getattr(getattr(step, "step", step), "axes_of_workers", ())):
+    sizes = axis_sizes(workers, axis)
+    axes = all_axes(axis)
+    if set(axes) & set(getattr(getattr(step, "step", step), "axes_of_workers", ())):
         raise ValueError("`step` must be that of one worker, got one that `per_worker` made: call `per_worker` once.")
-    replicated, split, static = ([x] if isinstance(x, int | str) else x for x in (replicated, split, static))
-    static_places = _by_both(static, parameters)
-    donate = ([0] if donate else []) if isinstance(donate, bool) else donate
-    donated = [donate] if isinstance(donate, int | str) else donate
-    donated_places = _by_both(donated, parameters) - _by_both(replicated, parameters) - static_places
-    options = _for_jit("donate", donated_places) | _for_jit("static", static_places)
+    roles_for = partial(Roles, replicated=replicated, split=split, static=static)
+    declared = roles_for(parameters_of(step))
     # The result needs the sharding of the given state: otherwise no buffer is reused, and the next call compiles again.
     shardings = shardings_of(workers, out_specs, axis) if isinstance(workers, Mesh) else None
     is_sharded = any(any(as_spec(spec) or ()) for spec in jax.tree.leaves(out_specs, is_leaf=is_spec))
 
     def all_workers(*args, **kwargs):
-        given = {**{str(i): arg for i, arg in enumerate(args)}, **kwargs}
-        state = args[0] if args else kwargs.get("state")
-        known = ["state", *step.behind(state)] if isinstance(step, _InPlace) else parameters
-        passable = {*known, *kwargs, *_parameters(getattr(step, "step", step), BY_NAME)}
-        for option, chosen in (("replicated", replicated), ("split", split), ("static", static)):
-            if unknown := {name for name in chosen if isinstance(name, str)} - passable:
-                raise ValueError(f"`{option}` must name arguments of `step`, {known}, got {min(unknown)!r}.")
-        if late := {x for x in _by_both(static, known) - static_places if isinstance(x, int) and str(x) in given}:
-            raise ValueError(f"`static` argument {known[min(late)]!r} must be passed by its name, got it by position.")
-        in_all = _by_both(replicated, known), _by_both(split, known), static_places
-        shared_keys, split_keys, static_keys = (set(map(str, places)) for places in in_all)
-        if both := shared_keys & split_keys:
-            raise ValueError(f"`split` must not name a `replicated` argument, got {max(both)!r} in both.")
-        fixed, shared, own = {}, {}, {}
-        for key, arg in given.items():
-            arg = deal_out(arg, math.prod(sizes)) if key in split_keys else arg
-            (fixed if key in static_keys else shared if key in shared_keys else own)[key] = arg
-        for key, arg in own.items():
-            _check_leading_axis(arg, math.prod(sizes), f"argument {key}" if key.isdigit() else f"argument {key!r}")
+        given: dict[Place, Any] = {**dict(enumerate(args)), **kwargs}
+        roles = declared
+        if isinstance(step, _InPlace):  # only its state tells which parameters are left for the other arguments
+            roles = roles_for(["state", *step.behind(args[0] if args else kwargs.get("state"))])
+        roles.check(keywords=[*kwargs, *parameters_of(getattr(step, "step", step), BY_NAME)])
+        _check_static(given, roles, declared)
+        own, shared = _traced_arguments(given, roles, math.prod(sizes))
 
         def call(own, shared):
-            own = {key: _shared_inside(arg, names[0]) if key in split_keys else arg for key, arg in own.items()}
-            values = {**fixed, **own, **shared}
-            return step(*(values[str(i)] for i in range(len(args))), **{key: values[key] for key in kwargs})
+            values = {**given, **own, **shared}
+            for place in own:
+                if roles.of(place) is Role.SPLIT:
+                    values[place] = _shared_inside(own[place], axes[0])
+            return step(*(values[i] for i in range(len(args))), **{name: values[name] for name in kwargs})
 
-        one = partial(_one_worker, call, around=Around(names, is_sharded))
+        one = partial(_one_worker, call, around=Around(axes, is_sharded))
         if isinstance(workers, Mesh):
-            return _on_mesh(one, own, shared, names, workers, bool(split))
-        return _simulated(one, own, shared, names, sizes)
+            return _on_mesh(one, own, shared, axes, workers, shares=bool(roles.keys(split)))
+        return _simulated(one, own, shared, axes, sizes)
 
-    return _sealed(jax.jit(all_workers, out_shardings=shardings, **options), static_places, names)
+    compiled = jax.jit(all_workers, out_shardings=shardings, **declared.options_of_jit(donate))
+    return _sealed(compiled, declared, axes)
+
+
+def _check_static(given: dict[Place, Any], roles: Roles, declared: Roles) -> None:
+    """`jax.jit` was told the static arguments of `in_place` before it was known which name has which position."""
+    for place in given:
+        if roles.of(place) is Role.STATIC and declared.of(place) is not Role.STATIC:
+            how = "by its name, got it by position" if isinstance(place, int) else "by its position, got it by name"
+            raise ValueError(f"`static` argument {roles.key(place)!r} must be passed {how}.")
+
+
+def _traced_arguments(given: dict[Place, Any], roles: Roles, num_workers: int) -> tuple[PyTree, PyTree]:
+    """The arguments with a leading axis of workers, batches among them, and those that all workers share."""
+    # JAX cannot sort a plain dict of positions and names. This order does not depend on that of the caller's keywords.
+    own = OrderedDict()
+    shared = OrderedDict()
+    for place in sorted(given, key=str):
+        role = roles.of(place)
+        if role is Role.REPLICATED:
+            shared[place] = given[place]
+        elif role is Role.SPLIT:
+            own[place] = deal_out(given[place], num_workers)
+        elif role is Role.OWN:
+            _check_leading_axis(given[place], num_workers, f"argument {place!r}")
+            own[place] = given[place]
+    return own, shared
 
 
 def in_place(step: Callable[..., Any]) -> Callable[..., tuple[PyTree, Any]]:
@@ -138,8 +146,8 @@ class _InPlace(NamedTuple):
 
     def behind(self, state: PyTree) -> list[str]:
         """Names of the arguments that are not in the state."""
-        names = _parameters(self.step)
-        if isinstance(state, dict) and (not names or _takes(self.step, state)):
+        names = parameters_of(self.step)
+        if isinstance(state, dict) and (not names or takes(self.step, state)):
             return [name for name in names if name not in state]
         if not isinstance(state, tuple | list):
             raise ValueError(
@@ -155,13 +163,16 @@ class _InPlace(NamedTuple):
         return state, self.step(**state, **dict(zip(others, args, strict=True)), **kwargs)
 
 
-def _sealed(run: Any, static: set[int | str], axes: tuple[str, ...]) -> jax.stages.Wrapped:
+def _sealed(run: Any, roles: Roles, axes: tuple[str, ...]) -> jax.stages.Wrapped:
     """`run` for Equinox modules too: `jax.jit` takes no functions, and would make arrays of their flags."""
+
+    def seal_traced(place, arg):
+        return arg if roles.of(place) is Role.STATIC else seal(arg)
 
     def sealed(method):
         def call(*args, **kwargs):
-            args = [arg if i in static else seal(arg) for i, arg in enumerate(args)]
-            kwargs = {name: arg if name in static else seal(arg) for name, arg in kwargs.items()}
+            args = [seal_traced(i, arg) for i, arg in enumerate(args)]
+            kwargs = {name: seal_traced(name, arg) for name, arg in kwargs.items()}
             return method(*args, **kwargs)
 
         return call
@@ -283,34 +294,6 @@ def _check_kept(program: Any, results: int) -> None:
             "they would be lost: return the changed objects too, or use `per_worker(in_place(step), workers)`, all of "
             "them in its state."
         )
-
-
-def _parameters(step: Callable[..., Any], kinds: Sequence[Any] = BY_POSITION) -> list[str]:
-    """Names of the step's parameters of these kinds; none for a callable without a signature."""
-    try:
-        parameters = inspect.signature(step).parameters.values()
-    except (TypeError, ValueError):
-        return []
-    return [p.name for p in parameters if p.kind in kinds]
-
-
-def _takes(step: Callable[..., Any], keywords: dict[str, Any]) -> bool:
-    try:
-        inspect.signature(step).bind_partial(**keywords)
-    except (TypeError, ValueError):
-        return False
-    return True
-
-
-def _by_both(chosen: Iterable[int | str], parameters: list[str]) -> set[int | str]:
-    """The chosen arguments by position and by name, because callers may pass them either way."""
-    other: dict[int | str, int | str] = dict(enumerate(parameters)) | {name: i for i, name in enumerate(parameters)}
-    return {either for x in chosen for either in (x, other.get(x, x))}
-
-
-def _for_jit(what: str, chosen: set[int | str]) -> dict[str, Any]:
-    numbers, names = (tuple(x for x in chosen if isinstance(x, kind)) for kind in (int, str))
-    return {f"{what}_argnums": numbers, f"{what}_argnames": names}
 
 
 def _check_leading_axis(tree: PyTree, num_workers: int, what: str) -> None:

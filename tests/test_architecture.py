@@ -16,7 +16,6 @@ ALLOWED = {  # which of our modules each part of the library may import
     "calibration": {"text"},
     "lars": {"leaves"},
     "text": set(),
-    "deprecated": {"calibration", "text"},
     "plan": set(),
     "profiles": set(),
     "cuts": {"checks", "leaves"},
@@ -30,25 +29,29 @@ ALLOWED = {  # which of our modules each part of the library may import
     "lowering": {"leaves", "topology", "wire"},
     "steps": {"axes", "leaves"},
     "means": {"axes", "leaves", "wire"},
-    "mixing": {"axes", "checks", "cuts", "deprecated", "leaves"}
-    | {"lowering", "means", "packing", "steps", "topology", "wire"},
+    "mixing": {"axes", "checks", "cuts", "leaves"} | {"lowering", "means", "packing", "steps", "topology", "wire"},
     "optimizers": {"guard", "leaves"},
-    "algorithms": {"axes", "checks", "deprecated", "leaves", "mixing", "optimizers"},
-    "push_sum": {"algorithms", "axes", "cuts", "deprecated", "leaves"}
-    | {"lowering", "mixing", "optimizers", "packing", "topology"},
+    "algorithms": {"axes", "checks", "leaves", "mixing", "optimizers", "steps"},
+    "push_sum": {"algorithms", "axes", "cuts", "leaves"} | {"lowering", "mixing", "optimizers", "packing", "topology"},
     "outer_steps": {"algorithms", "axes", "checks", "leaves", "mixing", "optimizers", "packing", "steps"},
     "periods": {"checks", "leaves", "steps"},
     "adam": {"axes", "checks", "leaves"},
-    "presets": {"algorithms", "checks", "cuts", "deprecated", "leaves", "mixing"}
-    | {"optimizers", "packing", "push_sum", "topology"},
+    "presets": {"algorithms", "checks", "cuts", "leaves", "mixing"} | {"optimizers", "packing", "push_sum", "topology"},
     "resize": {"checks", "leaves", "optimizers", "push_sum"},
-    "copies": {"axes", "deprecated", "leaves", "mesh"},
-    "workers": {"axes", "copies", "deprecated", "guard", "leaves", "mesh"},
+    "copies": {"axes", "leaves", "mesh"},
+    "arguments": set(),
+    "workers": {"arguments", "axes", "copies", "guard", "leaves", "mesh"},
     "islands": {"checks", "cuts", "leaves", "text", "topology", "wire"},
     "doctor": {"cuts", "mixing", "plan", "profiles", "text", "topology", "workers"},
     "commands": {"topology", "plan", "text", "islands", "doctor", "mesh"},
     "__main__": {"__version__", "commands", "deprecated"},  # and by name the one module of the trainer that was chosen
 }
+ALLOWED["deprecated"] = set(ALLOWED) - {
+    "__main__",
+    "commands",
+    "doctor",
+    "islands",
+}  # it lies above what it forwards to
 LIBRARIES = {"jax", "numpy", "optax", "jaxtyping"}
 FOR_THE_TRAINER = {"configs.py": {"ml_collections"}, "config_flags.py": {"absl", "ml_collections"}}  # in deprecated/
 EXTRAS = {

@@ -973,7 +973,7 @@ def test_a_model_of_two_numbers_names_the_cut():
 # --- old names
 
 
-def test_old_names_work_for_one_version_and_warn():
+def test_old_names_work_and_warn():
     x = jnp.arange(8.0)
     for old, new in (
         ("latin", cj.topology.latin),

@@ -58,6 +58,7 @@ def total(tree):
 @everywhere
 @pytest.mark.parametrize("wrong", [np.nan, np.inf, -np.inf])
 @every_algorithm
+@pytest.mark.each_value_once
 def test_a_worker_whose_update_is_not_finite_sends_its_unchanged_parameters(name, wrong, where):
     """Only the other workers' updates change the sum, and momentum and parameters stay finite everywhere."""
     algorithm, where = ALGORITHMS[name](SGD), place_of(where)
@@ -192,6 +193,7 @@ class ScaledState(TrainState):
 
 @everywhere
 @pytest.mark.parametrize("name", [*ALGORITHMS, "allreduce"])
+@pytest.mark.each_value_once
 def test_flax_dynamic_scale_which_takes_one_workers_step_back(name, where):
     """At learning rate 0 the loop undoes only the exchange, and the sum changes by exactly that."""
     where = place_of(where)
@@ -294,3 +296,17 @@ def test_looking_for_what_is_not_finite_sends_nothing(name):
     step = cj.per_worker(lambda s, g, t: algorithm.update(g, s[1], s[0], t), where, (2,))
     found = collectives(step.lower(state, x, jnp.int32(0)).compile().as_text())
     assert found == {"collective-permute": 6 if name == "with momentum" else 3}
+
+
+def test_a_replaced_update_gets_only_what_is_trained_as_one_given_to_the_constructor():
+    def halve(grads, state, params, step):
+        return jax.tree.map(lambda x: x / 2, params), state
+
+    algorithm = cj.mix_after(optax.sgd(1.0), cj.average())
+    replaced = algorithm._replace(update=halve)
+    params = {"trained": jnp.float32(4), "frozen": jnp.float32(4)}
+    new, _ = replaced.update({"trained": jnp.float32(1), "frozen": None}, replaced.init(params), params, 0)
+    assert new == {"trained": 2, "frozen": 4}
+    with pytest.raises(ValueError, match="`step` must be given"):
+        replaced.update(params, (), params)
+    assert algorithm._replace(model=halve)[:2] == algorithm[:2]  # what is wrapped is not wrapped again

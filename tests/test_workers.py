@@ -367,6 +367,7 @@ def mixed_dtypes():
 @pytest.mark.parametrize("make", [mixed_dtypes, mixed_dtypes(), jax.eval_shape(mixed_dtypes)], ids="fts")
 @pytest.mark.parametrize("specs", [None, SPECS], ids=["whole", "specs"])
 @pytest.mark.parametrize(("where", "axes"), [(8, 1), (MESH, 1), (BY_FSDP, 1), ((2, 4), 2), (TWO_AXES, 2)], ids=str)
+@pytest.mark.each_value_once
 def test_abstract_copies_have_the_shapes_dtypes_and_shardings_of_copies(where, axes, specs, make):
     axis = "worker" if axes == 1 else ("worker", "fast")
     specs = None if where is MESH else specs  # it has no axis to shard over

@@ -1,0 +1,98 @@
+"""The role of each argument of a step. Users choose an argument by position or by name, and may pass it either way."""
+
+import enum
+import inspect
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
+
+Place = int | str  # the position of an argument, or its name
+Arguments = int | str | Sequence[int | str]  # one or several
+BY_POSITION = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+BY_NAME = (inspect.Parameter.KEYWORD_ONLY,)
+
+
+class Role(enum.Enum):
+    """How an argument reaches the workers. The values are the options of `per_worker`."""
+
+    OWN = "own"  # it has a leading axis of workers
+    SPLIT = "split"
+    REPLICATED = "replicated"
+    STATIC = "static"
+
+
+class Roles:
+    """The one role of each argument of a step whose positional parameters are `names`.
+
+    >>> roles = Roles(["state", "batch", "t"], replicated=2, split="batch", static=())
+    >>> [roles.of(place).value for place in (0, 1, "t")]
+    ['own', 'split', 'replicated']
+    """
+
+    def __init__(self, names: Sequence[str], *, replicated: Arguments, split: Arguments, static: Arguments) -> None:
+        self.names = list(names)
+        self._replicated = self.keys(replicated)
+        self._split = self.keys(split)
+        self._static = self.keys(static)
+
+    def key(self, place: Place) -> Place:
+        """The name of an argument; only one without a name, as in `*args`, goes by its position."""
+        if isinstance(place, int) and 0 <= place < len(self.names):
+            return self.names[place]
+        return place
+
+    def keys(self, places: Arguments) -> set[Place]:
+        if isinstance(places, int | str):
+            return {self.key(places)}
+        return {self.key(place) for place in places}
+
+    def of(self, place: Place) -> Role:
+        key = self.key(place)
+        if key in self._static:  # also if it is replicated, as every constant is
+            return Role.STATIC
+        if key in self._replicated:
+            return Role.REPLICATED
+        if key in self._split:
+            return Role.SPLIT
+        return Role.OWN
+
+    def check(self, keywords: Collection[str]) -> None:
+        """Raise `ValueError` for a name that is neither a parameter nor in `keywords`, and for contradicting roles."""
+        for option, keys in (("replicated", self._replicated), ("split", self._split), ("static", self._static)):
+            if unknown := {key for key in keys if isinstance(key, str)} - {*self.names, *keywords}:
+                raise ValueError(f"`{option}` must name arguments of `step`, {self.names}, got {min(unknown)!r}.")
+        if both := self._replicated & self._split:
+            raise ValueError(f"`split` must not name a `replicated` argument, got {max(map(str, both))!r} in both.")
+
+    def options_of_jit(self, donate: bool | Arguments) -> dict[str, Any]:
+        """What `jax.jit` must know. Only what has a leading axis of workers can be donated."""
+        if isinstance(donate, bool):
+            donate = [0] if donate else []
+        donated = self.keys(donate) - self._replicated - self._static
+        return {
+            "donate_argnums": self._positions(donated),
+            "donate_argnames": tuple(key for key in donated if isinstance(key, str)),
+            "static_argnums": self._positions(self._static),
+            "static_argnames": tuple(key for key in self._static if isinstance(key, str)),
+        }
+
+    def _positions(self, keys: set[Place]) -> tuple[int, ...]:
+        named = [position for position, name in enumerate(self.names) if name in keys]
+        return (*named, *(key for key in keys if isinstance(key, int)))
+
+
+def parameters_of(step: Callable[..., Any], kinds: Sequence[Any] = BY_POSITION) -> list[str]:
+    """Names of the step's parameters of these kinds; none for a callable without a signature."""
+    try:
+        parameters = inspect.signature(step).parameters.values()
+    except (TypeError, ValueError):
+        return []
+    return [p.name for p in parameters if p.kind in kinds]
+
+
+def takes(step: Callable[..., Any], keywords: dict[str, Any]) -> bool:
+    """Whether the step can be called with these keywords, and perhaps more."""
+    try:
+        inspect.signature(step).bind_partial(**keywords)
+    except (TypeError, ValueError):
+        return False
+    return True

@@ -1,0 +1,117 @@
+"""Functions of version 0.1 that have no successor of the same signature. `names` says in which module each was."""
+
+import math
+from collections.abc import Callable
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from crossover_jax.axes import check_axis
+from crossover_jax.cuts import Cut
+from crossover_jax.leaves import PyTree, flatten, is_key, on_automatic_axes, seal, travels
+from crossover_jax.lowering import row_at
+from crossover_jax.optimizers import is_tracker
+from crossover_jax.packing import Leaves, map_packed
+from crossover_jax.push_sum import PushSumState, _pushed, _unbiased
+from crossover_jax.steps import Step
+from crossover_jax.topology.pool import Pool
+from crossover_jax.topology.tables import Table
+from crossover_jax.wire import Wire
+
+
+def check_counters(tree: PyTree) -> None:
+    """Raise `ValueError` naming leaf and values if counters, flags or push-sum weights differ between workers.
+
+    Every leaf has a leading axis of workers. Random keys and the state of `track_finite` are each worker's own.
+
+    >>> check_counters({"w": jnp.arange(4.0), "count": jnp.full(4, 7)})
+    """
+    tree = on_automatic_axes(seal(tree))
+    names, leaves, _ = flatten(tree)
+    for name, leaf, must_agree in zip(names, leaves, jax.tree.leaves(_must_agree(tree)), strict=True):
+        if not must_agree or not np.size(leaf):
+            continue
+        worker, first, other = jax.device_get(_first_difference(leaf))
+        if worker:
+            raise ValueError(
+                f"leaf {name!r} must be equal on all workers, got {first} on worker 0 and {other} on worker {worker}: "
+                "make it equal first, or go on with as many workers as there were."
+            )
+
+
+def _must_agree(tree: PyTree) -> PyTree:
+    """For each leaf, whether all workers must have the same value."""
+
+    def of_node(node: PyTree) -> PyTree:
+        if isinstance(node, PushSumState):
+            return [_must_agree(node.optimizer), True]
+        if is_tracker(node):
+            return [False] * len(node)
+        return not travels(node) and not is_key(node, leading=1)
+
+    return jax.tree.map(of_node, tree, is_leaf=lambda node: isinstance(node, PushSumState) or is_tracker(node))
+
+
+@jax.jit
+def _first_difference(leaf: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """The first worker that differs from worker 0, or 0 if none does; then a value of worker 0, and that worker's."""
+    rows = leaf.reshape(len(leaf), -1)
+    worker, column = jnp.unravel_index((rows != rows[:1]).argmax(), rows.shape)
+    return worker, rows[0, column], rows[worker, column]
+
+
+def pool_size(num_workers: int, cut: Cut | None = None) -> int:
+    """About 2 log2 n shifts, at least 8, at most n − 1; for equal segments their largest divisor up to that.
+
+    >>> pool_size(64), pool_size(64, Cut(26))
+    (12, 2)
+    """
+    usual = max(8, math.ceil(2 * math.log2(max(1, num_workers))))
+    wanted = max(1, min(num_workers - 1, usual))
+    if cut is None or not cut.is_equal:
+        return wanted
+    return max(size for size in range(1, wanted + 1) if cut.num_segments % size == 0)
+
+
+def push_weights(pool: Pool, table: Table) -> Callable[[jax.Array, Step], jax.Array]:
+    """`(weights, step) -> weights`: the push-sum weights `[segments, workers]` after that step's round."""
+
+    def push(weights: jax.Array, step: Step) -> jax.Array:
+        return _pushed(jnp.asarray(weights), pool, row_at(table, jnp.asarray(step)))
+
+    return push
+
+
+def unbias(
+    cut: Cut, axis: str = "worker", *, where: Leaves = None, specs: PyTree = None
+) -> Callable[[PyTree, jax.Array], PyTree]:
+    """`(tree, weights) -> tree`: divide each segment of a worker's values by its push-sum weight, z = x / w."""
+
+    def divide(tree: PyTree, weights: jax.Array) -> PyTree:
+        check_axis(axis)
+        own = jnp.asarray(weights)[:, lax.axis_index(axis)]
+        return map_packed(_unbiased, tree, cut, axis, where, specs, own)
+
+    return divide
+
+
+def is_narrower(x: jax.Array, wire: str | None) -> bool:
+    """`Wire.is_narrower`, by the wire's name."""
+    return Wire(wire).is_narrower(x)
+
+
+def encode(x: jax.Array, wire: str | None) -> jax.Array:
+    """`Wire.encode`, by the wire's name."""
+    return Wire(wire).encode(x)
+
+
+def decode(message: jax.Array, x: jax.Array, wire: str | None) -> jax.Array:
+    """`Wire.decode`, by the wire's name."""
+    return Wire(wire).decode(message, x)
+
+
+def said(x: jax.Array, wire: str | None) -> jax.Array:
+    """`Wire.quantize`, by the wire's name."""
+    return Wire(wire).quantize(x)

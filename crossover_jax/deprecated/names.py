@@ -1,0 +1,129 @@
+"""Names of the library that moved or were renamed, and `install`, which makes the package answer to old spellings."""
+
+import dis
+import functools
+import importlib
+import pkgutil
+from types import ModuleType
+from typing import Any
+
+from crossover_jax.checks import frame_of_caller
+from crossover_jax.deprecated import calls, old_modules, warn
+
+PACKAGE = "crossover_jax"
+IN_TOPOLOGY = (
+    "Pool balanced base complete cycle derangements exponential hypercube latin pull ring rotate sample shuffle stream "
+    "symmetric"
+)
+
+# Module -> old name -> today's. All paths are inside the package, which itself is "".
+MOVED = {
+    "": {
+        "average_grads": "allreduce_sgd",
+        "check_counters": "deprecated.functions.check_counters",
+        "mean": "mean_over_workers",
+        "mix_all": "mix_with_momentum",
+        "worker": "one_worker",
+        **{name: f"topology.{name}" for name in IN_TOPOLOGY.split()},
+    },
+    "algorithms": {
+        "average_grads": "allreduce_sgd",
+        "mix_all": "mix_with_momentum",
+    },
+    "cuts": {"widened": "leaves.widened"},
+    "mixing": {"vary": "axes.vary"},
+    "plan": {
+        "Fit": "calibration.Fit",
+        "MEASURED": "calibration.MEASURED",
+        "UNITS": "calibration.UNITS",
+        "as_table": "text.as_table",
+        "bits_per_second": "calibration.bits_per_second",
+        "fit": "calibration.fit",
+        "read": "calibration.read",
+    },
+    "compiled": {
+        "operations": "traced.operations",
+        "wire_bytes": "traced.wire_bytes",
+    },
+    "presets": {"pool_size": "deprecated.functions.pool_size"},
+    "push_sum": {
+        "push_weights": "deprecated.functions.push_weights",
+        "unbias": "deprecated.functions.unbias",
+    },
+    "resize": {"check_counters": "deprecated.functions.check_counters"},
+    "topology.pool": {"at_least": "checks.at_least"},
+    "wire": {
+        "decode": "deprecated.functions.decode",
+        "encode": "deprecated.functions.encode",
+        "is_narrower": "deprecated.functions.is_narrower",
+        "said": "deprecated.functions.said",
+    },
+    "workers": {
+        "abstract_copies": "abstract_copies",
+        "copies": "copies",
+        "from_local": "from_local",
+        "local_part": "local_part",
+        "mean": "mean_over_workers",
+        "worker": "one_worker",
+    },
+}
+# What else a released package had imported, so that it was an attribute and came with `import *`.
+IMPORTED = {
+    "forms": f"{PACKAGE}.forms",
+    "inner": f"{PACKAGE}.inner",
+    "sys": "sys",
+    "Any": "typing:Any",
+}
+
+
+def install() -> None:
+    """Make the package answer to old spellings. Its `__init__` calls this last; today's spellings stay as they are."""
+    package = _module("")
+    package.__path__.extend(old_modules.__path__)
+    for path in calls.KEYWORDS.keys() | calls.ADAPTERS.keys():
+        _accept_old_calls(path)
+    # Without `__all__`, `import *` would miss the names that only `__getattr__` knows.
+    public = [name for name in vars(package) if not name.startswith("_")]
+    vars(package)["__all__"] = sorted({*public, *MOVED[""], *IMPORTED})
+    for path in MOVED:
+        vars(_module(path))["__getattr__"] = functools.partial(_old_name, path)
+
+
+def _accept_old_calls(path: str) -> None:
+    """Replace a function, in its module and in the packages that export it, by one that takes old arguments too."""
+    home, _, name = path.rpartition(".")
+    today = vars(_module(home))[name]
+    accepting = calls.accepting_old_calls(path, today)
+    for module in (_module(home), _module("topology"), _module("")):
+        if vars(module).get(name) is today:
+            setattr(module, name, accepting)
+
+
+def _old_name(path: str, name: str) -> Any:
+    """What an old name in a module stands for. Python asks only for names that the module does not have."""
+    module = _module(path).__name__
+    if module == PACKAGE and name in IMPORTED:
+        return pkgutil.resolve_name(IMPORTED[name])
+    if name not in MOVED[path]:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    new = MOVED[path][name]
+    if new.startswith("deprecated."):
+        message = f"`{module}.{name}` is of version 0.1: it stays, but the library has no use for it."
+    else:
+        message = f"`{module}.{name}` is the name of version 0.1: use `{PACKAGE}.{new}`."
+    if not _is_star_import():
+        warn(message)
+    home, _, new_name = new.rpartition(".")
+    return getattr(_module(home), new_name)
+
+
+def _is_star_import() -> bool:
+    """Whether the caller is at `from ... import *`, which asks for every old name although it may use none."""
+    frame, _ = frame_of_caller()
+    ahead = [step for step in dis.get_instructions(frame.f_code) if step.offset >= frame.f_lasti]
+    # The statement is two instructions. The second is an operation in Python 3.11, and an intrinsic function later.
+    return any("IMPORT_STAR" in (step.opname + step.argrepr) for step in ahead[:2])
+
+
+def _module(path: str) -> ModuleType:
+    return importlib.import_module(f"{PACKAGE}.{path}" if path else PACKAGE)

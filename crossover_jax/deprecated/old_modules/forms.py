@@ -1,0 +1,35 @@
+"""`crossover_jax.forms` of version 0.1: today `crossover_jax.lowering`, which takes a `Wire` in place of its name."""
+
+from jax import Array
+
+from crossover_jax import lowering
+from crossover_jax.axes import is_simulated as is_simulated
+from crossover_jax.lowering import Channels, Pieces
+from crossover_jax.lowering import row_at as row_at
+from crossover_jax.lowering import static_channels as static_channels
+from crossover_jax.lowering import traced_channels as traced_channels
+from crossover_jax.topology.pool import Pool
+from crossover_jax.topology.tables import Table
+from crossover_jax.wire import Wire
+
+
+def by_channels(
+    arrays: list[Array],
+    pieces: Pieces,
+    channels: Channels,
+    pool: Pool,
+    axis: str,
+    wire: str | None,
+    in_flight: int | None = None,
+) -> list[Array]:
+    return lowering.exchange_by_channels(arrays, pieces, channels, pool, axis, Wire(wire), in_flight)
+
+
+def by_switch(
+    arrays: list[Array], pieces: Pieces, row: Array, table: Table, pool: Pool, axis: str, wire: str | None
+) -> list[Array]:
+    return lowering.exchange_by_switch(arrays, pieces, row, table, pool, axis, Wire(wire))
+
+
+def by_index(arrays: list[Array], pieces: Pieces, row: Array, pool: Pool, axis: str, wire: str | None) -> list[Array]:
+    return lowering.exchange_by_index(arrays, pieces, row, pool, axis, Wire(wire))

@@ -1,0 +1,17 @@
+"""`crossover_jax.inner` of version 0.1: today `crossover_jax.devices`."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from jax import Array
+from jax.sharding import PartitionSpec
+
+from crossover_jax import devices
+
+Part = devices.OnParts
+
+
+def on_parts(
+    function: Part, leaves: list[Array], specs: Sequence[PartitionSpec | None], axis: str, *shared: Any
+) -> list[Array]:
+    return devices.on_parts(function, leaves, specs, axis, replicated=shared, results=1)
