@@ -27,7 +27,16 @@ jax.config.update("jax_numpy_rank_promotion", "raise")
 # There is no compilation cache. It saves nothing more. And on CPUs a cached step of two-device workers with a switch
 # hangs or aborts with jaxlib 0.10.2: its collectives no longer wait for each other.
 CHEAP = "JAX_DISABLE_MOST_OPTIMIZATIONS" not in os.environ
-jax.config.update("jax_disable_most_optimizations", CHEAP)
+TRACEBACK_FRAMES = jax.config.jax_traceback_in_locations_limit
+
+
+def compile_cheaply(cheap):
+    jax.config.update("jax_disable_most_optimizations", cheap)
+    # Noting each operation's place in the source takes a tenth of the time.
+    jax.config.update("jax_traceback_in_locations_limit", 0 if cheap else TRACEBACK_FRAMES)
+
+
+compile_cheaply(CHEAP)
 
 # Two thirds of the rest is XLA's setup for each fusion and for each of 32 parts, into which it splits even a small
 # program. Without both, a step of three layers compiles in a quarter of the time, to the same collectives.
@@ -126,5 +135,5 @@ gc.set_threshold(100_000, 20, 50)
 def pytest_runtest_setup(item):
     cheap = CHEAP and item.get_closest_marker("full_compilation") is None
     if CHEAP and jax.config.read("jax_disable_most_optimizations") != cheap:
-        jax.config.update("jax_disable_most_optimizations", cheap)
+        compile_cheaply(cheap)
         jax.clear_caches()  # drop what was compiled the other way, such as initialization

@@ -54,6 +54,7 @@ def test_it_is_the_docstrings_equation():
         np.testing.assert_allclose(updates[t], m_hat / np.sqrt(v_hat * (1 / n + (1 - 1 / n) * r)), rtol=1e-5)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("signal", [0.0, 0.1, 0.3, 1.0])
 @pytest.mark.parametrize("workers", [2, 8, 32])
 def test_the_second_moment_is_that_of_the_average_gradient(signal, workers):

@@ -13,6 +13,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
+from tests.cases import slow_except
 
 WORKERS = 8
 RNG = np.random.default_rng(0)
@@ -74,7 +75,7 @@ def test_an_unchanged_flax_train_state_step_trains_alike_on_a_mesh_and_simulated
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-3, atol=1e-4), ends[0], state[0])
 
 
-@pytest.mark.parametrize("name", ["sgp", "local_sgd", "every", "paper", "relative"])
+@pytest.mark.parametrize("name", slow_except(["sgp", "local_sgd", "every", "paper", "relative"], "every"))
 def test_as_optax_runs_algorithms_that_need_a_common_step_and_counts_it(name):
     """A conditional would hang if the workers' counts differed, so all use the highest count, or `step=`."""
     params = {"a": jnp.zeros(30), "b": jnp.ones(5)}
@@ -167,6 +168,7 @@ def a_tuple_of_arrays():
     return jax.tree.map(lambda x: jnp.asarray(x, jnp.float32), params), predict
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("model", [an_nnx_state, an_equinox_module, a_tuple_of_arrays])
 @pytest.mark.parametrize("modules", [False, True])
 def test_any_pytree_of_parameters_trains(model, modules):

@@ -17,6 +17,7 @@ from crossover_jax.compiled import collectives
 from crossover_jax.push_sum import PushSumState
 from crossover_jax.trainer.core.step import init_state, make_train_step
 from examples.own_algorithm import elastic
+from tests.cases import slow_except
 from tests.oracles import mixed_by_matrices
 
 WORKERS = 8
@@ -284,7 +285,7 @@ def test_one_compilation_donated_state_and_the_promised_collectives(name):
     assert not found
 
 
-@every_algorithm
+@pytest.mark.parametrize("name", slow_except(ALGORITHMS, "sgp", "crossover_paper", "int4", "outer_overlap"))
 def test_mesh_is_simulation_in_float64_over_20_steps(name):
     with jax.enable_x64(True):
         on_mesh, _, _, _ = train(name, mesh(), 20, np.float64)
@@ -321,7 +322,7 @@ def plain_optax(steps):
     return state[0]
 
 
-@every_algorithm
+@pytest.mark.parametrize("name", slow_except(ALGORITHMS, "allreduce", "push_sum", "crossover", "relative", "outer"))
 def test_one_worker_is_plain_optax(name):
     state, _, _, _ = train(name, 1, 5)
     expected = plain_optax(5)
@@ -359,6 +360,7 @@ def test_micro_batches_are_one_step_with_the_whole_batch():
         make_train_step(deterministic_loss, algorithm, WORKERS, micro_batches=3)(b, random_batch(0), jnp.int32(0))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("where", ["mesh", "simulated"])
 @pytest.mark.parametrize("order", ["after", "during", "all", "all, momentum twice"])
 def test_mixing_after_during_and_momentum_too_are_their_equations(where, order):
@@ -511,6 +513,7 @@ def test_momentum_can_be_shared_where_there_is_some():
         cj.mix_with_momentum(optax.sgd(0.1), cj.crossover(WORKERS)).init({"w": jnp.zeros(3)})
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("where", ["mesh", "simulated"])
 @pytest.mark.parametrize("segments", [1, 3])
 def test_push_sum_is_numpys_on_a_pool_that_keeps_only_mass_with_decay_on_the_unbiased_parameters(where, segments):

@@ -39,7 +39,7 @@ GOOD = {
 }
 
 
-@pytest.fixture(scope="module", params=[1, 2])
+@pytest.fixture(scope="module", params=[pytest.param(1, marks=pytest.mark.slow), 2])
 def report(request):
     mesh = cj.make_mesh(4, {"device": request.param}, devices=jax.devices()[: 4 * request.param])
     return doctor.examine(mesh, megabytes=0.1, turns=1)

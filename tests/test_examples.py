@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 
 from crossover_jax import islands, mixing
+from tests.cases import slow_except
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 NAMES = [path.stem for path in sorted((ROOT / "examples").glob("*.py"))]
@@ -24,6 +25,8 @@ ALONE = {  # further changes that make one worker plain optax
     "own_topology": ("pool = .*", "pool = Pool.from_peers(np.zeros((1, 1, 1), int), 0.5)  # new"),
 }
 every_example = pytest.mark.parametrize("name", NAMES)
+# The decoder compiles for seconds: `make test` runs it once, and its variants are slow.
+every_example_again = pytest.mark.parametrize("name", slow_except(NAMES, *set(NAMES) - {"fsdp_decoder"}))
 
 
 def source_of(name):
@@ -93,7 +96,7 @@ def test_the_step_compiles_once(name):
     assert ran(name)[0]["step"]._cache_size() == 1
 
 
-@every_example
+@every_example_again
 def test_workers_exchange(name, monkeypatch):
     """Compared with the same program in which every exchange returns its input."""
     together = apart(ran(name)[1])
@@ -106,7 +109,7 @@ def test_workers_exchange(name, monkeypatch):
     assert together < 0.8 * apart(run(source_of(name), name)[1])
 
 
-@every_example
+@every_example_again
 def test_one_worker_is_the_program_without_gossip(name):
     original = original_of(name)
     one, printed = run(with_one_worker(name), name)

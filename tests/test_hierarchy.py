@@ -66,6 +66,7 @@ def mixed_on_two_levels(tree, step, inside, between):
     return mixed_by_matrices(tree, step // EVERY, all_between, *how_between) if step % EVERY == EVERY - 1 else tree
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("form", ["channels", "switch"])
 @pytest.mark.parametrize("place", ["simulated", (SLOW, FAST), (SLOW, FAST, 2)], ids=str)
 def test_gossip_on_two_levels_is_the_product_of_their_matrices(place, form):

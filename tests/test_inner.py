@@ -57,6 +57,7 @@ POOLS = {
 }
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("inside", INSIDE)
 @pytest.mark.parametrize("pool", POOLS)
 @pytest.mark.parametrize("cut", ["whole", "by_module"])

@@ -48,6 +48,7 @@ def exchanged(x, most):
     return after.reshape(x.shape), np.tile(rounded(exact).reshape(-1), (WORKERS, 1))
 
 
+@pytest.mark.each_value_once
 @on_both
 @pytest.mark.parametrize(("wire", "most"), [("int8", 127), ("int4", 7)])
 def test_a_rounded_average_is_its_definition_and_all_workers_get_the_same_mean(wire, most, where):
@@ -59,6 +60,7 @@ def test_a_rounded_average_is_its_definition_and_all_workers_get_the_same_mean(w
     np.testing.assert_array_equal(mean, np.tile(mean[0], (WORKERS, 1)))
 
 
+@pytest.mark.each_value_once
 @on_both
 @pytest.mark.parametrize("wire", ["float32", "bfloat16", "float16", "int8", "int4"])
 def test_every_wire_keeps_the_sum_and_leaves_the_rest_at_home(wire, where):
@@ -85,6 +87,7 @@ def test_an_average_in_int4_sends_the_rounded_bytes_of_a_ring():
     assert sent == 2 * 7 * (512 / 2 + 2 * 4)
 
 
+@pytest.mark.each_value_once
 @on_both
 @pytest.mark.parametrize("overlap", [False, True])
 def test_the_reference_follows_a_rounded_average(overlap, where):

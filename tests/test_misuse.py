@@ -21,6 +21,7 @@ import crossover_jax as cj
 from crossover_jax.leaves import flatten
 from crossover_jax.traced import wire_bytes
 from crossover_jax.wire import LARGEST, Wire
+from tests.cases import slow_except
 
 ROOT = pathlib.Path(__file__).parents[1]
 WORKERS = 8
@@ -137,6 +138,7 @@ POOLS = {
 }
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("wire", ["int4", "int8", "float16", "bfloat16"])
 @pytest.mark.parametrize("pool", POOLS)
 def test_what_is_positive_stays_positive_and_the_sum_holds(pool, wire):
@@ -182,6 +184,7 @@ def test_a_message_rounded_towards_zero_lies_between_zero_and_its_value(wire):
     assert (np.abs(nearest - x) <= 0.5001 * step + (0 if integers else float(jnp.finfo(wire).tiny))).all()
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("dtype", ["float64", "float32", "float16", "bfloat16"])
 @pytest.mark.parametrize("wire", ["int4", "int8", "float16", "bfloat16", "float32"])
 @pytest.mark.parametrize("pool", ["latin", "ring"])
@@ -382,6 +385,7 @@ ALL = {
 }
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("name", ALL)
 def test_every_algorithm_runs_under_strict_dtype_promotion(name, dtype):
@@ -414,7 +418,7 @@ OTHERS = {
 }
 
 
-@pytest.mark.parametrize("name", KEEPERS)
+@pytest.mark.parametrize("name", slow_except(KEEPERS, "in a chain"))
 def test_an_optimizer_that_moves_parameters_of_its_own_travels_whole_or_not_at_all(name):
     params, optimizer = {"w": jnp.ones((3, 20)), "b": jnp.ones(20)}, KEEPERS[name]()
     mix = cj.crossover(WORKERS)
@@ -591,7 +595,7 @@ OF_WHOLE_MODELS = {
 }
 
 
-@pytest.mark.parametrize("name", OF_WHOLE_MODELS)
+@pytest.mark.parametrize("name", slow_except(OF_WHOLE_MODELS, "with momentum", "outer", "with a mask made before"))
 def test_a_state_may_be_made_from_a_whole_model_of_which_a_part_is_trained(name):
     """As Equinox freezes layers: their gradients are None. The oracle's state knows the trained part only."""
     net, tx, after = NET, cj.as_optax(OF_WHOLE_MODELS[name]()), []

@@ -40,12 +40,13 @@ def places(num_workers):
 
 
 # One worker, powers of two and others, even and odd numbers: `tests/topology` covers more.
-NUMBERS = {1: (), 2: (), 3: pytest.mark.slow, 6: (), 8: (), 33: ()}
+NUMBERS = (1, 2, 3, 6, 8, 33)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("name", "num_workers"),
-    [pytest.param(p, n, marks=marks) for p in POOLS for n, marks in NUMBERS.items() if has(p, n)],
+    [(p, n) for p in POOLS for n in NUMBERS if has(p, n)],
 )
 def test_gossip_is_the_pools_matrix_on_each_segment_in_both_compiled_forms(name, num_workers):
     pool = pool_of(name, num_workers)
@@ -82,6 +83,7 @@ def test_the_table_repeats_with_its_period_in_both_forms(where):
             jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **ROUNDING), got, expected)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("where", ["mesh", "simulated"])
 @pytest.mark.parametrize("segments", [8, 12])
 def test_channels_carry_several_segments_and_leave_those_at_home_bit_for_bit(where, segments):
@@ -355,6 +357,7 @@ def said_in_blocks(x, rounded=np.rint, most=127):
     return said.reshape(x.shape)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("wire", ["bfloat16", "float16", "int8", "int4"])
 @pytest.mark.parametrize("name", ["latin", "pull", "exponential2", "base"])
 def test_a_narrow_wire_takes_out_what_was_sent_in_both_compiled_forms(name, wire):
@@ -373,6 +376,7 @@ def test_a_narrow_wire_takes_out_what_was_sent_in_both_compiled_forms(name, wire
             jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **ROUNDING), got, expected)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("where", ["mesh", "simulated"])
 @pytest.mark.parametrize("wire", MOST)
 def test_scales_belong_to_256_values_each(where, wire):
@@ -411,8 +415,7 @@ def test_narrow_messages_are_so_long(wire, sent_as, share):
     ("num_workers", "wire"),
     [
         *((8, wire) for wire in ("bfloat16", "int8", "int4")),
-        (64, "int4"),
-        *(pytest.param(64, wire, marks=pytest.mark.slow) for wire in ("bfloat16", "int8")),
+        *(pytest.param(64, wire, marks=pytest.mark.slow) for wire in ("bfloat16", "int8", "int4")),
     ],
 )
 def test_ten_thousand_narrow_rounds_keep_the_sum_and_leave_workers_a_rounding_apart(wire, num_workers):
@@ -476,6 +479,7 @@ TABLES = {
 }
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("options", [{}, {"in_flight": 1}, {"in_flight": 3}, {"wire": "bfloat16"}], ids=str)
 @pytest.mark.parametrize("form", TABLES)
 def test_rows_of_every_large_leaf_travel_with_their_segment(form, options):
@@ -496,6 +500,7 @@ def test_rows_of_every_large_leaf_travel_with_their_segment(form, options):
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **ROUNDING), static(placed), expected)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("form", ["channels", "switch"])
 @pytest.mark.parametrize("wire", [None, "int8", "int4"])
 def test_long_messages_of_rows_are_filled_up_to_whole_blocks(form, wire):

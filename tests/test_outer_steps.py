@@ -141,6 +141,7 @@ def test_average_and_nesterov_are_diloco(run, where):
         assert_alike(seen[period * EVERY + EVERY - 1], over(lambda x: np.broadcast_to(x, (8, *x.shape)), slow), 1e-6)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("run", "where"), BOTH)
 @pytest.mark.parametrize("nesterov", [None, NESTEROV])
 @pytest.mark.parametrize("overlap", [False, True])

@@ -51,6 +51,7 @@ def test_overlap_averages_neighbours_copies_or_changes_nothing():
     np.testing.assert_array_equal(cj.overlap_matrix(8, 8), np.eye(8))
 
 
+@pytest.mark.each_value_once
 @pairs
 @kinds
 def test_floating_point_leaves_are_multiplied_by_the_matrix_and_keep_their_mean(kind, n, m):
@@ -72,6 +73,7 @@ def test_bfloat16_is_averaged_in_float32_and_rounded_once():
     np.testing.assert_array_equal(resized, jnp.asarray(np.tile(x.mean(0), (2, 1)), jnp.bfloat16))
 
 
+@pytest.mark.each_value_once
 @pairs
 @kinds
 def test_workers_that_are_equal_stay_equal_in_every_bit(kind, n, m):
@@ -184,6 +186,7 @@ def trained_by_eight(name):
     return train(algorithm, (x, cj.copies(algorithm.init(x[0]), 8)), 8, range(5))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("m", "kind"), [(1, "overlap"), (4, "overlap"), (6, "overlap"), (4, "average")])
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_values_and_push_sum_weights_are_resized_together_and_training_goes_on(name, m, kind):
@@ -233,6 +236,7 @@ def test_push_sum_is_found_wherever_it_is_and_whatever_is_inside():
     np.testing.assert_array_equal(resized[0].optimizer["mu"], resized[1])
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("n", "m", "kind"), [(8, 4, "overlap"), (8, 4, "average"), (6, 4, "overlap"), (4, 4, "overlap")]
 )

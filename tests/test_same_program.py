@@ -217,6 +217,7 @@ ALGORITHMS = {
 }
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("where", ["mesh", "simulated"])
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_a_step_of_each_workers_own_is_refused_and_a_shared_one_passes(name, where):

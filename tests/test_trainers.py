@@ -85,7 +85,18 @@ MORE_THAN_HALF = {
     "purejaxrl",
 }
 # These are slow; others show the same faster.
-SLOW = {"big_vision", "cookbook_lbfgs", "cookbook_lora", "equinox_parallelism", "gemma", "nanogpt"}
+SLOW = {
+    "big_vision",
+    "cookbook_lbfgs",
+    "cookbook_lora",
+    "equinox_mnist",
+    "equinox_parallelism",
+    "gemma",
+    "lm1b",
+    "nanogpt",
+    "nnx_toy",
+    "purejaxrl",
+}
 
 
 def marked(names):

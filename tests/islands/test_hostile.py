@@ -183,6 +183,7 @@ GARBAGE = {
 }
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("name", GARBAGE)
 def test_bytes_of_a_port_scanner_are_refused_with_a_sentence(how, name, caplog):
     async def talk():
@@ -208,6 +209,7 @@ async def open_raw(peer):
     return await asyncio.open_connection(host, port, local_addr=("127.0.0.2", 0))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("source", ["127.0.0.1", "127.0.0.2"])
 def test_a_thousand_silent_connections_hold_up_nobody(how, source):
     async def talk():
@@ -409,6 +411,7 @@ def test_a_segment_that_is_no_good_is_refused_and_neither_side_applies_it(messag
     run(talk())  # `pair` checks that the sum over a and b is unchanged
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("bad", [np.nan, np.inf, 1e30])
 def test_nan_and_absurdly_large_segments_are_applied_by_neither(how, bad):
     async def talk():
@@ -545,7 +548,7 @@ def test_an_error_is_shown_until_the_link_works_again_whoever_asks():
 def test_of_two_processes_of_one_name_the_older_ends(certified):
     def island(name, addresses):
         tls = Tls.of(str(certified / "run"), name)
-        return Island(static(addresses), name, like=PARAMS, cut=by_size(8), tls=tls, timeout=2.0, patience=5.0)
+        return Island(static(addresses), name, like=PARAMS, cut=by_size(8), tls=tls, timeout=2.0, patience=1.0)
 
     state = {"w": PARAMS}
     b = island("b", {})
@@ -556,7 +559,9 @@ def test_of_two_processes_of_one_name_the_older_ends(certified):
     try:
         for one in (older, newer):
             one.join(state, clock={})
-        end = time.monotonic() + 20
+        for one in islands:
+            one.patience = 60.0  # a short one ends the joins soon, but would take a busy machine for an absence
+        end = time.monotonic() + 60
         while older._node.over is None:
             assert time.monotonic() < end
             for one in islands:

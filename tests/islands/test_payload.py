@@ -33,6 +33,7 @@ def on_host(segments):
     return [tuple(np.asarray(bits) for bits in segment) for segment in segments]
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("cut", CUTS)
 def test_both_sides_add_half_of_the_difference_to_the_segments_that_arrived(cut, wire):
