@@ -25,8 +25,8 @@ ALONE = {  # further changes that make one worker plain optax
     "own_topology": ("pool = .*", "pool = Pool.from_peers(np.zeros((1, 1, 1), int), 0.5)  # new"),
 }
 every_example = pytest.mark.parametrize("name", NAMES)
-# The decoder compiles for seconds: `make test` runs it once, and its variants are slow.
-every_example_again = pytest.mark.parametrize("name", slow_except(NAMES, *set(NAMES) - {"fsdp_decoder"}))
+# `make test` runs every example as it is, and the changed copies of these.
+every_example_again = pytest.mark.parametrize("name", slow_except(NAMES, "first", "flax_nnx", "islands", "outer_steps"))
 
 
 def source_of(name):

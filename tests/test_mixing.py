@@ -529,7 +529,10 @@ def test_long_messages_of_rows_are_filled_up_to_whole_blocks(form, wire):
 @pytest.mark.full_compilation
 @pytest.mark.parametrize(
     ("table", "wire"),
-    [(cj.topology.shuffle(12, 4, seed=1), "int8"), (cj.topology.stream(12, 4, every=2), None)],
+    [
+        pytest.param(cj.topology.shuffle(12, 4, seed=1), "int8", marks=pytest.mark.slow),
+        (cj.topology.stream(12, 4, every=2), None),
+    ],
     ids=["all", "some at home"],
 )
 def test_channels_in_groups_exchange_the_same_bits_as_all_at_once(table, wire):

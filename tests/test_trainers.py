@@ -93,6 +93,7 @@ SLOW = {
     "equinox_parallelism",
     "gemma",
     "lm1b",
+    "nanodo",
     "nanogpt",
     "nnx_toy",
     "purejaxrl",

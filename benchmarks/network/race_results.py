@@ -1,5 +1,6 @@
 """What a race has measured, and what follows from it: contenders, forms, rows, and tables for a page."""
 
+import functools
 import itertools
 import math
 import pathlib
@@ -163,7 +164,8 @@ class Results:
 
     def rows(self, kind: str, **like: object) -> list[dict[str, str]]:
         """The rows that have these values."""
-        found = csv_rows.read(self.out / f"race_{kind}.csv", str)
+        path = self.out / f"race_{kind}.csv"
+        found = _read(path, path.read_bytes()) if path.exists() else []
         like = {"hosts": self.form.hosts, **like}
         return [row for row in found if all(_same(row[name], value) for name, value in like.items())]
 
@@ -419,6 +421,12 @@ def low_rank_sizes(task: Task, rank: int) -> tuple[int, int, int]:
     matrices = [shape for shape in tasks.shapes(task).values() if 2 * rank * sum(shape) < math.prod(shape)]
     rows, columns = zip(*matrices, strict=True)
     return tasks.num_params(task) - sum(map(math.prod, matrices)), rank * sum(rows), rank * sum(columns)
+
+
+@functools.lru_cache(maxsize=len(COLUMNS))
+def _read(path: pathlib.Path, content: bytes) -> list[dict[str, str]]:
+    """The rows of a file, parsed again only when its `content` has changed: the tables ask thousands of times."""
+    return csv_rows.read(path, str)
 
 
 def _same(text: str, value: object) -> bool:

@@ -125,7 +125,7 @@ class SteadyTime(asyncio.SelectorEventLoop):
 
 
 class SteadySelector(selectors.DefaultSelector):
-    """Counts the real time of each turn of the loop, but no more than the wait that was asked for and `LONGEST_TURN`."""
+    """Counts the real time of each turn of the loop, up to the wait that was asked for plus `LONGEST_TURN`."""
 
     LONGEST_TURN = 0.005
 
