@@ -122,16 +122,17 @@ NUM_SLICES = Flag("--num_slices", "N", "slices, connected by the data centre's n
 NUM_DEVICES = Flag(
     "--num_devices", "N", "CPU or GPU devices (default: on a CPU as many as the config needs, else all)", int
 )
-EXCHANGE_ONLY = switch("--exchange_only", "compile one round of the exchange, without the training step")
+EXCHANGE_ONLY = switch("--exchange_only", "compile one round of the exchange, without training step and evaluation")
+STEP_TIME = Flag("--step_time", "S", "say how many cores a host needs to read the data for steps of S seconds", float)
 JSON = switch("--json", "print one JSON object; sizes in bytes")
 
 PREFLIGHT = Command(
     "preflight",
     "compile a config's step for a pod, without one: what it sends, whether it fits",
-    """Compile a config's real train step, and report what it sends and whether it fits into memory. Compiling for TPUs
-    needs the extra `preflight`, but no TPU; compiling for GPUs needs this machine's.
+    """Compile a config's real train step and evaluation, and report what the step sends and whether both fit into
+    memory. Compiling for TPUs needs the extra `preflight`, but no TPU; compiling for GPUs needs this machine's.
 
     Exit code 0: it compiles and fits; 2: it does not fit; 1: anything else.""",
-    (CONFIG, CONFIG_KEY, PLATFORM, TOPOLOGY, NUM_SLICES, NUM_DEVICES, EXCHANGE_ONLY, JSON),
+    (CONFIG, CONFIG_KEY, PLATFORM, TOPOLOGY, NUM_SLICES, NUM_DEVICES, EXCHANGE_ONLY, STEP_TIME, JSON),
     ("--platform=cpu", "--config=fashion_mnist --topology=v5e:2x2 --num_slices=2"),
 )

@@ -1,4 +1,4 @@
-"""Compile a config's real train step for a pod, without needing one; report what it sends and whether it fits.
+"""Compile a config's train step and evaluation for a pod, without one; report what it sends and whether it fits.
 
     python -m experiments.preflight --config=experiments/configs/fashion_mnist.py --topology=v5e:2x4 --num_slices=4
 
@@ -8,11 +8,14 @@ Compiling for TPUs needs the package libtpu, but no TPU. `--platform=cpu --num_d
 
 import contextlib
 import json
+import math
 import os
 import pathlib
 import re
 import sys
 import time
+from collections import Counter
+from collections.abc import Iterator
 from typing import Any
 
 os.environ.setdefault("ALLOW_MULTIPLE_LIBTPU_LOAD", "1")
@@ -35,9 +38,12 @@ from crossover_jax.compiled import collectives, in_flight, traffic
 from crossover_jax.traced import operations
 from crossover_jax.trainer import data, flags
 from crossover_jax.trainer.core.algorithms import make_algorithm, own_keys
+from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import Program, batch_spec, make_program, place_workers
 from crossover_jax.trainer.core.settings import check_settings
+from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.trainer.data.speed import images_per_core_second
 from crossover_jax.trainer.reporting import report
 
 PyTree = Any
@@ -46,6 +52,7 @@ TOPOLOGY = flags.define(training.TOPOLOGY)
 NUM_SLICES = flags.define(training.NUM_SLICES)
 NUM_DEVICES = flags.define(training.NUM_DEVICES)
 EXCHANGE_ONLY = flags.define(training.EXCHANGE_ONLY)
+STEP_TIME = flags.define(training.STEP_TIME)
 JSON = flags.define(training.JSON)
 
 
@@ -53,12 +60,17 @@ class DoesNotFit(Exception):
     """The compiler found that the program does not fit into memory."""
 
 
-def preflight(config: ml_collections.ConfigDict, devices: list[jax.Device], *, exchange_only: bool) -> dict[str, Any]:
-    """Memory and traffic of the compiled train step of `config` on `devices`, as plain data; sizes in bytes.
+def preflight(
+    config: ml_collections.ConfigDict, devices: list[jax.Device], *, exchange_only: bool, step_time: float | None = None
+) -> dict[str, Any]:
+    """Memory and traffic of the compiled programs of `config` on `devices`, as plain data; sizes in bytes.
 
-    Raises `DoesNotFit` with the compiler's own figures, and `ValueError` for settings that do not fit together.
+    With `step_time`, in seconds, also the cores that read the data in time. Raises `DoesNotFit` with the compiler's own
+    figures, and `ValueError` for settings that do not fit together.
     """
     check_settings(config)
+    if step_time is not None and not 0 < step_time < math.inf:
+        raise ValueError(f"--step_time must be a positive number of seconds, got {step_time}.")
     if config.simulate == "auto":
         config = config.copy_and_resolve_references()
         config.simulate = "no"  # on one device too
@@ -86,10 +98,13 @@ def preflight(config: ml_collections.ConfigDict, devices: list[jax.Device], *, e
         "optimizer_bytes_per_chip": bytes_per_chip(state.algorithm),
         "batch_bytes_per_chip": bytes_per_chip(batch),
     }
+    if step_time is not None:
+        found["input"] = cores_for_input(config, dataset, devices, step_time)
     try:
         found["exchange"] = of_compiled(exchange(config, program, mesh), (state.params, step), mesh)
         if not exchange_only:
             found["step"] = of_compiled(program.step, (state, batch, step), mesh)
+            found["evaluation"] = of_evaluation(make_evaluator(config, program, mesh, dataset), state)
     except DoesNotFit as error:
         raise DoesNotFit(f"{error}\n{as_table(found)}") from None
     return found
@@ -120,12 +135,8 @@ def of_compiled(run: jax.stages.Wrapped, args: tuple[PyTree, ...], mesh: Mesh) -
     began = time.perf_counter()
     lowered = run.lower(*args)
     traced = time.perf_counter()
-    try:
+    with _fitting():
         compiled = lowered.compile()
-    except jax.errors.JaxRuntimeError as error:
-        if "RESOURCE_EXHAUSTED" not in str(error):
-            raise
-        raise DoesNotFit(str(error).splitlines()[0]) from None
     done = time.perf_counter()
     memory = compiled.memory_analysis()
     assert memory is not None
@@ -139,11 +150,64 @@ def of_compiled(run: jax.stages.Wrapped, args: tuple[PyTree, ...], mesh: Mesh) -
         "argument_bytes_per_chip": memory.argument_size_in_bytes,
         "temporary_bytes_per_chip": memory.temp_size_in_bytes,
         "peak_bytes_per_chip": getattr(memory, "peak_memory_in_bytes", None),
+        "total_bytes_per_chip": _total_bytes(memory),
         "operations_per_chip": operations(run, *args) * mesh.shape["worker"] / mesh.size,  # a worker's, split evenly
         "in_flight_bytes_per_chip": None if text is None else in_flight(text),  # also None without a loop
         "conditionals": None if text is None else collectives(text)["conditional"],
         "collectives": None if text is None else [row._asdict() for row in traffic(text, mesh)],
     }
+
+
+def of_evaluation(evaluator: Evaluator, state: TrainState) -> dict[str, Any]:
+    """The compiler's figures for the largest of an evaluation's programs. Raises `DoesNotFit`.
+
+    The total also counts what lies on a chip meanwhile: the state of the run, and the models that are evaluated.
+    """
+    began = time.perf_counter()
+    with _fitting():
+        stages = evaluator.compile(state)
+    seconds = time.perf_counter() - began
+    memories = [stage.memory_analysis() for stage in stages]
+    held = bytes_per_chip((state, stages.models.out_info, stages.average.out_info))
+    return {
+        "compile_seconds": seconds,
+        "temporary_bytes_per_chip": max(memory.temp_size_in_bytes for memory in memories),
+        "total_bytes_per_chip": held + bytes_per_chip(evaluator.batch_shapes()) + max(map(_made_bytes, memories)),
+    }
+
+
+def _made_bytes(memory: Any) -> int:
+    """What a program needs beside its arguments."""
+    return memory.temp_size_in_bytes + memory.output_size_in_bytes - memory.alias_size_in_bytes
+
+
+def _total_bytes(memory: Any) -> int:
+    return memory.argument_size_in_bytes + _made_bytes(memory)
+
+
+@contextlib.contextmanager
+def _fitting() -> Iterator[None]:
+    try:
+        yield
+    except jax.errors.JaxRuntimeError as error:
+        if "RESOURCE_EXHAUSTED" not in str(error):
+            raise
+        raise DoesNotFit(str(error).splitlines()[0]) from None
+
+
+def cores_for_input(
+    config: ml_collections.ConfigDict, dataset: data.Dataset, devices: list[jax.Device], step_time: float
+) -> dict[str, Any]:
+    """How many cores like this machine's decode a host's examples within `step_time` seconds."""
+    chips = max(Counter(device.process_index for device in devices).values())
+    share = max(chips, config.inner.tensor) / len(devices)  # all chips along "tensor" need the same examples
+    per_second = config.batch_size * share / step_time
+    found = {"chips_per_host": chips, "examples_per_second": per_second, "examples_per_core_second": None, "cores": 1}
+    if dataset.mean and dataset.pad is None:  # images that are too large for memory
+        height, width, _ = dataset.image_shape
+        per_core = images_per_core_second((height, width))
+        found |= {"examples_per_core_second": per_core, "cores": math.ceil(per_second / per_core)}
+    return found
 
 
 def num_bytes(tree: PyTree) -> int:
@@ -181,7 +245,23 @@ def as_table(found: dict[str, Any]) -> str:
     for name in ("exchange", "step"):
         if name in found:
             rows |= {f"{name}: {key}": value for key, value in _rows(found[name], part).items()}
+    if "evaluation" in found:
+        rows["evaluation: compiled in"] = f"{found['evaluation']['compile_seconds']:.1f} s"
+        rows["evaluation: temporaries"] = f"{_mebibytes(found['evaluation']['temporary_bytes_per_chip'])} per chip"
+        rows["evaluation: in all"] = f"{_mebibytes(found['evaluation']['total_bytes_per_chip'])} per chip"
+    if "input" in found:
+        rows |= _input_rows(found["input"])
     return report.table(rows)
+
+
+def _input_rows(found: dict[str, Any]) -> dict[str, str]:
+    reason = "nothing is decoded"
+    if found["examples_per_core_second"] is not None:
+        reason = f"one of this machine decodes {found['examples_per_core_second']:.0f} JPEGs of 110 kB per second"
+    return {
+        "input: examples": f"{found['examples_per_second']:.0f} per second and host of {found['chips_per_host']} chips",
+        "input: cores": f"at least {found['cores']} per host; {reason}",
+    }
 
 
 def _rows(found: dict[str, Any], part: int) -> dict[str, str]:
@@ -190,6 +270,7 @@ def _rows(found: dict[str, Any], part: int) -> dict[str, str]:
         "compiled in": f"{found['compile_seconds']:.1f} s, after {found['trace_seconds']:.1f} s of tracing",
         "temporaries": f"{_mebibytes(temporary)} per chip, {temporary / part:.2f} of its parameters",
         "peak": f"{_mebibytes(found['peak_bytes_per_chip'])} per chip",
+        "in all": f"{_mebibytes(found['total_bytes_per_chip'])} per chip",
         "matrix operations": f"{found['operations_per_chip']:.4g} per chip",
     }
     if found["collectives"] is None:
@@ -231,7 +312,8 @@ def devices_of_flags() -> list[jax.Device]:
 def main(argv: list[str]) -> None:
     del argv
     try:
-        found = preflight(flags.CONFIG.value, devices_of_flags(), exchange_only=EXCHANGE_ONLY.value)
+        devices = devices_of_flags()
+        found = preflight(flags.CONFIG.value, devices, exchange_only=EXCHANGE_ONLY.value, step_time=STEP_TIME.value)
     except DoesNotFit as error:
         print(f"does not fit: {error}", file=sys.stderr)
         sys.exit(2)
@@ -241,6 +323,9 @@ def main(argv: list[str]) -> None:
     print(json.dumps(found) if JSON.value else as_table(found))
     if memory is not None and step["peak_bytes_per_chip"] is not None and step["peak_bytes_per_chip"] > memory:
         print("does not fit: the peak is above the chip's memory", file=sys.stderr)
+        sys.exit(2)
+    if memory is not None and "evaluation" in found and found["evaluation"]["total_bytes_per_chip"] > memory:
+        print("does not fit: the evaluation needs too much memory; lower `config.eval_batch_size`", file=sys.stderr)
         sys.exit(2)
 
 

@@ -10,10 +10,12 @@ import itertools
 import json
 import os
 import pathlib
+import resource
 import struct
 import subprocess
 import sys
 import threading
+import tracemalloc
 import types
 import urllib.error
 
@@ -24,7 +26,19 @@ from array_record.python.array_record_module import ArrayRecordReader
 from PIL import Image
 
 from crossover_jax.trainer import data
-from crossover_jax.trainer.data import augment, builders, convert, datasets, prepare, raw, sources
+from crossover_jax.trainer.data import (
+    augment,
+    batches,
+    builders,
+    convert,
+    datasets,
+    host,
+    prefetch,
+    prepare,
+    raw,
+    sources,
+    text,
+)
 from tests.trainer import stand_ins
 
 RNG = np.random.default_rng(0)
@@ -331,7 +345,213 @@ def test_random_crops_keep_to_the_paper_s_areas_and_aspects(width, height):
         assert (right - left) * (bottom - top) < 0.91 * width * height
 
 
+ENCODINGS = {
+    "usual": {"format": "JPEG"},
+    "all colours": {"format": "JPEG", "subsampling": 0},
+    "half of the colours": {"format": "JPEG", "subsampling": 1},
+    "restarts": {"format": "JPEG", "restart_marker_rows": 1},
+    "progressive": {"format": "JPEG", "progressive": True},
+    "grey": {"format": "JPEG", "mode": "L"},
+    "CMYK": {"format": "JPEG", "mode": "CMYK"},
+    "PNG": {"format": "PNG"},
+}
+
+
+def noise(height, width, mode="RGB", **options):
+    buffer = io.BytesIO()
+    Image.fromarray(RNG.integers(0, 256, (height, width, 3), np.uint8)).convert(mode).save(buffer, **options)
+    return buffer.getvalue()
+
+
+@pytest.mark.parametrize("size", [(8, 12), (120, 96)], ids=["shrinking", "enlarging"])
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_crops_have_the_pixels_that_pillow_gives_for_the_whole_image(encoding, size):
+    content = noise(157, 90, **ENCODINGS[encoding])
+    whole = Image.open(io.BytesIO(content)).convert("RGB")
+    crops = augment.random_crops([content] * 60, size=size, flip=True, seed=5, step=2, rows=range(60))
+    for row, crop in enumerate(crops):
+        rng = np.random.default_rng((5, augment.CROP, 2, row))
+        direction = -1 if rng.random() < 0.5 else 1
+        expected = whole.resize(size[::-1], Image.Resampling.BILINEAR, box=augment._random_box(rng, 90, 157))
+        np.testing.assert_array_equal(crop, np.asarray(expected)[:, ::direction])
+
+
+def test_a_jpeg_is_decoded_only_down_to_its_crop():
+    content = noise(160, 90, format="JPEG")
+    assert augment._open_down_to((0, 10, 90, 50), content, (90, 160), (40, 40)).size == (90, 55)
+
+
+def test_a_process_decodes_only_its_rows_of_the_validation_set(imagenet, monkeypatch):
+    dataset = data.load("imagenet2012", "train", data_dir=imagenet[0])
+    whole = list(data.eval_batches(dataset, batch_size=4, num_threads=1))
+    decoded = []
+    crop = augment.central_crop
+    monkeypatch.setattr(augment, "central_crop", lambda content, size: decoded.append(1) or crop(content, size=size))
+    parts = list(data.eval_batches(dataset, batch_size=4, rows=np.array([1, 3]), num_threads=2))
+    assert len(decoded) == 2 * 2
+    for batch, part in zip(whole, parts, strict=True):
+        for key in batch:
+            np.testing.assert_array_equal(part[key], batch[key][1::2])
+
+
+# ---- threads, memory and open files ----
+
+
+def test_the_order_of_an_epoch_is_numpy_s_permutation():
+    for size in (200, 70_000):
+        expected = np.random.default_rng((3, augment.SHUFFLE, 1)).permutation(size)
+        np.testing.assert_array_equal(batches.shuffled(size + np.arange(size), size, 3), expected)
+
+
+def test_pieces_are_read_at_once_and_only_a_bounded_number_ahead_of_a_large_batch():
+    together = threading.Barrier(4)
+    read = []
+
+    def label(batch, rows):
+        if batch == 0 and rows[0] < 4 * prefetch.PIECE:
+            together.wait(60)
+        read.append(len(rows))
+        return {"label": batch * 100_000 + rows}
+
+    rows = np.arange(86_016).reshape(8, -1)
+    iterator = prefetch.Prefetched(label, rows, num_batches=None, piece=prefetch.PIECE, num_threads=4)
+    np.testing.assert_array_equal(next(iterator)["label"], rows)
+    assert iterator.get_state() == {"next_index": 1}
+    concurrent.futures.wait(iterator._parent._buffer)  # all that grain reads ahead
+    assert sum(read) - rows.size == prefetch.READ_AHEAD * prefetch.PIECE
+    iterator.close()
+
+
+@pytest.mark.parametrize(
+    ("affinity", "variables", "files", "cores"),
+    [
+        (64, {}, {}, 64),
+        (8, {}, {}, 8),
+        (64, {"OMPI_COMM_WORLD_LOCAL_SIZE": "8"}, {}, 8),
+        (64, {"SLURM_STEP_TASKS_PER_NODE": "4(x2),3"}, {}, 16),
+        (8, {"SLURM_STEP_TASKS_PER_NODE": "4(x2),3"}, {}, 8),
+        (64, {"LOCAL_WORLD_SIZE": "100"}, {}, 1),
+        (64, {}, {"pod/own/cpu.max": "max 100000\n", "pod/cpu.max": "250000 100000\n"}, 3),
+        (64, {"LOCAL_WORLD_SIZE": "2"}, {"cpu.max": "800000 100000\n"}, 4),
+        (64, {}, {"cpu,cpuacct/cpu.cfs_quota_us": "600000\n", "cpu,cpuacct/cpu.cfs_period_us": "100000\n"}, 6),
+        (64, {}, {"cpu,cpuacct/cpu.cfs_quota_us": "-1\n", "cpu,cpuacct/cpu.cfs_period_us": "100000\n"}, 64),
+    ],
+)
+def test_a_process_takes_its_share_of_64_cores(affinity, variables, files, cores, tmp_path, monkeypatch):
+    for name, content in {**files, "own": "3:cpu,cpuacct:/docker/1f\n0::/pod/own\n"}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(content)
+    monkeypatch.setattr(host, "CGROUPS", tmp_path)
+    monkeypatch.setattr(host, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(os, "cpu_count", lambda: 64)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(affinity)), raising=False)
+    for name in host.PROCESSES_ON_HOST:
+        monkeypatch.setenv(name, variables.get(name, ""))
+    assert host.available_cores() == cores
+
+
+def test_more_shards_than_the_soft_limit_are_read_and_a_low_hard_limit_is_refused(tmp_path, monkeypatch):
+    shards = 100
+    jpegs = {f"n01440764_{i}.JPEG": stand_ins.encoded(8, 8) for i in range(shards)}
+    (tmp_path / "ILSVRC2012_img_train.tar").write_bytes(stand_ins.tar_of({"n01440764.tar": stand_ins.tar_of(jpegs)}))
+    (tmp_path / "ILSVRC2012_img_val.tar").write_bytes(stand_ins.tar_of(jpegs))
+    monkeypatch.setattr(raw, "imagenet_validation_labels", lambda: ["n01440764"] * shards)
+    builders.prepare("imagenet2012", data_dir=tmp_path, manual_dir=tmp_path, num_shards=shards)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (len(os.listdir("/dev/fd")) + shards // 2, limits[1]))
+    try:
+        (batch,) = data.eval_batches(data.load("imagenet2012", "train", data_dir=tmp_path), batch_size=shards)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert batch["mask"].sum() == shards
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (300, 300))
+    with pytest.raises(ValueError, match=r"-Hn`\) must be at least 456 for the 200 shards of imagenet2012, got 300"):
+        data.load("imagenet2012", "train", data_dir=tmp_path)
+    with pytest.raises(ValueError, match="must be at least 1256 for preparing imagenet2012, got 300"):
+        builders.prepare("imagenet2012", data_dir=tmp_path / "new", manual_dir=tmp_path)
+
+
+def test_a_shard_that_is_missing_is_a_sentence(tmp_path):
+    stand_ins.prepare_imagenet(tmp_path)
+    min(tmp_path.rglob("*train.array_record*")).unlink()
+    with pytest.raises(ValueError, match=r"^example 0 of imagenet2012\[train\] cannot be read .* prepare the data"):
+        next(data.eval_batches(data.load("imagenet2012", "train", data_dir=tmp_path), batch_size=4))
+
+
+# ---- text on disk ----
+
+
+def write_text(folder, sizes):
+    for i, size in enumerate(sizes):
+        (folder / f"{i}.txt").write_bytes(RNG.integers(1, 256, size, np.uint8).tobytes())
+
+
+@pytest.mark.parametrize("split", ["train", "test", "trainval[5:]", "validation[:50%]+test[50%:]+train[3:9]"])
+def test_text_on_disk_is_the_data_set_that_it_is_in_memory(split, tmp_path, monkeypatch):
+    write_text(tmp_path, [501, 0, 3, 2, 495])
+    in_memory = data.load("text", split, data_dir=tmp_path, sequence=8)
+    monkeypatch.setattr(text, "IN_MEMORY", 1000)
+    monkeypatch.setattr(text, "BLOCK", 50)
+    on_disk = data.load("text", split, data_dir=tmp_path, sequence=8)
+    assert (in_memory.in_memory, on_disk.in_memory) == (True, False)
+    assert on_disk.digest == in_memory.digest
+    np.testing.assert_equal(data.eval_arrays(on_disk), data.eval_arrays(in_memory))
+    np.testing.assert_equal(take(6, on_disk, augment=False), take(6, in_memory, augment=False))
+
+
+def test_a_long_text_is_not_held_in_memory_and_must_not_change(tmp_path):
+    size = 40 * 2**20
+    write_text(tmp_path, [size])
+    tracemalloc.start()
+    try:
+        dataset = data.load("text", "train+validation", data_dir=tmp_path)
+        assert dataset.digest
+        take(2, dataset, augment=False)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < size / 3
+    write_text(tmp_path, [size - 1])
+    with pytest.raises(ValueError, match=r"0\.txt must stay as it is while a run reads it \(it has changed\)"):
+        take(1, dataset, augment=False)
+
+
 # ---- what can go wrong ----
+
+
+def test_nothing_is_fetched_offline(tmp_path, monkeypatch):
+    monkeypatch.setenv("CROSSOVER_JAX_OFFLINE", "1")
+    monkeypatch.setitem(sources.DEBIAN, "fashion_mnist", ("dataset-fashion-mnist", tmp_path / "debian"))
+    monkeypatch.setattr(sources, "_call", lambda *_: pytest.fail("a command was run"))
+    monkeypatch.setattr(sources.urllib.request, "urlopen", lambda *_, **__: pytest.fail("a site was asked"))
+    with pytest.raises(data.DataMissing, match="Nothing is downloaded, because CROSSOVER_JAX_OFFLINE is set"):
+        data.load("fashion_mnist", "train", data_dir=tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("file", "is_users"),
+    [
+        ("cats/1.jpg", True),
+        ("table.csv", True),
+        ("gcide.txt", False),
+        (".DS_Store", False),
+        ("coco/2017/1.1.0/dataset_info.json", False),
+        ("run/metrics.jsonl", False),
+    ],
+)
+def test_fashion_mnist_is_not_written_among_a_user_s_own_files(file, is_users, tmp_path, monkeypatch):
+    write_idx(tmp_path, "fashion_mnist", monkeypatch)
+    monkeypatch.setitem(sources.DEBIAN, "fashion_mnist", ("package", tmp_path))
+    folder = tmp_path / "d"
+    (folder / file).parent.mkdir(parents=True)
+    (folder / file).touch()
+    first = file.partition("/")[0]
+    if is_users:
+        with pytest.raises(ValueError, match=f"must be a new folder or one of prepared .* which holds {first}: name"):
+            data.load("fashion_mnist", "train", data_dir=folder)
+        assert os.listdir(folder) == [first]
+    else:
+        assert len(data.load("fashion_mnist", "train", data_dir=folder)) == 12
 
 
 @pytest.mark.parametrize("cut", [False, True])
@@ -370,11 +590,11 @@ def test_missing_data_are_explained_with_the_commands_to_type(tmp_path, monkeypa
     monkeypatch.setattr(sources.urllib.request, "urlopen", unreachable)
     with pytest.raises(data.DataMissing) as caught:
         data.load("fashion_mnist", "train", data_dir=tmp_path)
-    text = str(caught.value)
-    assert "apt-get download dataset-fashion-mnist && dpkg-deb -x" in text
-    assert f"python -m experiments.data.prepare fashion_mnist --data_dir {tmp_path} --manual_dir" in text
-    assert ("failed: E: no such package" if debian else "apt-get is not on this machine") in text
-    assert "cannot be reached: <urlopen error no route>" in text
+    said = str(caught.value)
+    assert "apt-get download dataset-fashion-mnist && dpkg-deb -x" in said
+    assert f"crossover-jax prepare fashion_mnist --data_dir {tmp_path} --manual_dir" in said
+    assert ("failed: E: no such package" if debian else "apt-get is not on this machine") in said
+    assert "cannot be reached: <urlopen error no route>" in said
 
 
 def test_a_download_that_breaks_off_is_explained(tmp_path, monkeypatch):
@@ -430,7 +650,7 @@ def test_of_two_that_start_together_one_prepares_and_both_have_the_data(tmp_path
     with concurrent.futures.ThreadPoolExecutor(2) as pool:
         jobs = [pool.submit(builders.prepare, "mnist", data_dir=tmp_path / "d", manual_dir=tmp_path) for _ in range(2)]
         assert [job.result().info.splits["test"].num_examples for job in jobs] == [5, 5]
-    assert capsys.readouterr().out.count("mnist: written to") == 1
+    assert capsys.readouterr().out.count("mnist: preparing it in") == 1
 
 
 @pytest.mark.parametrize(

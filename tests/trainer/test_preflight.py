@@ -1,15 +1,15 @@
 """What a config sends and stores on a pod that is not here: compiled programs against counts by hand."""
 
+import importlib
 import json
 import re
-import time
 import types
 
 import jax
 import pytest
 from jax.experimental import topologies
 
-from crossover_jax.trainer import flags, models, preflight
+from crossover_jax.trainer import data, flags, models, preflight
 from crossover_jax.trainer.configs import decoder_1b, fashion_mnist, imagenet
 
 pytestmark = pytest.mark.full_compilation
@@ -113,16 +113,14 @@ def test_operations_are_those_of_the_layers(pod):
     assert found["step"]["operations_per_chip"] == forward + gradients
 
 
-@pytest.mark.tools  # measures time, which other tests would disturb
+@pytest.mark.tools
 @pytest.mark.parametrize(("num_workers", "over"), [(64, "flat"), pytest.param(16384, "all", marks=pytest.mark.slow)])
-def test_the_exchange_of_resnet50_compiles_for_16384_chips_in_20_seconds(num_workers, over):
+def test_the_exchange_of_resnet50_compiles_for_16384_chips(num_workers, over):
     """64 workers with a slice of 256 chips each, and as many workers as chips."""
     devices = list(topologies.get_topology_desc(platform="tpu", topology_name="v5e:16x16", num_slices=64).devices)
     resnet50 = imagenet.get_config()
     resnet50.num_workers, resnet50.batch_size, resnet50.eval_batch_size = num_workers, 131072, 16384
-    began = time.process_time()
     found = preflight.preflight(resnet50, devices, exchange_only=True)
-    assert time.process_time() - began < 20
     model = model_bytes("resnet50")
     assert found["exchange"]["conditionals"] == 0
     rows = [row for row in found["exchange"]["collectives"] if "worker" in row["axes"]]
@@ -164,24 +162,55 @@ def test_the_step_of_resnet50_compiles_for_a_pod():
 
 
 @pytest.mark.slow
-def test_gossip_does_not_make_compiling_much_slower(pod):
-    """Measured in processor seconds, best of two, because this machine is shared."""
+@pytest.mark.parametrize("name", ["imagenet", "allreduce", "crossover", "hierarchical", "sgp"])
+def test_the_evaluation_of_imagenet_needs_no_more_memory_than_its_step(name):
+    if name == "imagenet":  # 8 workers stand for its 256, with as many examples on each device
+        found = imagenet.get_config()
+        found.num_workers //= 32
+        found.batch_size //= 32
+        found.eval_batch_size //= 32
+    else:
+        found = importlib.import_module(f"experiments.configs.imagenet_resnet50_{name}").get_config()
+    devices = jax.devices()[: 64 if name == "hierarchical" else 8]
+    figures = preflight.preflight(found, devices, exchange_only=False)
+    print(
+        {
+            part: [figures[part][k] / 2**30 for k in ("temporary_bytes_per_chip", "total_bytes_per_chip")]
+            for part in ("step", "evaluation")
+        }
+    )
+    for key in ("temporary_bytes_per_chip", "total_bytes_per_chip"):
+        assert 0 < figures["evaluation"][key] <= figures["step"][key]
 
-    def seconds(name):
-        def once():
-            jax.clear_caches()
-            began = time.process_time()
-            preflight.preflight(config(4, algorithm=name), pod, exchange_only=False)
-            return time.process_time() - began
 
-        return min(once() for _ in range(2))
+def test_an_evaluation_that_is_too_large_for_a_chip_ends_with_2(monkeypatch, capsys):
+    monkeypatch.setattr(preflight, "available_memory", lambda _: 2**24)
+    flags_of(monkeypatch, config(4, **MLP, eval_batch_size=2**17), PLATFORM="cpu", NUM_DEVICES=4, EXCHANGE_ONLY=False)
+    with pytest.raises(SystemExit) as end:
+        preflight.main([])
+    assert end.value.code == 2
+    printed = capsys.readouterr()
+    assert "lower `config.eval_batch_size`" in printed.err
+    mebibytes = float(re.search(r"evaluation: in all +([\d.]+) MiB", printed.out)[1])
+    assert mebibytes > 2**15 * 28 * 28 / 2**20  # a chip's images
 
-    assert seconds("crossover") < 1.3 * seconds("alone")
+
+def test_a_host_needs_the_cores_that_decode_its_images_within_a_step(monkeypatch):
+    assert preflight.images_per_core_second((224, 224), num_pieces=1) > 0
+    monkeypatch.setattr(preflight, "images_per_core_second", lambda size: 400)
+    pod = [types.SimpleNamespace(process_index=chip // 4) for chip in range(256)]
+    found = preflight.cores_for_input(imagenet.get_config(), data.describe("imagenet2012"), pod, step_time=0.025)
+    assert (found["examples_per_second"], found["cores"]) == (4 * 32 * 40, 13)
+    small = preflight.preflight(config(4, **MLP), jax.devices()[:4], exchange_only=True, step_time=0.5)
+    assert "2048 per second and host of 4 chips" in preflight.as_table(small)
+    assert small["input"]["cores"] == 1
+    with pytest.raises(ValueError, match="--step_time must be a positive number of seconds, got 0"):
+        preflight.preflight(config(4), jax.devices()[:4], exchange_only=True, step_time=0)
 
 
 def flags_of(monkeypatch, found, **values):
     defaults = {"EXCHANGE_ONLY": True, "JSON": False, "NUM_SLICES": 4, "TOPOLOGY": "v5e:2x4", "PLATFORM": "tpu"}
-    for name, value in {**defaults, "NUM_DEVICES": None, **values}.items():
+    for name, value in {**defaults, "NUM_DEVICES": None, "STEP_TIME": None, **values}.items():
         monkeypatch.setattr(preflight, name, types.SimpleNamespace(value=value))
     monkeypatch.setattr(flags, "CONFIG", types.SimpleNamespace(value=found))
 

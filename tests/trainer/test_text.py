@@ -87,7 +87,7 @@ def test_a_corpus_that_is_not_to_be_had_is_explained_with_the_commands_to_type(t
     said = capsys.readouterr().err
     assert f"{tmp_path / 'no'} does not exist.\n  apt-get is not on this machine." in said
     assert "apt-get download dict-gcide && dpkg-deb -x dict-gcide_*.deb x" in said
-    assert f"python -m experiments.data.prepare gcide --data_dir {tmp_path} --manual_dir x/usr/share/dictd" in said
+    assert f"crossover-jax prepare gcide --data_dir {tmp_path} --manual_dir x/usr/share/dictd" in said
 
 
 def test_what_only_data_sets_have_is_refused_for_a_corpus(package, tmp_path, capsys):

@@ -85,9 +85,7 @@ class Evaluator:
 
         Later calls run the compiled programs, which are also returned. Call it once at most.
         """
-        shapes = data.batch_shapes(self.dataset, self.batch_size)
-        shapes["mask"] = jax.ShapeDtypeStruct((self.batch_size,), np.bool_)
-        batch = {name: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=self.sharding) for name, x in shapes.items()}
+        batch = self.batch_shapes()
         jitted = self.stages
         models = jitted.models.lower(state).compile()
         own = models.out_info
@@ -99,6 +97,12 @@ class Evaluator:
             of_workers = jitted.of_workers.lower(own, batch).compile()
         self.stages = Stages(models, average, distances, of_mean, of_workers)
         return self.stages
+
+    def batch_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
+        """Shapes, dtypes and shardings of one batch."""
+        shapes = data.batch_shapes(self.dataset, self.batch_size)
+        shapes["mask"] = jax.ShapeDtypeStruct((self.batch_size,), np.bool_)
+        return {name: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=self.sharding) for name, x in shapes.items()}
 
     def _place(self, batch: PyTree) -> PyTree:
         if self.sharding is None:

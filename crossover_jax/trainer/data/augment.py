@@ -4,8 +4,11 @@ The result depends only on the seed, the step and the image's place in the globa
 and processes therefore train on the same pixels.
 """
 
+import contextlib
 import io
 import math
+import struct
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 from jaxtyping import Int, UInt8
@@ -13,6 +16,8 @@ from PIL import Image
 
 # The first word of every key after the seed, so that shuffling, shifts and crops never share random numbers.
 SHUFFLE, SHIFT, CROP = range(3)
+BASELINE_FRAME = b"\xff\xc0\x00\x11\x08"  # in a JPEG of three channels that is not progressive; then height and width
+Box = tuple[float, float, float, float]  # left, top, right, bottom
 
 
 def shift_and_flip(
@@ -49,15 +54,30 @@ def random_crop(encoded: bytes, *, size: tuple[int, int], flip: bool, seed: int,
     The part has 0.05 to 0.9 of the area and an aspect ratio of 2/3 to 3/2, as in the training of Crossover-SGD (the
     MLPerf v0.6 recipe). If ten draws do not fit into the image, the largest central part in that aspect range is used.
     """
-    image = _rgb(encoded)
-    rng = np.random.default_rng((seed, CROP, step, row))
-    mirrored = flip and rng.random() < 0.5
-    image = image.resize(size[::-1], Image.Resampling.BILINEAR, box=_random_box(rng, image.width, image.height))
-    pixels = np.asarray(image)
-    return pixels[:, ::-1] if mirrored else pixels
+    return random_crops([encoded], size=size, flip=flip, seed=seed, step=step, rows=[row])[0]
 
 
-def _random_box(rng: np.random.Generator, width: int, height: int) -> tuple[float, float, float, float]:
+def random_crops(
+    encoded: Sequence[bytes], *, size: tuple[int, int], flip: bool, seed: int, step: int, rows: Iterable[int]
+) -> list[np.ndarray]:
+    """`random_crop` of several images. All draws come first, because decoding evicts Python's code from the caches."""
+    draws = []
+    for content, row in zip(encoded, rows, strict=True):
+        whole = Image.open(io.BytesIO(content)).size
+        rng = np.random.default_rng((seed, CROP, step, row))
+        mirrored = flip and rng.random() < 0.5
+        box = _random_box(rng, *whole)
+        draws.append((_open_down_to(box, content, whole, size), whole, box, mirrored))
+    crops = []
+    for image, whole, box, mirrored in draws:
+        crop = _resized(image, whole, box, size)
+        if mirrored:
+            crop = crop.transpose(Image.Transpose.FLIP_LEFT_RIGHT)  # ten times as fast as copying a reversed view
+        crops.append(np.asarray(crop))
+    return crops
+
+
+def _random_box(rng: np.random.Generator, width: int, height: int) -> Box:
     for _ in range(10):
         area = rng.uniform(0.05, 0.9) * width * height
         aspect = math.exp(rng.uniform(math.log(2 / 3), math.log(3 / 2)))
@@ -74,12 +94,35 @@ def central_crop(encoded: bytes, *, size: tuple[int, int]) -> np.ndarray:
 
     The part is what remains after resizing the shorter side to 256 and cutting the central 224.
     """
-    image = _rgb(encoded)
-    scale = min(image.width / size[1], image.height / size[0]) * 224 / 256
+    width, height = Image.open(io.BytesIO(encoded)).size
+    scale = min(width / size[1], height / size[0]) * 224 / 256
     w, h = size[1] * scale, size[0] * scale
-    box = ((image.width - w) / 2, (image.height - h) / 2, (image.width + w) / 2, (image.height + h) / 2)
-    return np.asarray(image.resize(size[::-1], Image.Resampling.BILINEAR, box=box))
+    box = ((width - w) / 2, (height - h) / 2, (width + w) / 2, (height + h) / 2)
+    image = _open_down_to(box, encoded, (width, height), size)
+    return np.asarray(_resized(image, (width, height), box, size))
 
 
-def _rgb(encoded: bytes) -> Image.Image:
-    return Image.open(io.BytesIO(encoded)).convert("RGB")
+def _open_down_to(box: Box, encoded: bytes, whole: tuple[int, int], size: tuple[int, int]) -> Image.Image:
+    """The image of `whole` (width, height) pixels, not yet decoded, without rows that resizing `box` does not read.
+
+    A JPEG is decoded from the top, so a smaller height in its header ends decoding early and changes no pixel above.
+    An image without such a header stays whole.
+    """
+    width, height = whole
+    _, top, _, bottom = box
+    reach = max(1, (bottom - top) / size[0]) + 4  # of the resizing filter, and of the interpolation of colours
+    rows = math.ceil(bottom + reach)
+    if rows < height < 2**16 and width < 2**16 and encoded.startswith(b"\xff\xd8"):
+        header = BASELINE_FRAME + struct.pack(">HH", height, width)
+        encoded = encoded.replace(header, BASELINE_FRAME + struct.pack(">HH", rows, width), 1)
+    return Image.open(io.BytesIO(encoded))
+
+
+def _resized(image: Image.Image, whole: tuple[int, int], box: Box, size: tuple[int, int]) -> Image.Image:
+    """Decode `image`, resize `box` of it to `size` (height, width), and free its pixels."""
+    with contextlib.closing(image):
+        if image.size != whole:
+            # Decode into the top of a whole image: by its size Pillow orders the passes of resizing, and so rounds.
+            image.im = Image.new(image.mode, whole, None).im
+        rgb = image if image.mode == "RGB" else image.convert("RGB")
+        return rgb.resize(size[::-1], Image.Resampling.BILINEAR, box=box)

@@ -8,11 +8,12 @@ import grain
 import jax
 import numpy as np
 from jaxtyping import Int
+from tensorflow_datasets.proto import tf_example_pb2
 
 from crossover_jax.trainer.data import augment as augmentation
 from crossover_jax.trainer.data.datasets import Arrays, Dataset
 from crossover_jax.trainer.data.host import available_cores
-from crossover_jax.trainer.data.prefetch import PIECE, Batch, Prefetched
+from crossover_jax.trainer.data.prefetch import PIECE, Piece, Prefetched
 
 _DRAWING = threading.Lock()  # at the start of an epoch, one thread draws its permutation for all
 
@@ -43,18 +44,18 @@ def train_batches(
     for each core of this process), which changes no batch. Raises `ValueError` if the workers do not divide
     `batch_size`, and for `augment` with text.
     """
-    if augment and dataset.in_memory and dataset.pad is None:
+    if augment and not dataset.is_encoded and dataset.pad is None:
         raise ValueError(f"`augment` must be False for {dataset.name}, got {augment}.")
     _require_multiple("batch_size", batch_size, "num_workers", num_workers)
     if seed < 0:
         raise ValueError(f"`seed` must not be negative, got {seed}.")
     rows = np.arange(batch_size).reshape(num_workers, -1)[part or ...]
 
-    def read(step: int, rows: np.ndarray) -> Batch:  # a pure function, so reading can start anywhere
+    def read(step: int, rows: np.ndarray) -> Piece:  # a pure function, so reading can start anywhere
         places = shuffled(step * batch_size + rows, len(dataset), seed)
         if augment:
-            return _read_augmented(dataset, places, rows, batch_size, seed, step)._asdict()
-        return _read(dataset, places)._asdict()
+            return _read_augmented(dataset, places, rows, batch_size, seed, step)
+        return _read(dataset, places)
 
     iterator = _prefetched(dataset, read, rows, None, num_threads)
     iterator.set_state({"next_index": start_step})
@@ -71,10 +72,10 @@ def eval_batches(
     only `rows` of each batch, what its devices hold (None: all). `num_threads` and `close` are as in `train_batches`.
     """
 
-    def read(batch: int, rows: np.ndarray) -> Batch:
+    def read(batch: int, rows: np.ndarray) -> Piece:
         places = batch * batch_size + rows
         mask = places < len(dataset)
-        return {**_read(dataset, np.where(mask, places, 0))._asdict(), "mask": mask}
+        return {**_read(dataset, np.where(mask, places, 0)), "mask": mask}
 
     if rows is None:
         rows = np.arange(batch_size)
@@ -92,46 +93,50 @@ def batch_shapes(dataset: Dataset, rows: int) -> dict[str, jax.ShapeDtypeStruct]
 def eval_arrays(dataset: Dataset) -> Arrays:
     """Images `[examples, height, width, channels]` and labels of a whole split.
 
-    Raises `ValueError` for a data set that is read from disk.
+    Raises `ValueError` for images that are read from disk.
     """
-    if not dataset.in_memory:
+    if dataset.is_encoded:
         raise ValueError(f"{dataset.name} is too large for memory; use `eval_batches`.")
-    return dataset.source
+    return Arrays(*dataset.source)
 
 
 def _prefetched(
     dataset: Dataset,
-    read: Callable[[int, np.ndarray], Batch],
+    read: Callable[[int, np.ndarray], Piece],
     rows: np.ndarray,
     num_batches: int | None,
     num_threads: int | None,
 ) -> Prefetched:
-    if dataset.in_memory:  # nothing is decoded, and numpy is fastest on whole batches
+    if not dataset.is_encoded:  # numpy is fastest on whole batches
         return Prefetched(read, rows, num_batches=num_batches, piece=rows.size, num_threads=1)
     if num_threads is None:
         num_threads = available_cores()
     return Prefetched(read, rows, num_batches=num_batches, piece=PIECE, num_threads=num_threads)
 
 
-def _read(dataset: Dataset, places: np.ndarray) -> Arrays:
+def _read(dataset: Dataset, places: np.ndarray) -> Piece:
     if dataset.in_memory:
-        return Arrays(dataset.source.image[places], dataset.source.label[places])
-    crop = functools.partial(augmentation.central_crop, size=_size(dataset))
-    return _read_encoded(dataset, places, [crop] * len(places))
+        image = dataset.source.image[places]
+        label = dataset.source.label[places]
+    elif dataset.is_encoded:
+        encoded, label = _records(dataset, places)
+        image = [augmentation.central_crop(content, size=_size(dataset)) for content in encoded]
+    else:
+        image, label = dataset.source.read(places)
+    return {"image": image, "label": label}
 
 
 def _read_augmented(
     dataset: Dataset, places: np.ndarray, rows: np.ndarray, batch_size: int, seed: int, step: int
-) -> Arrays:
+) -> Piece:
     """Like `_read`, for these `rows` of the global batch."""
-    how = dict(flip=dataset.flip, seed=seed, step=step)
-    if not dataset.in_memory:
-        size = _size(dataset)
-        crops = [functools.partial(augmentation.random_crop, size=size, row=row, **how) for row in rows]
-        return _read_encoded(dataset, places, crops)
+    how = dict(flip=dataset.flip, seed=seed, step=step, rows=rows)
+    if dataset.is_encoded:
+        encoded, label = _records(dataset, places)
+        return {"image": augmentation.random_crops(encoded, size=_size(dataset), **how), "label": label}
     assert dataset.pad is not None  # data sets in memory are shifted, not cropped
-    image, label = _read(dataset, places)
-    return Arrays(augmentation.shift_and_flip(image, pad=dataset.pad, rows=rows, batch_size=batch_size, **how), label)
+    image = augmentation.shift_and_flip(dataset.source.image[places], pad=dataset.pad, batch_size=batch_size, **how)
+    return {"image": image, "label": dataset.source.label[places]}
 
 
 def _size(dataset: Dataset) -> tuple[int, int]:
@@ -139,12 +144,22 @@ def _size(dataset: Dataset) -> tuple[int, int]:
     return height, width
 
 
-def _read_encoded(dataset: Dataset, places: np.ndarray, crops: list) -> Arrays:
-    examples = [dataset.source[place] for place in places]  # `__getitems__` would start a thread for each shard
-    images = np.empty((len(places), *dataset.image_shape), np.uint8)
-    for image, example, crop in zip(images, examples, crops, strict=True):
-        image[:] = crop(example["image"])
-    return Arrays(images, np.array([example["label"] for example in examples], np.int32))
+def _records(dataset: Dataset, places: np.ndarray) -> tuple[list[bytes], np.ndarray]:
+    """Encoded images and their labels. TFDS would start a thread for each shard, and parse each record in Python."""
+    images = []
+    labels = []
+    for place in places.tolist():
+        try:
+            record = dataset.source.data_source[place]
+        except RuntimeError as error:  # a shard is missing, or ArrayRecord's hashes show damage
+            raise ValueError(
+                f"example {place} of {dataset.name}[{dataset.split}] cannot be read ({error}): copy or prepare the "
+                "data set again."
+            ) from error
+        features = tf_example_pb2.Example.FromString(record).features.feature
+        images.append(features["image"].bytes_list.value[0])
+        labels.append(features["label"].int64_list.value[0])
+    return images, np.array(labels, np.int32)
 
 
 def shuffled(positions: Int[np.ndarray, "rows"], num_examples: int, seed: int) -> Int[np.ndarray, "rows"]:

@@ -5,18 +5,23 @@ import fcntl
 import functools
 import os
 import pathlib
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 
 import tensorflow_datasets as tfds
 from tensorflow_datasets.core.read_only_builder import builder_from_files
+from tensorflow_datasets.core.shuffle import BUCKETS_NUMBER
 from tensorflow_datasets.datasets.imagenet2012 import imagenet2012_dataset_builder as stock_imagenet
 from tensorflow_datasets.image_classification import cifar as stock_cifar
 from tensorflow_datasets.image_classification import mnist as stock_mnist
 
 from crossover_jax.trainer.data import convert, raw, sources
+from crossover_jax.trainer.data.corpora import CORPORA
+from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.sources import DataMissing
 from crossover_jax.trainer.files.paths import local_path
+from crossover_jax.trainer.files.workdir import METRICS
 
 Splits = dict[str, Callable[[], raw.Examples]]
 
@@ -42,6 +47,8 @@ def prepare(
     """
     if name not in BUILDERS:
         raise ValueError(f"`name` must be one of {', '.join(BUILDERS)}, got {name!r}.")
+    if num_shards is not None and num_shards < 1:
+        raise ValueError(f"`num_shards` must be at least 1, got {num_shards}.")
     if (builder := find(name, data_dir)) is not None:
         return builder
     data_dir = local_path("data_dir", data_dir)  # data can be read from a bucket, but not prepared in one
@@ -73,9 +80,34 @@ def find(name: str, data_dir: str | pathlib.Path) -> tfds.core.DatasetBuilder | 
         raise DataMissing(
             f"{name} in {data_dir} is prepared as {builder.info.file_format.value}; training reads array_record.\n"
             "Convert it into another folder and pass that as data_dir:\n"
-            f"  python -m experiments.data.prepare {name} --data_dir NEW --from_tfrecord {data_dir}"
+            f"  crossover-jax prepare {name} --data_dir NEW --from_tfrecord {data_dir}"
         )
     return builder
+
+
+def require_own_folder(name: str, data_dir: str | pathlib.Path) -> None:
+    """Raise `ValueError` if `data_dir` holds the user's own files: they were meant as the data, not `name`."""
+    folder = pathlib.Path(data_dir).expanduser()
+    try:
+        others = sorted(entry.name for entry in folder.iterdir() if not _belongs_in_data_dir(entry))
+    except OSError:  # it is new, or preparing will say what is wrong with it
+        return
+    if others:
+        raise ValueError(
+            f"`config.dataset.data_dir` must be a new folder or one of prepared data sets, for {name} to be written "
+            f"there, got {data_dir}, which holds {others[0]}: name another (folders of your own images cannot be read; "
+            "for your own text, pass --config=lm)."
+        )
+
+
+def _belongs_in_data_dir(entry: pathlib.Path) -> bool:
+    """Whether the system, TFDS, `prepare` or a run has put it there, or it is a raw file of a data set."""
+    raw_files = [file + suffix for files in sources.RAW_FILES.values() for file in files for suffix in ("", ".gz")]
+    known = {*BUILDERS, *(f"{corpus}.txt" for corpus in CORPORA), *raw_files, "downloads", "lost+found"}
+    if entry.name.startswith(".") or entry.name in known:
+        return True
+    marks = ("*/dataset_info.json", "*/*/dataset_info.json", METRICS, "logs/process-*.log")
+    return any(next(entry.glob(mark), None) for mark in marks)
 
 
 def _build(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | None, num_shards: int | None) -> None:
@@ -83,6 +115,8 @@ def _build(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | N
     with tempfile.TemporaryDirectory() as scratch:
         found = sources.raw_files(name, data_dir, manual_dir, pathlib.Path(scratch))
         splits, label_names = read(found)
+        if name == "imagenet2012":  # TFDS shuffles what exceeds 1 GB through temporary files
+            allow_open_files(BUCKETS_NUMBER, f"preparing {name}")
 
         # pyrefly: ignore[invalid-inheritance]  (the stock builder is chosen by name)
         class Offline(stock, skip_registration=True):
@@ -96,8 +130,14 @@ def _build(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | N
             def _generate_examples(self, examples):
                 return examples()
 
+            def _log_download_bytes(self):
+                print(f"{name}: preparing it in {data_dir}, once.", flush=True)  # TFDS would say "Unknown size" 4 times
+
+            def _log_download_done(self):
+                pass
+
         Offline.name = name
-        print(f"{name}: written to {data_dir}.", flush=True)
+        tfds.display_progress_bar(sys.stderr.isatty())
         # TFDS writes into a folder incomplete.* and renames it, so a killed run leaves no version folder.
         Offline(data_dir=os.fspath(data_dir), file_format="array_record").download_and_prepare(
             download_dir=scratch,

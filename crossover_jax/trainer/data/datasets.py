@@ -18,7 +18,7 @@ from jaxtyping import Int32, UInt8
 from PIL import Image
 
 from crossover_jax.trainer.data import text
-from crossover_jax.trainer.data.builders import find, prepare
+from crossover_jax.trainer.data.builders import find, prepare, require_own_folder
 from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.sources import missing
 
@@ -38,7 +38,7 @@ class Dataset:
     replaced. For text it is (sequence,), and so is `label_shape`, which is () otherwise. `mean` and `std` are per
     channel, of pixels scaled to [0, 1], for normalisation on the device; they are empty for text. Augmentation shifts
     by up to `pad` pixels and flips if `flip`. `pad` None means crops of random size, or, for text, no augmentation.
-    `source` is the whole split in memory, or a TFDS source of encoded images for data sets that are too large.
+    `source` is the whole split in memory or, if that is too large, a TFDS source of encoded images or `text.OnDisk`.
     """
 
     name: str
@@ -60,12 +60,22 @@ class Dataset:
         return isinstance(self.source, Arrays)
 
     @property
+    def is_encoded(self) -> bool:
+        """Whether the examples are images that must be decoded each time they are read."""
+        return not isinstance(self.source, Arrays | text.OnDisk)
+
+    @property
     def digest(self) -> str:
-        """Identifies this split: its size, and its bytes or, for a data set on disk, its recorded shards."""
+        """Identifies this split: its size, and its bytes or, for encoded images, its recorded shards."""
         found = hashlib.sha256()
         if self.in_memory:
             for array in self.source:
                 found.update(np.ascontiguousarray(array).data)
+        elif isinstance(self.source, text.OnDisk):  # the same bytes as if it were in memory
+            for inputs, _ in self.source.blocks():
+                found.update(inputs.data)
+            for _, labels in self.source.blocks():
+                found.update(labels.data)
         else:
             info = self.source.dataset_info
             found.update(str((info.full_name, self.split, info.splits["all"].shard_lengths)).encode())
@@ -117,15 +127,20 @@ def load(name: str, split: str, *, data_dir: str | pathlib.Path, sequence: int =
     return dataset
 
 
-def _windows(data_dir: str | pathlib.Path, sequence: int, split: str) -> Arrays:
-    arrays = {name: Arrays(*windows) for name, windows in text.splits(data_dir, sequence).items()}
-    infos = {name: tfds.core.SplitInfo(name, [len(a.label)], num_bytes=0) for name, a in arrays.items()}
-    return _sliced(split, infos, arrays.__getitem__)
+def _windows(data_dir: str | pathlib.Path, sequence: int, split: str) -> Arrays | text.OnDisk:
+    files = text.open_text(data_dir)
+    starts = text.starts(len(files), sequence)
+    infos = {name: tfds.core.SplitInfo(name, [len(first)], num_bytes=0) for name, first in starts.items()}
+    if len(files) <= text.IN_MEMORY:
+        return _sliced(split, infos, lambda name: Arrays(*text.splits(data_dir, sequence)[name]))
+    ranges = tfds.core.ReadInstruction.from_spec(split).to_absolute(infos)
+    return text.OnDisk(files, sequence, tuple(starts[r.splitname][r.from_ : r.to] for r in ranges))
 
 
 def _prepared(name: str, split: str, data_dir: str | pathlib.Path) -> Any:
     builder = find(name, data_dir)
     if builder is None and name == "fashion_mnist":
+        require_own_folder(name, data_dir)
         builder = prepare(name, data_dir=data_dir)
     if builder is None:
         raise missing(name, data_dir, [])

@@ -9,6 +9,7 @@ import grain
 import numpy as np
 
 Batch = dict[str, np.ndarray]
+Piece = dict[str, np.ndarray | list[np.ndarray]]  # decoded images stay a list, which saves copying them twice
 PIECE = 16  # images that a thread decodes in one go, in about 40 ms
 READ_AHEAD = 128  # pieces: 300 MB of ImageNet. With more than 64 threads, two for each.
 
@@ -22,7 +23,7 @@ class Prefetched(grain.DatasetIterator[Batch]):
 
     def __init__(
         self,
-        read: Callable[[int, np.ndarray], Batch],
+        read: Callable[[int, np.ndarray], Piece],
         rows: np.ndarray,
         *,
         num_batches: int | None,
@@ -33,7 +34,7 @@ class Prefetched(grain.DatasetIterator[Batch]):
         pieces = np.array_split(rows.reshape(-1), per_batch)
         threads: set[threading.Thread] = set()
 
-        def read_piece(index: int) -> Batch:
+        def read_piece(index: int) -> Piece:
             threads.add(threading.current_thread())
             batch, within = divmod(int(index), per_batch)
             return read(batch, pieces[within])
@@ -52,9 +53,13 @@ class Prefetched(grain.DatasetIterator[Batch]):
         for _ in range(self._per_batch):
             piece = next(self._parent)
             if not batch:
-                batch = {name: np.empty((size, *x.shape[1:]), x.dtype) for name, x in piece.items()}
+                batch = {name: np.empty((size, *x[0].shape), x[0].dtype) for name, x in piece.items()}
             for name, x in piece.items():
-                batch[name][filled : filled + len(x)] = x
+                target = batch[name][filled : filled + len(x)]
+                if isinstance(x, list):
+                    np.stack(x, out=target)
+                else:
+                    target[:] = x
             filled += len(piece["label"])
         return {name: x.reshape(*self._shape, *x.shape[1:]) for name, x in batch.items()}
 

@@ -1,54 +1,171 @@
 """Text as examples: consecutive windows of bytes, each with the byte that follows every position."""
 
+import bisect
+import dataclasses
 import functools
 import glob
+import itertools
 import os
 import pathlib
+from collections.abc import Iterator, Sequence
 
 import numpy as np
-from jaxtyping import Int32, UInt8
+from jaxtyping import Int, Int32, UInt8
 
 from crossover_jax.trainer.data.sources import DataMissing
 
 Windows = tuple[UInt8[np.ndarray, "examples sequence"], Int32[np.ndarray, "examples sequence"]]
+IN_MEMORY = 8 * 2**20  # bytes; a longer text stays on disk, because its windows take five times its size
+BLOCK = 2**20  # bytes that are read at a time when all are needed
+
+
+class Files:
+    """The bytes of files, one after another. No file stays open, so there may be any number of them."""
+
+    def __init__(self, paths: Sequence[pathlib.Path]):
+        self._paths = [path.absolute() for path in paths]
+        self._versions = [_version(path.stat()) for path in paths]
+        self._starts = [0, *itertools.accumulate(size for size, _ in self._versions)]
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def read(self, start: int, stop: int) -> bytes:
+        """Raises `ValueError` if a file is not as it was at first."""
+        parts = []
+        while start < stop:
+            index = bisect.bisect_right(self._starts, start) - 1
+            end = min(stop, self._starts[index + 1])
+            parts.append(self._read_one(index, start - self._starts[index], end - start))
+            start = end
+        return b"".join(parts)
+
+    def _read_one(self, index: int, offset: int, size: int) -> bytes:
+        path = self._paths[index]
+        try:
+            with open(path, "rb") as file:
+                if _version(os.fstat(file.fileno())) == self._versions[index]:
+                    file.seek(offset)
+                    return file.read(size)
+            reason = "it has changed"
+        except OSError as error:
+            reason = error.strerror
+        raise ValueError(f"{path} must stay as it is while a run reads it ({reason}): put it back and start again.")
+
+
+def _version(status: os.stat_result) -> tuple[int, int]:
+    return status.st_size, status.st_mtime_ns
+
+
+@dataclasses.dataclass(frozen=True)
+class OnDisk:
+    """Windows that are read when they are needed. `parts` holds the places of their first bytes in `files`.
+
+    `image` and `label`, which iteration also yields, read all windows into memory, as `datasets.Arrays` has them.
+    """
+
+    files: Files
+    sequence: int
+    parts: tuple[range, ...]
+
+    def __len__(self) -> int:
+        return sum(map(len, self.parts))
+
+    def __iter__(self) -> Iterator[np.ndarray]:
+        yield self.image
+        yield self.label
+
+    @property
+    def image(self) -> UInt8[np.ndarray, "examples sequence"]:
+        return np.concatenate([inputs for inputs, _ in self.blocks()])
+
+    @property
+    def label(self) -> Int32[np.ndarray, "examples sequence"]:
+        return np.concatenate([labels for _, labels in self.blocks()])
+
+    def read(self, places: Int[np.ndarray, "examples"]) -> Windows:
+        """The windows with these numbers."""
+        text = np.empty((len(places), self.sequence + 1), np.uint8)
+        for row, place in zip(text, places.tolist(), strict=True):
+            start = self._start(place)
+            row[:] = np.frombuffer(self.files.read(start, start + self.sequence + 1), np.uint8)
+        return text[:, :-1], text[:, 1:].astype(np.int32)
+
+    def blocks(self) -> Iterator[Windows]:
+        """All windows in order, some at a time."""
+        per_block = max(1, BLOCK // self.sequence)
+        for part in self.parts:
+            for first in range(0, len(part), per_block):
+                starts = part[first : first + per_block]
+                text = self.files.read(starts[0], starts[-1] + self.sequence + 1)
+                yield windows(np.frombuffer(text, np.uint8), self.sequence)
+
+    def _start(self, place: int) -> int:
+        for part in self.parts:
+            if place < len(part):
+                return part[place]
+            place -= len(part)
+        raise IndexError(f"there are only {len(self)} windows.")
+
+
+@functools.cache
+def open_text(data_dir: str | pathlib.Path) -> Files:
+    """All text in `data_dir`. Raises `DataMissing` if there are no files, and `ValueError` for one that is not text."""
+    paths = files(data_dir)
+    if not paths:
+        raise DataMissing(
+            f"No text in {data_dir}: `config.dataset.data_dir` must be a file, a folder, or a pattern such as "
+            "'texts/**/*.txt'. English comes by `crossover-jax prepare gcide --data_dir data`."
+        )
+    for path in paths:
+        _require_text(path)
+    return Files(paths)
+
+
+def starts(num_bytes: int, sequence: int) -> dict[str, range]:
+    """For each split, the first bytes of its windows.
+
+    "test" is the last tenth of the bytes, "validation", for tuning, the tenth before it, and "train" the rest.
+    "train+validation" cuts the first nine tenths as one piece.
+
+    >>> [list(starts(100, 9)[split]) for split in ("train", "validation", "test")]
+    [[0, 9, 18, 27, 36, 45, 54, 63], [72], [90]]
+    """
+    tenth = num_bytes // 10
+    border = num_bytes - tenth
+    before = range(0, border - sequence, sequence)  # the last byte of a part is a label only
+    held_out = (border - tenth) // sequence  # a window across the border is held out
+    return {
+        "train": before[:held_out],
+        "validation": before[held_out:],
+        "trainval": before,  # both under one name, which can be sliced
+        "test": range(border, num_bytes - sequence, sequence),
+    }
 
 
 @functools.cache
 def splits(data_dir: str | pathlib.Path, sequence: int) -> dict[str, Windows]:
     """Windows of `sequence` bytes of all text in `data_dir`, `[examples, sequence]` each, by split name.
 
-    "test" is the last tenth of the bytes, "validation", for tuning, the tenth before it, and "train" the rest.
-    "train+validation" cuts the first nine tenths as one piece. The text is read once per process and shared, so it is
-    read-only. Raises `DataMissing` if there are no files, and `ValueError` for a file that is not text.
+    The text is read once per process and shared, so it is read-only. Raises what `open_text` raises.
     """
-    paths = files(data_dir)
-    if not paths:
-        raise DataMissing(
-            f"No text in {data_dir}: `config.dataset.data_dir` must be a file, a folder, or a pattern such as "
-            "'texts/**/*.txt'. English comes by `python -m experiments.data.prepare gcide --data_dir data`."
-        )
-    text = np.frombuffer(b"".join(map(read, paths)), np.uint8)
-    tenth = len(text) // 10
-    border = len(text) - tenth
-    inputs, labels = windows(text[:border], sequence)
-    held_out = (border - tenth) // sequence  # a window across the border is held out
-    return {
-        "train": (inputs[:held_out], labels[:held_out]),
-        "validation": (inputs[held_out:], labels[held_out:]),
-        "trainval": (inputs, labels),  # both under one name, which can be sliced
-        "test": windows(text[border:], sequence),
-    }
+    stored = open_text(data_dir)
+    text = np.frombuffer(stored.read(0, len(stored)), np.uint8)
+    found = {}
+    for split, first in starts(len(text), sequence).items():
+        found[split] = windows(text[first.start : first.start + len(first) * sequence + 1], sequence)
+    return found
 
 
-def read(path: pathlib.Path) -> bytes:
-    """The bytes of a text file. Raises `ValueError` if one of them is zero: the folder may hold other data sets too."""
-    content = path.read_bytes()
-    if b"\0" in content:
-        raise ValueError(
-            f"`config.dataset.data_dir` must name files of text, got {path} among them, which has zero bytes: name a "
-            "single file, or a pattern such as 'texts/**/*.txt'."
-        )
-    return content
+def _require_text(path: pathlib.Path) -> None:
+    """Raises `ValueError` if one of the file's bytes is zero: the folder may hold other data sets too."""
+    with open(path, "rb") as file:
+        while block := file.read(BLOCK):
+            if b"\0" in block:
+                raise ValueError(
+                    f"`config.dataset.data_dir` must name files of text, got {path} among them, which has zero bytes: "
+                    "name a single file, or a pattern such as 'texts/**/*.txt'."
+                )
 
 
 def files(data_dir: str | pathlib.Path) -> list[pathlib.Path]:
