@@ -135,6 +135,8 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
     {"checkpoints"},
     {"reporting"},
     {"flags", "island_flags", "parsing"},
+    {"hooks", "run"},
+    {"loop"},
     {"train", "island", "export", "preflight", "launch"},
 ]
 OUTER_LAYERS = ["crossover_jax", "benchmarks", "experiments"]

@@ -1,38 +1,30 @@
-"""Train a model by AllReduce-SGD, SGP, Crossover-SGD or a related algorithm, on a mesh or simulated on one device.
-
-python -m experiments.train --config=experiments/configs/fashion_mnist.py --workdir=runs/fashion_mnist
-
---config.num_workers=4 sets one key. experiments/configs/default.py explains all keys; --helpfull lists the other flags.
-"""
+"""Train a model by AllReduce-SGD, SGP, Crossover-SGD or a related algorithm, on a mesh or simulated on one device."""
 
 import contextlib
+import dataclasses
 import gc
 import itertools
-import json
+import os
 import pathlib
 import signal
-import sys
 import time
-import traceback
-from collections.abc import Callable, Iterator, Sequence
-from functools import partial
-from typing import Any, NamedTuple
+from collections.abc import Callable, Generator, Iterator, Sequence
+from typing import Any
 
 import jax
 import ml_collections
-from absl import app, logging
-from absl import flags as absl_flags
-
-if not __package__:  # `python experiments/train.py`: import from the folder above, like `-m experiments.train`
-    sys.path[0] = str(pathlib.Path(__file__).resolve().parents[2])
+import numpy as np
+from absl import app
+from jax.sharding import Mesh
 
 import crossover_jax as cj
-from crossover_jax.trainer import checkpoints, data, flags, processes
-from crossover_jax.trainer.checkpoints import Checkpoints, NotSaved
+from crossover_jax.trainer import checkpoints, data, flags, parsing, processes
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, first_or_restored
-from crossover_jax.trainer.core.evaluate import make_evaluate, on_split
+from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
+from crossover_jax.trainer.core.optimizers import learning_rate_schedule
 from crossover_jax.trainer.core.program import (
     Program,
+    abstract_batch,
     load_data,
     make_program,
     place_workers,
@@ -45,249 +37,219 @@ from crossover_jax.trainer.core.settings import (
     check_settings,
     device_counts,
     fingerprint,
-    run_identity,
+    upgraded,
     versions,
 )
-from crossover_jax.trainer.core.step import Diverged, TrainState, fetch
-from crossover_jax.trainer.files.workdir import CONFIG, METRICS, locked, open_workdir, require_no_rows, rewrite
-from crossover_jax.trainer.reporting import report, tracking
-from crossover_jax.trainer.reporting.profiling import Profile
+from crossover_jax.trainer.core.step import Diverged, TrainState
+from crossover_jax.trainer.files.workdir import METRICS, Row, saying
+from crossover_jax.trainer.hooks import StepHook
+from crossover_jax.trainer.loop import Loop, Position, title
+from crossover_jax.trainer.processes import Preempted  # noqa: F401  # what `train` raises, for its callers
+from crossover_jax.trainer.reporting import curves, report
+from crossover_jax.trainer.reporting.window import Summary
+from crossover_jax.trainer.run import Options, Run, as_command
 
 PyTree = Any
 
 
-class Preempted(Exception):
-    """The run was told to end, and can be resumed."""
-
-
-class Job(NamedTuple):
-    """Everything that a run needs besides its state."""
-
-    config: ml_collections.ConfigDict
-    workdir: pathlib.Path
-    program: Program
-    step: Callable  # compiled
-    batches: Callable[[int, int], Iterator[PyTree]]  # (first step, rollbacks) ->
-    evaluate: Callable[[int, TrainState], report.Row]
-    num_steps: int
-    steps_per_epoch: float
-    provenance: dict[str, Any]  # versions, and digests of what the settings produced
-
-
 def train(
     config: ml_collections.ConfigDict,
-    workdir: str | pathlib.Path,
+    workdir: str | os.PathLike,
     *,
     devices: Sequence[jax.Device] | None = None,
     resume: Resume = SAME,
     profile: bool = False,
     wandb: str | None = None,
-) -> tuple[TrainState, list[report.Row]]:
+    on_step: StepHook | None = None,
+) -> tuple[TrainState, list[Row]]:
     """Run the experiment on `devices` (default: all). Returns the workers' last state and the rows of metrics.
 
-    If `workdir` has checkpoints of this config, the run resumes from the newest undamaged one. Raises `ValueError` for
-    settings that do not fit together or differ from the checkpoints', `data.DataMissing`, `Diverged`, `NotSaved` and
-    `report.Unwritten` if the results would be lost, and `Preempted` after SIGTERM.
+    `workdir` is a folder, or gs://BUCKET/FOLDER. If it has checkpoints of this config, the run resumes from the newest
+    undamaged one. `on_step` is called after each step, or each `config.period` of them. Raises `ValueError` for
+    settings that do not fit together or differ from the checkpoints', `data.DataMissing`, `Diverged`, `NotSaved`,
+    `report.Unwritten` and `BucketError` if the results would be lost, and `Preempted` after SIGTERM.
     """
-    began = time.perf_counter()
-    if wandb is not None:
-        tracking.library()  # raises now instead of after the set-up
-    with contextlib.ExitStack() as stack:
-        preemption = stack.enter_context(processes.Preemption())  # a SIGTERM during set-up counts, or before a rollback
-        workdir = open_run(config, workdir, stack)
-        job, start_from = set_up(config, workdir, devices, resume)
-        start, attempt = start_from(), 0
-        if start.step > job.num_steps:
-            raise ValueError(
-                f"`config.steps` must be at least the {start.step} that the run in `workdir` has behind it, got "
-                f"{job.num_steps}."
-            )
-        if start.step % config.period:
-            raise ValueError(
-                f"`config.period` must divide the {start.step} steps that the run in `workdir` has behind it, got "
-                f"{config.period}."
-            )
-        setup = time.perf_counter() - began
+    with Run(upgraded(config), Options(resume, profile, wandb, on_step)) as run:
+        with run.setting_up(workdir):
+            job = set_up(run, jax.devices() if devices is None else devices)
+            start = starting_point(run, job)
         many = f"{jax.process_count()} processes, {jax.device_count()} devices, " if jax.process_count() > 1 else ""
         behind = f" behind step {start.step}" if start.step else ""
-        processes.say(f"{many}set up in {setup:.0f} s; training {job.num_steps - start.step} steps{behind}")
+        processes.say(f"{many}set up in {run.setup_seconds:.0f} s; training {job.num_steps - start.step} steps{behind}")
         while True:
+            job.rollbacks = max(job.rollbacks, start.rollbacks)
             try:
-                state, log = run(job, start, profile, wandb, preemption)
-                break
+                return train_from(run, job, start)
             except Diverged as error:
-                attempt = max(attempt, start.rollbacks) + 1
-                if config.on_nan == "stop" or attempt > config.max_rollbacks or not checkpoints.steps(workdir):
+                if not may_roll_back(run, job):
                     raise
-                told = str(error)
+                processes.say(f"WARNING: {error}")
             gc.collect()  # the error's traceback kept the diverged state in memory
-            start = start_from()._replace(rollbacks=attempt)
-            processes.say(f"WARNING: {told}\nrollback {attempt} to step {start.step}, the data in another order")
+            start = starting_point(run, job)
+            job.rollbacks += 1
+            processes.say(f"rollback {job.rollbacks} to step {start.step}, the data in another order")
 
+
+def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list[Row]]:
+    """Run all steps from `start` on. Raises `Diverged` and, after SIGTERM, `Preempted`."""
+    state = start.state
+    period = run.config.period
+    with (
+        Loop(run, job, start, job.position(start.step), rewinds=True) as loop,
+        contextlib.closing(job.batches(start.step)) as batches,
+        drawing_curves(run, loop.log.rows),
+        jax.transfer_guard("disallow"),
+    ):
+        loop.begin(state)
+        for step in range(start.step + period, job.num_steps + 1, period):
+            state = loop.step(step, job.step, state, next(batches), job.program.place_step(step - period))
+            loop.after_step(job.position(step), state)
+        loop.log.end()
+        loop.end()
     # Empty on the other processes if the run had already ended; without evaluation if `steps` was lowered to its end.
-    if log.rows and "eval/mean/accuracy" in log.rows[-1]:
-        processes.say(report.table(results(config, log, setup)))
-    return state, log.rows
+    rows = loop.log.rows
+    if rows and "eval/mean/accuracy" in rows[-1]:
+        seconds = {"set-up": run.setup_seconds, **loop.window.seconds}
+        processes.say(report.table(results(run.config, rows[-1], seconds)))
+    return state, rows
 
 
-def open_run(
-    config: ml_collections.ConfigDict, workdir: str | pathlib.Path, stack: contextlib.ExitStack
-) -> pathlib.Path:
-    """The folder, locked for this run until `stack` ends. All processes must agree on config, code and versions."""
-    with processes.agreement() as fields:  # now, not after minutes of reading data
-        fields |= run_identity(config)
-        folder = open_workdir(workdir)
-        if processes.is_first():
-            stack.enter_context(locked(folder))
-        processes.log_to(folder)
-        fields["the list of checkpoints in the shared `workdir`"] = saved = checkpoints.steps(folder)
-        if not saved:
-            require_no_rows(folder)
-        elif config.checkpoint.every is None:
-            raise ValueError(
-                f"`config.checkpoint.every` must be a number where `workdir` has checkpoints, got None and {folder}: "
-                "--config.checkpoint.every=100 goes on with that run, another `workdir` begins a new one."
-            )
-    return folder
+@dataclasses.dataclass
+class MeshJob:
+    """Everything that a run on a mesh needs besides its state."""
+
+    config: ml_collections.ConfigDict
+    workers: Mesh | int
+    train_set: data.Dataset
+    program: Program
+    step: Callable  # compiled
+    evaluator: Evaluator
+    learning_rate: Callable[[np.int32], jax.Array]  # of the update after so many steps
+    num_steps: int
+    wire_bytes: float  # that a worker sends per step
+    provenance: dict[str, Any]  # versions, and digests of what the settings produced
+    rollbacks: int = 0  # so far; each draws another order of the data
+
+    @property
+    def steps_per_epoch(self) -> float:
+        return len(self.train_set) / self.config.batch_size
+
+    @property
+    def leaves(self) -> list[str]:
+        return self.program.leaves
+
+    def position(self, step: int) -> Position:
+        return Position(step, progress=step, is_last=step == self.num_steps)
+
+    def batches(self, first_step: int) -> Generator[PyTree, None, None]:
+        """The batches of each period after `first_step`, on the devices."""
+        single = train_batches(self.config, self.train_set, self.program.batch_part, first_step, self.rollbacks)
+        with contextlib.closing(single):
+            while True:
+                yield self.program.place_batch(list(itertools.islice(single, self.config.period)))
+
+    def row(self, position: Position, summary: Summary) -> Row:
+        """Loss and accuracy are means over the workers and the row's steps; the learning rate is that of its last."""
+        config = self.config
+        with jax.transfer_guard("allow"):
+            learning_rate = float(self.learning_rate(np.int32(position.step - 1)))
+        row = {
+            "step": position.step,
+            "epoch": position.step / self.steps_per_epoch,
+            "train/loss": float(np.mean(summary.means["loss"])),
+            "train/accuracy": float(np.mean(summary.means["accuracy"])),
+            "learning_rate": learning_rate,
+            "examples_per_second": summary.steps_per_second * config.batch_size,
+            "wire_bytes_per_step": self.wire_bytes,
+        }
+        if config.dataset.name == "text":
+            tokens_per_step = config.batch_size * config.dataset.sequence
+            row["tokens_per_second"] = row["examples_per_second"] * config.dataset.sequence
+            row["wire_bytes_per_token"] = self.wire_bytes * config.num_workers / tokens_per_step
+        return row
+
+    def record(self, position: Position) -> dict[str, Any]:
+        return {
+            "examples": position.step * self.config.batch_size,
+            "rollbacks": self.rollbacks,
+            "num_workers": self.config.num_workers,
+            "config": as_json(self.config) | {"data": self.provenance["data"]},
+            "provenance": self.provenance,
+        }
 
 
-def set_up(
-    config: ml_collections.ConfigDict, workdir: pathlib.Path, devices: Sequence[jax.Device] | None, resume: Resume
-) -> tuple[Job, Callable[[], Start]]:
-    """The job with its compiled step, and its starting point. All processes must agree on what the settings produce."""
+def set_up(run: Run, devices: Sequence[jax.Device]) -> MeshJob:
+    """The job, with its step and evaluation compiled. All processes must agree on what the settings produce."""
+    config = run.config
     with processes.agreement() as fields:
+        if processes.is_first():
+            require_no_orphaned_rows(run)
         check_settings(config)
-        workers = place_workers(config, jax.devices() if devices is None else devices)
+        workers = place_workers(config, devices)
         train_set, eval_set = load_data(config)
         num_steps = steps_of(config, train_set)
         program = make_program(config, train_set, workers, num_steps)
+        train_batches(config, train_set, program.batch_part).close()  # refuses a batch that cannot be made; reads none
         fields |= fingerprint(config, program, train_set, eval_set)
-    provenance = {**versions(), **fields, "devices of each process": device_counts()}
-
-    def batches(first_step: int, rollbacks: int) -> Iterator[PyTree]:
-        single = train_batches(config, train_set, program.batch_part, first_step, rollbacks)
-        return map(program.place_batch, iter(lambda: list(itertools.islice(single, config.period)), []))
-
-    evaluate = make_evaluate(program.predict, program.algorithm, workers, program.specs)
-    evaluate = on_split(evaluate, eval_set, config.eval_batch_size)
-    like = cj.abstract_copies(program.shapes, workers, specs=program.specs)
-    step = program.step.lower(like, next(batches(0, 0)), program.place_step(0)).compile()
-    per_epoch = len(train_set) / config.batch_size
-    job = Job(config, workdir, program, step, batches, evaluate, num_steps, per_epoch, provenance)
-    return job, partial(first_or_restored, workdir, config, program, workers, provenance, resume)
-
-
-def run(
-    job: Job, start: Start, profile: bool, wandb: str | None, preemption: processes.Preemption
-) -> tuple[TrainState, report.Log]:
-    """Run all steps from `start` on. Raises `Diverged` and, after SIGTERM, `Preempted`."""
-    config, program, workdir = job.config, job.program, job.workdir
-    title = f"{config.algorithm}, {config.num_workers} workers, {config.model.name} on {config.dataset.name}"
-    tracks = wandb is not None and processes.is_first()
-    log = report.Log(
-        workdir if processes.is_first() else None,
-        title=title,
-        num_steps=job.num_steps,
-        batch_size=config.batch_size,
-        num_workers=config.num_workers,
-        tokens_per_example=config.dataset.sequence if config.dataset.name == "text" else None,
-        steps_per_epoch=job.steps_per_epoch,
-        wire_bytes_per_step=wire_bytes_per_step(program.algorithm, program.shapes.params, config),
-        first_step=start.step,
-        state=start.log,
-        wandb=tracking.Wandb(wandb, workdir, title, as_json(config)) if tracks else None,
+    state = cj.abstract_copies(program.shapes, workers, specs=program.specs)
+    step = program.step.lower(state, abstract_batch(config, train_set, workers), program.place_step(0)).compile()
+    evaluator = make_evaluator(config, program, workers, eval_set)
+    evaluator.compile(state)  # if it does not fit into memory, that shows now and not after an epoch
+    return MeshJob(
+        config=config,
+        workers=workers,
+        train_set=train_set,
+        program=program,
+        step=step,
+        evaluator=evaluator,
+        learning_rate=jax.jit(learning_rate_schedule(config, num_steps)),
+        num_steps=num_steps,
+        wire_bytes=wire_bytes_per_step(program.algorithm, program.shapes.params, config),
+        provenance={**versions(), **fields, "devices of each process": device_counts()},
     )
-    if processes.is_first():
-        with report.saying(CONFIG):
-            rewrite(workdir / CONFIG, json.dumps(as_json(config), indent=1))
-    every, state, best = config.checkpoint.every, start.state, start.best
-    saved_best = best
-    with (
-        contextlib.closing(log),
-        contextlib.closing(Profile(workdir, start.step, is_wanted=profile)) as recording,
-        jax.transfer_guard("disallow"),
-    ):
-        saves = Checkpoints(workdir, config.checkpoint.keep, best and best[0]) if every else None
-
-        def save(step: int) -> None:
-            if saves is not None:
-                with report.saying(METRICS):  # no checkpoint may be newer than its rows
-                    log.retry()
-                record = {
-                    "examples": step * config.batch_size,
-                    "rollbacks": start.rollbacks,
-                    "num_workers": config.num_workers,
-                    "config": as_json(config) | {"data": job.provenance["data"]},
-                    "provenance": job.provenance,
-                    "best": best,
-                    "log": log.state(),
-                }
-                saves.save(step, state, record, is_best=best is not None and best[0] == step)
-
-        with contextlib.closing(saves) if saves is not None else contextlib.nullcontext():
-            if start.step == 0 and saves is not None and saves.last is None:
-                save(0)  # before the first row: metrics without a checkpoint match no config
-                saves.wait()
-            unread: list[PyTree] = []
-            period = config.period
-            ends_of_periods = range(start.step + period, job.num_steps + 1, period)
-            for step, batch in zip(ends_of_periods, job.batches(start.step, start.rollbacks), strict=False):
-                with recording.named(step):
-                    state, metrics = job.step(state, batch, program.place_step(step - period))
-                recording.end(step, metrics)
-                # One period late: the device always has the next one queued, and at most two periods of batches wait.
-                jax.block_until_ready(unread[-1:])
-                unread.append(metrics)
-                log.tick(period)
-                ends = preemption.reached(step)
-                evaluates = step == job.num_steps or is_due(step, config.eval_every * job.steps_per_epoch, period)
-                has_row = evaluates or is_due(step, config.log_every, period)
-                is_saved = ends or step == job.num_steps or (every and is_due(step, every, period))
-                if has_row or is_saved:
-                    log.add(fetch(step - period * len(unread) + 1, unread, program.leaves))
-                    unread = []
-                if saves is not None and (evaluates or is_saved):  # a model that could not be saved is not the best
-                    best = saved_best = best if saves.wait() else saved_best
-                if has_row:
-                    row = log.row(step, partial(job.evaluate, step, state) if evaluates else None)
-                    if evaluates and (best is None or goodness(row) > best[1]):
-                        best, is_saved = (step, goodness(row)), True
-                if is_saved:
-                    save(step)
-                if ends and step < job.num_steps:
-                    raise Preempted(f"ended at step {step} of {job.num_steps} by SIGTERM: {left(saves, step)}")
-            log.end()
-            if saves is not None:
-                saves.end()
-    return state, log
 
 
-def left(saves: Checkpoints | None, step: int) -> str:
-    """Says what a run that ends early leaves behind."""
-    if saves is None:
-        return "without checkpoints (`config.checkpoint.every` is None) nothing of it is left."
-    if saves.wait():
-        return "the same command goes on from there."
-    return f"the same command goes on from step {saves.last}, that of step {step} could not be saved."
+def require_no_orphaned_rows(run: Run) -> None:
+    """Raise `ValueError` if the folder has the metrics of a run that cannot be resumed: they would be written over."""
+    if (run.storage.local / METRICS).stat().st_size and not checkpoints.steps(run.storage.root):
+        raise ValueError(
+            f"`workdir` must not hold the {METRICS} of a run without checkpoints, got {run.storage.root}: name another "
+            "one."
+        )
 
 
-def goodness(row: report.Row) -> float:
-    """The averaged model's score, higher is better: its accuracy, or for text minus its bits per byte."""
-    return -row["bits_per_byte"] if "bits_per_byte" in row else row["eval/mean/accuracy"]
+def starting_point(run: Run, job: MeshJob) -> Start:
+    """The newest undamaged checkpoint, or the first state. Raises `ValueError` if this job cannot go on from it."""
+    config = run.config
+    start = first_or_restored(run.storage.root, config, job.program, job.workers, job.provenance, run.options.resume)
+    behind = "that the run in `workdir` has behind it"
+    if start.step > job.num_steps:
+        raise ValueError(f"`config.steps` must be at least the {start.step} {behind}, got {job.num_steps}.")
+    if start.step % config.period:
+        raise ValueError(f"`config.period` must divide the {start.step} steps {behind}, got {config.period}.")
+    return start
 
 
-def is_due(step: int, every: float, period: int = 1) -> bool:
-    """Whether `step`, the last of a period, is the first one at or after a multiple of `every`.
-
-    >>> [step for step in range(1, 8) if is_due(step, 2.5)]
-    [3, 5]
-    """
-    return step // every > (step - period) // every
+def may_roll_back(run: Run, job: MeshJob) -> bool:
+    """Whether a run that has diverged tries again."""
+    if run.config.on_nan != "rollback" or job.rollbacks >= run.config.max_rollbacks:
+        return False
+    return bool(checkpoints.steps(run.storage.root))
 
 
-def results(config: ml_collections.ConfigDict, log: report.Log, setup: float) -> dict[str, str]:
+@contextlib.contextmanager
+def drawing_curves(run: Run, rows: list[Row]) -> Iterator[None]:
+    """Draw the rows when the block ends, also of a run that was stopped."""
+    try:
+        yield
+    finally:
+        if rows and processes.is_first():
+            with saying("curves.png"):
+                curves.draw_curves(rows, run.storage.local / "curves.png", title(run.config))
+
+
+def results(config: ml_collections.ConfigDict, row: Row, seconds: dict[str, float]) -> dict[str, str]:
     """The table at the end of a run."""
-    row, seconds = log.rows[-1], log.seconds
     of_text = {}
     if "bits_per_byte" in row:
         of_text = {
@@ -304,42 +266,48 @@ def results(config: ml_collections.ConfigDict, log: report.Log, setup: float) ->
         "consensus distance": f"{row['consensus_distance']:.4f}",
         "sent per worker and step": f"{row['wire_bytes_per_step'] / 1e6:.3f} MB",
         **of_text,
-        "time": f"set-up {setup:.0f} s, training {seconds['training']:.0f} s, evaluation {seconds['evaluation']:.0f} s",
+        "time": ", ".join(f"{what} {spent:.0f} s" for what, spent in seconds.items()),
     }
 
 
-def main(argv: list[str]) -> None:
-    """Reports a user's mistake in one sentence (--verbosity=1 adds its traceback), anything else as a traceback."""
+def new_workdir(name: str) -> pathlib.Path:
+    """A new folder under runs/, by the name of the config and the time. All processes get that of the first."""
+    stamp = int(time.strftime("%Y%m%d")), int(time.strftime("%H%M%S"))
+    number = 1
+    while processes.is_first():
+        try:
+            _numbered(name, *stamp, number).mkdir(parents=True)
+            break
+        except FileExistsError:  # another run has begun in the same second
+            number += 1
+    day, second, number = processes.fetch(np.array([[*stamp, number]], np.int32))[0]
+    return _numbered(name, day, second, number)
+
+
+def _numbered(name: str, day: int, second: int, number: int) -> pathlib.Path:
+    suffix = f"-{number}" if number > 1 else ""
+    return pathlib.Path("runs") / f"{name}-{day}-{second:06d}{suffix}"
+
+
+def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
+    """`crossover-jax train`, once the flags are parsed."""
     del argv
-    if not absl_flags.FLAGS["verbosity"].present:
-        logging.set_verbosity(logging.WARNING)  # TFDS logs each file that it reads
-    if flags.WORKDIR.value is None:
-        sys.exit("error: --workdir must name the folder for metrics, events and curves.")
-    try:
+    config = flags.CONFIG.value
+    can_resume = config.checkpoint.every is not None  # otherwise no launcher may start it again
+    with as_command(passing_code=processes.PREEMPTED if can_resume else 128 + signal.SIGTERM):
         flags.join_processes()
-    except ValueError as error:
-        sys.exit(f"error: {error}")
-    try:
+        workdir = flags.WORKDIR.value
+        if workdir is None:
+            workdir = new_workdir(parsing.config_name())
+            processes.say(f"this run is in {workdir}; --workdir={workdir} resumes it")
         train(
-            flags.CONFIG.value,
-            flags.WORKDIR.value,
+            config,
+            workdir,
             resume=Resume(flags.RESUME_WORKERS.value, flags.ALLOW_CONFIG_CHANGE.value),
             profile=flags.PROFILE.value,
             wandb=flags.WANDB.value,
+            on_step=on_step,
         )
-    except Preempted as error:
-        processes.say(str(error))
-        can_resume = flags.CONFIG.value.checkpoint.every is not None  # otherwise no launcher may start it again
-        sys.exit(processes.PREEMPTED if can_resume else 128 + signal.SIGTERM)  # regular: all processes wait for it
-    except (ValueError, data.DataMissing, Diverged, NotSaved, report.Unwritten, processes.Disagreement) as error:
-        logging.debug("", exc_info=True)
-        processes.leave(f"error: {error}")
-    except KeyboardInterrupt:
-        processes.leave(130)
-    except Exception:
-        if jax.process_count() == 1:
-            raise
-        processes.leave(traceback.format_exc())
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ from crossover_jax.trainer import data
 from crossover_jax.trainer.data import builders
 from tests.needs import unavailable
 from tests.trainer import made_up
+from tests.trainer.gcs import bucket, gcs  # noqa: F401  # fixtures
 
 
 @pytest.fixture(scope="session")

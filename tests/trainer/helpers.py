@@ -2,7 +2,10 @@
 
 import json
 import os
+import signal
 
+import jax
+import numpy as np
 from tensorboardX.proto.event_pb2 import Event
 
 from crossover_jax.trainer.configs import fashion_mnist
@@ -58,3 +61,49 @@ def arguments(config, tmp_path):
         "--config.log_every=1",
         "--config.simulate=yes",
     ]
+
+
+def assert_same_bits(state, other):
+    for (path, x), y in zip(jax.tree.leaves_with_path(state), jax.tree.leaves(other), strict=True):
+        assert np.asarray(x).tobytes() == np.asarray(y).tobytes(), jax.tree_util.keystr(path)
+
+
+def lasting(rows):
+    """The rows without what depends on time."""
+    return [{key: value for key, value in row.items() if "second" not in key} for row in rows]
+
+
+def sigterm_at(number):
+    """A step hook by which this process gets SIGTERM."""
+
+    def on_step(step):
+        if step.number == number:
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    return on_step
+
+
+class Service:
+    """A stand-in for `wandb`: a module with `init`, and a run with `log` and `finish`."""
+
+    def __init__(self, error=None):
+        self.error, self.rows, self.names, self.is_finished = error, [], [], False
+        self.own_step, self.axes = 0, {}
+
+    def init(self, **names):
+        self.names.append(names)
+        return self
+
+    def define_metric(self, name, step_metric):
+        self.axes[name] = step_metric
+
+    def log(self, row, step=None):
+        if self.error is not None:
+            raise self.error
+        step = self.own_step + 1 if step is None else step
+        if step > self.own_step:  # the service ignores steps that it has seen
+            self.own_step = step
+            self.rows.append({"step": step} | row)
+
+    def finish(self):
+        self.is_finished = True

@@ -19,15 +19,18 @@ import pytest
 from jax.experimental import multihost_utils
 
 import crossover_jax as cj
-from crossover_jax.trainer import checkpoints, data, flags, train
+from crossover_jax.trainer import checkpoints, data, flags, processes, train
 from crossover_jax.trainer.checkpoints import checksums, resume
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.configs import fashion_mnist
-from crossover_jax.trainer.core import program, settings
+from crossover_jax.trainer.core import evaluate, program, settings
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.step import Diverged
+from crossover_jax.trainer.files import storage
 from crossover_jax.trainer.files import workdir as workdir_module
 from crossover_jax.trainer.reporting import report
+from tests.trainer.helpers import assert_same_bits, lasting, sigterm_at
+from tests.trainer.made_up import NUM_TRAIN
 
 ROOT = pathlib.Path(__file__).parents[2]
 N, STEPS = 8, 6
@@ -67,15 +70,6 @@ def stopped_at(step, workdir, target):
         if later > step:
             shutil.rmtree(target / checkpoints.FOLDER / str(later))
     return target
-
-
-def assert_same_bits(state, other):
-    for (path, x), y in zip(jax.tree.leaves_with_path(state), jax.tree.leaves(other), strict=True):
-        assert np.asarray(x).tobytes() == np.asarray(y).tobytes(), jax.tree_util.keystr(path)
-
-
-def lasting(rows):
-    return [{key: value for key, value in row.items() if key != "examples_per_second"} for row in rows]
 
 
 def as_numpy(folder):
@@ -134,15 +128,57 @@ def test_metrics_behind_the_checkpoint_and_half_a_line_are_dropped(undisturbed, 
     assert lasting(read_rows(workdir)) == lasting(rows)
 
 
+def with_accuracies(monkeypatch, accuracy):
+    """Let evaluations find these accuracies, by step."""
+    call = evaluate.Evaluator.__call__
+
+    def evaluate_as_told(self, step, *args):
+        return call(self, step, *args) | {"eval/mean/accuracy": accuracy.get(step, 0.1)}
+
+    monkeypatch.setattr(evaluate.Evaluator, "__call__", evaluate_as_told)
+
+
+def test_a_last_model_that_is_the_best_takes_the_place_of_the_best_before(config, tmp_path, monkeypatch):
+    with_accuracies(monkeypatch, {1: 0.8, 6: 0.9})
+    train.train(changed(config, eval_every=1e-4, checkpoint__every=1), tmp_path)
+    assert checkpoints.steps(tmp_path) == [5, 6]
+
+
+def save_each(saves, steps):
+    for step in steps:
+        saves.save(step, {"x": jnp.zeros((4, 3))}, {})
+        assert saves.wait()
+
+
+def test_of_a_link_to_another_runs_checkpoint_only_the_link_is_deleted(undisturbed, tmp_path):
+    theirs = undisturbed[0] / "checkpoints/4"
+    (tmp_path / "checkpoints").mkdir()
+    (tmp_path / "checkpoints/4").symlink_to(theirs)
+    (tmp_path / "checkpoints/4.mine").mkdir()
+    with contextlib.closing(checkpoints.Checkpoints(tmp_path, keep=2)) as saves:
+        save_each(saves, [5, 6, 7])
+    assert sorted(path.name for path in (tmp_path / "checkpoints").iterdir()) == ["4.mine", "6", "7"]
+    assert checkpoints.read_record(undisturbed[0], 4)["step"] == 4
+
+
+def test_a_checkpoint_that_cannot_be_deleted_is_said_once_and_fails_no_save(tmp_path, monkeypatch, capsys):
+    delete = checkpoints.folders.delete
+
+    def refuse_the_first(workdir, step):
+        if step == 1:
+            raise PermissionError(errno.EACCES, "Permission denied")
+        delete(workdir, step)
+
+    monkeypatch.setattr(checkpoints.folders, "delete", refuse_the_first)
+    with contextlib.closing(checkpoints.Checkpoints(tmp_path, keep=1)) as saves:
+        save_each(saves, [1, 2, 3, 4])
+    assert checkpoints.steps(tmp_path) == [1, 4]
+    assert capsys.readouterr().out == "WARNING: the old checkpoint of step 1 could not be deleted: Permission denied\n"
+
+
 def test_the_best_model_that_could_be_saved_is_kept_beside_the_last(config, tmp_path, monkeypatch):
     accuracy = {2: 0.3, 3: 0.9, 4: 0.8, 6: 0.7}
-    make = train.make_evaluate
-
-    def make_evaluate(*args):
-        evaluate = make(*args)
-        return lambda step, *args: evaluate(step, *args) | {"eval/mean/accuracy": accuracy.get(step, 0.1)}
-
-    monkeypatch.setattr(train, "make_evaluate", make_evaluate)
+    with_accuracies(monkeypatch, accuracy)
     fill_the_disk(monkeypatch, refused=[3])
     config = changed(config, eval_every=1e-4, checkpoint__keep=1)  # every step
     train.train(config, tmp_path)
@@ -200,6 +236,23 @@ def test_what_is_named_may_change_and_where_checkpoints_go_may_anyway(undisturbe
     _, rows = train.train(config, workdir, resume=Resume(allow=["steps"]))
     assert rows[-1]["step"] == 8
     assert checkpoints.read_record(workdir, 8)["config"]["steps"] == 8
+
+
+def test_allreduce_takes_over_from_gossip_with_equal_workers(undisturbed, config, tmp_path, made_of, capsys):
+    workdir = stopped_at(4, undisturbed[0], tmp_path / "run")
+    config = changed(config, algorithm="allreduce", crossover__local_steps=1)
+    options = Resume(allow=["algorithm", "crossover.local_steps"])
+    start = made_of(config, workdir, options)
+    old = as_numpy(workdir / "checkpoints/4/state")
+    kernels = [x for x in jax.tree.leaves(old) if x.shape == (N, 784, 32)]  # the parameter and its momentum
+    found = [x for x in jax.tree.leaves(start.state) if x.shape == (N, 784, 32)]
+    assert len(kernels) == 2
+    for before, after in zip(kernels[::-1], found, strict=True):  # orbax sorts "algorithm" before "params"
+        assert before.std(0).max() > 0
+        np.testing.assert_allclose(after, np.broadcast_to(before.mean(0), before.shape), rtol=1e-4, atol=1e-6)
+    assert "all 8 begin from the mean" in capsys.readouterr().out
+    _, rows = train.train(config, workdir, resume=options)
+    assert rows[-1]["consensus_distance"] < 1e-6
 
 
 def test_the_best_so_far_is_forgotten_if_and_only_if_it_was_evaluated_on_other_data(undisturbed, config, made_of):
@@ -522,8 +575,9 @@ def at_step(monkeypatch, step, act):
     read = train.train_batches
 
     def batches(config, dataset, part, first=0, rollbacks=0):
-        for i, batch in enumerate(read(config, dataset, part, first, rollbacks), start=first + 1):
-            yield (act(batch, rollbacks) if i == step else None) or batch
+        read_ahead = read(config, dataset, part, first, rollbacks)  # refuses at once, not at the first batch
+        numbered = enumerate(read_ahead, start=first + 1)
+        return ((act(batch, rollbacks) if i == step else None) or batch for i, batch in numbered)
 
     monkeypatch.setattr(train, "train_batches", batches)
 
@@ -540,7 +594,9 @@ def test_sigterm_ends_at_a_step_that_is_saved_and_the_run_goes_on(undisturbed, c
         patch.setattr(report, "append", append)
         at_step(patch, 3, lambda *_: os.kill(os.getpid(), signal.SIGTERM))
         before = signal.getsignal(signal.SIGTERM)
-        with pytest.raises(train.Preempted, match=r"ended at step 3 of 6 by SIGTERM: the same command goes on from"):
+        with pytest.raises(
+            train.Preempted, match=r"ended at step 3 by SIGTERM, at 50% of the run: the same command goes on"
+        ):
             train.train(changed(config), tmp_path)
         assert signal.getsignal(signal.SIGTERM) == before
     assert checkpoints.steps(tmp_path) == [2, 3]
@@ -549,10 +605,66 @@ def test_sigterm_ends_at_a_step_that_is_saved_and_the_run_goes_on(undisturbed, c
     assert lasting(rows) == lasting(undisturbed[2])
 
 
-def test_sigterm_during_set_up_counts_and_without_checkpoints_nothing_is_left(config, tmp_path, monkeypatch):
-    monkeypatch.setattr(train, "check_settings", lambda config: os.kill(os.getpid(), signal.SIGTERM))
-    with pytest.raises(train.Preempted, match=r"^ended at step 1 of 6 .* without checkpoints .* nothing of it is left"):
-        train.train(changed(config, checkpoint__every=None), tmp_path)
+def test_sigterm_ends_a_set_up_at_once(config, tmp_path, monkeypatch):
+    def load_for_ever(config):
+        os.kill(os.getpid(), signal.SIGTERM)
+        with contextlib.suppress(Exception):  # as libraries do
+            signal.pause()
+        pytest.fail("the set-up went on")
+
+    monkeypatch.setattr(train, "load_data", load_for_ever)
+    with pytest.raises(train.Preempted, match=r"^ended by SIGTERM during set-up: nothing is lost"):
+        train.train(changed(config), tmp_path)
+    assert checkpoints.steps(tmp_path) == []
+
+
+def test_a_set_up_that_cannot_be_interrupted_is_ended_from_outside():
+    code = """
+import ctypes, os, signal, threading
+from crossover_jax.trainer import processes
+processes.preemption.GRACE = 0.1
+libc, mutex = ctypes.CDLL(None), ctypes.create_string_buffer(64)
+with processes.Preemption() as preemption, preemption.setting_up():
+    libc.pthread_mutex_lock(mutex)
+    threading.Timer(1.0, os.kill, (os.getpid(), signal.SIGTERM)).start()
+    libc.pthread_mutex_lock(mutex)  # like a compilation, it does not return to Python for a signal
+"""
+    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=300)
+    assert (done.returncode, done.stdout) == (75, processes.preemption.IN_SET_UP + "\n"), done.stderr
+
+
+@pytest.mark.parametrize("step", [pytest.param(3, marks=pytest.mark.slow), STEPS])
+def test_sigterm_ends_an_evaluation_and_the_next_start_makes_up_for_it(step, config, tmp_path, monkeypatch):
+    config = changed(config, eval_every=3 * 48 / NUM_TRAIN - 1e-9, eval_batch_size=40)
+    state, rows = train.train(config, tmp_path / "whole")
+    assert ["eval/mean/loss" in row for row in rows] == [True, True]
+    read, seen = data.eval_batches, []
+
+    def batches(*args, **kwargs):
+        for batch in read(*args, **kwargs):
+            seen.append(batch)
+            if len(seen) == 5 * (step // 3 - 1) + 2:  # the second of five
+                os.kill(os.getpid(), signal.SIGTERM)
+            yield batch
+
+    with monkeypatch.context() as patch:
+        patch.setattr(data, "eval_batches", batches)
+        with pytest.raises(train.Preempted, match=f"ended at step {step} by SIGTERM"):
+            train.train(config, tmp_path / "cut")
+    assert len(seen) % 5 == 2
+    assert checkpoints.steps(tmp_path / "cut")[-1] == step
+    assert step not in [row["step"] for row in read_rows(tmp_path / "cut")]
+    again, _ = train.train(config, tmp_path / "cut")
+    assert_same_bits(state, again)
+    assert lasting(read_rows(tmp_path / "cut")) == lasting(rows)
+    assert checkpoints.steps(tmp_path / "cut") == checkpoints.steps(tmp_path / "whole")
+    cut, whole = (checkpoints.read_record(tmp_path / name, STEPS) for name in ("cut", "whole"))
+    assert (cut["best"], cut["evaluation_due"]) == (whole["best"], False)
+
+
+def test_without_checkpoints_sigterm_leaves_nothing(config, tmp_path):
+    with pytest.raises(train.Preempted, match=r"^ended at step 1 by .* without checkpoints .* nothing of it is left"):
+        train.train(changed(config, checkpoint__every=None), tmp_path, on_step=sigterm_at(1))
 
 
 @pytest.mark.filterwarnings("ignore:the load_module:DeprecationWarning")  # of ml_collections
@@ -572,11 +684,11 @@ def test_a_preempted_run_says_start_again_by_its_exit_code_if_it_can(more, code,
 def test_a_second_signal_ends_at_once():
     code = """
 import os, signal
-from experiments import processes
+from crossover_jax.trainer import processes
 with processes.Preemption() as preemption:
-    assert not preemption.reached(1)
+    assert not preemption.reached()
     os.kill(os.getpid(), signal.SIGTERM)
-    assert preemption.reached(2)
+    assert preemption.reached()
     os.kill(os.getpid(), signal.SIGTERM)
     os._exit(0)
 """
@@ -593,11 +705,10 @@ def test_orbax_names_no_step_where_processes_agree_when_to_end(tmp_path, monkeyp
 
 def test_one_run_at_a_time(undisturbed, config):
     workdir = undisturbed[0]
-    with (
-        workdir_module.locked(workdir),
-        pytest.raises(ValueError, match=r"`workdir` must be of one run at a time, got .* where another runs"),
-    ):
-        train.train(changed(config), workdir)
+    with contextlib.closing(storage.open_storage(workdir)) as other:
+        other.lock()
+        with pytest.raises(ValueError, match=r"`workdir` must be of one run at a time, got .* where another runs"):
+            train.train(changed(config), workdir)
 
 
 def test_metrics_without_a_checkpoint_are_not_written_over(config, tmp_path):
@@ -699,7 +810,7 @@ def test_a_rollback_keeps_a_sigterm_but_not_the_diverged_state(config, tmp_path,
     monkeypatch.setattr(train, "first_or_restored", measured)
     at_step(monkeypatch, 3, spoil)
     config = changed(config, algorithm="alone", crossover__local_steps=1, on_nan="rollback")
-    with pytest.raises(train.Preempted, match="ended at step 3 of 6 by SIGTERM"):
+    with pytest.raises(train.Preempted, match="ended at step 3 by SIGTERM"):
         train.train(config, tmp_path)
     assert checkpoints.read_record(tmp_path, 3)["rollbacks"] == 1
     state = as_numpy(tmp_path / "checkpoints/3/state")
@@ -773,23 +884,21 @@ def test_a_run_whose_first_checkpoint_cannot_be_written_does_not_go_on(config, t
 
 
 def test_a_save_that_fails_in_the_background_spoils_no_other_and_keeps_no_old_one(tmp_path, monkeypatch):
-    finalize = ocp.CheckpointManager._finalize_checkpoint
+    finalize = ocp.CompositeCheckpointHandler.finalize
 
-    def refuse(self, step):  # where orbax raises the error of a write
-        if step == 2:
+    def refuse(self, directory):  # in orbax' thread, after the arrays are written
+        if directory.name.startswith("2."):
             raise OSError(28, "No space left on device")
-        finalize(self, step)
+        finalize(self, directory)
 
-    monkeypatch.setattr(ocp.CheckpointManager, "_finalize_checkpoint", refuse)
+    monkeypatch.setattr(ocp.CompositeCheckpointHandler, "finalize", refuse)
     succeeded = []
     with contextlib.closing(checkpoints.Checkpoints(tmp_path, keep=1)) as saves:
         for step in range(1, 5):
             saves.save(step, {"x": jnp.zeros((4, 3))}, {})
             succeeded.append(saves.wait())
-            # Orbax may write about the failed save when its folder is already gone.
-            saves._manager._non_blocking_metadata_store.write(tmp_path / "gone" / "of the save", {})
     assert succeeded == [True, False, True, True]
-    assert checkpoints.steps(tmp_path) == [4]
+    assert [path.name for path in (tmp_path / "checkpoints").iterdir()] == ["4"]
 
 
 def test_one_process_does_not_ask_whether_it_shares_its_folder(tmp_path, monkeypatch):
@@ -807,8 +916,8 @@ def test_what_orbax_stumbles_over_behind_a_failed_save_does_not_hide_why_it_fail
     def stumble(self):
         raise FileNotFoundError(2, "No such file or directory")
 
-    monkeypatch.setattr(ocp.CheckpointManager, "close", stumble)
-    with pytest.raises(checkpoints.NotSaved, match=r"^the first checkpoint, of step 0, could not be saved"):
+    monkeypatch.setattr(ocp.AsyncCheckpointer, "close", stumble)
+    with pytest.raises(checkpoints.NotSaved, match=r"^the first checkpoint, of step 0, .*: No space left on device;"):
         train.train(changed(config), tmp_path)
 
 
@@ -824,15 +933,14 @@ def test_a_run_that_cannot_write_its_first_row_is_one_sentence(tmp_path, monkeyp
     (tmp_path / "metrics.jsonl").touch()
     monkeypatch.setattr(report, "rewrite", lambda *_: (_ for _ in ()).throw(OSError(28, "No space left on device")))
     with pytest.raises(report.Unwritten, match=r"^`workdir` must have room for metrics, got .*: No space left"):
-        report.Log(tmp_path, title="", num_steps=2, batch_size=1, steps_per_epoch=1, wire_bytes_per_step=0)
+        report.Log(tmp_path, num_steps=2)
 
 
 def test_rows_that_could_not_be_written_at_the_end_are_an_error(tmp_path, monkeypatch):
     (tmp_path / "metrics.jsonl").touch()
-    log = report.Log(tmp_path, title="", num_steps=2, batch_size=1, steps_per_epoch=1, wire_bytes_per_step=0)
+    log = report.Log(tmp_path, num_steps=2)
     monkeypatch.setattr(report, "append", lambda *_: (_ for _ in ()).throw(OSError(28, "No space left on device")))
-    log.add({"loss": np.ones((1, 2)), "accuracy": np.ones((1, 2))})
-    log.row(1)
+    log.write({"step": 1, "train/loss": 1.0, "train/accuracy": 1.0})
     with pytest.raises(
         report.Unwritten, match=r"^the last 1 rows of metrics\.jsonl could not be written: No space left"
     ):
@@ -845,15 +953,12 @@ def test_rows_that_could_not_be_written_at_the_end_are_an_error(tmp_path, monkey
 
 def test_rows_that_a_full_disk_refused_are_written_with_the_next(tmp_path, monkeypatch, capsys):
     (tmp_path / "metrics.jsonl").touch()
-    log = report.Log(tmp_path, title="", num_steps=2, batch_size=1, steps_per_epoch=1, wire_bytes_per_step=0)
-    metrics = {"loss": np.ones((1, 2)), "accuracy": np.ones((1, 2))}
+    log = report.Log(tmp_path, num_steps=2)
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", lambda *_: (_ for _ in ()).throw(OSError(28, "No space left on device")))
-        log.add(metrics)
-        log.row(1)
+        log.write({"step": 1, "train/loss": 1.0, "train/accuracy": 1.0})
     assert read_rows(tmp_path) == []
     assert "WARNING: metrics.jsonl could not be written, the run goes on: No space left" in capsys.readouterr().out
-    log.add(metrics)
-    log.row(2)
+    log.write({"step": 2, "train/loss": 1.0, "train/accuracy": 1.0})
     assert [row["step"] for row in read_rows(tmp_path)] == [1, 2]
     log.close()

@@ -4,6 +4,9 @@ import dataclasses
 import errno
 import json
 import os
+import re
+import socket
+import sys
 import threading
 
 import jax
@@ -12,15 +15,18 @@ import numpy as np
 import optax
 import orbax.checkpoint as ocp
 import pytest
+from absl.testing import flagsaver
 
 from crossover_jax import islands
-from crossover_jax.trainer import checkpoints, data, export, island
+from crossover_jax.trainer import checkpoints, data, export, flags, island
+from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.configs import default, lm
 from crossover_jax.trainer.core.island_program import make_island_program
 from crossover_jax.trainer.core.settings import as_json
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.reporting import report_page
 from experiments.islands import virtual
+from tests.trainer.helpers import Service, changed, scalars, sigterm_at
 
 
 @pytest.fixture
@@ -40,28 +46,29 @@ def settings(tmp_path, name, **keys):
     return island.Settings(islands.directory(tmp_path / "roster"), name, None, "127.0.0.1:0", patience=20.0, **keys)
 
 
-def train(config, workdir, settings):
-    return island.train(config, workdir, settings, devices=jax.devices()[:1])
+def train(config, workdir, settings, **options):
+    return island.train(config, workdir, settings, devices=jax.devices()[:1], **options)
 
 
 def rows(workdir):
     return [json.loads(line) for line in (workdir / "metrics.jsonl").read_text().splitlines()]
 
 
-def test_two_islands_train_until_the_clock_is_at_its_end_and_the_mean_is_exported(config, tmp_path, monkeypatch):
-    both, step = threading.Barrier(2), island._Run.step
+def test_two_islands_train_until_the_clock_is_at_its_end_and_the_mean_is_exported(config, tmp_path):
+    both = threading.Barrier(2)
 
-    def step_when_both_have_compiled(run, state, batch):
-        state = step(run, state, batch)
-        if run.own_step == 1:
-            both.wait(60)
-        return state
+    def when_both_have_compiled(step):
+        if step.number == 2:  # the first exchange has given the founder's state to the other
+            both.wait(120)
 
-    monkeypatch.setattr(island._Run, "step", step_when_both_have_compiled)
     without = config.copy_and_resolve_references()  # orbax cannot run two saves at once in one process
     without.checkpoint.every = None
     threads = [
-        threading.Thread(target=train, args=(own, tmp_path / name, settings(tmp_path, name, pace=0.05)))
+        threading.Thread(
+            target=train,
+            args=(own, tmp_path / name, settings(tmp_path, name, pace=0.05)),
+            kwargs={"on_step": when_both_have_compiled},
+        )
         for name, own in (("a", config), ("b", without))
     ]
     for thread in threads:
@@ -83,11 +90,10 @@ def test_two_islands_train_until_the_clock_is_at_its_end_and_the_mean_is_exporte
     assert "<title>seconds 0: 10</title>" in page
 
     # As after a restart without peers: the island continues from its own checkpoint.
-    monkeypatch.undo()
     longer = config.copy_and_resolve_references()
     with longer.unlocked():
         longer.steps = 40
-    train(longer, tmp_path / "a", settings(tmp_path, "a"))
+    train(longer, tmp_path / "a", settings(tmp_path, "a"), resume=Resume(allow=["steps"]))
     behind = rows(tmp_path / "a")
     assert behind[-1]["step"] > found["a"][-1]["step"]
     assert behind[-1]["clock"] >= 640
@@ -97,13 +103,13 @@ def test_two_islands_train_until_the_clock_is_at_its_end_and_the_mean_is_exporte
 
 
 def test_a_run_whose_clock_comes_to_its_end_between_two_steps_is_evaluated_nevertheless(config, tmp_path, monkeypatch):
-    late, row, clock = [], island._Run.row, islands.Island.clock.fget
+    late, row, clock = [], island.IslandJob.row, islands.Island.clock.fget
 
-    def row_while_others_deliver(run, more):
-        row(run, more)
+    def row_while_others_deliver(*args):
         late.append(1000)
+        return row(*args)
 
-    monkeypatch.setattr(island._Run, "row", row_while_others_deliver)
+    monkeypatch.setattr(island.IslandJob, "row", row_while_others_deliver)
     monkeypatch.setattr(islands.Island, "clock", property(lambda self: clock(self) + sum(late)))
     config.checkpoint.every = None
     train(config, tmp_path / "a", settings(tmp_path, "a"))
@@ -122,22 +128,74 @@ def test_who_comes_after_the_end_has_nothing_to_train(config, tmp_path, capsys):
         train(config, tmp_path / "c", settings(tmp_path, "c", found=True))
 
 
-def test_a_run_whose_only_island_was_killed_early_goes_on_from_its_first_checkpoint(config, tmp_path, monkeypatch):
-    step = island._Run.step
-
-    def killed_at_the_third(run, *args):
-        if run.own_step == 2:
+def test_a_run_whose_only_island_was_killed_early_goes_on_from_its_first_checkpoint(config, tmp_path):
+    def killed_at_the_third(step):
+        if step.number == 3:
             raise KeyboardInterrupt
-        return step(run, *args)
 
-    monkeypatch.setattr(island._Run, "step", killed_at_the_third)
     config.steps = 4
     with pytest.raises(KeyboardInterrupt):
-        train(config, tmp_path / "a", settings(tmp_path, "a"))
+        train(config, tmp_path / "a", settings(tmp_path, "a"), on_step=killed_at_the_third)
     (tmp_path / "roster" / "begun").touch()  # as a second later
-    monkeypatch.undo()
     train(config, tmp_path / "a", settings(tmp_path, "a"))
     assert rows(tmp_path / "a")[-1]["clock"] == 64
+
+
+def test_an_island_evaluates_logs_and_resumes_as_a_mesh_does(config, tmp_path, bucket, monkeypatch):
+    service = Service()
+    monkeypatch.setitem(sys.modules, "wandb", service)
+    examples = len(data.load("text", "train", data_dir=config.dataset.data_dir, sequence=64))
+    config.steps, config.eval_every = 6, 39.5 / examples  # 12 own steps of 8 examples; evaluations at 5, 10 and the end
+    with pytest.raises(island.Preempted, match=r"^ended at step 7 by SIGTERM"):
+        train(config, bucket, settings(tmp_path, "a"), on_step=sigterm_at(7), wandb="gossip")
+    assert checkpoints.read_record(bucket, 7)["best"][0] == 5
+
+    other = changed(config, seed=1, dataset__train_split="train[:50%]")
+    with pytest.raises(ValueError, match=r"seed is 0, not 1; .* --allow_config_change=.*seed") as error:
+        train(other, bucket, settings(tmp_path, "a"))
+    assert "dataset.train_split is train, not train[:50%]" in str(error.value)
+    with pytest.raises(ValueError, match=r"^`config\.batch_size` must stay 16 in this workdir, got 32"):
+        train(changed(config, batch_size=32), bucket, settings(tmp_path, "a"))
+    with pytest.raises(ValueError, match=r"^`config\.checkpoint\.every` must be a number where `workdir` has"):
+        train(changed(config, checkpoint__every=None), bucket, settings(tmp_path, "a"))
+
+    train(config, bucket, settings(tmp_path, "a"), wandb="gossip")
+    found = rows(bucket)
+    assert [row["clock"] for row in found if "bits_per_byte" in row] == [40, 80, 96]
+    assert [row["train/loss"] for row in service.rows] == [row["train/loss"] for row in found]
+    assert json.loads((bucket / "config.json").read_text()) == as_json(config)
+    assert "begins from" in (bucket / "logs/process-0.log").read_text()
+
+
+def test_tensorboard_has_an_islands_numbers(config, tmp_path):
+    config.steps, config.checkpoint.every = 2, None
+    train(config, tmp_path / "a", settings(tmp_path, "a"))
+    (row,) = rows(tmp_path / "a")
+    events = scalars(tmp_path / "a")
+    for name in ("train/loss", "clock", "bits_per_byte", "learning_rate"):
+        assert events[name, 4] == pytest.approx(row[name])
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "[::1]:x"])
+def test_an_address_that_cannot_be_listened_on_is_one_sentence_before_data_are_read(host, config, tmp_path):
+    config.dataset.data_dir = "nowhere"
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        bind = f"{host}:{taken.getsockname()[1]}" if host[0].isdigit() else host
+        with pytest.raises(ValueError, match=rf"^`--bind` must be .*, got '?{re.escape(bind)}") as error:
+            train(config, tmp_path / "a", settings(tmp_path, "a")._replace(bind=bind))
+    assert "\n" not in str(error.value)
+
+
+@pytest.mark.filterwarnings("ignore:the load_module")  # ml_collections reads configs by it
+def test_the_flags_give_patience_to_the_roster_and_a_folder_by_the_name(monkeypatch):
+    calls = []
+    monkeypatch.setattr(island, "train", lambda *args, **_: calls.append(args))
+    monkeypatch.setattr(island.sys, "setswitchinterval", lambda seconds: None)
+    with flagsaver.flagsaver(workdir=None):
+        flags.parse_flags(["island.py", "--roster=roster", "--name=b", "--plain_text", "--patience=300"])
+        island.main([])
+    ((_, workdir, own),) = calls
+    assert (str(workdir), own.roster.patience, own.patience) == ("runs/island-b", 300, 300)
 
 
 def test_a_new_run_needs_new_folders(config, tmp_path):
@@ -183,14 +241,14 @@ def test_an_island_that_may_go_on_later_has_the_exit_code_that_says_start_again(
     assert capsys.readouterr().out == f"{error}\n"
 
 
-@pytest.mark.parametrize(("number", "raised"), [(errno.ENOSPC, islands.NoState), (errno.EACCES, PermissionError)])
+@pytest.mark.parametrize(("number", "raised"), [(errno.ENOSPC, islands.NoState), (errno.EACCES, ValueError)])
 def test_only_a_roster_that_is_away_for_a_while_is_tried_again(number, raised, config, tmp_path, monkeypatch):
     def fail(*_, **__):
         raise OSError(number, os.strerror(number), "roster/.a.island")
 
     monkeypatch.setattr(islands.directory, "announce", fail)
     config.checkpoint.every = None
-    with pytest.raises(raised, match=r"\[Errno [0-9]+\] .*: 'roster/\.a\.island'") as error:
+    with pytest.raises(raised, match=r"^`--roster` .*: '?roster/\.a\.island") as error:
         train(config, tmp_path / "a", settings(tmp_path, "a"))
     assert str(error.value).startswith("`--roster` cannot be used now: ") == (number == errno.ENOSPC)
 

@@ -38,20 +38,16 @@ def test_a_run_by_periods_is_the_run_by_single_steps(config, tmp_path):
         assert a == pytest.approx(b, rel=1e-3, abs=1e-4)
 
 
-def test_a_run_by_periods_goes_on_where_it_was_killed(config, tmp_path, monkeypatch):
+def test_a_run_by_periods_goes_on_where_it_was_killed(config, tmp_path):
     config = changed(config, period=PERIOD, log_every=PERIOD, checkpoint__every=PERIOD)
     whole, rows = train.train(config, tmp_path / "whole")
-    fetch, killed = train.fetch, iter([False, False, True])
 
-    def killing(*args):
-        if next(killed):
+    def kill_in_the_third(step):
+        if step.number == 3 * PERIOD:
             raise KeyboardInterrupt
-        return fetch(*args)
 
-    monkeypatch.setattr(train, "fetch", killing)
     with pytest.raises(KeyboardInterrupt):
-        train.train(config, tmp_path / "parts")
-    monkeypatch.setattr(train, "fetch", fetch)
+        train.train(config, tmp_path / "parts", on_step=kill_in_the_third)
     with pytest.raises(ValueError, match=r"`config\.period` must divide the 4 steps that the run in `workdir` has"):
         train.train(changed(config, period=8), tmp_path / "parts", resume=train.Resume(allow=["period"]))
     resumed, resumed_rows = train.train(config, tmp_path / "parts")

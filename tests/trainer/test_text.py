@@ -17,11 +17,12 @@ import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, data, models, train
 from crossover_jax.trainer.configs import lm, lm_1m
 from crossover_jax.trainer.core.algorithms import make_algorithm
+from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.optimizers import make_optimizer, make_schedule
 from crossover_jax.trainer.core.program import make_program, wire_bytes_per_step
 from crossover_jax.trainer.core.settings import check_settings
 from crossover_jax.trainer.data import corpora, prepare, sources
-from crossover_jax.trainer.reporting import report
+from crossover_jax.trainer.reporting import curves
 from tests.trainer.helpers import changed, read_rows, scalars
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -191,14 +192,12 @@ def test_bits_per_byte_are_the_averaged_model_s_log2_of_what_it_gave_the_bytes(r
 
 
 def test_the_best_model_of_text_is_that_of_fewest_bits_per_byte_whatever_its_accuracy(run, tmp_path, monkeypatch):
-    losses, make = {1: 3.0, 2: 2.0, 3: 2.5, 4: 2.2}, train.make_evaluate
+    losses, call = {1: 3.0, 2: 2.0, 3: 2.5, 4: 2.2}, Evaluator.__call__
 
-    def make_evaluate(*args):
-        evaluate = make(*args)
-        better_at_guessing = lambda step: {"eval/mean/accuracy": step / 10, "eval/mean/loss": losses[step]}
-        return lambda step, *args: evaluate(step, *args) | better_at_guessing(step)
+    def better_at_guessing(self, step, *args):
+        return call(self, step, *args) | {"eval/mean/accuracy": step / 10, "bits_per_byte": losses[step] / math.log(2)}
 
-    monkeypatch.setattr(train, "make_evaluate", make_evaluate)
+    monkeypatch.setattr(Evaluator, "__call__", better_at_guessing)
     config = changed(run[0], eval_every=1e-4, checkpoint__every=STEPS, checkpoint__keep=1)
     train.train(config, tmp_path)
     assert checkpoints.steps(tmp_path) == [2, 4]
@@ -217,14 +216,12 @@ def test_bytes_and_tokens_are_counted_per_worker_and_over_all_workers(run):
 
 def test_the_table_of_a_run_on_text_has_its_bits_bytes_and_speed(run):
     config, _, _, rows = run
-    log = report.Log(None, title="", num_steps=STEPS, batch_size=BATCH, steps_per_epoch=1, wire_bytes_per_step=0)
-    log.rows = rows
-    table, last = train.results(config, log, 1.0), rows[-1]
+    table, last = train.results(config, rows[-1], {}), rows[-1]
     assert table["bits per byte, averaged model"] == f"{last['bits_per_byte']:.4f}"
     assert table["sent per worker and token"] == f"{last['wire_bytes_per_token']:.1f} bytes"
     assert table["tokens per second"] == f"{last['tokens_per_second']:.0f}"
-    log.rows = [{name: value for name, value in last.items() if "byte" not in name} | {"wire_bytes_per_step": 0}]
-    assert not any("byte" in name or "token" in name for name in train.results(config, log, 1.0))
+    of_images = {name: value for name, value in last.items() if "byte" not in name} | {"wire_bytes_per_step": 0}
+    assert not any("byte" in name or "token" in name for name in train.results(config, of_images, {}))
 
 
 @pytest.mark.parametrize("sends", [True, False])
@@ -232,7 +229,7 @@ def test_the_curves_of_text_are_bits_and_distances_and_their_title_names_the_byt
     *_, rows = run
     if not sends:
         rows = [row | {"wire_bytes_per_step": 0.0, "wire_bytes_per_token": 0.0} for row in rows]
-    figure = report.text_curves(rows, "a run")
+    figure = curves.text_curves(rows, "a run")
     bits, distance = figure.axes
     training, held_out = bits.lines
     np.testing.assert_allclose(training.get_ydata(), [row["train/loss"] / math.log(2) for row in rows])

@@ -10,26 +10,8 @@ from tensorboardX.proto.event_pb2 import Event, SessionLog
 from crossover_jax.trainer import train
 from crossover_jax.trainer.data.convert import read_tfrecord
 from crossover_jax.trainer.reporting.report import TAGS, Events
-from tests.trainer.helpers import STEPS, arguments, read_rows, small_config
-
-
-class Service:
-    """A stand-in for `wandb`: a module with `init`, and a run with `log` and `finish`."""
-
-    def __init__(self, error=None):
-        self.error, self.rows, self.names, self.is_finished = error, [], [], False
-
-    def init(self, **names):
-        self.names.append(names)
-        return self
-
-    def log(self, row, step):
-        if self.error is not None:
-            raise self.error
-        self.rows.append({"step": step} | row)
-
-    def finish(self):
-        self.is_finished = True
+from crossover_jax.trainer.reporting.tracking import Wandb
+from tests.trainer.helpers import STEPS, Service, arguments, read_rows, small_config
 
 
 def run(data_dir, workdir, service, monkeypatch, **changes):
@@ -58,6 +40,18 @@ def test_the_service_has_the_rows_of_the_file_and_one_run_for_a_workdir(data_dir
     one, again = service.names
     assert (one["project"], one["name"], one["id"]) == ("gossip", "a", again["id"])
     assert one["config"]["num_workers"] == 8
+
+
+def test_rows_of_steps_that_come_again_reach_the_service(tmp_path, monkeypatch):
+    service = Service()
+    monkeypatch.setitem(sys.modules, "wandb", service)
+    for rows in ([(1, 2.0), (2, 9.0), (3, 99.0)], [(2, 1.5), (3, 1.0)]):  # before and after a rollback
+        tracker = Wandb(tmp_path, {}, project="gossip", name="a", notes="")
+        for step, loss in rows:
+            tracker.add({"step": step, "train/loss": loss})
+        tracker.close()
+    assert {row["step"]: row["train/loss"] for row in service.rows} == {1: 2.0, 2: 1.5, 3: 1.0}
+    assert service.axes == {"*": "step"}
 
 
 def test_a_service_that_is_away_is_said_once_and_the_run_goes_on(data_dir, tmp_path, monkeypatch, caplog):

@@ -1,5 +1,6 @@
 """`train` end to end, on made-up images."""
 
+import errno
 import json
 import math
 import pathlib
@@ -22,13 +23,14 @@ from crossover_jax.trainer.core.evaluate import make_evaluate
 from crossover_jax.trainer.core.optimizers import make_optimizer, make_schedule
 from crossover_jax.trainer.core.settings import check_settings
 from crossover_jax.trainer.core.step import Diverged, TrainState
-from crossover_jax.trainer.reporting import report
+from crossover_jax.trainer.reporting import curves, window
 from tests.trainer.helpers import BATCH, STEPS, arguments, changed, read_rows, scalars, small_config
 from tests.trainer.made_up import NUM_TEST, NUM_TRAIN
 
 ROOT = pathlib.Path(__file__).parents[2]
 N = 8
 TRAIN_KEYS = {"step", "epoch", "train/loss", "train/accuracy", "examples_per_second", "wire_bytes_per_step"}
+TRAIN_KEYS |= {"learning_rate"}
 EVAL_KEYS = {
     "eval/mean/accuracy",
     "eval/mean/loss",
@@ -177,6 +179,8 @@ def test_an_algorithm_trains_and_reports_what_numpy_finds(name, config, tmp_path
 
     assert [row["wire_bytes_per_step"] for row in rows] == pytest.approx([WIRE_BYTES[name]()] * STEPS)
     assert [row["epoch"] for row in rows] == pytest.approx([step * BATCH / NUM_TRAIN for step in (1, 2, 3)])
+    cosine = [0.02 * (1 + math.cos(math.pi * t / STEPS)) / 2 for t in range(STEPS)]  # three steps have no warm-up
+    assert [row["learning_rate"] for row in rows] == pytest.approx(cosine)
     assert all(row["examples_per_second"] > 0 for row in rows)
 
     values = {(tag, row["step"]): value for row in rows for tag, value in row.items() if tag != "step"}
@@ -219,14 +223,16 @@ def test_a_step_is_waited_for_while_the_next_runs_and_metrics_are_read_for_rows_
 
             return run
 
-    make_train_step, fetch, wait = program.make_train_step, train.fetch, jax.block_until_ready
+    make_train_step, fetch, wait = program.make_train_step, window.fetch, jax.block_until_ready
 
     def waited(x):
-        events.extend(("wait", i) for i, metrics in enumerate(made, 1) if any(metrics is y for y in x))
+        events.extend(
+            ("wait", i) for i, metrics in enumerate(made, 1) if isinstance(x, list) and any(metrics is y for y in x)
+        )
         return wait(x)
 
     monkeypatch.setattr(program, "make_train_step", lambda *a, **k: Recorded(make_train_step(*a, **k)))
-    monkeypatch.setattr(train, "fetch", lambda first, m, *a: events.append(("read", first, len(m))) or fetch(first, m))
+    monkeypatch.setattr(window, "fetch", lambda first, m, *a: events.append(("read", first, len(m))) or fetch(first, m))
     monkeypatch.setattr(jax, "block_until_ready", waited)
     train.train(changed(config, log_every=2), tmp_path)
     assert events == [("run", 1), ("run", 2), ("wait", 1), ("read", 1, 2), ("run", 3), ("read", 3, 1)]
@@ -286,8 +292,8 @@ def spoil(monkeypatch, at_step, spoiled):
     train_batches = data.train_batches
 
     def batches(*args, **kwargs):
-        for step, batch in enumerate(train_batches(*args, **kwargs), start=1):
-            yield spoiled(batch) if step == at_step else batch
+        numbered = enumerate(train_batches(*args, **kwargs), start=1)
+        return (spoiled(batch) if step == at_step else batch for step, batch in numbered)
 
     monkeypatch.setattr(train.data, "train_batches", batches)
 
@@ -466,6 +472,17 @@ def test_data_that_is_missing_or_corrupt_is_named(config, tmp_path, data_dir):
     assert len(whole) == NUM_TEST
 
 
+def test_a_mount_that_cannot_rename_folders_is_named_before_anything_is_read(config, tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EMFILE, "Too many open files")  # what gcsfuse says on a flat bucket
+
+    monkeypatch.setattr(pathlib.Path, "rename", refuse)
+    monkeypatch.setattr(train, "load_data", lambda config: pytest.fail("read"))
+    with pytest.raises(ValueError, match=r"^`workdir` must be on a file system that can rename folders, .* gs://"):
+        train.train(changed(config, checkpoint__every=2), tmp_path)
+    assert not [path for path in tmp_path.iterdir() if path.name.startswith(".")]
+
+
 def test_a_workdir_that_cannot_be_written_is_named(config, tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(ValueError, match=r"`workdir` must be a folder that can be written, got .*/file/run: Not a dir"):
@@ -478,7 +495,7 @@ LOAD_MODULE = pytest.mark.filterwarnings("ignore:the load_module")  # ml_collect
 
 
 def command(*arguments):
-    script = pathlib.Path(train.__file__)
+    script = ROOT / "experiments" / "train.py"
     return subprocess.run([sys.executable, script, *arguments], capture_output=True, text=True)
 
 
@@ -524,6 +541,7 @@ def test_a_config_that_cannot_be_loaded_is_one_line(source, message, tmp_path, m
         (ValueError("`x` must be y, got z."), "error: `x` must be y, got z."),
         (Diverged("loss of worker 1"), "error: loss of worker 1"),
         (data.DataMissing("not here"), "error: not here"),
+        (PermissionError(13, "Permission denied", "run/logs"), "error: run/logs cannot be used: Permission denied."),
         (KeyboardInterrupt(), 130),
         (TypeError("a bug"), None),
         (jax.errors.JaxRuntimeError("a bug"), None),
@@ -540,6 +558,20 @@ def test_a_mistake_is_a_sentence_and_a_bug_a_traceback(raised, expected, tmp_pat
     with pytest.raises(type(raised) if expected is None else SystemExit) as error:
         train.main([])
     assert expected is None or error.value.code == expected
+
+
+@LOAD_MODULE
+def test_without_a_workdir_each_start_gets_a_new_folder_and_says_which(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    flags.flags.FLAGS["workdir"].unparse()
+    flags.parse_flags(["train.py", "--config=lm"])
+    used = []
+    monkeypatch.setattr(train, "train", lambda config, workdir, **_: used.append(workdir))
+    monkeypatch.setattr(train.time, "strftime", lambda form: {"%Y%m%d": "20270102", "%H%M%S": "030405"}[form])
+    train.main([])
+    train.main([])
+    assert list(map(str, used)) == ["runs/lm-20270102-030405", "runs/lm-20270102-030405-2"]
+    assert f"--workdir={used[0]} resumes it" in capsys.readouterr().out
 
 
 # ---- parts ----
@@ -621,5 +653,5 @@ def test_smoothing_shares_a_label_evenly_by_the_other_classes():
 
 def test_curves_are_drawn_of_rows_without_evaluation(tmp_path):
     rows = [{"step": 1, "epoch": 0.1, "train/loss": 2.0}]
-    report.draw_curves(rows, tmp_path / "curves.png", "a run that was stopped early")
+    curves.draw_curves(rows, tmp_path / "curves.png", "a run that was stopped early")
     check_picture(tmp_path / "curves.png")

@@ -21,15 +21,13 @@ def config(data_dir):
     return small_config(data_dir)
 
 
-URLS = ["gs://bucket/run", "s3://bucket/run", "hdfs://host:9000/run", "file:///tmp/run"]
+URLS = ["s3://bucket/run", "hdfs://host:9000/run", "file:///tmp/run"]
 
 
-@pytest.mark.parametrize("url", [*URLS, pathlib.PurePath("gs://bucket/run"), epath.Path("gs://bucket/run")], ids=str)
-def test_a_workdir_that_is_a_url_is_refused_at_once(url, config, tmp_path, monkeypatch):
+@pytest.mark.parametrize("url", [*URLS, pathlib.PurePath("s3://bucket/run"), epath.Path("s3://bucket/run")], ids=str)
+def test_a_workdir_that_orbax_cannot_write_is_refused_at_once(url, config, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(
-        ValueError, match=r"^`workdir` must be a path of this machine, got \w+:/.*: .* mount the bucket"
-    ):
+    with pytest.raises(ValueError, match=r"^`workdir` must be a path of this machine or begin with gs://, got \w+:/"):
         train.train(config, url)
     assert not list(tmp_path.iterdir())
 
@@ -61,17 +59,13 @@ def test_data_are_not_prepared_in_a_bucket(tmp_path, monkeypatch):
 
 
 KILLED = """
-import os, signal, sys
-from experiments import data, train
-sys.argv[0] = "train.py"
-batches = data.train_batches
-def until_the_fourth(*args, **kwargs):
-    for step, batch in enumerate(batches(*args, **kwargs), start=1):
-        if step == 4:
-            os.kill(os.getpid(), signal.SIGKILL)
-        yield batch
-data.train_batches = until_the_fourth
-train.app.run(train.main, flags_parser=train.flags.parse_flags)
+import functools, os, signal
+from absl import app
+from crossover_jax.trainer import flags, train
+def kill_in_the_fourth(step):
+    if step.number == 4:
+        os.kill(os.getpid(), signal.SIGKILL)
+app.run(functools.partial(train.main, on_step=kill_in_the_fourth), flags_parser=flags.parse_flags)
 """
 
 

@@ -3,8 +3,8 @@
     workdir/checkpoints/<step>/state    every worker's parameters, model state and optimizer, by orbax
     workdir/checkpoints/<step>/record   JSON: step, examples, config, versions, log, and the checksums of every leaf
 
-A folder gets its final name only when it is complete, so an interrupted save leaves no checkpoint. Reads are checked
-too: a checkpoint is restored only if every leaf of every worker has the checksum that it had on the devices.
+An interrupted save leaves no checkpoint (`folders.py`). Reads are checked too: a checkpoint is restored only if every
+leaf of every worker has the checksum that it had on the devices.
 """
 
 # ruff: noqa: F401  # imported for callers
@@ -19,4 +19,4 @@ from crossover_jax.trainer.checkpoints.reading import (
     spread,
     verify,
 )
-from crossover_jax.trainer.checkpoints.saving import SMALL, Checkpoints, NotSaved
+from crossover_jax.trainer.checkpoints.saving import SMALL, Best, Checkpoints, NotSaved

@@ -1,27 +1,89 @@
-"""The folders of a run's checkpoints: which are there, and moving them out of the way."""
+"""The folders of a run's checkpoints: which are whole, and how they are deleted or moved out of the way.
 
+On a disk, a folder gets the number of its step as its name when it is complete. A bucket cannot rename folders: there
+it has that name from the start, and is complete when it holds the file `COMMITTED`, which orbax writes last.
+"""
+
+import contextlib
+import itertools
+import os
 import pathlib
+import re
+import shutil
 from collections.abc import Sequence
 
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.files import buckets
+from crossover_jax.trainer.files.paths import RunPath, is_bucket
 
 FOLDER = "checkpoints"
 DAMAGED = "damaged"
+COMMITTED = "commit_success.txt"
+UNFINISHED = re.compile(r"[0-9]+\.(orbax-checkpoint-tmp.*|deleted)")  # on a disk
 
 
-def steps(workdir: pathlib.Path) -> list[int]:
-    """The steps that have a checkpoint, damaged or not. Unfinished checkpoints have other names and are not listed."""
-    folder = workdir / FOLDER
-    return sorted(int(path.name) for path in folder.iterdir() if path.name.isdigit()) if folder.is_dir() else []
+def steps(workdir: RunPath) -> list[int]:
+    """The steps that have a checkpoint, damaged or not. Unfinished checkpoints are not listed."""
+    return sorted(int(path.name) for path in _children(workdir) if path.name.isdigit() and _is_finished(path))
 
 
-def set_aside(workdir: pathlib.Path, damaged: Sequence[int]) -> None:
+def delete(workdir: RunPath, step: int) -> None:
+    """Delete a checkpoint, so that it is whole or unlisted at any moment. Of a link, only the link is deleted."""
+    path = workdir / FOLDER / str(step)
+    if is_bucket(path):
+        with contextlib.suppress(FileNotFoundError):  # a request that was repeated
+            buckets.patiently(path, (path / COMMITTED).unlink)
+        _remove(path)
+    elif os.path.islink(path):
+        path.unlink()
+    else:
+        _remove(path.rename(path.with_name(f"{step}.deleted")))
+
+
+def delete_unfinished(workdir: RunPath) -> None:
+    """Delete what an interrupted save or deletion has left. Only the holder of the lock may: no save is under way."""
+    for path in _children(workdir):
+        if UNFINISHED.fullmatch(path.name) or (path.name.isdigit() and not _is_finished(path)):
+            _remove(path)
+
+
+def set_aside(workdir: RunPath, damaged: Sequence[int]) -> None:
     """Move damaged checkpoints aside so that new ones can take their names. All processes must call this."""
-    for step in damaged if processes.is_first() else ():
-        for i in range(1000):
-            target = workdir / DAMAGED / (f"{step}.{i}" if i else str(step))
-            if not target.exists():
-                target.parent.mkdir(exist_ok=True)
-                (workdir / FOLDER / str(step)).rename(target)
-                break
-    processes.failures(None)  # wait until process 0 is done
+    if processes.is_first():
+        for step in damaged:
+            _set_aside(workdir, step)
+    processes.barrier()
+
+
+def _set_aside(workdir: RunPath, step: int) -> None:
+    source = workdir / FOLDER / str(step)
+    names = itertools.chain([str(step)], (f"{step}.{i}" for i in itertools.count(1)))
+    target = next(path for name in names if not (path := workdir / DAMAGED / name).exists())
+    if is_bucket(workdir):
+        buckets.copy_folder(source, target)
+        delete(workdir, step)
+    else:
+        target.parent.mkdir(exist_ok=True)
+        source.rename(target)
+
+
+def _children(workdir: RunPath) -> list[RunPath]:
+    folder = workdir / FOLDER
+    if is_bucket(folder):
+        return buckets.children(folder)
+    if not folder.is_dir():
+        return []
+    return list(folder.iterdir())
+
+
+def _is_finished(path: RunPath) -> bool:
+    if not is_bucket(path):
+        return True
+    return any(child.name == COMMITTED for child in buckets.children(path))
+
+
+def _remove(path: RunPath) -> None:
+    if is_bucket(path):
+        buckets.delete_folder(path)
+    else:
+        shutil.rmtree(pathlib.Path(path))

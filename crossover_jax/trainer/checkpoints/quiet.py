@@ -14,7 +14,7 @@ def quieten() -> None:
     """For one failed read or write, orbax and its threads print ten pages; `NotSaved` and `Damaged` summarise them."""
     absl.logging.get_absl_handler().addFilter(lambda record: f"{os.sep}orbax{os.sep}" not in record.pathname)
     for name in ("asyncio", "concurrent.futures"):
-        logging.getLogger(name).setLevel(logging.CRITICAL)
+        logging.getLogger(name).addFilter(_is_not_about_orbax)  # an island's network logs there too
     warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
     before = sys.unraisablehook
 
@@ -25,3 +25,8 @@ def quieten() -> None:
             before(unraisable)
 
     sys.unraisablehook = hook
+
+
+def _is_not_about_orbax(record: logging.LogRecord) -> bool:
+    text = logging.Formatter().format(record)
+    return not any(sign in text for sign in (f"{os.sep}orbax{os.sep}", "tensorstore", "Event loop is closed"))

@@ -1,7 +1,7 @@
 """Reads checkpoints, and checks them against the checksums that they were saved with."""
 
 import json
-import pathlib
+import os
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -20,6 +20,7 @@ from crossover_jax.trainer.checkpoints.checksums import inspect
 from crossover_jax.trainer.checkpoints.folders import FOLDER, steps
 from crossover_jax.trainer.checkpoints.quiet import quieten
 from crossover_jax.trainer.core.settings import completed
+from crossover_jax.trainer.files.paths import RunPath, is_bucket
 from crossover_jax.trainer.files.workdir import read_rows
 
 PyTree = Any
@@ -32,7 +33,7 @@ class Damaged(Exception):
 
 
 def newest_whole(
-    workdir: pathlib.Path, attempt: Callable[[int], T], tell: Callable[[int, Damaged], None] = lambda *_: None
+    workdir: RunPath, attempt: Callable[[int], T], tell: Callable[[int, Damaged], None] = lambda *_: None
 ) -> tuple[T | None, list[int]]:
     """Try the steps, newest first, until `attempt` does not raise `Damaged`. Returns its result and the damaged steps.
 
@@ -48,7 +49,7 @@ def newest_whole(
     return None, damaged
 
 
-def read_record(workdir: pathlib.Path, step: int) -> dict[str, Any]:
+def read_record(workdir: RunPath, step: int) -> dict[str, Any]:
     """The record that was saved with the state, in today's keys also if its format is an earlier one.
 
     Raises `Damaged`, and `ValueError` for a format of a later version.
@@ -71,7 +72,7 @@ def read_record(workdir: pathlib.Path, step: int) -> dict[str, Any]:
     return record
 
 
-def restore(workdir: pathlib.Path, record: dict[str, Any], like: PyTree) -> PyTree:
+def restore(workdir: RunPath, record: dict[str, Any], like: PyTree) -> PyTree:
     """The state that belongs to `record`, each array placed as its ShapeDtypeStruct in `like` says.
 
     Does not wait for other processes. Raises `Damaged`, naming a leaf and worker that differ from what was saved, and
@@ -87,7 +88,7 @@ def restore(workdir: pathlib.Path, record: dict[str, Any], like: PyTree) -> PyTr
         return jax.tree.map(_placed, state, like)
 
 
-def _read_state(workdir: pathlib.Path, record: dict[str, Any], like: PyTree) -> PyTree:
+def _read_state(workdir: RunPath, record: dict[str, Any], like: PyTree) -> PyTree:
     names, leaves, _ = flatten(like)
     wanted = {name: [list(leaf.shape), str(leaf.dtype)] for name, leaf in zip(names, leaves, strict=True)}
     saved = {name: leaf["array"] for name, leaf in record["leaves"].items()}
@@ -103,7 +104,7 @@ def _read_state(workdir: pathlib.Path, record: dict[str, Any], like: PyTree) -> 
     handler = ocp.PyTreeCheckpointHandler()
     try:
         with jax.transfer_guard("allow"):
-            return handler.restore(epath.Path(path.absolute()), args=args)
+            return handler.restore(epath.Path(path if is_bucket(path) else os.path.abspath(path)), args=args)
     except Exception as error:  # from tensorstore, orbax or the file system: whatever the cause, it cannot be read
         lines = str(error).splitlines() or [""]
         raise Damaged(
@@ -160,7 +161,7 @@ def _placed(leaf: jax.Array | np.ndarray, like: jax.ShapeDtypeStruct) -> jax.Arr
     return jax.make_array_from_callback(leaf.shape, like.sharding, lambda index: leaf[index])
 
 
-def _rows(workdir: pathlib.Path, last_step: int) -> list[dict[str, Any]]:
+def _rows(workdir: RunPath, last_step: int) -> list[dict[str, Any]]:
     try:
         return read_rows(workdir, last_step)
     except FileNotFoundError:  # a checkpoint may be copied without its run

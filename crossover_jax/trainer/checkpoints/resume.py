@@ -1,20 +1,23 @@
 """Where a run starts: at its first step, or after its newest undamaged checkpoint, on the same or other workers."""
 
-import pathlib
+import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 import jax
 import ml_collections
+import numpy as np
 from jax.sharding import Mesh
 
 import crossover_jax as cj
+from crossover_jax.deprecated.config_keys import todays_keys
 from crossover_jax.trainer import checkpoints, processes
-from crossover_jax.trainer.checkpoints import Damaged
+from crossover_jax.trainer.checkpoints import Best, Damaged
 from crossover_jax.trainer.core.program import Program
 from crossover_jax.trainer.core.settings import as_json, completed
 from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.trainer.files.paths import RunPath, is_bucket
 
 MATRICES = {"overlap": cj.overlap_matrix, "average": cj.average_matrix}
 # No effect on results.
@@ -33,17 +36,19 @@ SAME = Resume()
 
 
 class Start(NamedTuple):
-    """A state and its position in the run. `best` is the step and the score of the best averaged model so far."""
+    """A state and its position in the run."""
 
     state: TrainState
     step: int = 0
     rollbacks: int = 0
-    best: tuple[int, float] | None = None
-    log: dict[str, Any] | None = None  # `report.Log.state`
+    best: Best | None = None
+    window: dict[str, Any] | None = None  # the metrics since the last row
+    is_evaluation_due: bool = False  # that of `step`, which SIGTERM cut short
+    clock: dict[str, float] | None = None  # of an island that has a checkpoint
 
 
 def first_or_restored(
-    workdir: pathlib.Path,
+    workdir: RunPath,
     config: ml_collections.ConfigDict,
     program: Program,
     workers: Mesh | int,
@@ -58,6 +63,8 @@ def first_or_restored(
     now = as_json(config) | {"data": provenance["data"]}
 
     def like(record: dict[str, Any]) -> TrainState:
+        if "clock" in record:
+            raise ValueError(f"`workdir` must hold a run of `train`, got {workdir}, an island's: name another one.")
         check_config(record["config"], now, resume)
         return _like(record["num_workers"], config.num_workers, program, workers)
 
@@ -72,36 +79,102 @@ def first_or_restored(
         cj.check_copies(state)
         return Start(state)
     record, state = found
-    num_workers = record["num_workers"]
     if damaged:
         checkpoints.set_aside(workdir, damaged)
         processes.say(f"going back to step {record['step']}; the damaged are in {workdir / checkpoints.DAMAGED}")
-    if num_workers == config.num_workers:
+    if record["num_workers"] == config.num_workers:
         _warn_of_differences(provenance, record["provenance"])
-    else:
-        assert resume.matrix is not None  # otherwise `check_config` has raised
-        processes.say(f"resuming {num_workers} workers on {config.num_workers}: {resume.matrix}")
-        resize = partial(cj.resize, matrix=MATRICES[resume.matrix](num_workers, config.num_workers))
+    if (matrix := _handover(record, config, resume)) is not None:
         target = cj.abstract_copies(program.shapes, workers, specs=program.specs)
-        state = jax.jit(resize, out_shardings=jax.tree.map(lambda x: x.sharding, target))(state)
-    is_comparable = record["config"]["data"].endswith(provenance["data"].rpartition(", ")[2])  # the same evaluation set
-    best = tuple(record["best"]) if record["best"] and is_comparable else None
-    return Start(state, record["step"], record["rollbacks"], best, record["log"])
+        shardings = jax.tree.map(lambda x: x.sharding, target)
+        state = jax.jit(partial(cj.resize, matrix=matrix), out_shardings=shardings)(state)
+    return Start(
+        state,
+        step=record["step"],
+        rollbacks=record["rollbacks"],
+        best=_best(record, provenance["data"]),
+        window=record["log"],
+        is_evaluation_due=record.get("evaluation_due", False),
+    )
+
+
+def island_start(workdir: RunPath, described: dict[str, Any], first: TrainState, resume: Resume) -> Start:
+    """An island's newest undamaged checkpoint, or the state `first`. Sets damaged ones aside: a peer may have a state.
+
+    `described` is what the island records as its config. All its processes must call this. Raises `ValueError` if the
+    checkpoint was made with another config.
+    """
+    now = described["given"] | {"data": described["data"]}
+
+    def like(record: dict[str, Any]) -> TrainState:
+        if "clock" not in record:
+            raise ValueError(f"`workdir` must be an island's, got {workdir} with a run of `train`: name another one.")
+        check_config(record["config"]["given"] | {"data": record["config"]["data"]}, now, resume, resizes=False)
+        return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), first)
+
+    found, damaged = read_newest(workdir, like)
+    checkpoints.set_aside(workdir, damaged)
+    if found is None:
+        return Start(first)
+    record, state = found
+    is_evaluation_due = record.get("evaluation_due", False)
+    return Start(
+        state,
+        step=record["step"] + 1,  # the state that a peer gives instead has no checkpoint of its own yet
+        best=_best(record, described["data"]),
+        window=record["log"] if is_evaluation_due else None,
+        is_evaluation_due=is_evaluation_due,
+        clock=record["clock"],
+    )
+
+
+def _handover(record: dict[str, Any], config: ml_collections.ConfigDict, resume: Resume) -> np.ndarray | None:
+    """The matrix by which this run's workers take over from the checkpoint's; None if each keeps its own state."""
+    old = record["num_workers"]
+    new = config.num_workers
+    # Averaged gradients never bring workers together, so they must begin equal, as in a new run. Every other algorithm
+    # exchanges parameters or nothing.
+    if config.algorithm == "allreduce" and record["config"]["algorithm"] != "allreduce":
+        processes.say(
+            f"allreduce needs equal workers, which {record['config']['algorithm']} does not leave: all {new} begin "
+            "from the mean of the checkpoint's."
+        )
+        return cj.average_matrix(old, new)
+    if old == new:
+        return None
+    assert resume.matrix is not None  # otherwise `check_config` has raised
+    processes.say(f"resuming {old} workers on {new}: {resume.matrix}")
+    return MATRICES[resume.matrix](old, new)
+
+
+def _best(record: dict[str, Any], digests: str) -> Best | None:
+    """The best checkpoint so far, unless it was evaluated on other data."""
+    of_evaluation = digests.rpartition(", ")[2]
+    if record["best"] is None or not record["config"]["data"].endswith(of_evaluation):
+        return None
+    return Best(*record["best"])
 
 
 def read_newest(
-    workdir: pathlib.Path, like: Callable[[dict[str, Any]], TrainState]
+    workdir: RunPath, like: Callable[[dict[str, Any]], TrainState]
 ) -> tuple[tuple[dict[str, Any], TrainState] | None, list[int]]:
     """What `read` finds in the newest whole checkpoint, None if there is none, and the damaged steps."""
+
+    def attempt(step: int) -> tuple[dict[str, Any], TrainState]:
+        if is_bucket(workdir):  # an outage looks like damage; a listing waits until it is over
+            with contextlib.suppress(Damaged):
+                return read(workdir, step, like)
+            checkpoints.steps(workdir)
+        return read(workdir, step, like)
 
     def tell(step: int, error: Damaged) -> None:
         processes.say(f"WARNING: the checkpoint of step {step} is damaged: {error}")
 
-    return checkpoints.newest_whole(workdir, lambda step: read(workdir, step, like), tell)
+    return checkpoints.newest_whole(workdir, attempt, tell)
 
 
 def read(
-    workdir: pathlib.Path, step: int, like: Callable[[dict[str, Any]], TrainState]
+    workdir: RunPath, step: int, like: Callable[[dict[str, Any]], TrainState]
 ) -> tuple[dict[str, Any], TrainState]:
     """The record and the state of one checkpoint; `like` gives the placement of the state for a record.
 
@@ -129,8 +202,8 @@ def _warn_of_differences(provenance: dict[str, Any], recorded: dict[str, Any]) -
             processes.say(f"WARNING: {name} is {value}, the checkpoint was made with {was}: not the same bits")
 
 
-def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume) -> None:
-    """Raise `ValueError` with the keys that differ but must not.
+def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, resizes: bool = True) -> None:
+    """Raise `ValueError` with the keys that differ but must not. A run that `resizes` holds the state of all workers.
 
     >>> check_config({"seed": 0, "on_nan": "stop"}, {"seed": 1, "on_nan": "rollback"}, Resume(allow=["seed"]))
     >>> check_config({"seed": 0}, {"seed": 1}, Resume())
@@ -143,18 +216,26 @@ def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume) -> No
         raise ValueError(
             f"`config.batch_size` must stay {was['batch_size']} in this workdir, got {now['batch_size']}: name another."
         )
-    allowed = {*resume.allow} - {"num_workers"} | {*(OF_WORKERS if resume.matrix else ())}  # resizing needs a matrix
-    if wrong := [key for key in changed if key not in allowed]:
-        found = "; ".join(f"{key} is {was.get(key)}, not {now.get(key)}" for key in wrong)
-        flags = []
-        if "num_workers" in wrong:
-            flags.append("--resume_workers=overlap")
-        if keys := [key for key in wrong if not (flags and key in OF_WORKERS)]:
-            flags.append(f"--allow_config_change={','.join(keys)}")
-        raise ValueError(
-            f"`workdir` must hold a run of this config, but in its checkpoint {found}: name another one, or pass "
-            f"{' and '.join(flags)}."
-        )
+    allowed = set(todays_keys(resume.allow))
+    if resizes:
+        allowed.discard("num_workers")  # that needs a matrix
+        if resume.matrix is not None:
+            allowed.update(OF_WORKERS)
+    wrong = [key for key in changed if key not in allowed]
+    if not wrong:
+        return
+    flags = []
+    named = wrong
+    if resizes and "num_workers" in wrong:
+        flags.append("--resume_workers=overlap")
+        named = [key for key in wrong if key not in OF_WORKERS]
+    if named:
+        flags.append(f"--allow_config_change={','.join(named)}")
+    found = "; ".join(f"{key} is {was.get(key)}, not {now.get(key)}" for key in wrong)
+    raise ValueError(
+        f"`workdir` must hold a run of this config, but in its checkpoint {found}: name another one, or pass "
+        f"{' and '.join(flags)}."
+    )
 
 
 def _like(old: int, new: int, program: Program, workers: Mesh | int) -> TrainState:

@@ -1,11 +1,10 @@
 """Saves checkpoints in the background, and deletes those that are not needed any more."""
 
-import contextlib
-import functools
+import itertools
+import json
+import os
 import pathlib
-import shutil
 import time
-from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, NamedTuple
 
@@ -16,104 +15,111 @@ import orbax.checkpoint as ocp
 
 from crossover_jax.leaves import flatten
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.checkpoints import folders
 from crossover_jax.trainer.checkpoints.checksums import inspect
-from crossover_jax.trainer.checkpoints.folders import FOLDER, steps
 from crossover_jax.trainer.checkpoints.quiet import quieten
-from crossover_jax.trainer.checkpoints.reading import FORMAT, record_digest
+from crossover_jax.trainer.checkpoints.reading import FORMAT, read_record, record_digest
 from crossover_jax.trainer.core.step import Diverged
+from crossover_jax.trainer.files import buckets
+from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.files.workdir import rewrite
 
 PyTree = Any
 SMALL = 2**22  # bytes of a leaf, over all workers
+_saves = itertools.count()  # of this process: orbax names the barriers of a save by its step, which may come again
 
 
 class NotSaved(Exception):
     """No checkpoint can be saved, so a run that continued would leave nothing."""
 
 
-class _LastAndBest(NamedTuple):
-    """Which checkpoints orbax keeps: the last `keep`, and the one with the best averaged model."""
+class Best(NamedTuple):
+    """The checkpoint whose model has the highest score."""
 
-    keep: int
-    best: list[int]
-
-    def should_preserve(self, checkpoints: Sequence[Any], *, context: Any) -> list[bool]:
-        del context
-        last = len(checkpoints) - self.keep
-        return [i >= last or checkpoint.step in self.best for i, checkpoint in enumerate(checkpoints)]
+    step: int
+    score: float
 
 
-class _Manager(ocp.CheckpointManager):
-    def __init__(self, *args, **kwargs):
-        super().__init__(*args, **kwargs)
-        # A failed save may still write about itself while the next one is under way, and would make that one fail too.
-        # Nothing of ours reads what it writes.
-        store = self._non_blocking_metadata_store
-        store.wait_until_finished = functools.partial(_ignore_errors, store.wait_until_finished)
+class _Save(NamedTuple):
+    """A save that is under way."""
 
-    def reached_preemption(self, step: int) -> bool:
-        """Orbax would name the step to JAX, whose numbers are those of `processes.Preemption`."""
-        del step
-        return False
-
-
-def _ignore_errors(wait: Callable[[], None]) -> None:
-    while True:  # each call raises one error
-        with contextlib.suppress(Exception):
-            return wait()
+    step: int
+    best: Best | None  # once it has succeeded
+    done: Future
 
 
 class Checkpoints:
     """Saves in the background; all processes call every method. Keeps the last `keep` checkpoints and the best one."""
 
-    def __init__(self, workdir: pathlib.Path, keep: int, best: int | None = None):
+    def __init__(self, workdir: RunPath, keep: int, best: Best | None = None):
         quieten()
-        self._folder, self._best = workdir / FOLDER, [] if best is None else [best]
-        self.last = max(steps(workdir), default=None)  # the last one known to be complete
-        self._saving: tuple[int, bool] | None = None  # step, and whether it is the best
-        self._begun: Future = Future()
-        self._thread = ThreadPoolExecutor(1)  # for all calls of orbax, which raises an error once in each thread
-        self._whole = True
-        options = ocp.CheckpointManagerOptions(
-            preservation_policy=_LastAndBest(keep, self._best),
-            cleanup_tmp_directories=True,
-            lightweight_initialize=True,  # a damaged old checkpoint must not end the run
-        )
-        try:
-            self._folder.mkdir(parents=True, exist_ok=True)  # orbax would do it in a thread, and print pages of errors
-            if jax.process_count() > 1:
-                _require_shared(workdir)
-        except OSError as error:
-            raise NotSaved(f"{self._folder} must be a folder that can be written: {error.strerror}.") from None
-        with jax.transfer_guard("allow"):  # processes wait for each other by fetching an array
-            self._manager = _Manager(self._folder.absolute(), options=options)
+        self._workdir = workdir
+        self._keep = keep
+        self._saving: _Save | None = None
+        self._has_succeeded = True  # the last save
+        self._undeletable: set[int] = set()
+        self.best = best  # of the checkpoints that are known to be complete
+        self.last = max(folders.steps(workdir), default=None)  # likewise
+        if not is_bucket(workdir):
+            _make_shared_folder(pathlib.Path(workdir))
+        if processes.is_first():
+            self._delete_unfinished()
+        self._thread = ThreadPoolExecutor(1)
 
-    def save(self, step: int, state: PyTree, record: dict[str, Any], *, is_best: bool = False) -> None:
+    def is_best(self, score: float) -> bool:
+        """Whether a model with this score would be the best. One that could not be saved does not count."""
+        self.wait()
+        return self.best is None or score > self.best.score
+
+    def save(self, step: int, state: PyTree, record: dict[str, Any], *, score: float | None = None) -> None:
         """Begin to save the state after `step`. Waits for the previous save, and returns once the state is copied.
 
-        If a save fails, the run logs it and continues. If there is no other checkpoint, this call, the next one or
-        `wait` raises `NotSaved`. A state that is not finite is not saved; the same calls then raise `Diverged`.
+        `score` is that of the model, if it was evaluated. If a save fails, the run logs it and continues. If there is
+        no other checkpoint, this call, the next one or `wait` raises `NotSaved`. A state that is not finite is not
+        saved; the same calls then raise `Diverged`.
         """
-        self._wait()
-
-        def begin(state: PyTree, inspected: tuple[jax.Array, ...]) -> None:
-            with jax.transfer_guard("allow"):  # the copy to the host is intended
-                whole = {**record, "format": FORMAT, "step": step, **_described_leaves(step, state, inspected)}
-                whole["digest"] = record_digest(whole)
-                item = ocp.args.Composite(state=ocp.args.PyTreeSave(_gathered(state)), record=ocp.args.JsonSave(whole))
-                self._manager.save(step, args=item, force=True)
-
-        self._saving, inspected = (step, is_best), inspect(state)
+        self.wait()
+        best = self._best_with(step, score)
+        record = {**record, "best": best, "format": FORMAT, "step": step}
+        inspected = inspect(state)
         # The loop donates the state to the next step. It continues at once if the writer has a copy on the devices,
         # otherwise when orbax has its own copy on the host.
         is_copied = jax.process_count() == 1 and all(leaf.nbytes < SMALL for leaf in jax.tree.leaves(state))
-        self._begun = self._thread.submit(begin, _copied(state) if is_copied else state, inspected)
-        if not is_copied and self._begun.exception():
-            self._wait()
+        begun = self._thread.submit(self._begin, _copied(state) if is_copied else state, record, inspected)
+        self._saving = _Save(step, best, self._thread.submit(self._finish, begun, best))
+        if not is_copied:
+            begun.exception()
+
+    def amend(self, step: int, changes: dict[str, Any], *, score: float | None = None) -> None:
+        """Change the record of the last checkpoint, which is of `step`: it has been evaluated after it was saved."""
+        self.wait()
+        self.best = self._best_with(step, score)
+        if processes.is_first():
+            record = read_record(self._workdir, step) | changes | {"best": self.best}
+            del record["digest"]
+            text = json.dumps(record | {"digest": record_digest(record)})
+            path = self._workdir / folders.FOLDER / str(step) / "record" / "metadata"
+            if is_bucket(path):
+                buckets.patiently(path, lambda: path.write_text(text))
+            else:
+                rewrite(pathlib.Path(path), text)
+            self._delete_old(self.best)
 
     def wait(self) -> bool:
         """Wait until everything is written; returns whether the last save succeeded on all processes."""
-        self._wait()
-        return not processes.failures(None if self._whole else NotSaved())
+        if self._saving is not None:
+            saving = self._saving
+            self._saving = None
+            error = saving.done.exception()
+            if isinstance(error, Diverged):
+                raise error
+            self._has_succeeded = not processes.any_process(error is not None)
+            if self._has_succeeded:
+                self.last = saving.step
+                self.best = saving.best
+            else:
+                self._report_failure(saving.step, error)
+        return self._has_succeeded
 
     def end(self) -> None:
         """Wait as `wait` does at the end of a run. Raises `NotSaved` if its last state could not be saved."""
@@ -124,36 +130,62 @@ class Checkpoints:
             )
 
     def close(self) -> None:
-        with contextlib.suppress(Diverged, NotSaved):  # the run ends with another error; otherwise `wait` has raised it
-            self._wait()
-        # A failed save is already reported, but orbax' threads may still fail on the files that were removed after it.
-        with self._thread, contextlib.nullcontext() if self._whole else contextlib.suppress(OSError):
-            self._thread.submit(self._manager.close).result()
+        """Let a save that is under way end. Does not wait for other processes, which may have failed."""
+        self._thread.shutdown()
 
-    def _wait(self) -> None:
-        if self._saving is None:
-            return
-        (step, is_best), self._saving = self._saving, None
-        try:
-            self._begun.result()
-            self._thread.submit(self._manager.wait_until_finished).result()
-        except Diverged:
-            raise
-        except Exception as error:  # on a full disk, tensorstore and orbax raise various types
-            self._failed(step, error)
-            return
-        self.last, self._whole = step, True
-        if is_best:  # only now: the previous best stays until this one is complete
-            self._best[:] = [step]
+    def _best_with(self, step: int, score: float | None) -> Best | None:
+        if score is not None and self.is_best(score):
+            return Best(step, score)
+        return self.best
 
-    def _failed(self, step: int, error: Exception) -> None:
-        self._whole = False
+    def _begin(self, state: PyTree, record: dict[str, Any], inspected: tuple[jax.Array, ...]) -> ocp.AsyncCheckpointer:
+        """Copy the state to the host. Each save has a checkpointer of its own, so that no error outlives it."""
+        with jax.transfer_guard("allow"):  # the copy to the host is intended
+            record = record | _described_leaves(record["step"], state, inspected)
+            record["digest"] = record_digest(record)
+            item = ocp.args.Composite(state=ocp.args.PyTreeSave(_gathered(state)), record=ocp.args.JsonSave(record))
+            checkpointer = ocp.AsyncCheckpointer(
+                ocp.CompositeCheckpointHandler(),
+                multiprocessing_options=ocp.options.MultiprocessingOptions(barrier_sync_key_prefix=f"{next(_saves)}"),
+                # The default writes from one thread for all saves, and raises the errors of one save in the next.
+                checkpoint_metadata_store=ocp.metadata.metadata_store(enable_write=True, blocking_write=True),
+            )
+            path = self._workdir / folders.FOLDER / str(record["step"])
+            checkpointer.save(str(path) if is_bucket(path) else os.path.abspath(path), args=item)
+        return checkpointer
+
+    def _finish(self, begun: Future, best: Best | None) -> None:
+        checkpointer = begun.result()
+        checkpointer.wait_until_finished()
+        checkpointer.close()
         if processes.is_first():
-            for unfinished in self._folder.glob(f"{step}.*"):
-                shutil.rmtree(unfinished, ignore_errors=True)  # it takes up disk space
-        with contextlib.suppress(Exception):  # of a damaged old one
-            self._manager.reload()  # orbax has forgotten the old ones that this one was to replace
-        reason = (str(error).splitlines() or [type(error).__name__])[0].rsplit(": ", 1)[-1]
+            self._delete_old(best)
+
+    def _delete_old(self, best: Best | None) -> None:
+        """Only after a save has succeeded. A checkpoint that cannot be deleted takes room, and does no other harm."""
+        try:
+            old = folders.steps(self._workdir)[: -self._keep]
+        except (OSError, buckets.BucketError):  # the next save deletes them
+            return
+        for step in old:
+            if step in self._undeletable or (best is not None and step == best.step):
+                continue
+            try:
+                folders.delete(self._workdir, step)
+            except (OSError, buckets.BucketError) as error:
+                self._undeletable.add(step)
+                processes.say(f"WARNING: the old checkpoint of step {step} could not be deleted: {_reason(error)}")
+
+    def _delete_unfinished(self) -> None:
+        try:
+            folders.delete_unfinished(self._workdir)
+        except (OSError, buckets.BucketError) as error:
+            processes.say(f"WARNING: an unfinished checkpoint could not be deleted: {_reason(error)}")
+
+    def _report_failure(self, step: int, error: BaseException | None) -> None:
+        if processes.is_first():
+            self._delete_unfinished()  # it takes up room
+        reason = "another process could not write its part" if error is None else _reason(error)
         if self.last is None:
             raise NotSaved(
                 f"the first checkpoint, of step {step}, could not be saved, so the run does not go on: {reason}; make "
@@ -163,20 +195,39 @@ class Checkpoints:
         processes.say(f"WARNING: the checkpoint of step {step} could not be saved, the run goes on; {kept}: {reason}")
 
 
+def _reason(error: BaseException) -> str:
+    """The cause in a few words. On a full disk, tensorstore and orbax raise various types, with pages of context."""
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror
+    first_line = (str(error).splitlines() or [type(error).__name__])[0]
+    return first_line.partition(" [")[0].rsplit(": ", 1)[-1]
+
+
+def _make_shared_folder(workdir: pathlib.Path) -> None:
+    """Make the folder of checkpoints. Raises `NotSaved` if that fails, or if the processes do not share `workdir`."""
+    folder = workdir / folders.FOLDER
+    try:
+        folder.mkdir(parents=True, exist_ok=True)  # orbax would do it in a thread, and print pages of errors
+        if jax.process_count() > 1:
+            _require_shared(workdir)
+    except OSError as error:
+        raise NotSaved(f"{folder} must be a folder that can be written: {error.strerror}.") from None
+
+
 def _require_shared(workdir: pathlib.Path) -> None:
     """Raise `NotSaved` on all processes if they do not share `workdir`: checkpoints would lack the parts of some."""
     # A new name at each start: NFS remembers for a minute that a file was missing.
     mark = workdir / f"shared.{processes.fetch(np.array([time.time()], np.uint32))[0]}"
     if processes.is_first():
         mark.touch()
-    processes.failures(None)  # wait until it is there
-    is_missing = processes.failures(None if mark.exists() else NotSaved())
+    processes.barrier()
+    is_missing = processes.any_process(not mark.exists())
     if processes.is_first():
         mark.unlink()
     if is_missing:
         raise NotSaved(
             f"`workdir` must be one folder that all processes share, but some do not see in {workdir} what process 0 "
-            "writes there: name a folder that all hosts mount."
+            "writes there: name a folder that all hosts mount, or one in a bucket."
         )
 
 

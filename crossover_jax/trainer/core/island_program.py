@@ -2,9 +2,10 @@
 
 import operator
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import grain
 import jax
 import jax.numpy as jnp
 import ml_collections
@@ -14,8 +15,8 @@ from jax.sharding import Mesh
 import crossover_jax as cj
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.algorithms import CUTS, ROWS
-from crossover_jax.trainer.core.evaluate import make_evaluate, on_split
-from crossover_jax.trainer.core.optimizers import make_schedule
+from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
+from crossover_jax.trainer.core.optimizers import learning_rate_schedule, optimizer_at
 from crossover_jax.trainer.core.program import Program, load_data, make_program, steps_of, train_batches
 from crossover_jax.trainer.core.settings import as_json, check_settings
 from crossover_jax.trainer.core.step import TrainState
@@ -32,10 +33,11 @@ class IslandProgram(NamedTuple):
     init: Callable[[], TrainState]  # a state `[1, ...]`
     step: Callable[[TrainState, PyTree, int, float, str], tuple[TrainState, PyTree]]  # (…, own step, rate, life)
     rate: Callable[[float], float]  # the learning rate at a clock value
-    batches: Callable[[str, float], Iterator[PyTree]]  # for a life of an island that begins at a clock value
-    evaluate: Callable[[int, TrainState], dict[str, float]]
+    batches: Callable[[str, float], grain.DatasetIterator]  # for a life of an island that begins at a clock value
+    evaluate: Evaluator
     examples: int  # per step of one island
     total: int  # examples of all islands together at which the run ends
+    steps_per_epoch: float  # in global batches
     exchange: dict[str, Any]  # `cut`, `wire`, `every` and `rounds`
     record: dict[str, Any]  # for checkpoints: the config of a single island, the given one, and the data's digest
 
@@ -57,16 +59,14 @@ def make_island_program(config: ml_collections.ConfigDict, workers: Mesh | int =
     own = config.crossover
     train_set, eval_set = load_data(config)
     num_steps = steps_of(config, train_set)
-    schedule = make_schedule(config.schedule, num_steps, config.schedule.learning_rate)
+    schedule = learning_rate_schedule(config, num_steps)
 
-    alone = config.copy_and_resolve_references()
-    alone.algorithm = "alone"
-    alone.batch_size = config.batch_size // config.num_workers
-    # The learning rate is an argument, because it follows the run's clock and not this island's own steps.
-    alone.schedule.warmup, alone.schedule.decay, alone.schedule.polynomial.end = 0.0, "polynomial", 1.0
+    alone = of_one_island(config)
 
-    def programmed(rate: jax.Array | None = None, seed: jax.Array | None = None) -> Program:
-        return make_program(alone, train_set, workers, num_steps, seed=seed, learning_rate=rate)
+    # The optimizer knows how many islands share the batch, which `gossip_adamw` reads. Its learning rate is an argument
+    # of the step, because it follows the run's clock and not this island's own steps.
+    def programmed(rate: jax.Array | float = 0.0, seed: jax.Array | None = None) -> Program:
+        return make_program(alone, train_set, workers, num_steps, seed=seed, optimizer=optimizer_at(config, rate))
 
     program = programmed()
     compiled = jax.jit(
@@ -81,30 +81,55 @@ def make_island_program(config: ml_collections.ConfigDict, workers: Mesh | int =
             state, program.place_batch([batch]), program.place_step(own_step), np.float32(rate), np.int32(seed_of(life))
         )
 
-    def batches(life: str, clock: float) -> Iterator[PyTree]:
+    def batches(life: str, clock: float) -> grain.DatasetIterator:
         own = part_of(life.rpartition("@")[0], config.num_workers)
         if own is not None:  # like this worker of a mesh, so that islands do not share examples
             part = slice(own, own + 1), program.batch_part((1, alone.batch_size))[1]
             return train_batches(config, train_set, lambda _: part, int(clock / config.batch_size))
-        one = alone.copy_and_resolve_references()
-        one.num_workers, one.seed = 1, seed_of(life)
-        return train_batches(one, train_set, program.batch_part)
+        shuffled = alone.copy_and_resolve_references()
+        shuffled.seed = seed_of(life)
+        return train_batches(shuffled, train_set, program.batch_part)
 
-    evaluate = make_evaluate(program.predict, program.algorithm, workers, program.specs, each=False)
+    def rate(clock: float) -> float:
+        return np.asarray(schedule(jnp.int32(min(clock / config.batch_size, num_steps)))).item()
+
+    digests = ", ".join(dataset.digest for dataset in (train_set, eval_set))
     return IslandProgram(
-        config,
-        program,
-        lambda: cj.copies(program.init, workers, specs=program.specs),
-        step,
-        lambda clock: np.asarray(schedule(jnp.int32(min(clock / config.batch_size, num_steps)))).item(),
-        batches,
-        on_split(evaluate, eval_set, config.eval_batch_size),
-        alone.batch_size,
-        num_steps * config.batch_size,
-        {"cut": CUTS[own.cut](own.segments or ROWS), "wire": own.wire, "every": own.local_steps, "rounds": own.rounds},
-        as_json(alone)
-        | {"given": as_json(config), "data": ", ".join(dataset.digest for dataset in (train_set, eval_set))},
+        config=config,
+        program=program,
+        init=lambda: cj.copies(program.init, workers, specs=program.specs),
+        step=step,
+        rate=rate,
+        batches=batches,
+        evaluate=make_evaluator(config, program, workers, eval_set, each=False),
+        examples=alone.batch_size,
+        total=num_steps * config.batch_size,
+        steps_per_epoch=len(train_set) / config.batch_size,
+        exchange={
+            "cut": CUTS[own.cut](own.segments or ROWS),
+            "wire": own.wire,
+            "every": own.local_steps,
+            "rounds": own.rounds,
+        },
+        record=as_json(alone) | {"given": as_json(config), "data": digests},
     )
+
+
+def of_one_island(config: ml_collections.ConfigDict) -> ml_collections.ConfigDict:
+    """The config of one worker that trains on its share of the batch, and whose step sends nothing.
+
+    Raises `ValueError` if that share is empty.
+    """
+    if config.batch_size < config.num_workers:
+        raise ValueError(
+            f"`config.batch_size` must be at least the {config.num_workers} islands that share it, got "
+            f"{config.batch_size}."
+        )
+    alone = config.copy_and_resolve_references()
+    alone.algorithm = "alone"
+    alone.num_workers = 1
+    alone.batch_size = config.batch_size // config.num_workers
+    return alone
 
 
 def _check_unread(config: ml_collections.ConfigDict) -> None:

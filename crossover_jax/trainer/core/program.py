@@ -1,10 +1,11 @@
 """Builds what a config describes: mesh, model, algorithm, step and placements."""
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+import grain
 import jax
 import jax.numpy as jnp
 import ml_collections
@@ -52,17 +53,20 @@ def make_program(
     *,
     seed: int | jax.Array | None = None,
     learning_rate: jax.Array | None = None,
+    optimizer: optax.GradientTransformation | None = None,
 ) -> Program:
     """Builds the program without computing anything. Raises `ValueError` for settings that do not fit together.
 
     `seed` and `learning_rate` override the config's. They may be traced, so that one compiled program serves many runs.
+    `optimizer` replaces the config's, with its schedule.
     """
     seed = config.seed if seed is None else seed
     shape = {"num_classes": dataset.num_classes, "image_shape": dataset.image_shape}
     build = partial(models.build, config.model.name, seed=seed, **shape, **config.model.options)
     graphdef, params, model_state = jax.eval_shape(build)
     of_params = None if isinstance(workers, int) else param_specs(config, workers, graphdef, params, model_state)
-    optimizer = make_optimizer(config, num_steps, learning_rate)
+    if optimizer is None:
+        optimizer = make_optimizer(config, num_steps, learning_rate)
     algorithm = make_algorithm(config, optimizer, params, of_params)
     shapes = jax.eval_shape(partial(init_state, algorithm=algorithm), params, model_state)
     specs = None
@@ -128,7 +132,7 @@ def train_batches(
     part: Callable[[tuple[int, int]], tuple[slice, slice]],
     start_step: int = 0,
     rollbacks: int = 0,
-) -> Iterator[PyTree]:
+) -> grain.DatasetIterator:
     """This process's part of each batch, as numpy arrays `[local workers, local examples of each, ...]`.
 
     After each rollback from a loss that was not finite, the examples come in another order.
@@ -212,6 +216,15 @@ def placements(workers: Mesh | int, period: int = 1) -> tuple[Callable, Callable
 def batch_spec(mesh: Mesh, period: int) -> P:
     """Sharding of one worker's batches `[period, per worker, ...]`, or of a single batch if the period is one step."""
     return P(batch_axes(mesh)) if period == 1 else P(None, batch_axes(mesh))
+
+
+def abstract_batch(config: ml_collections.ConfigDict, dataset: data.Dataset, workers: Mesh | int) -> PyTree:
+    """Shapes and sharding of what `Program.place_batch` gives, to compile for without reading an example."""
+    batch = data.batch_shapes(dataset, config.batch_size // config.num_workers)
+    if config.period > 1:
+        batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((config.period, *x.shape), x.dtype), batch)
+    specs = None if isinstance(workers, int) else batch_spec(workers, config.period)
+    return cj.abstract_copies(batch, workers, specs=specs)
 
 
 def make_apply(graphdef: Any, dataset: data.Dataset) -> Callable:

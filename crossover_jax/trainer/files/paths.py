@@ -1,22 +1,66 @@
-"""Where files may be: on file systems of this machine, including mounted ones."""
+"""Where files may be: on file systems of this machine, including mounted ones, or in Google Cloud Storage."""
 
+import importlib.util
 import os
 import pathlib
 import re
 
-URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/")  # with one slash, because pathlib collapses two
+from etils import epath
+
+URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):/+")  # also with one slash, because pathlib collapses two
+RunPath = pathlib.Path | epath.Path
 
 
 def local_path(name: str, path: str | os.PathLike) -> pathlib.Path:
-    """A path on this machine. Raises `ValueError` for a URL, because locks, appends and renames need a file system.
+    """A path on this machine. Raises `ValueError` for a URL.
 
-    >>> local_path("workdir", "gs://bucket/run")
+    >>> local_path("--out", "gs://bucket/table.csv")
     Traceback (most recent call last):
-    ValueError: `workdir` must be a path of this machine, got gs://bucket/run: URLs are not opened; mount the bucket...
+    ValueError: `--out` must be a path of this machine, got gs://bucket/table.csv: name one, and copy from or to it.
     """
     if URL.match(str(path)):
-        raise ValueError(
-            f"`{name}` must be a path of this machine, got {path}: URLs are not opened; mount the bucket, as gcsfuse "
-            "or mount-s3 does, and name a folder there."
-        )
+        raise ValueError(f"`{name}` must be a path of this machine, got {path}: name one, and copy from or to it.")
     return pathlib.Path(path).expanduser()
+
+
+def run_path(name: str, path: str | os.PathLike) -> RunPath:
+    """A path on this machine, or an `epath.Path` for gs://. Raises `ValueError` for any other URL.
+
+    >>> run_path("workdir", "s3://bucket/run")
+    Traceback (most recent call last):
+    ValueError: `workdir` must be a path of this machine or begin with gs://, got s3://bucket/run: orbax cannot ...
+    """
+    url = URL.match(str(path))
+    if url is None:
+        return local_path(name, path)
+    if url[1] != "gs":
+        raise ValueError(
+            f"`{name}` must be a path of this machine or begin with gs://, got {path}: orbax cannot write to "
+            f"{url[1]}://, so name a folder that all hosts share, as on NFS."
+        )
+    inside = str(path)[url.end() :]
+    if not inside:
+        raise ValueError(f"`{name}` must name a bucket, as gs://BUCKET/FOLDER does, got {path}.")
+    if any(importlib.util.find_spec(package) is None for package in ("fsspec", "gcsfs")):
+        raise ValueError(
+            f"`{name}` is in a bucket, {path}, which needs the extra `gcs`: install this package with it, as "
+            "`pip install '.[trainer,gcs]'` does in a clone."
+        )
+    _list_afresh()
+    return epath.Path(f"gs://{inside}")
+
+
+def is_bucket(path: str | os.PathLike) -> bool:
+    """Whether the path is in Google Cloud Storage.
+
+    >>> is_bucket("gs://bucket/run"), is_bucket("runs/gs")
+    (True, False)
+    """
+    return str(path).startswith("gs:/")
+
+
+def _list_afresh() -> None:
+    """gcsfs would answer from listings that it has cached, which lack what other processes have written since."""
+    import fsspec.config
+
+    fsspec.config.conf.setdefault("gcs", {})["use_listings_cache"] = False

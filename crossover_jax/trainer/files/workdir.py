@@ -1,64 +1,51 @@
-"""The folder of a run: opened and locked by one process, with the rows of metrics so far."""
+"""The small files in the folder of a run: their names, and how they are read and written."""
 
 import contextlib
-import fcntl
 import json
 import os
 import pathlib
+import tempfile
 from collections.abc import Iterator
 from typing import Any
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.files.paths import local_path
+from crossover_jax.trainer.files import buckets
+from crossover_jax.trainer.files.paths import RunPath, is_bucket
 
 Row = dict[str, Any]
 METRICS = "metrics.jsonl"
 CONFIG = "config.json"
 STATUS = "status.json"
+WANDB_ID = "wandb_id"  # a resumed run continues the same run of Weights & Biases
 OF_SEGMENT = "eval/consensus/"  # how the key of a segment's consensus distance begins
 
 
-def open_workdir(path: str | os.PathLike) -> pathlib.Path:
-    """The folder, created if it is missing. Raises `ValueError` if it is not a folder or not writable."""
-    workdir = local_path("workdir", path)
-    try:
-        workdir.mkdir(parents=True, exist_ok=True)
-        (workdir / METRICS).touch()
-    except OSError as error:
-        raise ValueError(f"`workdir` must be a folder that can be written, got {path}: {error.strerror}.") from None
-    return workdir
-
-
-def require_no_rows(workdir: pathlib.Path) -> None:
-    """Raise `ValueError` if the folder has metrics of a run that cannot be resumed."""
-    if (workdir / METRICS).stat().st_size:
-        raise ValueError(
-            f"`workdir` must not hold the {METRICS} of a run without checkpoints, got {workdir}: name another one."
-        )
-
-
 @contextlib.contextmanager
-def locked(workdir: pathlib.Path) -> Iterator[None]:
-    """Lock `workdir` for this process. The system releases the lock however the process ends. Raises `ValueError`."""
-    with open(workdir / "lock", "w") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise ValueError(f"`workdir` must be of one run at a time, got {workdir} where another runs.") from None
-        except OSError as error:  # a file system without locks
-            processes.say(f"WARNING: two runs on {workdir} would not notice each other: {error.strerror}")
-        yield
+def readable(workdir: RunPath) -> Iterator[pathlib.Path]:
+    """A folder on this machine with the metrics, config and status of the run, or of the runs one level below it."""
+    if not is_bucket(workdir):
+        yield pathlib.Path(workdir)
+        return
+    with tempfile.TemporaryDirectory() as scratch:
+        copy = pathlib.Path(scratch) / workdir.name
+        copy.mkdir()
+        children = buckets.children(workdir)
+        is_run = any(child.name == METRICS for child in children)
+        for run in [workdir] if is_run else children:
+            for name in (METRICS, CONFIG, STATUS):
+                buckets.download(run / name, copy / run.relative_to(workdir) / name)
+        yield copy
 
 
-def all_rows(workdir: pathlib.Path) -> Iterator[Row]:
+def all_rows(workdir: RunPath) -> Iterator[Row]:
     """The rows as they were written; ignores a line that a dying process left unfinished."""
-    for line in (workdir / METRICS).read_text(errors="replace").splitlines():
+    for line in (workdir / METRICS).read_bytes().decode(errors="replace").splitlines():
         with contextlib.suppress(ValueError, TypeError, KeyError):
             if (row := json.loads(line))["step"] > 0:
                 yield row
 
 
-def read_rows(workdir: pathlib.Path, last_step: int) -> list[Row]:
+def read_rows(workdir: RunPath, last_step: int) -> list[Row]:
     """The rows up to `last_step`, each step once."""
     rows = []
     for row in all_rows(workdir):

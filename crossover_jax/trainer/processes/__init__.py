@@ -2,9 +2,16 @@
 
 # ruff: noqa: F401  # imported for callers
 
-from crossover_jax.trainer.processes.agreement import Disagreement, agreement, differences, failures
+from crossover_jax.trainer.processes.agreement import (
+    Disagreement,
+    agreement,
+    any_process,
+    barrier,
+    differences,
+    failures,
+)
 from crossover_jax.trainer.processes.arrays import fetch, place
 from crossover_jax.trainer.processes.identity import code_version, digest
-from crossover_jax.trainer.processes.join import join, leave
-from crossover_jax.trainer.processes.log import is_first, log_to, say
-from crossover_jax.trainer.processes.preemption import PREEMPTED, Preemption
+from crossover_jax.trainer.processes.join import choose_platform, join, leave, require_address
+from crossover_jax.trainer.processes.log import is_first, log_name, log_to, say, show
+from crossover_jax.trainer.processes.preemption import PREEMPTED, Preempted, Preemption

@@ -47,6 +47,18 @@ def failures(error: Exception | None) -> str:
     )
 
 
+def any_process(flag: bool) -> bool:
+    """Whether `flag` is true on any process. All processes must call this."""
+    if jax.process_count() == 1:
+        return flag
+    return bool(fetch(np.array([flag])).any())
+
+
+def barrier() -> None:
+    """Wait until all processes have come here."""
+    any_process(False)
+
+
 def differences(reports: Sequence[dict[str, str]]) -> str:
     """Describes in a sentence what is wrong with the reports of all processes; empty if nothing is.
 

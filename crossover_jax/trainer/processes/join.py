@@ -1,13 +1,24 @@
 """How a process joins the others of a run, and how it leaves them."""
 
+import glob
 import logging
 import os
+import socket
 import sys
 from typing import NoReturn
 
 import jax
 
-from crossover_jax.trainer.processes.log import LOG
+ACCELERATORS = ("/dev/accel*", "/dev/vfio/[0-9]*", "/dev/nvidia[0-9]*", "/dev/kfd", "/dev/dxg")
+
+
+def choose_platform() -> None:
+    """Tell JAX to use the CPU on a machine without accelerators, before its first use.
+
+    libtpu, with which the preflight compiles, prints a dozen lines of complaints when JAX looks for a TPU in vain.
+    """
+    if sys.platform == "linux" and "JAX_PLATFORMS" not in os.environ and not any(map(glob.glob, ACCELERATORS)):
+        jax.config.update("jax_platforms", "cpu")
 
 
 def join(
@@ -37,6 +48,8 @@ def join(
         raise ValueError(f"--process_id must be in 0..{num_processes - 1}, got {process_id}.")
     if distributed == "no" or (missing and distributed == "auto" and not was_launched()):
         return
+    if process_id == 0 and coordinator is not None:  # JAX would end the process without a Python error
+        require_address("--coordinator", coordinator, host="")
     jax.config.update("jax_cpu_collectives_implementation", "gloo")  # for CPU devices; others have their own
     try:
         jax.distributed.initialize(
@@ -53,6 +66,24 @@ def join(
         raise ValueError(f"cannot join the other processes: {error}{hint}") from error
 
 
+def require_address(flag: str, address: str, host: str | None = None) -> None:
+    """Raise `ValueError` unless this process can listen on the port of `address`, at its host or at `host`."""
+    named, _, port = address.rpartition(":")
+    if not port.isdecimal() or int(port) > 65535:
+        raise ValueError(f"`{flag}` must be HOST:PORT, got {address!r}.")
+    host = named.strip("[]") if host is None else host
+    try:
+        family, *_, place = socket.getaddrinfo(host or "0.0.0.0", port, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as servers do: closed connections may linger
+            probe.bind(place)
+    except OSError as error:
+        raise ValueError(
+            f"`{flag}` must be a free port at an address of this machine, got {address} ({error.strerror}): name "
+            "another, or end the program that has it."
+        ) from None
+
+
 def was_launched() -> bool:
     """Whether Slurm or Open MPI started this process as one of several tasks."""
     tasks = os.environ.get("SLURM_STEP_NUM_TASKS", os.environ.get("OMPI_COMM_WORLD_SIZE", "1"))
@@ -64,7 +95,6 @@ def leave(code: int | str) -> NoReturn:
     if jax.process_count() == 1:
         sys.exit(code)
     if isinstance(code, str):
-        LOG.error(code)
         print(f"process {jax.process_index()}: {code}", file=sys.stderr)
         code = 1
     logging.shutdown()

@@ -4,12 +4,14 @@ import contextlib
 import logging
 import os
 import pathlib
+import socket
 import sys
 
 import jax
 
-LOG = logging.getLogger("experiments")
+LOG = logging.getLogger("crossover_jax.trainer")
 LOG.setLevel(logging.INFO)
+LOG.addHandler(logging.NullHandler())  # without any, logging would print errors by itself
 LOG.propagate = False  # `say` prints the messages for the terminal
 
 
@@ -18,15 +20,19 @@ def is_first() -> bool:
     return jax.process_index() == 0
 
 
+def log_name() -> str:
+    """This process's log, in the folder of the run."""
+    return f"logs/process-{jax.process_index()}.log"
+
+
 def log_to(workdir: pathlib.Path) -> None:
     """Send the output of `say` and of libraries' loggers to `workdir/logs/process-<index>.log` from now on.
 
     With many processes, the file also receives the output of native code, such as Gloo's messages about connections.
     Processes other than the first also send their standard output there.
     """
-    folder = workdir / "logs"
-    folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"process-{jax.process_index()}.log"
+    path = workdir / log_name()
+    path.parent.mkdir(parents=True, exist_ok=True)
     handler = logging.FileHandler(path)
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
     logging.raiseExceptions = False  # a full disk would print a traceback for every line
@@ -45,12 +51,20 @@ def log_to(workdir: pathlib.Path) -> None:
             sys.stdout = os.fdopen(terminal, "w", buffering=1)
         else:
             sys.stdout.reconfigure(line_buffering=True)  # pyrefly: ignore  # otherwise SIGKILL would lose buffered text
-    say(f"process {jax.process_index()} of {jax.process_count()}, {jax.local_device_count()} devices", shown=False)
+    # On TPUs the runtime numbers the processes, whatever the numbers of their hosts.
+    who = f"process {jax.process_index()} of {jax.process_count()}"
+    say(f"{who}, {jax.local_device_count()} devices, on {socket.gethostname()}", shown=False)
 
 
 def say(message: str, *, shown: bool = True) -> None:
     """Write to the log of each process; the first process also prints to the terminal."""
     LOG.info(message)
-    if shown and is_first():
+    if shown:
+        show(message)
+
+
+def show(message: str) -> None:
+    """Print to the terminal, if this is the first process."""
+    if is_first():
         with contextlib.suppress(OSError):  # the output may be a file on a full disk
             print(message, flush=True)

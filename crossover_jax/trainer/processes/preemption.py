@@ -1,27 +1,48 @@
-"""SIGTERM ends all processes of a run after the same step."""
+"""SIGTERM ends all processes of a run at the same point: after a step, between batches of an evaluation, in set-up."""
 
-import itertools
+import contextlib
+import logging
+import os
 import signal
+import socket
 import threading
+from collections.abc import Iterator
 
 import jax
+import numpy as np
 from jax.experimental import multihost_utils
 
+from crossover_jax.trainer.processes.agreement import barrier
+from crossover_jax.trainer.processes.arrays import fetch
+from crossover_jax.trainer.processes.log import is_first, say
+
 PREEMPTED = 75  # exit code, EX_TEMPFAIL: start the same command again
+POLL = 0.1  # seconds between two looks for a signal during set-up
+GRACE = 5.0  # seconds that a set-up has after the signal to end by itself
+IN_SET_UP = "ended by SIGTERM during set-up: nothing is lost, the same command goes on."
+
+
+class Preempted(Exception):
+    """The run was told to end, and the same command resumes it."""
+
+
+class _Interrupt(KeyboardInterrupt):
+    """Raised by the signal's handler. Libraries and asyncio let only this kind of exception through."""
 
 
 class Preemption:
-    """Inside this context, SIGTERM asks all processes to end after the same step.
+    """Inside this context, SIGTERM asks all processes to end at the same point.
 
     A second SIGTERM ends a single process at once. With many, JAX's coordination service receives the signals as soon
-    as the processes have joined, and agrees on the step. Further signals then do nothing, because the first one of a
+    as the processes have joined, and agrees on the point. Further signals then do nothing, because the first one of a
     process may come after those of the others.
     """
 
-    _numbers = itertools.count(1)  # of the calls that ask JAX, in all runs of this process
+    _calls = 0  # that have asked JAX, in all runs of this process
 
     def __init__(self) -> None:
         self._asked = False
+        self._interrupts = False
 
     def __enter__(self) -> "Preemption":
         self._handles = jax.process_count() == 1 and threading.current_thread() is threading.main_thread()
@@ -33,15 +54,86 @@ class Preemption:
         if self._handles:
             signal.signal(signal.SIGTERM, self._before)
 
-    def reached(self, step: int) -> bool:
-        """Whether the run must end after `step`; all processes return True for the same step."""
-        del step
+    def reached(self) -> bool:
+        """Whether the run must end here. All processes must call this equally often, and get True at the same call."""
         if jax.process_count() > 1 and not self._asked:
-            # JAX agrees on the number after the highest that a process has named, and waits for exactly this one. So
-            # name every number from 1 on: a period leaves steps out, and a resumed run does not begin with step 1.
-            self._asked = multihost_utils.reached_preemption_sync_point(next(self._numbers))
+            # JAX agrees on the number after the highest that a process has named, and waits for exactly this one.
+            Preemption._calls += 1
+            self._asked = multihost_utils.reached_preemption_sync_point(Preemption._calls)
         return self._asked
+
+    @contextlib.contextmanager
+    def setting_up(self) -> Iterator[None]:
+        """Inside, nothing needs to be saved, so SIGTERM raises `Preempted` as soon as it can.
+
+        Reading data and compiling may take longer than a scheduler's notice, and cannot always be interrupted. If the
+        block has not ended `GRACE` seconds after the signal, the process exits with `PREEMPTED`.
+        """
+        try:
+            with self._watched():
+                self._interrupts = True
+                try:
+                    yield
+                finally:
+                    self._interrupts = False
+                barrier()  # a process that waits here for a slower one is still watched
+        except _Interrupt:
+            raise Preempted(IN_SET_UP) from None
+        except Exception as error:
+            if self._asked:  # the error is that of a peer which has exited
+                raise Preempted(IN_SET_UP) from error
+            raise
+        self._catch_up()
+        if self._asked:
+            raise Preempted(IN_SET_UP)
 
     def _ask(self, *_: object) -> None:
         self._asked = True
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if self._interrupts:
+            raise _Interrupt
+
+    @contextlib.contextmanager
+    def _watched(self) -> Iterator[None]:
+        """Look for the signal from another thread: Python runs a handler only once the main thread is in Python."""
+        has_ended = threading.Event()
+        signals, notified = socket.socketpair()
+        signals.setblocking(False)
+        notified.setblocking(False)
+
+        def has_signal() -> bool:
+            with contextlib.suppress(BlockingIOError):
+                if signal.SIGTERM in signals.recv(64):
+                    return True
+            return self.reached()
+
+        def watch() -> None:
+            while not has_signal():
+                if has_ended.wait(POLL):
+                    return
+            # The first process goes last: it has the coordination service, without which the others abort.
+            if not has_ended.wait(2 * GRACE if is_first() and jax.process_count() > 1 else GRACE):
+                say(IN_SET_UP)
+                logging.shutdown()
+                os._exit(PREEMPTED)
+
+        before = signal.set_wakeup_fd(notified.fileno()) if self._handles else None
+        thread = threading.Thread(target=watch, name="preemption", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            thread.join()
+            if before is not None:
+                signal.set_wakeup_fd(before)
+            signals.close()
+            notified.close()
+
+    def _catch_up(self) -> None:
+        """The threads of the processes have asked JAX unequally often: from here on, all name the same numbers."""
+        if jax.process_count() > 1:
+            calls, asked = fetch(np.array([[Preemption._calls, self._asked]], np.int32)).max(0)
+            self._asked = bool(asked)
+            while not self._asked and Preemption._calls < calls:
+                self.reached()

@@ -6,9 +6,7 @@ import secrets
 from typing import Any
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.files.workdir import Row
-
-ID = "wandb_id"  # in the workdir: a resumed run continues the same run there
+from crossover_jax.trainer.files.workdir import WANDB_ID, Row
 
 
 def library() -> Any:
@@ -22,17 +20,21 @@ def library() -> Any:
 class Wandb:
     """Sends the rows that metrics.jsonl and TensorBoard get. If that fails, it logs a warning and the run continues."""
 
-    def __init__(self, project: str, workdir: pathlib.Path, title: str, config: dict[str, Any]):
-        own = workdir / ID
+    def __init__(self, workdir: pathlib.Path, config: dict[str, Any], *, project: str, name: str, notes: str):
+        own = workdir / WANDB_ID
         if not own.exists():
             own.write_text(secrets.token_hex(4))
-        names = {"project": project, "name": workdir.name, "notes": title, "id": own.read_text(), "resume": "allow"}
+        names = {"project": project, "name": name, "notes": notes, "id": own.read_text(), "resume": "allow"}
         self._problem = ""
         self._run = self._try(library().init, **names, dir=str(workdir), config=config)  # None if it is away
+        if self._run is not None:
+            # The service drops a row whose own step is below the last one, as after a resume or a rollback. So ours is
+            # a value like any other, and the axis of all charts.
+            self._try(self._run.define_metric, "*", step_metric="step")
 
     def add(self, row: Row) -> None:
         if self._run is not None:
-            self._try(self._run.log, {name: value for name, value in row.items() if name != "step"}, step=row["step"])
+            self._try(self._run.log, row)
 
     def close(self) -> None:
         if self._run is not None:

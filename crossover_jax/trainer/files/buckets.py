@@ -1,0 +1,103 @@
+"""Requests to Google Cloud Storage that outlast an outage, and whose failure is one sentence."""
+
+import contextlib
+import logging
+import pathlib
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+from etils import epath
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.files.paths import RunPath
+
+T = TypeVar("T")
+PATIENCE = 600.0  # seconds for which a run waits for its bucket
+PAUSE = 2.0  # seconds between two attempts
+
+
+class BucketError(Exception):
+    """A bucket refuses a request, or has not answered for a long time."""
+
+
+def patiently(path: RunPath, request: Callable[[], T], patience: float | None = None) -> T:
+    """The result of `request`, which is repeated for `patience` seconds while the bucket of `path` does not answer.
+
+    Raises `BucketError`. `FileNotFoundError` is an answer, and is passed on.
+    """
+    logging.getLogger("gcsfs").setLevel(logging.CRITICAL)  # it logs a traceback for each error that it raises
+    deadline = time.monotonic() + (PATIENCE if patience is None else patience)
+    has_warned = False
+    while True:
+        try:
+            return request()
+        except (FileNotFoundError, BucketError):
+            raise
+        except Exception as error:  # gcsfs, aiohttp, requests and Google's libraries each have their own
+            reason = f"{type(error).__name__}: {(str(error).splitlines() or [''])[0][:300]}"
+            if not _is_outage(error):
+                raise BucketError(
+                    f"{path} must be in a bucket that exists and that this account may read and write, got {reason}; "
+                    "check its name and the credentials (`gcloud auth application-default login`)."
+                ) from error
+            if time.monotonic() >= deadline:
+                raise BucketError(
+                    f"the bucket of {path} does not answer ({reason}): start again when it does."
+                ) from error
+            if not has_warned:
+                processes.say(f"WARNING: waiting for the bucket of {path}: {reason}")
+                has_warned = True
+        time.sleep(PAUSE)
+
+
+def _is_outage(error: Exception) -> bool:
+    from gcsfs.retry import is_retriable
+
+    status = getattr(error, "code", None)
+    if isinstance(status, int):
+        return status in (408, 429) or status >= 500
+    return is_retriable(error) or isinstance(error, ConnectionError | TimeoutError)
+
+
+def children(folder: RunPath) -> list[RunPath]:
+    """What is in a folder of a bucket. A folder without objects does not exist there, and counts as empty."""
+    try:
+        found = patiently(folder, lambda: list(folder.iterdir()))
+    except FileNotFoundError:
+        return []
+    return [child for child in found if child.name and child != folder]  # an object may stand for the folder itself
+
+
+def copy_folder(source: RunPath, target: RunPath) -> None:
+    """Copy a folder of a bucket to a new one. The server copies; nothing is downloaded."""
+    import fsspec
+
+    filesystem = fsspec.filesystem("gcs")
+    patiently(source, lambda: filesystem.copy(f"{source}/", f"{target}/", recursive=True))
+
+
+def delete_folder(folder: RunPath) -> None:
+    """Delete all objects below a folder of a bucket."""
+    assert isinstance(folder, epath.Path)
+    with contextlib.suppress(FileNotFoundError):
+        patiently(folder, folder.rmtree)
+
+
+def download(source: RunPath, target: pathlib.Path) -> None:
+    """Copy a small object to this machine, if it exists."""
+    try:
+        content = patiently(source, source.read_bytes)
+    except FileNotFoundError:
+        return
+    target.parent.mkdir(parents=True, exist_ok=True)
+    target.write_bytes(content)
+
+
+def upload(source: pathlib.Path, target: RunPath, patience: float | None = None) -> None:
+    """Copy a small file into a bucket. Readers see the old object or the new one, never a part."""
+    content = source.read_bytes()
+    try:
+        patiently(target, lambda: target.write_bytes(content), patience)
+    except FileNotFoundError:
+        raise BucketError(f"{target} must be in a bucket that exists: create it, or name another.") from None

@@ -1,0 +1,137 @@
+"""The lock of a run in a bucket: an object that its holder keeps rewriting, and that a killed run loses.
+
+Every write names the generation of the object that it replaces, so of several writers one succeeds. No clocks are
+compared: a process that finds the object watches it, and takes it over if it has not changed for `LEASE` seconds.
+"""
+
+import contextlib
+import json
+import os
+import pathlib
+import secrets
+import socket
+import threading
+import time
+from typing import Any, NamedTuple
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.files import buckets
+from crossover_jax.trainer.files.buckets import BucketError
+from crossover_jax.trainer.files.paths import RunPath
+
+LEASE = 60.0  # seconds; a holder that cannot reach the bucket for so long may lose the lock
+ABSENT = 0  # as a generation: the object must not exist
+TIMEOUT = 10.0  # seconds for one request
+
+
+class _Holder(NamedTuple):
+    generation: int
+    about: dict[str, Any]
+
+
+class Lease:
+    """The lock at `path`. It must be renewed well within `LEASE` seconds."""
+
+    def __init__(self, path: RunPath):
+        from google.cloud import storage  # epath cannot write on a condition
+
+        bucket, _, name = str(path).removeprefix("gs://").partition("/")
+        self._path = path
+        # No project is needed to use a bucket, and credentials of a user may have none.
+        self._bucket = buckets.patiently(path, lambda: storage.Client(project=None)).bucket(bucket)
+        self._name = name
+        self._about = {"token": secrets.token_hex(8), "host": socket.gethostname(), "pid": os.getpid(), "pids": _pids()}
+        self._generation = ABSENT
+        self._writing = threading.Lock()
+
+    def acquire(self) -> None:
+        """Take the lock, from a killed run if need be. Raises `ValueError` if its holder is alive."""
+        while not buckets.patiently(self._path, self._write):
+            holder = buckets.patiently(self._path, self._read)
+            if holder is not None and not self._has_ended(holder):
+                raise ValueError(
+                    f"`workdir` must be of one run at a time, got {self._path.parent} where another runs, on "
+                    f"{holder.about.get('host')}."
+                )
+            self._generation = ABSENT if holder is None else holder.generation
+
+    def renew(self, patience: float | None = None) -> None:
+        """Say that the holder is alive. Raises `BucketError`, also if another run has taken the lock."""
+        if not buckets.patiently(self._path, self._write, patience):
+            raise BucketError(
+                f"another run has taken over {self._path.parent}, whose lock this one did not renew for {LEASE:g} s: "
+                "this one ends, and writes nothing more."
+            )
+
+    def release(self) -> None:
+        """Remove the lock if it is still ours. If the bucket is away, it runs out."""
+        with contextlib.suppress(Exception):
+            blob = self._bucket.blob(self._name)
+            blob.delete(if_generation_match=self._generation, retry=None, timeout=TIMEOUT)
+
+    def _has_ended(self, holder: _Holder) -> bool:
+        """Whether the holder has died or let go. Takes `LEASE` seconds if it has died on another host."""
+        is_here = self._about["pids"] is not None and holder.about.get("pids") == self._about["pids"]
+        if is_here and not _exists(holder.about["pid"]):
+            return True
+        processes.say(f"{self._path.parent} is locked: waiting up to {LEASE:g} s for a sign of life from its holder")
+        unchanged = 0.0
+        while unchanged < LEASE:  # counts pauses only: while the bucket is away, a living holder cannot write either
+            time.sleep(LEASE / 30)
+            unchanged += LEASE / 30
+            now = buckets.patiently(self._path, self._read)
+            if now is None or now.generation != holder.generation:
+                return now is None
+        return True
+
+    def _write(self) -> bool:
+        """Replace the generation that is known; False if another process has written in between."""
+        from google.api_core import exceptions
+
+        with self._writing:
+            blob = self._bucket.blob(self._name)
+            try:
+                blob.upload_from_string(
+                    json.dumps(self._about), if_generation_match=self._generation, retry=None, timeout=TIMEOUT
+                )
+            except exceptions.PreconditionFailed:
+                holder = self._read()
+                if holder is None or holder.about.get("token") != self._about["token"]:
+                    return False
+                self._generation = holder.generation  # an earlier write succeeded, but its answer was lost
+            else:
+                self._generation = int(blob.generation or ABSENT)
+            return True
+
+    def _read(self) -> _Holder | None:
+        from google.api_core import exceptions
+
+        blob = self._bucket.blob(self._name)
+        try:
+            content = blob.download_as_bytes(retry=None, timeout=TIMEOUT)
+        except exceptions.NotFound:
+            return None
+        try:
+            about = dict(json.loads(content))
+        except (ValueError, TypeError):  # the empty lock file of a run that was copied here from a disk
+            about = {}
+        return _Holder(int(blob.generation or ABSENT), about)
+
+
+def _pids() -> str | None:
+    """Identifies where this process's number means this process: the host, its boot and the container."""
+    try:
+        boot = pathlib.Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{socket.gethostname()} {boot} {os.readlink('/proc/self/ns/pid')}"
+    except OSError:
+        return None
+
+
+def _exists(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    except PermissionError:  # of another user
+        return True
+    return True

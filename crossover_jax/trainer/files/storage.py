@@ -1,0 +1,192 @@
+"""Where a running job keeps its files: in a folder on a disk, or in a bucket.
+
+Metrics, events and logs grow line by line, and a bucket cannot append. So they are always written to a folder of this
+machine, `local`. On a disk that is the run's folder itself. For a bucket it is a temporary one, whose files are
+uploaded whenever they have changed. Checkpoints go to `root` directly.
+"""
+
+import contextlib
+import fcntl
+import os
+import pathlib
+import shutil
+import tempfile
+import threading
+from collections.abc import Iterator
+from typing import IO, Protocol
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.files import buckets, lease
+from crossover_jax.trainer.files.buckets import BucketError
+from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
+from crossover_jax.trainer.files.workdir import METRICS, WANDB_ID
+
+LOCK = "lock"
+
+
+class Storage(Protocol):
+    """The folder of a run, as one of its processes has it."""
+
+    @property
+    def root(self) -> RunPath:
+        """The folder that the user named."""
+
+    @property
+    def local(self) -> pathlib.Path:
+        """Where this process writes small files."""
+
+    def lock(self) -> None:
+        """Take the folder for this run, and get its rows; only the first process does. Raises `ValueError`."""
+
+    def start(self) -> None:
+        """Begin to write to `root`, now that the run is known to have the lock."""
+
+    def sync(self) -> None:
+        """Return when `root` has the rows of metrics so far. Raises `BucketError`, also if the lock was lost."""
+
+    def close(self) -> None:
+        """Write what is left, and release the lock."""
+
+
+def open_storage(workdir: str | os.PathLike) -> Storage:
+    """The folder, created if it is missing. Raises `ValueError` or `BucketError` if it cannot be used."""
+    root = run_path("workdir", workdir)
+    if is_bucket(root):
+        return Bucket(root)
+    return Disk(pathlib.Path(root))
+
+
+class Disk:
+    """A folder on a file system. The system releases its lock however the process ends."""
+
+    def __init__(self, root: pathlib.Path):
+        self.root = self.local = root
+        self._lock: IO[str] | None = None
+        with self._writing():
+            root.mkdir(parents=True, exist_ok=True)
+
+    def lock(self) -> None:
+        with self._writing():
+            self._lock = open(self.root / LOCK, "w")  # noqa: SIM115  # until `close`
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise ValueError(f"`workdir` must be of one run at a time, got {self.root} where another runs.") from None
+        except OSError as error:  # a file system without locks
+            processes.say(f"WARNING: two runs on {self.root} would not notice each other: {error.strerror}")
+        with self._writing():
+            (self.root / METRICS).touch()  # by one process only: of several mounts that write an object, one succeeds
+        self._require_renames()
+
+    def start(self) -> None:
+        """Everything is written in place."""
+
+    def sync(self) -> None:
+        """Everything is written in place."""
+
+    def close(self) -> None:
+        if self._lock is not None:
+            self._lock.close()
+
+    @contextlib.contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise ValueError(
+                f"`workdir` must be a folder that can be written, got {self.root}: {error.strerror}."
+            ) from None
+
+    def _require_renames(self) -> None:
+        """A checkpoint gets its name by renaming its folder, which most mounts of buckets cannot do."""
+        before = self.root / ".rename"
+        after = self.root / ".renamed"
+        try:
+            shutil.rmtree(after, ignore_errors=True)  # left by a run that was killed just here
+            with self._writing():
+                before.mkdir(exist_ok=True)
+                (before / "file").touch()
+            before.rename(after)
+        except OSError as error:
+            raise ValueError(
+                f"`workdir` must be on a file system that can rename folders, got {self.root} ({error.strerror}): if "
+                "it is a mounted bucket, name that as gs://BUCKET/FOLDER, or use NFS."
+            ) from None
+        finally:
+            shutil.rmtree(before, ignore_errors=True)
+            shutil.rmtree(after, ignore_errors=True)
+
+
+class Bucket:
+    """A folder in Google Cloud Storage. A thread renews its lock and uploads the files of `local` that have changed."""
+
+    def __init__(self, root: RunPath):
+        self.root = root
+        self.local = pathlib.Path(tempfile.mkdtemp(prefix="crossover-jax-"))
+        self._lease: lease.Lease | None = None
+        self._uploaded: dict[pathlib.Path, tuple[int, int]] = {}  # size and time of each file's version in the bucket
+        self._uploading = threading.Lock()
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._upload_regularly, name="bucket", daemon=True)
+        self._download(processes.log_name())
+
+    def lock(self) -> None:
+        own = lease.Lease(self.root / LOCK)
+        own.acquire()
+        self._lease = own
+        self._download(WANDB_ID)
+        self._download(METRICS)
+        if not (self.local / METRICS).exists():
+            (self.local / METRICS).touch()
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def sync(self) -> None:
+        if self._lease is not None:
+            self._upload([self.local / METRICS])
+
+    def close(self) -> None:
+        self._closing.set()
+        if self._thread.is_alive():
+            self._thread.join()
+            try:
+                self._upload(self._files(), patience=0.0)
+            except BucketError as error:
+                processes.say(f"WARNING: the last logs and curves stay in {self.local}: {error}")
+                return
+        if self._lease is not None:
+            self._lease.release()
+        shutil.rmtree(self.local, ignore_errors=True)
+
+    def _download(self, name: str) -> None:
+        """Continue a file that an earlier start of this run left."""
+        path = self.local / name
+        buckets.download(self.root / name, path)
+        if path.exists():
+            self._uploaded[path] = _version(path)
+
+    def _upload_regularly(self) -> None:
+        while not self._closing.wait(lease.LEASE / 6):
+            with contextlib.suppress(BucketError):  # the next turn tries again, and `sync` raises what lasts
+                self._upload(self._files(), patience=0.0)
+
+    def _files(self) -> list[pathlib.Path]:
+        """All but files that are about to be renamed, and what Weights & Biases keeps for itself."""
+        found = [path for path in self.local.rglob("*") if path.is_file() and path.suffix != ".new"]
+        return sorted(path for path in found if path.relative_to(self.local).parts[0] != "wandb")
+
+    def _upload(self, paths: list[pathlib.Path], patience: float | None = None) -> None:
+        with self._uploading:  # an older version must not overtake a newer one
+            if self._lease is not None:
+                self._lease.renew(patience)
+            for path in paths:
+                version = _version(path)
+                if self._uploaded.get(path) != version:
+                    buckets.upload(path, self.root / path.relative_to(self.local).as_posix(), patience)
+                    self._uploaded[path] = version
+
+
+def _version(path: pathlib.Path) -> tuple[int, int]:
+    found = path.stat()
+    return found.st_size, found.st_mtime_ns

@@ -1,0 +1,24 @@
+"""The one hook of both training loops: a function that is called after each step."""
+
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+
+
+class Step(NamedTuple):
+    """A step that has just been dispatched; on an island, its exchange follows."""
+
+    number: int  # steps that this run or island has made, this one included
+    metrics: dict[str, Any]  # of each worker, on the devices and perhaps not computed yet
+    began: float  # `time.perf_counter()` before the step
+
+
+StepHook = Callable[[Step], None]
+
+
+def pace(step: Step, seconds: float) -> None:
+    """Wait until the step is computed and has taken `seconds`, as on a slower accelerator."""
+    jax.block_until_ready(step.metrics)
+    time.sleep(max(0.0, step.began + seconds - time.perf_counter()))

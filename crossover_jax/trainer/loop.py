@@ -1,0 +1,231 @@
+"""The parts of a training loop, for a mesh and for an island: step, evaluate, log, save."""
+
+import contextlib
+import json
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol
+
+import ml_collections
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.checkpoints import Checkpoints
+from crossover_jax.trainer.checkpoints.resume import Start
+from crossover_jax.trainer.core.evaluate import Evaluator
+from crossover_jax.trainer.core.settings import as_json
+from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.trainer.files.workdir import CONFIG, METRICS, Row, rewrite, saying
+from crossover_jax.trainer.hooks import Step
+from crossover_jax.trainer.reporting import report, tracking
+from crossover_jax.trainer.reporting.profiling import Profile
+from crossover_jax.trainer.reporting.window import Metrics, Summary, Window
+from crossover_jax.trainer.run import Run
+
+
+class Position(NamedTuple):
+    """Where a loop is, between two steps."""
+
+    step: int  # its own steps: rows and checkpoints follow them
+    progress: float  # global batches that the whole run has trained on: evaluations follow them
+    is_last: bool
+
+
+class Job(Protocol):
+    """What differs between a mesh and an island, besides the step itself."""
+
+    @property
+    def num_steps(self) -> int:
+        """The progress at which the run ends."""
+
+    @property
+    def steps_per_epoch(self) -> float: ...
+
+    @property
+    def leaves(self) -> list[str]:
+        """The names of the parameters."""
+
+    @property
+    def evaluator(self) -> Evaluator: ...
+
+    def row(self, position: Position, summary: Summary) -> Row:
+        """The metrics of training for a row."""
+
+    def record(self, position: Position) -> dict[str, Any]:
+        """What a checkpoint says about the run: examples, config, versions."""
+
+
+class _Stopping(Exception):
+    """SIGTERM has come during an evaluation."""
+
+
+class Loop:
+    """Steps, evaluations, rows and checkpoints of a run from `start` on, as a context. All processes call every method.
+
+    `position` is that of the start. With `rewinds`, rows of later steps are dropped, because these steps come again.
+    """
+
+    def __init__(self, run: Run, job: Job, start: Start, position: Position, *, rewinds: bool):
+        config = run.config
+        self._run = run
+        self._job = job
+        self._before = position  # after the previous step
+        self._is_evaluation_due = start.is_evaluation_due
+        self._is_stopping = False
+        self.window = Window(start.step, job.leaves, start.window)
+        with contextlib.ExitStack() as resources:
+            self.log = self._open_log(start, position, rewinds)
+            resources.callback(self.log.close)
+            self._profile = Profile(run.storage.local, start.step, is_wanted=run.options.profile)
+            resources.callback(self._profile.close)
+            self._checkpoints = None
+            if config.checkpoint.every is not None:
+                self._checkpoints = Checkpoints(run.storage.root, config.checkpoint.keep, start.best)
+                resources.callback(self._checkpoints.close)
+            self._resources = resources.pop_all()
+
+    def __enter__(self) -> "Loop":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._resources.close()
+
+    def begin(self, state: TrainState) -> None:
+        """Save the first state of a new run, or catch up on the evaluation that SIGTERM cut short."""
+        if self._checkpoints is not None and self._checkpoints.last is None:
+            self._save(self._before, state)  # before the first row: metrics without a checkpoint match no config
+            self._checkpoints.wait()
+        if self._is_evaluation_due:
+            self.after_step(self._before, state)
+        elif self._checkpoints is not None and self._before.is_last and self._checkpoints.last != self._before.step:
+            self._save(self._before, state)  # an island that has joined at the very end keeps what it was given
+
+    def step(self, number: int, compute: Callable[..., tuple[TrainState, Metrics]], *args: Any) -> TrainState:
+        """Dispatch `compute(*args)`, which ends with step `number`, and keep its metrics for the next row."""
+        began = time.perf_counter()
+        with self._profile.named(number):
+            state, metrics = compute(*args)
+        self._profile.end(number, metrics)
+        self.window.add(metrics)
+        if self._run.options.on_step is not None:
+            self._run.options.on_step(Step(number, metrics, began))
+        return state
+
+    def after_step(self, position: Position, state: TrainState) -> None:
+        """Evaluate, log and save where that is due. Raises `Diverged`, `NotSaved` and, after SIGTERM, `Preempted`."""
+        self.log.tick(int(position.progress) - int(self._before.progress))
+        self._look_for_sigterm()
+        scores = self._maybe_evaluate(position, state)
+        self._maybe_log(position, scores)
+        self._maybe_save(position, state, scores)
+        self._before = position
+        if self._is_stopping and (self._is_evaluation_due or not position.is_last):
+            raise processes.Preempted(self._what_is_left(position))
+
+    def end(self) -> None:
+        """Wait until everything is written. Raises `BucketError` and `NotSaved`."""
+        self._run.storage.sync()
+        if self._checkpoints is not None:
+            self._checkpoints.end()
+
+    def _look_for_sigterm(self) -> bool:
+        self._is_stopping = self._run.preemption.reached()
+        return self._is_stopping
+
+    def _maybe_evaluate(self, position: Position, state: TrainState) -> Row | None:
+        """The scores, if an evaluation is due. It may take longer than a scheduler's notice, so SIGTERM puts it off."""
+        every = self._run.config.eval_every * self._job.steps_per_epoch
+        if position.is_last or is_due(position.progress, every, self._before.progress):
+            self._is_evaluation_due = True
+        if not self._is_evaluation_due:
+            return None
+
+        def stop_if_asked() -> None:
+            if self._look_for_sigterm():
+                raise _Stopping
+
+        self.window.read()  # an error of training names an earlier step than one of evaluation would
+        try:
+            scores = self._job.evaluator(position.step, state, stop_if_asked)
+        except _Stopping:
+            return None
+        finally:
+            self.window.lap("evaluation")
+        self._is_evaluation_due = False
+        return scores
+
+    def _maybe_log(self, position: Position, scores: Row | None) -> None:
+        if self._is_evaluation_due:  # the next start writes this row, with its scores
+            return
+        if scores is not None or is_due(position.step, self._run.config.log_every, self._before.step):
+            self.log.write(self._job.row(position, self.window.close()) | (scores or {}))
+
+    def _maybe_save(self, position: Position, state: TrainState, scores: Row | None) -> None:
+        if self._checkpoints is None:
+            return
+        score = None if scores is None else goodness(scores)
+        is_best = score is not None and self._checkpoints.is_best(score)
+        is_regular = is_due(position.step, self._run.config.checkpoint.every, self._before.step)
+        if is_best or is_regular or position.is_last or self._is_stopping:
+            self._save(position, state, score)
+
+    def _save(self, position: Position, state: TrainState, score: float | None = None) -> None:
+        assert self._checkpoints is not None
+        progress = {"log": self.window.state(), "evaluation_due": self._is_evaluation_due}
+        with saying(METRICS):  # no checkpoint may be newer than its rows
+            self.log.retry()
+        self._run.storage.sync()
+        if self._checkpoints.last == position.step:  # an earlier start has saved it, and left its evaluation
+            self._checkpoints.amend(position.step, progress, score=score)
+        else:
+            self._checkpoints.save(position.step, state, self._job.record(position) | progress, score=score)
+
+    def _what_is_left(self, position: Position) -> str:
+        ended = f"ended at step {position.step} by SIGTERM, at {position.progress / self._job.num_steps:.0%} of the run"
+        if self._checkpoints is None:
+            return f"{ended}: without checkpoints (`config.checkpoint.every` is None) nothing of it is left here."
+        if self._checkpoints.wait():
+            return f"{ended}: the same command goes on from there."
+        last = self._checkpoints.last
+        return f"{ended}: the same command goes on from step {last}, that of step {position.step} could not be saved."
+
+    def _open_log(self, start: Start, position: Position, rewinds: bool) -> report.Log:
+        config = self._run.config
+        storage = self._run.storage
+        if not processes.is_first():
+            return report.Log(None, num_steps=self._job.num_steps)
+        with saying(CONFIG):
+            rewrite(storage.local / CONFIG, json.dumps(as_json(config), indent=1))
+        wandb = None
+        if self._run.options.wandb is not None:
+            names = {"project": self._run.options.wandb, "name": storage.root.name, "notes": title(config)}
+            wandb = tracking.Wandb(storage.local, as_json(config), **names)
+        return report.Log(
+            storage.local,
+            num_steps=self._job.num_steps,
+            first_step=start.step,
+            progress=int(position.progress),
+            last_row=start.step - 1 if start.is_evaluation_due else start.step,
+            rewinds=rewinds,
+            wandb=wandb,
+        )
+
+
+def title(config: ml_collections.ConfigDict) -> str:
+    """The run in a few words."""
+    return f"{config.algorithm}, {config.num_workers} workers, {config.model.name} on {config.dataset.name}"
+
+
+def goodness(scores: Row) -> float:
+    """The evaluated model's score, higher is better: its accuracy, or for text minus its bits per byte."""
+    if "bits_per_byte" in scores:
+        return -scores["bits_per_byte"]
+    return scores["eval/mean/accuracy"]
+
+
+def is_due(now: float, every: float, before: float) -> bool:
+    """Whether a multiple of `every` lies after `before`, and at or before `now`.
+
+    >>> [step for step in range(1, 8) if is_due(step, 2.5, step - 1)]
+    [3, 5]
+    """
+    return now // every > before // every

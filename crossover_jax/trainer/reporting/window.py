@@ -1,0 +1,92 @@
+"""The metrics of the steps since the last row, which stay on the devices until they are needed."""
+
+import time
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from crossover_jax.trainer.core.step import fetch
+
+Metrics = dict[str, jax.Array]
+
+
+class Summary(NamedTuple):
+    """The steps of one row."""
+
+    means: dict[str, list[float]]  # "loss" and "accuracy" of each step, as means over the workers
+    steps_per_second: float
+
+
+class Window:
+    """Collects metrics behind `step`, and the seconds spent. With the `state` of an earlier start, it continues that.
+
+    `leaves` are the names of the parameters, for the error about a gradient that is not finite.
+    """
+
+    def __init__(self, step: int, leaves: Sequence[str], state: dict[str, Any] | None = None):
+        state = state or {}
+        self.seconds = {"training": 0.0, "evaluation": 0.0} | state.get("seconds", {})
+        self._means = {name: list(state.get("means", {}).get(name, [])) for name in ("loss", "accuracy")}
+        self._timed_steps = state.get("timed_steps", 0)  # since the last row
+        self._timed_seconds = state.get("timed_seconds", 0.0)
+        self._leaves = leaves
+        self._last_read = step
+        self._unread: list[Metrics] = []
+        self._since = time.perf_counter()
+
+    def add(self, metrics: Metrics) -> None:
+        """Add what a step, or a period of steps, has returned."""
+        # Wait one call late: the device always has the next one queued, and at most two calls' batches wait.
+        jax.block_until_ready(self._unread[-1:])
+        self._unread.append(metrics)
+
+    def read(self) -> None:
+        """Fetch what was added. All processes must call this. Raises `Diverged`."""
+        if not self._unread:
+            return
+        unread: list[Metrics] = list(self._unread)
+        if jax.process_count() > 1:  # each array is gathered by a program of its own, for which all processes wait
+            unread = [_stacked(unread)]
+        found = fetch(self._last_read + 1, unread, self._leaves)
+        self._unread = []
+        self._last_read += len(found["loss"])
+        self._timed_steps += len(found["loss"])
+        self._timed_seconds += self.lap("training")
+        for name, means in self._means.items():
+            means.extend(found[name].mean(1, dtype=np.float64).tolist())
+
+    def close(self) -> Summary:
+        """The steps since the last call. Raises `Diverged`."""
+        self.read()
+        summary = Summary(self._means, self._timed_steps / self._timed_seconds)
+        self._means = {name: [] for name in self._means}
+        self._timed_steps = 0
+        self._timed_seconds = 0.0
+        return summary
+
+    def lap(self, what: str) -> float:
+        """Count the time since the last lap as "training" or "evaluation", and return it."""
+        now = time.perf_counter()
+        seconds = now - self._since
+        self._since = now
+        self.seconds[what] += seconds
+        return seconds
+
+    def state(self) -> dict[str, Any]:
+        """The part of the next row that is already known, as JSON values. Raises `Diverged`."""
+        self.read()
+        return {
+            "means": {name: list(means) for name, means in self._means.items()},
+            "seconds": dict(self.seconds),
+            "timed_steps": self._timed_steps,
+            "timed_seconds": self._timed_seconds,
+        }
+
+
+@jax.jit
+def _stacked(metrics: list[Metrics]) -> Metrics:
+    """`[workers, calls, ...]` for each metric."""
+    return jax.tree.map(lambda *x: jnp.stack(x, axis=1), *metrics)

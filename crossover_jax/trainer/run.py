@@ -1,0 +1,152 @@
+"""What both loops share around their steps: the run's folder and lock, its signals, and how its process ends."""
+
+import contextlib
+import os
+import sys
+import time
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import jax
+import ml_collections
+from absl import flags, logging
+
+from crossover_jax.trainer import checkpoints, data, processes
+from crossover_jax.trainer.checkpoints.resume import SAME, Resume
+from crossover_jax.trainer.core.settings import run_identity
+from crossover_jax.trainer.core.step import Diverged
+from crossover_jax.trainer.files.buckets import BucketError
+from crossover_jax.trainer.files.storage import Storage, open_storage
+from crossover_jax.trainer.hooks import StepHook
+from crossover_jax.trainer.processes.log import LOG
+from crossover_jax.trainer.reporting import report, tracking
+
+# What a user can mend. Any other exception is a bug of ours, and keeps its traceback.
+MISTAKES = (
+    ValueError,
+    OSError,
+    BucketError,
+    data.DataMissing,
+    Diverged,
+    checkpoints.NotSaved,
+    report.Unwritten,
+    processes.Disagreement,
+)
+
+
+class Options(NamedTuple):
+    """What a run is told besides its config. None of it changes a result."""
+
+    resume: Resume = SAME
+    profile: bool = False
+    wandb: str | None = None  # the project
+    on_step: StepHook | None = None
+
+
+class Run:
+    """A run of this process, as a context: it notices SIGTERM, and holds the folder once `setting_up` has opened it."""
+
+    storage: Storage
+
+    def __init__(self, config: ml_collections.ConfigDict, options: Options):
+        self.config = config
+        self.options = options
+        self.preemption = processes.Preemption()
+        self.setup_seconds = 0.0
+        self._resources = contextlib.ExitStack()
+
+    def __enter__(self) -> "Run":
+        if self.options.wandb is not None:
+            tracking.library()  # raises now instead of after the set-up
+        self._resources.enter_context(self.preemption)
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        # Now, while the log can still reach a bucket.
+        if isinstance(error, (processes.Preempted, *MISTAKES)):
+            LOG.error(error)
+        elif isinstance(error, Exception):
+            LOG.error(error, exc_info=error)
+        self._resources.close()
+
+    def at_end(self, callback: Callable[[], object]) -> None:
+        """Call this when the run ends, however it does."""
+        self._resources.callback(callback)
+
+    @contextlib.contextmanager
+    def setting_up(self, workdir: str | os.PathLike, identity: Mapping[str, Any] | None = None) -> Iterator[None]:
+        """Open and lock the folder for a block that sets the run up. SIGTERM ends it with `Preempted`.
+
+        All processes must agree on config, code, versions and `identity`: now, not after minutes of reading data.
+        """
+        began = time.perf_counter()
+        with self.preemption.setting_up():
+            with processes.agreement() as fields:
+                fields |= {**run_identity(self.config), **(identity or {})}
+                self.storage = open_storage(workdir)
+                self.at_end(self.storage.close)
+                processes.log_to(self.storage.local)
+            # Apart, since it may wait for a lock: Gloo gives up on a process that is late for its first message.
+            with processes.agreement():
+                if processes.is_first():
+                    self.storage.lock()
+            self._require_same_checkpoints()
+            self.storage.start()
+            yield
+        self.setup_seconds = time.perf_counter() - began
+
+    def _require_same_checkpoints(self) -> None:
+        with processes.agreement() as fields:
+            saved = checkpoints.steps(self.storage.root)
+            fields["the list of checkpoints in the shared `workdir`"] = saved
+        if saved and self.config.checkpoint.every is None:
+            raise ValueError(
+                "`config.checkpoint.every` must be a number where `workdir` has checkpoints, got None and "
+                f"{self.storage.root}: --config.checkpoint.every=100 goes on with that run, another `workdir` begins a "
+                "new one."
+            )
+
+
+@contextlib.contextmanager
+def as_command(
+    *,
+    mistakes: tuple[type[Exception], ...] = (),
+    passing: tuple[type[Exception], ...] = (),
+    passing_code: int = processes.PREEMPTED,
+) -> Iterator[None]:
+    """The frame of a command that trains: it ends the process with the exit code of whatever the block raises.
+
+    `MISTAKES` and `mistakes` are reported in one sentence (--verbosity=1 adds the traceback). After `Preempted` and
+    the `passing` errors, the same command may be started again; they end the process with `passing_code`.
+    """
+    processes.choose_platform()
+    if not flags.FLAGS["verbosity"].present:
+        logging.set_verbosity(logging.WARNING)  # TFDS logs each file that it reads
+    try:
+        yield
+    except (processes.Preempted, *passing) as error:
+        processes.show(str(error))
+        if error.__cause__ is not None:  # only this process has seen it, and a regular exit would wait for all
+            processes.leave(passing_code)
+        sys.exit(passing_code)
+    except (*MISTAKES, *mistakes) as error:
+        logging.debug("", exc_info=True)
+        processes.leave(f"error: {_sentence(error)}")
+    except KeyboardInterrupt:
+        processes.leave(130)
+    except Exception:
+        if jax.process_count() == 1:
+            raise
+        processes.leave(traceback.format_exc())
+
+
+def _sentence(error: Exception) -> str:
+    """An error's message; for what the system reports, with the file first and without its number.
+
+    >>> _sentence(PermissionError(13, "Permission denied", "run/logs"))
+    'run/logs cannot be used: Permission denied.'
+    """
+    if isinstance(error, OSError) and error.strerror and error.filename:
+        return f"{error.filename} cannot be used: {error.strerror}."
+    return str(error)

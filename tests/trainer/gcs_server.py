@@ -1,0 +1,86 @@
+"""Google Cloud Storage on the loopback, for tests: `gcp-storage-emulator`, plus what a run relies on and it lacks.
+
+It prints its port. The lines "away" and "back" on its standard input close and reopen that port, and are answered when
+done; the objects stay. It ends with its input.
+"""
+
+import http
+import http.server
+import logging
+import re
+import sys
+import threading
+
+from gcp_storage_emulator import exceptions, server, storage
+
+BUCKET = "bucket"
+OBJECTS = storage.Storage(use_memory_fs=True)
+
+
+def generation_of(request):
+    """That of the object which the request names; "0" if there is none, as in the API's conditions."""
+    name = request.params.get("object_id") or request.query.get("name", [""])[0]
+    if request.query.get("uploadType") == ["multipart"]:
+        name = request.data["meta"].get("name", name)
+    try:
+        return str(OBJECTS.get_file_obj(request.params.get("bucket_name"), name)["generation"])
+    except exceptions.NotFound:
+        return "0"
+
+
+def with_generations(handler):
+    """The handler, which refuses a request for another generation, and names the generation of what it serves."""
+
+    def handle(request, response, objects):
+        generation = generation_of(request)
+        if request.query.get("ifGenerationMatch", [generation]) != [generation]:
+            _ = request.data  # a client that is still sending would not hear the answer
+            response.status = http.HTTPStatus.PRECONDITION_FAILED
+            response.json({"error": {"code": 412, "message": "Precondition Failed"}})
+            return
+        if request.query.get("alt") == ["media"] and generation != "0":
+            response["x-goog-generation"] = generation
+        handler(request, response, objects)
+
+    return handle
+
+
+class Server(http.server.HTTPServer):
+    """Answers one request at a time, so a condition and its write are atomic."""
+
+    request_queue_size = 256
+
+    def finish_request(self, request, client_address):
+        server.RequestHandler(OBJECTS, request, client_address, self)
+
+    def handle_error(self, request, client_address):
+        """Clients are killed in the middle of requests."""
+
+
+def listen(port):
+    listening = Server(("127.0.0.1", port), server.RequestHandler)
+    threading.Thread(target=listening.serve_forever, daemon=True).start()
+    return listening
+
+
+def main():
+    logging.disable()  # it logs each object that a client looks for in vain
+    server.HANDLERS = tuple(
+        (re.compile(path), {method: with_generations(handler) for method, handler in methods.items()})
+        for path, methods in server.HANDLERS
+    )
+    OBJECTS.create_bucket(BUCKET, {"kind": "storage#bucket", "id": BUCKET, "name": BUCKET})
+    listening = listen(0)
+    port = listening.server_address[1]
+    print(port, flush=True)
+    for line in sys.stdin:
+        if line.strip() == "away":
+            listening.shutdown()
+            listening.server_close()
+        else:
+            listening = listen(port)
+        print("done", flush=True)
+
+
+if __name__ == "__main__":
+    main()
