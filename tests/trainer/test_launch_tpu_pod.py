@@ -2,13 +2,21 @@
 
 import contextlib
 import os
+import re
 import signal
+import subprocess
+import zipfile
 
 import pytest
 
 from tests.trainer.launchers import (
     ROOT,
+    TINY,
     Pod,
+    copy_of_the_clone,
+    free_port,
+    installer_settings,
+    python_of,
     wait_for,
     write_script,
 )
@@ -83,6 +91,19 @@ def test_setup_waits_for_the_slices_and_installs_the_wheel_with_jax_for_tpus(mak
         assert wheel.read_text() == "a wheel"
         asked = (pod.home(worker) / "asked").read_text().splitlines()
         assert asked[-3:] == [f"crossover_jax[trainer,gcs] @ file://{wheel}", "jax[tpu]", "wandb"]
+
+
+def test_setup_builds_the_wheel_of_a_git_url_on_this_machine(make_pod, tmp_path):
+    clone = copy_of_the_clone(tmp_path / "clone")
+    git = ["git", "-C", clone, "-c", "user.name=a", "-c", "user.email=a@example.org"]
+    for command in (["init", "-q"], ["add", "."], ["commit", "-q", "-m", "first"]):
+        subprocess.run([*git, *command], check=True)
+    pod = make_pod([{}], **installer_settings(os.environ))
+    write_script(pod.home(0) / "crossover/uv/bin/uv", "#!/bin/sh\n")
+    pod("setup", clone.as_uri())
+    [wheel] = pod.home(0).glob("*.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        assert "crossover_jax/trainer/train.py" in archive.namelist()
 
 
 def test_setup_fails_if_one_host_cannot_install(make_pod):
@@ -166,3 +187,45 @@ def test_a_clone_that_all_hosts_mount_is_used_as_in_earlier_versions(pod_that, t
     folder, *words = (pod.home(1) / "started").read_text().splitlines()
     assert folder == str(tmp_path)
     assert "--config=experiments/configs/imagenet.py" in words
+
+
+def bare_hosts(folder, python):
+    """The environments of two hosts whose `python3` is 3.10, if this machine has it. Process 0 is on worker 1."""
+    write_script(folder / "bin/python3", f'#!/bin/sh\nexec "{python_of("3.10")}" "$@"\n')
+    (folder / "bin" / python.name).symlink_to(python)  # uv would download it, from outside the registry
+    # The rest of this environment says where the registry and the bucket's server are.
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "JAX_", "XLA_", "XDG_"))}
+    env |= {"PATH": f"{folder}/bin:/usr/bin:/bin", "UV_PYTHON_DOWNLOADS": "never", "UV_CACHE_DIR": f"{folder}/cache"}
+    # Stands in for the TPU runtime: JAX's detection also takes a process's place from Open MPI's variables.
+    env |= {"JAX_PLATFORMS": "cpu", "JAX_COORDINATOR_ADDRESS": f"127.0.0.1:{free_port()}", "OMPI_MCA_orte_hnp_uri": ""}
+    env |= {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_LOCAL_RANK": "0"}
+    return [env | {"OMPI_COMM_WORLD_RANK": rank} for rank in ("1", "0")]
+
+
+def test_from_nothing_to_a_run_in_a_bucket_that_is_stopped_and_read(make_pod, bucket, data_dir, tmp_path):
+    """Installs from the registry, which must be reachable. JAX is that for CPUs."""
+    for path in (data_dir / "fashion_mnist").rglob("*"):
+        if path.is_file():
+            (bucket / "data" / path.relative_to(data_dir)).write_bytes(path.read_bytes())
+    python = python_of("3.13").resolve()
+    variables = {"SHARED": str(bucket), "PYTHON_VERSION": python.name.removeprefix("python"), "JAX": "jax"}
+    variables |= {"HOSTS": "2", "WORKERS": "2", "BATCH_SIZE": "64", "PAUSE": "1"}
+    pod = make_pod(bare_hosts(tmp_path, python), **variables, **installer_settings(os.environ))
+
+    pod("setup", copy_of_the_clone(tmp_path / "clone"))
+    flags = [*TINY, "--config.steps=1000000", "--config.eval_every=10000", "--config.schedule.learning_rate=0.01"]
+    started = pod("run", *flags).stdout
+    [workdir] = (bucket / "runs").iterdir()
+    assert f"started; logs of all processes in {workdir}/logs" in started
+    assert "set up in" in (pod.home(1) / "crossover.out").read_text()
+    assert "set up in" not in (pod.home(0) / "crossover.out").read_text()
+    wait_for(lambda: "set up in" in pod("log").stdout)  # while it trains
+    assert "process 0 of 2" in pod("log").stdout
+
+    assert pod("stop").stdout.split() == ["2", "ended", "with", "75"]
+    for worker in (0, 1):
+        assert "compilation cache" not in (pod.home(worker) / "crossover.out").read_text()  # JAX would only warn
+    assert list((bucket / "jax-cache").iterdir())
+    pod("delete")
+    [step] = re.findall(r"ended at step (\d+) of 1000000 by SIGTERM", pod("log", WORKDIR=str(workdir)).stdout)
+    assert (workdir / "checkpoints" / step / "commit_success.txt").exists()
