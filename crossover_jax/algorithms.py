@@ -77,6 +77,8 @@ class Algorithm(NamedTuple("Functions", [("init", Callable), ("update", Callable
 class _SkipConstants:
     """An `init` that gets None for the values in Equinox modules that are not arrays."""
 
+    __name__ = "init"  # transformations of JAX ask a function for its name
+
     def __init__(self, init: Callable) -> None:
         self.init = init
 
@@ -86,6 +88,8 @@ class _SkipConstants:
 
 class _SkipFrozenLeaves:
     """An `update` that gets only the parameters that have a gradient, and only their part of the state."""
+
+    __name__ = "update"
 
     def __init__(self, update: Callable, init: Callable) -> None:
         self.update = update

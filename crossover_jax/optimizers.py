@@ -19,7 +19,12 @@ class CountedState(NamedTuple):
 
 
 class TrackFiniteState(NamedTuple):
-    """The state of `track_finite`."""
+    """The state of `track_finite`.
+
+    >>> state = track_finite().init({"w": jnp.zeros(3)})
+    >>> state.last_finite.item(), state.total_notfinite.item()
+    (True, 0)
+    """
 
     last_finite: jax.Array  # shape=(), dtype=bool: whether the last update was applied
     total_notfinite: jax.Array  # shape=(), dtype=int32: the number of skipped updates

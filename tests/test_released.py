@@ -51,9 +51,10 @@ def takes_every_call(today, old):
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             if not any(other.kind == parameter.kind for other in today.parameters.values()):
                 return False
-        elif kept is None or not has_default_of(kept, parameter):
+            continue
+        if kept is None or not has_default_of(kept, parameter):
             return False
-        elif parameter.kind == parameter.POSITIONAL_OR_KEYWORD and positional[position : position + 1] != [kept]:
+        if parameter.kind == parameter.POSITIONAL_OR_KEYWORD and positional[position : position + 1] != [kept]:
             return False
     added = [new for new in today.parameters.values() if new.name not in old.parameters]
     return all(new.default is not new.empty or new.kind in (new.VAR_POSITIONAL, new.VAR_KEYWORD) for new in added)

@@ -7,7 +7,7 @@ No other file knows these spellings. For the library, `names.install` serves the
 * `functions`: functions that have no successor of the same signature.
 * `old_modules/`: modules that are gone.
 
-`modules` has the old paths of the trainer's modules.
+The other files serve the trainer and the command line, which import them when they run.
 """
 
 from crossover_jax.checks import warn_caller
