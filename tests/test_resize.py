@@ -236,9 +236,14 @@ def test_push_sum_is_found_wherever_it_is_and_whatever_is_inside():
     np.testing.assert_array_equal(resized[0].optimizer["mu"], resized[1])
 
 
-@pytest.mark.each_value_once
 @pytest.mark.parametrize(
-    ("n", "m", "kind"), [(8, 4, "overlap"), (8, 4, "average"), (6, 4, "overlap"), (4, 4, "overlap")]
+    ("n", "m", "kind"),
+    [
+        pytest.param(8, 4, "overlap", marks=pytest.mark.slow),
+        (8, 4, "average"),
+        (6, 4, "overlap"),
+        pytest.param(4, 4, "overlap", marks=pytest.mark.slow),
+    ],
 )
 def test_resized_on_a_mesh_it_is_what_it_is_on_the_host_in_every_bit(kind, n, m):
     """From one device per worker, or all workers' elements spread over the devices, to workers of two devices."""

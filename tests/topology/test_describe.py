@@ -138,7 +138,9 @@ def test_a_picture_is_a_file_and_without_matplotlib_a_sentence(capsys, tmp_path,
     assert run(capsys, "latin", "--workers", "8", "--plot", str(path))[0] == 0
     with Image.open(path) as picture:
         assert picture.width > 1000
-    assert run(capsys, "latin", "--workers", "8", "--plot", str(tmp_path / "a" / "b.png"))[0] == 2
+    assert run(capsys, "latin", "--workers", "8", "--plot", str(tmp_path / "a" / "b.png"))[0] == 0
+    assert (tmp_path / "a" / "b.png").exists()
+    assert run(capsys, "latin", "--workers", "8", "--plot", str(path / "b.png"))[0] == 2  # a file is no folder
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     code, out, err = run(capsys, "latin", "--workers", "8", "--plot", str(path))
     assert (code, out) == (2, "")

@@ -18,6 +18,7 @@ from crossover_jax.topology import (
     pull,
     symmetric,
 )
+from tests.cases import slow_except
 
 
 def all_latin(num_workers, pool_size, seed=0):
@@ -206,7 +207,7 @@ def test_algorithm_2_is_as_far_from_uniform_as_the_exact_law_says(n, distance, r
     assert float(max(links.values())) == pytest.approx(commonest, abs=6e-4)
 
 
-@pytest.mark.parametrize("n", [3, 4, 5, 6])
+@pytest.mark.parametrize("n", slow_except([3, 4, 5, 6], 5))
 def test_balanced_follows_the_exact_law_of_algorithm_2(n):
     counts = drawn(balanced(n, 30_000))
     assert_drawn_from(law_of_algorithm_2(n), counts)
@@ -214,7 +215,7 @@ def test_balanced_follows_the_exact_law_of_algorithm_2(n):
         assert chi_square(counts, uniform(n)) > 10 * len(uniform(n))  # the sample is large enough to tell
 
 
-@pytest.mark.parametrize("n", [3, 4, 5])
+@pytest.mark.parametrize("n", slow_except([3, 4, 5], 4))
 def test_derangements_are_uniform(n):
     assert_drawn_from(uniform(n), drawn(derangements(n, 20_000)))
 
