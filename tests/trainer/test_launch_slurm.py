@@ -130,7 +130,7 @@ def test_a_preempted_job_requeues_and_ends_with_the_bits_of_an_undisturbed_one(s
     slurm.wait_for(lambda: slurm.show(job)["JobState"] == "COMPLETED", job)
     assert slurm.show(job)["Restarts"] == "1"
     output = (tmp_path / f"crossover-{job}.out").read_text()
-    [stopped] = re.findall(rf"ended at step (\d+) of {steps} by SIGTERM", output)
+    [stopped] = re.findall(r"ended at step (\d+).* by SIGTERM", output)
     assert f"behind step {stopped}\n" in output
 
     other = slurm.submit(*small, "slurm.sbatch", *flags)

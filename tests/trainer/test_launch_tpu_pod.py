@@ -227,5 +227,5 @@ def test_from_nothing_to_a_run_in_a_bucket_that_is_stopped_and_read(make_pod, bu
         assert "compilation cache" not in (pod.home(worker) / "crossover.out").read_text()  # JAX would only warn
     assert list((bucket / "jax-cache").iterdir())
     pod("delete")
-    [step] = re.findall(r"ended at step (\d+) of 1000000 by SIGTERM", pod("log", WORKDIR=str(workdir)).stdout)
+    [step] = re.findall(r"ended at step (\d+).* by SIGTERM", pod("log", WORKDIR=str(workdir)).stdout)
     assert (workdir / "checkpoints" / step / "commit_success.txt").exists()
