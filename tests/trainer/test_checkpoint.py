@@ -275,6 +275,7 @@ def test_a_run_may_end_at_a_checkpoint_that_was_not_evaluated(undisturbed, confi
 
 @pytest.mark.parametrize("how", ["overlap", "average"])
 @pytest.mark.parametrize("workers", [4, 6, 1])
+@pytest.mark.each_value_once
 def test_other_workers_take_over(workers, how, undisturbed, config, tmp_path, made_of):
     workdir = stopped_at(4, undisturbed[0], tmp_path / "run")
     start = made_of(changed(config, num_workers=workers), workdir, Resume(how))
@@ -512,6 +513,7 @@ def test_a_save_that_was_interrupted_is_none(undisturbed, config, tmp_path):
     assert sorted(path.name for path in (workdir / "checkpoints").iterdir()) == ["4", "6"]
 
 
+@pytest.mark.slow
 def test_a_damaged_one_does_not_stand_in_the_way_of_the_next(undisturbed, config, tmp_path):
     workdir = stopped_at(STEPS, undisturbed[0], tmp_path / "run")
     for name in ("", ".1"):

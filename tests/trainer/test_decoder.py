@@ -354,7 +354,9 @@ def test_text_that_is_not_there_or_too_short_is_named(texts, tmp_path):
         data.load("text", "test", data_dir=root, sequence=128)
     with pytest.raises(ValueError, match="`sequence` must be at least 1, got 0"):
         data.load("text", "train", data_dir=root, sequence=0)
-    with pytest.raises(ValueError, match=r"Unknown split 'dev'. Should be one of \['train', 'validation', 'trainval', 'test'\]"):
+    with pytest.raises(
+        ValueError, match=r"Unknown split 'dev'. Should be one of \['train', 'validation', 'trainval', 'test'\]"
+    ):
         data.load("text", "dev", data_dir=root)
 
 

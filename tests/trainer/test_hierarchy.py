@@ -127,6 +127,7 @@ def test_bn_groups_is_the_loss_on_each_part_alone_with_gradients_and_running_sta
         assert_close((state.params, state.model_state), (params, model_state))
 
 
+@pytest.mark.slow
 def test_members_with_their_own_statistics_train_another_model():
     together, alone = (trained("two devices each", groups)[1]["loss"][0] for groups in (1, 2))
     assert (np.abs(together - alone) > 1e-3 * together).all()  # at the first step, where parameters are equal

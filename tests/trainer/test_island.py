@@ -119,6 +119,9 @@ def test_a_run_whose_clock_comes_to_its_end_between_two_steps_is_evaluated_never
 def test_who_comes_after_the_end_has_nothing_to_train(config, tmp_path, capsys):
     config.steps, config.checkpoint.every = 2, None
     train(config, tmp_path / "a", settings(tmp_path, "a"))
+    (row,) = rows(tmp_path / "a")
+    for name in ("train/loss", "clock", "bits_per_byte", "learning_rate"):
+        assert scalars(tmp_path / "a")[name, 4] == pytest.approx(row[name])  # TensorBoard has the numbers of its row
     train(config, tmp_path / "b", settings(tmp_path, "b"))
     assert rows(tmp_path / "b") == []
     assert "the run has ended, at 32 examples: nothing is left for island b. A new run" in capsys.readouterr().out
@@ -167,15 +170,6 @@ def test_an_island_evaluates_logs_and_resumes_as_a_mesh_does(config, tmp_path, b
     assert "begins from" in (bucket / "logs/process-0.log").read_text()
 
 
-def test_tensorboard_has_an_islands_numbers(config, tmp_path):
-    config.steps, config.checkpoint.every = 2, None
-    train(config, tmp_path / "a", settings(tmp_path, "a"))
-    (row,) = rows(tmp_path / "a")
-    events = scalars(tmp_path / "a")
-    for name in ("train/loss", "clock", "bits_per_byte", "learning_rate"):
-        assert events[name, 4] == pytest.approx(row[name])
-
-
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::1]:x"])
 def test_an_address_that_cannot_be_listened_on_is_one_sentence_before_data_are_read(host, config, tmp_path):
     config.dataset.data_dir = "nowhere"
@@ -198,9 +192,13 @@ def test_the_flags_give_patience_to_the_roster_and_a_folder_by_the_name(monkeypa
     assert (str(workdir), own.roster.patience, own.patience) == ("runs/island-b", 300, 300)
 
 
-def test_a_new_run_needs_new_folders(config, tmp_path):
+def test_a_checkpoint_has_the_clock_and_a_new_run_needs_new_folders(config, tmp_path):
     config.steps = 2
     train(config, tmp_path / "a", settings(tmp_path, "a"))
+    record = checkpoints.read_record(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])
+    assert sum(record["clock"].values()) == 32
+    assert record["num_workers"] == 1
+    assert record["config"]["algorithm"] == "alone"
     new = settings(tmp_path, "a")._replace(roster=islands.directory(tmp_path / "new"))
     with pytest.raises(ValueError, match=r"^`--workdir` must be a new folder for a new run, got .*/a, whose run has e"):
         train(config, tmp_path / "a", new)
@@ -255,6 +253,7 @@ def test_only_a_roster_that_is_away_for_a_while_is_tried_again(number, raised, c
 
 def test_the_mean_of_all_islands_is_exported_as_a_runs(config, tmp_path):
     made = make_island_program(config)
+    config.steps = 2
     train(config, tmp_path / "a", settings(tmp_path, "a"))
     states = [made.init(), made.init()]
     states[1] = states[1]._replace(params=jax.tree.map(lambda x: x + 1, states[1].params))
@@ -290,14 +289,6 @@ def test_the_mean_of_all_islands_is_exported_as_a_runs(config, tmp_path):
     assert "all islands" in readme
     assert readme.startswith("# decoder on text, trained by crossover\n")
     assert json.loads((tmp_path / "model" / "config.json").read_text()) == as_json(config)
-
-
-def test_a_checkpoint_has_the_clock_and_no_config_of_many(config, tmp_path):
-    train(config, tmp_path / "a", settings(tmp_path, "a"))
-    record = checkpoints.read_record(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])
-    assert sum(record["clock"].values()) == 480
-    assert record["num_workers"] == 1
-    assert record["config"]["algorithm"] == "alone"
 
 
 def test_another_algorithm_than_crossover_is_refused(config):
@@ -362,6 +353,7 @@ def test_islands_that_are_as_fast_train_on_the_batches_of_a_mesh(config):
     assert len({*others, *(part.tobytes() for part in third)}) == 7
 
 
+@pytest.mark.slow
 def test_islands_in_virtual_time_are_a_function_of_the_seed_and_survive_a_storm(config):
     config.num_workers, config.steps, config.crossover.rounds, config.crossover.wire = 4, 12, 1, None
     config.batch_size = 32

@@ -38,6 +38,7 @@ def test_a_run_by_periods_is_the_run_by_single_steps(config, tmp_path):
         assert a == pytest.approx(b, rel=1e-3, abs=1e-4)
 
 
+@pytest.mark.slow
 def test_a_run_by_periods_goes_on_where_it_was_killed(config, tmp_path):
     config = changed(config, period=PERIOD, log_every=PERIOD, checkpoint__every=PERIOD)
     whole, rows = train.train(config, tmp_path / "whole")

@@ -3,7 +3,9 @@
 import json
 import os
 import pathlib
+import re
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -12,7 +14,8 @@ import jax
 import numpy as np
 import pytest
 
-from crossover_jax.trainer import checkpoints, processes, train
+import crossover_jax as cj
+from crossover_jax.trainer import checkpoints, data, processes, train
 from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.core.program import make_program
 from crossover_jax.trainer.core.settings import fingerprint
@@ -90,7 +93,15 @@ def test_processes_train_as_one_process_does_step_by_step(num_processes, devices
     train.train(config.lock(), tmp_path / "one", devices=jax.devices()[:8])
     of_flags = [f"--config.{key}={value}" for key, value in flags.items()]
     command = [
-        *[sys.executable, local.__file__, f"--processes={num_processes}", f"--devices-per-process={devices}", "--"],
+        *[
+            sys.executable,
+            "-m",
+            "crossover_jax",
+            "launch",
+            f"--processes={num_processes}",
+            f"--devices-per-process={devices}",
+            "--",
+        ],
         *[*FLAGS, f"--workdir={tmp_path / 'many'}", f"--config.dataset.data_dir={data_dir}", "--config.steps=4"],
         *of_flags,
     ]
@@ -115,10 +126,9 @@ def without_evaluation(row):
 
 def test_processes_that_differ_are_refused_by_all_of_them_by_field(tmp_path, data_dir, cleanup):
     own = {1: ["--config.seed=5"], 2: ["--config.num_workers=6", "--config.algorithm=sgp"]}
-    began = time.monotonic()
     cleanup += start(3, 4, tmp_path, data_dir, own=own)
     for process in cleanup:
-        _, errors = process.communicate(timeout=60)
+        _, errors = process.communicate(timeout=300)
         assert process.returncode == 1
         for field in (
             "config.seed is 0 on processes 0, 2 and 5 on process 1",
@@ -127,8 +137,7 @@ def test_processes_that_differ_are_refused_by_all_of_them_by_field(tmp_path, dat
         ):
             assert field in errors
         assert "optimizer" not in errors
-    assert time.monotonic() - began < 30
-    assert not rows_of(tmp_path)
+    assert not (tmp_path / "metrics.jsonl").exists()
 
 
 def test_what_keeps_one_process_from_starting_ends_all(tmp_path, data_dir, cleanup):
@@ -160,9 +169,7 @@ def test_when_a_process_dies_or_hangs_the_others_end_within_the_heartbeat_timeou
         assert all(process.poll() is None for process in cleanup), cleanup[0].communicate()[1][-3000:]
         time.sleep(0.2)
     cleanup[1].send_signal(how)
-    began = time.monotonic()
-    assert cleanup[0].wait(timeout=60) != 0
-    assert time.monotonic() - began < 10 + 20  # the timeout, plus XLA's time to notice and abort on a busy machine
+    assert cleanup[0].wait(timeout=90) != 0  # without the flag, JAX would wait for 100 s
 
 
 def test_sigterm_ends_all_after_the_same_period_whenever_each_gets_it(tmp_path, data_dir, cleanup):
@@ -186,7 +193,44 @@ def test_sigterm_ends_all_after_the_same_period_whenever_each_gets_it(tmp_path, 
     wait_until(lambda: have_said("of 2, 1 devices", 2))  # they now read the data
     cleanup[2].terminate()
     assert codes() == [processes.PREEMPTED] * 2
-    assert checkpoints.steps(tmp_path)[-1] == end + 3
+    assert checkpoints.steps(tmp_path)[-1] == end
+    assert have_said("during set-up", 1)
+
+
+ISLAND_THAT_COUNTS = """
+import atexit, sys
+from absl import app
+from crossover_jax.trainer import flags, island, processes
+fetched, fetch = [], processes.fetch
+processes.fetch = lambda tree: fetched.append(1) or fetch(tree)
+atexit.register(lambda: print("fetched", len(fetched), file=sys.stderr))
+app.run(island.main, flags_parser=flags.parse_flags)
+"""
+
+
+def test_all_hosts_of_an_island_run_the_programs_of_its_step_log(tmp_path, data_dir, cleanup):
+    words = [*FLAGS, f"--config.dataset.data_dir={data_dir}", "--config.num_workers=1", "--config.steps=3"]
+    words += [f"--workdir={tmp_path / 'a'}", f"--roster={tmp_path / 'roster'}", "--name=a", "--plain_text"]
+    words += [f"--step_log={tmp_path / 'new' / 'steps'}", f"--coordinator=localhost:{local.free_port()}"]
+    environment = {**os.environ, "JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1"}
+    for i in range(2):
+        command = [sys.executable, "-c", ISLAND_THAT_COUNTS, *words, "--num_processes=2", f"--process_id={i}"]
+        cleanup.append(subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True))
+    errors = [process.communicate(timeout=300)[1] for process in cleanup]
+    assert [process.returncode for process in cleanup] == [0, 0], errors
+    first, second = (re.search(r"fetched (\d+)", text)[1] for text in errors)
+    assert first == second
+    losses = [float(line.split()[-1]) for line in (tmp_path / "new" / "steps").read_text().splitlines()]
+    assert losses == pytest.approx([row["train/loss"] for row in rows_of(tmp_path / "a")], abs=1e-5)
+
+
+def test_a_coordinators_port_that_is_taken_is_one_sentence(monkeypatch):
+    monkeypatch.setattr(jax.distributed, "initialize", lambda *_, **__: pytest.fail("joined"))
+    with (
+        socket.create_server(("127.0.0.1", 0)) as taken,
+        pytest.raises(ValueError, match=r"^`--coordinator` must be a f"),
+    ):
+        processes.join(f"localhost:{taken.getsockname()[1]}", 2, 0)
 
 
 def test_reports_that_differ_are_named_by_field_process_and_value():
@@ -202,7 +246,7 @@ def test_the_digests_tell_pools_tables_and_data_apart(data_dir):
         config = fashion_mnist.get_config()
         config.update_from_flattened_dict({"dataset.data_dir": str(data_dir), "model.name": "mlp", **changes})
         config.model.options = {"hidden": (8,)}
-        dataset = train.data.load("fashion_mnist", config.dataset.eval_split, data_dir=data_dir)
+        dataset = data.load("fashion_mnist", config.dataset.eval_split, data_dir=data_dir)
         program = make_program(config, dataset, config.num_workers, 10)
         return fingerprint(config, program, dataset)
 
@@ -255,7 +299,7 @@ def test_a_launcher_that_started_several_tasks_is_joined(environment, joins, mon
 
 
 def test_place_is_device_put_without_a_comparison_between_processes():
-    mesh = train.cj.make_mesh(4, {"data": 2}, devices=jax.devices()[:8])
+    mesh = cj.make_mesh(4, {"data": 2}, devices=jax.devices()[:8])
     sharding = jax.sharding.NamedSharding(mesh, jax.sharding.PartitionSpec(("worker", "data")))
     x = np.arange(48.0, dtype=np.float32).reshape(16, 3)
     placed = processes.place({"x": x}, sharding)["x"]

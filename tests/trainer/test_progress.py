@@ -104,6 +104,7 @@ def profiled_run(folder):
     print(sorted(v for event in events if event.name == "train" for name, v in event.stats if name == "step_num"))
 
 
+@pytest.mark.usefixtures("compiled_alike")
 def test_a_profile_has_steps_10_to_15(tmp_path):
     (tmp_path / "fox.txt").write_text("the quick brown fox jumps over the lazy dog. " * 80)
     printed = in_a_process_of_its_own(profiled_run, tmp_path)

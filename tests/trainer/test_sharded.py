@@ -60,8 +60,8 @@ def run(program, mesh):
     return state, metrics
 
 
-# `crossover_paper` cuts at modules, `sgp` not at all. Each runs with two of the five; the rest are `slow`.
-SHOWN = {("crossover_paper", "both"), ("crossover_paper", "tensor"), ("sgp", "data"), ("sgp", "fsdp")}
+# `crossover_paper` cuts at modules, `sgp` not at all. The other combinations are `slow`.
+SHOWN = {("crossover_paper", "both"), ("sgp", "data")}
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_sharding_inside_a_worker_does_not_change_the_training(algorithm, inside
 
 @pytest.mark.parametrize(
     "inside",
-    [pytest.param(name, marks=() if name in ("data", "all") else pytest.mark.slow) for name in INSIDE],
+    [pytest.param(name, marks=() if name == "all" else pytest.mark.slow) for name in INSIDE],
 )
 def test_one_model_leaves_a_worker_in_a_round_and_nothing_is_gathered_between_workers(inside):
     program, mesh = make("crossover", *INSIDE[inside], devices=4 * WORKERS)

@@ -142,7 +142,7 @@ def test_the_cosine_ends_where_the_config_says():
 # ---- the configs ----
 
 
-@pytest.mark.parametrize(("config", "size"), [(lm, 151_872), (lm_1m, 1_016_960)])
+@pytest.mark.parametrize(("config", "size"), [(lm, 151_872), pytest.param(lm_1m, 1_016_960, marks=pytest.mark.slow)])
 def test_a_config_has_its_parameters_and_sends_three_rounds_of_bytes(config, size):
     config = config.get_config()
     check_settings(config)

@@ -24,6 +24,7 @@ from crossover_jax.trainer.core.optimizers import make_optimizer, make_schedule
 from crossover_jax.trainer.core.settings import check_settings
 from crossover_jax.trainer.core.step import Diverged, TrainState
 from crossover_jax.trainer.reporting import curves, window
+from tests.cases import slow_except
 from tests.trainer.helpers import BATCH, STEPS, arguments, changed, read_rows, scalars, small_config
 from tests.trainer.made_up import NUM_TEST, NUM_TRAIN
 
@@ -155,7 +156,9 @@ def test_every_algorithm_sends_so_many_bytes(name, config):
 
 
 # In this order: no exchange, averaged gradients, segments by channels, the whole model by a switch.
-@pytest.mark.parametrize("name", ["alone", "allreduce", "crossover", "crossover_neither"])
+@pytest.mark.parametrize(
+    "name", slow_except(["alone", "allreduce", "crossover", "crossover_neither"], "allreduce", "crossover")
+)
 def test_an_algorithm_trains_and_reports_what_numpy_finds(name, config, tmp_path, data_dir):
     config = changed(config, **algorithm_keys(name))
     state, rows = train.train(config, tmp_path)
@@ -253,7 +256,9 @@ def comparable(rows):
 
 
 # Two devices per worker: with a cut at modules, because `by_size` cuts each device's own part.
-@pytest.mark.parametrize(("name", "num_devices"), [("crossover", 8), ("crossover_paper", 16)])
+@pytest.mark.parametrize(
+    ("name", "num_devices"), [("crossover", 8), pytest.param("crossover_paper", 16, marks=pytest.mark.slow)]
+)
 def test_simulation_and_mesh_report_the_same(name, num_devices, config, tmp_path):
     config = changed(config, algorithm=name, eval_batch_size=160)
     _, simulated = train.train(config, tmp_path / "simulated")
@@ -264,6 +269,7 @@ def test_simulation_and_mesh_report_the_same(name, num_devices, config, tmp_path
         assert row == pytest.approx(same, rel=1e-4, abs=1e-5)
 
 
+@pytest.mark.slow
 def test_allreduce_of_eight_workers_is_one_worker_with_the_whole_batch(config, tmp_path):
     runs = [train.train(changed(config, algorithm="allreduce", num_workers=n), tmp_path / str(n))[1] for n in (8, 1)]
     for key in ("train/loss", "train/accuracy", "eval/mean/loss", "eval/workers/accuracy"):
@@ -607,7 +613,7 @@ def test_the_papers_schedule_is_finite_where_it_ends_compiled_too(config, steps)
     assert [float(schedule(t)) for t in (steps, steps + 1, 3 * steps)] == pytest.approx([0.0025] * 3)
 
 
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize("name", slow_except(ALGORITHMS, "allreduce", "crossover", "outer"))
 def test_the_note_tells_of_which_worker_an_update_was_left_out_and_only_then(name, config):
     """An all-reduce leaves out all updates. Otherwise only the worker whose gradient is not finite is left out."""
     config = changed(config, algorithm=name, optimizer="adamw")  # some algorithms also send its moments
