@@ -38,6 +38,7 @@ LAUNCH_FILES = Command(
     ("launch", "launch tpu_pod.sh"),
 )
 
+BATCH_NORM = ("recalibrate", "average")
 EXPORT = Command(
     "export",
     "write one model of a run, for users of flax and orbax",
@@ -54,7 +55,7 @@ EXPORT = Command(
             "HOW",
             "`recalibrate` the statistics, or `average` the workers'",
             default="recalibrate",
-            choices=("recalibrate", "average"),
+            choices=BATCH_NORM,
         ),
         Flag("--examples", "N", "training examples for recalibration", int, 8192),
         Flag("--data_dir", "DIR", "where the data are (default: as in the run)", path),

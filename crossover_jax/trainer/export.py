@@ -10,6 +10,7 @@
 No worker ever ran the averaged model, so its BatchNorm statistics are recomputed unless --batch_norm=average.
 """
 
+import contextlib
 import itertools
 import os
 import pathlib
@@ -31,7 +32,7 @@ if not __package__:  # as a script
 import crossover_jax as cj
 from crossover_jax import islands
 from crossover_jax.commands.parser import parse
-from crossover_jax.commands.tools import EXPORT
+from crossover_jax.commands.tools import BATCH_NORM, EXPORT
 from crossover_jax.islands.observe import OBSERVER
 from crossover_jax.trainer import checkpoints, data, models, processes
 from crossover_jax.trainer.checkpoints import Damaged
@@ -39,13 +40,14 @@ from crossover_jax.trainer.core.evaluate import make_evaluate
 from crossover_jax.trainer.core.program import Program, load_data, make_program
 from crossover_jax.trainer.core.settings import config_of
 from crossover_jax.trainer.core.step import Diverged, TrainState
-from crossover_jax.trainer.files.paths import local_path
-from crossover_jax.trainer.files.workdir import METRICS, Row, read_rows
+from crossover_jax.trainer.files import buckets
+from crossover_jax.trainer.files.buckets import BucketError
+from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
+from crossover_jax.trainer.files.workdir import METRICS, Row, read_rows, readable
 from crossover_jax.trainer.reporting import card, report
 
 PyTree = Any
 BATCH = 256  # examples per forward pass: a single device may export what many devices trained
-BATCH_NORM = ("recalibrate", "average")
 
 
 class Restored(NamedTuple):
@@ -70,8 +72,8 @@ class Figures(NamedTuple):
 
 
 def export(
-    workdir: str | pathlib.Path,
-    out: str | pathlib.Path,
+    workdir: str | os.PathLike,
+    out: str | os.PathLike,
     *,
     step: str = "last",
     workers: str = "mean",
@@ -84,12 +86,17 @@ def export(
 ) -> Figures:
     """Write a model of the run in `workdir` to the folder `out`, which must be new or empty: completely or not at all.
 
+    Both may begin with gs://. A bucket cannot rename a folder: there the export is complete when it has its README.md.
+
     `step` is a number, "best" or "last" (the newest undamaged checkpoint). `workers` is "mean" or the number of a
     worker. With the `roster` of running islands, `workdir` is that of one island and the model is the mean of all. Then
     pass the folder of their `keys`, or `plain_text` if they have none. Raises `ValueError` for an impossible request,
-    `Damaged`, `data.DataMissing` and `islands.LinkError`.
+    `Damaged`, `BucketError`, `data.DataMissing` and `islands.LinkError`.
     """
-    workdir, out = local_path("WORKDIR", workdir), local_path("OUT", out).resolve()
+    workdir = run_path("WORKDIR", workdir)
+    out = run_path("OUT", out)
+    if isinstance(out, pathlib.Path):
+        out = out.resolve()  # orbax takes no relative path
     if batch_norm not in BATCH_NORM:
         raise ValueError(f"`--batch_norm` must be one of {', '.join(BATCH_NORM)}, got {batch_norm!r}.")
     if examples < 1:
@@ -154,7 +161,7 @@ def _card(restored: Restored, workers: str, figures: Figures, statistics: str, t
     )
 
 
-def restore(workdir: pathlib.Path, step: str, data_dir: str | None = None) -> Restored:
+def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restored:
     """The verified checkpoint of `step`. Raises `Damaged`; for "last" only if all checkpoints are damaged."""
     found = checkpoints.steps(workdir)
     if not found:
@@ -187,7 +194,7 @@ def restore(workdir: pathlib.Path, step: str, data_dir: str | None = None) -> Re
     return restore_step(workdir, int(step), data_dir)
 
 
-def restore_step(workdir: pathlib.Path, step: int, data_dir: str | None) -> Restored:
+def restore_step(workdir: RunPath, step: int, data_dir: str | None) -> Restored:
     """One checkpoint. Raises `Damaged`, and `ValueError` if the data differ from those of the run."""
     try:
         record = checkpoints.read_record(workdir, step)
@@ -239,7 +246,7 @@ def recalibrated(
     return models.recalibrate(forward, model_state, images), (number, size)
 
 
-def evaluate(workdir: pathlib.Path, restored: Restored, own: PyTree, params: PyTree, model_state: PyTree) -> Figures:
+def evaluate(workdir: RunPath, restored: Restored, own: PyTree, params: PyTree, model_state: PyTree) -> Figures:
     """Evaluate the exported model. Its workers' metrics come from the run, or are computed if it has none here."""
     record, program = restored.record, restored.program
     step, size = record["step"], min(BATCH, restored.config.eval_batch_size)
@@ -247,7 +254,8 @@ def evaluate(workdir: pathlib.Path, restored: Restored, own: PyTree, params: PyT
     as_it_is = program.algorithm._replace(model=lambda params, state: params)
     alone = jax.tree.map(lambda x: x[None], TrainState(params, model_state, ()))
     row = make_evaluate(program.predict, as_it_is, 1)(step, alone, batches())
-    rows = read_rows(workdir, step) if (workdir / METRICS).is_file() else []
+    with readable(workdir) as folder:
+        rows = read_rows(folder, step) if (folder / METRICS).is_file() else []
     if rows and rows[-1]["step"] == step and "eval/workers/accuracy" in rows[-1]:
         workers, source = rows[-1], f"from the run's `{METRICS}`"
     else:
@@ -266,25 +274,52 @@ def plain(tree: PyTree) -> PyTree:
     return np.asarray(jax.device_get(tree))
 
 
-def check_vacant(out: pathlib.Path) -> None:
+def check_vacant(out: RunPath) -> None:
     """Raise `ValueError` if `out` exists and is not an empty folder, or if it cannot be created."""
     try:
-        if out.exists() and any(out.iterdir()):
-            raise ValueError(
-                f"`OUT` must be a new or an empty folder, got {out}, which is not empty: name another one."
-            )
-        out.parent.mkdir(parents=True, exist_ok=True)
+        if is_bucket(out):
+            is_empty = not buckets.children(out)
+        else:
+            is_empty = not (out.exists() and any(out.iterdir()))
+            out.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise ValueError(f"`OUT` must be a folder that can be written, got {out}: {error.strerror}.") from None
+    if not is_empty:
+        raise ValueError(f"`OUT` must be a new or an empty folder, got {out}, which is not empty: name another one.")
 
 
-def write(out: pathlib.Path, tree: PyTree, readme: str, config: str) -> None:
+def write(out: RunPath, tree: PyTree, readme: str, config: str) -> None:
+    """Write the model, its card and its config. Raises `ValueError` or `BucketError`."""
+    if is_bucket(out):
+        _write_to_bucket(out, tree, readme, config)
+    else:
+        _write_to_disk(pathlib.Path(out), tree, readme, config)
+
+
+def _save(path: RunPath, tree: PyTree) -> None:
+    with ocp.StandardCheckpointer() as checkpointer:
+        checkpointer.save(path, tree, force=True)  # over what an attempt during an outage has left
+
+
+def _write_to_bucket(out: RunPath, tree: PyTree, readme: str, config: str) -> None:
+    """Write the card last, so that it marks a complete export. After a failure, delete what was written."""
+    buckets.write(out / "config.json", config.encode())  # first: orbax would not say what is wrong with a bucket
+    try:
+        buckets.patiently(out, partial(_save, out / "model", tree))
+        buckets.write(out / "README.md", readme.encode())
+    except BaseException:
+        for delete in (partial(buckets.delete_folder, out / "model", patience=0.0), (out / "config.json").unlink):
+            with contextlib.suppress(Exception):  # the first error says more
+                delete()
+        raise
+
+
+def _write_to_disk(out: pathlib.Path, tree: PyTree, readme: str, config: str) -> None:
     """Write all files under another name first, so that `out` is complete or absent. Raises `ValueError`."""
     unfinished = out.with_name(f".{out.name}.{os.getpid()}")
     try:
         unfinished.mkdir()
-        with ocp.StandardCheckpointer() as checkpointer:
-            checkpointer.save(unfinished / "model", tree)
+        _save(unfinished / "model", tree)
         (unfinished / "README.md").write_text(readme)
         (unfinished / "config.json").write_text(config)
         unfinished.rename(out)  # replaces an empty folder
@@ -297,10 +332,11 @@ def write(out: pathlib.Path, tree: PyTree, readme: str, config: str) -> None:
 def main(argv: Sequence[str]) -> None:
     """Reports a user's mistake in one sentence, and anything else as a traceback."""
     args = parse(EXPORT, argv, fail=sys.exit)
+    processes.choose_platform()
     logging.set_verbosity(logging.WARNING)  # TFDS logs each file that it reads
     try:
         figures = export(**vars(args))
-    except (ValueError, data.DataMissing, Damaged, Diverged, islands.LinkError) as error:
+    except (ValueError, data.DataMissing, Damaged, Diverged, BucketError, islands.LinkError) as error:
         sys.exit(f"error: {error}")
     row = figures.workers
     lines = {

@@ -414,6 +414,42 @@ def test_the_command_exports_and_ends_with_a_table(mlp, tmp_path, capsys):
     close(saved(tmp_path / "new" / "out"), saved(mlp.out), rtol=0, atol=0)
 
 
+def upload(folder, bucket):
+    for path in folder.rglob("*"):
+        if path.is_file():
+            (bucket / path.relative_to(folder).as_posix()).write_bytes(path.read_bytes())
+
+
+def test_a_run_in_a_bucket_is_exported_into_a_bucket_as_on_a_disk(mlp, bucket, tmp_path):
+    for name in ("metrics.jsonl", "config.json"):
+        (bucket / "run" / name).write_bytes((mlp.workdir / name).read_bytes())
+    upload(mlp.workdir / "checkpoints" / "2", bucket / "run" / "checkpoints" / "2")
+    (bucket / "run" / "checkpoints" / "2" / "commit_success.txt").write_text("whole")
+    export.main([f"{bucket}/run", f"{bucket}/out"])
+    close(saved(bucket / "out"), saved(mlp.out), rtol=0, atol=0)
+    for name in ("README.md", "config.json"):
+        assert (bucket / "out" / name).read_text() == (mlp.out / name).read_text()
+    with pytest.raises(SystemExit, match=f"`OUT` must be a new or an empty folder, got {bucket}/out, which is not"):
+        export.main([f"{bucket}/run", f"{bucket}/out"])
+    with pytest.raises(SystemExit, match=f"`WORKDIR` must hold the checkpoints of a run, got {bucket}/none without"):
+        export.main([f"{bucket}/none", str(tmp_path / "out")])
+
+
+def test_an_export_that_a_bucket_refuses_on_the_way_leaves_nothing(bucket, monkeypatch):
+    write = export.buckets.write
+
+    def refuse_the_card(target, content):
+        if target.name == "README.md":
+            assert export.buckets.children(bucket / "model")
+            raise export.BucketError("refused")
+        write(target, content)
+
+    monkeypatch.setattr(export.buckets, "write", refuse_the_card)
+    with pytest.raises(export.BucketError, match="refused"):
+        export.write(bucket, {"params": np.ones(3)}, "card", "{}")
+    assert export.buckets.children(bucket) == []
+
+
 # ---- what is refused ----
 
 

@@ -282,6 +282,25 @@ def test_the_page_is_written_below_the_home_and_into_a_folder_that_is_missing(tm
     assert "<h1>crossover_jax: run</h1>" in (tmp_path / "pages" / "x.html").read_text()
 
 
+def test_runs_in_a_bucket_give_the_page_that_they_give_on_a_disk(bucket, tmp_path, capsys):
+    write_island(tmp_path / "runs" / "a", (1, "a@1", 10), (2, "a@1", 20))
+    write_run(tmp_path / "runs" / "mesh", algorithm="gone")  # no exchanges to compile
+    for path in tmp_path.glob("runs/*/*"):
+        (bucket / path.relative_to(tmp_path).as_posix()).write_bytes(path.read_bytes())
+    assert main(["report", str(tmp_path / "runs"), f"--out={bucket}/pages/disk.html"]) == 0
+    assert main(["report", f"{bucket}/runs"]) == 0
+    assert main(["report", f"{bucket}/runs/a", f"{bucket}/runs/mesh/", f"--out={tmp_path}/page.html"]) == 0
+    assert capsys.readouterr().out.split()[:2] == [f"{bucket}/pages/disk.html", f"{bucket}/runs/report.html"]
+    expected = (bucket / "pages" / "disk.html").read_bytes()
+    assert b"<h1>crossover_jax: 2 runs</h1>" in expected
+    assert (bucket / "runs" / "report.html").read_bytes() == expected
+    assert (tmp_path / "page.html").read_bytes() == expected
+    assert main(["report", f"{bucket}/none"]) == 2
+    assert capsys.readouterr().err.endswith(f"with at least one row, got {bucket}/none.\n")
+    assert main(["report", str(tmp_path / "runs" / "a"), "--out=gs://no-such-bucket/page.html"]) == 2
+    assert "must be in a bucket that exists" in capsys.readouterr().err
+
+
 def write_island(folder, *moments):
     """Rows at (seconds, start, step)."""
     folder.mkdir(parents=True)

@@ -77,11 +77,11 @@ def copy_folder(source: RunPath, target: RunPath) -> None:
     patiently(source, lambda: filesystem.copy(f"{source}/", f"{target}/", recursive=True))
 
 
-def delete_folder(folder: RunPath) -> None:
+def delete_folder(folder: RunPath, patience: float | None = None) -> None:
     """Delete all objects below a folder of a bucket."""
     assert isinstance(folder, epath.Path)
     with contextlib.suppress(FileNotFoundError):
-        patiently(folder, folder.rmtree)
+        patiently(folder, folder.rmtree, patience)
 
 
 def download(source: RunPath, target: pathlib.Path) -> None:
@@ -96,7 +96,11 @@ def download(source: RunPath, target: pathlib.Path) -> None:
 
 def upload(source: pathlib.Path, target: RunPath, patience: float | None = None) -> None:
     """Copy a small file into a bucket. Readers see the old object or the new one, never a part."""
-    content = source.read_bytes()
+    write(target, source.read_bytes(), patience)
+
+
+def write(target: RunPath, content: bytes, patience: float | None = None) -> None:
+    """Create or replace an object."""
     try:
         patiently(target, lambda: target.write_bytes(content), patience)
     except FileNotFoundError:

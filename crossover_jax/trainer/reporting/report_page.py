@@ -6,6 +6,7 @@ A run in progress is shown up to its latest row. A folder may also be an island'
 """
 
 import argparse
+import contextlib
 import functools
 import html
 import itertools
@@ -25,10 +26,12 @@ from crossover_jax.commands.outputs import writable
 from crossover_jax.commands.parser import parse
 from crossover_jax.commands.tools import REPORT
 from crossover_jax.deprecated.checkpoints import migrated_rows
-from crossover_jax.trainer import checkpoints
+from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.settings import as_json, config_of
-from crossover_jax.trainer.files.workdir import CONFIG, METRICS, OF_SEGMENT, STATUS, Row, all_rows, read_rows
+from crossover_jax.trainer.files import buckets
+from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
+from crossover_jax.trainer.files.workdir import CONFIG, METRICS, OF_SEGMENT, STATUS, Row, all_rows, read_rows, readable
 from crossover_jax.trainer.reporting import svg
 from crossover_jax.trainer.reporting.mixing_pattern import STEPS, exchanges
 from crossover_jax.trainer.reporting.svg import Line
@@ -59,22 +62,35 @@ class Run(NamedTuple):
     num_steps: int | None  # planned steps; None: unknown
 
 
-def read_run(workdir: pathlib.Path, name: str) -> Run:
-    """Raises `ValueError` for a folder without rows of metrics."""
-    if not (workdir / METRICS).is_file() or not (rows := read_rows(workdir, sys.maxsize)):
+def read_runs(folders: Sequence[RunPath]) -> list[Run]:
+    """The runs in these folders, or one level below them. Raises `ValueError` and `BucketError`."""
+    with contextlib.ExitStack() as stack:
+        workdirs = []
+        copies = []
+        for folder in folders:
+            copy = stack.enter_context(readable(folder))
+            for found in workdirs_in(copy):
+                workdirs.append(folder.joinpath(*found.relative_to(copy).parts))
+                copies.append(found)
+        return list(map(read_run, workdirs, names_of(workdirs), copies))
+
+
+def read_run(workdir: RunPath, name: str, copy: pathlib.Path | None = None) -> Run:
+    """A run in a bucket is read from a `copy` of its small files. Raises `ValueError` without rows of metrics."""
+    files = copy or pathlib.Path(workdir)
+    if not (files / METRICS).is_file() or not (rows := read_rows(files, sys.maxsize)):
         raise ValueError(f"`WORKDIR` must hold the {METRICS} of a run with at least one row, got {workdir}.")
+    config = recorded_config(workdir, files)
     if "clock" in rows[-1]:  # an island that restarts counts some of its steps again
-        config = recorded_config(workdir)
-        return Run(name, list(all_rows(workdir)), config.get("given", config), None)
-    status = json.loads((workdir / STATUS).read_text()) if (workdir / STATUS).is_file() else {}
-    config = recorded_config(workdir)
+        return Run(name, list(all_rows(files)), config.get("given", config), None)
+    status = json.loads((files / STATUS).read_text()) if (files / STATUS).is_file() else {}
     return Run(name, migrated_rows(rows, config), config, status.get("num_steps"))
 
 
-def recorded_config(workdir: pathlib.Path) -> dict[str, Any]:
+def recorded_config(workdir: RunPath, files: pathlib.Path) -> dict[str, Any]:
     """The config from the run's own file, or for older runs from the record of a checkpoint."""
-    if (workdir / CONFIG).is_file():
-        return json.loads((workdir / CONFIG).read_text())
+    if (files / CONFIG).is_file():
+        return json.loads((files / CONFIG).read_text())
     record, _ = checkpoints.newest_whole(workdir, functools.partial(checkpoints.read_record, workdir))
     return {k: v for k, v in record["config"].items() if k != "data"} if record else {}
 
@@ -85,13 +101,13 @@ def workdirs_in(folder: pathlib.Path) -> list[pathlib.Path]:
     return below if below and not (folder / METRICS).is_file() else [folder]
 
 
-def names_of(workdirs: Sequence[pathlib.Path]) -> list[str]:
+def names_of(workdirs: Sequence[RunPath]) -> list[str]:
     """The folders' names, or their paths if two names are equal.
 
     >>> names_of([pathlib.Path("runs/a"), pathlib.Path("runs/b")])
     ['a', 'b']
     """
-    names = [path.resolve().name for path in workdirs]
+    names = [path.name if is_bucket(path) else path.resolve().name for path in workdirs]
     return names if len(set(names)) == len(names) else [str(path) for path in workdirs]
 
 
@@ -367,12 +383,18 @@ def details(run: Run) -> str:
 
 
 def run(args: argparse.Namespace) -> str:
-    """Write the page and return its path. Raises `ValueError` and `OSError` for a problem with a folder."""
-    folders = [pathlib.Path(name) for name in args.workdirs]
-    workdirs = [path for folder in folders for path in workdirs_in(folder)]
-    text = page([read_run(path, name) for path, name in zip(workdirs, names_of(workdirs), strict=True)])
-    out = writable("--out", args.out or str(folders[0] / "report.html"))
-    out.write_text(text, encoding="utf-8")
+    """Write the page and return its path. Raises `ValueError` and `OSError` for a problem with a folder or bucket."""
+    processes.choose_platform()
+    folders = [run_path("WORKDIR", name) for name in args.workdirs]
+    out = run_path("--out", args.out or folders[0] / "report.html")
+    try:
+        content = page(read_runs(folders)).encode()
+        if is_bucket(out):
+            buckets.write(out, content)
+        else:
+            writable("--out", str(out)).write_bytes(content)
+    except buckets.BucketError as error:
+        raise ValueError(str(error)) from error
     return str(out)
 
 

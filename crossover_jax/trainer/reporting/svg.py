@@ -71,7 +71,7 @@ def _draw_line(axes: Axes, line: Line) -> None:
 
 def _draw_axes(axes: Axes, unit: str, from_zero: bool, is_log: bool) -> None:
     axes.set_xlim(left=0)
-    axes.locator_params(nbins=5, steps=[1, 2, 5, 10])
+    axes.locator_params(nbins=6, steps=[1, 2, 2.5, 5, 10])
     if is_log:
         axes.set_yscale("log")
         axes.minorticks_off()
@@ -79,7 +79,7 @@ def _draw_axes(axes: Axes, unit: str, from_zero: bool, is_log: bool) -> None:
         if high / low < 1000:  # whole decades would be too few
             axes.yaxis.set_major_locator(ticker.LogLocator(subs=(1, 2, 5)))
         if high / low < 5:
-            axes.yaxis.set_major_locator(ticker.MaxNLocator(nbins=5, steps=[1, 2, 5, 10]))
+            axes.yaxis.set_major_locator(ticker.MaxNLocator(nbins=6, steps=[1, 2, 2.5, 5, 10]))
     elif from_zero:
         axes.set_ylim(0, 1.05 * axes.dataLim.ymax or 1.0)
     axes.xaxis.set_major_formatter("{x:g}")
