@@ -243,4 +243,4 @@ def test_the_curves_of_text_are_bits_and_distances_and_their_title_names_the_byt
 @pytest.mark.parametrize(("target", "config"), [("lm", "lm"), ("train", "fashion_mnist")])
 def test_make_trains_the_config_in_a_folder_of_its_name(target, config):
     said = subprocess.run(["make", "-n", target], cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    assert f"experiments/train.py --config=experiments/configs/{config}.py --workdir=runs/{config}-2" in said
+    assert f"crossover-jax train --config={config} --workdir=runs/{config}-2" in said
