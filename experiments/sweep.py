@@ -65,7 +65,7 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("study", type=pathlib.Path, help="a Python file with get_study()")
     parser.add_argument("--out", required=True, help="CSV")
-    parser.add_argument("--data_dir", help="folder of the data set, instead of the one in the study's config")
+    parser.add_argument("--data_dir", "--data-dir", help="folder of the data set, instead of the study's own")
     parser.add_argument("--lanes", type=int, default=1, help="number of runs to train at once")
     parser.add_argument("--seeds", type=int, help="number of seeds for final runs, instead of the study's own")
     parser.add_argument("--arms", type=lambda text: text.split(","), help="only these, separated by commas")

@@ -34,9 +34,9 @@ def set_old_keys(config: configs.Config, words: Mapping[str, str]) -> None:
             raise flags.IllegalFlagValueError(f"flag --config.{key}={word}: {error}") from None
 
 
-def tell_todays_flags(loaded: Mapping[str, object], config: ml_collections.ConfigDict) -> None:
-    """Say how to write a command line today that turned the values `loaded` from a config file into `config`."""
-    changed = [f"--config.{key}={value}" for key, value in configs.flat(config).items() if loaded.get(key) != value]
+def tell_todays_flags(before: Mapping[str, object], config: ml_collections.ConfigDict) -> None:
+    """Say which of today's flags do what the old ones did, which turned the values `before` into `config`."""
+    changed = [f"--config.{key}={value}" for key, value in configs.flat(config).items() if before.get(key) != value]
     advice = f"write {' '.join(changed)}" if changed else "they change nothing here"
     print(f"WARNING: the command line has config keys of version 0.1: {advice}", file=sys.stderr)
 

@@ -96,6 +96,9 @@ class _Name(str):
         except KeyError as error:
             raise AttributeError(error.args[0]) from None
 
+    def __getitem__(self, key: Any) -> Any:
+        return getattr(self, key) if isinstance(key, str) else super().__getitem__(key)
+
     def __setitem__(self, key: str, value: Any) -> None:
         name = f"{self._choice}.{key}"
         set_old(self._config, name, value)

@@ -92,7 +92,7 @@ NAMES = {
         "check_settings device_counts exchange_digests fingerprint flat_settings versions",
         settings="run_identity",
     ),
-    "experiments.report": _in("crossover_jax.trainer.files.workdir", "locked open_workdir require_no_rows"),
+    "experiments.report": _in("crossover_jax.trainer.reporting.curves", "draw_curves image_curves text_curves"),
     "experiments.resume": _in("crossover_jax.trainer.core.settings", settings_of="as_json"),
     "experiments.sweep": _in("crossover_jax.trainer.files.csv_rows", "read")
     | _in(
@@ -108,7 +108,8 @@ NAMES = {
         "crossover_jax.trainer.flags",
         "ALLOW_CONFIG_CHANGE CONFIG COORDINATOR DEFAULT_CONFIG DISTRIBUTED HEARTBEAT_TIMEOUT INITIALIZATION_TIMEOUT "
         "NUM_PROCESSES PROCESS_ID RESUME_WORKERS WORKDIR parse_flags",
-    ),
+    )
+    | _in("crossover_jax.trainer.loop", "goodness is_due"),
 }
 
 

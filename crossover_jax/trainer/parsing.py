@@ -129,10 +129,10 @@ def _overridden(
 ) -> tuple[ml_collections.ConfigDict, bool]:
     """`config` with the keys of the command line, and whether either was written for version 0.1."""
     config = old_configs.with_todays_keys(config, default.get_config())
-    loaded = flat_settings(config)
     old = {key: word for key, word in overrides if old_flags.is_old_key(key)}
     overrides = [override for override in overrides if override.key not in old]
     _set_keys(config, overrides)
+    without_old = flat_settings(config)
     old_flags.set_old_keys(config, old)
     is_old = old_configs.is_old(config)
     given = {override.key for override in overrides}
@@ -142,9 +142,9 @@ def _overridden(
             f"{config.epochs}: add --config.steps=None."
         )
     config = upgraded(config)
-    reset_unread(config, given)
     if old:
-        old_flags.tell_todays_flags(loaded, config)
+        old_flags.tell_todays_flags(without_old, config)
+    reset_unread(config, given)
     return config, is_old
 
 

@@ -23,6 +23,7 @@ from experiments import figures
 from experiments.configs import fashion_mnist_study
 from experiments.studies import study as study_module
 from experiments.studies.study import FINAL, TUNING, Run, run_config
+from tests.cases import slow_except
 from tests.trainer import stand_ins
 
 PARAMETERS = 25_557_032  # of ResNet-50
@@ -134,10 +135,7 @@ def study_of(name):
     return importlib.import_module(f"experiments.studies.{name}").get_study()
 
 
-# The arms of "gap" take a minute, because they are traced for the bytes they send.
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.slow if name == "gap" else ()) for name in STUDIES]
-)
+@pytest.mark.parametrize("name", slow_except(STUDIES, "lars", "lm_others"))
 def test_a_study_can_be_run(name):
     """Every arm has a program. An arm that borrows its learning rate takes it from a tuned arm."""
     study = study_of(name)

@@ -140,7 +140,7 @@ def test_in_a_changed_shipped_config(old, expected):
 
 def test_an_old_key_warns_can_be_read_and_leaves_plain_values():
     config = imagenet.as_the_paper()
-    assert (config.optimizer.name, config.optimizer.momentum, config.algorithm.wire) == ("lars", 0.96, "float32")
+    assert (config.optimizer.name, config.optimizer.momentum, config.algorithm["wire"]) == ("lars", 0.96, "float32")
     with pytest.warns(DeprecationWarning, match=f"{OLD_KEY}: set `config.schedule.learning_rate`") as caught:
         config.optimizer.learning_rate *= 2
     assert caught[0].filename == __file__

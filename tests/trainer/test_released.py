@@ -160,6 +160,19 @@ def test_a_run_of_the_first_version_goes_on_with_fewer_workers_and_another_rate(
         np.testing.assert_allclose(after[key], [before[key].mean(0)] * 2, atol=1e-6)
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("compiled_alike")
+def test_a_simulated_run_of_the_first_version_goes_on_in_two_processes(unpack):
+    unpack("0.1-text")
+    expected = rows()[-1]
+    _, *flags = make.COMMANDS["0.1-text"].split()
+    launch = ["experiments/launch/local.py", "--processes=2", "--devices-per-process=1", "--"]
+    changes = ["--config.simulate=no", "--allow_config_change=simulate"]
+    subprocess.run([sys.executable, *launch, *flags, *changes], env=make.environment(ROOT), check=True)
+    assert checkpoints.steps(RUN) == [3, 6]
+    assert rows()[-1]["eval/mean/loss"] == pytest.approx(expected["eval/mean/loss"], rel=1e-3)
+
+
 @pytest.mark.usefixtures("compiled_alike")
 def test_an_island_goes_on_with_its_roster(unpack):
     step = unpack("0.2-island")

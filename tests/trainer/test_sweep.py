@@ -45,7 +45,7 @@ def get_study():
 def small_config():
     config = fashion_mnist.get_config()
     config.model.name, config.model.options = "mlp", {"hidden": (8,), "dropout": 0.1}
-    config.num_workers, config.batch_size, config.eval_batch_size, config.steps = 4, 64, 5000, STEPS
+    config.num_workers, config.batch_size, config.eval_batch_size, config.steps = 4, 64, 2000, STEPS
     return config
 
 
@@ -106,7 +106,6 @@ def test_a_run_that_diverged_counts_as_nothing_right(study):
 @pytest.mark.parametrize(("skipped", "accuracy"), [(None, 90.0), (0, None), (3, None)])
 def test_a_run_that_skipped_an_update_has_diverged_wherever_that_was(skipped, accuracy, monkeypatch):
     """The rows are written after steps 2, 4 and 6."""
-    monkeypatch.setattr(sweep, "averaged", lambda *_: None)
     trainer = types.SimpleNamespace(
         num_steps=STEPS,
         config=small_config(),
@@ -191,6 +190,7 @@ def test_a_study_from_the_command_line_and_what_is_there_is_not_run_again(data_d
     path, out = tmp_path / "study.py", tmp_path / "results" / "out.csv"
     path.write_text(STUDY)
     monkeypatch.setattr(study_module, "WIDER", 0)
+    monkeypatch.setattr(study_module, "HELD_OUT", 1000)
     argv = [str(path), f"--out={out}", f"--data_dir={data_dir}", "--lanes=2"]
     assert sweep.main(argv) == 0
     printed = capsys.readouterr().out
