@@ -89,7 +89,7 @@ PREPARE = Command(
     CROSSOVER_JAX_OFFLINE=1 is set.""",
     (
         Flag("name", "NAME", ", ".join(DATA), choices=DATA),
-        Flag("--data_dir", "DIR", "folder for prepared data sets and text", path, "data"),
+        Flag("--data_dir", "DIR", "folder or gs:// URL for prepared data sets and text", path, "data"),
         Flag("--manual_dir", "DIR", "folder with the raw files", path),
         Flag("--from_tfrecord", "DIR", "a data_dir that holds the data set as TFRecord, to convert", path),
         Flag("--num_shards", "N", "files per split (default: by size, as TFDS decides)", int),

@@ -40,7 +40,7 @@ from crossover_jax.trainer import data, flags
 from crossover_jax.trainer.core.algorithms import make_algorithm, own_keys
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import make_optimizer
-from crossover_jax.trainer.core.program import Program, batch_spec, make_program, place_workers
+from crossover_jax.trainer.core.program import Program, abstract_batch, make_program, place_workers
 from crossover_jax.trainer.core.settings import check_settings
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.data.speed import images_per_core_second
@@ -83,10 +83,7 @@ def preflight(
     program = make_program(config, dataset, mesh, num_steps=config.steps or 1000)
     assert program.specs is not None
     state = cj.abstract_copies(program.shapes, mesh, specs=program.specs)
-    batch = data.batch_shapes(dataset, config.batch_size // config.num_workers)
-    if config.period > 1:
-        batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((config.period, *x.shape), x.dtype), batch)
-    batch = cj.abstract_copies(batch, mesh, specs=batch_spec(mesh, config.period))
+    batch = abstract_batch(config, dataset, mesh)
     step = jax.ShapeDtypeStruct((), jnp.int32, sharding=NamedSharding(mesh, P()))
     found = {
         "devices": len(devices),

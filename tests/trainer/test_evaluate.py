@@ -1,6 +1,7 @@
 """Evaluation in pieces, against numpy on the whole set."""
 
 import dataclasses
+import importlib
 import threading
 
 import jax
@@ -9,8 +10,8 @@ import pytest
 import scipy.special
 
 import crossover_jax as cj
-from crossover_jax.trainer import data
-from crossover_jax.trainer.configs import fashion_mnist
+from crossover_jax.trainer import data, preflight
+from crossover_jax.trainer.configs import fashion_mnist, imagenet
 from crossover_jax.trainer.core import evaluate
 from crossover_jax.trainer.core.program import make_program, place_workers
 
@@ -100,3 +101,28 @@ def test_a_device_needs_no_more_memory_for_more_workers():
         evaluator, like = linear(num_workers, num_workers, eval_batch_size=32 * num_workers)
         needed.append(memory(evaluator.compile(like).of_workers))
     assert needed[1] < 1.01 * needed[0]
+
+
+def of_the_paper(name):
+    return importlib.import_module(f"experiments.configs.imagenet_resnet50_{name}").get_config()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "devices_per_worker"), [("imagenet", 1), ("crossover", 1), ("hierarchical", 8)])
+def test_the_evaluation_of_imagenet_needs_no_more_memory_than_its_step(name, devices_per_worker):
+    """Two workers stand for all, with as many examples on each device. Their step has no exchange, so it is smaller."""
+    config = imagenet.get_config() if name == "imagenet" else of_the_paper(name)
+    config.batch_size = 2 * config.batch_size // config.num_workers
+    config.eval_batch_size = 2 * config.eval_batch_size // config.num_workers
+    config.num_workers = 2
+    config.algorithm = "alone"
+    found = preflight.preflight(config, jax.devices()[: 2 * devices_per_worker], exchange_only=False)
+    for key in ("temporary_bytes_per_chip", "total_bytes_per_chip"):
+        print(name, key, found["evaluation"][key] / 2**30, found["step"][key] / 2**30)
+        assert 0 < found["evaluation"][key] <= found["step"][key]
+
+
+@pytest.mark.parametrize("name", ["allreduce", "sgp"])
+def test_the_paper_s_other_configs_have_the_shapes_whose_memory_is_compared(name):
+    for key in ("num_workers", "batch_size", "micro_batches", "eval_batch_size", "model", "inner"):
+        assert of_the_paper(name)[key] == of_the_paper("crossover")[key]

@@ -1,6 +1,5 @@
 """What a config sends and stores on a pod that is not here: compiled programs against counts by hand."""
 
-import importlib
 import json
 import re
 import types
@@ -159,28 +158,6 @@ def test_the_step_of_resnet50_compiles_for_a_pod():
     assert found["step"]["peak_bytes_per_chip"] < found["memory_bytes_per_chip"]
     # 4.09e9 multiply-adds per image of 224 x 224, forward; nearly three times that with both gradients.
     assert found["step"]["operations_per_chip"] == pytest.approx(3 * 2 * 4.09e9 * 32, rel=0.02)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["imagenet", "allreduce", "crossover", "hierarchical", "sgp"])
-def test_the_evaluation_of_imagenet_needs_no_more_memory_than_its_step(name):
-    if name == "imagenet":  # 8 workers stand for its 256, with as many examples on each device
-        found = imagenet.get_config()
-        found.num_workers //= 32
-        found.batch_size //= 32
-        found.eval_batch_size //= 32
-    else:
-        found = importlib.import_module(f"experiments.configs.imagenet_resnet50_{name}").get_config()
-    devices = jax.devices()[: 64 if name == "hierarchical" else 8]
-    figures = preflight.preflight(found, devices, exchange_only=False)
-    print(
-        {
-            part: [figures[part][k] / 2**30 for k in ("temporary_bytes_per_chip", "total_bytes_per_chip")]
-            for part in ("step", "evaluation")
-        }
-    )
-    for key in ("temporary_bytes_per_chip", "total_bytes_per_chip"):
-        assert 0 < figures["evaluation"][key] <= figures["step"][key]
 
 
 def test_an_evaluation_that_is_too_large_for_a_chip_ends_with_2(monkeypatch, capsys):

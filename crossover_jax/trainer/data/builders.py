@@ -16,13 +16,14 @@ from tensorflow_datasets.datasets.imagenet2012 import imagenet2012_dataset_build
 from tensorflow_datasets.image_classification import cifar as stock_cifar
 from tensorflow_datasets.image_classification import mnist as stock_mnist
 
-from crossover_jax.trainer.data import convert, raw, sources
+from crossover_jax.trainer.data import cache, convert, raw, sources
 from crossover_jax.trainer.data.corpora import CORPORA
 from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.sources import DataMissing
-from crossover_jax.trainer.files.paths import local_path
+from crossover_jax.trainer.files.paths import is_bucket, run_path
 from crossover_jax.trainer.files.workdir import METRICS
 
+FEATURES = "features.json"  # TFDS takes a folder with this file for a prepared data set
 Splits = dict[str, Callable[[], raw.Examples]]
 
 
@@ -43,7 +44,7 @@ def prepare(
 
     If several processes start at the same time, one prepares and the others wait; if it cannot fetch the files, all
     fail. An interrupted preparation leaves at most a folder `incomplete.*`, which is never read as data and may be
-    deleted.
+    deleted. Any of the folders may be in a bucket; the work is then done in the cache folder of this host.
     """
     if name not in BUILDERS:
         raise ValueError(f"`name` must be one of {', '.join(BUILDERS)}, got {name!r}.")
@@ -51,14 +52,30 @@ def prepare(
         raise ValueError(f"`num_shards` must be at least 1, got {num_shards}.")
     if (builder := find(name, data_dir)) is not None:
         return builder
-    data_dir = local_path("data_dir", data_dir)  # data can be read from a bucket, but not prepared in one
+    target = run_path("data_dir", data_dir)
+    if not is_bucket(target):
+        return _prepare_on_disk(name, pathlib.Path(target), manual_dir, from_tfrecord, num_shards)
+    with cache.staging(target, name) as staging:
+        version = pathlib.Path(_prepare_on_disk(name, staging, manual_dir, from_tfrecord, num_shards).data_dir)
+        files = sorted(version.iterdir(), key=lambda file: file.name == FEATURES)
+        cache.upload(files, target / name / version.name)
+    return find(name, data_dir)
+
+
+def _prepare_on_disk(
+    name: str,
+    data_dir: pathlib.Path,
+    manual_dir: str | pathlib.Path | None,
+    from_tfrecord: str | pathlib.Path | None,
+    num_shards: int | None,
+) -> tfds.core.DatasetBuilder:
     with sources.writing(name, data_dir), _one_at_a_time(data_dir, name) as has_failed:
         if (builder := find(name, data_dir)) is not None:  # another process has prepared it in the meantime
             return builder
         if has_failed and manual_dir is None and from_tfrecord is None:  # many tries in turn could take hours
             raise sources.missing(name, data_dir, ["Another process has just tried in vain; its message says why."])
         if from_tfrecord is not None:
-            convert.convert(name, pathlib.Path(from_tfrecord).expanduser(), data_dir)
+            convert.convert(name, cache.on_disk("from_tfrecord", from_tfrecord, [name]), data_dir)
         else:
             _build(name, data_dir, manual_dir, num_shards)
     return find(name, data_dir)
@@ -67,15 +84,16 @@ def prepare(
 def find(name: str, data_dir: str | pathlib.Path) -> tfds.core.DatasetBuilder | None:
     """The builder of `name` as prepared in `data_dir`; None if it is missing.
 
-    Raises `DataMissing` if it exists only as TFRecord, which does not allow random access, and for a bucket whose
-    package is not installed.
+    Raises `DataMissing` if it exists only as TFRecord, which does not allow random access. In a bucket, only its
+    description is read.
     """
+    folder = run_path("data_dir", data_dir)
+    if is_bucket(folder) and not cache.objects(folder / name):  # TFDS would take a refusal for a missing folder
+        return None
     try:
-        builder = builder_from_files(name, data_dir=os.path.expanduser(data_dir))  # as a string: a Path spoils gs://
+        builder = builder_from_files(name, data_dir=str(folder))
     except tfds.core.DatasetNotFoundError:
         return None
-    except ImportError as error:
-        raise DataMissing(f"{name} in {data_dir} cannot be read: {error}.") from None
     if builder.info.file_format.value != "array_record":
         raise DataMissing(
             f"{name} in {data_dir} is prepared as {builder.info.file_format.value}; training reads array_record.\n"
@@ -83,6 +101,16 @@ def find(name: str, data_dir: str | pathlib.Path) -> tfds.core.DatasetBuilder | 
             f"  crossover-jax prepare {name} --data_dir NEW --from_tfrecord {data_dir}"
         )
     return builder
+
+
+def folder_on_disk(builder: tfds.core.DatasetBuilder) -> str:
+    """The folder with the files of a prepared data set. From a bucket, they are copied to this host first."""
+    folder = run_path("data_dir", str(builder.data_dir))
+    if not is_bucket(folder):
+        return os.fspath(folder)
+    # A folder that was used on a disk has decoded splits too, which are valid only for the files there.
+    cache.download(folder, [each for each in cache.objects(folder) if not each.name.endswith(".npz")])
+    return os.fspath(cache.place_of(folder))
 
 
 def require_own_folder(name: str, data_dir: str | pathlib.Path) -> None:
@@ -113,7 +141,7 @@ def _belongs_in_data_dir(entry: pathlib.Path) -> bool:
 def _build(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | None, num_shards: int | None) -> None:
     stock, package, read = BUILDERS[name]
     with tempfile.TemporaryDirectory() as scratch:
-        found = sources.raw_files(name, data_dir, manual_dir, pathlib.Path(scratch))
+        found = sources.raw_files(name, data_dir, cache.raw_folder(name, manual_dir), pathlib.Path(scratch))
         splits, label_names = read(found)
         if name == "imagenet2012":  # TFDS shuffles what exceeds 1 GB through temporary files
             allow_open_files(BUCKETS_NUMBER, f"preparing {name}")

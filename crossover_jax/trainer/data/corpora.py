@@ -11,15 +11,13 @@ import pathlib
 import tempfile
 import zlib
 
-from crossover_jax.trainer.data import sources
-from crossover_jax.trainer.files.paths import local_path
+from crossover_jax.trainer.data import cache, sources
+from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 
 CORPORA = ("gcide",)
 
 
-def prepare_text(
-    name: str, *, data_dir: str | pathlib.Path, manual_dir: str | pathlib.Path | None = None
-) -> pathlib.Path:
+def prepare_text(name: str, *, data_dir: str | pathlib.Path, manual_dir: str | pathlib.Path | None = None) -> RunPath:
     """The file `data_dir`/NAME.txt of corpus `name`. Unpacks the corpus first if the file is missing.
 
     The raw file comes from `manual_dir`, from where Debian's package installs it, or from the package itself, without
@@ -29,13 +27,23 @@ def prepare_text(
     """
     if name not in CORPORA:
         raise ValueError(f"`name` must be one of {', '.join(CORPORA)}, got {name!r}.")
-    data_dir = local_path("data_dir", data_dir)
+    target = run_path("data_dir", data_dir)
+    if not is_bucket(target):
+        return _prepare_on_disk(name, pathlib.Path(target), manual_dir)
+    url = target / f"{name}.txt"
+    if not cache.objects(url):
+        with cache.staging(target, name) as staging:
+            cache.upload([_prepare_on_disk(name, staging, manual_dir)], target)
+    return url
+
+
+def _prepare_on_disk(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | None) -> pathlib.Path:
     path = data_dir / f"{name}.txt"
     if path.exists():
         return path
     # The temporary folder is hidden, so that patterns do not match it.
     with sources.writing(name, data_dir), tempfile.TemporaryDirectory(dir=data_dir, prefix=".") as scratch:
-        (packed,) = sources.raw_files(name, data_dir, manual_dir, pathlib.Path(scratch))
+        (packed,) = sources.raw_files(name, data_dir, cache.raw_folder(name, manual_dir), pathlib.Path(scratch))
         unfinished = pathlib.Path(scratch) / path.name
         unfinished.write_bytes(_unpacked(packed))
         os.replace(unfinished, path)

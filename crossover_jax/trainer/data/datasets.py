@@ -18,9 +18,10 @@ from jaxtyping import Int32, UInt8
 from PIL import Image
 
 from crossover_jax.trainer.data import text
-from crossover_jax.trainer.data.builders import find, prepare, require_own_folder
+from crossover_jax.trainer.data.builders import find, folder_on_disk, prepare, require_own_folder
 from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.sources import missing
+from crossover_jax.trainer.files.paths import is_bucket
 
 
 class Arrays(NamedTuple):
@@ -117,7 +118,7 @@ def load(name: str, split: str, *, data_dir: str | pathlib.Path, sequence: int =
     decoded into memory and cached beside their files: 12 s once for Fashion-MNIST, then 0.2 s. Slices are views. For
     "text", `data_dir` is a file, a folder or a pattern of files, the same on all hosts, read in windows of `sequence`
     bytes; its "validation" is the second-to-last tenth. Raises `DataMissing` with instructions if the data are missing,
-    and `ValueError` for an unknown name or split.
+    and `ValueError` for an unknown name or split. Data in a bucket, gs://…, are first copied to `cache.folder()`.
     """
     dataset = describe(name, sequence=sequence)
     source = _windows(data_dir, sequence, split) if name == "text" else _prepared(name, split, data_dir)
@@ -139,14 +140,14 @@ def _windows(data_dir: str | pathlib.Path, sequence: int, split: str) -> Arrays 
 
 def _prepared(name: str, split: str, data_dir: str | pathlib.Path) -> Any:
     builder = find(name, data_dir)
-    if builder is None and name == "fashion_mnist":
+    if builder is None and name == "fashion_mnist" and not is_bucket(data_dir):  # hosts have no common lock there
         require_own_folder(name, data_dir)
         builder = prepare(name, data_dir=data_dir)
     if builder is None:
         raise missing(name, data_dir, [])
+    version_dir = folder_on_disk(builder)
     if DATASETS[name].pad is None:
-        return _encoded(builder, split)
-    version_dir = os.fspath(builder.data_dir)
+        return _encoded(tfds.builder_from_directory(version_dir), split)
     infos = tfds.builder_from_directory(version_dir).info.splits
     return _sliced(split, infos, functools.partial(_decode_split, name, version_dir))
 

@@ -12,11 +12,14 @@ becomes D/gcide.txt, for --config.dataset.name=text --config.dataset.data_dir=D/
 import argparse
 import sys
 
+from etils import epath
+
 from crossover_jax.commands.parser import parse
 from crossover_jax.commands.tools import PREPARE
 from crossover_jax.trainer.data.builders import prepare
 from crossover_jax.trainer.data.corpora import CORPORA, prepare_text
 from crossover_jax.trainer.data.sources import DataMissing
+from crossover_jax.trainer.files.buckets import BucketError
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -26,7 +29,7 @@ def main(argv: list[str] | None = None) -> int:
             print(_text_of(arguments))
             return 0
         builder = prepare(**vars(arguments))
-    except (DataMissing, ValueError) as error:
+    except (BucketError, DataMissing, ValueError) as error:
         print(error, file=sys.stderr)
         return 1
     counts = ", ".join(f"{split} {info.num_examples}" for split, info in builder.info.splits.items())
@@ -40,7 +43,7 @@ def _text_of(arguments: argparse.Namespace) -> str:
         if (value := getattr(arguments, name)) is not None:
             raise ValueError(f"`--{name}` must be left out for {arguments.name}, which is text, got {value}.")
     path = prepare_text(arguments.name, data_dir=arguments.data_dir, manual_dir=arguments.manual_dir)
-    return f"{arguments.name} is ready in {path}: {path.stat().st_size} bytes."
+    return f"{arguments.name} is ready in {path}: {epath.Path(path).stat().length} bytes."
 
 
 if __name__ == "__main__":

@@ -12,7 +12,9 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 from jaxtyping import Int, Int32, UInt8
 
+from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.data.sources import DataMissing
+from crossover_jax.trainer.files.paths import is_bucket, run_path
 
 Windows = tuple[UInt8[np.ndarray, "examples sequence"], Int32[np.ndarray, "examples sequence"]]
 IN_MEMORY = 8 * 2**20  # bytes; a longer text stays on disk, because its windows take five times its size
@@ -169,7 +171,13 @@ def _require_text(path: pathlib.Path) -> None:
 
 
 def files(data_dir: str | pathlib.Path) -> list[pathlib.Path]:
-    """The files that `data_dir` names, sorted by path: one file, all files of a folder, or the matches of a pattern."""
+    """The files that `data_dir` names, sorted by path: one file, all files of a folder, or the matches of a pattern.
+
+    For a bucket, they are the copies on this host.
+    """
+    url = run_path("config.dataset.data_dir", data_dir)
+    if is_bucket(url):
+        return sorted(cache.download(url, cache.objects(url)))
     pattern = os.path.expanduser(data_dir)
     if os.path.isfile(pattern):
         return [pathlib.Path(pattern)]  # its name may have brackets
