@@ -49,7 +49,7 @@ class Config(ml_collections.ConfigDict):
         super().__setstate__(state)
         self._old.update(state["_old"])
 
-    def copy_and_resolve_references(self, visit_map: Any = None) -> ml_collections.ConfigDict:
+    def copy_and_resolve_references(self, visit_map: Any = None) -> Any:
         resolved = super().copy_and_resolve_references(visit_map)
         resolved._old.update(self._old)
         return resolved
@@ -139,7 +139,8 @@ def set_old(config: Config, key: str, value: Any) -> None:
 
 def with_todays_keys(config: ml_collections.ConfigDict, defaults: Config) -> Config:
     """A copy of `config` that has all of today's keys, those that it lacks from `defaults`, and takes the old ones."""
-    new = Config(copy.deepcopy(config)).unlock()
+    new = Config(copy.deepcopy(config))
+    new.unlock()
     if isinstance(config, Config):
         new._old.update(config._old)
     old = {}
