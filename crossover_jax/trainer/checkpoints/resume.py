@@ -83,7 +83,7 @@ def first_or_restored(
         checkpoints.set_aside(workdir, damaged)
         processes.say(f"going back to step {record['step']}; the damaged are in {workdir / checkpoints.DAMAGED}")
     if record["num_workers"] == config.num_workers:
-        _warn_of_differences(provenance, record["provenance"])
+        _warn_of_differences(provenance, record)
     if (matrix := _handover(record, config, resume)) is not None:
         target = cj.abstract_copies(program.shapes, workers, specs=program.specs)
         shardings = jax.tree.map(lambda x: x.sharding, target)
@@ -196,9 +196,11 @@ def read(
     return record, state
 
 
-def _warn_of_differences(provenance: dict[str, Any], recorded: dict[str, Any]) -> None:
+def _warn_of_differences(provenance: dict[str, Any], record: dict[str, Any]) -> None:
     for name, value in provenance.items():
-        if (was := recorded.get(name)) != value:
+        if name == "pool and cut" and record["format"] != checkpoints.FORMAT:
+            continue  # this digest is of the traced update, which includes the bookkeeping that a migration replaces
+        if (was := record["provenance"].get(name)) != value:
             processes.say(f"WARNING: {name} is {value}, the checkpoint was made with {was}: not the same bits")
 
 
