@@ -14,42 +14,42 @@ from crossover_jax.deprecated.configs import Config
 
 def get_config() -> Config:
     config = Config()  # a ConfigDict that also takes the keys of version 0.1
-    config.seed = 0
-    config.num_workers = 8
+    config.seed = 0  # for the first parameters, the order of the data and dropout
+    config.num_workers = 8  # copies of the model
     config.simulate = "auto"  # "yes": all workers on one device; "no": a mesh; "auto": "yes" where there is one device
 
     # For workers of several devices: these axes shard a worker's parameters; all axes but `tensor` split its examples.
     config.inner = ml_collections.ConfigDict()
-    config.inner.fsdp = 1
+    config.inner.fsdp = 1  # devices over which each worker's parameters are sharded
     config.inner.tensor = 1  # for models that define how to split their layers (decoder)
 
     config.batch_size = 256  # of all workers together
     config.period = 1  # steps per compiled call; metrics, evaluations, checkpoints and SIGTERM come between calls
     config.micro_batches = 1  # the paper's communication interval: parts of a batch whose gradients are accumulated
     config.label_smoothing = 0.0  # probability that is spread evenly over the other classes
-    config.epochs = 10.0
+    config.epochs = 10.0  # length of the run, unless `steps` is set
     config.steps = placeholder(int)  # None: from `epochs`
     config.log_every = 20  # steps
     config.eval_every = 1.0  # epochs
     config.eval_batch_size = 1024  # on a mesh, a multiple of the number of devices
     config.on_nan = "stop"  # or "rollback": return to the last checkpoint, with the data in another order
-    config.max_rollbacks = 2
+    config.max_rollbacks = 2  # how often `on_nan="rollback"` may go back
 
     config.checkpoint = ml_collections.ConfigDict()
     config.checkpoint.every = 100  # steps; None: no checkpoints, and nothing to resume from
     config.checkpoint.keep = 2  # the newest ones; the one with the best averaged model is kept too
 
     config.dataset = ml_collections.ConfigDict()
-    config.dataset.name = "fashion_mnist"
-    config.dataset.data_dir = "data"
-    config.dataset.train_split = "train"
-    config.dataset.eval_split = "test"
+    config.dataset.name = "fashion_mnist"  # or "mnist", "cifar10", "imagenet2012", "text"
+    config.dataset.data_dir = "data"  # folder of prepared images; for text a file, a folder or a pattern
+    config.dataset.train_split = "train"  # in the notation of TFDS, such as "train[:90%]"
+    config.dataset.eval_split = "test"  # the same, for evaluation
     config.dataset.augment = False  # random shifts and flips; they pay off in longer runs
     config.dataset.sequence = 256  # bytes per example (text only)
     config.dataset.num_threads = placeholder(int)  # that decode ImageNet; None: one for each core of the process
 
     config.model = ml_collections.ConfigDict()
-    config.model.name = "resnet8"
+    config.model.name = "resnet8"  # or "mlp", "decoder", or another depth of ResNet, such as "resnet50"
     # The model's own options, which differ between models: --config.model.options="{'hidden': (32,)}".
     config.model.options = ml_collections.ConfigDict()
 
@@ -134,7 +134,7 @@ def add_algorithms(config: ml_collections.ConfigDict) -> None:
     config.crossover.during = False  # mix while the gradient is computed, not after the update
 
     config.crossover_phases = ml_collections.ConfigDict()
-    config.crossover_phases.during = False
+    config.crossover_phases.during = False  # as `crossover.during`
 
     config.crossover_paper = ml_collections.ConfigDict()
     config.crossover_paper.pool_size = 16
@@ -152,13 +152,13 @@ def add_algorithms(config: ml_collections.ConfigDict) -> None:
     config.outer = ml_collections.ConfigDict()
     config.outer.mix = "crossover"  # or "average": DiLoCo
     config.outer.every = 16  # inner steps
-    config.outer.learning_rate = 0.7
+    config.outer.learning_rate = 0.7  # of the outer step
     config.outer.momentum = 0.5
     config.outer.nesterov = True
     config.outer.overlap = False  # exchange what the inner steps began with, so that the exchange can overlap them
     config.outer.stream = False  # at each step, one of `every` segments takes its outer step
-    config.outer.wire = placeholder(str)
-    config.outer.rounds = 1
+    config.outer.wire = placeholder(str)  # as `crossover.wire`
+    config.outer.rounds = 1  # exchanges per outer step
     config.outer.seed = 0
 
     # Algorithms of others, for comparison (`core/others.py`).
@@ -173,6 +173,6 @@ def add_algorithms(config: ml_collections.ConfigDict) -> None:
     config.des_loc.every = 1  # steps per exchange of the parameters
     config.des_loc.first_every = 3  # parameter exchanges per exchange of Adam's first moment
     config.des_loc.second_every = 6  # and per exchange of its second moment
-    config.des_loc.rounds = 1
-    config.des_loc.wire = placeholder(str)
+    config.des_loc.rounds = 1  # as `crossover.rounds`
+    config.des_loc.wire = placeholder(str)  # as `crossover.wire`; the moments need float32
     config.des_loc.seed = 0
