@@ -72,6 +72,15 @@ def test_a_terminal_has_a_bar_with_the_time_that_is_left_and_the_log_file_the_li
     assert lines == TOLD
 
 
+def test_an_island_whose_clock_stands_still_or_passes_the_end_tells_nothing_false(monkeypatch, lines):
+    monkeypatch.setattr(progress, "INTERVAL", 0.0)
+    shown = progress.Progress(0, 10, shown=True)
+    for steps in (0, 12, 1):
+        shown.tick(steps)
+    shown.close()
+    assert [line.split(",")[0] for line in lines] == ["step 10 of 10"]
+
+
 def test_other_processes_tell_nothing(monkeypatch, capsys, lines):
     monkeypatch.setattr(progress, "INTERVAL", 0.0)
     shown = progress.Progress(0, 10, shown=False)

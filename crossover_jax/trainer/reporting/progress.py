@@ -31,6 +31,9 @@ class Progress:
 
     def tick(self, steps: int) -> None:
         """Count steps, and report them if a minute has passed."""
+        steps = min(steps, self._num_steps - self._step)  # the clock of islands may pass the end
+        if steps <= 0:  # an island's step is only a part of one of the run
+            return
         self._step += steps
         self._bar.update(steps)
         now = time.perf_counter()
