@@ -99,7 +99,7 @@ def test_a_run_that_is_killed_in_a_save_ends_as_on_a_disk(data_dir, bucket, tmp_
 
 @pytest.mark.slow
 def test_a_run_outlasts_kills_a_second_run_an_outage_and_sigterm(data_dir, bucket, gcs, tmp_path):
-    words, output = flags_of(data_dir, steps=160), tmp_path / "output"
+    words, output = flags_of(data_dir, steps=64), tmp_path / "output"
     rng = np.random.default_rng(0)
 
     def has_saved_again():
