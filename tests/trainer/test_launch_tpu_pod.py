@@ -202,6 +202,7 @@ def bare_hosts(folder, python):
     return [env | {"OMPI_COMM_WORLD_RANK": rank} for rank in ("1", "0")]
 
 
+@pytest.mark.filterwarnings("ignore:Sending a large body:ResourceWarning")  # aiohttp, about gcsfs' uploads
 def test_from_nothing_to_a_run_in_a_bucket_that_is_stopped_and_read(make_pod, bucket, data_dir, tmp_path):
     """Installs from the registry, which must be reachable. JAX is that for CPUs."""
     for path in (data_dir / "fashion_mnist").rglob("*"):
