@@ -1,6 +1,6 @@
 """Compile a config's train step and evaluation for a pod, without one; report what it sends and whether it fits.
 
-    python -m experiments.preflight --config=experiments/configs/fashion_mnist.py --topology=v5e:2x4 --num_slices=4
+    crossover-jax preflight --config=fashion_mnist --topology=v5e:2x4 --num_slices=4
 
 Compiling for TPUs needs the package libtpu, but no TPU. `--platform=cpu --num_devices=8` compiles for CPU devices;
 `--platform=gpu` for the GPUs of this machine. Exit code 0: compiles and fits; 2: does not fit; 1: anything else.

@@ -118,7 +118,6 @@ def test_the_evaluation_of_imagenet_needs_no_more_memory_than_its_step(name, dev
     config.algorithm = "alone"
     found = preflight.preflight(config, jax.devices()[: 2 * devices_per_worker], exchange_only=False)
     for key in ("temporary_bytes_per_chip", "total_bytes_per_chip"):
-        print(name, key, found["evaluation"][key] / 2**30, found["step"][key] / 2**30)
         assert 0 < found["evaluation"][key] <= found["step"][key]
 
 

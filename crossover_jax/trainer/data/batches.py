@@ -156,6 +156,7 @@ def _records(dataset: Dataset, places: np.ndarray) -> tuple[list[bytes], np.ndar
                 f"example {place} of {dataset.name}[{dataset.split}] cannot be read ({error}): copy or prepare the "
                 "data set again."
             ) from error
+        # pyrefly: ignore[missing-attribute]  (protobuf makes its classes at run time)
         features = tf_example_pb2.Example.FromString(record).features.feature
         images.append(features["image"].bytes_list.value[0])
         labels.append(features["label"].int64_list.value[0])
