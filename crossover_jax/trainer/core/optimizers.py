@@ -16,7 +16,6 @@ PyTree = Any
 ScalarOrSchedule = float | jax.Array | optax.Schedule
 
 
-
 def make_optimizer(
     config: ml_collections.ConfigDict, num_steps: int, learning_rate: jax.Array | None = None
 ) -> optax.GradientTransformation:
