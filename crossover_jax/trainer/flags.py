@@ -60,7 +60,7 @@ def parse_flags(argv: Sequence[str]) -> list[str]:
 
 
 def join_processes() -> None:
-    """Calls `processes.join` with the values of the flags."""
+    """Join the other processes as the flags say, before the first use of JAX."""
     processes.join(
         COORDINATOR.value,
         NUM_PROCESSES.value,
@@ -69,3 +69,4 @@ def join_processes() -> None:
         initialization_timeout=INITIALIZATION_TIMEOUT.value,
         heartbeat_timeout=HEARTBEAT_TIMEOUT.value,
     )
+    processes.avoid_cache_on_cpus()

@@ -224,9 +224,7 @@ def test_from_nothing_to_a_run_in_a_bucket_that_is_stopped_and_read(make_pod, bu
     assert "process 0 of 2" in pod("log").stdout
 
     assert pod("stop").stdout.split() == ["2", "ended", "with", "75"]
-    for worker in (0, 1):
-        assert "compilation cache" not in (pod.home(worker) / "crossover.out").read_text()  # JAX would only warn
-    assert list((bucket / "jax-cache").iterdir())
+    assert not (bucket / "jax-cache").exists()  # several CPU devices must not use it
     pod("delete")
     [step] = re.findall(r"ended at step (\d+).* by SIGTERM", pod("log", WORKDIR=str(workdir)).stdout)
     assert (workdir / "checkpoints" / step / "commit_success.txt").exists()

@@ -233,6 +233,16 @@ def test_a_coordinators_port_that_is_taken_is_one_sentence(monkeypatch):
         processes.join(f"localhost:{taken.getsockname()[1]}", 2, 0)
 
 
+@pytest.mark.parametrize(("backend", "devices", "is_used"), [("cpu", 2, False), ("cpu", 1, True), ("tpu", 8, True)])
+def test_only_several_cpu_devices_do_without_the_compilation_cache(backend, devices, is_used, monkeypatch):
+    updates = {}
+    monkeypatch.setattr(jax, "default_backend", lambda: backend)
+    monkeypatch.setattr(jax, "device_count", lambda: devices)
+    monkeypatch.setattr(jax.config, "update", updates.__setitem__)
+    processes.avoid_cache_on_cpus()
+    assert updates.get("jax_enable_compilation_cache", True) == is_used
+
+
 def test_reports_that_differ_are_named_by_field_process_and_value():
     alike = {"seed": "0", "code": "abc"}
     assert processes.differences([alike, alike]) == ""

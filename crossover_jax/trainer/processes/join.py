@@ -66,6 +66,16 @@ def join(
         raise ValueError(f"cannot join the other processes: {error}{hint}") from error
 
 
+def avoid_cache_on_cpus() -> None:
+    """Turn JAX's compilation cache off if this run has several CPU devices. Call it before the first compilation.
+
+    A CPU program that is read from the cache may run its collectives in another order than the devices that it meets,
+    and hang. This was seen with jaxlib 0.10.2 in one process, and with 0.12.1 between two.
+    """
+    if jax.default_backend() == "cpu" and jax.device_count() > 1:
+        jax.config.update("jax_enable_compilation_cache", False)
+
+
 def require_address(flag: str, address: str, host: str | None = None) -> None:
     """Raise `ValueError` unless this process can listen on the port of `address`, at its host or at `host`."""
     named, _, port = address.rpartition(":")
