@@ -15,6 +15,7 @@ from gcp_storage_emulator import exceptions, server, storage
 
 BUCKET = "bucket"
 OBJECTS = storage.Storage(use_memory_fs=True)
+ONE_AT_A_TIME = threading.Lock()
 
 
 def generation_of(request):
@@ -32,9 +33,14 @@ def with_generations(handler):
     """The handler, which refuses a request for another generation, and names the generation of what it serves."""
 
     def handle(request, response, objects):
+        if request.method in ("POST", "PUT"):
+            _ = request.data  # before the lock: a client may be stopped while it sends
+        with ONE_AT_A_TIME:  # so that a condition and its write are atomic
+            answer(request, response, objects)
+
+    def answer(request, response, objects):
         generation = generation_of(request)
         if request.query.get("ifGenerationMatch", [generation]) != [generation]:
-            _ = request.data  # a client that is still sending would not hear the answer
             response.status = http.HTTPStatus.PRECONDITION_FAILED
             response.json({"error": {"code": 412, "message": "Precondition Failed"}})
             return
@@ -45,9 +51,7 @@ def with_generations(handler):
     return handle
 
 
-class Server(http.server.HTTPServer):
-    """Answers one request at a time, so a condition and its write are atomic."""
-
+class Server(http.server.ThreadingHTTPServer):
     request_queue_size = 256
 
     def finish_request(self, request, client_address):
