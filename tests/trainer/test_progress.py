@@ -81,6 +81,14 @@ def test_an_island_whose_clock_stands_still_or_passes_the_end_tells_nothing_fals
     assert [line.split(",")[0] for line in lines] == ["step 10 of 10"]
 
 
+def test_a_terminal_that_tells_no_size_has_a_bar_too(monkeypatch):
+    ours, theirs = os.openpty()
+    with open(theirs, "w") as terminal, open(ours, "rb", buffering=0) as screen:
+        monkeypatch.setattr(sys, "stderr", terminal)
+        progress.Progress(3, 10, shown=True).close()
+        assert b"| 3/10 [" in screen.read(4096)
+
+
 def test_other_processes_tell_nothing(monkeypatch, capsys, lines):
     monkeypatch.setattr(progress, "INTERVAL", 0.0)
     shown = progress.Progress(0, 10, shown=False)

@@ -1,8 +1,10 @@
 """Progress of a run: on a terminal a bar with the remaining time, elsewhere a line per minute."""
 
 import contextlib
+import os
 import sys
 import time
+from typing import Any
 
 from tqdm import tqdm
 
@@ -24,7 +26,7 @@ class Progress:
             total=num_steps,
             initial=first_step,
             unit="step",
-            dynamic_ncols=True,
+            **_size(),
             mininterval=1.0,
             disable=not (shown and self._is_terminal),
         )
@@ -60,3 +62,11 @@ class Progress:
 
     def close(self) -> None:
         self._bar.close()
+
+
+def _size() -> dict[str, Any]:
+    """tqdm's arguments for the width of the bar. It would draw nothing on a terminal of no size, as `script` makes."""
+    with contextlib.suppress(OSError):
+        if os.get_terminal_size(sys.stderr.fileno()).lines:
+            return {"dynamic_ncols": True}
+    return {"ncols": 120, "nrows": 24}
