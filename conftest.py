@@ -73,8 +73,9 @@ install_import_hook([".".join(path.relative_to(ROOT).with_suffix("").parts) for 
 
 # Wrappers of third-party packages are collected only where these are installed: `pip install -e '.[peers]'`.
 collect_ignore = [] if importlib.util.find_spec("torch") else ["benchmarks/network/contenders/in_torch.py"]
-# These only forward to the trainer, whose own files are collected.
-collect_ignore += [f"experiments/{name}.py" for name in ("train", "island", "export", "preflight", "report_page")]
+# These only forward to modules whose own files are collected.
+STUBS = ("train", "island", "export", "preflight", "report_page", "crash_test", "resize_test")
+collect_ignore += [f"experiments/{name}.py" for name in STUBS]
 collect_ignore += ["experiments/launch/local.py", *(path for path in ROOT.glob("experiments/*/*") if path.is_symlink())]
 
 # Compiling for TPUs needs libtpu, which not every platform or package index has.

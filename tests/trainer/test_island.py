@@ -54,8 +54,14 @@ def rows(workdir):
     return [json.loads(line) for line in (workdir / "metrics.jsonl").read_text().splitlines()]
 
 
-def test_two_islands_train_until_the_clock_is_at_its_end_and_the_mean_is_exported(config, tmp_path):
-    both = threading.Barrier(2)
+def test_two_islands_train_until_the_clock_is_at_its_end_and_the_mean_is_exported(config, tmp_path, monkeypatch):
+    both, join = threading.Barrier(2), island.join
+
+    def join_together(*args):  # so that the other asks for the founder's state while the founder compiles
+        both.wait(120)
+        return join(*args)
+
+    monkeypatch.setattr(island, "join", join_together)
 
     def when_both_have_compiled(step):
         if step.number == 2:  # the first exchange has given the founder's state to the other
@@ -87,9 +93,10 @@ def test_two_islands_train_until_the_clock_is_at_its_end_and_the_mean_is_exporte
     page = (tmp_path / "report.html").read_text()
     assert all(f"<td>{found[name][-1]['bits_per_byte']:.6g}</td>" in page for name in "ab")
     assert "crossover, 2 workers" in page
-    assert "<title>seconds 0: 10</title>" in page
+    assert 'aria-label="own steps"' in page
 
     # As after a restart without peers: the island continues from its own checkpoint.
+    monkeypatch.undo()
     longer = config.copy_and_resolve_references()
     with longer.unlocked():
         longer.steps = 40

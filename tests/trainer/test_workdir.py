@@ -9,7 +9,6 @@ import pytest
 from etils import epath
 
 from crossover_jax.trainer import export, train
-from crossover_jax.trainer.data import builders
 from experiments import figures, sweep
 from tests.trainer.helpers import arguments, read_rows, scalars, small_config
 
@@ -47,14 +46,6 @@ def test_no_command_writes_to_a_url(url, tmp_path, monkeypatch, capsys):
     ):
         assert main(argv) == 1
         assert f"error: `{argument}` must be a path of this machine, got {url}" in capsys.readouterr().err
-    assert not list(tmp_path.iterdir())
-
-
-def test_data_are_not_prepared_in_a_bucket(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(builders, "find", lambda name, data_dir: None)
-    with pytest.raises(ValueError, match="`data_dir` must be a path of this machine, got gs://bucket/data"):
-        builders.prepare("fashion_mnist", data_dir="gs://bucket/data")
     assert not list(tmp_path.iterdir())
 
 
