@@ -289,6 +289,16 @@ def test_imagenet_tars_are_read_back_equal(imagenet):
     assert labels == {"1": "n01440764", "2": "n02105855", "3": "n01440764"}
 
 
+def test_a_set_that_is_too_large_to_shuffle_in_memory_is_prepared_alike(imagenet, tmp_path, monkeypatch):
+    monkeypatch.setattr(builders.shuffle, "MAX_MEM_BUFFER_SIZE", 1000)  # 1 GB, which ImageNet exceeds 140 times
+    stand_ins.prepare_imagenet(tmp_path)
+    for split in ("train", "validation"):
+        small, large = (data.load("imagenet2012", split, data_dir=root).source for root in (imagenet[0], tmp_path))
+        assert len(small) == len(large) > 0
+        assert [small.data_source[i] for i in range(len(small))] == [large.data_source[i] for i in range(len(large))]
+    assert not list(tmp_path.rglob("bucket_*"))
+
+
 def test_a_validation_tar_with_missing_images_is_refused(imagenet, tmp_path):
     with pytest.raises(ValueError, match=r"ILSVRC2012_img_val\.tar must hold 50000 images, got 3"):
         builders.prepare("imagenet2012", data_dir=tmp_path, manual_dir=imagenet[0])

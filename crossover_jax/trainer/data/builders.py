@@ -7,11 +7,12 @@ import os
 import pathlib
 import sys
 import tempfile
+import types
 from collections.abc import Callable, Iterator
 
 import tensorflow_datasets as tfds
+from tensorflow_datasets.core import shuffle
 from tensorflow_datasets.core.read_only_builder import builder_from_files
-from tensorflow_datasets.core.shuffle import BUCKETS_NUMBER
 from tensorflow_datasets.datasets.imagenet2012 import imagenet2012_dataset_builder as stock_imagenet
 from tensorflow_datasets.image_classification import cifar as stock_cifar
 from tensorflow_datasets.image_classification import mnist as stock_mnist
@@ -144,7 +145,7 @@ def _build(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | N
         found = sources.raw_files(name, data_dir, cache.raw_folder(name, manual_dir), pathlib.Path(scratch))
         splits, label_names = read(found)
         if name == "imagenet2012":  # TFDS shuffles what exceeds 1 GB through temporary files
-            allow_open_files(BUCKETS_NUMBER, f"preparing {name}")
+            allow_open_files(shuffle.BUCKETS_NUMBER, f"preparing {name}")
 
         # pyrefly: ignore[invalid-inheritance]  (the stock builder is chosen by name)
         class Offline(stock, skip_registration=True):
@@ -167,10 +168,26 @@ def _build(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | N
         Offline.name = name
         tfds.display_progress_bar(sys.stderr.isatty())
         # TFDS writes into a folder incomplete.* and renames it, so a killed run leaves no version folder.
-        Offline(data_dir=os.fspath(data_dir), file_format="array_record").download_and_prepare(
-            download_dir=scratch,
-            download_config=tfds.download.DownloadConfig(try_download_gcs=False, num_shards=num_shards),
-        )
+        with _shuffling_without_tensorflow():
+            Offline(data_dir=os.fspath(data_dir), file_format="array_record").download_and_prepare(
+                download_dir=scratch,
+                download_config=tfds.download.DownloadConfig(try_download_gcs=False, num_shards=num_shards),
+            )
+
+
+@contextlib.contextmanager
+def _shuffling_without_tensorflow() -> Iterator[None]:
+    """TFDS shuffles what exceeds 1 GB through temporary files, and imports TensorFlow only to open and delete them."""
+    files = types.SimpleNamespace(GFile=open, exists=os.path.exists, remove=os.remove)
+    errors = types.SimpleNamespace(ResourceExhaustedError=())  # catches nothing: the limit of open files is raised
+    stand_in = types.SimpleNamespace(io=types.SimpleNamespace(gfile=files), errors=errors)
+    names = vars(shuffle)
+    tensorflow = names["tf"]
+    names["tf"] = stand_in
+    try:
+        yield
+    finally:
+        names["tf"] = tensorflow
 
 
 def _read_idx(name: str, files: list[pathlib.Path]) -> tuple[Splits, None]:
