@@ -611,7 +611,8 @@ def test_sgp_on_the_exponential_graph_keeps_no_weights_because_they_stay_one():
         for t in range(7):
             state = step(state, jnp.int32(t))
         states.append(state)
-    np.testing.assert_allclose(states[0][0], states[1][0], rtol=1e-6)
+    # Two programs round differently, and some values near 0.003 are what is left of sums of values near 0.3.
+    np.testing.assert_allclose(states[0][0], states[1][0], rtol=1e-6, atol=1e-8)
     np.testing.assert_allclose(states[0][1].weights, 1.0, rtol=1e-6)
     assert not jax.tree.leaves(states[1][1])
 
