@@ -70,7 +70,7 @@ def avoid_cache_on_cpus() -> None:
     """Turn JAX's compilation cache off if this run has several CPU devices. Call it before the first compilation.
 
     A CPU program that is read from the cache may run its collectives in another order than the devices that it meets,
-    and hang. This was seen with jaxlib 0.10.2 in one process, and with 0.12.1 between two.
+    and hang. This was seen with jaxlib 0.10.2.
     """
     if jax.default_backend() == "cpu" and jax.device_count() > 1:
         jax.config.update("jax_enable_compilation_cache", False)
