@@ -28,7 +28,7 @@ INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --co
 
 # pyrefly reads the packages that the source imports.
 .venv/for-lint: .venv/for-training
-	$(INSTALL) --editable '.[trainer,gcs,islands,dev]'
+	$(INSTALL) --editable '.[trainer,gcs,huggingface,islands,dev]'
 	@touch $@
 
 # Eight virtual devices, so that eight workers exchange real messages on a CPU; ignored where there is an accelerator.

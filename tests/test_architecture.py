@@ -127,17 +127,19 @@ def test_private_names_of_jax_and_versions_are_in_no_room_but_axes():
 # The trainer, and what lies above it
 
 TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
-    {"__init__"},
+    {"__init__", "task"},
     {"processes", "models", "configs"},
     {"files"},
+    {"huggingface"},
     {"data"},
+    {"tasks"},
     {"core"},
     {"checkpoints"},
     {"reporting"},
     {"flags", "island_flags", "parsing"},
     {"hooks", "run"},
     {"loop"},
-    {"train", "island", "export", "preflight", "launch"},
+    {"train", "island", "export", "generate", "preflight", "launch"},
 ]
 OUTER_LAYERS = ["crossover_jax", "benchmarks", "experiments"]
 

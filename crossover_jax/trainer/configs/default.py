@@ -15,6 +15,7 @@ from crossover_jax.deprecated.configs import Config
 def get_config() -> Config:
     config = Config()  # a ConfigDict that also takes the keys of version 0.1
     config.seed = 0  # for the first parameters, the order of the data and dropout
+    config.task = placeholder(str)  # --task: FILE:FUNCTION, which returns a `Task`, instead of a model and a data set
     config.num_workers = 8  # copies of the model
     config.simulate = "auto"  # "yes": all workers on one device; "no": a mesh; "auto": "yes" where there is one device
 
@@ -40,18 +41,25 @@ def get_config() -> Config:
     config.checkpoint.keep = 2  # the newest ones; the one with the best averaged model is kept too
 
     config.dataset = ml_collections.ConfigDict()
-    config.dataset.name = "fashion_mnist"  # or "mnist", "cifar10", "imagenet2012", "text"
+    config.dataset.name = "fashion_mnist"  # or "mnist", "cifar10", "imagenet2012", "text"; --data sets "files"
     config.dataset.data_dir = "data"  # folder of prepared images; for text a file, a folder or a pattern
     config.dataset.train_split = "train"  # in the notation of TFDS, such as "train[:90%]"
     config.dataset.eval_split = "test"  # the same, for evaluation
+    config.dataset.eval_data = placeholder(str)  # --eval_data; None: a validation folder, or a part held out
+    config.dataset.held_out = 0.05  # the fraction of --data that is held out for evaluation if there is no other
     config.dataset.augment = False  # random shifts and flips; they pay off in longer runs
-    config.dataset.sequence = 256  # bytes per example (text only)
+    config.dataset.sequence = 256  # tokens per example; bytes for the data set "text"
     config.dataset.num_threads = placeholder(int)  # that decode ImageNet; None: one for each core of the process
 
     config.model = ml_collections.ConfigDict()
-    config.model.name = "resnet8"  # or "mlp", "decoder", or another depth of ResNet, such as "resnet50"
+    config.model.name = "resnet8"  # --model: "mlp", "decoder", "resnet50", ...; with --data a folder or Hub name too
     # The model's own options, which differ between models: --config.model.options="{'hidden': (32,)}".
     config.model.options = ml_collections.ConfigDict()
+
+    config.lora = ml_collections.ConfigDict()  # for language models of Hugging Face
+    config.lora.rank = placeholder(int)  # --lora; None: all weights are trained
+    config.lora.alpha = placeholder(float)  # adapters are scaled by alpha / rank; None: twice the rank
+    config.lora.targets = "all-linear"  # or names with commas, such as "q_proj,v_proj"
 
     add_schedule(config)
     add_optimizers(config)

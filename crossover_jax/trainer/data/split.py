@@ -1,0 +1,40 @@
+"""What batches are made from: examples that can be read at any position."""
+
+from typing import Any, NamedTuple, Protocol, runtime_checkable
+
+import numpy as np
+
+PyTree = Any
+
+
+class Draw(NamedTuple):
+    """Where in a run examples are read. Augmentation follows from this alone, whoever reads them."""
+
+    seed: int
+    step: int
+    rows: np.ndarray  # of each example in the batch of all workers
+    batch_size: int
+
+
+@runtime_checkable
+class Split(Protocol):
+    """The examples for training, or for evaluation."""
+
+    def __len__(self) -> int: ...
+
+    @property
+    def digest(self) -> str:
+        """Identifies the examples, wherever their files are: `name:count:hash`, without commas."""
+
+    @property
+    def is_encoded(self) -> bool:
+        """Whether each example takes work to read, so that threads should share a batch."""
+
+    def shapes(self, rows: int) -> PyTree:
+        """`jax.ShapeDtypeStruct`s of what `read` returns for so many examples."""
+
+    def read(self, places: np.ndarray, draw: Draw | None) -> PyTree:
+        """The examples at `places` as numpy arrays `[places, ...]`, augmented unless `draw` is None.
+
+        Threads call it at the same time. Below a dict, a list of equal arrays may stand for their stack.
+        """

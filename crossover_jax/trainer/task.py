@@ -1,0 +1,82 @@
+"""What the trainer trains: a model, its loss and its data. The trainer's own models are tasks like a user's."""
+
+import dataclasses
+import pathlib
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, Protocol
+
+import jax
+
+PyTree = Any
+
+
+class Variables(NamedTuple):
+    """The arrays of one worker's model."""
+
+    params: PyTree  # trained by the optimizer, and exchanged
+    state: PyTree = None  # changed by the model itself, as BatchNorm's statistics are; each worker keeps its own
+    frozen: PyTree = None  # `Task.frozen`, on the devices
+
+
+class Loss(NamedTuple):
+    """The loss of a batch before any mean, so that the trainer can weigh examples and leave out those that pad."""
+
+    value: jax.Array  # `[examples]`, or `[examples, ...]` for several terms of each, such as tokens
+    weight: jax.Array | None = None  # of each term, 0 for one that does not count; None: all count alike
+    metrics: Mapping[str, jax.Array] | None = None  # each of the shape of `value`; reported as weighted means
+    state: PyTree = None  # the new `Variables.state`; None: unchanged
+
+
+class LossFunction(Protocol):
+    def __call__(self, variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
+        """`key` differs between workers and steps in training, and is fixed in evaluation. An array is `Loss.value`."""
+
+
+class Trained(NamedTuple):
+    """What `Task.export` is given."""
+
+    variables: Variables  # numpy arrays
+    folder: pathlib.Path  # local and empty
+    summary: str  # Markdown for a model card: how the model was trained, and how good it is
+    merge: bool  # --merge
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Task:
+    """A model, its loss and its data, for `crossover-jax train --task=FILE:FUNCTION`. The first four are needed.
+
+    Attributes:
+      init: makes the first parameters, or `Variables` with parameters and state, from a random key. It is traced.
+      loss: `loss(variables, batch, key=key, train=train)`. A batch is its examples stacked along a new first axis.
+      train_data: a dict or tuple of arrays with one row per example, or anything with `len` and indexing by an integer:
+        a list, a source of grain or TFDS, a Hugging Face data set. All examples must have the same shapes.
+      eval_data: held-out data of the same kind.
+      preprocess: `preprocess(example, rng)` makes arrays of an example, on the host. `rng` is a
+        `numpy.random.Generator` for augmentation, the same again after a resume; it is None in evaluation.
+      pretrained: `Variables` whose leaves replace those that `init` makes under the same names. Others may be missing,
+        such as a new head. A leaf is an array, or anything with `shape`, `dtype` and indexing by slices: each process
+        reads only what its devices hold.
+      frozen: such leaves that are never trained, sent or saved, as the base model of LoRA. A device holds them once.
+      frozen_digest: identifies `frozen` in checkpoints. None: a digest of all its bytes.
+      specs: how a worker of several devices shards `params` and `frozen`: `Variables` of PartitionSpecs over the axes
+        "fsdp" and "tensor". None: large leaves are sharded over "fsdp".
+      mean_weight: the mean over `train_data` of an example's summed `Loss.weight`. Each worker divides its summed loss
+        by this constant times its examples, so the mean gradient weighs all terms alike. None: estimated from a sample.
+      unit: what `Loss.weight` counts, such as "token"; rows then have `tokens_per_second`.
+      best: the metric that is highest for the best checkpoint. None: the best has the lowest held-out loss.
+      export: writes the files of `crossover-jax export`. None: the variables as an orbax checkpoint, and a model card.
+    """
+
+    init: Callable[[jax.Array], Variables | PyTree]
+    loss: LossFunction
+    train_data: Any
+    eval_data: Any
+    preprocess: Callable[[Any, Any], PyTree] | None = None
+    pretrained: Variables | None = None
+    frozen: PyTree = None
+    frozen_digest: str | None = None
+    specs: Variables | None = None
+    mean_weight: float | None = None
+    unit: str | None = None
+    best: str | None = None
+    export: Callable[[Trained], None] | None = None
