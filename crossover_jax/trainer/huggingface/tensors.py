@@ -1,0 +1,208 @@
+"""The tensors of safetensors files as lazy leaves: they have `shape` and `dtype`, and indexing reads just a part."""
+
+import dataclasses
+import hashlib
+import pathlib
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax.numpy as jnp
+import numpy as np
+
+from crossover_jax.trainer.huggingface import hub
+
+DTYPES = {
+    "F64": np.dtype(np.float64),
+    "F32": np.dtype(np.float32),
+    "F16": np.dtype(np.float16),
+    "BF16": np.dtype(jnp.bfloat16),
+    "I64": np.dtype(np.int64),  # BatchNorm's counters
+    "I32": np.dtype(np.int32),
+    "BOOL": np.dtype(np.bool_),
+}
+SHARD_BYTES = 2 * 2**30  # of a written file; one is in memory at a time
+
+Slices = tuple[slice, ...]
+
+
+class Lazy:
+    """An array that is read when it is indexed by slices, or by `numpy.asarray`."""
+
+    shape: tuple[int, ...]
+    dtype: np.dtype
+
+    def read(self, index: Slices) -> np.ndarray:
+        """`index` has one slice for each axis, with its start and its stop."""
+        raise NotImplementedError
+
+    def __getitem__(self, index: Any) -> np.ndarray:
+        if index is Ellipsis:
+            index = ()
+        if not isinstance(index, tuple):
+            index = (index,)
+        if len(index) > self.ndim or any(not isinstance(part, slice) or part.step not in (None, 1) for part in index):
+            raise IndexError(f"A tensor of shape {self.shape} takes slices without a step, got {index}.")
+        whole = (*index, *[slice(None)] * (self.ndim - len(index)))
+        return self.read(tuple(slice(*part.indices(size)[:2]) for part, size in zip(whole, self.shape, strict=True)))
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
+        return np.asarray(self[...], dtype)
+
+    @property
+    def ndim(self) -> int:
+        return len(self.shape)
+
+    def astype(self, dtype: Any) -> "Lazy":
+        return _Converted(self, self.shape, np.dtype(dtype))
+
+    def transpose(self, *axes: int) -> "Lazy":
+        return _Transposed(self, axes, tuple(self.shape[axis] for axis in axes), self.dtype)
+
+
+@dataclasses.dataclass(frozen=True)
+class Stored(Lazy):
+    """One tensor of a file."""
+
+    path: pathlib.Path
+    name: str
+    shape: tuple[int, ...]
+    dtype: np.dtype
+
+    def read(self, index: Slices) -> np.ndarray:
+        import safetensors
+
+        # The file is mapped for each read alone: pages that stay mapped count as the process's memory.
+        with safetensors.safe_open(self.path, framework="numpy") as file:
+            if _shape_of(index) == self.shape:
+                return file.get_tensor(self.name)
+            return file.get_slice(self.name)[index]
+
+
+@dataclasses.dataclass(frozen=True)
+class _Converted(Lazy):
+    source: Lazy
+    shape: tuple[int, ...]
+    dtype: np.dtype
+
+    def read(self, index: Slices) -> np.ndarray:
+        return self.source.read(index).astype(self.dtype, copy=False)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Transposed(Lazy):
+    source: Lazy
+    axes: tuple[int, ...]
+    shape: tuple[int, ...]
+    dtype: np.dtype
+
+    def read(self, index: Slices) -> np.ndarray:
+        in_source = tuple(index[self.axes.index(axis)] for axis in range(self.ndim))
+        return np.ascontiguousarray(self.source.read(in_source).transpose(self.axes))
+
+
+@dataclasses.dataclass(frozen=True)
+class _Stacked(Lazy):
+    sources: tuple[Lazy, ...]
+    shape: tuple[int, ...]
+    dtype: np.dtype
+
+    def read(self, index: Slices) -> np.ndarray:
+        stacked = np.empty(_shape_of(index), self.dtype)
+        for row, source in enumerate(self.sources[index[0]]):
+            stacked[row] = source.read(index[1:])
+        return stacked
+
+
+def stack(tensors: Sequence[Lazy]) -> Lazy:
+    """Tensors of one shape along a new first axis."""
+    dtypes = {tensor.dtype for tensor in tensors}
+    dtype = tensors[0].dtype if len(dtypes) == 1 else np.dtype(np.float32)
+    return _Stacked(tuple(tensors), (len(tensors), *tensors[0].shape), dtype)
+
+
+def read_folder(folder: pathlib.Path) -> dict[str, Stored]:
+    """The tensors of the model in `folder`, from one file or its shards. Reads only their headers."""
+    tensors = {}
+    for name in hub.weight_files(folder):
+        if name == hub.WEIGHTS and not (folder / name).is_file():
+            raise ValueError(
+                f"{folder} must have {hub.WEIGHTS} or {hub.INDEX}, got neither: convert weights of other formats, as "
+                "`save_pretrained` of transformers does."
+            )
+        tensors.update(read_file(folder / name))
+    return tensors
+
+
+def read_file(path: pathlib.Path) -> dict[str, Stored]:
+    """The tensors of one file. Raises `ValueError` if it is missing, cut short or quantized."""
+    hub.require_extra()
+    import safetensors
+
+    if not path.is_file():
+        raise ValueError(f"{path} is missing: copy or download the whole model again.")
+    try:
+        with safetensors.safe_open(path, framework="numpy") as file:
+            parts = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118  # it is no dict
+            headers = {name: (tuple(part.get_shape()), part.get_dtype()) for name, part in parts.items()}
+    except (safetensors.SafetensorError, OSError) as error:
+        raise ValueError(
+            f"{path} must be a whole safetensors file ({error}): copy or download it again, in a clone with "
+            "`git lfs pull`."
+        ) from None
+    tensors = {}
+    for name, (shape, dtype) in headers.items():
+        if dtype not in DTYPES:
+            raise ValueError(f"{name} in {path} has the type {dtype}: use a model that is not quantized.")
+        tensors[name] = Stored(path, name, shape, DTYPES[dtype])
+    return tensors
+
+
+def digest(tensors: Mapping[str, Stored]) -> str:
+    """Identifies names, shapes and all values, wherever the files are and however they are sharded."""
+    total = hashlib.sha256()
+    for name in sorted(tensors):
+        tensor = tensors[name]
+        total.update(f"{name} {tensor.shape} {tensor.dtype}\n".encode())
+        total.update(tensor[...].reshape(-1).view(np.uint8).data)
+    return total.hexdigest()[:16]
+
+
+def write_file(path: pathlib.Path, tensors: Mapping[str, Any]) -> None:
+    """Write arrays or lazy leaves as PyTorch's libraries expect them."""
+    import safetensors.numpy
+
+    arrays = {name: np.asarray(tensor, order="C") for name, tensor in tensors.items()}
+    path.touch()
+    mode = path.stat().st_mode
+    safetensors.numpy.save_file(arrays, path, metadata={"format": "pt"})
+    path.chmod(mode)  # safetensors leaves a file that only its owner can read
+
+
+def write_folder(folder: pathlib.Path, tensors: Mapping[str, Any], *, shard_bytes: int = SHARD_BYTES) -> None:
+    """Write model.safetensors, or shards and their index if the tensors have more than `shard_bytes`."""
+    shards: list[dict[str, Any]] = [{}]
+    filled = 0
+    for name, tensor in tensors.items():
+        if shards[-1] and filled + _bytes_of(tensor) > shard_bytes:
+            shards.append({})
+            filled = 0
+        shards[-1][name] = tensor
+        filled += _bytes_of(tensor)
+    if len(shards) == 1:
+        write_file(folder / hub.WEIGHTS, tensors)
+        return
+    files = {}
+    for number, shard in enumerate(shards, 1):
+        filename = f"model-{number:05}-of-{len(shards):05}.safetensors"
+        write_file(folder / filename, shard)
+        files.update(dict.fromkeys(shard, filename))
+    total = sum(map(_bytes_of, tensors.values()))
+    hub.write_json(folder / hub.INDEX, {"metadata": {"total_size": total}, "weight_map": files})
+
+
+def _shape_of(index: Slices) -> tuple[int, ...]:
+    return tuple(max(part.stop - part.start, 0) for part in index)
+
+
+def _bytes_of(tensor: Any) -> int:
+    return int(np.prod(tensor.shape)) * tensor.dtype.itemsize
