@@ -1,11 +1,13 @@
 """How exchange and optimizer are combined: `Algorithm`, in the spirit of `optax.GradientTransformation`."""
 
+import functools
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
+from jax.typing import DTypeLike
 
 from crossover_jax.axes import highest
 from crossover_jax.checks import at_least, warn_caller
@@ -22,6 +24,8 @@ from crossover_jax.optimizers import (
     is_tracker,
     of_class,
 )
+from crossover_jax.packing import moving_part
+from crossover_jax.references import check_reference_dtype, make_reference, mix_differences, stored_as
 from crossover_jax.steps import Step
 
 Optimizer = optax.GradientTransformation
@@ -245,19 +249,31 @@ class RelativeState(NamedTuple):
     reference: PyTree  # like the parameters, the same on all workers
 
 
-def mix_relative(optimizer: Optimizer, mix: AnyMix, renew_every: int, *, overlap: bool = False) -> Algorithm:
+def mix_relative(
+    optimizer: Optimizer,
+    mix: AnyMix,
+    renew_every: int | None = None,
+    *,
+    overlap: bool = False,
+    reference_dtype: DTypeLike | None = None,
+) -> Algorithm:
     """Step x <- x + u, then mix the difference to a reference r that all share: x <- x + (W d − d), d = x − r.
 
     In exact arithmetic this is `mix_after`; with `overlap` it is `mix_during`. A narrow wire rounds relative to the
     largest of 256 values. Here these are distances to r, not whole parameters, so the workers can agree more closely.
-    At the start r is the parameters, which must be the same on all workers. After every `renew_every` steps, an
-    all-reduce sets r to the workers' average, for the leaves that `mix` lets travel. No compute hides that all-reduce.
-    If `mix` is `average(wire=...)`, r also moves by its mean at every step. Then d is little more than one update, and
-    renewals can be rare.
+    r is the first parameters, which must be the same on all workers. If `mix` is `average(wire=...)`, r also moves by
+    its mean at every step, and d is little more than one update.
 
-    Raises `ValueError` for `renew_every` below 1. If parameters are narrower than float32, their differences travel as
-    float32, or in the dtype of the wire. If a loop restores one worker's state, its reference is outdated until the
-    next renewal: the sum over workers is still kept, but their agreement is not.
+    Args:
+      renew_every: after so many steps an all-reduce, which no compute hides, sets r to the workers' average. None: no
+        renewals and no all-reduce. That suits fine-tuning, where weights stay near the first ones.
+      reference_dtype: keeps r in a narrower dtype. Nothing is lost if the first parameters came in that dtype;
+        otherwise the differences also hold what its rounding left out.
+
+    Raises `ValueError` for `renew_every` below 1, and for a `reference_dtype` that is not floating-point. If parameters
+    are narrower than float32, their differences travel as float32, or in the dtype of the wire. If a loop restores one
+    worker's state from before r last changed, the sum over workers is still kept, but their agreement is not until the
+    next renewal.
 
     >>> from crossover_jax import average
     >>> algorithm = mix_relative(optax.sgd(1.0), average(), renew_every=1)
@@ -267,34 +283,31 @@ def mix_relative(optimizer: Optimizer, mix: AnyMix, renew_every: int, *, overlap
     >>> x.tolist(), state.reference.tolist()
     ([-1.5, -1.5, -1.5, -1.5], [-1.5, -1.5, -1.5, -1.5])
     """
-    at_least(1, renew_every=renew_every)
+    if renew_every is not None:
+        at_least(1, renew_every=renew_every)
+    check_reference_dtype(reference_dtype)
     optimizer, mix = as_optimizer(optimizer), as_mix(mix)
     if overlap and not mix.can_overlap:
         warn_caller(NOT_HIDDEN.format("overlap"))
     first, mean = init_of(optimizer), average(mix.axis, leaves=mix.leaves, specs=mix.specs)
-    renewal = every(renew_every, Mix(lambda pair, step: (pair[0], mean(pair[0], step)), mix.axis))
+    mixed = functools.partial(mix_differences, mix)
+
+    def renew(pair, step):
+        params, reference = pair
+        return params, stored_as(mean(params, step), reference)
 
     def init(params):
-        # The reference needs its own buffer: a loop that donates parameters and state would donate a shared one twice.
-        return RelativeState(first(params), jax.tree.map(lambda x: jnp.copy(x) if travels(x) else x, params))
-
-    def mixed(params, reference, step):
-        def add(x, d, m):  # not r + W d: values that stay at home must not change in any bit
-            return (x.astype(m.dtype) + (m - d)).astype(x.dtype) if travels(x) else x
-
-        differences = jax.tree.map(lambda x, r: difference(x, r) if travels(x) else x, params, reference)
-        if mix.with_mean is None:
-            return jax.tree.map(add, params, differences, mix(differences, step)), reference
-        after, common = mix.with_mean(differences, step)
-        followed = jax.tree.map(lambda r, m: add(r, 0, m), reference, common)
-        return jax.tree.map(add, params, differences, after), followed
+        # A renewal replaces the whole tree. Without one, leaves that stay at home need no copy.
+        kept = moving_part(params, mix.leaves) if renew_every is None else params
+        return RelativeState(first(params), make_reference(kept, reference_dtype))
 
     def update(grads, state, params, step, **extra):
         updates, new = optimizer.update(grads, state.optimizer, params, **extra)
         onto, reference = mixed(params, state.reference, step) if overlap else (params, state.reference)
         params, new = apply_if_finite(params, updates, new, state.optimizer, onto=onto)
         params, reference = (params, reference) if overlap else mixed(params, reference, step)
-        _, reference = renewal((params, reference), step)
+        if renew_every is not None:
+            _, reference = every(renew_every, Mix(renew, mix.axis))((params, reference), step)
         return params, RelativeState(new, reference)
 
     return Algorithm(init, update)

@@ -5,13 +5,15 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
+from jax.typing import DTypeLike
 
 from crossover_jax.algorithms import Algorithm, mix_after, params_as_they_are
 from crossover_jax.checks import at_least
 from crossover_jax.leaves import PyTree
 from crossover_jax.mixing import AnyMix, as_mix, chain
 from crossover_jax.optimizers import apply_if_finite, as_optimizer, difference, is_like, is_tracker, kept_parameters
-from crossover_jax.packing import Leaves, moving_leaves
+from crossover_jax.packing import moving_part
+from crossover_jax.references import check_reference_dtype, make_reference, mix_differences
 from crossover_jax.steps import after_each
 
 
@@ -21,6 +23,13 @@ class OuterState(NamedTuple):
     outer: PyTree
 
 
+class RelativeOuterState(NamedTuple):
+    inner: PyTree
+    slow: PyTree
+    outer: PyTree
+    reference: PyTree  # like `slow`, the same on all workers
+
+
 def outer(
     inner: Algorithm | optax.GradientTransformation,
     outer_optimizer: optax.GradientTransformation | None,
@@ -28,6 +37,8 @@ def outer(
     every: int,
     *,
     overlap: bool = False,
+    relative: bool = False,
+    reference_dtype: DTypeLike | None = None,
 ) -> Algorithm:
     """Take an outer step after every `every` inner steps: φ <- W(φ + u(φ − θ)), θ <- φ.
 
@@ -45,6 +56,9 @@ def outer(
       inner: an optimizer, or an algorithm with its own exchanges, as `allreduce_sgd(optimizer, "fast")` inside a group.
       mix: the exchange; its step is the number of earlier outer steps. Leaves that it keeps at home take no outer step.
       every: the number of inner steps per outer step.
+      relative: send differences to the first parameters, as `mix_relative` does: the same in exact arithmetic, but a
+        narrow wire rounds them more finely. The first parameters must be the same on all workers.
+      reference_dtype: as in `mix_relative`.
 
     If an outer step is not finite, the worker skips it and continues from φ. Raises `ValueError` for `every` below 1
     and if `inner` is push-sum; `init` raises it if `mix` lets no leaf travel.
@@ -61,6 +75,7 @@ def outer(
     [-1.5, -1.5, -1.5, -1.5]
     """
     at_least(1, every=every)
+    check_reference_dtype(reference_dtype, relative=relative)
     own, mix = inner if isinstance(inner, Algorithm) else mix_after(inner, chain()), as_mix(mix)
     if own.model is not params_as_they_are:
         raise ValueError("`inner` must train its parameters as they are, but push-sum trains x / w: use `mix_after`.")
@@ -68,42 +83,49 @@ def outer(
 
     def init(params):
         # φ needs its own buffer: a loop that donates parameters and state would donate a shared one twice.
-        slow = jax.tree.map(jnp.copy, _moving(params, mix.leaves))
+        slow = jax.tree.map(jnp.copy, moving_part(params, mix.leaves))
         if own is inner and (kept := kept_parameters(own, params)):
             raise ValueError(
                 f"`inner` must keep no parameters of its own, which would take no outer step, but {kept[0]!r} of its "
                 "state begins as the parameters: put float32 masters around `outer`, or take another optimizer."
             )
-        return OuterState(own.init(params), slow, outer_optimizer.init(slow))
+        state = OuterState(own.init(params), slow, outer_optimizer.init(slow))
+        if relative:
+            return RelativeOuterState(*state, make_reference(slow, reference_dtype))
+        return state
 
-    def outer_step(pair, count):
-        fast, (slow, state) = pair
+    def exchange(slow, reference, count):
+        if relative:
+            return mix_differences(mix, slow, reference, count)
+        return mix(slow, count), None
+
+    def outer_step(carried, count):
+        fast, slow, state, reference = carried
         delta = jax.tree.map(lambda x, y: difference(x, y).astype(x.dtype), slow, fast)
         updates, new = outer_optimizer.update(delta, state, slow)
-        mixed = mix(slow, count) if overlap else slow
-        stepped, new = apply_if_finite(slow, updates, new, state, onto=mixed)
-        stepped = stepped if overlap else mix(stepped, count)
+        if overlap:
+            mixed, reference = exchange(slow, reference, count)
+            stepped, new = apply_if_finite(slow, updates, new, state, onto=mixed)
+        else:
+            stepped, new = apply_if_finite(slow, updates, new, state)
+            stepped, reference = exchange(stepped, reference, count)
         if mix.stays is None:
-            return stepped, (stepped, new)
+            return stepped, stepped, new, reference
         stays = mix.stays(slow, count)
-        return _at_home(stays, fast, stepped), (_at_home(stays, slow, stepped), _state_at_home(stays, state, new))
+        fast = _at_home(stays, fast, stepped)
+        slow = _at_home(stays, slow, stepped)
+        return fast, slow, _state_at_home(stays, state, new), reference
 
     def update(grads, state, params, step, **extra):
         params, stepped = own.update(grads, state.inner, params, step, **extra)
-        fast = _moving(params, mix.leaves)
-        fast, (slow, outer_state) = after_each(every, step, outer_step, (fast, (state.slow, state.outer)), mix.axis)
+        carried = (moving_part(params, mix.leaves), state.slow, state.outer, state.reference if relative else None)
+        fast, slow, outer_state, reference = after_each(every, step, outer_step, carried, mix.axis)
         params = jax.tree.map(lambda x, y: x if y is None else y, params, fast)
+        if relative:
+            return params, RelativeOuterState(stepped, slow, outer_state, reference)
         return params, OuterState(stepped, slow, outer_state)
 
     return Algorithm(init, update)
-
-
-def _moving(params: PyTree, leaves: Leaves) -> PyTree:
-    """The leaves that take outer steps; None, which has no leaves, replaces each other one."""
-    params = jax.tree.map(jnp.asarray, params)  # a Python number may be a parameter too
-    values, treedef = jax.tree.flatten(params)
-    moving = set(moving_leaves(params, leaves))
-    return treedef.unflatten(x if i in moving else None for i, x in enumerate(values))
 
 
 def _at_home(stays: PyTree, old: PyTree, new: PyTree) -> PyTree:

@@ -4,6 +4,7 @@ import itertools
 from collections.abc import Callable
 from functools import partial
 
+import jax
 import jax.numpy as jnp
 from jaxtyping import Array
 
@@ -68,6 +69,14 @@ def map_parts(
     for (each, i), leaf in zip(itertools.product(trees, moving), mixed, strict=True):
         each[i] = leaf
     return tuple(map(treedef.unflatten, trees))
+
+
+def moving_part(tree: PyTree, leaves: Leaves) -> PyTree:
+    """The leaves that travel; None, which has no leaves, replaces each other one."""
+    tree = jax.tree.map(jnp.asarray, tree)  # a Python number may be a parameter too
+    values, treedef = jax.tree.flatten(tree)
+    moving = set(moving_leaves(tree, leaves))
+    return treedef.unflatten(x if i in moving else None for i, x in enumerate(values))
 
 
 def moving_leaves(tree: PyTree, leaves: Leaves) -> list[int]:

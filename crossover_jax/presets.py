@@ -6,8 +6,9 @@
 from typing import Any
 
 import jax
+from jax.typing import DTypeLike
 
-from crossover_jax.algorithms import Algorithm, Optimizer, mix_after, mix_during
+from crossover_jax.algorithms import Algorithm, Optimizer, mix_after, mix_during, mix_relative
 from crossover_jax.checks import at_least
 from crossover_jax.cuts import Cut, by_size, check_cut, whole
 from crossover_jax.leaves import PyTree, holds, is_key, is_own_gradient
@@ -15,6 +16,7 @@ from crossover_jax.mixing import Mix, TableOrFunction, average, every, gossip
 from crossover_jax.optimizers import apply_if_finite, as_optimizer, is_line_search
 from crossover_jax.packing import Leaves
 from crossover_jax.push_sum import push_sum
+from crossover_jax.references import check_reference_dtype
 from crossover_jax.topology import tables
 from crossover_jax.topology.graphs import exponential, ring
 from crossover_jax.topology.pool import Pool
@@ -75,14 +77,31 @@ def crossover(
     return gossip(pool, cut, table, axis, leaves=leaves, specs=specs, wire=wire, in_flight=in_flight)
 
 
-def crossover_sgd(optimizer: Optimizer, num_workers: int, **of_crossover: Any) -> Algorithm:
+def crossover_sgd(
+    optimizer: Optimizer,
+    num_workers: int,
+    *,
+    relative: bool = False,
+    reference_dtype: DTypeLike | None = None,
+    **of_crossover: Any,
+) -> Algorithm:
     """Crossover-SGD: x <- W_s(x + u), `mix_after(optimizer, crossover(num_workers, ...))`, arXiv:2012.15198.
+
+    With `relative` it is `mix_relative`: workers send differences to their first parameters, which they keep in
+    `reference_dtype`. Use it to fine-tune on a narrow `wire`, which rounds weights by more than training moves them.
 
     >>> import jax.numpy as jnp, optax
     >>> algorithm = crossover_sgd(optax.sgd(0.1, momentum=0.9), num_workers=8)
     >>> state = algorithm.init({"w": jnp.zeros(100)})
+    >>> algorithm = crossover_sgd(optax.adam(1e-4), 8, wire="int4", relative=True, reference_dtype="bfloat16")
+    >>> algorithm.init({"w": jnp.zeros(100)}).reference["w"].dtype
+    dtype(bfloat16)
     """
-    return mix_after(optimizer, crossover(num_workers, **of_crossover))
+    check_reference_dtype(reference_dtype, relative=relative)
+    mix = crossover(num_workers, **of_crossover)
+    if relative:
+        return mix_relative(optimizer, mix, reference_dtype=reference_dtype)
+    return mix_after(optimizer, mix)
 
 
 def crossover_sgd_paper(

@@ -56,3 +56,14 @@ def mixed_by_matrices(tree, step, pool, cut, table):
         return mixed
 
     return jax.tree.map(mix, jax.tree.map(np.asarray, tree), segments)
+
+
+def rounded_in_blocks(x, most, starts=()):
+    """Q of messages `[workers, size]`: 256 values share a scale, unless another leaf begins among them at `starts`."""
+    size = x.shape[1]
+    cuts = sorted({*range(256, size, 256), *starts} - {0, size})
+    rounded = []
+    for block in np.split(np.asarray(x, np.float64), cuts, axis=1):
+        scale = np.abs(block).max(1, keepdims=True) / most
+        rounded.append(np.rint(block / np.where(scale, scale, 1)) * scale)
+    return np.hstack(rounded)

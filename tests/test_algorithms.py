@@ -58,6 +58,16 @@ def outer(optimizer, num_workers, **options):
     return cj.outer(optimizer, None, cj.crossover(num_workers), every=2, **options)
 
 
+def from_zero(algorithm):
+    """Workers of the contract begin apart, but must share a reference that nothing renews."""
+
+    def init(params):
+        state = algorithm.init(params)
+        return state._replace(reference=optax.tree.zeros_like(state.reference))
+
+    return algorithm._replace(init=init)
+
+
 def messages(pool):
     """Number of permutes that a pool compiles to: one per row that moves a worker and has a nonzero share."""
     rows = [(r, s) for p, q in zip(pool.receive_from, pool.share, strict=True) for r, s in zip(p, q[1:], strict=True)]
@@ -111,6 +121,10 @@ ALGORITHMS = {
     ),
     "relative": Contract(relative, permutes=7, conditionals=1, all_reduces=1),
     "relative_overlap": Contract(functools.partial(relative, overlap=True), permutes=7, conditionals=1, all_reduces=1),
+    "relative_unrenewed": Contract(
+        lambda o, n, p: from_zero(cj.crossover_sgd(o, n, relative=True, reference_dtype="bfloat16")), permutes=7
+    ),
+    "outer_relative": Contract(lambda o, n, p: from_zero(outer(o, n, relative=True)), permutes=7, conditionals=1),
     "shared_momentum": Contract(lambda o, n, p: cj.mix_with_momentum(o, cj.crossover(n)), permutes=14),
     "outer": Contract(lambda o, n, p: outer(o, n), permutes=7, conditionals=1),
     "outer_overlap": Contract(lambda o, n, p: outer(o, n, overlap=True), permutes=7, conditionals=1),

@@ -99,7 +99,7 @@ def mix_relative(
     /,
     optimizer: Optimizer,
     mix: AnyMix,
-    renew_every: int,
+    renew_every: int | None = None,
     axis: str | None = None,
     *,
     specs: PyTree = None,
