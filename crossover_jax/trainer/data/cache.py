@@ -75,7 +75,7 @@ def download(url: RunPath, wanted: Sequence[Object]) -> list[pathlib.Path]:
     root = folder()
     try:
         if not all(map(_is_copied, wanted)):
-            with _locked(root):
+            with locked(root / "lock", f"copies data to {root}"):
                 _download_missing(url, [each for each in wanted if not _is_copied(each)], root / "incomplete")
     except OSError as error:
         raise DataMissing(
@@ -102,7 +102,7 @@ def raw_folder(name: str, manual_dir: str | os.PathLike | None) -> pathlib.Path 
 
 def upload(paths: Sequence[pathlib.Path], url: RunPath) -> None:
     """Copy files into a folder of a bucket. The last one appears only after all others."""
-    with _progress(f"copying to {url}", sum(path.stat().st_size for path in paths)) as advance:
+    with progress(f"copying to {url}", sum(path.stat().st_size for path in paths)) as advance:
 
         def send(path: pathlib.Path) -> None:
             target = url / path.name
@@ -163,13 +163,14 @@ def _is_copied(wanted: Object) -> bool:
 
 
 @contextlib.contextmanager
-def _locked(root: pathlib.Path) -> Iterator[None]:
-    root.mkdir(parents=True, exist_ok=True)
-    with open(root / "lock", "w") as lock:
+def locked(path: pathlib.Path, activity: str) -> Iterator[None]:
+    """Hold the lock at `path`. `activity` completes "waiting for another process that"."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with open(path, "w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # released when the process ends, even if it is killed
         except BlockingIOError:
-            print(f"waiting for another process that copies data to {root}", file=sys.stderr, flush=True)
+            print(f"waiting for another process that {activity}", file=sys.stderr, flush=True)
             fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
@@ -190,7 +191,7 @@ def _download_missing(url: RunPath, missing: Sequence[Object], scratch: pathlib.
             f"{VARIABLE} to a folder on a larger disk."
         )
     stop = threading.Event()
-    with _progress(f"copying {url} to {folder()}", needed) as advance:
+    with progress(f"copying {url} to {folder()}", needed) as advance:
         _on_threads(partial(_download_one, url, scratch, advance, stop), missing, on_end=stop.set)
 
 
@@ -235,7 +236,7 @@ def _on_threads(work: Callable[[Any], None], items: Sequence[Any], on_end: Calla
 
 
 @contextlib.contextmanager
-def _progress(title: str, num_bytes: int) -> Iterator[Callable[[int], None]]:
+def progress(title: str, num_bytes: int) -> Iterator[Callable[[int], None]]:
     """A bar, and a function that advances it from any thread. In a log, the bar is drawn twice a minute."""
     print(title, file=sys.stderr, flush=True)
     interval = 0.1 if sys.stderr.isatty() else 30.0

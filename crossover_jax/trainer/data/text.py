@@ -170,12 +170,12 @@ def _require_text(path: pathlib.Path) -> None:
                 )
 
 
-def files(data_dir: str | pathlib.Path) -> list[pathlib.Path]:
+def files(data_dir: str | pathlib.Path, argument: str = "config.dataset.data_dir") -> list[pathlib.Path]:
     """The files that `data_dir` names, sorted by path: one file, all files of a folder, or the matches of a pattern.
 
     For a bucket, they are the copies on this host.
     """
-    url = run_path("config.dataset.data_dir", data_dir)
+    url = run_path(argument, data_dir)
     if is_bucket(url):
         return sorted(cache.download(url, cache.objects(url)))
     pattern = os.path.expanduser(data_dir)

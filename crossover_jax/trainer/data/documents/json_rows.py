@@ -1,0 +1,217 @@
+"""Rows of JSON, one at a time, so that a file of any size fits: JSON Lines, a list, or an object that holds a list.
+
+One parser reads all three, because files are often not what their suffix says.
+"""
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from crossover_jax.trainer.data.documents import columns
+from crossover_jax.trainer.data.documents.sources import MAX_ROW, BadInput, too_large
+
+Rows = Iterator[tuple[int, Any]]  # each with the line in which it begins
+NOT_BLANK = re.compile("[^ \t\n\xa0\ufeff\x1a]")  # joined files have byte order marks in between
+LOOKAHEAD = 64  # characters; what ends or fails nearer to the end of the buffer may go on in the next block
+SMALL = 2**20  # characters of an object that is parsed whole before one looks for a list of rows in it
+DECODER = json.JSONDecoder()
+
+
+class _Unfinished(Exception):
+    """A value goes on beyond the characters that it was allowed."""
+
+
+class _Cursor:
+    """A place in a stream of text, of which only the current value is kept."""
+
+    def __init__(self, blocks: Iterator[str]):
+        self._blocks = blocks
+        self._text = ""
+        self._at = 0
+        self._has_ended = False
+        self.line = 1
+
+    def peek(self) -> str:
+        """Move to the next character that is not blank, and return it; "" at the end."""
+        while True:
+            found = NOT_BLANK.search(self._text, self._at)
+            if found:
+                self._move(found.start())
+                return found[0]
+            self._move(len(self._text))
+            if self._has_ended:
+                return ""
+            self._read(1)
+
+    def take(self, character: str) -> bool:
+        """Move past `character` if it is next."""
+        if self.peek() != character:
+            return False
+        self._at += 1
+        return True
+
+    def expect(self, character: str) -> None:
+        if not self.take(character):
+            found = repr(self.peek()) if self.peek() else "the end of the file"
+            raise BadInput(f"the file must be valid JSON, got {found} in place of {character!r}: correct it", self.line)
+
+    def look(self, limit: int) -> tuple[Any, int]:
+        """The value at the cursor, and the argument of `skip`. Raises `_Unfinished` if it is longer than `limit`."""
+        while True:
+            try:
+                value, stop = DECODER.raw_decode(self._text, self._at)
+                if self._has_ended or stop < len(self._text) - LOOKAHEAD:
+                    if stop - self._at > limit:
+                        raise _Unfinished
+                    return value, stop
+            except json.JSONDecodeError as error:
+                may_go_on = error.msg.startswith("Unterminated") or error.pos >= len(self._text) - LOOKAHEAD
+                if self._has_ended or not may_go_on:
+                    raise self._invalid(error) from None
+            except (RecursionError, ValueError):
+                cause = "the row is nested too deeply, or has a number of thousands of digits: remove it"
+                raise BadInput(cause, self.line) from None
+            held = len(self._text) - self._at
+            if held > limit + LOOKAHEAD:
+                raise _Unfinished
+            self._read(min(held, limit + LOOKAHEAD - held) + 1)  # doubling keeps the repeated parsing linear
+
+    def skip(self, stop: int) -> None:
+        self._move(stop)
+
+    def value(self) -> Any:
+        """Move past the next value, and return it."""
+        self.peek()
+        try:
+            value, stop = self.look(MAX_ROW)
+        except _Unfinished:
+            raise too_large(self.line) from None
+        self._move(stop)
+        return value
+
+    def _move(self, to: int) -> None:
+        self.line += self._text.count("\n", self._at, to)
+        self._at = to
+
+    def _read(self, wanted: int) -> None:
+        parts = [self._text[self._at :]]
+        while wanted > 0 and not self._has_ended:
+            parts.append(next(self._blocks, ""))
+            self._has_ended = not parts[-1]
+            wanted -= len(parts[-1])
+        self._text = "".join(parts)
+        self._at = 0
+
+    def _invalid(self, error: json.JSONDecodeError) -> BadInput:
+        cause = error.msg.removesuffix(" at").removesuffix(" starting")
+        cause = cause[0].lower() + cause[1:]
+        line = self.line + self._text.count("\n", self._at, error.pos)
+        near = self._text[max(self._at, error.pos - 20) : error.pos + 20]
+        if line > self.line:
+            cause += f" in line {line}"
+        return BadInput(f"the row must be valid JSON ({cause}, near {near!r}): correct or remove it", self.line)
+
+
+def read(blocks: Iterator[str]) -> Rows:
+    """Raises `BadInput`."""
+    cursor = _Cursor(blocks)
+    while first := cursor.peek():
+        line = cursor.line
+        if first == "[":
+            yield from _list(cursor)
+        elif first == ",":  # lines that were cut out of a list
+            cursor.take(",")
+        elif first != "{":
+            yield line, cursor.value()
+        elif (row := _small_row(cursor)) is not None:
+            yield line, row
+        else:
+            yield from _object(cursor)
+
+
+def _small_row(cursor: _Cursor) -> dict[str, Any] | None:
+    """The object at the cursor if it is plainly a row, as nearly all are."""
+    try:
+        row, stop = cursor.look(SMALL)
+    except _Unfinished:
+        return None
+    if not columns.has_layout(tuple(row)) or _is_row(_first_of(row.get("conversations"))):
+        return None
+    cursor.skip(stop)
+    return row
+
+
+def _list(cursor: _Cursor) -> Rows:
+    """The rows in a list. A list of messages is itself one row."""
+    line = cursor.line
+    elements = _elements(cursor)
+    for first_line, first in elements:
+        if columns.is_message(first) and not columns.has_layout(tuple(first)):
+            yield line, _whole(first, elements, line)
+        else:
+            yield first_line, first
+            yield from elements
+
+
+def _object(cursor: _Cursor) -> Rows:
+    """The rows of the list in an object or, if it has no such list, the object itself."""
+    line = cursor.line
+    members = {}
+    holder = None
+    cursor.expect("{")
+    while not cursor.take("}"):
+        if members:
+            cursor.expect(",")
+        if cursor.peek() != '"':
+            cursor.expect('"')
+        key = cursor.value()
+        cursor.expect(":")
+        if cursor.peek() != "[":
+            members[key] = cursor.value()
+            continue
+        members[key] = []
+        elements = _elements(cursor)
+        for first_line, first in elements:
+            if not _is_row(first) or columns.has_layout(tuple(members.keys() - {key})):
+                members[key] = _whole(first, elements, first_line)
+            elif holder is not None:
+                cause = f"an object must hold one list of rows, got `{holder}` and `{key}`: save each as a file"
+                raise BadInput(cause, first_line)
+            else:
+                holder = key
+                yield first_line, first
+                yield from elements
+    if holder is None:
+        yield line, members
+
+
+def _elements(cursor: _Cursor) -> Rows:
+    cursor.expect("[")
+    while not cursor.take("]"):
+        line = cursor.line
+        yield line, cursor.value()
+        if cursor.peek() != "]":
+            cursor.expect(",")
+
+
+def _whole(first: Any, rest: Rows, line: int) -> list[Any]:
+    """A list that is part of one row."""
+    values = [first]
+    size = 0
+    for _, value in rest:
+        values.append(value)
+        size += len(repr(value))
+        if size > MAX_ROW:
+            if isinstance(first, dict) and not columns.is_message(first):
+                raise columns.unknown_columns(first, line)
+            raise too_large(line)
+    return values
+
+
+def _first_of(value: Any) -> Any:
+    return value[0] if isinstance(value, list) and value else None
+
+
+def _is_row(value: Any) -> bool:
+    return isinstance(value, dict) and columns.has_layout(tuple(value)) and not columns.is_message(value)

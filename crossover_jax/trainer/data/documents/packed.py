@@ -1,0 +1,85 @@
+"""Rows of packed documents, read from the cache by memory map."""
+
+import mmap
+import pathlib
+
+import jax
+import numpy as np
+
+from crossover_jax.trainer.data.documents.pieces import PIECE, TOKEN, UNTRAINED
+from crossover_jax.trainer.data.documents.store import OFFSET, Entry, Part
+from crossover_jax.trainer.data.split import Draw
+
+FIELDS = {"tokens": np.int32, "positions": np.int32, "segments": np.int32, "trained": np.bool_}
+
+
+class Packed:
+    """A `Split` whose examples are rows of `sequence` tokens.
+
+    A batch has four arrays `[rows, sequence]`: "tokens"; "positions", which restart in each document; "segments", the
+    document's number in its row, or 0 for padding; and "trained", whether the token is a target, to be predicted from
+    those before it. A document's first token never is.
+
+    Attributes:
+      mean_weight: the trained tokens per row.
+      has_chats: whether any row went through the chat template.
+    """
+
+    is_encoded = False
+
+    def __init__(self, entry: Entry, part: Part, sequence: int):
+        self._sequence = sequence
+        self._tokens = _Mapped(entry.folder / "tokens", TOKEN)
+        self._pieces = _Mapped(entry.folder / f"{part.name}.pieces", PIECE)
+        self._rows = _Mapped(entry.folder / f"{part.name}.rows", OFFSET)
+        self.part = part
+        self.digest = f"text:{part.rows}:{part.hash}"
+        self.mean_weight = part.trained / part.rows
+        self.has_chats = entry.counts.chats > 0
+
+    def __len__(self) -> int:
+        return self.part.rows
+
+    def shapes(self, rows: int) -> dict[str, jax.ShapeDtypeStruct]:
+        return {name: jax.ShapeDtypeStruct((rows, self._sequence), dtype) for name, dtype in FIELDS.items()}
+
+    def read(self, places: np.ndarray, draw: Draw | None) -> dict[str, np.ndarray]:
+        del draw  # text is not augmented
+        batch = {name: np.zeros((len(places), self._sequence), dtype) for name, dtype in FIELDS.items()}
+        for row, place in enumerate(places):
+            column = 0
+            for segment, (start, length) in enumerate(self.pieces(place), 1):
+                cells = np.s_[row, column : column + length]
+                batch["tokens"][cells], batch["trained"][cells] = self.piece(start, length)
+                batch["positions"][cells] = np.arange(length)
+                batch["segments"][cells] = segment
+                column += length
+            for mapped in (self._tokens, self._pieces, self._rows):
+                mapped.release()
+        return batch
+
+    def pieces(self, row: int) -> list[tuple[int, int]]:
+        """Start and length of each piece in a row."""
+        first, stop = self._rows.array[row : row + 2]
+        return self._pieces.array[first:stop][["start", "length"]].tolist()
+
+    def piece(self, start: int, length: int) -> tuple[np.ndarray, np.ndarray]:
+        """Its tokens, and which of them are trained."""
+        stored = self._tokens.array[start : start + length]
+        trained = stored < UNTRAINED
+        trained[0] = False
+        return stored & ~UNTRAINED, trained
+
+
+class _Mapped:
+    """A file as an array."""
+
+    def __init__(self, path: pathlib.Path, dtype: np.dtype):
+        with open(path, "rb") as file:
+            self._map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+        self._map.madvise(mmap.MADV_RANDOM)
+        self.array = np.frombuffer(self._map, dtype)
+
+    def release(self) -> None:
+        """Pages that were read would count as this process's memory until the end; the system's cache keeps them."""
+        self._map.madvise(mmap.MADV_DONTNEED)

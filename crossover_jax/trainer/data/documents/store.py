@@ -1,0 +1,211 @@
+"""Tokenized text in the cache folder: made once, by one process, and whole or not at all.
+
+`tokens/KEY/` holds the tokens of some files, the rows of each part, and `summary.json`. The key is a digest of the
+files' bytes, the tokenizer with its templates, the settings and the code, so an entry is never out of date.
+"""
+
+import contextlib
+import dataclasses
+import hashlib
+import json
+import os
+import pathlib
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, BinaryIO, NamedTuple
+
+import numpy as np
+
+from crossover_jax.trainer.data import cache
+from crossover_jax.trainer.data.documents import formats, packing
+from crossover_jax.trainer.data.documents.listing import listed
+from crossover_jax.trainer.data.documents.pieces import Counts, Writer
+from crossover_jax.trainer.data.documents.sources import BadInput, Source
+from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
+from crossover_jax.trainer.processes.identity import digest
+
+PARTS = ("train", "held_out")
+OFFSET = np.dtype("<i8")
+LARGE = 2**24  # bytes; the digest of a larger file is remembered
+TRAINER = pathlib.Path(__file__).parents[2]
+CODE = ("data/documents/*.py", "huggingface/template.py", "huggingface/tokenizer*.py")  # what decides on the tokens
+
+
+class Part(NamedTuple):
+    """Packed rows. `NAME.pieces` lists their pieces, and `NAME.rows` where in that list each row starts."""
+
+    name: str
+    rows: int
+    pieces: int
+    tokens: int
+    trained: int
+    hash: str
+
+
+class Entry(NamedTuple):
+    """The tokens of some files."""
+
+    folder: pathlib.Path
+    sources: Sequence[Source]
+    train: Part
+    held_out: Part
+    by_piece: bool  # whether pieces of documents are held out, not whole ones
+    counts: Counts
+
+
+def entry(sources: Sequence[Source], tokenizer: Tokenizer, *, sequence: int, held_out: float) -> Entry:
+    """The entry of these files, made first if it is missing. Raises `ValueError` for bad input and a full disk."""
+    root = cache.folder() / "tokens"
+    versions = [_version(source) for source in sources]
+    contents = [(source.suffix, _content_digest(source, root)) for source in sources]
+    settings = repr((contents, tokenizer.digest, sequence, held_out)).encode()
+    code = [path.read_bytes() for pattern in CODE for path in sorted(TRAINER.glob(pattern))]
+    folder = root / digest(settings, *code)
+    if found := _read(folder, sources):
+        return found
+    unfinished = folder.with_suffix(".unfinished")
+    try:
+        with cache.locked(folder.with_suffix(".lock"), f"tokenizes {listed(sources)}"):
+            if _read(folder, sources) is None:
+                with _replacing(folder, unfinished):
+                    _write(unfinished, sources, tokenizer, sequence, held_out)
+                    _require_unchanged(sources, versions)
+    except OSError as error:
+        raise ValueError(
+            f"The tokens of {listed(sources)} cannot be written to {root} ({error.strerror}): make room, or set "
+            f"{cache.VARIABLE} to another folder."
+        ) from None
+    found = _read(folder, sources)
+    assert found is not None
+    return found
+
+
+def _read(folder: pathlib.Path, sources: Sequence[Source]) -> Entry | None:
+    """None if the entry is missing, or has lost a file or a part of one."""
+    try:
+        summary = json.loads((folder / "summary.json").read_bytes())
+        if any((folder / name).stat().st_size != size for name, size in summary["sizes"].items()):
+            return None
+    except (OSError, ValueError):
+        return None
+    train, held_out = (Part(*part) for part in summary["parts"])
+    return Entry(folder, sources, train, held_out, summary["by_piece"], Counts(**summary["counts"]))
+
+
+@contextlib.contextmanager
+def _replacing(folder: pathlib.Path, unfinished: pathlib.Path) -> Iterator[None]:
+    """What the block writes into `unfinished` becomes `folder`, unless it fails."""
+    shutil.rmtree(unfinished, ignore_errors=True)  # what a killed process has left
+    shutil.rmtree(folder, ignore_errors=True)
+    unfinished.mkdir()
+    try:
+        yield
+        for path in unfinished.iterdir():
+            with open(path, "rb") as file:
+                os.fsync(file.fileno())  # a machine that is preempted loses what its disk has not got
+        unfinished.rename(folder)
+    finally:
+        shutil.rmtree(unfinished, ignore_errors=True)
+
+
+def _write(
+    folder: pathlib.Path, sources: Sequence[Source], tokenizer: Tokenizer, sequence: int, fraction: float
+) -> None:
+    index = folder / "index"
+    num_bytes = sum(source.path.stat().st_size for source in sources)
+    with (
+        open(folder / "tokens", "wb") as tokens,
+        open(index, "wb") as pieces,
+        cache.progress(f"tokenizing {listed(sources)} into {folder.parent}", num_bytes) as advance,
+    ):
+        writer = Writer(tokenizer, sequence, tokens, pieces)
+        for number, source in enumerate(sources):
+            _tokenize(source, number, writer, advance)
+        writer.flush()
+    held_out = packing.hold_out(index, fraction)
+    parts = []
+    for name in PARTS:
+        chosen = (pieces[held_out.of(pieces) == (name == "held_out")] for pieces in packing.windows(index))
+        with open(folder / f"{name}.pieces", "wb") as pieces, open(folder / f"{name}.rows", "wb") as rows:
+            parts.append(_pack(name, chosen, sequence, writer.hash.copy(), pieces, rows))
+    index.unlink()
+    summary = {
+        "parts": parts,
+        "by_piece": held_out.by_piece,
+        "counts": dataclasses.asdict(writer.counts),
+        "sizes": {path.name: path.stat().st_size for path in folder.iterdir()},
+    }
+    (folder / "summary.json").write_text(json.dumps(summary))
+
+
+def _tokenize(source: Source, file_number: int, writer: Writer, advance: Callable[[int], None]) -> None:
+    try:
+        with contextlib.closing(formats.read(source, advance)) as rows:
+            for number, row in rows:
+                try:
+                    writer.add(row, (file_number, number))
+                except BadInput as error:
+                    if error.number is None and not isinstance(row, formats.Plain):
+                        error.number = number
+                    raise
+    except BadInput as error:
+        raise error.located(source, formats.unit(source)) from None
+
+
+def _pack(
+    name: str, windows: Iterator[np.ndarray], sequence: int, hashed: Any, pieces_file: BinaryIO, rows_file: BinaryIO
+) -> Part:
+    num_rows = 0
+    num_pieces = 0
+    num_tokens = 0
+    num_trained = 0
+    rows_file.write(np.zeros(1, OFFSET).data)
+    for pieces in windows:
+        rows = packing.best_fit(pieces["length"].tolist(), sequence)
+        ordered = pieces[[piece for row in rows for piece in row]].tobytes()
+        stops = num_pieces + np.cumsum([len(row) for row in rows], dtype=OFFSET)
+        pieces_file.write(ordered)
+        rows_file.write(stops.tobytes())
+        hashed.update(ordered + stops.tobytes())
+        num_rows += len(rows)
+        num_pieces += len(pieces)
+        num_tokens += int(pieces["length"].sum())
+        num_trained += int(pieces["trained"].sum())
+    return Part(name, num_rows, num_pieces, num_tokens, num_trained, hashed.hexdigest()[:12])
+
+
+def _version(source: Source) -> tuple[int, ...]:
+    """Changes whenever the file does: no program can set `st_ctime` back."""
+    try:
+        status = source.path.stat()
+    except OSError as error:
+        raise _unreadable(source, error) from None
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def _require_unchanged(sources: Sequence[Source], versions: Sequence[tuple[int, ...]]) -> None:
+    for source, version in zip(sources, versions, strict=True):
+        if _version(source) != version:
+            raise ValueError(f"{source.name} changed while it was tokenized: start again when it is complete.")
+
+
+def _content_digest(source: Source, root: pathlib.Path) -> str:
+    """Remembered for large files, so that only the first start reads the text."""
+    note = root / "digests" / digest(repr((source.path.resolve(), _version(source))).encode())
+    with contextlib.suppress(OSError):
+        if len(remembered := note.read_text()) == 64:  # otherwise another process is writing it
+            return remembered
+    try:
+        with open(source.path, "rb") as file:
+            found = hashlib.file_digest(file, "sha256").hexdigest()
+    except OSError as error:
+        raise _unreadable(source, error) from None
+    if source.path.stat().st_size > LARGE:
+        with contextlib.suppress(OSError):
+            note.parent.mkdir(parents=True, exist_ok=True)
+            note.write_text(found)
+    return found
+
+
+def _unreadable(source: Source, error: OSError) -> ValueError:
+    return ValueError(f"{source.name} cannot be read ({error.strerror}): allow that, or leave the file out.")

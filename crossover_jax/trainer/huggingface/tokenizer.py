@@ -1,0 +1,312 @@
+"""A model's tokenizer and chat templates, from the files that transformers reads, and with the same token ids."""
+
+import functools
+import itertools
+import json
+import pathlib
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import tokenizers
+from jaxtyping import Int
+
+from crossover_jax.trainer.huggingface import hub, tokenizer_classes
+from crossover_jax.trainer.huggingface.template import Message, Template, TemplateError
+from crossover_jax.trainer.processes.identity import digest
+
+Ids = Int[np.ndarray, "tokens"]
+FILES = (
+    "tokenizer.json",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "chat_template.jinja",
+    "chat_template.json",
+    "additional_chat_templates/*.jinja",
+)
+JOINED = 32  # documents per string in `encode_documents`
+TOKEN_FLAGS = ("single_word", "lstrip", "rstrip", "normalized", "special")
+BYTES_EOS = "<|endoftext|>"
+BYTES_TEMPLATE = (
+    "{% for message in messages %}{{ message.role + ':\\n' + message.content + eos_token }}{% endfor %}"
+    "{% if add_generation_prompt %}{{ 'assistant:\\n' }}{% endif %}"
+)
+
+
+class Tokenizer:
+    """Made by `load` or `of_bytes`.
+
+    Attributes:
+      vocab_size: more than the largest id.
+      bos_ids: what the tokenizer puts before a text; often nothing.
+      eos_id: the token that ends a document.
+      eos_ids: all tokens at which generation stops.
+      has_template: whether it has a chat template.
+      digest: identifies the tokenizer and its templates.
+    """
+
+    def __init__(self, files: Mapping[str, bytes], model_config: Mapping[str, Any], stop_ids: Sequence[int] = ()):
+        self._files = dict(files)
+        config = _tokenizer_config(files)
+        name = tokenizer_classes.class_name(config, dict(model_config))
+        fields = tokenizer_classes.rebuilt(json.loads(files["tokenizer.json"]), name, config)
+        self._is_byte_level = tokenizer_classes.is_byte_level(fields)
+        self._named = _named_tokens(tokenizer_classes.DEFAULT_TOKENS.get(name, {}) | config)
+        self._backend = _backend(fields, config, list(self._named.values()))
+        self._sources = _template_sources(files, config)
+        self._templates: dict[str, Template] = {}
+
+        self.vocab_size = max(self._backend.get_vocab().values()) + 1
+        self.bos_ids = self._leading_ids()
+        eos_ids = [token for token in stop_ids if self._backend.id_to_token(token) is not None]
+        if "eos_token" in self._named:
+            eos_ids.insert(0, self._backend.token_to_id(self._named["eos_token"]))
+        if not eos_ids:
+            raise ValueError("tokenizer_config.json names no `eos_token`")
+        self.eos_ids = tuple(dict.fromkeys(eos_ids))
+        self.eos_id = eos_ids[0]
+        self.has_template = bool(self._sources)
+        names = repr((name, self.eos_ids, sorted(files))).encode()
+        self.digest = digest(names, *(files[each] for each in sorted(files)))
+
+    def encode(self, text: str, *, add_special_tokens: bool = True) -> list[int]:
+        """The ids of `text`. With special tokens, as transformers has them by default, `bos_ids` come first."""
+        return self._backend.encode(text, add_special_tokens=add_special_tokens).ids
+
+    def decode(self, ids: Sequence[int] | Ids, *, skip_special_tokens: bool = False) -> str:
+        """Ids beyond the vocabulary, for which many models have spare rows, are left out."""
+        known = [int(token) for token in ids if token < self.vocab_size]
+        return self._backend.decode(known, skip_special_tokens=skip_special_tokens)
+
+    def chat(self, messages: Sequence[Message], add_generation_prompt: bool = False, **options: Any) -> list[int]:
+        """The ids that `apply_chat_template` gives. `options` are variables of the template, such as `tools`."""
+        text = self.template(options).render(messages, add_generation_prompt, options)
+        return self.encode(text, add_special_tokens=False)
+
+    def template(self, options: Mapping[str, Any]) -> Template:
+        """The template for a conversation with these variables. Raises `TemplateError` if there is none."""
+        name = "default"
+        if options.get("tools") is not None and "tool_use" in self._sources:
+            name = "tool_use"
+        if name not in self._sources:
+            raise TemplateError(
+                "messages need a chat template, and the model has no default one (take its instruction-tuned version, "
+                "or put a chat_template.jinja into its folder)"
+            )
+        if name not in self._templates:
+            eos_tokens = [self._backend.id_to_token(token) for token in self.eos_ids]
+            special_tokens = [token.content for token in self._added_tokens.values() if token.special]
+            self._templates[name] = Template(self._sources[name], self._named, eos_tokens, special_tokens)
+        return self._templates[name]
+
+    def save(self, folder: pathlib.Path) -> None:
+        """Write the files of tokenizer and templates as they were read."""
+        for name, content in self._files.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(content)
+
+    def encode_batch(self, texts: Sequence[str]) -> list[Ids]:
+        """The ids of each text, without special tokens around it. All cores take part."""
+        # Version 1 of tokenizers computes no offsets; before, that takes another method.
+        encode = getattr(self._backend, "encode_batch_fast", self._backend.encode_batch)
+        return [_array(encoding) for encoding in encode(list(texts), add_special_tokens=False)]
+
+    def encode_documents(self, texts: Sequence[str]) -> tuple[Ids, Int[np.ndarray, "texts"]]:
+        """The ids of all texts in one array, each between `bos_ids` and `eos_id`, and where each of them stops."""
+        if self._can_join:
+            # Fetching the ids of a short text takes longer than finding them, so several texts go in as one.
+            groups = (texts[first : first + JOINED] for first in range(0, len(texts), JOINED))
+            ids = np.concatenate(self.encode_batch([self._joined(group) for group in groups]))
+            stops = np.flatnonzero(ids == self.eos_id) + 1
+            starts_well = not self.bos_ids or np.count_nonzero(ids == self.bos_ids[0]) == len(texts)
+            if len(stops) == len(texts) and starts_well:  # otherwise a text has such tokens of its own
+                return ids, stops
+        documents = [self.with_eos(self.with_bos(ids)) for ids in self.encode_batch(texts)]
+        return np.concatenate(documents), np.cumsum([len(ids) for ids in documents])
+
+    def with_bos(self, ids: Ids) -> Ids:
+        """`ids` after `bos_ids`, unless they begin with them."""
+        if tuple(ids[: len(self.bos_ids)]) == self.bos_ids:
+            return ids
+        return np.concatenate([self.bos_ids, ids])
+
+    def with_eos(self, ids: Ids) -> Ids:
+        """`ids` before `eos_id`, unless they end with it."""
+        if len(ids) and ids[-1] == self.eos_id:
+            return ids
+        return np.append(ids, self.eos_id)
+
+    def tokens_within(self, text: str, ids: Ids, spans: Sequence[tuple[int, int]]) -> list[slice]:
+        """For spans of characters in `text`, which has these `ids`, the tokens that overlap them.
+
+        Version 1 of tokenizers has no offsets, so the tokens' lengths in bytes are added up.
+        """
+        stops = self._widths[ids].cumsum()
+        is_verbatim = self._is_byte_level and len(ids) > 0 and stops[-1] == len(text.encode())
+
+        def width(prefix: str) -> int:
+            if is_verbatim:
+                return len(prefix.encode())
+            return self._widths[self.encode(prefix, add_special_tokens=False)].sum()  # normalized, as the tokens are
+
+        found = []
+        for start, stop in spans:
+            first = stops.searchsorted(width(text[:start]), side="right")
+            last = stops.searchsorted(width(text[:stop]), side="left")
+            found.append(slice(first, last + 1))
+        return found
+
+    @functools.cached_property
+    def _added_tokens(self) -> dict[int, tokenizers.AddedToken]:
+        if hasattr(self._backend, "added_tokens"):
+            return self._backend.added_tokens
+        return self._backend.get_added_tokens_decoder()
+
+    @functools.cached_property
+    def _widths(self) -> Int[np.ndarray, "vocabulary"]:
+        """The bytes of text that each token stands for."""
+        widths = np.zeros(self.vocab_size, np.int64)
+        for token, number in self._backend.get_vocab().items():
+            if number in self._added_tokens:
+                widths[number] = len(token.encode())
+            elif self._is_byte_level:
+                widths[number] = len(token)
+            elif re.fullmatch("<0x[0-9A-F]{2}>", token):
+                widths[number] = 1
+            else:
+                widths[number] = len(token.replace("▁", " ").encode())
+        return widths
+
+    @functools.cached_property
+    def _can_join(self) -> bool:
+        """Whether a text between special tokens has the ids that it has alone. With SentencePiece it often has not."""
+        texts = ["one", "two\n", " three ", "four"]
+        alone = [[*self.bos_ids, *ids, self.eos_id] for ids in self.encode_batch(texts)]
+        (joined,) = self.encode_batch([self._joined(texts)])
+        return joined.tolist() == list(itertools.chain.from_iterable(alone))
+
+    def _joined(self, texts: Sequence[str]) -> str:
+        bos = "".join(map(self._backend.id_to_token, self.bos_ids))
+        eos = self._backend.id_to_token(self.eos_id)
+        return bos + (eos + bos).join(texts) + eos
+
+    def _leading_ids(self) -> tuple[int, ...]:
+        """As in transformers 5, tokenizer.json alone decides; `add_bos_token` in the config does not."""
+        bare = self.encode("a", add_special_tokens=False)
+        return tuple(itertools.takewhile(lambda token: token not in bare, self.encode("a")))
+
+
+def load(folder: str | pathlib.Path) -> Tokenizer:
+    """The tokenizer of the model in `folder`. Raises `ValueError` if it has none, or one that cannot be read."""
+    folder = pathlib.Path(folder)
+    if not (folder / "tokenizer.json").is_file():
+        raise ValueError(
+            f"{folder} must hold a tokenizer.json: copy the model's into it, or write one with transformers, by "
+            "`AutoTokenizer.from_pretrained(folder).save_pretrained(folder)`."
+        )
+    model_config = _optional_json(folder / hub.CONFIG)
+    generation_config = _optional_json(folder / "generation_config.json")
+    stop_ids = generation_config.get("eos_token_id", model_config.get("eos_token_id"))
+    if not isinstance(stop_ids, list):
+        stop_ids = [stop_ids]
+    try:
+        paths = [path for pattern in FILES for path in folder.glob(pattern)]
+        files = {path.relative_to(folder).as_posix(): path.read_bytes() for path in paths}
+        return Tokenizer(files, model_config, [token for token in stop_ids if isinstance(token, int) and token >= 0])
+    except Exception as error:  # tokenizers raises plain exceptions
+        raise ValueError(f"The tokenizer in {folder} cannot be read ({error}): mend it, or fetch it again.") from None
+
+
+def of_bytes() -> Tokenizer:
+    """A tokenizer whose ids are the bytes of UTF-8, and 256 for the end of a document or of a turn."""
+    byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
+    eos = {"id": 256, "content": BYTES_EOS, **dict.fromkeys(TOKEN_FLAGS, False), "special": True}
+    vocab = {character: byte for byte, character in enumerate(_byte_characters())}
+    fields = {
+        "version": "1.0",
+        "added_tokens": [eos],
+        "normalizer": None,
+        "pre_tokenizer": byte_level,
+        "post_processor": None,
+        "decoder": byte_level,
+        "model": {"type": "BPE", "vocab": vocab, "merges": []},
+    }
+    config = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": BYTES_EOS, "pad_token": BYTES_EOS}
+    files = {
+        "tokenizer.json": json.dumps(fields).encode(),
+        "tokenizer_config.json": json.dumps(config, indent=2).encode(),
+        "chat_template.jinja": BYTES_TEMPLATE.encode(),
+    }
+    return Tokenizer(files, {})
+
+
+def _byte_characters() -> list[str]:
+    """How byte-level vocabularies spell the bytes: visible ones as in Latin-1, the others from U+0100 on."""
+    spare = map(chr, itertools.count(256))
+    return [chr(byte) if chr(byte).isprintable() and byte != 32 else next(spare) for byte in range(256)]
+
+
+def _optional_json(path: pathlib.Path) -> dict[str, Any]:
+    return hub.read_json(path) if path.is_file() else {}
+
+
+def _tokenizer_config(files: Mapping[str, bytes]) -> dict[str, Any]:
+    """tokenizer_config.json, with what older models keep in special_tokens_map.json."""
+    config = json.loads(files.get("tokenizer_config.json", "{}"))
+    if "added_tokens_decoder" in config:
+        return config
+    return config | json.loads(files.get("special_tokens_map.json", "{}"))
+
+
+def _named_tokens(config: Mapping[str, Any]) -> dict[str, str]:
+    """`bos_token`, `eos_token` and their like."""
+    named = {}
+    for name, token in config.items():
+        if isinstance(token, dict):
+            token = token.get("content")
+        if name.endswith("_token") and isinstance(token, str) and token:
+            named[name] = token
+    return named
+
+
+def _backend(fields: Mapping[str, Any], config: Mapping[str, Any], named: Sequence[str]) -> Any:
+    """The tokenizer of the library, with the tokens that only the config adds."""
+    backend = tokenizers.Tokenizer.from_str(json.dumps(fields))
+    added = config.get("added_tokens_decoder", {})
+    for number in sorted(added, key=int):
+        flags = {flag: added[number][flag] for flag in TOKEN_FLAGS if flag in added[number]}
+        backend.add_tokens([tokenizers.AddedToken(added[number]["content"], **flags)])
+    known = {token["content"] for token in [*fields.get("added_tokens", []), *added.values()]}
+    further = config.get("extra_special_tokens") or config.get("additional_special_tokens") or []
+    if isinstance(further, dict):
+        further = further.values()
+    special = [token for token in [*named, *further] if isinstance(token, str) and token not in known]
+    backend.add_special_tokens(special)
+    if hasattr(backend, "compile"):  # from version 1 on; transformers 5 installs an earlier one
+        return backend.compile()
+    return backend
+
+
+def _template_sources(files: Mapping[str, bytes], config: Mapping[str, Any]) -> dict[str, str]:
+    """The templates by name. Files of their own come before entries of the config."""
+    sources = {}
+    for name, content in files.items():
+        if name.endswith(".jinja"):
+            stem = pathlib.PurePath(name).stem
+            sources["default" if stem == "chat_template" else stem] = content.decode()
+    if sources:
+        return sources
+    entry = config.get("chat_template") or json.loads(files.get("chat_template.json", "{}")).get("chat_template")
+    if isinstance(entry, list):
+        return {each["name"]: each["template"] for each in entry}
+    if isinstance(entry, str):
+        return {"default": entry}
+    return dict(entry or {})
+
+
+def _array(encoding: Any) -> Ids:
+    if hasattr(encoding, "ids_dlpack"):  # a list would take longer than the tokenizing did
+        return np.from_dlpack(encoding.ids_dlpack)
+    return np.array(encoding.ids, np.int64)

@@ -1,0 +1,95 @@
+"""What transformers 5 makes of a tokenizer.json, so that our ids are those that an exported model is given there.
+
+For most classes it keeps the vocabulary and the merges, and replaces how text is normalized and split by the rules of
+the class. This matters: SmolLM2's file splits off digits first, its class GPT2Tokenizer does not.
+"""
+
+import json
+from typing import Any
+
+Fields = dict[str, Any]
+QWEN2_WORDS = (
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+)
+DEFAULT_TOKENS = {
+    "GPT2Tokenizer": {"bos_token": "<|endoftext|>", "eos_token": "<|endoftext|>"},
+    "Qwen2Tokenizer": {"eos_token": "<|endoftext|>"},
+    "LlamaTokenizer": {"bos_token": "<s>", "eos_token": "</s>"},
+}
+
+
+def class_name(config: Fields, model_config: Fields) -> str:
+    """The class that `AutoTokenizer` chooses, given tokenizer_config.json and config.json."""
+    declared = config.get("tokenizer_class") or model_config.get("tokenizer_class") or ""
+    model_type = model_config.get("model_type")
+    if model_type == "qwen2" or (model_type == "qwen3" and not declared):
+        return "Qwen2Tokenizer"
+    return str(declared).removesuffix("Fast")
+
+
+def is_byte_level(fields: Fields) -> bool:
+    """Whether each character of a token in the vocabulary stands for one byte."""
+    return '"ByteLevel"' in json.dumps([fields.get("pre_tokenizer"), fields.get("decoder")])
+
+
+def rebuilt(fields: Fields, name: str, config: Fields) -> Fields:
+    """The fields of tokenizer.json as the class `name` has them. Nothing is truncated, padded or dropped at random."""
+    fields = {**fields, "truncation": None, "padding": None}
+    if fields["model"].get("type", "BPE") != "BPE":
+        return fields
+    fields["model"] = {**fields["model"], "dropout": None}
+    if name == "GPT2Tokenizer":
+        return fields | _gpt2(fields["model"], config)
+    if name == "Qwen2Tokenizer":
+        return fields | _qwen2(fields["model"], config)
+    if name == "LlamaTokenizer" and not is_byte_level(fields):
+        return fields | _llama(fields["model"], config)
+    return fields
+
+
+def _gpt2(model: Fields, config: Fields) -> Fields:
+    byte_level = _byte_level(config, use_regex=True)
+    return {
+        "model": _bpe(model, byte_fallback=False),
+        "normalizer": None,
+        "pre_tokenizer": byte_level,
+        "decoder": byte_level,
+    }
+
+
+def _qwen2(model: Fields, config: Fields) -> Fields:
+    byte_level = _byte_level(config, use_regex=False)
+    split = {"type": "Split", "pattern": {"Regex": QWEN2_WORDS}, "behavior": "Isolated", "invert": False}
+    return {
+        "model": _bpe(model, byte_fallback=False),
+        "normalizer": {"type": "NFC"},
+        "pre_tokenizer": {"type": "Sequence", "pretokenizers": [split, byte_level]},
+        "decoder": byte_level,
+    }
+
+
+def _llama(model: Fields, config: Fields) -> Fields:
+    decoders: list[Fields] = [
+        {"type": "Replace", "pattern": {"String": "▁"}, "content": " "},
+        {"type": "ByteFallback"},
+        {"type": "Fuse"},
+    ]
+    scheme = "never"
+    if config.get("add_prefix_space") is not False:
+        scheme = "always" if config.get("legacy") else "first"
+        decoders.append({"type": "Strip", "content": " ", "start": 1, "stop": 0})
+    return {
+        "model": _bpe(model, byte_fallback=True),
+        "normalizer": None,
+        "pre_tokenizer": {"type": "Metaspace", "replacement": "▁", "prepend_scheme": scheme, "split": False},
+        "decoder": {"type": "Sequence", "decoders": decoders},
+    }
+
+
+def _bpe(model: Fields, *, byte_fallback: bool) -> Fields:
+    return {"type": "BPE", "vocab": model["vocab"], "merges": model["merges"], "byte_fallback": byte_fallback}
+
+
+def _byte_level(config: Fields, *, use_regex: bool) -> Fields:
+    add_prefix_space = bool(config.get("add_prefix_space"))
+    return {"type": "ByteLevel", "add_prefix_space": add_prefix_space, "trim_offsets": True, "use_regex": use_regex}
