@@ -68,6 +68,10 @@ def scale_by_gossip_adam(
     sign from step to step, where r is 0 and steps are √n times too long. If each worker clips its gradients, the moment
     is that of an average of clipped gradients. With one worker, the steps are those of `optax.scale_by_adam`.
 
+    One r serves a whole leaf, and its largest gradients decide it. Parts with more noise than these, such as the rare
+    rows of an embedding or one of several stacked layers, take shorter steps than with Adam on the average gradient,
+    though never shorter than with plain Adam. Parts with less noise take longer ones, up to √n times.
+
     Updates are NaN if the square of a gradient overflows. Every `Algorithm` leaves such a step out.
     Raises `ValueError` for `num_workers` below 1, and in a step of several workers with another number.
 

@@ -5,7 +5,7 @@ every segment chooses among permutes. Index: one device holds all workers and re
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -17,7 +17,7 @@ from jaxtyping import Array
 from crossover_jax.leaves import widened
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table
-from crossover_jax.wire import BLOCK, Wire
+from crossover_jax.wire import BLOCK, LARGEST, Seams, Wire, seams_of
 
 LARGEST_INDEX = np.iinfo(np.int32).max  # of an element of an array, where JAX is not told to use 64 bits
 
@@ -32,6 +32,31 @@ def row_at(table: Table, step: Any) -> Array:
 Pieces = Sequence[tuple[int, tuple[int, ...]]]
 # A channel: a round and the segments that travel on it, (first, count); traced if the table decides at run time.
 Channels = Sequence[tuple[int, Sequence[tuple[Any, int]]]]
+# From the segments of a message to its encoding.
+WireOf = Callable[[Sequence[tuple[Any, int]]], Wire]
+
+
+def wire_of_message(
+    wire: Wire, arrays: list[Array], pieces: Pieces, starts: tuple[int, ...], segments: Sequence[tuple[Any, int]]
+) -> Wire:
+    """The wire with the seams of the message that `_take` makes; at `starts` leaves begin in the packed vector."""
+    if wire.name not in LARGEST or (len(arrays) == 1 and not starts):
+        return wire
+    found, at = [], 0
+    for first, count in segments:
+        is_static = isinstance(first, int)
+        for i, (x, (d, bounds)) in enumerate(zip(arrays, pieces, strict=True)):
+            places = [_place(bounds, s, count) for s in ([first] if is_static else range(len(bounds) - 1))]
+            size = places[0][1] * math.prod(x.shape[:d] + x.shape[d + 1 :])
+            # Two segments have a seam between them also if they are adjacent, because a traced table cannot tell.
+            begins = (*starts, *bounds) if i == 0 and starts else ()
+            inside = [[at + p - start for p in begins if start < p < start + length] for start, length in places]
+            if size and (table := seams_of([[at, *positions] for positions in inside])):
+                found.append(table.of(0 if is_static else first))
+            at += size
+    if not found:
+        return wire
+    return wire._replace(seams=Seams(*(jnp.concatenate(field) for field in zip(*found, strict=True))))
 
 
 def static_channels(row: np.ndarray) -> Channels:
@@ -50,23 +75,36 @@ def traced_channels(table: Table, step: Any) -> Channels:
 
 
 def exchange_by_channels(
-    arrays: list[Array], pieces: Pieces, channels: Channels, pool: Pool, axis: str, wire: Wire, in_flight: int | None
+    arrays: list[Array],
+    pieces: Pieces,
+    channels: Channels,
+    pool: Pool,
+    axis: str,
+    wire_of: WireOf,
+    in_flight: int | None,
 ) -> list[Array]:
     """Exchange in groups of `in_flight` channels (None: all at once). In a group no message waits for another."""
-    (_, bounds), count = pieces[0], len(pieces[0][1]) - 1
-    if bounds[-1] > LARGEST_INDEX and arrays[0].ndim == 1 and len(set(np.diff(bounds))) == 1:
-        # An int32 cannot say where the last segments of a packed vector begin, but it can number them.
-        rows, pieces = arrays[0].reshape(count, -1), [(0, tuple(range(count + 1))), *pieces[1:]]
-        first, *others = exchange_by_channels([rows, *arrays[1:]], pieces, channels, pool, axis, wire, in_flight)
-        return [first.reshape(-1), *others]
+    shapes = [x.shape for x in arrays]
+    numbered = [_numbered(x, *piece) for x, piece in zip(arrays, pieces, strict=True)]
+    arrays = [x for x, _ in numbered]
+    pieces = [piece for _, piece in numbered]
     size = in_flight or len(channels) or 1
     for first in range(0, len(channels), size):
-        arrays = _exchange(arrays, pieces, channels[first : first + size], pool, axis, wire)
-    return arrays
+        arrays = _exchange(arrays, pieces, channels[first : first + size], pool, axis, wire_of)
+    return [x.reshape(shape) for x, shape in zip(arrays, shapes, strict=True)]
+
+
+def _numbered(x: Array, dimension: int, bounds: tuple[int, ...]) -> tuple[Array, tuple[int, tuple[int, ...]]]:
+    """An array and its piece; where an int32 cannot say where equal segments begin, a new dimension numbers them."""
+    if bounds[-1] <= LARGEST_INDEX or len(set(np.diff(bounds))) > 1:
+        return x, (dimension, bounds)
+    count = len(bounds) - 1
+    shape = (*x.shape[:dimension], count, bounds[1], *x.shape[dimension + 1 :])
+    return x.reshape(shape), (dimension, tuple(range(count + 1)))
 
 
 def _exchange(
-    arrays: list[Array], pieces: Pieces, channels: Channels, pool: Pool, axis: str, wire: Wire
+    arrays: list[Array], pieces: Pieces, channels: Channels, pool: Pool, axis: str, wire_of: WireOf
 ) -> list[Array]:
     """All segments leave before any is written back.
 
@@ -74,10 +112,13 @@ def _exchange(
     messages arrive, and allocates the result before the last message is averaged (tests/test_memory.py).
     """
     sent = lax.optimization_barrier([_take(arrays, pieces, segments) for _, segments in channels])
-    received = [_receive(x, pool, p, axis, wire) for x, (p, _) in zip(sent, channels, strict=True)]
+    wires = [wire_of(segments) for _, segments in channels]
+    received = [_receive(x, pool, p, axis, wire) for x, wire, (p, _) in zip(sent, wires, channels, strict=True)]
     sent, received = lax.optimization_barrier((sent, received))
     shares = [_shares(pool, p, axis) for p, _ in channels]
-    mixed = [_average(x, wire.quantize(x), y, share) for x, y, share in zip(sent, received, shares, strict=True)]
+    mixed = [
+        _average(x, wire.quantize(x), y, share) for x, wire, y, share in zip(sent, wires, received, shares, strict=True)
+    ]
     leaving = sum(count for _, segments in channels for _, count in segments)
     if leaving == len(pieces[0][1]) - 1:  # every segment has left: the old arrays are not needed any more
         mixed = lax.optimization_barrier(mixed)
@@ -146,9 +187,9 @@ def _place(bounds: tuple[int, ...], first: Any, count: int) -> tuple[Any, int]:
 
 
 def exchange_by_switch(
-    arrays: list[Array], pieces: Pieces, row: Array, table: Table, pool: Pool, axis: str, wire: Wire
+    arrays: list[Array], pieces: Pieces, row: Array, table: Table, pool: Pool, axis: str, wire_of: WireOf
 ) -> list[Array]:
-    def mix_round(p: int, x: Array) -> Array:
+    def mix_round(p: int, wire: Wire, x: Array) -> Array:
         if p < 0:
             return x
         return _average(x, wire.quantize(x), _receive(x, pool, p, axis, wire), _shares(pool, p, axis))
@@ -156,14 +197,15 @@ def exchange_by_switch(
     mixed = []
     for s in range(table.shape[1]):
         rounds = np.unique(table[:, s])  # a segment's switch has only the rounds that it ever takes
-        branches = [partial(mix_round, p) for p in rounds.tolist()]
+        wire = wire_of([(s, 1)])
+        branches = [partial(mix_round, p, wire) for p in rounds.tolist()]
         part = _take(arrays, pieces, [(s, 1)])
         mixed.append(lax.switch(jnp.searchsorted(rounds.astype(np.int32), row[s]), branches, part))
     return _join(arrays, pieces, mixed)
 
 
 def exchange_by_index(
-    arrays: list[Array], pieces: Pieces, row: Array, pool: Pool, axis: str, wire: Wire
+    arrays: list[Array], pieces: Pieces, row: Array, pool: Pool, axis: str, wire_of: WireOf
 ) -> list[Array]:
     """The same exchange if one device holds all workers: each worker reads what it would have received.
 
@@ -175,7 +217,7 @@ def exchange_by_index(
     sources = jnp.asarray(pool.receive_from)[round_, :, me]
     mixed = []
     for s, part in enumerate(parts):
-        sent = wire.quantize(part)
+        sent = wire_of([(s, 1)]).quantize(part)
         everyone = lax.all_gather(sent, axis)
         received = [jnp.take(everyone, j, axis=0, mode="clip") for j in sources[s]]
         mixed.append(jnp.where(row[s] < 0, part, _average(part, sent, received, share[s])))

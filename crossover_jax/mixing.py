@@ -6,6 +6,7 @@ It runs wherever the axis of the workers has a name: inside `jax.shard_map` over
 
 import dataclasses
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -17,6 +18,7 @@ from crossover_jax.checks import at_least
 from crossover_jax.cuts import Cut, check_cut
 from crossover_jax.leaves import PyTree, flatten
 from crossover_jax.lowering import (
+    LARGEST_INDEX,
     Pieces,
     exchange_by_channels,
     exchange_by_index,
@@ -24,9 +26,10 @@ from crossover_jax.lowering import (
     row_at,
     static_channels,
     traced_channels,
+    wire_of_message,
 )
 from crossover_jax.means import means, rounded_means
-from crossover_jax.packing import Leaves, map_packed, map_parts
+from crossover_jax.packing import Leaves, map_packed, map_packed_leaves, map_parts
 from crossover_jax.steps import Step, after_each
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table, shuffle
@@ -99,9 +102,9 @@ def gossip(
       specs: how leaves lie inside a worker of several devices: PartitionSpecs over the inner axes, or a prefix of such
         a tree. None: whole on every device or, with Explicit axes, as their types say. Each device sends its own part,
         and `by_size` cuts each device's part. JAX cannot differentiate through such an exchange.
-      wire: dtype of the messages: "bfloat16", "float16", or "int8" and "int4", where every 256 values share a scale.
-        Every wire keeps the sum over workers exactly: x_i <- x_i + Σ_j W[i, j] (Q(x_j) − Q(x_i)). Workers agree up to
-        the rounding of Q. A wire that is not narrower than a leaf changes nothing.
+      wire: dtype of the messages: "bfloat16", "float16", or "int8" and "int4", where up to 256 values of one leaf share
+        a scale. Every wire keeps the sum over workers exactly: x_i <- x_i + Σ_j W[i, j] (Q(x_j) − Q(x_i)). Workers
+        agree up to the rounding of Q. A wire that is not narrower than a leaf changes nothing.
       in_flight: how many channels are in flight at once (default: all). Fewer take less memory, and on CPU hosts less
         time; on TPUs only the last groups overlap with compute.
 
@@ -145,16 +148,17 @@ def exchange(
         traced = () if is_static else (same_on_all_workers(step),)
         fixed = table[int(step) % len(table)] if is_static else table[0] if _is_constant(table) else None
 
-        def mix_packed(arrays: list[Array], pieces: Pieces, *traced: Array) -> list[Array]:
+        def mix_packed(arrays: list[Array], pieces: Pieces, starts: tuple[int, ...], *traced: Array) -> list[Array]:
+            wire_of = partial(wire_of_message, coding, arrays, pieces, starts)
             if is_simulated(along):
                 row = row_at(table, *traced) if fixed is None else jnp.asarray(fixed)
-                return exchange_by_index(arrays, pieces, row, pool, along, coding)
+                return exchange_by_index(arrays, pieces, row, pool, along, wire_of)
             if fixed is not None or is_channels(table, cut):
                 channels = traced_channels(table, *traced) if fixed is None else static_channels(fixed)
-                return exchange_by_channels(arrays, pieces, channels, pool, along, coding, in_flight)
-            return exchange_by_switch(arrays, pieces, row_at(table, *traced), table, pool, along, coding)
+                return exchange_by_channels(arrays, pieces, channels, pool, along, wire_of, in_flight)
+            return exchange_by_switch(arrays, pieces, row_at(table, *traced), table, pool, along, wire_of)
 
-        return map_packed(mix_packed, tree, cut, along, leaves, specs, *traced)
+        return map_packed_leaves(mix_packed, tree, cut, along, leaves, specs, *traced)
 
     def stays(tree: PyTree, step: Step) -> PyTree:
         def fill(arrays: list[Array], pieces: Pieces, row: Array) -> list[Array]:
@@ -169,7 +173,11 @@ def exchange(
 
 def by_segment(values: Array, like: Array, dimension: int, bounds: tuple[int, ...]) -> Array:
     """An array of the shape of `like`, filled in each segment with that segment's value."""
-    along = jnp.repeat(values.astype(like.dtype), np.diff(bounds), total_repeat_length=bounds[-1])
+    values = values.astype(like.dtype)
+    if bounds[-1] <= LARGEST_INDEX:
+        along = jnp.repeat(values, np.diff(bounds), total_repeat_length=bounds[-1])
+    else:  # `repeat` would number the elements
+        along = jnp.concatenate([jnp.full(n, values[s]) for s, n in enumerate(np.diff(bounds).tolist()) if n])
     return jnp.broadcast_to(jnp.expand_dims(along, [d for d in range(like.ndim) if d != dimension]), like.shape)
 
 

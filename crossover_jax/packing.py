@@ -3,6 +3,7 @@
 import itertools
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -21,6 +22,17 @@ def map_packed(
 ) -> PyTree:
     """Apply `function(arrays, pieces, *replicated)` to what travels: a packed vector, and leaves cut as they are."""
 
+    def without_starts(arrays: list[Array], pieces: Any, _: tuple[int, ...], *replicated: Array) -> list[Array]:
+        return function(arrays, pieces, *replicated)
+
+    return map_packed_leaves(without_starts, tree, cut, axis, leaves, specs, *replicated)
+
+
+def map_packed_leaves(
+    function: OnParts, tree: PyTree, cut: Cut, axis: str, leaves: Leaves, specs: PyTree, *replicated: Array
+) -> PyTree:
+    """`map_packed` for a `function(arrays, pieces, starts, *replicated)`: where the vector's later leaves begin."""
+
     def on_packed(names: list[str], parts: list[Array], *replicated: Array) -> list[Array]:
         parts = [vary(part, axis) for part in parts]
         for packing in cut.packings(names, parts, is_part=holds(tree, is_masked)):
@@ -28,7 +40,9 @@ def map_packed(
             packed = [_pack([parts[i] for i in packing.leaves], packing.bounds[-1])] if packing.leaves else []
             # With a leading dimension of one, as in `per_worker`, XLA:CPU writes into a leaf in place. If the last
             # write also changed the shape, XLA:CPU would copy the leaf up to four times.
-            arrays = function(packed + [parts[i][None] for i in as_they_are], packing.pieces(), *replicated)
+            arrays = packed + [parts[i][None] for i in as_they_are]
+            starts = tuple(itertools.accumulate(parts[i].size for i in packing.leaves))[:-1]
+            arrays = function(arrays, packing.pieces(), starts, *replicated)
             flat, start = arrays[0], 0
             for i in packing.leaves:
                 size, shape = parts[i].size, parts[i].shape

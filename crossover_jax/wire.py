@@ -1,9 +1,11 @@
 """The encoding of messages: a vector `x` is sent as `encode(x)`, which decodes to Q(x) = `quantize(x)`."""
 
-from typing import NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
 from jaxtyping import Array
 
@@ -20,6 +22,54 @@ def check_wire(name: str | None) -> None:
         raise ValueError(f"`wire` must be None or one of {', '.join(WIRES)}, got {name!r}.")
 
 
+class Seams(NamedTuple):
+    """The places inside blocks at which another leaf begins; both are integers `[..., seams]`, in any order.
+
+    What follows a seam in its block has a scale of its own. With a shared one, a leaf that is equal on all workers
+    would be rounded differently by each, and a leaf of small values as coarsely as its neighbour.
+    """
+
+    block: Any
+    lane: Any  # the position in the block; `BLOCK` for an entry that only fills a row
+
+    def of(self, message: Any) -> "Seams":
+        """One row of a table that `seams_of` made; its number may be traced."""
+        return Seams(jnp.asarray(self.block)[message], jnp.asarray(self.lane)[message])
+
+
+def seams_of(messages: Sequence[Iterable[int]]) -> Seams | None:
+    """A table `[messages, seams]` of the positions at which leaves begin in each message; None if none is in a block.
+
+    >>> seams = seams_of([[0, 256, 300], [10, 20]])
+    >>> seams.block.tolist(), seams.lane.tolist()
+    ([[1, 0], [0, 0]], [[44, 256], [10, 20]])
+    """
+    inside = [sorted({start for start in starts if start % BLOCK}) for starts in messages]
+    shape = (len(inside), max(map(len, inside)))
+    if not shape[1]:
+        return None
+    seams = Seams(np.zeros(shape, np.int32), np.full(shape, BLOCK, np.int32))
+    for i, starts in enumerate(inside):
+        seams.block[i, : len(starts)] = [start // BLOCK for start in starts]
+        seams.lane[i, : len(starts)] = [start % BLOCK for start in starts]
+    return seams
+
+
+def _before_seams(seams: Seams, num_blocks: int) -> Array:
+    """`[blocks, BLOCK]`: the values of each block up to its first seam."""
+    ends = jnp.full(num_blocks, BLOCK, jnp.int32).at[seams.block].min(seams.lane)
+    return jnp.arange(BLOCK, dtype=jnp.int32)[None] < ends[:, None]
+
+
+def _after_seams(seams: Seams) -> Array:
+    """`[seams, BLOCK]`: the values of each seam's block from there up to the next seam."""
+    block, lane = seams.block[:, None], seams.lane[:, None]
+    is_later = (block == block.T) & (lane < lane.T)
+    ends = jnp.where(is_later, lane.T, BLOCK).min(1, keepdims=True)
+    lanes = jnp.arange(BLOCK, dtype=jnp.int32)[None]
+    return (lane <= lanes) & (lanes < ends)
+
+
 class Wire(NamedTuple):
     """The dtype of messages, and whether Q(x) lies between 0 and x (`toward_zero`) or is the nearest value.
 
@@ -29,6 +79,17 @@ class Wire(NamedTuple):
 
     name: str | None = None
     toward_zero: bool = False
+    seams: Seams | None = None  # of one message; only integers have scales that leaves could share
+
+    def with_seams(self, starts: Iterable[int]) -> "Wire":
+        """The wire for a message in which leaves begin at these positions.
+
+        >>> x = jnp.array([700.0, 0.7, -0.2])
+        >>> Wire("int4").quantize(x).tolist(), (10 * Wire("int4").with_seams([1]).quantize(x)).round().tolist()
+        ([700.0, 0.0, 0.0], [7000.0, 7.0, -2.0])
+        """
+        table = seams_of([starts])
+        return self._replace(seams=table and Seams(table.block[0], table.lane[0]))
 
     def is_narrower(self, x: Array | jax.ShapeDtypeStruct) -> bool:
         """Whether messages have fewer bits than the vector `x`."""
@@ -43,7 +104,8 @@ class Wire(NamedTuple):
         """What is sent for the vector `x`: itself or, because a CPU would send a bfloat16 as a float32, its bits.
 
         int8: a byte per value, then a float32 scale for every `BLOCK` values, their largest magnitude / 127. int4: half
-        a byte per value, with the second half of the values in the upper bits; the scale is the magnitude / 7.
+        a byte per value, with the second half of the values in the upper bits; the scale is the magnitude / 7. The
+        scales of `seams` come last.
         """
         if not self.is_narrower(x):
             return x
@@ -63,6 +125,20 @@ class Wire(NamedTuple):
         blocks = jnp.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK).astype(wide)
         # One number that is not finite must not spoil the scale of the 255 around it.
         blocks = jnp.where(jnp.isfinite(blocks), blocks, 0)
+        if self.seams is None:
+            whole, scale = self._round(blocks, most)
+        else:
+            whole, scale = self._round(jnp.where(_before_seams(self.seams, len(blocks)), blocks, 0), most)
+            rest, of_rest = self._round(jnp.where(_after_seams(self.seams), blocks[self.seams.block], 0), most)
+            whole = whole.at[self.seams.block].add(rest)
+            scale = jnp.concatenate([scale, of_rest])
+        whole = whole.reshape(-1)[: x.size]
+        coded = (_halved(whole) if self.name == "int4" else whole, scale)
+        return jnp.concatenate([lax.bitcast_convert_type(y, jnp.uint8).reshape(-1) for y in coded])
+
+    def _round(self, blocks: Array, most: int) -> tuple[Array, Array]:
+        """Integers from −`most` to `most`, and the scale of each row."""
+        wide = blocks.dtype
         largest = jnp.minimum(jnp.abs(blocks).max(1) / most, jnp.asarray(jnp.finfo(jnp.float32).max / most, wide))
         scale = largest.astype(jnp.float32)
         if self.toward_zero:
@@ -72,9 +148,7 @@ class Wire(NamedTuple):
         if self.toward_zero:
             too_large = jnp.abs(whole * scale[:, None].astype(wide)) > jnp.abs(blocks)
             whole = jnp.where(too_large, whole - jnp.sign(whole), whole)
-        whole = whole.astype(jnp.int8).reshape(-1)[: x.size]
-        coded = (_halved(whole) if self.name == "int4" else whole, scale)
-        return jnp.concatenate([lax.bitcast_convert_type(y, jnp.uint8).reshape(-1) for y in coded])
+        return whole.astype(jnp.int8), scale
 
     def decode(self, message: Array, x: Array | jax.ShapeDtypeStruct) -> Array:
         """The vector Q(x) that a message stands for; `x` has the dtype and size of the encoded vector.
@@ -92,7 +166,12 @@ class Wire(NamedTuple):
         whole = (_whole(whole)[: x.size] if self.name == "int4" else whole).astype(widened(x.dtype))
         scale = lax.bitcast_convert_type(message[size:].reshape(-1, 4), jnp.float32).astype(whole.dtype)
         blocks = jnp.pad(whole, (0, -x.size % BLOCK)).reshape(-1, BLOCK)
-        return (blocks * scale[:, None]).reshape(-1)[: x.size]
+        if self.seams is None:
+            return (blocks * scale[:, None]).reshape(-1)[: x.size]
+        count = len(blocks)
+        values = jnp.where(_before_seams(self.seams, count), blocks, 0) * scale[:count, None]
+        rest = jnp.where(_after_seams(self.seams), blocks[self.seams.block], 0) * scale[count:, None]
+        return values.at[self.seams.block].add(rest).reshape(-1)[: x.size]
 
     def quantize(self, x: Array) -> Array:
         """Q(x), the vector that a message of `x` decodes to: `x` itself if nothing is lost."""

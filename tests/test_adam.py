@@ -245,3 +245,25 @@ def test_parameters_of_nnx_that_say_how_they_are_sharded_have_a_state():
         before = np.asarray(model.kernel[...])
         optimizer.update(model, nnx.grad(lambda m: (m(jnp.ones((4, 8))) ** 2).mean())(model))
     assert np.abs(np.asarray(model.kernel[...]) - before).max() > 1e-3
+
+
+def test_the_stated_limit_rare_rows_of_an_embedding_take_shorter_steps_than_with_the_average_gradient():
+    """Sixteen workers draw rows by Zipf's law. The frequent rows have a signal, and decide the ratio of the leaf."""
+    workers, rows, steps, rng = 16, 200, 300, np.random.default_rng(0)
+    frequency = 1 / np.arange(1, rows + 1)
+    uses = rng.multinomial(64, frequency / frequency.sum(), size=(steps, workers))
+    grads = jnp.asarray(uses, jnp.float32)
+
+    def moved(tx, grads):
+        updates = jax.lax.scan(lambda state, g: tx.update(g, state)[::-1], tx.init(grads[0]), grads)[1]
+        return updates[steps // 2 :].sum(0)
+
+    def mean_of_workers(tx):
+        return jax.vmap(lambda own: moved(tx, own), in_axes=1)(grads).mean(0)
+
+    plain = optax.scale_by_adam(b2=0.99)
+    of_average = moved(plain, grads.mean(1))
+    ratio = np.asarray(mean_of_workers(cj.scale_by_gossip_adam(workers)) / of_average)
+    assert ratio[0] == pytest.approx(1, abs=0.1)
+    assert 0.3 < ratio[rows // 2 :].mean() < 0.5
+    assert (ratio >= np.asarray(mean_of_workers(plain) / of_average)).all()

@@ -10,6 +10,7 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax.traced import wire_bytes
+from tests.oracles import rounded_in_blocks
 
 WORKERS = 4
 on_both = pytest.mark.parametrize("where", ["simulated", "mesh"], indirect=True)
@@ -33,12 +34,14 @@ def noise(*shape, seed=0):
     return np.random.default_rng(seed).normal(size=(WORKERS, *shape)).astype(np.float32)
 
 
-def exchanged(x, most):
-    """The definition in numpy, for up to 256 values in each worker's row: the values afterwards, and their mean."""
+def exchanged(x, most, starts=()):
+    """The definition in numpy, for rows of up to 256 values and leaves at `starts`: the new values, and their mean."""
 
     def rounded(rows):
-        unit = np.maximum(np.abs(rows).max(-1, keepdims=True) / most, 1e-30)
-        return np.round(rows / unit) * unit
+        length = rows.shape[-1]
+        seams = {*range(length, WORKERS * length, length), *starts}
+        parts = np.split(rows.reshape(*rows.shape[:-2], -1), sorted(seams), axis=-1)
+        return np.hstack([rounded_in_blocks(np.atleast_2d(part), most) for part in parts]).reshape(rows.shape)
 
     rows = np.asarray(x, np.float64).reshape(WORKERS, WORKERS, -1)
     exact = rounded(rows).mean(0)
@@ -56,7 +59,7 @@ def test_a_rounded_average_is_its_definition_and_all_workers_get_the_same_mean(w
     tree = {"a": x[:, :150].reshape(WORKERS, 10, 15), "b": x[:, 150:]}  # one bucket
     found = run(cj.average(wire=wire).with_mean, tree, where)
     after, mean = (np.hstack([np.reshape(each[name], (WORKERS, -1)) for name in "ab"]) for each in found)
-    np.testing.assert_allclose((after, mean), exchanged(x, most), atol=1e-5)
+    np.testing.assert_allclose((after, mean), exchanged(x, most, starts=[150]), atol=1e-5)
     np.testing.assert_array_equal(mean, np.tile(mean[0], (WORKERS, 1)))
 
 

@@ -12,7 +12,7 @@ import crossover_jax as cj
 from crossover_jax import lowering, means
 from crossover_jax.mixing import is_channels
 from crossover_jax.traced import trace_worker, wire_bytes
-from tests.oracles import POOLS, has, mixed_by_matrices, pool_of
+from tests.oracles import POOLS, has, mixed_by_matrices, pool_of, rounded_in_blocks
 
 ROUNDING = {"rtol": 1e-6, "atol": 1e-6}
 
@@ -513,7 +513,8 @@ def test_long_messages_of_rows_are_filled_up_to_whole_blocks(form, wire):
         of_segment = cut.segment_of(jax.tree.map(lambda x: x[0], tree))
         for s in range(4):  # packed leaves first
             own = {name: of_segment[name] == s for name in "bca"}
-            message = said_in_blocks(np.concatenate([tree[name][:, own[name]] for name in own], 1), most=MOST[wire])
+            starts = np.cumsum([mask.sum() for mask in own.values()]).tolist()
+            message = rounded_in_blocks(np.hstack([tree[name][:, own[name]] for name in own]), MOST[wire], starts)
             for name, mask in own.items():
                 said[name][:, mask], message = np.split(message, [mask.sum()], 1)
     expected = jax.tree.map(lambda x, q, m: x + (m - q), tree, said, mixed_by_matrices(said, 5, pool, cut, table))
@@ -523,7 +524,8 @@ def test_long_messages_of_rows_are_filled_up_to_whole_blocks(form, wire):
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5, atol=1e-5), got, expected)
     if form == "channels":
         sent = wire_bytes(lambda x: mix(x, 5), jax.tree.map(lambda x: x[0], tree), num_workers=8)
-        assert sent == 4 * 68 * {None: 1024, "int8": 260, "int4": 132}[wire]  # 16,390 + 1006 values are 67.95 blocks
+        blocks = 4 * 68 * {None: 1024, "int8": 260, "int4": 132}[wire]  # 16,390 + 1006 values are 67.95 blocks
+        assert sent == blocks + (4 * 5 if wire else 0)  # scales where "a" begins in four messages, and "c" in one
 
 
 @pytest.mark.full_compilation

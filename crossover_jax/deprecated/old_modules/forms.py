@@ -22,14 +22,14 @@ def by_channels(
     wire: str | None,
     in_flight: int | None = None,
 ) -> list[Array]:
-    return lowering.exchange_by_channels(arrays, pieces, channels, pool, axis, Wire(wire), in_flight)
+    return lowering.exchange_by_channels(arrays, pieces, channels, pool, axis, lambda _: Wire(wire), in_flight)
 
 
 def by_switch(
     arrays: list[Array], pieces: Pieces, row: Array, table: Table, pool: Pool, axis: str, wire: str | None
 ) -> list[Array]:
-    return lowering.exchange_by_switch(arrays, pieces, row, table, pool, axis, Wire(wire))
+    return lowering.exchange_by_switch(arrays, pieces, row, table, pool, axis, lambda _: Wire(wire))
 
 
 def by_index(arrays: list[Array], pieces: Pieces, row: Array, pool: Pool, axis: str, wire: str | None) -> list[Array]:
-    return lowering.exchange_by_index(arrays, pieces, row, pool, axis, Wire(wire))
+    return lowering.exchange_by_index(arrays, pieces, row, pool, axis, lambda _: Wire(wire))
