@@ -47,6 +47,7 @@ from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.core import program
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.settings import check_settings
+from crossover_jax.trainer.tasks.builtin import normalised
 
 NO_ACCELERATOR = "JAX finds no accelerator here; --platform=cpu measures the CPU instead."
 NO_COMPILER = "this jaxlib cannot compile for GPUs: install jax[cuda12], which needs no GPU for it."
@@ -170,7 +171,7 @@ def make_plain_loop(config: ml_collections.ConfigDict) -> Loop:
 
     def loss(params, statistics, batch):
         model = nnx.merge(graphdef, params, statistics, copy=True)
-        logits = model(program.normalised(batch["image"], dataset.mean, dataset.std), train=True, key=None)
+        logits = model(normalised(batch["image"], dataset.mean, dataset.std), train=True, key=None)
         value = optax.softmax_cross_entropy_with_integer_labels(logits, batch["label"]).mean()
         return value, nnx.to_pure_dict(nnx.state(model, nnx.BatchStat))
 

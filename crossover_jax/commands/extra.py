@@ -3,7 +3,17 @@
 import importlib.util
 
 # Packages of the extra that nothing in the core brings along.
-PACKAGES = ("flax", "grain", "matplotlib", "ml_collections", "orbax", "tensorboardX", "tensorflow_datasets", "tqdm")
+PACKAGES = (
+    "flax",
+    "grain",
+    "matplotlib",
+    "ml_collections",
+    "orbax",
+    "tensorboardX",
+    "tensorflow_datasets",
+    "tqdm",
+    "yaml",
+)
 
 
 def require_trainer(command: str) -> None:

@@ -41,14 +41,15 @@ LAUNCH_FILES = Command(
 BATCH_NORM = ("recalibrate", "average")
 EXPORT = Command(
     "export",
-    "write one model of a run, for users of flax and orbax",
-    """Export one model from a run's checkpoint. OUT gets model/ (orbax), config.json and README.md, a model card with
-    the lines that load it. No worker ever ran the averaged model, so its BatchNorm statistics are recomputed unless
-    --batch_norm=average.""",
+    "write one model of a run, for transformers and peft, or for flax and orbax",
+    """Export one model from a run's checkpoint, with a model card, README.md, that has the lines that load it. A model
+    of Hugging Face becomes such a folder again; any other an orbax checkpoint. No worker ever ran the averaged model,
+    so its BatchNorm statistics are recomputed unless --batch_norm=average.""",
     (
         Flag("workdir", "WORKDIR", "the folder or gs:// URL of a run", path),
         Flag("out", "OUT", "a new or empty folder, or such a gs:// URL", path),
         Flag("--step", "N|best|last", "which checkpoint", default="last"),
+        switch("--merge", "fold a LoRA adapter into its base model"),
         Flag("--workers", "mean|I", "the averaged model, or that of worker I", default="mean"),
         Flag(
             "--batch_norm",

@@ -2,8 +2,14 @@
 
 from crossover_jax.commands.declaration import Command, Flag, path, switch
 
-# ml_collections and absl define these three; they stand here for the help.
-CONFIG = Flag("--config", "NAME|FILE", "a shipped config (fashion_mnist, lm, imagenet, ...) or a file")
+# The parser of configs and absl define these; they stand here for the help.
+TASK = Flag("--task", "FILE:FUNCTION", "a function that returns your own model, loss and data as a Task")
+MODEL = Flag("--model", "NAME|DIR", "one of ours (resnet18, ...), a model of the Hugging Face Hub, or a folder")
+DATA = Flag("--data", "PATH", "a folder with one sub-folder of images per class, or files of text")
+EVAL_DATA = Flag("--eval_data", "PATH", "held-out data (default: a part of --data)", is_rare=True)
+LORA = Flag("--lora", "RANK", "train LoRA adapters of this rank, not all weights")
+OF_TASKS = (TASK, MODEL, DATA, EVAL_DATA, LORA)
+CONFIG = Flag("--config", "NAME|FILE", "a shipped config (lm, imagenet, ...) or a .py, .yaml, .toml or .json")
 CONFIG_KEY = Flag("--config.KEY", "VALUE", "set one key of the config, as in --config.num_workers=4")
 VERBOSITY = Flag("--verbosity", "N", "1 adds the traceback to an error, and what libraries log", is_rare=True)
 
@@ -60,8 +66,16 @@ TRAIN = Command(
 
     The first run fetches its data into data/, with `apt-get download` or from the web. To refuse that, set
     CROSSOVER_JAX_OFFLINE=1 and bring the files yourself (`crossover-jax prepare --help`).""",
-    (CONFIG, CONFIG_KEY, WORKDIR, RESUME_WORKERS, ALLOW_CONFIG_CHANGE, PROFILE, WANDB, *OF_PROCESSES, VERBOSITY),
-    ("", "--config=lm --config.steps=200 --workdir=runs/lm"),
+    (
+        *OF_TASKS,
+        CONFIG,
+        CONFIG_KEY,
+        WORKDIR,
+        *(flag._replace(is_rare=True) for flag in (RESUME_WORKERS, ALLOW_CONFIG_CHANGE, PROFILE, WANDB)),
+        *OF_PROCESSES,
+        VERBOSITY,
+    ),
+    ("", "--model=microsoft/resnet-50 --data=photos/", "--config=lm --config.steps=200 --workdir=runs/lm"),
 )
 
 # island
@@ -94,6 +108,7 @@ ISLAND = Command(
         NAME._replace(required=True),
         KEYS,
         PLAIN_TEXT,
+        *(flag._replace(is_rare=True) for flag in OF_TASKS),
         CONFIG,
         CONFIG_KEY,
         WORKDIR._replace(help="folder or gs:// URL of this island alone (default: runs/island-NAME)"),
@@ -133,6 +148,17 @@ PREFLIGHT = Command(
     memory. Compiling for TPUs needs the extra `preflight`, but no TPU; compiling for GPUs needs this machine's.
 
     Exit code 0: it compiles and fits; 2: it does not fit; 1: anything else.""",
-    (CONFIG, CONFIG_KEY, PLATFORM, TOPOLOGY, NUM_SLICES, NUM_DEVICES, EXCHANGE_ONLY, STEP_TIME, JSON),
+    (
+        *(flag._replace(is_rare=True) for flag in OF_TASKS),
+        CONFIG,
+        CONFIG_KEY,
+        PLATFORM,
+        TOPOLOGY,
+        NUM_SLICES,
+        NUM_DEVICES,
+        EXCHANGE_ONLY,
+        STEP_TIME,
+        JSON,
+    ),
     ("--platform=cpu", "--config=fashion_mnist --topology=v5e:2x2 --num_slices=2"),
 )

@@ -91,7 +91,8 @@ NAMES = {
         "crossover_jax.trainer.core.settings",
         "check_settings device_counts exchange_digests fingerprint flat_settings versions",
         settings="run_identity",
-    ),
+    )
+    | _in("crossover_jax.trainer.tasks.builtin", "load_data make_apply normalised"),
     "experiments.report": _in("crossover_jax.trainer.reporting.curves", "draw_curves image_curves text_curves"),
     "experiments.resume": _in("crossover_jax.trainer.core.settings", settings_of="as_json"),
     "experiments.sweep": _in("crossover_jax.trainer.files.csv_rows", "read")

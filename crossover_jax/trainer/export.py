@@ -7,6 +7,8 @@
     OUT/README.md     the model card: what it is, how good it is, and the lines that load it
     OUT/config.json   the config of the run, by dotted names
 
+A task with an `export` of its own, such as a language model, writes other files.
+
 No worker ever ran the averaged model, so its BatchNorm statistics are recomputed unless --batch_norm=average.
 """
 
@@ -14,7 +16,6 @@ import contextlib
 import itertools
 import os
 import pathlib
-import shutil
 import sys
 from collections.abc import Sequence
 from functools import partial
@@ -34,17 +35,21 @@ from crossover_jax import islands
 from crossover_jax.commands.parser import parse
 from crossover_jax.commands.tools import BATCH_NORM, EXPORT
 from crossover_jax.islands.observe import OBSERVER
-from crossover_jax.trainer import checkpoints, data, models, processes
+from crossover_jax.trainer import checkpoints, data, models, processes, tasks
 from crossover_jax.trainer.checkpoints import Damaged
-from crossover_jax.trainer.core.evaluate import make_evaluate
-from crossover_jax.trainer.core.program import Program, load_data, make_program
-from crossover_jax.trainer.core.settings import config_of
+from crossover_jax.trainer.checkpoints.model import at_step, config_from, models_of, read_state, require_same_frozen
+from crossover_jax.trainer.core.evaluate import make_evaluator
+from crossover_jax.trainer.core.program import Program
+from crossover_jax.trainer.core.sizes import rows_at_a_time
 from crossover_jax.trainer.core.step import Diverged, TrainState
-from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.buckets import BucketError
-from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
-from crossover_jax.trainer.files.workdir import METRICS, Row, read_rows, readable
+from crossover_jax.trainer.files.outputs import check_vacant, publish
+from crossover_jax.trainer.files.paths import RunPath, run_path
+from crossover_jax.trainer.files.workdir import METRICS, read_rows, readable
 from crossover_jax.trainer.reporting import card, report
+from crossover_jax.trainer.reporting.summary import Figures, summary_of, task_card
+from crossover_jax.trainer.task import Trained, Variables
+from crossover_jax.trainer.tasks.loss import loss_terms
 
 PyTree = Any
 BATCH = 256  # examples per forward pass: a single device may export what many devices trained
@@ -55,20 +60,10 @@ class Restored(NamedTuple):
 
     record: dict[str, Any]
     config: ml_collections.ConfigDict
-    train_set: data.Dataset
-    eval_set: data.Dataset
+    train_set: data.Split
+    eval_set: data.Split
     program: Program
     state: TrainState
-
-
-class Figures(NamedTuple):
-    """How good the exported model is, and how good its workers are."""
-
-    step: int
-    accuracy: float
-    loss: float
-    workers: Row  # with the keys of metrics.jsonl
-    source: str  # where their metrics come from
 
 
 def export(
@@ -83,6 +78,7 @@ def export(
     roster: str | None = None,
     keys: str | None = None,
     plain_text: bool = False,
+    merge: bool = False,
 ) -> Figures:
     """Write a model of the run in `workdir` to the folder `out`, which must be new or empty: completely or not at all.
 
@@ -90,8 +86,8 @@ def export(
 
     `step` is a number, "best" or "last" (the newest undamaged checkpoint). `workers` is "mean" or the number of a
     worker. With the `roster` of running islands, `workdir` is that of one island and the model is the mean of all. Then
-    pass the folder of their `keys`, or `plain_text` if they have none. Raises `ValueError` for an impossible request,
-    `Damaged`, `BucketError`, `data.DataMissing` and `islands.LinkError`.
+    pass the folder of their `keys`, or `plain_text` if they have none. `merge` folds a LoRA adapter into its base.
+    Raises `ValueError` for an impossible request, `Damaged`, `BucketError`, `data.DataMissing` and `islands.LinkError`.
     """
     workdir = run_path("WORKDIR", workdir)
     out = run_path("OUT", out)
@@ -114,17 +110,25 @@ def export(
     if workers != "mean" and int(workers) >= num_workers:
         raise ValueError(f"`--workers` must be 'mean' or from 0 to {num_workers - 1}, got {workers}.")
 
-    model_of = restored.program.algorithm.model
-    of_workers = cj.per_worker(lambda s: (model_of(s.params, s.algorithm), s.model_state), num_workers, donate=False)
-    own = of_workers(restored.state)
+    task = restored.program.task
+    if merge and restored.config.lora.rank is None:
+        raise ValueError(f"`--merge` must be left out for a run without --lora, got {workdir}: it has no adapter.")
+
+    own = models_of(restored.program, restored.state)
     if roster is not None:
         tls = islands.Tls.of(keys, OBSERVER) if keys else None
         own = islands.gather_mean(islands.roster_of(roster), like=own[0], tls=tls), own[1]
     params, model_state = cj.mean_over_workers(own) if workers == "mean" else cj.one_worker(own, int(workers))
     model_state, statistics = _statistics(restored, params, model_state, workers, batch_norm, examples)
     figures = evaluate(workdir, restored, own[0], params, model_state)
-    tree = plain({"params": params, "model_state": model_state})
     what = "islands" if roster is not None else workers
+    if task.export is not None:
+        variables = Variables(*jax.device_get((params, model_state)), task.frozen)
+        summary = summary_of(restored.record, _what(restored, what), figures, statistics)
+        export_files = task.export
+        publish(out, lambda folder: export_files(Trained(variables, folder, summary, merge)))
+        return figures
+    tree = plain({"params": params, "model_state": model_state})
     write(out, tree, _card(restored, what, figures, statistics, tree), card.config_text(restored.record))
     return figures
 
@@ -134,26 +138,37 @@ def _statistics(
 ) -> tuple[PyTree, str]:
     """The exported model's BatchNorm statistics, and a sentence about where they come from."""
     if not jax.tree.leaves(model_state):
-        return model_state, "The model has no BatchNorm."
+        return model_state, "" if restored.program.task.export else "The model has no BatchNorm."
+    averaged = ", averaged over the workers" if workers == "mean" else ""
+    if restored.config.task is not None:  # nothing says which of its state are statistics, and of what momentum
+        return model_state, f"The model's state is that of training{averaged}."
     if batch_norm == "average":
-        averaged = ", averaged over the workers" if workers == "mean" else ""
         return model_state, f"BatchNorm has the running statistics of training{averaged}."
     model_state, (number, size) = recalibrated(restored, params, model_state, examples)
+    split = f"`{restored.train_set.split}`" if isinstance(restored.train_set, data.Dataset) else "the training data"
     return model_state, (
         "BatchNorm has statistics that were made for this model: the mean and the biased variance of each layer's "
-        f"input over {number * size} examples of `{restored.train_set.split}` without augmentation, in {number} "
+        f"input over {number * size} examples of {split} without augmentation, in {number} "
         f"batches of {size} which the layers below normalise each by its own."
     )
 
 
+def _what(restored: Restored, workers: str) -> str:
+    if workers == "islands":
+        return "The average of the models of all islands"
+    of = f"{restored.record['num_workers']} workers"
+    return f"The average of the models of {of}" if workers == "mean" else f"Worker {workers}, one of {of},"
+
+
 def _card(restored: Restored, workers: str, figures: Figures, statistics: str, tree: PyTree) -> str:
     record = restored.record
-    of = f"{record['num_workers']} workers"
-    what = f"The average of the models of {of}" if workers == "mean" else f"Worker {workers}, one of {of},"
+    if not isinstance(restored.eval_set, data.Dataset):
+        summary = summary_of(record, _what(restored, workers), figures, statistics)
+        return task_card(record, summary, card.leaf_table(tree), is_partial=restored.program.frozen is not None)
     return card.fill(
         record,
         restored.eval_set,
-        what="The average of the models of all islands" if workers == "islands" else what,
+        what=_what(restored, workers),
         epochs=record["examples"] / len(restored.train_set),
         figures=figures,
         statistics=statistics,
@@ -163,69 +178,28 @@ def _card(restored: Restored, workers: str, figures: Figures, statistics: str, t
 
 def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restored:
     """The verified checkpoint of `step`. Raises `Damaged`; for "last" only if all checkpoints are damaged."""
-    found = checkpoints.steps(workdir)
-    if not found:
-        raise ValueError(
-            f"`WORKDIR` must hold the checkpoints of a run, got {workdir} without any: name a run's folder."
-        )
-    none_whole = f"`WORKDIR` must hold a whole checkpoint, got {workdir} where all {len(found)} are damaged."
-    if step == "last":
-        restored, _ = checkpoints.newest_whole(
-            workdir,
-            partial(restore_step, workdir, data_dir=data_dir),
-            lambda _, error: processes.say(f"WARNING: {error}"),
-        )
-        if restored is None:
-            raise Damaged(none_whole)
-        return restored
-    if step == "best":
-        record, _ = checkpoints.newest_whole(workdir, partial(checkpoints.read_record, workdir))
-        if record is None:
-            raise Damaged(none_whole)
-        if record["best"] is None:
-            raise ValueError(
-                f"`--step` must not be 'best' where {workdir} has no evaluation up to step {record['step']}: name one."
-            )
-        step = str(record["best"][0])
-    if step not in map(str, found):
-        raise ValueError(
-            f"`--step` must be 'last', 'best' or a checkpoint of {workdir}, {', '.join(map(str, found))}, got {step}."
-        )
-    return restore_step(workdir, int(step), data_dir)
+    return at_step(workdir, step, partial(restore_step, workdir, data_dir=data_dir))
 
 
 def restore_step(workdir: RunPath, step: int, data_dir: str | None) -> Restored:
     """One checkpoint. Raises `Damaged`, and `ValueError` if the data differ from those of the run."""
-    try:
-        record = checkpoints.read_record(workdir, step)
-        config, workers = config_from(record), record["num_workers"]
-        config.dataset.data_dir = os.fspath(data_dir or config.dataset.data_dir)
-        train_set, eval_set = load_data(config)
-        digests = ", ".join(dataset.digest for dataset in (train_set, eval_set))
-        if digests != record["config"]["data"]:
+    record = checkpoints.read_record(workdir, step)
+    config = config_from(record)
+    config.dataset.data_dir = os.fspath(data_dir or config.dataset.data_dir)
+    task = tasks.make_task(config)
+    require_same_frozen(record, config, task)
+    if (digests := tasks.digests(task)) != record["config"]["data"]:
+        if config.task is not None:
             raise ValueError(
-                f"`--data_dir` must hold the data of the run, {record['config']['data']}, got {digests} in "
-                f"{config.dataset.data_dir}: name the folder that it was trained from."
+                f"{config.task} must give the data of the run, {record['config']['data']}, got {digests}: draw random "
+                "data and splits from a fixed seed."
             )
-        program = make_program(config, train_set, workers, 1)
-        state = checkpoints.restore(workdir, record, cj.abstract_copies(program.shapes, workers))
-        checkpoints.verify(record, state)
-    except Damaged as error:
-        raise Damaged(f"the checkpoint of step {step} in {workdir} is damaged: {error}; name another --step.") from None
-    return Restored(record, config, train_set, eval_set, program, state)
-
-
-def config_from(record: dict[str, Any]) -> ml_collections.ConfigDict:
-    """The config of the run, with undivided batches in BatchNorm: evaluation does not need the division.
-
-    >>> config = config_from({"config": {"seed": 3, "model.options.bn_groups": 8, "data": "mnist"}})
-    >>> config.seed, config.model.options.bn_groups
-    (3, 1)
-    """
-    config = config_of(card.recorded_config(record))
-    if "bn_groups" in config.model.options:
-        config.model.options.bn_groups = 1
-    return config.lock()
+        raise ValueError(
+            f"`--data_dir` must hold the data of the run, {record['config']['data']}, got {digests} in "
+            f"{config.dataset.data_dir}: name the folder that it was trained from."
+        )
+    program, state = read_state(workdir, record, config, task)
+    return Restored(record, config, task.train_data, task.eval_data, program, state)
 
 
 def recalibrated(
@@ -239,94 +213,61 @@ def recalibrated(
         restored.train_set, batch_size=size, num_workers=1, seed=restored.config.seed, augment=False
     )
 
-    def forward(model_state: PyTree, image: jax.Array) -> PyTree:
-        return restored.program.apply(params, model_state, image, train=True)[1]
+    def forward(model_state: PyTree, batch: PyTree) -> PyTree:
+        variables = Variables(params, model_state)
+        return loss_terms(restored.program.task.loss, variables, batch, key=jax.random.key(0), train=True).state
 
-    images = (batch["image"][0] for batch in itertools.islice(batches, number))
-    return models.recalibrate(forward, model_state, images), (number, size)
+    with contextlib.closing(batches):
+        of_one_worker = (jax.tree.map(lambda x: x[0], batch) for batch in itertools.islice(batches, number))
+        return models.recalibrate(forward, model_state, of_one_worker), (number, size)
 
 
 def evaluate(workdir: RunPath, restored: Restored, own: PyTree, params: PyTree, model_state: PyTree) -> Figures:
     """Evaluate the exported model. Its workers' metrics come from the run, or are computed if it has none here."""
     record, program = restored.record, restored.program
-    step, size = record["step"], min(BATCH, restored.config.eval_batch_size)
-    batches = partial(data.eval_batches, restored.eval_set, batch_size=size)
-    as_it_is = program.algorithm._replace(model=lambda params, state: params)
+    step = record["step"]
+    config = restored.config.copy_and_resolve_references()
+    fitting = rows_at_a_time(config) if tasks.kind_of(config) == "language" else BATCH
+    config.eval_batch_size = min(fitting, config.eval_batch_size)
+    evaluator = partial(make_evaluator, config, dataset=restored.eval_set, frozen=program.place_frozen())
+
+    as_it_is = program._replace(algorithm=program.algorithm._replace(model=lambda params, state: params))
     alone = jax.tree.map(lambda x: x[None], TrainState(params, model_state, ()))
-    row = make_evaluate(program.predict, as_it_is, 1)(step, alone, batches())
+    row = evaluator(as_it_is, 1, each=False)(step, alone)
     with readable(workdir) as folder:
         rows = read_rows(folder, step) if (folder / METRICS).is_file() else []
-    if rows and rows[-1]["step"] == step and "eval/workers/accuracy" in rows[-1]:
+    if rows and rows[-1]["step"] == step and f"eval/workers/{report.headline(row)}" in rows[-1]:
         workers, source = rows[-1], f"from the run's `{METRICS}`"
     else:
-        workers = make_evaluate(program.predict, program.algorithm, record["num_workers"])(
-            step, restored.state, batches()
-        )
+        workers = evaluator(program, record["num_workers"])(step, restored.state)
         source = "computed from the checkpoint"
     workers = workers | {"consensus_distance": float(jax.device_get(cj.consensus_distance(own)))}
-    return Figures(step, row["eval/mean/accuracy"], row["eval/mean/loss"], workers, source)
+    metrics = {name: row[f"eval/mean/{name}"] for name in report.evaluated(row)}
+    return Figures(step, metrics.get("accuracy"), metrics["loss"], workers, source, metrics)
 
 
 def plain(tree: PyTree) -> PyTree:
-    """Dicts with string keys and numpy arrays, which orbax restores on any device."""
-    if isinstance(tree, dict):
-        return {str(name): plain(below) for name, below in tree.items()}
-    return np.asarray(jax.device_get(tree))
+    """Dicts with string keys and numpy arrays, which orbax restores on any device.
 
-
-def check_vacant(out: RunPath) -> None:
-    """Raise `ValueError` if `out` exists and is not an empty folder, or if it cannot be created."""
-    try:
-        if is_bucket(out):
-            is_empty = not buckets.children(out)
-        else:
-            is_empty = not (out.exists() and any(out.iterdir()))
-            out.parent.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ValueError(f"`OUT` must be a folder that can be written, got {out}: {error.strerror}.") from None
-    if not is_empty:
-        raise ValueError(f"`OUT` must be a new or an empty folder, got {out}, which is not empty: name another one.")
+    >>> plain({"layers": [np.float32(1)], "state": {}})
+    {'layers': {'0': array(1., dtype=float32)}, 'state': {}}
+    """
+    if jax.tree_util.all_leaves([tree]):
+        return np.asarray(jax.device_get(tree))
+    children, _ = jax.tree.flatten_with_path(tree, is_leaf=lambda node: node is not tree)
+    return {jax.tree_util.keystr(path, simple=True): plain(child) for path, child in children if child is not None}
 
 
 def write(out: RunPath, tree: PyTree, readme: str, config: str) -> None:
     """Write the model, its card and its config. Raises `ValueError` or `BucketError`."""
-    if is_bucket(out):
-        _write_to_bucket(out, tree, readme, config)
-    else:
-        _write_to_disk(pathlib.Path(out), tree, readme, config)
 
+    def fill(folder: pathlib.Path) -> None:
+        with ocp.StandardCheckpointer() as checkpointer:
+            checkpointer.save(folder / "model", tree)
+        (folder / "README.md").write_text(readme)
+        (folder / "config.json").write_text(config)
 
-def _save(path: RunPath, tree: PyTree) -> None:
-    with ocp.StandardCheckpointer() as checkpointer:
-        checkpointer.save(path, tree, force=True)  # over what an attempt during an outage has left
-
-
-def _write_to_bucket(out: RunPath, tree: PyTree, readme: str, config: str) -> None:
-    """Write the card last, so that it marks a complete export. After a failure, delete what was written."""
-    buckets.write(out / "config.json", config.encode())  # first: orbax would not say what is wrong with a bucket
-    try:
-        buckets.patiently(out, partial(_save, out / "model", tree))
-        buckets.write(out / "README.md", readme.encode())
-    except BaseException:
-        for delete in (partial(buckets.delete_folder, out / "model", patience=0.0), (out / "config.json").unlink):
-            with contextlib.suppress(Exception):  # the first error says more
-                delete()
-        raise
-
-
-def _write_to_disk(out: pathlib.Path, tree: PyTree, readme: str, config: str) -> None:
-    """Write all files under another name first, so that `out` is complete or absent. Raises `ValueError`."""
-    unfinished = out.with_name(f".{out.name}.{os.getpid()}")
-    try:
-        unfinished.mkdir()
-        _save(unfinished / "model", tree)
-        (unfinished / "README.md").write_text(readme)
-        (unfinished / "config.json").write_text(config)
-        unfinished.rename(out)  # replaces an empty folder
-    except OSError as error:
-        raise ValueError(f"`OUT` must be a folder that can be written, got {out}: {error.strerror}.") from None
-    finally:
-        shutil.rmtree(unfinished, ignore_errors=True)
+    publish(out, fill)
 
 
 def main(argv: Sequence[str]) -> None:
@@ -336,15 +277,14 @@ def main(argv: Sequence[str]) -> None:
     logging.set_verbosity(logging.WARNING)  # TFDS logs each file that it reads
     try:
         figures = export(**vars(args))
-    except (ValueError, data.DataMissing, Damaged, Diverged, BucketError, islands.LinkError) as error:
+    except (ValueError, OSError, data.DataMissing, Damaged, Diverged, BucketError, islands.LinkError) as error:
         sys.exit(f"error: {error}")
     row = figures.workers
+    name = "loss" if figures.accuracy is None else "accuracy"
     lines = {
         "exported": f"step {figures.step} to {args.out}",
-        "accuracy": f"{figures.accuracy:.4f}",
-        "loss": f"{figures.loss:.4f}",
-        "accuracy, workers": f"{row['eval/workers/accuracy']:.4f}, from {row['eval/workers/accuracy_min']:.4f} to "
-        f"{row['eval/workers/accuracy_max']:.4f}",
+        **{name: f"{value:.4f}" for name, value in figures.metrics.items()},
+        f"{name}, workers": report.of_workers(row, name),
         "consensus distance": f"{row['consensus_distance']:.4f}",
     }
     processes.say(report.table(lines))

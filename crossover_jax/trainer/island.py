@@ -27,6 +27,7 @@ from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, island
 from crossover_jax.trainer.core.island_program import IslandProgram, make_island_program, of_one_island
 from crossover_jax.trainer.core.program import place_workers
 from crossover_jax.trainer.core.settings import check_settings, upgraded, versions
+from crossover_jax.trainer.core.sizes import sized_for_islands
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.workdir import Row, saying
 from crossover_jax.trainer.hooks import Step, StepHook
@@ -73,9 +74,11 @@ def train(
     The other arguments and errors are those of `train.train`. It also raises `islands.NoState` if there is no state to
     start from or the roster is away, and `islands.Superseded` if a newer process has taken the name.
     """
-    with Run(upgraded(config), Options(resume, profile, wandb, on_step)) as run:
+    devices = devices or jax.devices()
+    config = sized_for_islands(upgraded(config), num_devices=len(devices))
+    with Run(config, Options(resume, profile, wandb, on_step)) as run:
         with run.setting_up(workdir, {"--name": settings.name}):
-            made = set_up(run.config, settings, devices or jax.devices())
+            made = set_up(run.config, settings, devices)
             start = island_start(run.storage.root, made.record, made.init(), resume)
             if has_nothing_left(run, made, settings, start):
                 return start.state
@@ -111,6 +114,7 @@ class IslandJob:
 
     def __init__(self, made: IslandProgram, settings: Settings, island: islands.Island):
         self.made = made
+        self.task = made.program.task
         self.settings = settings
         self.island = island
         self.num_steps = made.total // made.config.batch_size
@@ -158,8 +162,7 @@ class IslandJob:
             "life": self.island.life,
             "clock": status["total"],
             "epoch": position.progress / self.steps_per_epoch,
-            "train/loss": float(np.mean(summary.means["loss"], dtype=np.float32)),
-            "train/accuracy": float(np.mean(summary.means["accuracy"], dtype=np.float32)),
+            **summary.row(np.float32),
             "learning_rate": self.made.rate(status["total"]),
             "participation": status["exchanged"] / max(status["due"], 1),
             "islands": 1 + len(status["members"]),

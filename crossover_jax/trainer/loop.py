@@ -2,13 +2,14 @@
 
 import contextlib
 import json
+import os
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 import ml_collections
 
-from crossover_jax.trainer import processes
+from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.checkpoints import Checkpoints
 from crossover_jax.trainer.checkpoints.resume import Start
 from crossover_jax.trainer.core.evaluate import Evaluator
@@ -20,6 +21,7 @@ from crossover_jax.trainer.reporting import report, tracking
 from crossover_jax.trainer.reporting.profiling import Profile
 from crossover_jax.trainer.reporting.window import Metrics, Summary, Window
 from crossover_jax.trainer.run import Run
+from crossover_jax.trainer.task import Task
 
 
 class Position(NamedTuple):
@@ -32,6 +34,9 @@ class Position(NamedTuple):
 
 class Job(Protocol):
     """What differs between a mesh and an island, besides the step itself."""
+
+    @property
+    def task(self) -> Task: ...
 
     @property
     def num_steps(self) -> int:
@@ -162,7 +167,7 @@ class Loop:
     def _maybe_save(self, position: Position, state: TrainState, scores: Row | None) -> None:
         if self._checkpoints is None:
             return
-        score = None if scores is None else goodness(scores)
+        score = None if scores is None else goodness(scores, self._job.task.best)
         is_best = score is not None and self._checkpoints.is_best(score)
         is_regular = is_due(position.step, self._run.config.checkpoint.every, self._before.step)
         if is_best or is_regular or position.is_last or self._is_stopping:
@@ -177,7 +182,8 @@ class Loop:
         if self._checkpoints.last == position.step:  # an earlier start has saved it, and left its evaluation
             self._checkpoints.amend(position.step, progress, score=score)
         else:
-            self._checkpoints.save(position.step, state, self._job.record(position) | progress, score=score)
+            record = self._job.record(position) | progress | {"directory": os.getcwd()}  # for relative paths
+            self._checkpoints.save(position.step, state, record, score=score)
 
     def _what_is_left(self, position: Position) -> str:
         ended = f"ended at step {position.step} by SIGTERM, at {position.progress / self._job.num_steps:.0%} of the run"
@@ -212,14 +218,21 @@ class Loop:
 
 def title(config: ml_collections.ConfigDict) -> str:
     """The run in a few words."""
-    return f"{config.algorithm}, {config.num_workers} workers, {config.model.name} on {config.dataset.name}"
+    return f"{config.algorithm}, {config.num_workers} workers, {tasks.subject(as_json(config))}"
 
 
-def goodness(scores: Row) -> float:
-    """The evaluated model's score, higher is better: its accuracy, or for text minus its bits per byte."""
-    if "bits_per_byte" in scores:
-        return -scores["bits_per_byte"]
-    return scores["eval/mean/accuracy"]
+def goodness(scores: Row, best: str | None = None) -> float:
+    """The evaluated model's score by `Task.best`, higher is better. None stands for that of the built-in tasks.
+
+    >>> goodness({"eval/mean/loss": 2.0, "eval/mean/f1": 0.5}, "-loss")
+    -2.0
+    """
+    if best is None:
+        best = "-bits_per_byte" if "bits_per_byte" in scores else "accuracy"
+    name = best.removeprefix("-")
+    score = scores.get(f"eval/mean/{name}", scores.get(name))
+    assert score is not None
+    return score if name == best else -score
 
 
 def is_due(now: float, every: float, before: float) -> bool:

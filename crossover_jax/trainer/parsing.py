@@ -1,4 +1,4 @@
-"""Turns a command line into a config: `--config` and the keys that follow it."""
+"""Turns a command line into a config: `--config`, the keys that follow it, and the flags that stand for keys."""
 
 import os
 import pathlib
@@ -15,6 +15,7 @@ from crossover_jax.deprecated import config_flags as old_flags
 from crossover_jax.deprecated import config_keys as old_keys
 from crossover_jax.deprecated import configs as old_configs
 from crossover_jax.deprecated import modules as old_modules
+from crossover_jax.trainer import config_files, models, tasks
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.settings import flat_settings, reset_unread, upgraded
 
@@ -22,9 +23,18 @@ CONFIGS = pathlib.Path(__file__).parent / "configs"
 SHIPPED = sorted(path.stem for path in CONFIGS.glob("[a-z]*.py") if path.stem != "default")
 DEFAULT_CONFIG = CONFIGS / "fashion_mnist.py"
 CONFIG = config_flags.DEFINE_config_file(
-    "config", None, f"A Python file, or one of {', '.join(SHIPPED)}; default {DEFAULT_CONFIG.stem}."
+    "config", None, f"A Python, YAML, TOML or JSON file, or one of {', '.join(SHIPPED)}; default {DEFAULT_CONFIG.stem}."
 )
 OPTIONS = "model.options."
+# Flags that stand for keys. A config file may use these names too.
+SHORT = {
+    "task": "task",
+    "model": "model.name",
+    "data": "dataset.data_dir",
+    "eval_data": "dataset.eval_data",
+    "lora": "lora.rank",
+}
+MAY_BE_NONE = ("checkpoint.every", "num_workers", "batch_size", "micro_batches", "eval_batch_size")  # besides defaults
 
 _chosen = DEFAULT_CONFIG.stem
 
@@ -45,7 +55,7 @@ def parse_flags(argv: Sequence[str]) -> list[str]:
         argv = flags.FLAGS([argv[0], *others])
         if argv[1:]:  # absl takes `--switch False` for `--switch=True` and a word of its own
             sys.exit(f"error: {argv[1]!r} belongs to no flag: write --flag=value, without spaces.")
-        config, is_old = _overridden(_load(source), overrides)
+        config, is_old, name = _configured(source, overrides)
     except flags.Error as error:
         advice = _advice(getattr(error, "flagname", ""))
         sys.exit(f"error: {str(error).partition('. Did')[0] + advice if advice else error}")
@@ -55,7 +65,7 @@ def parse_flags(argv: Sequence[str]) -> list[str]:
     except Exception as error:  # from the config file, which may run any code
         sys.exit(f"error: --config cannot be loaded: {type(error).__name__}: {_last_line(error)}")
     flags.FLAGS.config = config.lock()
-    _chosen = pathlib.Path(source.partition(":")[0]).stem
+    _chosen = pathlib.Path(name.partition(":")[0]).stem
     if "allow_config_change" in flags.FLAGS:
         resizes = is_old and flags.FLAGS.resume_workers is not None
         allowed = flags.FLAGS.allow_config_change
@@ -68,19 +78,28 @@ def config_name() -> str:
     return _chosen
 
 
-def _split(words: Sequence[str]) -> tuple[str, list[_Override], list[str]]:
+def _split(words: Sequence[str]) -> tuple[str | None, list[_Override], list[str]]:
     """The value of `--config`, its overrides, and all other words.
 
     >>> _split(["--config", "lm", "--config.seed", "1", "--noconfig.sgd.nesterov", "--profile"])
     ('lm', [_Override(key='seed', word='1'), _Override(key='sgd.nesterov', word='false')], ['--profile'])
     """
     defaults = {**flat_settings(default.get_config()), **old_keys.DEFAULTS}
-    source = DEFAULT_CONFIG.stem
+    source = None
     overrides = []
     others = []
     left = list(words)
     while left:
         word = left.pop(0)
+        short = re.fullmatch(r"--?([\w-]+)(?:=(.*))?", word, re.DOTALL)
+        if short is not None and (name := short[1].replace("-", "_")) in SHORT:
+            value = short[2]
+            if value is None and left and not left[0].startswith("--"):
+                value = left.pop(0)
+            if not value:
+                raise flags.Error(f"--{name} must have a value, as in --{name}=VALUE.")
+            overrides += _spelled_out(name, value)
+            continue
         found = re.fullmatch(r"--?(no)?config(?:\.([^=]+))?(?:=(.*))?", word, re.DOTALL)
         if found is None or (found[1] and (found[2] is None or found[3] is not None)):
             others.append(word)
@@ -103,6 +122,60 @@ def _split(words: Sequence[str]) -> tuple[str, list[_Override], list[str]]:
     return source, overrides, others
 
 
+def _spelled_out(key: str, word: str) -> list[_Override]:
+    """The keys that a short name stands for; any other key stays.
+
+    >>> _spelled_out("data", "photos")
+    [_Override(key='dataset.name', word='files'), _Override(key='dataset.data_dir', word='photos')]
+    """
+    if key not in SHORT:
+        return [_Override(key, word)]
+    own = _Override(SHORT[key], os.path.expanduser(word))
+    return [_Override("dataset.name", tasks.FILES), own] if key == "data" else [own]
+
+
+def _configured(source: str | None, overrides: Sequence[_Override]) -> tuple[ml_collections.ConfigDict, bool, str]:
+    """The config, whether it was written for version 0.1, and the name or file that it comes from."""
+    if source is None:
+        source = _suitable(overrides) or DEFAULT_CONFIG.stem
+    if not config_files.is_config_file(source):
+        return *_overridden(_load(source), overrides), source
+    try:
+        words = config_files.read(pathlib.Path(source).expanduser())
+    except OSError as error:
+        raise flags.Error(f"--config must be a file that can be read, got {source}: {error.strerror}.") from None
+    except ValueError as error:
+        raise flags.Error(str(error)) from None
+    base = words.pop("base", None)
+    of_file = [override for key, word in words.items() for override in _spelled_out(key, word)]
+    base = base or _suitable([*of_file, *overrides])
+    config = default.get_config().lock() if base is None else _load(base)
+    config, was_old = _overridden(config, of_file, is_file=True)
+    config, is_old = _overridden(config.lock(), overrides)
+    return config, was_old or is_old, source
+
+
+def _suitable(overrides: Sequence[_Override]) -> str | None:
+    """The shipped config for a task, or for a model on a user's files. None for anything else."""
+    words = {key: word for key, word in overrides if word != "None"}
+    if "task" in words:
+        return "task"
+    if words.get("dataset.name") != tasks.FILES:
+        return None
+    model = words.get("model.name")
+    if model is None:
+        return "images" if tasks.looks_like_images(words.get("dataset.data_dir", "")) else "lm"
+    if model == "decoder":
+        return "lm"
+    try:
+        kind = tasks.kind_of_model(model)
+    except ValueError as error:
+        raise flags.Error(str(error)) from None
+    if kind == "images":
+        return "images"
+    return "finetune:lora" if "lora.rank" in words else "finetune"
+
+
 def _load(source: str) -> ml_collections.ConfigDict:
     """The config of a shipped name or of a file. What follows a colon goes to its `get_config`."""
     path, colon, argument = source.partition(":")
@@ -110,7 +183,9 @@ def _load(source: str) -> ml_collections.ConfigDict:
     if path in SHIPPED and not os.path.isfile(path):
         path = os.fspath(CONFIGS / f"{path}.py")
     elif not os.path.isfile(path) and not path.endswith(".py"):
-        raise flags.Error(f"--config must be a Python file or one of {', '.join(SHIPPED)}, got {source!r}.")
+        raise flags.Error(
+            f"--config must be a Python, YAML, TOML or JSON file or one of {', '.join(SHIPPED)}, got {source!r}."
+        )
     else:  # a file may import from the current folder, as under `python -m`, and the shipped configs by their old paths
         old_modules.install()
         if os.getcwd() not in sys.path:
@@ -125,18 +200,24 @@ def _load(source: str) -> ml_collections.ConfigDict:
 
 
 def _overridden(
-    config: ml_collections.ConfigDict, overrides: Sequence[_Override]
+    config: ml_collections.ConfigDict, overrides: Sequence[_Override], *, is_file: bool = False
 ) -> tuple[ml_collections.ConfigDict, bool]:
-    """`config` with the keys of the command line, and whether either was written for version 0.1."""
+    """`config` with the keys of the command line or of a file, and whether either was written for version 0.1."""
     config = old_configs.with_todays_keys(config, default.get_config())
     old = {key: word for key, word in overrides if old_flags.is_old_key(key)}
     overrides = [override for override in overrides if override.key not in old]
+    model = dict(overrides).get("model.name", config.model.name)
+    if config.model.name in models.MODELS and model not in models.MODELS:  # it takes none of our models' options
+        with config.unlocked():
+            config.model.options = ml_collections.ConfigDict()
     _set_keys(config, overrides)
     without_old = flat_settings(config)
     old_flags.set_old_keys(config, old)
     is_old = old_configs.is_old(config)
     given = {override.key for override in overrides}
-    if "epochs" in given and config.epochs and config.steps is not None and not is_old:
+    if is_file and "epochs" in given and "steps" not in given:
+        config.steps = None
+    if "epochs" in given and config.epochs and config.steps is not None and not is_old and not is_file:
         raise flags.Error(
             f"`config.epochs` must be left out where `config.steps` is {config.steps}, which decides, got "
             f"{config.epochs}: add --config.steps=None."
@@ -160,7 +241,7 @@ def _set_keys(config: ml_collections.ConfigDict, overrides: Sequence[_Override])
             group, _, name = key.rpartition(".")
             kind = _group(defaults, group).get_type(name)
             if word == "None":
-                if known[key] is not None and key != "checkpoint.every":
+                if known[key] is not None and key not in MAY_BE_NONE:
                     raise flags.Error(f"`config.{key}` must have a value, got None.")
                 continue
             if values[key] is None:  # a copy of a config has lost the types of its placeholders

@@ -36,12 +36,13 @@ import crossover_jax as cj
 from crossover_jax.commands import training
 from crossover_jax.compiled import collectives, in_flight, traffic
 from crossover_jax.traced import operations
-from crossover_jax.trainer import data, flags
+from crossover_jax.trainer import data, flags, tasks
 from crossover_jax.trainer.core.algorithms import make_algorithm, own_keys
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import make_optimizer
-from crossover_jax.trainer.core.program import Program, abstract_batch, make_program, place_workers
+from crossover_jax.trainer.core.program import Program, abstract_batch, place_workers, program_of
 from crossover_jax.trainer.core.settings import check_settings
+from crossover_jax.trainer.core.sizes import sized
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.data.speed import images_per_core_second
 from crossover_jax.trainer.reporting import report
@@ -68,7 +69,12 @@ def preflight(
     With `step_time`, in seconds, also the cores that read the data in time. Raises `DoesNotFit` with the compiler's own
     figures, and `ValueError` for settings that do not fit together.
     """
+    num_hosts = len({device.process_index for device in devices})
+    config = sized(config, num_hosts=num_hosts, devices_per_host=len(devices) // num_hosts)
     check_settings(config)
+    is_builtin = tasks.kind_of(config) == "builtin"
+    if step_time is not None and not is_builtin:
+        raise ValueError(f"--step_time must be left out with --task or --data, got {step_time}: it times our own sets.")
     if step_time is not None and not 0 < step_time < math.inf:
         raise ValueError(f"--step_time must be a positive number of seconds, got {step_time}.")
     if config.simulate == "auto":
@@ -79,8 +85,9 @@ def preflight(
         raise ValueError(
             "`config.simulate` must be 'auto' or 'no' here, where workers have their own devices, got 'yes'."
         )
-    dataset = data.describe(config.dataset.name, sequence=config.dataset.sequence)
-    program = make_program(config, dataset, mesh, num_steps=config.steps or 1000)
+    task = tasks.make_task(config, with_data=not is_builtin)  # the shapes of other examples are found by reading
+    dataset = task.train_data
+    program = program_of(config, task, mesh, num_steps=config.steps or 1000)
     assert program.specs is not None
     state = cj.abstract_copies(program.shapes, mesh, specs=program.specs)
     batch = abstract_batch(config, dataset, mesh)
@@ -95,13 +102,16 @@ def preflight(
         "optimizer_bytes_per_chip": bytes_per_chip(state.algorithm),
         "batch_bytes_per_chip": bytes_per_chip(batch),
     }
+    if program.frozen is not None:
+        found["frozen_bytes_per_chip"] = bytes_per_chip(program.frozen)
     if step_time is not None:
         found["input"] = cores_for_input(config, dataset, devices, step_time)
     try:
         found["exchange"] = of_compiled(exchange(config, program, mesh), (state.params, step), mesh)
         if not exchange_only:
-            found["step"] = of_compiled(program.step, (state, batch, step), mesh)
-            found["evaluation"] = of_evaluation(make_evaluator(config, program, mesh, dataset), state)
+            found["step"] = of_compiled(program.step, (state, batch, step, program.frozen), mesh)
+            evaluator = make_evaluator(config, program, mesh, task.eval_data, frozen=program.frozen)
+            found["evaluation"] = of_evaluation(evaluator, state)
     except DoesNotFit as error:
         raise DoesNotFit(f"{error}\n{as_table(found)}") from None
     return found
@@ -165,7 +175,7 @@ def of_evaluation(evaluator: Evaluator, state: TrainState) -> dict[str, Any]:
         stages = evaluator.compile(state)
     seconds = time.perf_counter() - began
     memories = [stage.memory_analysis() for stage in stages]
-    held = bytes_per_chip((state, stages.models.out_info, stages.average.out_info))
+    held = bytes_per_chip((state, evaluator.frozen, stages.models.out_info, stages.average.out_info))
     return {
         "compile_seconds": seconds,
         "temporary_bytes_per_chip": max(memory.temp_size_in_bytes for memory in memories),
@@ -297,7 +307,7 @@ def devices_of_flags() -> list[jax.Device]:
     if PLATFORM.value == "cpu":
         jax.config.update("jax_platforms", "cpu")
         config = flags.CONFIG.value
-        needed = config.num_workers * config.inner.fsdp * config.inner.tensor
+        needed = (config.num_workers or 1) * config.inner.fsdp * config.inner.tensor
         with contextlib.suppress(RuntimeError):  # if JAX is already in use, its devices must suffice
             jax.config.update("jax_num_cpu_devices", NUM_DEVICES.value or needed)
     devices = jax.devices(PLATFORM.value)
@@ -314,7 +324,7 @@ def main(argv: list[str]) -> None:
     except DoesNotFit as error:
         print(f"does not fit: {error}", file=sys.stderr)
         sys.exit(2)
-    except (ValueError, RuntimeError) as error:
+    except (ValueError, RuntimeError, OSError, data.DataMissing) as error:
         sys.exit(f"error: {error}")
     memory, step = found["memory_bytes_per_chip"], found.get("step", found["exchange"])
     print(json.dumps(found) if JSON.value else as_table(found))

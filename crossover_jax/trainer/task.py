@@ -63,7 +63,8 @@ class Task:
       mean_weight: the mean over `train_data` of an example's summed `Loss.weight`. Each worker divides its summed loss
         by this constant times its examples, so the mean gradient weighs all terms alike. None: estimated from a sample.
       unit: what `Loss.weight` counts, such as "token"; rows then have `tokens_per_second`.
-      best: the metric that is highest for the best checkpoint. None: the best has the lowest held-out loss.
+      scores: further figures for an evaluation's row, such as a perplexity, from its mean loss and metrics by name.
+      best: the metric or score that is highest for the best checkpoint, or after a minus the one that is lowest.
       export: writes the files of `crossover-jax export`. None: the variables as an orbax checkpoint, and a model card.
     """
 
@@ -78,5 +79,6 @@ class Task:
     specs: Variables | None = None
     mean_weight: float | None = None
     unit: str | None = None
-    best: str | None = None
+    scores: Callable[[Mapping[str, float]], Mapping[str, float]] | None = None
+    best: str = "-loss"
     export: Callable[[Trained], None] | None = None

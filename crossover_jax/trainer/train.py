@@ -18,16 +18,15 @@ from absl import app
 from jax.sharding import Mesh
 
 import crossover_jax as cj
-from crossover_jax.trainer import checkpoints, data, flags, parsing, processes
+from crossover_jax.trainer import checkpoints, flags, parsing, processes, tasks
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, first_or_restored
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import learning_rate_schedule
 from crossover_jax.trainer.core.program import (
     Program,
     abstract_batch,
-    load_data,
-    make_program,
     place_workers,
+    program_of,
     steps_of,
     train_batches,
     wire_bytes_per_step,
@@ -40,6 +39,7 @@ from crossover_jax.trainer.core.settings import (
     upgraded,
     versions,
 )
+from crossover_jax.trainer.core.sizes import sized
 from crossover_jax.trainer.core.step import Diverged, TrainState
 from crossover_jax.trainer.files.workdir import METRICS, Row, saying
 from crossover_jax.trainer.hooks import StepHook
@@ -48,6 +48,7 @@ from crossover_jax.trainer.processes import Preempted  # noqa: F401  # what `tra
 from crossover_jax.trainer.reporting import curves, report
 from crossover_jax.trainer.reporting.window import Summary
 from crossover_jax.trainer.run import Options, Run, as_command
+from crossover_jax.trainer.task import Task
 
 PyTree = Any
 
@@ -69,9 +70,12 @@ def train(
     settings that do not fit together or differ from the checkpoints', `data.DataMissing`, `Diverged`, `NotSaved`,
     `report.Unwritten` and `BucketError` if the results would be lost, and `Preempted` after SIGTERM.
     """
-    with Run(upgraded(config), Options(resume, profile, wandb, on_step)) as run:
+    devices = jax.devices() if devices is None else devices
+    num_hosts = jax.process_count()
+    config = sized(upgraded(config), num_hosts=num_hosts, devices_per_host=len(devices) // num_hosts)
+    with Run(config, Options(resume, profile, wandb, on_step)) as run:
         with run.setting_up(workdir):
-            job = set_up(run, jax.devices() if devices is None else devices)
+            job = set_up(run, devices)
             start = starting_point(run, job)
         many = f"{jax.process_count()} processes, {jax.device_count()} devices, " if jax.process_count() > 1 else ""
         behind = f" behind step {start.step}" if start.step else ""
@@ -102,13 +106,14 @@ def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list
     ):
         loop.begin(state)
         for step in range(start.step + period, job.num_steps + 1, period):
-            state = loop.step(step, job.step, state, next(batches), job.program.place_step(step - period))
+            steps_before = job.program.place_step(step - period)
+            state = loop.step(step, job.step, state, next(batches), steps_before, job.frozen)
             loop.after_step(job.position(step), state)
         loop.log.end()
         loop.end()
     # Empty on the other processes if the run had already ended; without evaluation if `steps` was lowered to its end.
     rows = loop.log.rows
-    if rows and "eval/mean/accuracy" in rows[-1]:
+    if rows and "eval/mean/loss" in rows[-1]:
         seconds = {"set-up": run.setup_seconds, **loop.window.seconds}
         processes.say(report.table(results(run.config, rows[-1], seconds)))
     return state, rows
@@ -120,8 +125,8 @@ class MeshJob:
 
     config: ml_collections.ConfigDict
     workers: Mesh | int
-    train_set: data.Dataset
     program: Program
+    frozen: PyTree  # the task's, on the devices
     step: Callable  # compiled
     evaluator: Evaluator
     learning_rate: Callable[[np.int32], jax.Array]  # of the update after so many steps
@@ -131,8 +136,12 @@ class MeshJob:
     rollbacks: int = 0  # so far; each draws another order of the data
 
     @property
+    def task(self) -> Task:
+        return self.program.task
+
+    @property
     def steps_per_epoch(self) -> float:
-        return len(self.train_set) / self.config.batch_size
+        return len(self.task.train_data) / self.config.batch_size
 
     @property
     def leaves(self) -> list[str]:
@@ -143,29 +152,28 @@ class MeshJob:
 
     def batches(self, first_step: int) -> Generator[PyTree, None, None]:
         """The batches of each period after `first_step`, on the devices."""
-        single = train_batches(self.config, self.train_set, self.program.batch_part, first_step, self.rollbacks)
+        single = train_batches(self.config, self.task.train_data, self.program.batch_part, first_step, self.rollbacks)
         with contextlib.closing(single):
             while True:
                 yield self.program.place_batch(list(itertools.islice(single, self.config.period)))
 
     def row(self, position: Position, summary: Summary) -> Row:
-        """Loss and accuracy are means over the workers and the row's steps; the learning rate is that of its last."""
+        """Loss and metrics are means over the workers and the row's steps; the learning rate is that of its last."""
         config = self.config
         with jax.transfer_guard("allow"):
             learning_rate = float(self.learning_rate(np.int32(position.step - 1)))
         row = {
             "step": position.step,
             "epoch": position.step / self.steps_per_epoch,
-            "train/loss": float(np.mean(summary.means["loss"])),
-            "train/accuracy": float(np.mean(summary.means["accuracy"])),
+            **summary.row(),
             "learning_rate": learning_rate,
             "examples_per_second": summary.steps_per_second * config.batch_size,
             "wire_bytes_per_step": self.wire_bytes,
         }
-        if config.dataset.name == "text":
-            tokens_per_step = config.batch_size * config.dataset.sequence
-            row["tokens_per_second"] = row["examples_per_second"] * config.dataset.sequence
-            row["wire_bytes_per_token"] = self.wire_bytes * config.num_workers / tokens_per_step
+        unit, per_example = self.task.unit, self.task.mean_weight
+        if unit is not None and per_example is not None:
+            row[f"{unit}s_per_second"] = row["examples_per_second"] * per_example
+            row[f"wire_bytes_per_{unit}"] = self.wire_bytes * config.num_workers / (config.batch_size * per_example)
         return row
 
     def record(self, position: Position) -> dict[str, Any]:
@@ -186,20 +194,22 @@ def set_up(run: Run, devices: Sequence[jax.Device]) -> MeshJob:
             require_no_orphaned_rows(run)
         check_settings(config)
         workers = place_workers(config, devices)
-        train_set, eval_set = load_data(config)
-        num_steps = steps_of(config, train_set)
-        program = make_program(config, train_set, workers, num_steps)
-        train_batches(config, train_set, program.batch_part).close()  # refuses a batch that cannot be made; reads none
-        fields |= fingerprint(config, program, train_set, eval_set)
+        task = tasks.make_task(config)
+        num_steps = steps_of(config, task.train_data)
+        program = program_of(config, task, workers, num_steps)
+        train_batches(config, task.train_data, program.batch_part).close()  # refuses a batch that cannot be made
+        fields |= fingerprint(config, program) | {"data": tasks.digests(task)}
     state = cj.abstract_copies(program.shapes, workers, specs=program.specs)
-    step = program.step.lower(state, abstract_batch(config, train_set, workers), program.place_step(0)).compile()
-    evaluator = make_evaluator(config, program, workers, eval_set)
+    batch = abstract_batch(config, task.train_data, workers)
+    frozen = program.place_frozen()
+    step = program.step.lower(state, batch, program.place_step(0), frozen).compile()
+    evaluator = make_evaluator(config, program, workers, task.eval_data, frozen=frozen)
     evaluator.compile(state)  # if it does not fit into memory, that shows now and not after an epoch
     return MeshJob(
         config=config,
         workers=workers,
-        train_set=train_set,
         program=program,
+        frozen=frozen,
         step=step,
         evaluator=evaluator,
         learning_rate=jax.jit(learning_rate_schedule(config, num_steps)),
@@ -252,17 +262,18 @@ def results(config: ml_collections.ConfigDict, row: Row, seconds: dict[str, floa
     """The table at the end of a run."""
     of_text = {}
     if "bits_per_byte" in row:
-        of_text = {
-            "bits per byte, averaged model": f"{row['bits_per_byte']:.4f}",
-            "sent per worker and token": f"{row['wire_bytes_per_token']:.1f} bytes",
-            "tokens per second": f"{row['tokens_per_second']:.0f}",
-        }
+        of_text["bits per byte, averaged model"] = f"{row['bits_per_byte']:.4f}"
+    if "tokens_per_second" in row:
+        of_text["sent per worker and token"] = f"{row['wire_bytes_per_token']:.1f} bytes"
+        of_text["tokens per second"] = f"{row['tokens_per_second']:.0f}"
+    held_out = {}
+    for name in report.evaluated(row):
+        held_out[f"{name}, averaged model"] = f"{row[f'eval/mean/{name}']:.4f}"
+        held_out[f"{name}, workers"] = report.of_workers(row, name)
     return {
         "algorithm": f"{config.algorithm}, {config.num_workers} workers",
         "steps": f"{row['step']} of {config.batch_size} examples, {row['epoch']:.2f} epochs",
-        "accuracy, averaged model": f"{row['eval/mean/accuracy']:.4f}",
-        "accuracy, workers": f"{row['eval/workers/accuracy']:.4f}, from {row['eval/workers/accuracy_min']:.4f} "
-        f"to {row['eval/workers/accuracy_max']:.4f}",
+        **held_out,
         "consensus distance": f"{row['consensus_distance']:.4f}",
         "sent per worker and step": f"{row['wire_bytes_per_step'] / 1e6:.3f} MB",
         **of_text,

@@ -614,7 +614,7 @@ def test_sigterm_ends_a_set_up_at_once(config, tmp_path, monkeypatch):
             signal.pause()
         pytest.fail("the set-up went on")
 
-    monkeypatch.setattr(train, "load_data", load_for_ever)
+    monkeypatch.setattr(train.tasks, "make_task", load_for_ever)
     with pytest.raises(train.Preempted, match=r"^ended by SIGTERM during set-up: nothing is lost"):
         train.train(changed(config), tmp_path)
     assert checkpoints.steps(tmp_path) == []
@@ -745,15 +745,15 @@ def test_a_loss_that_is_nan_leaves_the_last_good_checkpoint_and_names_where(conf
 
 
 def test_a_gradient_names_its_parameter_and_segments(config, tmp_path, monkeypatch):
-    loss_fn = program.loss_fn
+    training_loss = program.training_loss
 
-    def spoiled(apply, params, model_state, batch, key, **smoothing):
-        loss, aux = loss_fn(apply, params, model_state, batch, key, **smoothing)
+    def spoiled(task, params, model_state, batch, key):
+        loss, aux = training_loss(task, params, model_state, batch, key)
         bad = (jax.lax.axis_index("worker") == 3) * jnp.inf
         kernel = params["layers"][0]["kernel"]
         return loss + jnp.where(jnp.isnan(bad), 0, bad) * (kernel - jax.lax.stop_gradient(kernel)).sum() * 0, aux
 
-    monkeypatch.setattr(program, "loss_fn", spoiled)
+    monkeypatch.setattr(program, "training_loss", spoiled)
     with pytest.raises(Diverged, match=r"worker 3 .* in 1 of 4 parameters, first in layers/0/kernel: lower"):
         train.train(changed(config, simulate="no"), tmp_path, devices=jax.devices()[:N])
 

@@ -16,12 +16,14 @@ import crossover_jax as cj
 from crossover_jax.trainer import data, models, train
 from crossover_jax.trainer.configs import decoder as small
 from crossover_jax.trainer.configs import decoder_1b as large
-from crossover_jax.trainer.core import program
 from crossover_jax.trainer.core.evaluate import make_evaluate
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.settings import check_settings
 from crossover_jax.trainer.core.step import TrainState, init_state, train_step
 from crossover_jax.trainer.models.decoder import layer, rms_norm
+from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.tasks import builtin
+from crossover_jax.trainer.tasks.loss import training_loss
 
 VOCABULARY, SEQUENCE = 12, 12
 OPTIONS = {"num_layers": 3, "width": 16, "num_heads": 2, "mlp_width": 24}
@@ -216,14 +218,18 @@ def test_models_that_do_not_say_have_no_annotations(name):
     assert models.annotations(*abstract(name, num_classes=10, image_shape=(8, 8, 1))) is None
 
 
+def loss_of(apply):
+    return partial(training_loss, Task(init=None, loss=builtin.Classification(apply), train_data=None, eval_data=None))
+
+
 def test_workers_split_as_annotated_are_workers_under_vmap():
     graphdef, params, state = tiny()
     algorithm, workers = cj.allreduce_sgd(optax.sgd(0.1)), 2
-    apply = program.make_apply(graphdef, data.describe("text", sequence=SEQUENCE))
+    apply = builtin.make_apply(graphdef, data.describe("text", sequence=SEQUENCE))
     rng = np.random.default_rng(0)
     image = rng.integers(0, VOCABULARY, (workers, 4, SEQUENCE), np.uint8)
     batch = {"image": image, "label": rng.integers(0, VOCABULARY, image.shape, np.int32)}
-    step = partial(train_step, loss_fn=partial(program.loss_fn, apply), algorithm=algorithm, seed=0)
+    step = partial(train_step, loss_fn=loss_of(apply), algorithm=algorithm, seed=0)
     mesh = Mesh(
         np.array(jax.devices()[:8]).reshape(workers, 2, 2),
         ("worker", "fsdp", "tensor"),
@@ -464,9 +470,9 @@ def test_no_more_than_two_batches_of_an_evaluation_are_under_way(monkeypatch):
 
 def test_the_loss_of_text_is_the_mean_over_all_bytes_and_they_are_not_normalised():
     graphdef, params, state = tiny()
-    apply = program.make_apply(graphdef, data.describe("text"))
+    apply = builtin.make_apply(graphdef, data.describe("text"))
     label = (TOKENS.astype(np.int32) + 3) % VOCABULARY
-    loss_fn = jax.jit(partial(program.loss_fn, apply))
+    loss_fn = jax.jit(loss_of(apply))
     loss, (_, metrics) = loss_fn(params, state, {"image": TOKENS, "label": label}, jax.random.key(0))
     y = np.stack([in_numpy(params, row) for row in TOKENS])
     losses = np.log(np.exp(y).sum(-1)) - np.take_along_axis(y, label[..., None], -1)[..., 0]

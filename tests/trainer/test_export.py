@@ -24,6 +24,7 @@ from crossover_jax.trainer.core import algorithms
 from crossover_jax.trainer.core.program import make_program
 from crossover_jax.trainer.core.settings import as_json, versions
 from crossover_jax.trainer.core.step import Diverged
+from crossover_jax.trainer.files import buckets
 
 N, TRAINED, EVALUATED = 4, 600, 500
 
@@ -436,18 +437,18 @@ def test_a_run_in_a_bucket_is_exported_into_a_bucket_as_on_a_disk(mlp, bucket, t
 
 
 def test_an_export_that_a_bucket_refuses_on_the_way_leaves_nothing(bucket, monkeypatch):
-    write = export.buckets.write
+    write = buckets.write
 
     def refuse_the_card(target, content):
         if target.name == "README.md":
-            assert export.buckets.children(bucket / "model")
+            assert buckets.children(bucket / "model")
             raise export.BucketError("refused")
         write(target, content)
 
-    monkeypatch.setattr(export.buckets, "write", refuse_the_card)
+    monkeypatch.setattr(buckets, "write", refuse_the_card)
     with pytest.raises(export.BucketError, match="refused"):
         export.write(bucket, {"params": np.ones(3)}, "card", "{}")
-    assert export.buckets.children(bucket) == []
+    assert buckets.children(bucket) == []
 
 
 # ---- what is refused ----

@@ -24,6 +24,9 @@ from crossover_jax.trainer.core.optimizers import make_optimizer, make_schedule
 from crossover_jax.trainer.core.settings import check_settings
 from crossover_jax.trainer.core.step import Diverged, TrainState
 from crossover_jax.trainer.reporting import curves, window
+from crossover_jax.trainer.task import Variables
+from crossover_jax.trainer.tasks.builtin import Classification
+from crossover_jax.trainer.tasks.loss import training_loss
 from tests.cases import slow_except
 from tests.trainer.helpers import BATCH, STEPS, arguments, changed, read_rows, scalars, small_config
 from tests.trainer.made_up import NUM_TEST, NUM_TRAIN
@@ -342,13 +345,11 @@ def test_a_gradient_that_is_nan_stops_the_run_though_the_loss_is_finite(config, 
     def _(primals, tangents):
         return primals[0], tangents[0] * jnp.where(jax.lax.axis_index("worker") == 3, jnp.nan, 1)
 
-    loss_fn = program.loss_fn
-
-    def with_steep_loss(*args, **smoothing):
-        loss, aux = loss_fn(*args, **smoothing)
+    def with_steep_loss(*args):
+        loss, aux = training_loss(*args)
         return steep(loss), aux
 
-    monkeypatch.setattr(program, "loss_fn", with_steep_loss)
+    monkeypatch.setattr(program, "training_loss", with_steep_loss)
     with pytest.raises(Diverged, match=r"^grad_norm of worker 3 is nan at step 1 "):
         train.train(changed(config, algorithm="local_sgd"), tmp_path)
 
@@ -483,7 +484,7 @@ def test_a_mount_that_cannot_rename_folders_is_named_before_anything_is_read(con
         raise OSError(errno.EMFILE, "Too many open files")  # what gcsfuse says on a flat bucket
 
     monkeypatch.setattr(pathlib.Path, "rename", refuse)
-    monkeypatch.setattr(train, "load_data", lambda config: pytest.fail("read"))
+    monkeypatch.setattr(train.tasks, "make_task", lambda config: pytest.fail("read"))
     with pytest.raises(ValueError, match=r"^`workdir` must be on a file system that can rename folders, .* gs://"):
         train.train(changed(config, checkpoint__every=2), tmp_path)
     assert not [path for path in tmp_path.iterdir() if path.name.startswith(".")]
@@ -653,8 +654,8 @@ def test_smoothing_shares_a_label_evenly_by_the_other_classes():
     expected = -(target * np.log(np.exp(logits) / np.exp(logits).sum(1, keepdims=True))).sum(1).mean()
     apply = lambda params, model_state, image, *, train, key: (image, model_state)
     batch = {"image": jnp.asarray(logits), "label": jnp.asarray(labels)}
-    loss, _ = program.loss_fn(apply, {}, {}, batch, jax.random.key(0), label_smoothing=0.3)
-    assert loss == pytest.approx(expected, rel=1e-5)
+    loss = Classification(apply, label_smoothing=0.3)(Variables({}, {}), batch, key=jax.random.key(0), train=True)
+    assert loss.value.mean() == pytest.approx(expected, rel=1e-5)
 
 
 def test_curves_are_drawn_of_rows_without_evaluation(tmp_path):

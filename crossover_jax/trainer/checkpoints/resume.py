@@ -14,14 +14,17 @@ import crossover_jax as cj
 from crossover_jax.deprecated.config_keys import todays_keys
 from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.checkpoints import Best, Damaged
-from crossover_jax.trainer.core.program import Program
+from crossover_jax.trainer.core.program import Program, first_state
 from crossover_jax.trainer.core.settings import as_json, completed
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 
 MATRICES = {"overlap": cj.overlap_matrix, "average": cj.average_matrix}
 # No effect on results.
-FREE = ("dataset.data_dir", "dataset.num_threads", "checkpoint.every", "checkpoint.keep", "on_nan", "max_rollbacks")
+FREE = (
+    *("dataset.data_dir", "dataset.eval_data", "dataset.num_threads"),  # digests identify the data
+    *("checkpoint.every", "checkpoint.keep", "on_nan", "max_rollbacks"),
+)
 OF_WORKERS = ("num_workers", "simulate", "inner.fsdp", "inner.tensor")  # may change with --resume_workers
 
 
@@ -75,7 +78,7 @@ def first_or_restored(
                 f"`workdir` must hold a whole checkpoint, got {workdir} where all {len(damaged)} are damaged; nothing "
                 "was deleted: name another one to begin anew."
             )
-        state = cj.copies(program.init, workers, specs=program.specs)
+        state = first_state(program, workers)
         cj.check_copies(state)
         return Start(state)
     record, state = found

@@ -16,7 +16,7 @@ def get_config() -> Config:
     config = Config()  # a ConfigDict that also takes the keys of version 0.1
     config.seed = 0  # for the first parameters, the order of the data and dropout
     config.task = placeholder(str)  # --task: FILE:FUNCTION, which returns a `Task`, instead of a model and a data set
-    config.num_workers = 8  # copies of the model
+    config.num_workers = 8  # copies of the model; None: one for each host
     config.simulate = "auto"  # "yes": all workers on one device; "no": a mesh; "auto": "yes" where there is one device
 
     # For workers of several devices: these axes shard a worker's parameters; all axes but `tensor` split its examples.
@@ -24,15 +24,15 @@ def get_config() -> Config:
     config.inner.fsdp = 1  # devices over which each worker's parameters are sharded
     config.inner.tensor = 1  # for models that define how to split their layers (decoder)
 
-    config.batch_size = 256  # of all workers together
+    config.batch_size = 256  # of all workers together; None: eight for each, or one for each device
     config.period = 1  # steps per compiled call; metrics, evaluations, checkpoints and SIGTERM come between calls
-    config.micro_batches = 1  # the paper's communication interval: parts of a batch whose gradients are accumulated
+    config.micro_batches = 1  # parts of a batch whose gradients are accumulated; None: 2,048 tokens per device
     config.label_smoothing = 0.0  # probability that is spread evenly over the other classes
     config.epochs = 10.0  # length of the run, unless `steps` is set
     config.steps = placeholder(int)  # None: from `epochs`
     config.log_every = 20  # steps
     config.eval_every = 1.0  # epochs
-    config.eval_batch_size = 1024  # on a mesh, a multiple of the number of devices
+    config.eval_batch_size = 1024  # on a mesh, a multiple of the number of devices; None: 2,048 tokens for each
     config.on_nan = "stop"  # or "rollback": return to the last checkpoint, with the data in another order
     config.max_rollbacks = 2  # how often `on_nan="rollback"` may go back
 

@@ -1,8 +1,7 @@
-"""Accuracy and loss of the averaged model and of the workers' own models."""
+"""Loss and metrics of the averaged model and of the workers' own models."""
 
 import contextlib
-import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
@@ -10,7 +9,6 @@ import jax
 import jax.numpy as jnp
 import ml_collections
 import numpy as np
-import optax
 from jax import lax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
@@ -22,11 +20,15 @@ from crossover_jax.trainer import data, processes
 from crossover_jax.trainer.core.step import Diverged, TrainState, fetch
 from crossover_jax.trainer.files.workdir import OF_SEGMENT
 from crossover_jax.trainer.models.segments import fine
+from crossover_jax.trainer.task import LossFunction, Task, Variables
+from crossover_jax.trainer.tasks import builtin
+from crossover_jax.trainer.tasks.loss import Totals, totals
 
 PyTree = Any
 Row = dict[str, float]
 # (params, model_state, images) -> logits
 Predict = Callable[[PyTree, PyTree, jax.Array], jax.Array]
+Scores = Callable[[Mapping[str, float]], Mapping[str, float]]
 
 
 class Evaluable(Protocol):
@@ -38,30 +40,40 @@ class Evaluable(Protocol):
     @property
     def specs(self) -> TrainState | None: ...
 
-    def predict(self, params: PyTree, model_state: PyTree, image: jax.Array) -> jax.Array: ...
+    @property
+    def task(self) -> Task: ...
 
 
 class Stages(NamedTuple):
-    """The programs of an evaluation, jitted or compiled. A model is `(params, model_state)`; for totals, `_totals`."""
+    """The programs of an evaluation, jitted or compiled. A model is `(params, model_state)`."""
 
     models: Any  # state -> the workers' models
     average: Any  # models -> the averaged model
     distances: Any  # the workers' parameters -> consensus distances
-    of_mean: Any  # (averaged model, batch) -> totals
-    of_workers: Any  # (models, batch) -> totals, `[workers]`; None if only the averaged model is evaluated
+    of_mean: Any  # (averaged model, frozen, (examples, mask)) -> totals
+    of_workers: Any  # the same for the workers' models, `[workers]`; None if only the averaged model is evaluated
 
 
 class Evaluator:
     """Evaluates a run's state on all of a data set. Each process reads only the examples that its devices hold."""
 
     def __init__(
-        self, stages: Stages, workers: Mesh | int, dataset: data.Dataset, batch_size: int, num_threads: int | None
+        self,
+        stages: Stages,
+        workers: Mesh | int,
+        dataset: data.Split,
+        batch_size: int,
+        num_threads: int | None,
+        frozen: PyTree = None,
+        scores: Scores | None = None,
     ):
         self.stages = stages
         self.sharding = _batch_sharding(workers)
         self.dataset = dataset
         self.batch_size = batch_size
         self.num_threads = num_threads
+        self.frozen = frozen
+        self.scores = scores
 
     def __call__(self, step: int, state: TrainState, between_batches: Callable[[], object] = lambda: None) -> Row:
         """The metrics, with the keys of `metrics.jsonl`. All processes must call it. Raises `Diverged`, naming `step`.
@@ -70,7 +82,7 @@ class Evaluator:
         evaluation; no thread is left then.
         """
         rows = local_rows(self.sharding, self.batch_size)
-        local = data.eval_batches(self.dataset, batch_size=self.batch_size, rows=rows, num_threads=self.num_threads)
+        local = data.masked_batches(self.dataset, batch_size=self.batch_size, rows=rows, num_threads=self.num_threads)
 
         def placed() -> Iterator[PyTree]:
             for batch in local:
@@ -78,7 +90,7 @@ class Evaluator:
                 yield self._place(batch)
 
         with contextlib.closing(local):
-            return _with_bits_per_byte(_evaluate(self.stages, step, state, placed()), self.dataset)
+            return _evaluate(self.stages, step, state, placed(), self.frozen, self.scores)
 
     def compile(self, state: TrainState) -> Stages:
         """Compile for a state of these shapes and shardings, as `abstract_copies` gives them. Reads no example.
@@ -91,46 +103,52 @@ class Evaluator:
         own = models.out_info
         average = jitted.average.lower(own).compile()
         distances = jitted.distances.lower(own[0]).compile()
-        of_mean = jitted.of_mean.lower(average.out_info, batch).compile()
+        of_mean = jitted.of_mean.lower(average.out_info, self.frozen, batch).compile()
         of_workers = None
         if jitted.of_workers is not None:
-            of_workers = jitted.of_workers.lower(own, batch).compile()
+            of_workers = jitted.of_workers.lower(own, self.frozen, batch).compile()
         self.stages = Stages(models, average, distances, of_mean, of_workers)
         return self.stages
 
-    def batch_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Shapes, dtypes and shardings of one batch."""
-        shapes = data.batch_shapes(self.dataset, self.batch_size)
-        shapes["mask"] = jax.ShapeDtypeStruct((self.batch_size,), np.bool_)
-        return {name: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=self.sharding) for name, x in shapes.items()}
+    def batch_shapes(self) -> PyTree:
+        """Shapes, dtypes and shardings of one batch and its mask."""
+        shapes = self.dataset.shapes(self.batch_size), jax.ShapeDtypeStruct((self.batch_size,), np.bool_)
+        return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=self.sharding), shapes)
 
     def _place(self, batch: PyTree) -> PyTree:
-        if self.sharding is None:
+        sharding = self.sharding
+        if sharding is None:
             return jax.device_put(batch)
-        placed = {}
+
+        def place(x: np.ndarray) -> jax.Array:
+            return jax.make_array_from_process_local_data(sharding, x, (self.batch_size, *x.shape[1:]))
+
         with jax.transfer_guard_host_to_device("allow"):  # these transfers are intended
-            for name, x in batch.items():
-                placed[name] = jax.make_array_from_process_local_data(self.sharding, x, (self.batch_size, *x.shape[1:]))
-        return placed
+            return jax.tree.map(place, batch)
 
 
 def make_evaluator(
     config: ml_collections.ConfigDict,
     program: Evaluable,
     workers: Mesh | int,
-    dataset: data.Dataset,
+    dataset: data.Split,
     *,
+    frozen: PyTree = None,
     each: bool = True,
 ) -> Evaluator:
-    """The evaluation of a run on `dataset`. `each=False` evaluates only the averaged model."""
-    stages = _stages(program.predict, program.algorithm, workers, program.specs, each)
-    return Evaluator(stages, workers, dataset, config.eval_batch_size, config.dataset.num_threads)
+    """The evaluation of a run on `dataset`. `each=False` evaluates only the averaged model.
+
+    `frozen` are the task's frozen variables on the devices, or their shapes if the evaluation is only compiled.
+    """
+    task = program.task
+    stages = _stages(task.loss, program.algorithm, workers, program.specs, each)
+    return Evaluator(stages, workers, dataset, config.eval_batch_size, config.dataset.num_threads, frozen, task.scores)
 
 
 def make_evaluate(
     predict: Predict, algorithm: Algorithm, workers: Mesh | int, specs: TrainState | None = None, *, each: bool = True
 ) -> Callable[[int, TrainState, Iterable[PyTree]], Row]:
-    """A function `(step, state, batches) -> metrics`, with the keys of `metrics.jsonl`.
+    """For a classifier, a function `(step, state, batches) -> metrics`, with the keys of `metrics.jsonl`.
 
     Batches are numpy arrays `image`, `label` and `mask` (which examples count), `[rows, ...]`, the same for all
     workers. The averaged model has the averages of the workers' parameters and of their BatchNorm statistics. On a
@@ -138,12 +156,16 @@ def make_evaluate(
     inside a worker. `each=False` evaluates only the averaged model, which is faster by a factor of the number of
     workers. The function raises `Diverged`, naming `step`.
     """
-    stages = _stages(predict, algorithm, workers, specs, each)
+
+    def apply(params: PyTree, model_state: PyTree, image: jax.Array, **_: Any) -> tuple[jax.Array, PyTree]:
+        return predict(params, model_state, image), model_state
+
+    stages = _stages(builtin.Classification(apply), algorithm, workers, specs, each)
     sharding = _batch_sharding(workers)
     place = jax.device_put if sharding is None else partial(processes.place, sharding=sharding)
 
     def evaluate(step: int, state: TrainState, batches: Iterable[PyTree]) -> Row:
-        return _evaluate(stages, step, state, map(place, batches))
+        return _evaluate(stages, step, state, ((batch, batch["mask"]) for batch in map(place, batches)))
 
     return evaluate
 
@@ -152,7 +174,10 @@ def on_split(evaluate: Callable, dataset: data.Dataset, batch_size: int) -> Call
     """What `make_evaluate` returns, on all of `dataset`. For text, rows also have `bits_per_byte`."""
 
     def evaluate_all(step: int, state: TrainState) -> Row:
-        return _with_bits_per_byte(evaluate(step, state, data.eval_batches(dataset, batch_size=batch_size)), dataset)
+        row = evaluate(step, state, data.eval_batches(dataset, batch_size=batch_size))
+        if dataset.name == "text":
+            row |= builtin.bits_per_byte({"loss": row["eval/mean/loss"]})
+        return row
 
     return evaluate_all
 
@@ -179,9 +204,11 @@ def _batch_sharding(workers: Mesh | int) -> NamedSharding | None:
 
 
 def _stages(
-    predict: Predict, algorithm: Algorithm, workers: Mesh | int, specs: TrainState | None, each: bool
+    loss: LossFunction, algorithm: Algorithm, workers: Mesh | int, specs: TrainState | None, each: bool
 ) -> Stages:
-    totals = partial(_totals, predict)
+    def of_model(model: tuple[PyTree, PyTree], frozen: PyTree, batch: tuple[PyTree, jax.Array]) -> Totals:
+        return totals(loss, Variables(*model, frozen), *batch)
+
     models = per_worker(
         lambda s: (algorithm.model(s.params, s.algorithm), s.model_state),
         workers,
@@ -191,13 +218,13 @@ def _stages(
     if not each:
         of_workers = None
     elif isinstance(workers, int):
-        of_workers = jax.jit(lambda models, batch: lax.map(lambda own: totals(own, batch), models))
+        of_workers = jax.jit(lambda models, frozen, batch: lax.map(lambda own: of_model(own, frozen, batch), models))
     else:
-        of_workers = jax.jit(partial(_around_the_ring, totals, workers))
-    return Stages(models, jax.jit(mean_over_workers), _distances, jax.jit(totals), of_workers)
+        of_workers = jax.jit(partial(_around_the_ring, of_model, workers))
+    return Stages(models, jax.jit(mean_over_workers), _distances, jax.jit(of_model), of_workers)
 
 
-def _around_the_ring(totals: Callable, mesh: Mesh, models: PyTree, batch: PyTree) -> PyTree:
+def _around_the_ring(of_model: Callable, mesh: Mesh, models: PyTree, frozen: PyTree, batch: PyTree) -> Totals:
     """Every worker's totals on the whole batch. Each starts with its part, and the parts go round in a ring.
 
     A device therefore holds as many examples at a time as for the averaged model, however many workers there are.
@@ -205,19 +232,26 @@ def _around_the_ring(totals: Callable, mesh: Mesh, models: PyTree, batch: PyTree
     num_workers = mesh.shape["worker"]
     ring = [(worker, (worker + 1) % num_workers) for worker in range(num_workers)]
 
-    def of_one(model: PyTree, part: PyTree) -> PyTree:
+    def of_one(model: PyTree, frozen: PyTree, part: PyTree) -> PyTree:
         def turn(part: PyTree, _: None) -> tuple[PyTree, PyTree]:
-            return lax.ppermute(part, "worker", ring), totals(model, part)
+            return lax.ppermute(part, "worker", ring), of_model(model, frozen, part)
 
         _, of_parts = lax.scan(turn, part, length=num_workers)
         return jax.tree.map(lambda x: x.sum(0), of_parts)
 
     parts = deal_out(batch, num_workers)
     parts = lax.with_sharding_constraint(parts, NamedSharding(mesh, P("worker", batch_axes(mesh))))
-    return per_worker(of_one, mesh, donate=False)(models, parts)
+    return per_worker(of_one, mesh, replicated="frozen", donate=False)(models, frozen, parts)
 
 
-def _evaluate(stages: Stages, step: int, state: TrainState, batches: Iterable[PyTree]) -> Row:
+def _evaluate(
+    stages: Stages,
+    step: int,
+    state: TrainState,
+    batches: Iterable[PyTree],
+    frozen: PyTree = None,
+    scores: Scores | None = None,
+) -> Row:
     """The metrics of `state` on batches that are on the devices."""
     own = stages.models(state)
     averaged = stages.average(own)
@@ -226,31 +260,41 @@ def _evaluate(stages: Stages, step: int, state: TrainState, batches: Iterable[Py
         # Wait one batch late. Some of XLA:CPU's devices wait for the others in a sum. With dozens of programs
         # queued, the last device never starts, and after 40 s the process aborts.
         jax.block_until_ready(sums)
-        of_each = None if stages.of_workers is None else stages.of_workers(own, batch)
-        totals = (stages.of_mean(averaged, batch), of_each)
-        sums = totals if sums is None else _add(sums, totals)
+        of_each = None if stages.of_workers is None else stages.of_workers(own, frozen, batch)
+        more = (stages.of_mean(averaged, frozen, batch), of_each)
+        sums = more if sums is None else _add(sums, more)
     distances = stages.distances(own[0])
-    (right, loss, count), of_each = processes.fetch(sums)
-    fetch(step, [{"evaluation loss": np.ravel(loss if of_each is None else of_each[1]) / count}])
-    if not np.isfinite(loss):
+    of_mean, of_each = processes.fetch(sums)
+    _check_finite(step, of_mean, of_each)
+    means = {name: float(total / of_mean.weight) for name, total in _by_name(of_mean).items()}
+    row = {f"eval/mean/{name}": mean for name, mean in means.items()}
+    if of_each is not None:
+        for name, each in _by_name(of_each).items():
+            row[f"eval/workers/{name}"] = float(each.mean() / of_mean.weight)
+            row[f"eval/workers/{name}_min"] = float(each.min() / of_mean.weight)
+            row[f"eval/workers/{name}_max"] = float(each.max() / of_mean.weight)
+    row |= {name: float(distance) for name, distance in jax.device_get(distances).items()}
+    if scores is not None:
+        row |= {name: float(score) for name, score in scores(means).items()}
+    return row
+
+
+def _by_name(sums: Totals) -> dict[str, Any]:
+    return {**sums.metrics, "loss": sums.loss}
+
+
+def _check_finite(step: int, of_mean: Totals, of_each: Totals | None) -> None:
+    if not of_mean.weight > 0:
+        raise ValueError(
+            f"the held-out data must have a positive weight, got {of_mean.weight}: nothing in them counts."
+        )
+    of_workers = of_mean if of_each is None else of_each
+    fetch(step, [{f"evaluation {name}": np.ravel(x) / of_mean.weight for name, x in _by_name(of_workers).items()}])
+    if not np.isfinite(of_mean.loss):
         raise Diverged(
-            f"evaluation loss of the averaged model is {loss / count} at step {step}, but that of each worker is "
+            f"evaluation loss of the averaged model is {of_mean.loss} at step {step}, but that of each worker is "
             "finite: the workers are too far apart; exchange more often, or lower `config.schedule.learning_rate`."
         )
-    row = {"eval/mean/accuracy": float(right / count), "eval/mean/loss": float(loss / count)}
-    if of_each is not None:
-        row |= {
-            "eval/workers/accuracy": float(of_each[0].mean() / count),
-            "eval/workers/accuracy_min": float(of_each[0].min() / count),
-            "eval/workers/accuracy_max": float(of_each[0].max() / count),
-        }
-    return row | {name: float(distance) for name, distance in jax.device_get(distances).items()}
-
-
-def _with_bits_per_byte(row: Row, dataset: data.Dataset) -> Row:
-    if dataset.name == "text":  # whose classes are bytes
-        return row | {"bits_per_byte": row["eval/mean/loss"] / math.log(2)}
-    return row
 
 
 @jax.jit
@@ -266,12 +310,3 @@ def _distances(params: PyTree) -> dict[str, jax.Array]:
 @jax.jit
 def _add(sums: PyTree, more: PyTree) -> PyTree:
     return jax.tree.map(jnp.add, sums, more)
-
-
-def _totals(predict: Predict, model: tuple[PyTree, PyTree], batch: PyTree):
-    """Correct answers, summed loss and number of labels of one batch, over the examples that count."""
-    logits = predict(*model, batch["image"])
-    losses = optax.softmax_cross_entropy_with_integer_labels(logits, batch["label"])
-    counts = jnp.broadcast_to(jnp.expand_dims(batch["mask"], range(1, losses.ndim)), losses.shape)
-    right = (logits.argmax(-1) == batch["label"]) & counts
-    return right.sum(), jnp.where(counts, losses, 0).sum(), counts.sum()

@@ -12,12 +12,12 @@ import ml_collections
 import numpy as np
 from jax.sharding import Mesh
 
-import crossover_jax as cj
+from crossover_jax.trainer import tasks
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.algorithms import CUTS, ROWS
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import learning_rate_schedule, optimizer_at
-from crossover_jax.trainer.core.program import Program, load_data, make_program, steps_of, train_batches
+from crossover_jax.trainer.core.program import Program, first_state, program_of, steps_of, train_batches
 from crossover_jax.trainer.core.settings import as_json, check_settings
 from crossover_jax.trainer.core.step import TrainState
 
@@ -57,7 +57,8 @@ def make_island_program(config: ml_collections.ConfigDict, workers: Mesh | int =
         raise ValueError(f"`config.optimizer` must be one that an island can run alone, got {config.optimizer!r}.")
     _check_unread(config)
     own = config.crossover
-    train_set, eval_set = load_data(config)
+    task = tasks.make_task(config)
+    train_set = task.train_data
     num_steps = steps_of(config, train_set)
     schedule = learning_rate_schedule(config, num_steps)
 
@@ -66,20 +67,21 @@ def make_island_program(config: ml_collections.ConfigDict, workers: Mesh | int =
     # The optimizer knows how many islands share the batch, which `gossip_adamw` reads. Its learning rate is an argument
     # of the step, because it follows the run's clock and not this island's own steps.
     def programmed(rate: jax.Array | float = 0.0, seed: jax.Array | None = None) -> Program:
-        return make_program(alone, train_set, workers, num_steps, seed=seed, optimizer=optimizer_at(config, rate))
+        return program_of(alone, task, workers, num_steps, seed=seed, optimizer=optimizer_at(config, rate))
 
     program = programmed()
+    frozen = program.place_frozen()
     compiled = jax.jit(
-        lambda state, batch, step, rate, seed: programmed(rate, seed).step(state, batch, step), donate_argnums=0
+        lambda state, batch, step, rate, seed, frozen: programmed(rate, seed).step(state, batch, step, frozen),
+        donate_argnums=0,
     )
 
     def seed_of(life: str) -> int:
         return int(np.random.SeedSequence([config.seed, *life.encode()]).generate_state(1)[0] >> 1)
 
     def step(state: TrainState, batch: PyTree, own_step: int, rate: float, life: str) -> tuple[TrainState, PyTree]:
-        return compiled(
-            state, program.place_batch([batch]), program.place_step(own_step), np.float32(rate), np.int32(seed_of(life))
-        )
+        placed = program.place_batch([batch]), program.place_step(own_step)
+        return compiled(state, *placed, np.float32(rate), np.int32(seed_of(life)), frozen)
 
     def batches(life: str, clock: float) -> grain.DatasetIterator:
         own = part_of(life.rpartition("@")[0], config.num_workers)
@@ -93,15 +95,14 @@ def make_island_program(config: ml_collections.ConfigDict, workers: Mesh | int =
     def rate(clock: float) -> float:
         return np.asarray(schedule(jnp.int32(min(clock / config.batch_size, num_steps)))).item()
 
-    digests = ", ".join(dataset.digest for dataset in (train_set, eval_set))
     return IslandProgram(
         config=config,
         program=program,
-        init=lambda: cj.copies(program.init, workers, specs=program.specs),
+        init=lambda: first_state(program, workers),
         step=step,
         rate=rate,
         batches=batches,
-        evaluate=make_evaluator(config, program, workers, eval_set, each=False),
+        evaluate=make_evaluator(config, program, workers, task.eval_data, frozen=frozen, each=False),
         examples=alone.batch_size,
         total=num_steps * config.batch_size,
         steps_per_epoch=len(train_set) / config.batch_size,
@@ -111,7 +112,7 @@ def make_island_program(config: ml_collections.ConfigDict, workers: Mesh | int =
             "every": own.local_steps,
             "rounds": own.rounds,
         },
-        record=as_json(alone) | {"given": as_json(config), "data": digests},
+        record=as_json(alone) | {"given": as_json(config), "data": tasks.digests(task)},
     )
 
 

@@ -159,7 +159,9 @@ def matrices(params: PyTree) -> PyTree:
 
     def is_matrix(path: tuple, x: jax.Array) -> bool:
         name = jax.tree_util.keystr(path, simple=True, separator="/")
-        return x.ndim > 1 and not name.endswith("norm")  # the scales of scanned layers are [layers, width]
+        return x.ndim > 1 and not name.endswith(
+            ("norm", "bias", "scale")
+        )  # of scanned layers these are [layers, width]
 
     return jax.tree_util.tree_map_with_path(is_matrix, params)
 

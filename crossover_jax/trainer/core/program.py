@@ -1,13 +1,12 @@
-"""Builds what a config describes: mesh, model, algorithm, step and placements."""
+"""Builds what a config describes for a task: mesh, algorithm, step and placements."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 import grain
 import jax
-import jax.numpy as jnp
 import ml_collections
 import numpy as np
 import optax
@@ -17,37 +16,58 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from crossover_jax.leaves import flatten
 from crossover_jax.traced import wire_bytes
-from crossover_jax.trainer import data, models, processes
+from crossover_jax.trainer import data, processes
 from crossover_jax.trainer.core.algorithms import make_algorithm, own_keys
 from crossover_jax.trainer.core.evaluate import batch_axes
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.step import TrainState, init_state, make_train_step
+from crossover_jax.trainer.task import Task, Variables
+from crossover_jax.trainer.tasks import builtin, variables
+from crossover_jax.trainer.tasks.loss import training_loss
 
 PyTree = Any
 
 
 class Program(NamedTuple):
-    """Everything built from a config, a data set's shapes and a mesh. Training and the preflight share it."""
+    """Everything built from a config, a task and a mesh. Training and the preflight share it."""
 
     algorithm: cj.Algorithm
-    apply: Callable
+    task: Task
     leaves: list[str]  # names of the parameters, and so of a gradient's leaves
-    init: Callable[[], TrainState]  # the first state of one worker
+    init: Callable[..., TrainState]  # the first state of one worker; it takes pretrained leaves by name
     shapes: TrainState  # of one worker's state
     specs: TrainState | None  # how it is sharded inside a worker; None if workers are simulated
-    step: jax.stages.Wrapped  # all workers' (state, batch, step) -> (state, metrics), of `config.period` steps
+    frozen: PyTree  # shapes and shardings of the task's frozen variables
+    step: jax.stages.Wrapped  # all workers' (state, batch, step, frozen) -> (state, metrics), of `config.period` steps
     batch_part: Callable[[tuple[int, int]], tuple[slice, slice]]  # the part of [workers, per worker] for this process
     place_batch: Callable[[Sequence[PyTree]], PyTree]  # takes the batches of all steps in a period
     place_step: Callable[[int], jax.Array]
 
+    def place_frozen(self) -> PyTree:
+        """Read the task's frozen variables onto the devices; None if it has none."""
+        return jax.tree.map(variables.place, self.task.frozen, self.frozen)
+
+    @property
+    def apply(self) -> Callable:
+        """The forward pass of a built-in task (`builtin.make_apply`)."""
+        assert isinstance(self.task.loss, builtin.Classification)
+        return self.task.loss.apply
+
     def predict(self, params: PyTree, model_state: PyTree, image: jax.Array) -> jax.Array:
-        """The logits, as computed in evaluation."""
+        """The logits of a built-in task, as computed in evaluation."""
         return self.apply(params, model_state, image, train=False)[0]
 
 
 def make_program(
+    config: ml_collections.ConfigDict, dataset: data.Dataset, workers: Mesh | int, num_steps: int, **overrides: Any
+) -> Program:
+    """`program_of` the config's built-in model on `dataset`, which need not hold its examples."""
+    return program_of(config, builtin.task_on(config, dataset, dataset), workers, num_steps, **overrides)
+
+
+def program_of(
     config: ml_collections.ConfigDict,
-    dataset: data.Dataset,
+    task: Task,
     workers: Mesh | int,
     num_steps: int,
     *,
@@ -57,14 +77,16 @@ def make_program(
 ) -> Program:
     """Builds the program without computing anything. Raises `ValueError` for settings that do not fit together.
 
-    `seed` and `learning_rate` override the config's. They may be traced, so that one compiled program serves many runs.
-    `optimizer` replaces the config's, with its schedule.
+    `task` is as `tasks.make_task` returns it. `seed` and `learning_rate` override the config's. They may be traced, so
+    that one compiled program serves many runs. `optimizer` replaces the config's, with its schedule.
     """
-    seed = config.seed if seed is None else seed
-    shape = {"num_classes": dataset.num_classes, "image_shape": dataset.image_shape}
-    build = partial(models.build, config.model.name, seed=seed, **shape, **config.model.options)
-    graphdef, params, model_state = jax.eval_shape(build)
-    of_params = None if isinstance(workers, int) else param_specs(config, workers, graphdef, params, model_state)
+    first = partial(variables.first_variables, task, config.seed if seed is None else seed)
+    params, model_state, _ = jax.eval_shape(first)
+    frozen = jax.tree.map(variables.shape_of, task.frozen)
+    of_params = None
+    if isinstance(workers, Mesh):
+        of_params, _, of_frozen = variable_specs(config, task, workers, Variables(params, frozen=frozen))
+        frozen = jax.tree.map(lambda x, spec: variables.shape_of(x, NamedSharding(workers, spec)), frozen, of_frozen)
     if optimizer is None:
         optimizer = make_optimizer(config, num_steps, learning_rate)
     algorithm = make_algorithm(config, optimizer, params, of_params)
@@ -72,49 +94,68 @@ def make_program(
     specs = None
     if of_params is not None:
         specs = TrainState(of_params, P(), cj.state_specs(shapes.algorithm, params, of_params))
-    apply = make_apply(graphdef, dataset)
-    loss = partial(loss_fn, apply, label_smoothing=config.label_smoothing)
     step = make_train_step(
-        loss,
+        partial(training_loss, task),
         algorithm,
         workers,
-        seed=seed,
+        seed=config.seed if seed is None else seed,
         micro_batches=config.micro_batches,
         specs=specs,
         period=config.period,
     )
     names, _, _ = flatten(params)
 
-    def init() -> TrainState:
-        _, params, model_state = build()
+    def init(pretrained: Mapping[str, jax.Array] | None = None) -> TrainState:
+        params, model_state, _ = first(pretrained)
         return init_state(params, model_state, algorithm)
 
-    return Program(algorithm, apply, names, init, shapes, specs, step, *placements(workers, config.period))
+    return Program(algorithm, task, names, init, shapes, specs, frozen, step, *placements(workers, config.period))
 
 
-def param_specs(
-    config: ml_collections.ConfigDict, mesh: Mesh, graphdef: Any, params: PyTree, model_state: PyTree
-) -> PyTree:
-    """Sharding of parameters inside a worker: by the model's annotations, or large leaves over the axis "fsdp"."""
-    annotated = models.annotations(graphdef, params, model_state)
-    if annotated is not None:
-        return cj.on_mesh(annotated, mesh)
-    if config.inner.tensor > 1:
+def first_state(program: Program, workers: Mesh | int) -> TrainState:
+    """All workers' state before the first step, with the task's pretrained variables."""
+    if program.task.pretrained is None:
+        return cj.copies(program.init, workers, specs=program.specs)
+    specs = {} if program.specs is None else variables.by_name(Variables(program.specs.params))
+    given = {}
+    for name, leaf in variables.by_name(program.task.pretrained).items():
+        sharding = NamedSharding(workers, specs.get(name, P())) if isinstance(workers, Mesh) else None
+        given[name] = variables.place(leaf, variables.shape_of(leaf, sharding))
+
+    def copies(given: Mapping[str, jax.Array]) -> TrainState:  # as arguments: constants would be part of the program
+        return cj.copies(partial(program.init, given), workers, specs=program.specs)
+
+    like = cj.abstract_copies(program.shapes, workers, specs=program.specs)
+    return jax.jit(copies, out_shardings=jax.tree.map(lambda x: x.sharding, like))(given)
+
+
+def variable_specs(config: ml_collections.ConfigDict, task: Task, mesh: Mesh, shapes: Variables) -> Variables:
+    """A spec for each leaf inside a worker: the task's own, or large leaves over the axis "fsdp"."""
+    if task.specs is None and config.inner.tensor > 1:
         raise ValueError(
-            f"`config.inner.tensor` must be 1 for {config.model.name}, which does not say how to split its layers, "
-            f"got {config.inner.tensor}."
+            f"`config.inner.tensor` must be 1 for {config.task or config.model.name}, which does not say how to split "
+            f"its layers, got {config.inner.tensor}."
         )
-    return cj.fsdp_specs(params, mesh)
+
+    def of_part(specs: PyTree, part: PyTree) -> PyTree:
+        if specs is None:
+            return cj.fsdp_specs(part, mesh)
+        return cj.on_mesh(jax.tree.broadcast(specs, part), mesh)
+
+    given = task.specs or Variables(None)
+    specs = Variables(of_part(given.params, shapes.params), frozen=of_part(given.frozen, shapes.frozen))
+    for (name, leaf), spec in zip(variables.by_name(shapes).items(), jax.tree.leaves(specs), strict=True):
+        for size, axes in zip(leaf.shape, spec, strict=False):
+            ways = math.prod(mesh.shape[axis] for axis in jax.tree.leaves(axes))
+            if size % ways:
+                raise ValueError(
+                    f"`config.inner` must divide the sizes that it shards, got {ways} devices along {axes} for the "
+                    f"{size} of {name}, {list(leaf.shape)}: choose other axes."
+                )
+    return specs
 
 
-def load_data(config: ml_collections.ConfigDict) -> tuple[data.Dataset, data.Dataset]:
-    """The training set and the evaluation set. Raises `data.DataMissing`."""
-    own = config.dataset
-    load = partial(data.load, own.name, data_dir=own.data_dir, sequence=own.sequence)
-    return load(own.train_split), load(own.eval_split)
-
-
-def steps_of(config: ml_collections.ConfigDict, dataset: data.Dataset) -> int:
+def steps_of(config: ml_collections.ConfigDict, dataset: data.Split) -> int:
     """The number of steps of a run: `config.steps`, or `config.epochs` rounded to whole periods.
 
     Raises `ValueError` if `config.steps` is not a multiple of the period.
@@ -128,7 +169,7 @@ def steps_of(config: ml_collections.ConfigDict, dataset: data.Dataset) -> int:
 
 def train_batches(
     config: ml_collections.ConfigDict,
-    dataset: data.Dataset,
+    dataset: data.Split,
     part: Callable[[tuple[int, int]], tuple[slice, slice]],
     start_step: int = 0,
     rollbacks: int = 0,
@@ -218,57 +259,13 @@ def batch_spec(mesh: Mesh, period: int) -> P:
     return P(batch_axes(mesh)) if period == 1 else P(None, batch_axes(mesh))
 
 
-def abstract_batch(config: ml_collections.ConfigDict, dataset: data.Dataset, workers: Mesh | int) -> PyTree:
+def abstract_batch(config: ml_collections.ConfigDict, dataset: data.Split, workers: Mesh | int) -> PyTree:
     """Shapes and sharding of what `Program.place_batch` gives, to compile for without reading an example."""
     batch = data.batch_shapes(dataset, config.batch_size // config.num_workers)
     if config.period > 1:
         batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((config.period, *x.shape), x.dtype), batch)
     specs = None if isinstance(workers, int) else batch_spec(workers, config.period)
     return cj.abstract_copies(batch, workers, specs=specs)
-
-
-def make_apply(graphdef: Any, dataset: data.Dataset) -> Callable:
-    """`(params, model_state, image, *, train, key=None) -> (logits, model_state)` on the data set's uint8 `image`.
-
-    Text is not normalised: its bytes are the model's tokens.
-    """
-
-    def apply(params, model_state, image, *, train, key=None):
-        image = normalised(image, dataset.mean, dataset.std) if dataset.mean else image
-        return models.apply(graphdef, params, model_state, image, train=train, key=key)
-
-    return apply
-
-
-def normalised(image: jax.Array, mean: Sequence[float], std: Sequence[float]) -> jax.Array:
-    """Convert uint8 pixels `[rows, height, width, channels]` to float32 with mean 0 and deviation 1 per channel."""
-    centre, scale = (np.asarray(x, np.float32).reshape(1, 1, 1, -1) for x in (mean, std))
-    return (image.astype(jnp.float32) / 255 - centre) / scale
-
-
-def loss_fn(
-    apply: Callable,
-    params: PyTree,
-    model_state: PyTree,
-    batch: PyTree,
-    key: jax.Array,
-    *,
-    label_smoothing: float = 0.0,
-):
-    """Cross-entropy of one worker's batch, averaged over all labels, with the new model state and metrics.
-
-    `label_smoothing` is the probability that is spread evenly over the other classes.
-    """
-    logits, model_state = apply(params, model_state, batch["image"], train=True, key=key)
-    if label_smoothing:
-        classes = logits.shape[-1]
-        labels = jax.nn.one_hot(batch["label"], classes)
-        labels = optax.smooth_labels(labels, label_smoothing * classes / (classes - 1))  # spreads it over all classes
-        loss = optax.softmax_cross_entropy(logits, labels).mean()
-    else:
-        loss = optax.softmax_cross_entropy_with_integer_labels(logits, batch["label"]).mean()
-    accuracy = (logits.argmax(-1) == batch["label"]).mean(dtype=jnp.float32)
-    return loss, (model_state, {"loss": loss, "accuracy": accuracy})
 
 
 def wire_bytes_per_step(algorithm: cj.Algorithm, params: PyTree, config: ml_collections.ConfigDict) -> float:

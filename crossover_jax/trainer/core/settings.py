@@ -18,7 +18,7 @@ import numpy as np
 
 from crossover_jax.deprecated import configs as old_configs
 from crossover_jax.traced import trace_worker
-from crossover_jax.trainer import data, models, processes
+from crossover_jax.trainer import data, models, processes, tasks
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, CUTS, POOLS
 from crossover_jax.trainer.core.optimizers import DECAYS, OPTIMIZERS
@@ -27,8 +27,13 @@ from crossover_jax.wire import WIRES
 CHOICES = {"algorithm": ALGORITHMS, "optimizer": OPTIMIZERS, "schedule.decay": DECAYS}  # keys that choose a group
 # Keys that only some configs read: the key that decides, whether its value reads them, and what would.
 READERS: dict[str, tuple[str, Callable[[Any], bool], str]] = {
-    "dataset.sequence": ("dataset.name", lambda name: name == "text", "the data set 'text'"),
+    "dataset.sequence": ("dataset.name", lambda name: name in ("text", tasks.FILES), "the data set 'text'"),
     "dataset.augment": ("dataset.name", lambda name: name != "text", "data sets of images"),
+    "dataset.eval_data": ("dataset.name", lambda name: name == tasks.FILES, "a run with --data"),
+    "dataset.held_out": ("dataset.name", lambda name: name == tasks.FILES, "a run with --data"),
+    "lora.rank": ("dataset.name", lambda name: name == tasks.FILES, "a language model with --data"),
+    "lora.alpha": ("lora.rank", lambda rank: rank is not None, "a run with --lora"),
+    "lora.targets": ("lora.rank", lambda rank: rank is not None, "a run with --lora"),
     "checkpoint.keep": ("checkpoint.every", lambda every: every is not None, "a run with `config.checkpoint.every`"),
     "max_rollbacks": ("on_nan", lambda on_nan: on_nan == "rollback", "a run with --config.on_nan=rollback"),
 }
@@ -104,7 +109,12 @@ def check_settings(config: ml_collections.ConfigDict) -> None:
             raise ValueError(f"`config.{key}` must be {requirement}, got {operator.attrgetter(key)(config)!r}.")
     for _, _, message in _unread(config):
         raise ValueError(message)
-    _check_options(config)
+    if _is_builtin(config):  # other tasks check their own options
+        _check_options(config)
+
+
+def _is_builtin(config: ml_collections.ConfigDict) -> bool:
+    return config.task is None and config.dataset.name != tasks.FILES
 
 
 def reset_unread(config: ml_collections.ConfigDict, given: Iterable[str]) -> None:
@@ -153,7 +163,15 @@ def require_known(key: str, name: str, names: Iterable[str]) -> None:
 
 
 def _check_names(config: ml_collections.ConfigDict) -> None:
-    known: dict[str, Iterable[str]] = {"dataset.name": data.DATASETS, "model.name": models.MODELS, **CHOICES}
+    known: dict[str, Iterable[str]] = {}
+    if _is_builtin(config):
+        if "/" in config.model.name:
+            raise ValueError(
+                f"`--data` must be given with the model {config.model.name}, got none: name a folder of images, or "
+                "files of text."
+            )
+        known |= {"dataset.name": data.DATASETS, "model.name": models.MODELS}
+    known |= CHOICES
     known |= {"crossover.pool": POOLS, "crossover.cut": CUTS, "outer.mix": ("crossover", "average")}
     wires = ("crossover.wire", "outer.wire", "des_loc.wire")
     known |= {key: WIRES for key in wires if operator.attrgetter(key)(config) is not None}
@@ -174,6 +192,7 @@ def _requirements(config: ml_collections.ConfigDict) -> dict[str, tuple[bool, st
     none_or_at_least_1 = (
         *("steps", "checkpoint.every", "crossover.pool_size", "crossover.segments", "crossover.in_flight"),
         *("crossover.momentum_rounds", "crossover.renew_every", "crossover_paper.segments", "dataset.num_threads"),
+        "lora.rank",
     )
     flat = flat_settings(config)
     tail = schedule.polynomial.tail
@@ -182,9 +201,10 @@ def _requirements(config: ml_collections.ConfigDict) -> dict[str, tuple[bool, st
         **{key: (flat[key] >= 1, "at least 1") for key in at_least_1},
         **{key: (flat[key] is None or flat[key] >= 1, "None or at least 1") for key in none_or_at_least_1},
         "model.name": (
-            (config.model.name == "decoder") == of_text,
+            (config.model.name == "decoder") == of_text or not _is_builtin(config),
             f"{'' if of_text else 'another than '}'decoder' for the data set {config.dataset.name!r}",
         ),
+        "dataset.held_out": (0 < config.dataset.held_out < 1, "above 0 and below 1"),
         "simulate": (config.simulate in ("auto", "yes", "no"), "'auto', 'yes' or 'no'"),
         "epochs": (config.steps is not None or config.epochs > 0, "positive where `config.steps` is None"),
         "eval_every": (config.eval_every > 0, "positive"),
@@ -223,6 +243,8 @@ def _unread(config: ml_collections.ConfigDict) -> Iterator[tuple[str, str, str]]
                         f"not read it, got {now[own]!r}: leave it out, or pass --config.{key}={name}.",
                     )
     for own, (key, reads, reader) in READERS.items():
+        if config.task is not None and own.startswith(("dataset.", "lora.")):  # a user's task may read any of them
+            continue
         if now[own] != unchanged[own] and not reads(now[key]):
             message = (
                 f"`config.{own}` must stay {unchanged[own]!r} here, got {now[own]!r}: only {reader} would read it."
@@ -249,7 +271,7 @@ def _check_options(config: ml_collections.ConfigDict) -> None:
 
 def run_identity(config: ml_collections.ConfigDict) -> dict[str, Any]:
     """Config, code and versions by readable names. Data folder and threads are left out: hosts may differ in them."""
-    of_host = ("dataset.data_dir", "dataset.num_threads")
+    of_host = ("dataset.data_dir", "dataset.eval_data", "dataset.num_threads")
     own = {f"config.{key}": value for key, value in flat_settings(config).items() if key not in of_host}
     return {**own, **versions()}
 
@@ -272,7 +294,7 @@ def device_counts() -> str:
     return f"{', '.join(map(str, counts))} {jax.devices()[0].platform}"
 
 
-def fingerprint(config: ml_collections.ConfigDict, program: Any, *datasets: data.Dataset) -> dict[str, Any]:
+def fingerprint(config: ml_collections.ConfigDict, program: Any, *datasets: data.Split) -> dict[str, Any]:
     """Digests of what the settings produce: another version of numpy may draw other permutations from the same seed."""
     exchange, table = exchange_digests(program, config.num_workers)
     return {

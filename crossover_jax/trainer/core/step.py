@@ -17,8 +17,8 @@ from crossover_jax.optimizers import is_tracker
 from crossover_jax.trainer import processes
 
 PyTree = Any
-# (params, model_state, batch, key) -> (loss, (model_state, metrics))
-LossFn = Callable[[PyTree, PyTree, PyTree, jax.Array], tuple[jax.Array, tuple[PyTree, PyTree]]]
+# (params, model_state, batch, key) -> (loss, (model_state, metrics)); with frozen variables, also `frozen=`
+LossFn = Callable[..., tuple[jax.Array, tuple[PyTree, PyTree]]]
 
 
 class TrainState(NamedTuple):
@@ -106,12 +106,18 @@ def make_train_step(
 
     `state` and `batch` have a leading axis of workers; `step` is one replicated integer; `state` is donated. `workers`
     is a mesh, or the number of workers to simulate on one device. `specs` is the state's sharding inside a worker.
+    A fourth argument, `frozen`, goes to `loss_fn`. It has no axis of workers, so a device holds it once.
     """
-    step = partial(
-        train_step, loss_fn=loss_fn, algorithm=algorithm, seed=seed, micro_batches=micro_batches, specs=specs
-    )
-    whole = step if period == 1 else period_of(step, period)
-    return per_worker(whole, workers, replicated=(2,), out_specs=(specs, None))
+
+    def steps(state: TrainState, batch: PyTree, step: jax.Array, frozen: PyTree = None) -> tuple[TrainState, PyTree]:
+        loss = loss_fn if frozen is None else partial(loss_fn, frozen=frozen)
+        one = partial(
+            train_step, loss_fn=loss, algorithm=algorithm, seed=seed, micro_batches=micro_batches, specs=specs
+        )
+        whole = one if period == 1 else period_of(one, period)
+        return whole(state, batch, step)
+
+    return per_worker(steps, workers, replicated=("step", "frozen"), out_specs=(specs, None))
 
 
 class Diverged(Exception):

@@ -8,6 +8,7 @@ Two lines feed a training run:
 
 # ruff: noqa: F401  # imported for callers
 
-from crossover_jax.trainer.data.batches import batch_shapes, eval_arrays, eval_batches, train_batches
+from crossover_jax.trainer.data.batches import batch_shapes, eval_arrays, eval_batches, masked_batches, train_batches
 from crossover_jax.trainer.data.datasets import DATASETS, Arrays, Dataset, describe, load
 from crossover_jax.trainer.data.sources import DataMissing
+from crossover_jax.trainer.data.split import Split

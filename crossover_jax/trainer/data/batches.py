@@ -3,23 +3,23 @@
 import functools
 import threading
 from collections.abc import Callable
+from typing import Any
 
 import grain
-import jax
 import numpy as np
 from jaxtyping import Int
-from tensorflow_datasets.proto import tf_example_pb2
 
 from crossover_jax.trainer.data import augment as augmentation
 from crossover_jax.trainer.data.datasets import Arrays, Dataset
 from crossover_jax.trainer.data.host import available_cores
 from crossover_jax.trainer.data.prefetch import PIECE, Piece, Prefetched
+from crossover_jax.trainer.data.split import Draw, Split
 
 _DRAWING = threading.Lock()  # at the start of an epoch, one thread draws its permutation for all
 
 
 def train_batches(
-    dataset: Dataset,
+    dataset: Split,
     *,
     batch_size: int,
     num_workers: int,
@@ -31,20 +31,18 @@ def train_batches(
 ) -> grain.DatasetIterator:
     """Endless training batches of one process, from `start_step` on.
 
-    Each is a dict of `image`, uint8 `[local workers, per worker, height, width, channels]`, and `label`, int32
-    `[local workers, per worker]`. `batch_size` counts the examples of ALL workers. Epochs are permutations in one
-    continuous stream. The batch of step t holds its examples `t * batch_size` to `(t + 1) * batch_size`, so it may
-    straddle two epochs and nothing is dropped. Worker w gets the w-th part. A process reads `part` of
-    `[workers, per worker]`, what its devices hold (`crossover_jax.local_part`; None: all). The global batch is
-    therefore the same array, augmentation included, for any number of workers and processes. For text, `image` and
-    `label` are `[local workers, per worker, sequence]`.
+    Their arrays are `[local workers, per worker, ...]`. `batch_size` counts the examples of ALL workers. Epochs are
+    permutations in one continuous stream. The batch of step t holds its examples `t * batch_size` to
+    `(t + 1) * batch_size`, so it may straddle two epochs and nothing is dropped. Worker w gets the w-th part. A process
+    reads `part` of `[workers, per worker]`, what its devices hold (`crossover_jax.local_part`; None: all). The global
+    batch is therefore the same array, augmentation included, for any number of workers and processes.
 
     The iterator is grain's. Its state is `{"next_index": step}`, and `set_state` resumes a run at any step, even with
     another number of workers; `close` ends its threads. Images on disk are decoded on `num_threads` threads (None: one
     for each core of this process), which changes no batch. Raises `ValueError` if the workers do not divide
     `batch_size`, and for `augment` with text.
     """
-    if augment and not dataset.is_encoded and dataset.pad is None:
+    if augment and isinstance(dataset, Dataset) and not dataset.is_encoded and dataset.pad is None:
         raise ValueError(f"`augment` must be False for {dataset.name}, got {augment}.")
     _require_multiple("batch_size", batch_size, "num_workers", num_workers)
     if seed < 0:
@@ -53,9 +51,7 @@ def train_batches(
 
     def read(step: int, rows: np.ndarray) -> Piece:  # a pure function, so reading can start anywhere
         places = shuffled(step * batch_size + rows, len(dataset), seed)
-        if augment:
-            return _read_augmented(dataset, places, rows, batch_size, seed, step)
-        return _read(dataset, places)
+        return dataset.read(places, Draw(seed, step, rows, batch_size) if augment else None)
 
     iterator = _prefetched(dataset, read, rows, None, num_threads)
     iterator.set_state({"next_index": start_step})
@@ -63,31 +59,44 @@ def train_batches(
 
 
 def eval_batches(
-    dataset: Dataset, *, batch_size: int, rows: np.ndarray | None = None, num_threads: int | None = None
+    dataset: Split, *, batch_size: int, rows: np.ndarray | None = None, num_threads: int | None = None
 ) -> grain.DatasetIterator:
-    """All examples of a split, each exactly once, in batches of equal size.
+    """As `masked_batches`, for examples that are dicts: the mask is one more key, "mask"."""
+    return _in_order(dataset, batch_size, rows, num_threads, lambda examples, mask: {**examples, "mask": mask})
 
-    Each is a dict of `image`, uint8 `[rows, height, width, channels]`, `label`, int32 `[rows]`, and `mask`, bool
-    `[rows]`. `mask` is False for examples that fill up the last batch and have already been counted. A process reads
-    only `rows` of each batch, what its devices hold (None: all). `num_threads` and `close` are as in `train_batches`.
+
+def masked_batches(
+    dataset: Split, *, batch_size: int, rows: np.ndarray | None = None, num_threads: int | None = None
+) -> grain.DatasetIterator:
+    """All examples of a split, each exactly once, as pairs `(examples, mask)` of equal size.
+
+    `mask`, bool `[rows]`, is False for examples that fill up the last batch and have already been counted. A process
+    reads only `rows` of each batch, what its devices hold (None: all). `num_threads` and `close` are as in
+    `train_batches`.
     """
+    return _in_order(dataset, batch_size, rows, num_threads, lambda examples, mask: (examples, mask))
 
+
+def _in_order(
+    dataset: Split,
+    batch_size: int,
+    rows: np.ndarray | None,
+    num_threads: int | None,
+    with_mask: Callable[[Piece, np.ndarray], Piece],
+) -> Prefetched:
     def read(batch: int, rows: np.ndarray) -> Piece:
         places = batch * batch_size + rows
         mask = places < len(dataset)
-        return {**_read(dataset, np.where(mask, places, 0)), "mask": mask}
+        return with_mask(dataset.read(np.where(mask, places, 0), None), mask)
 
     if rows is None:
         rows = np.arange(batch_size)
     return _prefetched(dataset, read, rows, -(-len(dataset) // batch_size), num_threads)
 
 
-def batch_shapes(dataset: Dataset, rows: int) -> dict[str, jax.ShapeDtypeStruct]:
-    """Shapes and dtypes of `rows` examples, one worker's batch; `dataset` need not hold its examples."""
-    return {
-        "image": jax.ShapeDtypeStruct((rows, *dataset.image_shape), np.uint8),
-        "label": jax.ShapeDtypeStruct((rows, *dataset.label_shape), np.int32),
-    }
+def batch_shapes(dataset: Split, rows: int) -> Any:
+    """Shapes and dtypes of `rows` examples, one worker's batch; a `Dataset` need not hold its examples."""
+    return dataset.shapes(rows)
 
 
 def eval_arrays(dataset: Dataset) -> Arrays:
@@ -101,7 +110,7 @@ def eval_arrays(dataset: Dataset) -> Arrays:
 
 
 def _prefetched(
-    dataset: Dataset,
+    dataset: Split,
     read: Callable[[int, np.ndarray], Piece],
     rows: np.ndarray,
     num_batches: int | None,
@@ -112,55 +121,6 @@ def _prefetched(
     if num_threads is None:
         num_threads = available_cores()
     return Prefetched(read, rows, num_batches=num_batches, piece=PIECE, num_threads=num_threads)
-
-
-def _read(dataset: Dataset, places: np.ndarray) -> Piece:
-    if dataset.in_memory:
-        image = dataset.source.image[places]
-        label = dataset.source.label[places]
-    elif dataset.is_encoded:
-        encoded, label = _records(dataset, places)
-        image = [augmentation.central_crop(content, size=_size(dataset)) for content in encoded]
-    else:
-        image, label = dataset.source.read(places)
-    return {"image": image, "label": label}
-
-
-def _read_augmented(
-    dataset: Dataset, places: np.ndarray, rows: np.ndarray, batch_size: int, seed: int, step: int
-) -> Piece:
-    """Like `_read`, for these `rows` of the global batch."""
-    how = dict(flip=dataset.flip, seed=seed, step=step, rows=rows)
-    if dataset.is_encoded:
-        encoded, label = _records(dataset, places)
-        return {"image": augmentation.random_crops(encoded, size=_size(dataset), **how), "label": label}
-    assert dataset.pad is not None  # data sets in memory are shifted, not cropped
-    image = augmentation.shift_and_flip(dataset.source.image[places], pad=dataset.pad, batch_size=batch_size, **how)
-    return {"image": image, "label": dataset.source.label[places]}
-
-
-def _size(dataset: Dataset) -> tuple[int, int]:
-    height, width, _ = dataset.image_shape
-    return height, width
-
-
-def _records(dataset: Dataset, places: np.ndarray) -> tuple[list[bytes], np.ndarray]:
-    """Encoded images and their labels. TFDS would start a thread for each shard, and parse each record in Python."""
-    images = []
-    labels = []
-    for place in places.tolist():
-        try:
-            record = dataset.source.data_source[place]
-        except RuntimeError as error:  # a shard is missing, or ArrayRecord's hashes show damage
-            raise ValueError(
-                f"example {place} of {dataset.name}[{dataset.split}] cannot be read ({error}): copy or prepare the "
-                "data set again."
-            ) from error
-        # pyrefly: ignore[missing-attribute]  (protobuf makes its classes at run time)
-        features = tf_example_pb2.Example.FromString(record).features.feature
-        images.append(features["image"].bytes_list.value[0])
-        labels.append(features["label"].int64_list.value[0])
-    return images, np.array(labels, np.int32)
 
 
 def shuffled(positions: Int[np.ndarray, "rows"], num_examples: int, seed: int) -> Int[np.ndarray, "rows"]:

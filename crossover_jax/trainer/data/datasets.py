@@ -12,15 +12,18 @@ import zipfile
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import jax
 import numpy as np
 import tensorflow_datasets as tfds
 from jaxtyping import Int32, UInt8
 from PIL import Image
+from tensorflow_datasets.proto import tf_example_pb2
 
-from crossover_jax.trainer.data import text
+from crossover_jax.trainer.data import augment, text
 from crossover_jax.trainer.data.builders import find, folder_on_disk, prepare, require_own_folder
 from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.sources import missing
+from crossover_jax.trainer.data.split import Draw
 from crossover_jax.trainer.files.paths import is_bucket
 
 
@@ -33,7 +36,7 @@ class Arrays(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Dataset:
-    """One split of a data set: constants of the set, and its examples.
+    """One `Split` of a data set: constants of the set, and its examples, dicts of `image` and `label`.
 
     `image_shape` is (height, width, channels) of the images in batches, for ImageNet after cropping, where it may be
     replaced. For text it is (sequence,), and so is `label_shape`, which is () otherwise. `mean` and `std` are per
@@ -81,6 +84,57 @@ class Dataset:
             info = self.source.dataset_info
             found.update(str((info.full_name, self.split, info.splits["all"].shard_lengths)).encode())
         return f"{self.name}[{self.split}]:{len(self)}:{found.hexdigest()[:12]}"
+
+    def shapes(self, rows: int) -> dict[str, jax.ShapeDtypeStruct]:
+        return {
+            "image": jax.ShapeDtypeStruct((rows, *self.image_shape), np.uint8),
+            "label": jax.ShapeDtypeStruct((rows, *self.label_shape), np.int32),
+        }
+
+    def read(self, places: np.ndarray, draw: Draw | None) -> dict[str, Any]:
+        if draw is not None:
+            return self._read_augmented(places, draw)
+        if self.in_memory:
+            image = self.source.image[places]
+            label = self.source.label[places]
+        elif self.is_encoded:
+            encoded, label = self._records(places)
+            image = [augment.central_crop(content, size=self._size) for content in encoded]
+        else:
+            image, label = self.source.read(places)
+        return {"image": image, "label": label}
+
+    def _read_augmented(self, places: np.ndarray, draw: Draw) -> dict[str, Any]:
+        how = dict(flip=self.flip, seed=draw.seed, step=draw.step, rows=draw.rows)
+        if self.is_encoded:
+            encoded, label = self._records(places)
+            return {"image": augment.random_crops(encoded, size=self._size, **how), "label": label}
+        assert self.pad is not None  # data sets in memory are shifted, not cropped
+        image = augment.shift_and_flip(self.source.image[places], pad=self.pad, batch_size=draw.batch_size, **how)
+        return {"image": image, "label": self.source.label[places]}
+
+    @property
+    def _size(self) -> tuple[int, int]:
+        height, width, _ = self.image_shape
+        return height, width
+
+    def _records(self, places: np.ndarray) -> tuple[list[bytes], np.ndarray]:
+        """Encoded images and their labels. TFDS would start a thread per shard, and parse each record in Python."""
+        images = []
+        labels = []
+        for place in places.tolist():
+            try:
+                record = self.source.data_source[place]
+            except RuntimeError as error:  # a shard is missing, or ArrayRecord's hashes show damage
+                raise ValueError(
+                    f"example {place} of {self.name}[{self.split}] cannot be read ({error}): copy or prepare the "
+                    "data set again."
+                ) from error
+            # pyrefly: ignore[missing-attribute]  (protobuf makes its classes at run time)
+            features = tf_example_pb2.Example.FromString(record).features.feature
+            images.append(features["image"].bytes_list.value[0])
+            labels.append(features["label"].int64_list.value[0])
+        return images, np.array(labels, np.int32)
 
 
 # Means and standard deviations of the training images. Digits are not flipped: a mirrored 2 is not a 2.

@@ -6,10 +6,13 @@ from collections.abc import Callable
 from typing import Any
 
 import grain
+import jax
 import numpy as np
 
-Batch = dict[str, np.ndarray]
-Piece = dict[str, np.ndarray | list[np.ndarray]]  # decoded images stay a list, which saves copying them twice
+from crossover_jax.trainer.data.split import is_column
+
+Batch = Any  # a tree of numpy arrays
+Piece = Any  # the same, but decoded images stay a list, which saves copying them twice
 PIECE = 16  # images that a thread decodes in one go, in about 40 ms
 READ_AHEAD = 128  # pieces: 300 MB of ImageNet. With more than 64 threads, two for each.
 
@@ -48,20 +51,21 @@ class Prefetched(grain.DatasetIterator[Batch]):
 
     def __next__(self) -> Batch:
         size = math.prod(self._shape)
-        batch: Batch = {}
+        batch: list[np.ndarray] = []
+        treedef: Any = None
         filled = 0
         for _ in range(self._per_batch):
-            piece = next(self._parent)
+            piece, treedef = jax.tree.flatten(next(self._parent), is_leaf=is_column)
             if not batch:
-                batch = {name: np.empty((size, *x[0].shape), x[0].dtype) for name, x in piece.items()}
-            for name, x in piece.items():
-                target = batch[name][filled : filled + len(x)]
-                if isinstance(x, list):
+                batch = [np.empty((size, *x[0].shape), x[0].dtype) for x in piece]
+            for whole, x in zip(batch, piece, strict=True):
+                target = whole[filled : filled + len(x)]
+                if is_column(x):
                     np.stack(x, out=target)
                 else:
                     target[:] = x
-            filled += len(piece["label"])
-        return {name: x.reshape(*self._shape, *x.shape[1:]) for name, x in batch.items()}
+            filled += len(piece[0])
+        return treedef.unflatten(x.reshape(*self._shape, *x.shape[1:]) for x in batch)
 
     def get_state(self) -> dict[str, Any]:
         return {"next_index": self._parent.get_state()["next_index"] // self._per_batch}

@@ -2,6 +2,7 @@
 
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
+import jax
 import numpy as np
 
 PyTree = Any
@@ -38,3 +39,13 @@ class Split(Protocol):
 
         Threads call it at the same time. Below a dict, a list of equal arrays may stand for their stack.
         """
+
+
+def is_column(node: Any) -> bool:
+    """Whether a node of what `Split.read` returns is a list of examples."""
+    return isinstance(node, list)
+
+
+def stacked(piece: PyTree) -> PyTree:
+    """What `Split.read` returns, with arrays for its lists."""
+    return jax.tree.map(np.asarray, piece, is_leaf=is_column)

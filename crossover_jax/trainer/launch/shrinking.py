@@ -21,9 +21,10 @@ class Shape(NamedTuple):
 def read_shape(job: Job) -> Shape:
     """The job's shape from the flags of `train`. Ends this process with one line if the config cannot be loaded."""
     from crossover_jax.trainer import flags  # takes seconds to import, and only shrinking needs it
+    from crossover_jax.trainer.core.sizes import sized
 
     flags.parse_flags(["train", *job.flags])
-    config = flags.CONFIG.value
+    config = sized(flags.CONFIG.value, num_hosts=job.processes, devices_per_host=job.devices)
     return Shape(
         processes=job.processes,
         workers=config.num_workers,

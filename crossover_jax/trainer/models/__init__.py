@@ -52,11 +52,21 @@ def build(
     models without BatchNorm. The graphdef is static and hashable; `jax.eval_shape(lambda: build(...)[1:])` gives shapes
     without computing anything. Raises `ValueError` for an unknown name.
     """
+    return build_from(name, key=weights_key(seed), num_classes=num_classes, image_shape=image_shape, **options)
+
+
+def weights_key(seed: int | jax.Array) -> jax.Array:
+    """A separate stream: drawn from the same bits, the first step's dropout masks would correlate with the weights."""
+    return jax.random.fold_in(jax.random.key(seed), WEIGHTS)
+
+
+def build_from(
+    name: str, *, key: jax.Array, num_classes: int, image_shape: Sequence[int], **options: Any
+) -> tuple[nnx.GraphDef, PyTree, PyTree]:
+    """As `build`, from a random key."""
     if name not in MODELS:
         raise ValueError(f"`name` must be one of {', '.join(MODELS)}, got {name!r}.")
-    # A separate stream: drawn from the same bits, the first step's dropout masks would correlate with the weights.
-    rngs = nnx.Rngs(jax.random.fold_in(jax.random.key(seed), WEIGHTS))
-    model = MODELS[name](num_classes=num_classes, image_shape=image_shape, rngs=rngs, **options)
+    model = MODELS[name](num_classes=num_classes, image_shape=image_shape, rngs=nnx.Rngs(key), **options)
     graphdef, params, statistics = nnx.split(model, nnx.Param, nnx.BatchStat)
     return graphdef, nnx.to_pure_dict(params), nnx.to_pure_dict(statistics)
 

@@ -1,4 +1,4 @@
-"""A run's curves.png: accuracy, loss and consensus distance; for text, bits per byte and that distance."""
+"""A run's curves.png: metrics, loss and consensus distance; for bytes of text, bits per byte and that distance."""
 
 import math
 import pathlib
@@ -9,35 +9,46 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator, NullLocator
 
 from crossover_jax.trainer.files.workdir import Row
+from crossover_jax.trainer.reporting.report import evaluated
+
+MOST_METRICS = 2  # `crossover-jax report` draws all
 
 
 def draw_curves(rows: list[Row], path: str | pathlib.Path, title: str) -> None:
-    """Accuracy, loss and consensus distance against epochs, as a PNG. For text, draws `text_curves`."""
-    of_text = "wire_bytes_per_token" in rows[-1]
-    (text_curves if of_text else image_curves)(rows, title).savefig(path, dpi=110)
+    """The task's metrics, loss and consensus distance against epochs, as a PNG. For bytes, draws `text_curves`."""
+    of_bytes = any("bits_per_byte" in row for row in rows)
+    (text_curves if of_bytes else image_curves)(rows, title).savefig(path, dpi=110)
 
 
 def image_curves(rows: list[Row], title: str) -> Figure:
-    """Accuracy, loss and consensus distance against epochs."""
-    figure = Figure(figsize=(13, 3.8), layout="constrained")
-    accuracy, loss, distance = figure.subplots(1, 3)
-    epoch, low = _column(rows, "eval/workers/accuracy_min")
-    _, high = _column(rows, "eval/workers/accuracy_max")
-    accuracy.fill_between(epoch, 100 * low, 100 * high, color="tab:orange", alpha=0.3, label="workers, min to max")
-    _plot(accuracy, rows, "eval/workers/accuracy", "workers, mean", scale=100, color="tab:orange")
-    _plot(accuracy, rows, "eval/mean/accuracy", "averaged model", scale=100, color="tab:blue", marker="o")
-    accuracy.set(title="test accuracy, %", xlabel="epoch")
+    """The first metrics, the loss and the consensus distance against epochs."""
+    names = [name for name in evaluated({key: 0.0 for row in rows for key in row}) if name != "loss"][:MOST_METRICS]
+    figure = Figure(figsize=(13 * (len(names) + 2) / 3, 3.8), layout="constrained")
+    *metrics, loss, distance = figure.subplots(1, len(names) + 2)
+    for axes, name in zip(metrics, names, strict=True):
+        _plot_metric(axes, rows, name)
     _plot(loss, rows, "train/loss", "training, workers' batches", color="tab:gray", linewidth=1)
-    _plot(loss, rows, "eval/mean/loss", "test, averaged model", color="tab:blue", marker="o")
-    loss.set(title="loss", xlabel="epoch", yscale="log")
+    _plot(loss, rows, "eval/mean/loss", "held out, averaged model", color="tab:blue", marker="o")
+    is_positive = all(row[key] > 0 for row in rows for key in ("train/loss", "eval/mean/loss") if key in row)
+    loss.set(title="loss", xlabel="epoch", yscale="log" if is_positive else "linear")
     _plot(distance, rows, "consensus_distance", "", color="tab:green", marker="o")
     distance.set(title="consensus distance Ξ", xlabel="epoch", ylim=(0, None))
-    for axes in (accuracy, loss, distance):
+    for axes in figure.axes:
         axes.grid(alpha=0.3)
-    accuracy.legend(loc="lower right")
     loss.legend(loc="upper right")
     figure.suptitle(title)
     return figure
+
+
+def _plot_metric(axes: Any, rows: list[Row], name: str) -> None:
+    scale, unit = (100, ", %") if name == "accuracy" else (1, "")
+    epoch, low = _column(rows, f"eval/workers/{name}_min")
+    _, high = _column(rows, f"eval/workers/{name}_max")
+    axes.fill_between(epoch, scale * low, scale * high, color="tab:orange", alpha=0.3, label="workers, min to max")
+    _plot(axes, rows, f"eval/workers/{name}", "workers, mean", scale=scale, color="tab:orange")
+    _plot(axes, rows, f"eval/mean/{name}", "averaged model", scale=scale, color="tab:blue", marker="o")
+    axes.set(title=f"held-out {name}{unit}", xlabel="epoch")
+    axes.legend(loc="best")
 
 
 def text_curves(rows: list[Row], title: str) -> Figure:

@@ -150,11 +150,11 @@ class Log:
 
 
 def _beside_the_bar(row: Row) -> dict[str, str]:
-    shown = {"loss": f"{row['train/loss']:.3f}", "accuracy": f"{row['train/accuracy']:.3f}"}
+    shown = {name: f"{row[f'train/{name}']:.3f}" for name in ("loss", "accuracy") if f"train/{name}" in row}
     if "tokens_per_second" in row:
         shown["tokens_s"] = f"{row['tokens_per_second']:.0f}"
     elif "examples_per_second" in row:
-        shown["images_s"] = f"{row['examples_per_second']:.0f}"
+        shown["examples_s"] = f"{row['examples_per_second']:.0f}"
     if "islands" in row:
         shown["islands"] = str(row["islands"])
     return shown
@@ -165,16 +165,41 @@ def _summary(row: Row) -> str:
     parts = [f"epoch {row['epoch']:5.2f}", f"step {row['step']:6d}", f"loss {row['train/loss']:.3f}"]
     if "bits_per_byte" in row:
         parts.append(f"bits per byte {row['bits_per_byte']:.3f}")
+    name = headline(row)
+    if "bits_per_byte" not in row and name != "loss":
+        parts.append(f"held-out loss {row['eval/mean/loss']:.4f}")
+    label = "held-out loss" if name == "loss" else name
     if "life" in row:
-        parts.append(f"accuracy of {row['life'].rpartition('@')[0]} {row['eval/mean/accuracy']:.4f}")
+        parts.append(f"{label} of {row['life'].rpartition('@')[0]} {row[f'eval/mean/{name}']:.4f}")
     else:
         parts += [
-            f"averaged model {row['eval/mean/accuracy']:.4f}",
-            f"workers {row['eval/workers/accuracy']:.4f} "
-            f"[{row['eval/workers/accuracy_min']:.4f}, {row['eval/workers/accuracy_max']:.4f}]",
+            f"{label}: averaged model {row[f'eval/mean/{name}']:.4f}",
+            f"workers {row[f'eval/workers/{name}']:.4f} "
+            f"[{row[f'eval/workers/{name}_min']:.4f}, {row[f'eval/workers/{name}_max']:.4f}]",
             f"consensus distance {row['consensus_distance']:.3f}",
         ]
     return "  ".join(parts)
+
+
+def evaluated(row: Row) -> list[str]:
+    """The names of the task's metrics in a row, and last the loss.
+
+    >>> evaluated({"step": 1, "eval/mean/loss": 2.0, "eval/mean/recall": 0.5})
+    ['recall', 'loss']
+    """
+    names = [key.removeprefix("eval/mean/") for key in row if key.startswith("eval/mean/")]
+    return sorted(names, key=lambda name: name == "loss")
+
+
+def headline(row: Row) -> str:
+    """What stands for an evaluation where there is room for one figure: its accuracy, or else its loss."""
+    return "accuracy" if "eval/mean/accuracy" in row else "loss"
+
+
+def of_workers(row: Row, name: str) -> str:
+    """The mean and range of the workers' own models."""
+    mean, low, high = (row[f"eval/workers/{name}{end}"] for end in ("", "_min", "_max"))
+    return f"{mean:.4f}, from {low:.4f} to {high:.4f}"
 
 
 def table(rows: dict[str, str]) -> str:

@@ -26,13 +26,13 @@ from crossover_jax.commands.outputs import writable
 from crossover_jax.commands.parser import parse
 from crossover_jax.commands.tools import REPORT
 from crossover_jax.deprecated.checkpoints import migrated_rows
-from crossover_jax.trainer import checkpoints, processes
+from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.settings import as_json, config_of
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 from crossover_jax.trainer.files.workdir import CONFIG, METRICS, OF_SEGMENT, STATUS, Row, all_rows, read_rows, readable
-from crossover_jax.trainer.reporting import svg
+from crossover_jax.trainer.reporting import report, svg
 from crossover_jax.trainer.reporting.mixing_pattern import STEPS, exchanges
 from crossover_jax.trainer.reporting.svg import Line
 
@@ -42,6 +42,7 @@ EXCHANGES = 6
 OF_ISLANDS = {  # key of a row: title and caption of its chart
     "train/loss": ("training loss", "of each island's own model; a gap: the island was away"),
     "eval/mean/accuracy": ("accuracy", "of each island's own model, on held-out data"),
+    "eval/mean/loss": ("held-out loss", "of each island's own model"),
     "bits_per_byte": ("bits per byte", "of each island's own model, on held-out data"),
     "learning_rate": ("learning rate", "it follows the examples of all islands"),
     "step": ("own steps", "a slow island makes fewer; a restart goes back to its checkpoint"),
@@ -135,11 +136,15 @@ def is_of_text(run: Run) -> bool:
     return "wire_bytes_per_token" in run.rows[-1]
 
 
+def is_of_bytes(run: Run) -> bool:
+    return run.config.get("dataset.name") == "text" or any("bits_per_byte" in row for row in run.rows)
+
+
 def legend(runs: Sequence[Run]) -> str:
     items = []
     for i, run in enumerate(runs):
         c, step = run.config, run.rows[-1]["step"]
-        what = f"{c['algorithm']}, {c['num_workers']} workers, {c['model.name']} on {c['dataset.name']}" if c else ""
+        what = f"{c['algorithm']}, {c['num_workers']} workers, {tasks.subject(c)}" if c else ""
         far = f"step {step}" if run.num_steps in (None, step) else f"step {step} of {run.num_steps}, not at its end"
         told = html.escape(f"{what}: {far}" if what else far)
         items.append(f'<li class="c{i % COLOURS}"><span><b>{html.escape(run.name)}</b> {told}</span></li>')
@@ -162,15 +167,16 @@ def results_of(run: Run) -> dict[str, str]:
     found = {"step": f"{last['step']}", "epoch": f"{last['epoch']:.2f}"}
     if ends:
         row = ends[-1]
-        workers = [row.get(f"eval/workers/accuracy{end}") for end in ("_min", "_max")]
         if "bits_per_byte" in row:
             found["bits per byte, averaged model"] = f"{row['bits_per_byte']:.4f}"
             found["lowest of the run"] = f"{min(row['bits_per_byte'] for row in ends):.4f}"
-        found["accuracy, averaged model"] = f"{row['eval/mean/accuracy']:.4f}"
-        found["highest of the run"] = f"{max(row['eval/mean/accuracy'] for row in ends):.4f}"
-        if None not in workers:
-            found["accuracy, workers"] = "{:.4f} to {:.4f}".format(*workers)
-        found["loss, averaged model"] = f"{row['eval/mean/loss']:.4f}"
+        for name in report.evaluated(row):
+            found[f"{name}, averaged model"] = f"{row[f'eval/mean/{name}']:.4f}"
+            if name == "accuracy":
+                found["highest of the run"] = f"{max(row['eval/mean/accuracy'] for row in ends):.4f}"
+            workers = [row.get(f"eval/workers/{name}{end}") for end in ("_min", "_max")]
+            if None not in workers:
+                found[f"{name}, workers"] = "{:.4f} to {:.4f}".format(*workers)
         found["consensus distance"] = f"{row['consensus_distance']:.4f}"
     rate = "tokens_per_second" if is_of_text(run) else "examples_per_second"
     found[f"{rate.replace('_', ' ')}, median"] = f"{np.median([row[rate] for row in run.rows]):.0f}"
@@ -200,29 +206,40 @@ def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
 
 def charts(runs: Sequence[Run], of_text: bool) -> str:
     x, rate = ("step", "tokens_per_second") if of_text else ("epoch", "examples_per_second")
-    accuracy = [line(i, run, "eval/mean/accuracy", x, 100.0, band=True) for i, run in enumerate(runs)]
-    distance = [line(i, run, "consensus_distance", x) for i, run in enumerate(runs)]
-    rates = [line(i, run, rate, x, is_thin=True) for i, run in enumerate(runs)]
-    key, scale = ("bits_per_byte", 1.0) if of_text else ("eval/mean/accuracy", 100.0)
-    to_bits = 1 / math.log(2) if of_text else 1.0
-    train = [line(i, run, "train/loss", x, to_bits, is_thin=True) for i, run in enumerate(runs)]
-    test = [line(i, run, "bits_per_byte" if of_text else "eval/mean/loss", x) for i, run in enumerate(runs)]
-    sent = [line(i, run, key, "sent", scale) for i, run in enumerate(runs)]
+
+    def lines(key: str, x: str = x, scale: float = 1.0, **style: bool) -> list[Line]:
+        return [line(i, run, key, x, scale, **style) for i, run in enumerate(runs)]
+
+    keys = {key: 0.0 for run in runs for row in run.rows for key in row}
+    if all(map(is_of_bytes, runs)):
+        loss = "bits per byte"
+        losses = [*lines("train/loss", scale=1 / math.log(2), is_thin=True), *lines("bits_per_byte")]
+        score, sent = loss, lines("bits_per_byte", "sent")
+    else:
+        loss = "loss"
+        losses = [*lines("train/loss", is_thin=True), *lines("eval/mean/loss")]
+        score, sent = loss, lines("eval/mean/loss", "sent")
+        if "eval/mean/accuracy" in keys and not of_text:
+            score, sent = "accuracy, %", lines("eval/mean/accuracy", "sent", 100.0)
     sent = [own for own in sent if any(own.x)]  # without workers that send nothing
-    loss = "bits per byte" if of_text else "loss"
-    score = "bits per byte" if of_text else "accuracy, %"
-    figures = [
-        ("accuracy, %", "averaged model; the band is from the worst to the best worker", accuracy, x, {}),
-        (loss, "thick: held-out data, averaged model; thin: training", [*train, *test], x, {"is_log": True}),
-        ("consensus distance", "of the workers from their average", distance, x, {"from_zero": True}),
-        (rate.replace("_", " "), "of all workers, without evaluations", rates, x, {"from_zero": True}),
+
+    figures: list[tuple[str, str, list[Line], str, dict[str, bool]]] = []
+    for name in report.evaluated(keys):
+        if name != "loss":
+            title, scale = ("accuracy, %", 100.0) if name == "accuracy" else (name, 1.0)
+            caption = "averaged model; the band is from the worst to the best worker"
+            figures.append((title, caption, lines(f"eval/mean/{name}", scale=scale, band=True), x, {}))
+    is_positive = all(value > 0 for own in losses for value in own.y)
+    of_loss = (loss, "thick: held-out data, averaged model; thin: training", losses, x, {"is_log": is_positive})
+    figures.insert(0 if of_text else len(figures), of_loss)
+    from_zero = {"from_zero": True}
+    figures += [
+        ("consensus distance", "of the workers from their average", lines("consensus_distance"), x, from_zero),
+        (rate.replace("_", " "), "of all workers, without evaluations", lines(rate, is_thin=True), x, from_zero),
         (f"{score} by what was sent", "averaged model", sent, "MB sent by a worker", {}),
     ]
-    if any("learning_rate" in row for run in runs for row in run.rows):
-        schedules = [line(i, run, "learning_rate", x, is_thin=True) for i, run in enumerate(runs)]
-        figures.append(("learning rate", "of the optimizer", schedules, x, {"from_zero": True}))
-    if of_text:
-        figures[:2] = reversed(figures[:2])
+    if "learning_rate" in keys:
+        figures.append(("learning rate", "of the optimizer", lines("learning_rate", is_thin=True), x, from_zero))
     drawn = (figure(name, told, lines, unit, **scales) for name, told, lines, unit, scales in figures)
     return f'<h2>Curves</h2><div class="charts">{"".join(drawn)}</div>'
 
@@ -247,7 +264,8 @@ def line(i: int, run: Run, name: str, x: str, scale: float = 1.0, *, band: bool 
     """The values of `name` in the rows, against `x`; "sent" means the megabytes that a worker has sent by then."""
     rows = [row | {"sent": sent} for row, sent in zip(run.rows, megabytes(run.rows), strict=True) if name in row]
     xs = [row[x] for row in rows]
-    edges = [[scale * row.get(f"eval/workers/accuracy{end}", math.nan) for row in rows] for end in ("_min", "_max")]
+    of_workers = name.replace("eval/mean/", "eval/workers/")
+    edges = [[scale * row.get(f"{of_workers}{end}", math.nan) for row in rows] for end in ("_min", "_max")]
     low, high = edges if band and np.isfinite(edges).all() else (None, None)
     return Line(i % COLOURS, xs, [scale * row[name] for row in rows], low, high, is_thin)
 
@@ -263,7 +281,7 @@ def lives(run: Run) -> list[list[Row]]:
 def island_results(runs: Sequence[Run]) -> str:
     """Each island's latest values. An island evaluates its own model."""
     known = {"clock": "examples of all", "train/loss": "training loss", "participation": "participation"}
-    known |= {"eval/mean/accuracy": "accuracy", "bits_per_byte": "bits per byte"}
+    known |= {"eval/mean/accuracy": "accuracy", "eval/mean/loss": "held-out loss", "bits_per_byte": "bits per byte"}
     latest = {run.name: {key: value for row in run.rows for key, value in row.items()} for run in runs}
     names = {key: name for key, name in known.items() if any(key in values for values in latest.values())}
     rows = [

@@ -7,17 +7,30 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from numpy.typing import DTypeLike
 
 from crossover_jax.trainer.core.step import fetch
+from crossover_jax.trainer.tasks.loss import WEIGHT
 
 Metrics = dict[str, jax.Array]
+FOR_ERRORS = ("bad_leaves", "first_bad", "update")  # metrics that no row shows
 
 
 class Summary(NamedTuple):
     """The steps of one row."""
 
-    means: dict[str, list[float]]  # "loss" and "accuracy" of each step, as means over the workers
+    means: dict[str, list[float]]  # the metrics of each step, as means over the workers
     steps_per_second: float
+
+    def row(self, dtype: DTypeLike = np.float64) -> dict[str, float]:
+        """The task's loss and metrics as weighted means over all workers and steps, and the mean gradient norm.
+
+        >>> Summary({"loss": [1.0, 5.0], "weight": [0.5, 2.5], "grad_norm": [1.0, 2.0]}, 1.0).row()
+        {'train/loss': 2.0, 'train/grad_norm': 1.5}
+        """
+        means = {name: float(np.mean(values, dtype=dtype)) for name, values in self.means.items() if values}
+        weight = means.pop(WEIGHT, 1.0) or 1.0  # without any weight, all sums are zero
+        return {f"train/{name}": mean if name == "grad_norm" else mean / weight for name, mean in means.items()}
 
 
 class Window:
@@ -29,7 +42,7 @@ class Window:
     def __init__(self, step: int, leaves: Sequence[str], state: dict[str, Any] | None = None):
         state = state or {}
         self.seconds = {"training": 0.0, "evaluation": 0.0} | state.get("seconds", {})
-        self._means = {name: list(state.get("means", {}).get(name, [])) for name in ("loss", "accuracy")}
+        self._means = {name: list(means) for name, means in state.get("means", {}).items()}
         self._timed_steps = state.get("timed_steps", 0)  # since the last row
         self._timed_seconds = state.get("timed_seconds", 0.0)
         self._leaves = leaves
@@ -55,8 +68,9 @@ class Window:
         self._last_read += len(found["loss"])
         self._timed_steps += len(found["loss"])
         self._timed_seconds += self.lap("training")
-        for name, means in self._means.items():
-            means.extend(found[name].mean(1, dtype=np.float64).tolist())
+        for name, values in found.items():
+            if name not in FOR_ERRORS:
+                self._means.setdefault(name, []).extend(values.mean(1, dtype=np.float64).tolist())
 
     def close(self) -> Summary:
         """The steps since the last call. Raises `Diverged`."""

@@ -1,0 +1,99 @@
+"""Configs as YAML, TOML and JSON files, a run's own config.json among them."""
+
+import json
+import pathlib
+import tomllib
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import yaml
+
+from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.core.settings import flat_settings
+
+ENDINGS = (".yaml", ".yml", ".toml", ".json")
+OPTIONS = "model.options"
+DEFAULTS = flat_settings(default.get_config())
+TRUTHS = {"yes": True, "on": True, "no": False, "off": False}
+
+
+def is_config_file(source: str) -> bool:
+    return source.lower().endswith(ENDINGS)
+
+
+def read(path: pathlib.Path) -> dict[str, str]:
+    """The file's values by their dotted keys, spelled as on a command line. Raises `ValueError` and `OSError`."""
+    content = _parsed(path, _text(path))
+    if content is None:  # YAML with comments alone
+        return {}
+    if not isinstance(content, dict):
+        raise ValueError(f"{path} must map keys to values, as in `batch_size: 64`, got {type(content).__name__}.")
+    words: dict[str, str] = {}
+    for key, value in _flat(content):
+        if key in words:
+            raise ValueError(f"{path} must set each key once, got `{key}` twice.")
+        words[key] = _word(key, value)
+    return words
+
+
+def _text(path: pathlib.Path) -> str:
+    content = path.read_bytes()
+    try:
+        return content.decode(json.detect_encoding(content))  # by its byte order mark, or by its zeros
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"{path}, line {line}, must be UTF-8, got the byte {content[error.start]:#x}.") from None
+
+
+class _Loader(yaml.SafeLoader):
+    """Leaves words as they are: to YAML, `simulate: no` would be False. A key's type decides what a word means."""
+
+    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
+        keys = [key.value for key, _ in node.value]
+        for key, _ in node.value:
+            if keys.count(key.value) > 1:
+                raise yaml.MarkedYAMLError(problem=f"`{key.value}` is set twice", problem_mark=key.start_mark)
+        return super().construct_mapping(node, deep)
+
+    def truth_or_word(self, node: yaml.ScalarNode) -> bool | str:
+        return {"true": True, "false": False}.get(node.value.lower(), node.value)
+
+
+_Loader.add_constructor("tag:yaml.org,2002:bool", _Loader.truth_or_word)
+
+
+def _parsed(path: pathlib.Path, text: str) -> Any:
+    try:
+        if path.suffix.lower() == ".json":
+            return json.loads(text)
+        if path.suffix.lower() == ".toml":
+            return tomllib.loads(text)
+        return yaml.load(text, _Loader)
+    except yaml.MarkedYAMLError as error:
+        line = "" if error.problem_mark is None else f", line {error.problem_mark.line + 1},"
+        raise ValueError(f"{path}{line} is not valid YAML: {error.problem}.") from None
+    except (ValueError, yaml.YAMLError) as error:  # these name the line
+        raise ValueError(f"{path} is not valid {path.suffix[1:].upper()}: {' '.join(str(error).split())}.") from None
+
+
+def _flat(content: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for name, value in content.items():
+        key = f"{prefix}{name}"
+        if isinstance(value, dict) and not key.startswith(f"{OPTIONS}."):
+            yield from _flat(value, f"{key}.")
+        else:
+            yield key, value
+
+
+def _word(key: str, value: Any) -> str:
+    """A value as one would write it after `--config.key=`.
+
+    >>> _word("steps", None), _word("sgd.nesterov", True), _word("model.options.hidden", [32]), _word("seed", 1e3)
+    ('None', 'True', '(32,)', '1000.0')
+    """
+    if isinstance(value, list):
+        return repr(tuple(value)) if key.startswith(OPTIONS) else ",".join(map(str, value))
+    is_switch = key.startswith(OPTIONS) or isinstance(DEFAULTS.get(key), bool)
+    if is_switch and isinstance(value, str) and value.lower() in TRUTHS:
+        return str(TRUTHS[value.lower()])
+    return str(value)

@@ -1,0 +1,36 @@
+"""Fine-tune a language model of Hugging Face, with one worker for each host: the config of --model with such a model.
+
+    crossover-jax train --model=HuggingFaceTB/SmolLM2-135M-Instruct --data=chat.jsonl --lora=16
+
+With --lora the learning rate is `LORA_RATE`. Everything else: `default.py`. `--config.key=value` changes one key.
+"""
+
+import ml_collections
+
+from crossover_jax.trainer.configs import default
+
+LORA_RATE = 2e-4
+
+
+def get_config(variant: str = "") -> ml_collections.ConfigDict:
+    """`variant` is "lora" for the learning rate of adapters."""
+    config = default.get_config()
+    config.num_workers = None  # one for each host
+    config.batch_size = None  # eight rows for each worker
+    config.micro_batches = None  # so that a device holds 2,048 tokens at a time
+    config.eval_batch_size = None
+    config.epochs = 1.0
+    config.eval_every = 0.25  # epochs
+    config.log_every = 5
+
+    config.model.name = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    config.dataset.name = "files"
+    config.dataset.sequence = 1024
+
+    config.schedule.learning_rate = LORA_RATE if variant == "lora" else 2e-5
+    config.schedule.warmup = 0.03
+    config.optimizer = "adamw"
+    config.adamw.b2 = 0.999
+    config.adamw.weight_decay = 0.0
+    config.clip_norm = 1.0
+    return config

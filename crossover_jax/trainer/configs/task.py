@@ -1,0 +1,23 @@
+"""Eight workers train a task of your own with AdamW and Crossover-SGD: the config of --task.
+
+    crossover-jax train --task=my_task.py:make_task
+
+Everything else: `default.py`. `--config.key=value` changes one key.
+"""
+
+import ml_collections
+
+from crossover_jax.trainer.configs import default
+
+
+def get_config() -> ml_collections.ConfigDict:
+    config = default.get_config()
+    config.batch_size = 128  # of all workers together
+    config.eval_batch_size = 128
+    config.dataset.augment = True  # the task's `preprocess` is given a random generator in training
+
+    config.schedule.learning_rate = 1e-3
+    config.optimizer = "adamw"
+    config.adamw.b2 = 0.999
+    config.adamw.weight_decay = 0.01
+    return config

@@ -1,0 +1,55 @@
+"""The sizes that a config leaves to the trainer, by setting them to None: workers, batches and micro-batches."""
+
+import math
+
+import ml_collections
+
+ROWS_PER_WORKER = 8
+TOKENS_AT_A_TIME = 2048  # on one device
+
+
+def sized(config: ml_collections.ConfigDict, *, num_hosts: int, devices_per_host: int) -> ml_collections.ConfigDict:
+    """The config with a number for each of these sizes; itself if it has them all. Given numbers are not checked.
+
+    There is one worker for each host. It takes eight examples per step, or one for each of its devices, in as many
+    micro-batches as leave a device 2,048 tokens at a time, or one example.
+
+    >>> config = ml_collections.ConfigDict({"simulate": "auto", "inner": {"tensor": 1}, "dataset": {"sequence": 1024}})
+    >>> config.update(dict.fromkeys(("num_workers", "batch_size", "micro_batches", "eval_batch_size")))
+    >>> config = sized(config, num_hosts=4, devices_per_host=2)
+    >>> config.num_workers, config.batch_size, config.micro_batches, config.eval_batch_size
+    (4, 32, 2, 16)
+    """
+    if None not in (config.num_workers, config.batch_size, config.micro_batches, config.eval_batch_size):
+        return config
+    config = config.copy_and_resolve_references()
+    if config.num_workers is None:
+        config.num_workers = num_hosts
+    num_workers = max(1, config.num_workers)
+    devices = 1 if config.simulate == "yes" else num_hosts * devices_per_host
+    sharing = max(1, devices // max(1, config.inner.tensor))  # devices that see different examples
+    per_worker = max(1, sharing // num_workers)
+    at_a_time = rows_at_a_time(config)
+    if config.batch_size is None:
+        multiple = per_worker * (config.micro_batches or 1)
+        config.batch_size = num_workers * multiple * math.ceil(ROWS_PER_WORKER / multiple)
+    if config.micro_batches is None:
+        rows = max(1, config.batch_size // num_workers // per_worker)
+        config.micro_batches = next(n for n in range(1, rows + 1) if rows % n == 0 and rows // n <= at_a_time)
+    if config.eval_batch_size is None:
+        config.eval_batch_size = sharing * at_a_time
+    return config
+
+
+def rows_at_a_time(config: ml_collections.ConfigDict) -> int:
+    """How many rows of text one device takes in a pass."""
+    return max(1, TOKENS_AT_A_TIME // max(1, config.dataset.sequence))
+
+
+def sized_for_islands(config: ml_collections.ConfigDict, *, num_devices: int) -> ml_collections.ConfigDict:
+    """As `sized`, for two islands like this one unless the config has their number. Each evaluates alone."""
+    num_islands = config.num_workers or 2
+    result = sized(config, num_hosts=num_islands, devices_per_host=num_devices)
+    if config.eval_batch_size is None:
+        result.eval_batch_size = sized(config, num_hosts=1, devices_per_host=num_devices).eval_batch_size
+    return result

@@ -1,0 +1,60 @@
+"""Writes a folder of results, on a disk or in a bucket: completely or not at all."""
+
+import contextlib
+import os
+import pathlib
+import shutil
+import tempfile
+from collections.abc import Callable
+
+from crossover_jax.trainer.files import buckets
+from crossover_jax.trainer.files.paths import RunPath, is_bucket
+
+LAST = "README.md"  # a bucket cannot rename a folder: there it is complete when it has this file
+
+
+def check_vacant(out: RunPath) -> None:
+    """Raise `ValueError` if `out` exists and is not an empty folder, or if it cannot be created."""
+    try:
+        if is_bucket(out):
+            is_empty = not buckets.children(out)
+        else:
+            is_empty = not (out.exists() and any(out.iterdir()))
+            out.parent.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ValueError(f"`OUT` must be a folder that can be written, got {out}: {error.strerror}.") from None
+    if not is_empty:
+        raise ValueError(f"`OUT` must be a new or an empty folder, got {out}, which is not empty: name another one.")
+
+
+def publish(out: RunPath, fill: Callable[[pathlib.Path], None]) -> None:
+    """Make `out` of what `fill` writes into an empty local folder. Raises `ValueError` or `BucketError`."""
+    if not is_bucket(out):
+        _rename_into_place(pathlib.Path(out), fill)
+        return
+    with tempfile.TemporaryDirectory(prefix="crossover-jax-") as scratch:
+        fill(pathlib.Path(scratch))
+        _upload(pathlib.Path(scratch), out)
+
+
+def _rename_into_place(out: pathlib.Path, fill: Callable[[pathlib.Path], None]) -> None:
+    unfinished = out.with_name(f".{out.name}.{os.getpid()}")
+    try:
+        unfinished.mkdir()
+        fill(unfinished)
+        unfinished.rename(out)  # replaces an empty folder
+    except OSError as error:
+        raise ValueError(f"`OUT` must be a folder that can be written, got {out}: {error.strerror}.") from None
+    finally:
+        shutil.rmtree(unfinished, ignore_errors=True)
+
+
+def _upload(folder: pathlib.Path, out: RunPath) -> None:
+    files = sorted((path for path in folder.rglob("*") if path.is_file()), key=lambda path: path == folder / LAST)
+    try:
+        for path in files:
+            buckets.write(out.joinpath(*path.relative_to(folder).parts), path.read_bytes())
+    except BaseException:
+        with contextlib.suppress(Exception):  # the first error says more
+            buckets.delete_folder(out, patience=0.0)
+        raise

@@ -1,0 +1,96 @@
+"""What the model card of any task says: how the model was trained, and how good it is."""
+
+from typing import Any, NamedTuple
+
+from crossover_jax.trainer import tasks
+from crossover_jax.trainer.files.workdir import Row
+from crossover_jax.trainer.reporting import card, report
+
+Record = dict[str, Any]
+SUMMARY = """\
+{what} after step {step} ({examples} examples), trained by {algorithm} with crossover_jax.
+
+| on held-out data | this model | its workers |
+|---|---|---|
+{table}
+
+The workers' figures are {source}. Their consensus distance, the root mean square of their distances to their average,
+is {distance:.4g}. {statistics}
+
+<details><summary>Config and versions</summary>
+
+```json
+{settings}```
+
+The data were {data}.
+
+| version of | trained with | exported with |
+|---|---|---|
+{versions}
+
+</details>
+"""
+TASK_CARD = """\
+# {subject}
+
+{summary}
+## Load
+
+With orbax alone, in this folder. `saved["params"]` and `saved["model_state"]` are nested dicts of numpy arrays.{frozen}
+
+```python
+import os
+import orbax.checkpoint as ocp
+
+saved = ocp.StandardCheckpointer().restore(os.path.abspath("model"))
+```
+
+A linen module takes them as `params` and `batch_stats`. For a module of flax.nnx,
+`nnx.update(model, nnx.restore_int_paths(saved["params"]))`, and the same for its state.
+
+```
+{leaves}
+```
+"""
+
+
+class Figures(NamedTuple):
+    """How good the exported model is, and how good its workers are."""
+
+    step: int
+    accuracy: float | None  # None for a task without this metric
+    loss: float
+    workers: Row  # with the keys of metrics.jsonl
+    source: str  # where their metrics come from
+    metrics: Row  # the loss and all metrics, by name
+
+
+def summary_of(record: Record, what: str, figures: Figures, statistics: str) -> str:
+    """Markdown for `Trained.summary`. `what` says whose model it is, `statistics` where its state comes from."""
+    lines = []
+    for name, value in figures.metrics.items():
+        workers = report.of_workers(figures.workers, name) if f"eval/workers/{name}" in figures.workers else ""
+        lines.append(f"| {name} | {value:.4f} | {workers} |")
+    return SUMMARY.format(
+        what=what,
+        step=record["step"],
+        examples=record["examples"],
+        algorithm=card.given_config(record)["algorithm"],
+        table="\n".join(lines),
+        source=figures.source,
+        distance=figures.workers["consensus_distance"],
+        statistics=statistics,
+        settings=card.config_text(record),
+        data=record["config"]["data"],
+        versions=card.versions_table(record["provenance"]),
+    )
+
+
+def task_card(record: Record, summary: str, leaves: str, *, is_partial: bool) -> str:
+    """The card of a task without an `export` of its own. `is_partial`: it has frozen variables."""
+    return TASK_CARD.format(
+        subject=tasks.subject(card.given_config(record)),
+        summary=summary,
+        frozen=" The task's frozen variables are not among them." if is_partial else "",
+        leaves=leaves,
+    )

@@ -1,0 +1,96 @@
+"""The task that a config names: a user's, or one of ours."""
+
+import importlib
+import itertools
+import json
+import os
+from collections.abc import Mapping
+from typing import Any, Literal
+
+import ml_collections
+from PIL import Image
+
+from crossover_jax.trainer import models
+from crossover_jax.trainer.huggingface import hub
+from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.tasks import builtin, own
+from crossover_jax.trainer.tasks.checks import completed
+
+Kind = Literal["own", "builtin", "images", "language"]
+FILES = "files"  # `config.dataset.name` for --data
+
+
+def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> Task:
+    """The checked task of a config, whose data are `Split`s. Raises `ValueError` and `data.DataMissing`.
+
+    Without data, none are read where the model does not depend on them.
+    """
+    kind = kind_of(config)
+    if kind == "builtin":
+        return builtin.make_task(config, with_data=with_data)
+    if kind == "images" and config.lora.rank is not None:
+        raise ValueError(
+            f"`--lora` must be left out for {config.model.name}, a model of images, got {config.lora.rank}."
+        )
+    if kind == "language" and config.label_smoothing:
+        raise ValueError(f"`config.label_smoothing` must be 0 for a language model, got {config.label_smoothing}.")
+    # These two are imported only when needed: the language models need an extra.
+    if kind == "language":
+        task = importlib.import_module(f"{__name__}.language").make_task(config, with_data=with_data)
+    elif kind == "images":
+        task = importlib.import_module(f"{__name__}.images").make_task(config)
+    else:
+        task = own.make_task(config)
+    return completed(task, rows=max(1, config.batch_size // config.num_workers // config.micro_batches))
+
+
+def kind_of(config: ml_collections.ConfigDict) -> Kind:
+    """Which module makes the task of a config."""
+    if config.task is not None:
+        return "own"
+    if config.dataset.name != FILES:
+        return "builtin"
+    return kind_of_model(config.model.name)
+
+
+def kind_of_model(name: str) -> Kind:
+    """Whether one of our models, a folder or a model of the Hub reads images or text."""
+    if name in models.MODELS:
+        return "language" if name == "decoder" else "images"
+    path = hub.model_file(name, "config.json")
+    if path is None:  # such as an adapter, of which the language models know more
+        return "language"
+    try:
+        model_type = json.loads(path.read_text(encoding="utf-8-sig")).get("model_type")
+    except (ValueError, AttributeError) as error:
+        raise ValueError(f"{path} must hold a JSON object, got: {error}.") from None
+    return "images" if model_type in (None, "resnet") else "language"  # our own exports have no such key
+
+
+def looks_like_images(path: str) -> bool:
+    """Whether `path` is a prepared set of TFDS, or a folder in which more of the first files are images than not."""
+    names = (name for _, _, names in os.walk(path, followlinks=True) for name in names if not name.startswith("."))
+    first = [name.lower() for name in itertools.islice(names, 1000)]
+    images = sum(name.endswith(tuple(Image.registered_extensions())) for name in first)
+    return "dataset_info.json" in first or images > len(first) / 2
+
+
+def digests(task: Task) -> str:
+    """Identifies what a run reads and never saves: its frozen variables, if any, and last its data for evaluation."""
+    return ", ".join([*frozen_digests(task), task.train_data.digest, task.eval_data.digest])
+
+
+def frozen_digests(task: Task) -> list[str]:
+    return [] if task.frozen is None else [f"frozen weights:{task.frozen_digest}"]
+
+
+def subject(settings: Mapping[str, Any]) -> str:
+    """What is trained, in a few words, by a config's dotted names.
+
+    >>> subject({"model.name": "mlp", "dataset.name": "files", "dataset.data_dir": "photos"})
+    'mlp on photos'
+    """
+    if settings.get("task") is not None:
+        return settings["task"]
+    source = settings["dataset.data_dir" if settings["dataset.name"] == FILES else "dataset.name"]
+    return f"{settings['model.name']} on {source}"

@@ -1,0 +1,98 @@
+"""The tasks of our own models on the data sets that have names: classes of images, and the next byte of a text."""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import ml_collections
+import numpy as np
+import optax
+
+from crossover_jax.trainer import data, models
+from crossover_jax.trainer.task import Loss, Task, Variables
+
+PyTree = Any
+
+
+class Classification(NamedTuple):
+    """The cross-entropy of `batch["label"]`, and the accuracy.
+
+    `apply` is `(params, model_state, image, *, train, key) -> (logits, model_state)`. `label_smoothing` is the
+    probability that training spreads evenly over the other classes.
+    """
+
+    apply: Callable
+    label_smoothing: float = 0.0
+
+    def __call__(self, variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss:
+        logits, state = self.apply(variables.params, variables.state, batch["image"], train=train, key=key)
+        if train and self.label_smoothing:
+            classes = logits.shape[-1]
+            over_all_classes = self.label_smoothing * classes / (classes - 1)
+            labels = optax.smooth_labels(jax.nn.one_hot(batch["label"], classes), over_all_classes)
+            losses = optax.softmax_cross_entropy(logits, labels)
+        else:
+            losses = optax.softmax_cross_entropy_with_integer_labels(logits, batch["label"])
+        return Loss(losses, metrics={"accuracy": logits.argmax(-1) == batch["label"]}, state=state)
+
+
+def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> Task:
+    """The task of `config.model` and `config.dataset`. Without data, its splits have only shapes."""
+    if with_data:
+        return task_on(config, *load_data(config))
+    described = data.describe(config.dataset.name, sequence=config.dataset.sequence)
+    return task_on(config, described, described)
+
+
+def load_data(config: ml_collections.ConfigDict) -> tuple[data.Dataset, data.Dataset]:
+    """The training set and the evaluation set. Raises `data.DataMissing`."""
+    own = config.dataset
+    load = partial(data.load, own.name, data_dir=own.data_dir, sequence=own.sequence)
+    return load(own.train_split), load(own.eval_split)
+
+
+def task_on(config: ml_collections.ConfigDict, train_set: data.Dataset, eval_set: data.Dataset) -> Task:
+    """The task of `config.model` on these data."""
+    shape = {"num_classes": train_set.num_classes, "image_shape": train_set.image_shape}
+    build = partial(models.build_from, config.model.name, **shape, **config.model.options)
+    graphdef, params, model_state = jax.eval_shape(lambda: build(key=jax.random.key(0)))
+    annotated = models.annotations(graphdef, params, model_state)
+    is_text = train_set.name == "text"
+    return Task(
+        init=lambda key: Variables(*build(key=key)[1:]),
+        loss=Classification(make_apply(graphdef, train_set), config.label_smoothing),
+        train_data=train_set,
+        eval_data=eval_set,
+        specs=None if annotated is None else Variables(annotated),
+        mean_weight=math.prod(train_set.label_shape),
+        unit="token" if is_text else None,
+        scores=bits_per_byte if is_text else None,
+        best="-bits_per_byte" if is_text else "accuracy",
+    )
+
+
+def bits_per_byte(means: Mapping[str, float]) -> dict[str, float]:
+    """The score of a model whose tokens are bytes."""
+    return {"bits_per_byte": means["loss"] / math.log(2)}
+
+
+def make_apply(graphdef: Any, dataset: data.Dataset) -> Callable:
+    """`(params, model_state, image, *, train, key=None) -> (logits, model_state)` on the data set's uint8 `image`.
+
+    Text is not normalised: its bytes are the model's tokens.
+    """
+
+    def apply(params, model_state, image, *, train, key=None):
+        image = normalised(image, dataset.mean, dataset.std) if dataset.mean else image
+        return models.apply(graphdef, params, model_state, image, train=train, key=key)
+
+    return apply
+
+
+def normalised(image: jax.Array, mean: Sequence[float], std: Sequence[float]) -> jax.Array:
+    """Convert uint8 pixels `[rows, height, width, channels]` to float32 with mean 0 and deviation 1 per channel."""
+    centre, scale = (np.asarray(x, np.float32).reshape(1, 1, 1, -1) for x in (mean, std))
+    return (image.astype(jnp.float32) / 255 - centre) / scale

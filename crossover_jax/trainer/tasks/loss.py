@@ -1,0 +1,100 @@
+"""From a task's loss of each example to the mean that is differentiated, and to the sums of an evaluation."""
+
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from crossover_jax.trainer.task import Loss, LossFunction, Task, Variables
+
+PyTree = Any
+WEIGHT = "weight"  # in a step's metrics: the batch's weight over the expected one
+# The step has metrics of its own by these names.
+RESERVED = ("loss", WEIGHT, "grad_norm", "bad_leaves", "first_bad", "update", "learning_rate")
+
+
+class Totals(NamedTuple):
+    """Weighted sums over the examples of an evaluation."""
+
+    metrics: dict[str, jax.Array]
+    loss: jax.Array
+    weight: jax.Array
+
+
+def loss_terms(loss: LossFunction, variables: Variables, batch: PyTree, *, key: jax.Array, train: bool) -> Loss:
+    """What `loss` returns, with weight and metrics in the shape of its value. Raises `ValueError` if they have none."""
+    result = loss(variables, batch, key=key, train=train)
+    if isinstance(result, jax.Array):
+        result = Loss(result)
+    if not isinstance(result, Loss):
+        raise ValueError(
+            f"the task's `loss` must return an array or a `Loss`, got {type(result).__name__}: write "
+            "`Loss(value, metrics={...})`."
+        )
+    examples = len(jax.tree.leaves(batch)[0])
+    shape = jnp.shape(result.value)
+    if shape[:1] != (examples,):
+        raise ValueError(
+            f"the task's loss must have a first axis of the batch's {examples} examples, got shape {shape}: leave the "
+            "mean to the trainer, which weighs examples and leaves out those that pad an evaluation."
+        )
+    metrics = {}
+    for name, values in (result.metrics or {}).items():
+        if name in RESERVED:
+            raise ValueError(f"a metric's name must be none of {', '.join(RESERVED)}, got {name!r}: rename it.")
+        metrics[name] = _in_shape(values, shape, f"the metric {name!r}")
+    weight = None
+    if result.weight is not None:
+        weight = _in_shape(result.weight, shape, "`Loss.weight`")
+    state = variables.state if result.state is None else result.state
+    return Loss(result.value, weight, metrics, state)
+
+
+def training_loss(
+    task: Task, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array, frozen: PyTree = None
+) -> tuple[jax.Array, tuple[PyTree, dict[str, jax.Array]]]:
+    """One worker's loss, its new model state and its metrics.
+
+    Weighted sums are divided by the weight that a batch is expected to have, not by its own. That constant is the same
+    on all workers and in all micro-batches, so their mean weighs every term alike without any collective.
+    """
+    terms = loss_terms(task.loss, Variables(params, model_state, frozen), batch, key=key, train=True)
+    each = {"loss": terms.value, **(terms.metrics or {})}
+    if terms.weight is None:
+        means = {name: values.mean(dtype=jnp.float32) for name, values in each.items()}
+    else:
+        assert task.mean_weight is not None
+        expected = task.mean_weight * len(terms.value)
+        means = {name: _weighted_sum(values, terms.weight) / expected for name, values in each.items()}
+        means[WEIGHT] = terms.weight.sum(dtype=jnp.float32) / expected
+    return means["loss"], (terms.state, means)
+
+
+def totals(loss: LossFunction, variables: Variables, batch: PyTree, mask: jax.Array) -> Totals:
+    """The sums of one batch, over the examples that `mask` lets count."""
+    terms = loss_terms(loss, variables, batch, key=jax.random.key(0), train=False)
+    weight = _in_shape(mask, terms.value.shape, "the mask")
+    if terms.weight is not None:
+        weight = weight * terms.weight.astype(jnp.float32)
+    metrics = {name: _weighted_sum(values, weight) for name, values in (terms.metrics or {}).items()}
+    return Totals(metrics, _weighted_sum(terms.value, weight), weight.sum())
+
+
+def _weighted_sum(values: jax.Array, weight: jax.Array) -> jax.Array:
+    """A term without weight may be anything, also NaN. Counts stay integers, which are exact."""
+    if values.dtype != bool:
+        values = values.astype(jnp.float32)
+    if weight.dtype != bool:
+        values = values * weight.astype(jnp.float32)
+    return jnp.where(weight != 0, values, 0).sum()
+
+
+def _in_shape(values: Any, shape: tuple[int, ...], what: str) -> jax.Array:
+    """One value per example stands for all of its terms."""
+    values = jnp.asarray(values)
+    if not values.ndim or values.shape != shape[: values.ndim]:
+        raise ValueError(
+            f"{what} must have the shape of the loss, {shape}, or one value for each example, got shape "
+            f"{values.shape}: leave the mean to the trainer."
+        )
+    return jnp.broadcast_to(jnp.expand_dims(values, range(values.ndim, len(shape))), shape)

@@ -1,0 +1,69 @@
+"""A task's first variables, and the arrays that it brings: pretrained and frozen ones."""
+
+import hashlib
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Sharding
+
+from crossover_jax.leaves import flatten
+from crossover_jax.trainer import models
+from crossover_jax.trainer.task import Task, Variables
+
+PyTree = Any
+
+
+def first_variables(task: Task, seed: int | jax.Array, given: Mapping[str, jax.Array] | None = None) -> Variables:
+    """What `task.init` makes from the seed, with the leaves that are `given` by name. Frozen ones are left out."""
+    made = task.init(models.weights_key(seed))
+    if not isinstance(made, Variables):
+        made = Variables(made)
+    if made.frozen is not None:
+        raise ValueError("the task's `init` must make no frozen variables, got some: pass them as `Task.frozen`.")
+    variables = Variables(made.params, {} if made.state is None else made.state)
+    if not given:
+        return variables
+    names, leaves, treedef = flatten(variables)
+    return treedef.unflatten(
+        jnp.asarray(given.get(name, leaf), leaf.dtype) for name, leaf in zip(names, leaves, strict=True)
+    )
+
+
+def by_name(tree: PyTree) -> dict[str, Any]:
+    """The leaves of a tree by their paths.
+
+    >>> by_name(Variables({"head": {"bias": 0.0}}))
+    {'params/head/bias': 0.0}
+    """
+    names, leaves, _ = flatten(tree)
+    return dict(zip(names, leaves, strict=True))
+
+
+def shape_of(leaf: Any, sharding: Sharding | None = None) -> jax.ShapeDtypeStruct:
+    """The shape and dtype that a leaf has on the devices, where 64 bits become 32."""
+    return jax.ShapeDtypeStruct(leaf.shape, jax.dtypes.canonicalize_dtype(leaf.dtype), sharding=sharding)
+
+
+def place(leaf: Any, like: jax.ShapeDtypeStruct) -> jax.Array:
+    """A leaf on the devices of `like`. Each process reads only the parts that its devices hold."""
+    if like.sharding is None:
+        return jax.device_put(on_host(leaf))
+    return jax.make_array_from_callback(like.shape, like.sharding, lambda index: np.asarray(leaf[index], like.dtype))
+
+
+def on_host(leaf: Any) -> np.ndarray:
+    """All of a leaf."""
+    return np.asarray(leaf[(slice(None),) * len(leaf.shape)], shape_of(leaf).dtype)
+
+
+def digest_of(tree: PyTree) -> str:
+    """Identifies the names, shapes and bytes of all leaves."""
+    found = hashlib.sha256()
+    for name, leaf in by_name(tree).items():
+        array = np.ascontiguousarray(on_host(leaf))
+        found.update(f"{name}:{array.dtype}{array.shape}".encode())
+        found.update(array.reshape(-1).view(np.uint8).data)
+    return found.hexdigest()[:12]
