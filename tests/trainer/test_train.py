@@ -34,13 +34,16 @@ from tests.trainer.made_up import NUM_TEST, NUM_TRAIN
 ROOT = pathlib.Path(__file__).parents[2]
 N = 8
 TRAIN_KEYS = {"step", "epoch", "train/loss", "train/accuracy", "examples_per_second", "wire_bytes_per_step"}
-TRAIN_KEYS |= {"learning_rate"}
+TRAIN_KEYS |= {"learning_rate", "train/grad_norm"}
 EVAL_KEYS = {
     "eval/mean/accuracy",
     "eval/mean/loss",
     "eval/workers/accuracy",
     "eval/workers/accuracy_min",
     "eval/workers/accuracy_max",
+    "eval/workers/loss",
+    "eval/workers/loss_min",
+    "eval/workers/loss_max",
     "consensus_distance",
     "eval/consensus/fc",
     "eval/consensus/layers/0",
@@ -78,7 +81,7 @@ def evaluation(params, image, label):
     """What `metrics.jsonl` must contain for these parameters of the workers."""
     workers = [jax.tree.map(lambda p: p[i], params) for i in range(N)]
     mean = jax.tree.map(lambda p: np.asarray(p, np.float64).mean(0), params)
-    accuracy = [accuracy_and_loss(own, image, label)[0] for own in workers]
+    accuracy, loss = zip(*(accuracy_and_loss(own, image, label) for own in workers), strict=True)
     distances = [
         sum(((p - m) ** 2).sum() for p, m in zip(*map(jax.tree.leaves, (w, mean)), strict=True)) for w in workers
     ]
@@ -89,6 +92,9 @@ def evaluation(params, image, label):
         "eval/workers/accuracy": np.mean(accuracy),
         "eval/workers/accuracy_min": min(accuracy),
         "eval/workers/accuracy_max": max(accuracy),
+        "eval/workers/loss": np.mean(loss),
+        "eval/workers/loss_min": min(loss),
+        "eval/workers/loss_max": max(loss),
         "consensus_distance": math.sqrt(np.mean(distances)),
         **{
             f"eval/consensus/{name}": math.sqrt(
@@ -221,9 +227,9 @@ def test_a_step_is_waited_for_while_the_next_runs_and_metrics_are_read_for_rows_
             return self
 
         def compile(self):
-            def run(state, batch, step):
+            def run(state, batch, step, frozen):
                 events.append(("run", int(jax.device_get(step)) + 1))
-                state, metrics = self.compiled(state, batch, step)
+                state, metrics = self.compiled(state, batch, step, frozen)
                 made.append(metrics)
                 return state, metrics
 
@@ -304,7 +310,7 @@ def spoil(monkeypatch, at_step, spoiled):
         numbered = enumerate(train_batches(*args, **kwargs), start=1)
         return (spoiled(batch) if step == at_step else batch for step, batch in numbered)
 
-    monkeypatch.setattr(train.data, "train_batches", batches)
+    monkeypatch.setattr(data, "train_batches", batches)
 
 
 def unknown_class(batch):

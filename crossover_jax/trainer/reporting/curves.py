@@ -23,7 +23,7 @@ def draw_curves(rows: list[Row], path: str | pathlib.Path, title: str) -> None:
 def image_curves(rows: list[Row], title: str) -> Figure:
     """The first metrics, the loss and the consensus distance against epochs."""
     names = [name for name in evaluated({key: 0.0 for row in rows for key in row}) if name != "loss"][:MOST_METRICS]
-    figure = Figure(figsize=(13 * (len(names) + 2) / 3, 3.8), layout="constrained")
+    figure = Figure(figsize=(13 * max(3, len(names) + 2) / 3, 3.8), layout="constrained")
     *metrics, loss, distance = figure.subplots(1, len(names) + 2)
     for axes, name in zip(metrics, names, strict=True):
         _plot_metric(axes, rows, name)

@@ -26,9 +26,9 @@ class Summary(NamedTuple):
         """The task's loss and metrics as weighted means over all workers and steps, and the mean gradient norm.
 
         >>> Summary({"loss": [1.0, 5.0], "weight": [0.5, 2.5], "grad_norm": [1.0, 2.0]}, 1.0).row()
-        {'train/loss': 2.0, 'train/grad_norm': 1.5}
+        {'train/grad_norm': 1.5, 'train/loss': 2.0}
         """
-        means = {name: float(np.mean(values, dtype=dtype)) for name, values in self.means.items() if values}
+        means = {name: float(np.mean(values, dtype=dtype)) for name, values in sorted(self.means.items()) if values}
         weight = means.pop(WEIGHT, 1.0) or 1.0  # without any weight, all sums are zero
         return {f"train/{name}": mean if name == "grad_norm" else mean / weight for name, mean in means.items()}
 

@@ -2,7 +2,6 @@
 
 import importlib
 import itertools
-import json
 import os
 from collections.abc import Mapping
 from typing import Any, Literal
@@ -32,8 +31,6 @@ def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> T
         raise ValueError(
             f"`--lora` must be left out for {config.model.name}, a model of images, got {config.lora.rank}."
         )
-    if kind == "language" and config.label_smoothing:
-        raise ValueError(f"`config.label_smoothing` must be 0 for a language model, got {config.label_smoothing}.")
     # These two are imported only when needed: the language models need an extra.
     if kind == "language":
         task = importlib.import_module(f"{__name__}.language").make_task(config, with_data=with_data)
@@ -60,10 +57,7 @@ def kind_of_model(name: str) -> Kind:
     path = hub.model_file(name, "config.json")
     if path is None:  # such as an adapter, of which the language models know more
         return "language"
-    try:
-        model_type = json.loads(path.read_text(encoding="utf-8-sig")).get("model_type")
-    except (ValueError, AttributeError) as error:
-        raise ValueError(f"{path} must hold a JSON object, got: {error}.") from None
+    model_type = hub.read_json(path).get("model_type")
     return "images" if model_type in (None, "resnet") else "language"  # our own exports have no such key
 
 
