@@ -92,6 +92,14 @@ def _run_under_absl(module: str, command: Command, words: list[str]) -> int:
     return app.run(program.main, argv=[PROGRAM, *words], flags_parser=_trainer("flags").parse_flags)
 
 
+def _generate(command: Command, words: list[str]) -> int:
+    try:
+        _trainer("huggingface.hub").require_extra()
+    except ValueError as error:
+        return _refused(error)
+    return _run_main("generate", command, words)
+
+
 def _report(args: argparse.Namespace) -> str:
     return _trainer("reporting.report_page").run(args)
 
@@ -108,6 +116,7 @@ COMMANDS: dict[Command, Callable[[Command, list[str]], int]] = {
     tools.LAUNCH_FILES: partial(_print_answer, _write_launch_files),
     tools.REPORT: partial(_print_answer, _report),
     tools.EXPORT: partial(_run_main, "export"),
+    tools.GENERATE: _generate,
     tools.PREPARE: partial(_run_main, "data.prepare"),
     training.PREFLIGHT: partial(_run_under_absl, "preflight"),
     plan.COMMAND: partial(_print_answer, plan.run),
@@ -124,6 +133,7 @@ OF_TRAINER = (
     tools.LAUNCH,
     tools.REPORT,
     tools.EXPORT,
+    tools.GENERATE,
     tools.PREPARE,
 )
 

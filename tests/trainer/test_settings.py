@@ -234,7 +234,10 @@ def test_the_command_line_s_own_keys_that_nothing_reads_are_refused(words, messa
         ("--config.algorithm.rounds=many", r"flag --config\.algorithm\.rounds=many: invalid literal"),
         ("--config.steps=2.5", r"flag --config\.steps=2\.5: invalid literal"),
         ("--config.steps", r"--config\.steps must have a value"),
-        ("--config=fashion", r"--config must be a Python, .* file or one of cifar10_resnet, .*, task, got 'fashion'\.$"),
+        (
+            "--config=fashion",
+            r"--config must be a Python, .* file or one of cifar10_resnet, .*, task, got 'fashion'\.$",
+        ),
         ("--config=default", r"--config must be a Python, .* file or one of "),
     ],
 )

@@ -13,6 +13,7 @@ from crossover_jax.trainer.files.paths import local_path
 PACKAGES = ("huggingface_hub", "jinja2", "pyarrow", "safetensors", "tokenizers")
 HUB_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*(@[\w./-]+)?")  # OWNER/MODEL, or OWNER/MODEL@REVISION
 CONFIG = "config.json"
+GENERATION_CONFIG = "generation_config.json"
 WEIGHTS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 ADAPTER_CONFIG = "adapter_config.json"
@@ -22,7 +23,7 @@ SMALL_FILES = (
     CONFIG,
     INDEX,
     ADAPTER_CONFIG,
-    "generation_config.json",
+    GENERATION_CONFIG,
     "preprocessor_config.json",
     "tokenizer.json",
     "tokenizer_config.json",
@@ -108,12 +109,15 @@ def model_folder(name: str, *, weights: bool = True) -> pathlib.Path:
                 repository, revision=revision or None, allow_patterns=list(SMALL_FILES)
             )
         folder = pathlib.Path(snapshot)
-        if weights:
-            is_adapter = (folder / ADAPTER_CONFIG).is_file() and not (folder / CONFIG).is_file()
-            for filename in [ADAPTER_WEIGHTS] if is_adapter else weight_files(folder):
-                # Whoever reads the weights says which are missing. A snapshot's folder is named by its commit.
-                with contextlib.suppress(errors.RemoteEntryNotFoundError):
-                    huggingface_hub.hf_hub_download(repository, filename, revision=folder.name)
+        wanted = []
+        if weights and (folder / CONFIG).is_file():
+            wanted += weight_files(folder)
+        if weights and (folder / ADAPTER_CONFIG).is_file():
+            wanted.append(ADAPTER_WEIGHTS)
+        for filename in wanted:
+            # Whoever reads the weights says which are missing. A snapshot's folder is named by its commit.
+            with contextlib.suppress(errors.RemoteEntryNotFoundError):
+                huggingface_hub.hf_hub_download(repository, filename, revision=folder.name)
     return folder
 
 

@@ -3,6 +3,7 @@
 import dataclasses
 import hashlib
 import pathlib
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -158,13 +159,17 @@ def read_file(path: pathlib.Path) -> dict[str, Stored]:
 
 
 def digest(tensors: Mapping[str, Stored]) -> str:
-    """Identifies names, shapes and all values, wherever the files are and however they are sharded."""
-    total = hashlib.sha256()
-    for name in sorted(tensors):
-        tensor = tensors[name]
-        total.update(f"{name} {tensor.shape} {tensor.dtype}\n".encode())
-        total.update(tensor[...].reshape(-1).view(np.uint8).data)
-    return total.hexdigest()[:16]
+    """Identifies all bytes of the tensors' files, wherever they are."""
+    of_files = sorted(map(_sha256, {tensor.path for tensor in tensors.values()}))
+    return hashlib.sha256(" ".join(of_files).encode()).hexdigest()[:16]
+
+
+def _sha256(path: pathlib.Path) -> str:
+    target = path.resolve()
+    if target.parent.name == "blobs" and re.fullmatch("[0-9a-f]{64}", target.name):
+        return target.name  # the Hub's cache names large files so, which saves reading gigabytes
+    with open(target, "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def write_file(path: pathlib.Path, tensors: Mapping[str, Any]) -> None:

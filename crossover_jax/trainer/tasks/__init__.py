@@ -33,6 +33,7 @@ def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> T
         )
     # These two are imported only when needed: the language models need an extra.
     if kind == "language":
+        hub.require_extra()
         task = importlib.import_module(f"{__name__}.language").make_task(config, with_data=with_data)
     elif kind == "images":
         task = importlib.import_module(f"{__name__}.images").make_task(config)

@@ -1,0 +1,186 @@
+"""`crossover-jax generate`: a language model's answer to a prompt, printed as it is made."""
+
+import argparse
+import math
+import os
+import pathlib
+import sys
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from crossover_jax.commands.parser import parse, require
+from crossover_jax.commands.tools import GENERATE
+from crossover_jax.trainer import checkpoints, processes, tasks
+from crossover_jax.trainer.checkpoints.folders import FOLDER
+from crossover_jax.trainer.checkpoints.model import read_model
+from crossover_jax.trainer.files.buckets import BucketError
+from crossover_jax.trainer.files.paths import is_bucket
+from crossover_jax.trainer.huggingface import pretrained, sampling
+from crossover_jax.trainer.huggingface.causal_lm import CausalLM
+from crossover_jax.trainer.huggingface.fields import Fields
+from crossover_jax.trainer.huggingface.pretrained import Pretrained
+from crossover_jax.trainer.huggingface.sampling import Sampling
+from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
+from crossover_jax.trainer.tasks import language
+
+# Fields of generation_config.json that do not change which tokens are chosen, or that a flag replaces.
+PASSIVE = (
+    "_from_model_config",
+    "bos_token_id",
+    "cache_implementation",
+    "eos_token_id",
+    "max_length",
+    "max_new_tokens",
+    "output_attentions",
+    "output_hidden_states",
+    "pad_token_id",
+    "transformers_version",
+    "use_cache",
+)
+
+
+class Loaded(NamedTuple):
+    model: CausalLM
+    source: Pretrained
+    is_chat: bool  # whether prompts go through the chat template, unless a flag says otherwise
+
+
+def load(name: str, *, step: str | None = None, dtype: str | None = None, ignore: Collection[str] = ()) -> Loaded:
+    """The model of a run, a folder or the Hub, on one device. Raises `ValueError`."""
+    dtype = dtype or language.default_dtype()
+    if is_bucket(name) or (pathlib.Path(name) / FOLDER).is_dir():
+        config, _, variables = read_model(name, step or "last")
+        if tasks.kind_of(config) != "language":
+            raise ValueError(f"`MODEL` must be a run of a language model on --data, got {name}, which is another run.")
+        trained = language.model_of(config)
+        model = language.LanguageModel(trained.source, trained.lora, dtype, remat=False)
+    else:
+        if step is not None:
+            raise ValueError(f"`--step` must be left out for {name}, which is no run, got {step}.")
+        source = pretrained.open_model(name, ignore=ignore)
+        if source.stored is None:
+            raise ValueError(f"`MODEL` must have weights, got the file {name}: name the model's folder.")
+        model = language.LanguageModel(source, source.adapter.lora if source.adapter else None, dtype, remat=False)
+        variables = model.stored_variables()
+    graphdef, _, _ = model.abstract()
+
+    def placed(path: tuple, leaf: Any) -> jax.Array:
+        is_norm = path[-1].key.endswith("norm")  # used in float32
+        return jax.block_until_ready(jax.device_put(np.asarray(leaf, np.float32 if is_norm else dtype)))
+
+    # A run from random weights has the template of its tokenizer, but has most likely seen no chat.
+    is_chat = model.source.tokenizer.has_template and model.source.stored is not None
+    return Loaded(language.bind(graphdef, jax.tree.map_with_path(placed, variables)), model.source, is_chat)
+
+
+def prompt_ids(tokenizer: Tokenizer, prompt: str, *, system: str | None, is_chat: bool) -> list[int]:
+    """The prompt as a user's turn of a chat, or as the start of a text."""
+    if is_chat:
+        messages = [{"role": "user", "content": prompt}]
+        if system is not None:
+            messages.insert(0, {"role": "system", "content": system})
+        return tokenizer.chat(messages, add_generation_prompt=True)
+    if system is not None:
+        raise ValueError("`--system` needs a chat template, and none is used: make it a part of --prompt.")
+    ids = tokenizer.encode(prompt)
+    if not ids:
+        raise ValueError(f"`--prompt` must have at least one token, got {prompt!r}.")
+    return ids
+
+
+def pieces(tokenizer: Tokenizer, prompt: Sequence[int], tokens: Iterable[int]) -> Iterator[str]:
+    """The text of `tokens` as they come, in whole characters, without the token that ends it."""
+    ids = list(prompt)  # a decoder may drop the space before its first token
+    text = tokenizer.decode(ids, skip_special_tokens=True)
+    shown = len(text)
+    for token in tokens:
+        if token not in tokenizer.eos_ids:
+            ids.append(token)
+            text = tokenizer.decode(ids, skip_special_tokens=True)
+        whole = len(text.rstrip("\N{REPLACEMENT CHARACTER}"))  # the rest of that character may be in the next token
+        if whole > shown:
+            yield text[shown:whole]
+            shown = whole
+    yield text[shown:]
+
+
+def sampling_of(generation: Mapping[str, Any], args: argparse.Namespace) -> Sampling:
+    """The flags, and for those that are left out the model's generation_config.json."""
+    config = Fields(generation, "generation_config.json")
+    flags = {name: getattr(args, name) for name in ("temperature", "top_k", "top_p", "repetition_penalty")}
+    samples = config.switch("do_sample", False) or args.top_k is not None or args.top_p is not None
+    values = {
+        "temperature": config.positive("temperature", 1.0) if samples and config.get("temperature") != 0 else 0.0,
+        "top_k": max(config.integer("top_k", 0, least=-1), 0),
+        "top_p": config.positive("top_p", 1.0),
+        "repetition_penalty": config.positive("repetition_penalty", 1.0),
+    }
+    config.skip((*PASSIVE, "temperature"))
+    if config.unread:
+        print(f"note: {', '.join(config.unread)} of generation_config.json is not applied", file=sys.stderr)
+    return Sampling(**(values | {name: value for name, value in flags.items() if value is not None}))
+
+
+def _check(args: argparse.Namespace) -> None:
+    if args.raw and args.chat:
+        raise ValueError("`--raw` and `--chat` exclude each other, got both.")
+    require("max_new_tokens", args.max_new_tokens, args.max_new_tokens >= 1, "be at least 1")
+    if args.temperature is not None:
+        require("temperature", args.temperature, 0 <= args.temperature < math.inf, "be at least 0")
+    if args.top_k is not None:
+        require("top_k", args.top_k, args.top_k >= 0, "be at least 0")
+    if args.top_p is not None:
+        require("top_p", args.top_p, 0 < args.top_p <= 1, "be above 0 and at most 1")
+    if args.repetition_penalty is not None:
+        require("repetition_penalty", args.repetition_penalty, 0 < args.repetition_penalty < math.inf, "be positive")
+    if args.seed is not None:
+        require("seed", args.seed, args.seed >= 0, "be at least 0")
+    try:
+        (args.prompt + (args.system or "")).encode()
+    except UnicodeEncodeError:
+        raise ValueError(
+            "`--prompt` and `--system` must be text in the terminal's encoding, got other bytes."
+        ) from None
+
+
+def _print_answer(args: argparse.Namespace) -> None:
+    _check(args)
+    model, source, is_chat = load(args.model, step=args.step, dtype=args.dtype, ignore=args.ignore.split(","))
+    tokenizer = source.tokenizer
+    prompt = prompt_ids(tokenizer, args.prompt, system=args.system, is_chat=args.chat or (is_chat and not args.raw))
+    positions = source.architecture.max_position_embeddings
+    if len(prompt) > positions:
+        print(f"note: the prompt has {len(prompt)} tokens, but the model is made for {positions}", file=sys.stderr)
+    tokens = sampling.generate(
+        model,
+        prompt,
+        max_new_tokens=args.max_new_tokens,
+        stop_ids=tokenizer.eos_ids,
+        sampling=sampling_of(source.generation, args),
+        seed=args.seed,
+    )
+    for piece in pieces(tokenizer, prompt, tokens):
+        print(piece, end="", flush=True)
+    print(flush=True)
+
+
+def main(argv: Sequence[str]) -> None:
+    """Reports a user's mistake in one sentence, and anything else as a traceback."""
+    args = parse(GENERATE, argv, fail=sys.exit)
+    processes.choose_platform()
+    try:
+        _print_answer(args)
+    except BrokenPipeError:  # the reader has seen enough, as `head` does
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    except KeyboardInterrupt:
+        print()
+        sys.exit(130)
+    except (ValueError, OSError, checkpoints.Damaged, BucketError) as error:
+        sys.exit(f"error: {error}")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,74 @@
+"""Reads the fields of a JSON config one by one, so that those which nobody has read can be refused."""
+
+import json
+import math
+from collections.abc import Collection, Mapping
+from typing import Any, NoReturn
+
+
+class Fields:
+    """The fields of the object that messages call `source`. A field that is null counts as absent."""
+
+    def __init__(self, values: Mapping[str, Any], source: str):
+        self.values = values
+        self.source = source
+        self._unread = {name for name, value in values.items() if value is not None}
+
+    def get(self, name: str, default: Any = None) -> Any:
+        self._unread.discard(name)
+        value = self.values.get(name)
+        return default if value is None else value
+
+    def integer(self, name: str, default: int | None = None, *, least: int = 1) -> int:
+        value = self.get(name, default)
+        if type(value) is not int or value < least:
+            self.refuse(name, f"an integer of at least {least}")
+        return value
+
+    def positive(self, name: str, default: float | None = None) -> float:
+        value = self.get(name, default)
+        if type(value) not in (int, float) or not 0 < value < math.inf:
+            self.refuse(name, "a positive number")
+        return float(value)
+
+    def fraction(self, name: str, default: float) -> float:
+        value = self.get(name, default)
+        if type(value) not in (int, float) or not 0 <= value < 1:
+            self.refuse(name, "a number from 0 to below 1")
+        return float(value)
+
+    def switch(self, name: str, default: bool) -> bool:
+        value = self.get(name, default)
+        if not isinstance(value, bool):
+            self.refuse(name, "true or false")
+        return value
+
+    def choice(self, name: str, choices: Collection[str], default: str | None = None) -> str:
+        value = self.get(name, default)
+        if not isinstance(value, str) or value not in choices:
+            self.refuse(name, f"one of {', '.join(choices)}", "no other is implemented")
+        return value
+
+    def require(self, name: str, value: Any) -> None:
+        """Refuse a field that is there with another value."""
+        if self.get(name, value) != value:
+            self.refuse(name, f"{json.dumps(value)} or absent", "nothing else is implemented")
+
+    def skip(self, names: Collection[str]) -> None:
+        self._unread -= set(names)
+
+    @property
+    def unread(self) -> list[str]:
+        return sorted(self._unread)
+
+    def refuse_unread(self, advice: str) -> None:
+        if self.unread:
+            names = ", ".join(f"`{name}`" for name in self.unread)
+            raise ValueError(f"{self.source} sets {names}, which is not implemented: {advice}.")
+
+    def refuse(self, name: str, requirement: str, advice: str = "") -> NoReturn:
+        value = json.dumps(self.values.get(name), default=repr)
+        if len(value) > 80:
+            value = value[:77] + "..."
+        end = f": {advice}." if advice else "."
+        raise ValueError(f"`{name}` in {self.source} must be {requirement}, got {value}{end}")

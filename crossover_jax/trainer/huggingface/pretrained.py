@@ -1,0 +1,123 @@
+"""Opens a language model: its config, tokenizer and tensors, from a folder or the Hub. No weight is read yet."""
+
+import dataclasses
+import pathlib
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+from crossover_jax.trainer.huggingface import architecture, hub, lora, tensors, tokenizer, weights
+from crossover_jax.trainer.huggingface.architecture import Architecture
+from crossover_jax.trainer.huggingface.tensors import Lazy, Stored
+from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
+
+
+class Adapter(NamedTuple):
+    lora: lora.Lora
+    tensors: Mapping[str, Stored]
+    name: str
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Pretrained:
+    """A model's files. For an adapter, all but `tokenizer`, `generation` and `adapter` are those of its base."""
+
+    name: str  # an absolute path, or a name on the Hub
+    revision: str | None  # the commit on the Hub
+    fields: Mapping[str, Any]  # of config.json
+    architecture: Architecture
+    tokenizer: Tokenizer
+    generation: Mapping[str, Any]  # the fields of generation_config.json
+    stored: Mapping[str, Stored] | None  # None: the model starts from random weights
+    adapter: Adapter | None = None
+
+    def __post_init__(self) -> None:
+        if self.tokenizer.vocab_size > self.architecture.vocab_size:
+            raise ValueError(
+                f"`vocab_size` of {self.name} must be at least the {self.tokenizer.vocab_size} tokens of its "
+                f"tokenizer, got {self.architecture.vocab_size}: use the tokenizer that belongs to it."
+            )
+
+    def named_weights(self) -> dict[str, Lazy]:
+        """The base's tensors by name."""
+        assert self.stored is not None
+        if self.architecture.tie_word_embeddings:
+            return weights.tied(self.stored, self.name)
+        return dict(self.stored)
+
+
+def open_model(name: str, *, ignore: Collection[str] = (), from_scratch: bool = False) -> Pretrained:
+    """The model or peft adapter in a folder or on the Hub. Raises `ValueError` for what is not implemented.
+
+    The fields `ignore` of config.json are left out. A JSON file as `name`, or `from_scratch`, leaves the weights out.
+    """
+    hub.require_extra()
+    if hub.is_local(name) and pathlib.Path(name).expanduser().is_file():
+        from_scratch = True
+    folder = hub.model_folder(name, weights=False)
+    if from_scratch or not (folder / hub.ADAPTER_CONFIG).is_file():
+        return _open_base(name, ignore, from_scratch)
+
+    settings, base = lora.read_config(folder / hub.ADAPTER_CONFIG)
+    folder = hub.model_folder(name)
+    adapter = Adapter(settings, tensors.read_file(folder / hub.ADAPTER_WEIGHTS), name)
+    if (folder / hub.CONFIG).is_file() and _has_weights(folder):
+        base = name
+    try:
+        model = _open_base(base, ignore, from_scratch=False)
+    except ValueError as error:
+        raise ValueError(f"The base model that {folder / hub.ADAPTER_CONFIG} names cannot be used. {error}") from None
+    own: dict[str, Any] = {"adapter": adapter}
+    if (folder / "tokenizer.json").is_file():
+        own["tokenizer"] = tokenizer.load(folder)
+    if (folder / hub.GENERATION_CONFIG).is_file():
+        own["generation"] = hub.read_json(folder / hub.GENERATION_CONFIG)
+    return dataclasses.replace(model, **own)
+
+
+def of_fields(fields: Mapping[str, Any], name: str) -> Pretrained:
+    """A model of bytes without weights, from what a config.json would hold."""
+    hub.require_extra()
+    return Pretrained(
+        name=name,
+        revision=None,
+        fields=fields,
+        architecture=architecture.read(fields, name),
+        tokenizer=tokenizer.of_bytes(),
+        generation={},
+        stored=None,
+    )
+
+
+def _open_base(name: str, ignore: Collection[str], from_scratch: bool) -> Pretrained:
+    folder = hub.model_folder(name, weights=False)
+    is_local = hub.is_local(name)
+    path = hub.model_file(name, hub.CONFIG) if is_local else folder / hub.CONFIG
+    if path is None or not path.is_file():
+        raise ValueError(f"{name} must hold a {hub.CONFIG}, as a model of Hugging Face does: name the model's folder.")
+    fields = {key: value for key, value in hub.read_json(path).items() if key not in ignore}
+    shape = architecture.read(fields, str(path) if is_local else f"{hub.CONFIG} of {name}")  # before the download
+
+    stored = None
+    if not from_scratch:
+        folder = hub.model_folder(name)
+        if not _has_weights(folder):
+            raise ValueError(
+                f"{name} must have {hub.WEIGHTS} or {hub.INDEX}, got neither: convert other formats with transformers' "
+                "`save_pretrained`, or start from random weights with --config.model.options.from_scratch=True."
+            )
+        stored = tensors.read_folder(folder)
+    has_tokenizer = any(folder.glob("tokenizer*"))
+    has_generation = (folder / hub.GENERATION_CONFIG).is_file()
+    return Pretrained(
+        name=str(folder.resolve()) if is_local else name.partition("@")[0],
+        revision=None if is_local else folder.name,
+        fields=fields,
+        architecture=shape,
+        tokenizer=tokenizer.of_bytes() if from_scratch and not has_tokenizer else tokenizer.load(folder),
+        generation=hub.read_json(folder / hub.GENERATION_CONFIG) if has_generation else {},
+        stored=stored,
+    )
+
+
+def _has_weights(folder: pathlib.Path) -> bool:
+    return (folder / hub.WEIGHTS).is_file() or (folder / hub.INDEX).is_file()

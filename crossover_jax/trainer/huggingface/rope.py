@@ -1,0 +1,100 @@
+"""Rotary position embeddings: their frequencies from a config.json, in both spellings, and the rotation.
+
+References: Su et al., RoFormer, arXiv:2104.09864; Peng et al., YaRN, arXiv:2309.00071, section 3.
+"""
+
+import math
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from crossover_jax.trainer.huggingface.fields import Fields
+
+KINDS = ("default", "linear", "llama3", "yarn")
+
+
+class Rope(NamedTuple):
+    frequencies: tuple[float, ...]  # radians per position, of each pair of a head's features
+    amplitude: float  # multiplies queries and keys
+
+
+def read(config: Fields, head_dim: int, max_positions: int) -> Rope:
+    """From `rope_theta` and `rope_scaling`, or from `rope_parameters`, with the precedence of transformers."""
+    config.skip(("rope_scaling", "rope_parameters"))
+    name = "rope_scaling" if config.get("rope_scaling") else "rope_parameters"
+    values = config.get(name, {})
+    if not isinstance(values, dict):
+        config.refuse(name, "an object")
+    own = Fields(values, f"`{name}` of {config.source}")
+    config.require("partial_rotary_factor", 1.0)
+    own.require("partial_rotary_factor", 1.0)
+
+    theta = own.positive("rope_theta", config.positive("rope_theta", 10_000.0))
+    kind = own.choice("rope_type" if own.get("rope_type") else "type", KINDS, "default")
+    own.skip(("type",))
+    original = own.integer("original_max_position_embeddings", max_positions)
+    original = config.integer("original_max_position_embeddings", original)
+
+    frequencies = theta ** (-np.arange(0, head_dim, 2) / head_dim)
+    amplitude = 1.0
+    if kind != "default":
+        factor = own.positive("factor", max_positions / original if kind == "yarn" else None)
+        kept = np.zeros_like(frequencies)  # the share of each frequency that is not slowed down
+        if kind == "llama3":
+            kept = _kept_by_llama3(own, frequencies, original)
+        if kind == "yarn":
+            kept = _kept_by_yarn(own, theta, head_dim, original)
+            amplitude = _amplitude_of_yarn(own, factor)
+        frequencies = frequencies * (kept + (1 - kept) / factor)
+    own.refuse_unread(f"use a model without it, or with rope_type {kind!r} alone")
+    return Rope(tuple(frequencies.tolist()), amplitude)
+
+
+def _kept_by_llama3(own: Fields, frequencies: np.ndarray, original: int) -> np.ndarray:
+    low = own.positive("low_freq_factor")
+    high = own.positive("high_freq_factor")
+    if high <= low:
+        own.refuse("high_freq_factor", f"above low_freq_factor = {low}")
+    turns = original * frequencies / (2 * math.pi)
+    return np.clip((turns - low) / (high - low), 0, 1)
+
+
+def _kept_by_yarn(own: Fields, theta: float, head_dim: int, original: int) -> np.ndarray:
+    def pair_with(turns: float) -> float:
+        return head_dim * math.log(original / (turns * 2 * math.pi)) / (2 * math.log(theta))
+
+    if theta <= 1:
+        own.refuse("rope_theta", "above 1")
+    first = pair_with(own.positive("beta_fast", 32))
+    last = pair_with(own.positive("beta_slow", 1))
+    if own.switch("truncate", True):
+        first = math.floor(first)
+        last = math.ceil(last)
+    first = max(first, 0)
+    last = min(last, head_dim - 1)
+    return 1 - np.clip((np.arange(head_dim // 2) - first) / (last - first or 0.001), 0, 1)
+
+
+def _amplitude_of_yarn(own: Fields, factor: float) -> float:
+    def amplitude(slope: float) -> float:
+        return 1 + 0.1 * slope * math.log(max(factor, 1))
+
+    default = amplitude(1)
+    if all([own.get("mscale"), own.get("mscale_all_dim")]):
+        default = amplitude(own.positive("mscale")) / amplitude(own.positive("mscale_all_dim"))
+    return own.positive("attention_factor", default)
+
+
+def rotation(rope: Rope, positions: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """Cosines and sines `[rows, 1, sequence, head_dim / 2]` for `positions` `[rows, sequence]`."""
+    frequencies = np.asarray(rope.frequencies, np.float32).reshape(1, 1, 1, -1)
+    angles = positions[:, None, :, None].astype(jnp.float32) * frequencies
+    return rope.amplitude * jnp.cos(angles), rope.amplitude * jnp.sin(angles)
+
+
+def rotate(x: jax.Array, cos: jax.Array, sin: jax.Array) -> jax.Array:
+    """Turn the pairs (i, i + head_dim / 2) of `x` `[rows, heads, sequence, head_dim]`, in float32."""
+    first, second = jnp.split(x.astype(jnp.float32), 2, axis=-1)
+    return jnp.concatenate([first * cos - second * sin, second * cos + first * sin], -1).astype(x.dtype)

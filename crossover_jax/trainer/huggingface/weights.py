@@ -1,0 +1,128 @@
+"""Between the model's trees, whose layers are stacked, and the named tensors in files of transformers and peft."""
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import numpy as np
+
+from crossover_jax.trainer.huggingface import tensors
+from crossover_jax.trainer.huggingface.tensors import Lazy
+
+PyTree = Any
+EMBEDDING = "model.embed_tokens.weight"
+HEAD = "lm_head.weight"
+OF_PEFT = "base_model.model."  # begins the names in an adapter's file
+ROWS_AT_ONCE = 8192  # of two embeddings that are compared
+
+
+def tensor_name(path: tuple[str, ...], layer: int | None = None) -> str:
+    """The name in a file of a leaf, or of one layer of it.
+
+    >>> tensor_name(("norm",)), tensor_name(("layers", "mlp", "up_proj", "lora_A"), 3)
+    ('model.norm.weight', 'base_model.model.model.layers.3.mlp.up_proj.lora_A.weight')
+    """
+    parts = list(path)
+    if layer is not None:
+        parts.insert(1, str(layer))
+    if path[0] != "lm_head":
+        parts.insert(0, "model")
+    if path[-1] not in ("weight", "bias"):
+        parts.append("weight")
+    prefix = OF_PEFT if path[-1].startswith("lora_") else ""
+    return prefix + ".".join(parts)
+
+
+def as_tree(named: Mapping[str, Lazy], shapes: PyTree, source: str) -> PyTree:
+    """A tree like `shapes` of lazy leaves. Raises `ValueError` for a tensor that is missing, left over or misshapen."""
+    unused = set(named)
+
+    def take(name: str, shape: tuple[int, ...]) -> Lazy:
+        if name not in named:
+            raise ValueError(f"{source} lacks the tensor {name}, which its config needs: fetch the whole model again.")
+        tensor = named[name]
+        if tensor.shape != shape or not jax.dtypes.issubdtype(tensor.dtype, np.floating):
+            raise ValueError(
+                f"The tensor {name} of {source} must be floating point of shape {shape}, as its config says, got "
+                f"{tensor.dtype} of shape {tensor.shape}: use the config that belongs to these weights."
+            )
+        unused.discard(name)
+        return tensor
+
+    def leaf(keys: tuple, shaped: Any) -> Lazy:
+        path = tuple(key.key for key in keys)
+        if path[0] != "layers":
+            return take(tensor_name(path), shaped.shape)
+        return tensors.stack([take(tensor_name(path, layer), shaped.shape[1:]) for layer in range(shaped.shape[0])])
+
+    tree = jax.tree_util.tree_map_with_path(leaf, shapes)
+    # Older versions of transformers stored these frequencies, but compute them from the config too.
+    unused = sorted(name for name in unused if not name.endswith("rotary_emb.inv_freq"))
+    if unused:
+        raise ValueError(
+            f"{source} has {len(unused)} tensors for which its config has no place, such as {unused[0]}: use the "
+            "config that belongs to these weights."
+        )
+    return tree
+
+
+def as_named(tree: PyTree) -> dict[str, np.ndarray]:
+    """The tensors of a tree of arrays, by their names in a file."""
+    named = {}
+    for keys, leaf in jax.tree.leaves_with_path(tree):
+        path = tuple(key.key for key in keys)
+        if path[0] == "layers":
+            named.update({tensor_name(path, layer): part for layer, part in enumerate(np.asarray(leaf))})
+        else:
+            named[tensor_name(path)] = np.asarray(leaf)
+    return named
+
+
+def tied(named: Mapping[str, Lazy], source: str) -> dict[str, Lazy]:
+    """The tensors without a head. Files of a model with tied embeddings may hold that matrix under both names."""
+    rest = dict(named)
+    head = rest.pop(HEAD, None)
+    if head is None:
+        return rest
+    embedding = rest.setdefault(EMBEDDING, head)
+    if embedding is not head and not _are_equal(embedding, head):
+        raise ValueError(
+            f"`tie_word_embeddings` of {source} must be false, because {HEAD} differs from {EMBEDDING}, got true: "
+            "change it in config.json."
+        )
+    return rest
+
+
+def _are_equal(one: Lazy, other: Lazy) -> bool:
+    if one.shape != other.shape or one.ndim != 2:
+        return False
+    blocks = (slice(first, first + ROWS_AT_ONCE) for first in range(0, one.shape[0], ROWS_AT_ONCE))
+    return all(np.array_equal(one[block], other[block]) for block in blocks)
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class _Merged(Lazy):
+    weight: Lazy
+    a: Any
+    b: Any
+    scale: float
+    shape: tuple[int, ...]
+    dtype: np.dtype
+
+    def read(self, index: tensors.Slices) -> np.ndarray:
+        rows, columns = index
+        change = self.b[rows].astype(np.float32) @ self.a[:, columns].astype(np.float32)
+        return self.weight.read(index).astype(np.float32) + np.float32(self.scale) * change
+
+
+def merged(base: Mapping[str, Lazy], adapters: Mapping[str, Any], scale: float) -> dict[str, Lazy]:
+    """The base's tensors with W + scale B A for each adapted W. All are float32: bfloat16 would round the change."""
+    named = {}
+    for name, weight in base.items():
+        a, b = (adapters.get(f"{OF_PEFT}{name.removesuffix('.weight')}.lora_{letter}.weight") for letter in "AB")
+        if a is None:
+            named[name] = weight.astype(np.float32)
+        else:
+            named[name] = _Merged(weight, a, b, scale, weight.shape, np.dtype(np.float32))
+    return named

@@ -1,0 +1,87 @@
+"""What transformers and peft compute: `python oracle.py JOBS.json OUT.npz`, under an interpreter that has them.
+
+A job has a `folder`, and `documents` with the tokens that are `trained`, or `prompts`. Its results are named
+JOB/RESULT. This file imports nothing of the project.
+"""
+
+import json
+import pathlib
+import sys
+
+import numpy as np
+
+
+def load(folder):
+    import peft
+    import torch
+    import transformers
+
+    if (pathlib.Path(folder) / "adapter_config.json").is_file():
+        return peft.AutoPeftModelForCausalLM.from_pretrained(folder, dtype=torch.float32, is_trainable=True).eval()
+    model, loading = transformers.AutoModelForCausalLM.from_pretrained(
+        folder, dtype=torch.float32, output_loading_info=True
+    )
+    assert not any(loading.values()), loading
+    return model.eval()
+
+
+def of_documents(model, job):
+    """Logits of the first document, and the mean loss and its gradient over all, each document by itself."""
+    import torch
+
+    results = {}
+    count = sum(sum(trained[1:]) for trained in job["trained"])
+    losses = []
+    with torch.set_grad_enabled(job.get("gradients", False)):
+        for tokens, trained in zip(map(torch.tensor, job["documents"]), job["trained"], strict=True):
+            logits = model(tokens[None]).logits[0]
+            results.setdefault("logits", logits.detach().numpy())
+            of_tokens = torch.nn.functional.cross_entropy(logits[:-1], tokens[1:], reduction="none")
+            losses.append(of_tokens[torch.tensor(trained[1:], dtype=torch.bool)].sum() / count)
+        loss = sum(losses)
+    results["loss"] = loss.item()
+    if job.get("gradients"):
+        loss.backward()
+        for name, parameter in model.named_parameters():
+            if parameter.requires_grad:
+                results[f"gradient/{name.replace('.default', '')}"] = parameter.grad.numpy()
+    return results
+
+
+def of_prompts(model, job):
+    """Greedy tokens after each prompt: a list of ids, or a user's turn for the folder's own tokenizer."""
+    import torch
+    import transformers
+
+    results = {}
+    for number, prompt in enumerate(job["prompts"]):
+        tokenizer = None
+        if isinstance(prompt, str):
+            tokenizer = transformers.AutoTokenizer.from_pretrained(job["folder"])
+            messages = [{"role": "user", "content": prompt}]
+            prompt = tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"]
+        ids = torch.tensor([prompt])
+        made = model.generate(
+            input_ids=ids, attention_mask=torch.ones_like(ids), do_sample=False, max_new_tokens=job["max_new_tokens"]
+        )
+        results[f"tokens/{number}"] = made[0, len(prompt) :].numpy()
+        if tokenizer is not None:
+            results[f"text/{number}"] = tokenizer.decode(made[0, len(prompt) :], skip_special_tokens=True)
+    return results
+
+
+def main(jobs, out):
+    results = {}
+    for name, job in json.loads(pathlib.Path(jobs).read_text()).items():
+        model = load(job["folder"])
+        own = {}
+        if "documents" in job:
+            own |= of_documents(model, job)
+        if "prompts" in job:
+            own |= of_prompts(model, job)
+        results |= {f"{name}/{key}": value for key, value in own.items()}
+    np.savez(out, **results)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
