@@ -35,6 +35,14 @@ An island joins, and then exchanges after each step. Here it steps until an obse
 ...             break
 >>> mean.result()["w"].tolist(), list(look(roster, tls=observer))
 ([1.0, 1.0], ['a'])
+
+At the end, all islands take their mean. A newcomer without a roster would have begun by asking any one of them:
+
+>>> settings_of(through(roster.members()["a"]), "a", tls=own) is None
+True
+>>> ending: Ending = island.finish(params)
+>>> ending.islands
+('a',)
 >>> island.leave()
 >>> try:
 ...     gather_mean(roster, like=params, tls=observer)
@@ -46,9 +54,10 @@ no island has handed over its parameters: the roster is empty
 
 # ruff: noqa: F401  # imported for callers
 
+from crossover_jax.islands.ending import Ending
 from crossover_jax.islands.island import Island, LongAway
 from crossover_jax.islands.joining import NoState
-from crossover_jax.islands.observe import gather_mean, look
-from crossover_jax.islands.roster import Roster, Superseded, directory, dns, roster_of, static
+from crossover_jax.islands.observe import gather_mean, look, settings_of
+from crossover_jax.islands.roster import Roster, Superseded, directory, dns, roster_of, static, through
 from crossover_jax.islands.stream import LinkError
 from crossover_jax.islands.transport import Tls, Transport

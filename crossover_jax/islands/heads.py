@@ -1,20 +1,40 @@
 """Checks of a message before it is used: does it follow the protocol, and may its sender ask for this?"""
 
+import re
 import reprlib
 from collections.abc import Mapping
 from typing import Any, TypeGuard
 
-from crossover_jax.islands.layout import Layout
-from crossover_jax.islands.roster import OBSERVER
+from crossover_jax.islands.layout import PROTOCOL, VERSIONS, Layout
+from crossover_jax.islands.roster import NAME, OBSERVER
 from crossover_jax.islands.stream import Head
 
 STATE, PARAMS = "state", "params"
+FINAL, MEAN = "last parameters", "mean"  # of an island that has finished
+TREES = (STATE, PARAMS, FINAL, MEAN)
+REQUESTS = ("exchange", "outcome", "prepare", "status", "members", "settings", *TREES)
+LONGEST_LABEL = 64
 OTHERS = 64  # how many names outside the roster have their last error kept
 
 
 def is_name(said: Any) -> TypeGuard[str]:
     """Whether this can be an island's name."""
     return isinstance(said, str) and len(said) < 64
+
+
+def is_island(said: Any) -> TypeGuard[str]:
+    """Whether this is a name that `Island` accepts."""
+    return isinstance(said, str) and said != OBSERVER and NAME.fullmatch(said) is not None
+
+
+def is_address(said: Any) -> TypeGuard[str]:
+    """Whether this can be a "host:port"."""
+    return isinstance(said, str) and re.fullmatch(r"[][A-Za-z0-9_.:%-]{1,255}:[0-9]{1,5}", said) is not None
+
+
+def is_label(said: Any) -> TypeGuard[str]:
+    """Whether this can be an island's label."""
+    return isinstance(said, str) and len(said) <= LONGEST_LABEL and said.isascii()
 
 
 def is_incarnation(said: Any) -> TypeGuard[int]:
@@ -43,32 +63,68 @@ def hosts_in(head: Head) -> list[str]:
     return said if isinstance(said, list) and all(isinstance(address, str) for address in said) else []
 
 
+def other_version(head: Head) -> str:
+    """The sentence for a message of another version of the protocol; empty for one of ours.
+
+    >>> print(other_version({}))
+    islands of crossover-jax 0.2 (protocol 1) and 0.3 (protocol 2) cannot work together: install the same version on all
+    """
+    said = head.get("protocol", 1)  # the first version did not say it
+    if said == PROTOCOL:
+        return ""
+    version = VERSIONS.get(said, "of another version") if isinstance(said, int) else "of another version"
+    return (
+        f"islands of crossover-jax {version} (protocol {short(said)}) and {VERSIONS[PROTOCOL]} (protocol {PROTOCOL}) "
+        "cannot work together: install the same version on all"
+    )
+
+
+def other_run(head: Head, layout: Layout) -> str:
+    """What the sender of a message trains, if it is not what we train; else empty."""
+    if head.get("model") != layout.model:
+        return "another model: names, shapes or dtypes of its parameters differ"
+    if head.get("base", "") != layout.base:
+        return "another model: its frozen base, or the reference of its differences, has other values"
+    return ""
+
+
 def refusal(head: Head, certified: str | None, layout: Layout, incarnations: Mapping[str, int]) -> Head | None:
     """Why a request is refused, if it is. `certified` is the name in the asker's certificate."""
     name, incarnation, do = head.get("from"), head.get("incarnation"), head.get("do")
     if not is_name(name) or not is_incarnation(incarnation) or not isinstance(head.get("clock"), dict):
         return {"refused": "a message that is not in this protocol"}
-    if do not in ("exchange", "outcome", "status", STATE, PARAMS):
+    if (name, do) != (OBSERVER, "status") and (why := other_version(head)):
+        return {"refused": why}
+    if do not in REQUESTS:
         return {"refused": f"{short(do)} is nothing that can be asked for"}
     if certified not in (None, name):
         return {"refused": f"the certificate is that of {certified!r}, not of {short(name)!r}"}
-    if name == OBSERVER and do not in ("status", PARAMS):
-        return {"refused": f"{OBSERVER!r} may look, and nothing else"}
-    if do != "status" and head.get("model") != layout.model:
-        return {"refused": "another model: names, shapes or dtypes of its parameters differ"}
+    if name == OBSERVER:
+        if do not in ("status", "members", PARAMS):
+            return {"refused": f"{OBSERVER!r} may look, and nothing else"}
+        is_other = do == PARAMS and head.get("model") != layout.model  # it has neither base nor reference
+        return {"refused": other_run(head, layout)} if is_other else None
+    if do not in ("status", "settings") and (why := other_run(head, layout)):
+        return {"refused": why}
     # An id must belong to the asker. Otherwise an island could decide on an exchange between two others.
     id, life = head.get("id"), f"{name}@{incarnation}:"
     if do in ("exchange", "outcome") and not (isinstance(id, str) and id.startswith(life) and len(id) < 200):
         return {"refused": f"{short(id)} is no exchange of this asker"}
-    return _refusal_of_exchange(head, layout, incarnations.get(name, 0)) if do == "exchange" else None
+    return _refusal_of_exchange(head, layout, incarnations.get(name, 0)) if do in ("exchange", "prepare") else None
 
 
 def _refusal_of_exchange(head: Head, layout: Layout, newest: int) -> Head | None:
-    segment = head.get("segment")
     if head.get("fingerprint") != layout.fingerprint:
         return {"refused": "another cut, wire or version of the protocol: fingerprints differ"}
     if head["incarnation"] < newest:
         return {"refused": f"a newer process has the name {head['from']!r}", "superseded": newest}
-    if not isinstance(segment, int) or not 0 <= segment < len(layout.segments):
-        return {"refused": f"there is no segment {short(segment)}"}
+    if head["do"] == "exchange":
+        segments = [head.get("segment")]
+    elif isinstance(head.get("count"), int) and all(isinstance(head.get(key), list) for key in ("segments", "kept")):
+        segments = head["segments"] + head["kept"]
+    else:
+        return {"refused": "a message that is not in this protocol"}
+    for segment in segments:
+        if not isinstance(segment, int) or not 0 <= segment < len(layout.segments):
+            return {"refused": f"there is no segment {short(segment)}"}
     return None

@@ -1,7 +1,7 @@
 """The hosts of one island: which rows of a segment each host exchanges, and what all hosts learn from the first."""
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
 
 import jax
@@ -22,8 +22,8 @@ class Word(NamedTuple):
 
     total: float  # of the run's clock
     is_away: bool = False  # the island was stopped for too long
-    wants_state: bool = False  # somebody waits for the island's state
-    wants_params: bool = False
+    of_state: tuple[int, int] = (0, 0)  # the pieces that somebody waits for: the first, and their bytes
+    of_params: tuple[int, int] = (0, 0)
 
 
 class Hosts:
@@ -39,19 +39,21 @@ class Hosts:
     def __init__(self, like: PyTree):
         self.index, self.count = jax.process_index(), jax.process_count()
         self.rows, self.own, self._is_cpu = 1, [0], False
-        self._along: Any = None  # the rows over all devices
+        self.along: Any = None  # the rows over all devices
         self._said: Any = None
+        self._marked: Any = None
         if self.count > 1:
             mesh = _mesh_of(like)
             self._is_cpu = mesh.devices.flat[0].platform == "cpu"
             self.rows = mesh.size
-            self._along, whole = NamedSharding(mesh, P(mesh.axis_names)), NamedSharding(mesh, P())
-            places = self._along.devices_indices_map((self.rows,))
+            self.along, whole = NamedSharding(mesh, P(mesh.axis_names)), NamedSharding(mesh, P())
+            places = self.along.devices_indices_map((self.rows,))
             starts = {device: row.start or 0 for device, (row,) in places.items()}
             self.own = sorted(row for device, row in starts.items() if device.process_index == self.index)
             self._firsts = min(row for device, row in starts.items() if device.process_index == 0)
             self._replicated = jax.jit(lambda x: x, out_shardings=whole)
             self._told = jax.jit(lambda words: words[self._firsts], out_shardings=whole)
+            self._any = jax.jit(lambda marks: marks.max(0), out_shardings=whole)
 
     @property
     def is_first(self) -> bool:
@@ -59,10 +61,6 @@ class Hosts:
         return self.index == 0
 
     # Rows
-
-    def jit_rows(self, function: Callable) -> Callable:
-        """`function` compiled. Its results have the shape `[rows, ...]`, and each row lies on its own device."""
-        return jax.jit(function, out_shardings=self._along)
 
     def own_rows(self, array: Array) -> np.ndarray:
         """This host's rows, concatenated, in its memory."""
@@ -80,11 +78,11 @@ class Hosts:
         def part(index: Any) -> np.ndarray:
             return parts[self.own.index(index[0].start or 0)][None]
 
-        return jax.make_array_from_callback((self.rows, parts.shape[1]), self._along, part, dtype=parts.dtype)
+        return jax.make_array_from_callback((self.rows, parts.shape[1]), self.along, part, dtype=parts.dtype)
 
-    def copied(self, arrays: Iterable[Array]) -> list[np.ndarray]:
+    def copied(self, arrays: Iterable[Any]) -> list[np.ndarray]:
         """Copies in each host's memory. One by one, because devices may lack the room. All hosts must call this."""
-        return [np.array(x if self.count == 1 else self._replicated(x)) for x in arrays]
+        return [np.array(self._replicated(x) if _is_spread(x) else x, order="C") for x in arrays]
 
     def in_order(self, tree: PyTree) -> PyTree:
         """`tree` itself. Several hosts with CPU devices first wait until it is computed.
@@ -99,11 +97,22 @@ class Hosts:
         """The first host's word at the previous call, or at this one if it is the first; `word` with a single host."""
         if self.count == 1:
             return word
-        said, own = self._said, np.array([word.total], np.float64).view(np.uint32)
-        own = np.concatenate([own, np.array(word[1:], np.uint32)])
+        said = self._said
+        own = np.array([word.total, word.is_away, *word.of_state, *word.of_params], np.float64).view(np.uint32)
         self._said = self.in_order(self._told(self.with_rows(np.tile(own, len(self.own)))))
         found = np.asarray(self._said if said is None else said)  # the first call after `tell` has no previous one
-        return Word(found[:2].view(np.float64).item(), *map(bool, found[2:]))
+        total, *rest = found.view(np.float64).tolist()
+        is_away, *orders = map(int, rest)
+        return Word(total, bool(is_away), (orders[0], orders[1]), (orders[2], orders[3]))
+
+    def united(self, numbers: Collection[int], count: int) -> set[int]:
+        """The numbers below `count` that any host gave at the previous call; `numbers` with a single host."""
+        if self.count == 1:
+            return set(numbers)
+        marked = self._marked
+        own = np.isin(np.arange(count), list(numbers)).astype(np.uint8)
+        self._marked = self.in_order(self._any(self.with_rows(np.tile(own, len(self.own)))))
+        return set() if marked is None else set(np.flatnonzero(np.asarray(marked)).tolist())
 
     def tell(self, head: dict[str, Any], body: bytes | bytearray = b"") -> tuple[dict, np.ndarray]:
         """The first host's `head`, and its `body` of `head["body"]` bytes. All hosts wait for it."""
@@ -125,6 +134,10 @@ class Hosts:
             return [said]
         own = _padded(json.dumps(said).encode() + b"\0", HEAD_BYTES)
         return [_head(each) for each in np.asarray(multihost_utils.process_allgather(own))]
+
+
+def _is_spread(array: Any) -> bool:
+    return isinstance(array, jax.Array) and not array.is_fully_addressable
 
 
 def _head(said: Any) -> Any:

@@ -2,27 +2,35 @@
 
 import asyncio
 import contextlib
+import json
 import math
 import threading
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any
 
+import jax
 import numpy as np
 
 from crossover_jax.checks import at_least
 from crossover_jax.cuts import Cut, check_cut
-from crossover_jax.islands.heads import hosts_in
+from crossover_jax.islands import ending
+from crossover_jax.islands.ending import Ending
+from crossover_jax.islands.heads import LONGEST_LABEL, PARAMS, STATE, hosts_in, is_label
 from crossover_jax.islands.hosts import Word
 from crossover_jax.islands.joining import NoState, first_state
 from crossover_jax.islands.ledger import Publication, Segment
-from crossover_jax.islands.node import PARAMS, STATE, Node
-from crossover_jax.islands.payload import Payload
-from crossover_jax.islands.roster import Roster, Superseded, check_name
-from crossover_jax.islands.state import digest_of, state_of, words_of
-from crossover_jax.islands.stream import Head, LinkError
+from crossover_jax.islands.members import Members
+from crossover_jax.islands.node import Node
+from crossover_jax.islands.payload import Payload, Squares
+from crossover_jax.islands.roster import Roster, Superseded, check_name, through
+from crossover_jax.islands.state import Pieces, Receiver, told
+from crossover_jax.islands.stream import LONGEST_HEAD, Head, LinkError
+from crossover_jax.islands.sweep import Sweep
 from crossover_jax.islands.transport import Tcp, Tls, Transport
-from crossover_jax.leaves import PyTree
+from crossover_jax.leaves import PyTree, travels
+
+BUFFER = 1 << 26  # bytes; or a sixteenth of the parameters' own, if that is more
 
 
 class LongAway(RuntimeError):
@@ -36,8 +44,16 @@ class Island:
     `cut` and `wire` are as on a mesh, and the same on all islands. Every `every`-th call of `exchange` offers current
     parameters, for up to `rounds` exchanges of each segment: more rounds keep islands closer, but send as many times
     more. `bind` is the address at which others reach this island, "10.0.3.7:7000"; with `advertise` they are told
-    another one. `tls` has its certificate; None must be given explicitly, and means plain text. A link on which nothing
-    moves for `timeout` seconds has failed. An island that was away for `patience` seconds counts as gone.
+    another one, and with None it only dials out. `tls` has its certificate; None must be given explicitly, and means
+    plain text. A link on which nothing moves for `timeout` seconds has failed. An island whose process was stopped for
+    `patience` seconds counts as gone.
+
+    With a `reference`, the weights that all islands began from, differences to it are sent: a narrow wire then rounds
+    these, not the weights. It is copied, may have a narrower dtype, and may lack leaves. `base` identifies whatever
+    else must be equal and does not travel, such as a frozen model. With `donate`, `exchange` changes `params` in place,
+    and `join` may delete a fresh state: use only what they return. Of a large model, at most `buffer` bytes are on
+    offer at a time, and twice as many of the state are copied for a newcomer in one step. `label` is a short text that
+    peers see in `labels`, and `settings` is JSON that a newcomer gets from `settings_of`.
 
     An exchange adds half of the difference of two islands to one and subtracts it from the other. This keeps the sum
     over islands, whatever their speed: x_i ← x_i + ½ (Q(x_j) − Q(x_i)) and x_j ← x_j + ½ (Q(x_i) − Q(x_j)), of segments
@@ -59,30 +75,56 @@ class Island:
         wire: str | None = None,
         every: int = 1,
         rounds: int = 1,
-        bind: str = "127.0.0.1:0",
+        bind: str | None = "127.0.0.1:0",
         advertise: str | None = None,
         timeout: float = 10.0,
         patience: float = 60.0,
         seed: int = 0,
         transport: Transport | None = None,
+        reference: PyTree = None,
+        base: str = "",
+        donate: bool = False,
+        buffer: int | None = None,
+        label: str = "",
+        settings: Any = None,
     ):
         check_name(name)
         check_cut(cut)
         if not isinstance(roster, Roster):
             raise ValueError(f"`roster` must be one, as `islands.directory(path)`, got {roster!r}.")
         at_least(1, every=every, rounds=rounds)
+        _check_said(label, settings)
         self.name, self.every, self.patience = name, every, patience
         self._roster, self._advertise = roster, advertise
-        self._payload = Payload(like, cut, wire)
+        self._donate = donate
+        self._payload = Payload(like, cut, wire, reference, base)
         self._hosts = self._payload.hosts
-        transport = transport or Tcp(bind, tls=tls, timeout=timeout)
+        _check_place(roster, bind, advertise, self._hosts.count)
+        if buffer is None:
+            buffer = max(BUFFER, sum(leaf.size * leaf.dtype.itemsize for leaf in self._payload.shapes) // 16)
+        at_least(1, buffer=buffer)
+        self._buffer = buffer
+        transport = transport or Tcp(bind or "127.0.0.1:0", tls=tls, timeout=timeout)
         incarnation = self._first_incarnation() if self._hosts.is_first else 0  # until the first host tells its own
         layout = self._payload.layout
-        self._node = Node(name, incarnation, layout, transport, seed=seed, patience=patience, rounds=rounds)
+        self._node = node = Node(
+            name, incarnation, layout, transport, seed=seed, patience=patience, rounds=rounds, largest_batch=2 * buffer
+        )
+        node.blocking = self._blocking
+        node.label = label
+        node.listens = bind is not None
+        self._members = Members(node, self._spawn)
+        self._members.settings = settings
+        self._labels: dict[str, str] = {}
+        self._sweep = None
+        if self._payload.is_large:
+            self._sweep = Sweep(node, buffer, np.random.default_rng([seed, *name.encode()]))
         self._number, self._total, self._address = 0, 0.0, ""
         self._is_publishing = self._has_joined = self._has_left = self._is_away = False
-        self._squares: Any = None  # of the last differences, on the devices
-        self._differences = np.full(cut.num_segments, np.nan)  # squared norm of the last one of each segment
+        self._is_open = self._is_measured = False
+        self._squares: Squares = {}  # of the last differences, on the devices
+        self._differences = np.full(len(layout.segments), np.nan)  # squared norm of the last one of each segment
+        self._ticked_at = math.inf  # when this process was last seen to run
         self._failure: BaseException | None = None
         self._called_at: float | None = None
         self._lives: dict[str, int] = {}  # incarnations of other islands whose hosts are known
@@ -117,37 +159,61 @@ class Island:
         """Name and incarnation, unique to this start of the island. Use it as a seed for data and dropout."""
         return f"{self.name}@{self._node.incarnation}"
 
+    @property
+    def labels(self) -> dict[str, str]:
+        """The `label` of each island that is there, this one included, by name. It follows the run within seconds."""
+        return self._labels | {self.name: self._node.label}
+
     # What the training loop calls
 
-    def join(self, state: PyTree, clock: Mapping[str, float] | None = None, *, found: bool | None = None) -> PyTree:
+    def join(
+        self,
+        state: PyTree,
+        clock: Mapping[str, float] | None = None,
+        *,
+        found: bool | None = None,
+        progress: Callable[[int, int], Any] | None = None,
+    ) -> PyTree:
         """The state to continue from: a peer's, or else the given one. Use what this returns from here on.
 
         `state` is this island's own: from a checkpoint, with the `counts` saved beside it as `clock`, or fresh from the
         run's seed, with None. A peer's state is taken if a peer has exchanged since it was started, or began the run;
         then learning rate and schedule continue where the run is. Only one island, the run's founder, uses a fresh
-        state, and only if nothing has been delivered; the roster decides who founds, or `found` says it. Raises
+        state, and only if nothing has been delivered; the roster decides who founds, or `found` says it. A large
+        state comes in pieces of different steps, and another thread tells `progress(done, total)` their bytes. Raises
         `NoState` if there is nothing to begin with, and `ValueError` if a peer's state has other shapes.
         """
         if self._has_left:
             raise RuntimeError(f"island {self.name!r} has left the run: make a new `Island` to join it again.")
+        receiver = self._receiver(state, clock is not None, progress)
         self._wait_for(self._open(clock or {}))
         hosts, node = self._hosts, self._node
         node.hosts = hosts.gather(self._address)
-        head, body = {}, b""
+        head = {}
         if hosts.is_first:
             try:
-                body = self._wait_for(self._first_state(state, clock is not None, found))
+                is_taken = self._wait_for(self._first_state(receiver, clock is not None, found))
             except Exception as error:
                 if hosts.count > 1:
                     hosts.tell({"failed": str(error)[:2000]})
                 raise
-            head = {"life": node.incarnation, "origin": node.origin, "total": node.clock.total, "body": len(body)}
-        head, body = hosts.tell(head, body)
+            head = {"life": node.incarnation, "origin": node.origin, "total": node.clock.total, "taken": is_taken}
+        head, _ = hosts.tell(head)
         if "failed" in head:
             raise NoState(f"the first host of this island: {head['failed']}")
         node.incarnation, node.origin, self._total = head["life"], head["origin"], head["total"]
+        if head["taken"]:
+            state = receiver.like.placed(told(hosts, receiver.like, receiver.values if hosts.is_first else None))
         self._wait_for(self._begin())
-        return state_of(body, state) if head["body"] else state
+        return state
+
+    def _receiver(self, state: PyTree, is_restored: bool, progress: Callable[[int, int], Any] | None) -> Receiver:
+        """What takes a peer's state. A state of the run is kept until another one is whole; a fresh one need not be."""
+        like = Pieces(state, self._payload.names)
+        is_fresh = not is_restored and not self._has_joined
+        is_large = sum(getattr(leaf, "nbytes", 0) for leaf in like.leaves) > self._buffer
+        replace = self._donate and is_fresh and is_large and self._hosts.count == 1
+        return Receiver(like, replace=replace, progress=progress)
 
     def exchange(self, params: PyTree, state: PyTree, *, delivered: float | int = 1) -> PyTree:
         """The parameters plus what has arrived: train on with them. They are offered to others; this waits for nobody.
@@ -164,8 +230,8 @@ class Island:
         if node.steps % self.every:
             return params
         self._hosts.in_order((params, state))
-        wants = bool(node.wanted[STATE]), bool(node.wanted[PARAMS])
-        word = self._hosts.agree(Word(node.clock.total, self._is_away, *wants))
+        orders = map(node.donor.next_order, (STATE, PARAMS))
+        word = self._hosts.agree(Word(node.clock.total, self._is_away, *orders))
         self._total = word.total
         if word.is_away:
             self._is_away, self._called_at = False, None
@@ -173,30 +239,102 @@ class Island:
                 f"island {self.name!r} was away for longer than `patience`, {self.patience:g} s: call `join` again and "
                 "go on from what it returns."
             )
+        self._hand_over(STATE, state, self._payload.names, *word.of_state)  # first: `params` may be donated
+        if not self._is_measured:
+            self._is_measured = True
+            self._payload.measure(params)
         self._look_at_differences()
-        arrived = node.ledger.take(self._number + 1)
-        if arrived or self._hosts.count > 1:
-            params, self._squares = self._payload.add(params, arrived, node.ledger.rounds)
-        if word.wants_state:
-            self._do(self._hand_over(STATE, {"digest": digest_of(state)}, self._hosts.copied(words_of(state))))
-        if word.wants_params:
-            self._do(self._hand_over(PARAMS, {}, self._payload.copied(params)))
-        if word.wants_state or word.wants_params:
-            self._called_at = self._loop.time()  # to copy a large state is not to be away
+        params, wanted = self._add_arrived(params)
+        self._hand_over(PARAMS, self._payload.leaves_of(params), (), *word.of_params)
         if self._hosts.count > 1 or not self._is_publishing:
-            packed = self._payload.pack(params)
+            packed = self._payload.pack(params, self._lacking() if wanted is None else wanted)
             if not self._is_publishing:
                 self._is_publishing, self._number = True, self._number + 1
                 self._do(self._publish(self._number, packed))
         return params
 
+    def _add_arrived(self, params: PyTree) -> tuple[PyTree, set[int] | None]:
+        """The parameters plus what has arrived; and the segments to pack, if several hosts had to agree on them."""
+        ledger = self._node.ledger
+        agreed = wanted = None
+        if self._sweep is not None and self._hosts.count > 1:
+            count = len(self._differences)
+            marks = self._hosts.united([*ledger.arrived(), *(count + k for k in self._lacking())], 2 * count)
+            agreed = {k for k in marks if k < count}
+            wanted = {k - count for k in marks if k >= count}
+        arrived = ledger.take(self._number + 1, agreed)
+        if arrived or self._hosts.count > 1:
+            params, self._squares = self._payload.add(params, arrived, ledger.rounds, agreed, donate=self._donate)
+        return params, wanted
+
+    def _lacking(self) -> list[int]:
+        """The segments of a large model that are about to be sent, and are not packed yet."""
+        wanted = self._sweep.wanted if self._sweep is not None else ()
+        return [segment for segment in wanted if not self._node.ledger.is_packed(segment)]
+
+    def _hand_over(self, what: str, tree: PyTree, parameters: Sequence[str], first: int, num_bytes: int) -> None:
+        """Copy the pieces that a peer has ordered, if any. What goes wrong is its answer, not the loop's concern."""
+        if not num_bytes:
+            return
+        try:
+            batch = Pieces(tree, parameters).batch(first, num_bytes, self._hosts.copied)
+        except Exception as error:
+            batch = f"its {what} could not be copied: {type(error).__name__}: {error}"
+        self._loop.call_soon_threadsafe(self._node.donor.deliver, what, first, batch)
+
     def _look_at_differences(self) -> None:
         """Estimate the distance for `status`: two islands differ by √2 times their distance to the mean."""
-        if self._squares is not None and self._squares.is_ready():
-            squares, self._squares = np.asarray(self._squares), None
-            self._differences = np.where(squares > 0, squares, self._differences)
+        if self._squares and all(squares.is_ready() for squares in self._squares.values()):
+            for segments, squares in self._squares.items():
+                found = np.asarray(squares)
+                self._differences[segments] = np.where(found > 0, found, self._differences[segments])
+            self._squares = {}
             known = self._differences[np.isfinite(self._differences)]
-            self._node.distance = float(np.sqrt(known.mean() * len(squares) / 2)) if known.size else math.nan
+            self._node.distance = float(np.sqrt(known.mean() * len(self._differences) / 2)) if known.size else math.nan
+
+    @contextlib.contextmanager
+    def working(self) -> Iterator[None]:
+        """Around a long evaluation or save: peers wait for this island, instead of thinking that its loop has ended."""
+        was_working = self._node.is_working
+        self._node.is_working = True
+        try:
+            yield
+        finally:
+            if self._called_at is not None and math.isfinite(self._called_at):
+                self._called_at = self._node.called_at = self._loop.time()
+            self._node.is_working = was_working
+
+    def finish(self, params: PyTree, model_state: PyTree = None, *, within: float = 60.0) -> Ending:
+        """End the run with one model: all islands that call this get their mean, bit for bit. Then `leave`.
+
+        `model_state`, such as BatchNorm's statistics, is averaged too. Islands that still train are waited for up to
+        `within` seconds. Then one island fetches the parameters of all and hands the mean back, which takes as long as
+        its link needs. An island that comes later gets that mean if a peer is still there, and else keeps its own
+        parameters: `Ending.islands` says whose mean it is.
+        """
+        self._raise_if_over()
+        self._wait_for(self._settle())
+        like, own = self._last(params, model_state)
+        hosts = self._hosts
+        mean, names = self._wait_for(self._agree(own, within)) if hosts.is_first else (None, [])
+        names = hosts.tell({"names": names})[0]["names"]
+        return self._ending(params, model_state, like, told(hosts, like, mean), names)
+
+    def _last(self, params: PyTree, model_state: PyTree) -> tuple[Pieces, list[np.ndarray]]:
+        """All that is averaged at the end, with the last differences added, and a copy of it on the host."""
+        ledger = self._node.ledger
+        arrived = ledger.take(self._number + 1)
+        if arrived or self._hosts.count > 1:
+            params, _ = self._payload.add(params, arrived, ledger.rounds, donate=self._donate)
+        leaves = self._payload.leaves_of(params) + [leaf for leaf in jax.tree.leaves(model_state) if _is_averaged(leaf)]
+        return Pieces(leaves), self._hosts.copied(leaves)
+
+    def _ending(self, params: PyTree, model_state: PyTree, like: Pieces, mean: list, names: list[str]) -> Ending:
+        placed = iter(like.placed(mean))
+        params = self._payload.with_leaves(params, [next(placed) for _ in self._payload.names])
+        model_state = jax.tree.map(lambda leaf: next(placed) if _is_averaged(leaf) else leaf, model_state)
+        delivering = {life.rpartition("@")[0] for life, count in self.counts.items() if count}
+        return Ending(params, model_state, tuple(names), tuple(sorted(delivering.difference(names))))
 
     def leave(self) -> None:
         """End this life: the island tells others nothing more, and exchanges nothing more."""
@@ -215,97 +353,144 @@ class Island:
             raise RuntimeError(f"island {self.name!r} failed in the background: {self._failure!r}") from self._failure
         if self._called_at is None or self._has_left:
             raise RuntimeError("`join` must be called before `exchange`: an island begins with the run's state.")
-        now, before = self._loop.time(), self._called_at
-        self._called_at = now
-        self._is_away |= now - before > self.patience
+        if self._node.ledger.is_closed:
+            raise RuntimeError(f"island {self.name!r} has finished: only `leave` is left to call.")
+        node = self._node
+        now = self._loop.time()
+        self._is_away |= now - self._ticked_at > self.patience
         if not self._is_away:
-            self._node.called_at = now
+            node.longest_step = max(node.longest_step, now - min(self._called_at, now))
+            node.called_at = now
+        self._called_at = now
 
     # In the background
 
     def _do(self, coroutine: Coroutine) -> None:
-        asyncio.run_coroutine_threadsafe(self._watched(coroutine), self._loop)
+        self._loop.call_soon_threadsafe(self._spawn, coroutine)
+
+    def _spawn(self, coroutine: Coroutine) -> asyncio.Task:
+        task = self._loop.create_task(coroutine)
+        self._tasks[task] = None
+        task.add_done_callback(self._look_at)
+        return task
 
     def _wait_for(self, coroutine: Coroutine) -> Any:
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
-
-    async def _watched(self, coroutine: Coroutine) -> None:
-        """No fault is silent: what fails in the background is raised by the next `exchange`."""
-        task = asyncio.current_task()
-        assert task is not None
-        self._tasks[task] = None
+        future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         try:
-            await coroutine
-        except Superseded as error:
-            self._node.over = error
-        except Exception as error:
-            self._failure = error
+            return future.result()
         finally:
-            del self._tasks[task]
+            future.cancel()  # after Ctrl-C
+
+    def _look_at(self, task: asyncio.Task) -> None:
+        """No fault is silent: what fails in the background is raised by the next `exchange`."""
+        del self._tasks[task]
+        error = None if task.cancelled() else task.exception()
+        if isinstance(error, Superseded):
+            self._node.over = error
+        elif error is not None:
+            self._failure = error
 
     async def _blocking(self, function: Callable, *args: Any) -> Any:
         return await asyncio.to_thread(function, *args)
 
-    async def _publish(self, number: int, packed: list[Segment]) -> None:
+    async def _publish(self, number: int, packed: list[Segment | None]) -> None:
         try:
-            self._node.publish(await self._blocking(self._publication, number, packed))
+            publication = await self._blocking(self._publication, number, packed)
+            self._node.publish(publication, self._sweep.wanted if self._sweep is not None else ())
         finally:
             self._is_publishing = False
 
-    def _publication(self, number: int, packed: list[Segment]) -> Publication:
-        segments = [tuple(map(self._hosts.own_rows, segment)) for segment in packed]
-        return Publication(number, segments, self._payload.layout.scale(segments))
-
-    async def _hand_over(self, what: str, head: Head, arrays: list[np.ndarray]) -> None:
-        waiting, self._node.wanted[what] = self._node.wanted[what], []
-        for future in waiting:
-            if not future.done():
-                future.set_result((head, arrays))
+    def _publication(self, number: int, packed: list[Segment | None]) -> Publication:
+        segments = [None if segment is None else tuple(map(self._hosts.own_rows, segment)) for segment in packed]
+        return Publication(number, segments, self._payload.scale(segments))
 
     async def _open(self, clock: Mapping[str, float]) -> None:
         """Make this island reachable, and give it an incarnation of its own."""
         node = self._node
         node.clock.merge(clock)
-        if not self._address:
+        if not self._is_open:
             known = await self._blocking(self._roster.incarnation, self.name)
             node.incarnation = max(node.incarnation, known + 1)
-            address = await node.transport.serve(node.answer)
-            self._address = self._advertise or address
+            if node.listens:
+                address = await node.transport.serve(node.answer)
+                self._address = self._members.address = self._advertise or address
+            self._is_open = True
 
     async def _begin(self) -> None:
         """Become one of the islands, after all hosts have settled what they have in common."""
         if not self._has_joined:
             await self._announce()
             self._has_joined = True
-            self._do(self._node.gossip())
-            self._do(self._beat())
+            self._spawn(self._node.gossip() if self._sweep is None else self._sweep.run())
+            self._spawn(self._beat())
+            self._spawn(self._tick())
+        self._node.ledger.outdate(self._number + 1)
+        self._labels = self._members.labels()
+        self._ticked_at = self._loop.time()
+        self._is_measured = False
         self._called_at, self._is_away = math.inf, False  # the first step may take as long to compile as it likes
 
     async def _announce(self) -> None:
         if self._hosts.is_first:
-            await self._blocking(self._roster.announce, self.name, self._address, self._node.incarnation)
+            if self._node.listens:
+                await self._blocking(self._roster.announce, self.name, self._address, self._node.incarnation)
             if self._node.clock.total:
                 await self._blocking(self._roster.begun)
 
-    async def _first_state(self, state: PyTree, is_restored: bool, found: bool | None) -> bytes | bytearray:
+    async def _first_state(self, receiver: Receiver, is_restored: bool, found: bool | None) -> bool:
         has_own = is_restored or self._has_joined  # who joins again holds a state of the run
-        return await first_state(self._node, state, has_own, self._look_around, self._blocking, self._roster, found)
+        if isinstance(self._roster, through) and not self._roster.addresses:
+            await asyncio.sleep(3 * self._pause)  # if the run has begun, its islands call by then
+        return await first_state(self._node, receiver, has_own, self._look_around, self._roster, found)
+
+    @property
+    def _pause(self) -> float:
+        return min(1.0, self.patience / 10)
+
+    def _is_running(self) -> bool:
+        return True
+
+    async def _tick(self) -> None:
+        """Notice that this process was stopped. A long step does not stop this thread."""
+        while True:
+            if self._is_running():
+                now = self._loop.time()
+                self._is_away |= now - self._ticked_at > self.patience
+                self._ticked_at = now
+            await asyncio.sleep(self._pause)
 
     async def _beat(self) -> None:
         """Announce this island again and again, and look who else is there."""
         while True:
             try:
                 await self._announce()
-                await self._look_around()
+                await self._look_around(self._pause)
             except Superseded:
                 raise
             except Exception as error:  # the roster is away, and buckets have errors of their own: go on
                 self._node.links.errors["roster"] = f"{type(error).__name__}: {error}"
             else:
                 self._node.links.errors.pop("roster", None)
-            await asyncio.sleep(min(1.0, self.patience / 10))
+            self._labels = self._members.labels()
+            await asyncio.sleep(self._pause)
 
-    async def _look_around(self) -> dict[str, str]:
+    async def _look_around(self, seconds: float | None = None) -> dict[str, str]:
+        """Learn who is there; returns why some do not tell. Peers that are asked for members have `seconds`."""
+        node = self._node
+        links = node.links
+        if isinstance(self._roster, through):
+            silent = await self._members.poll(self._roster.members(), seconds, learns=True)
+            links.members = self._members.answering()
+            if not links.peers and any(not life.startswith(f"{self.name}@") for life in node.clock.counts):
+                silent.setdefault("the other islands", "none has called")
+        else:
+            silent = await self._read_roster()
+            if not node.listens:
+                await self._members.poll(links.members, seconds, learns=False)
+        links.keep_callers(self._loop.time() - self.patience)
+        return silent
+
+    async def _read_roster(self) -> dict[str, str]:
         """Read the roster, and learn the names behind addresses that have none; returns why some do not tell."""
         links, node, found, silent = self._node.links, self._node, {}, {}
         for name, address in (await self._blocking(self._roster.members)).items():
@@ -338,6 +523,18 @@ class Island:
         await asyncio.gather(*(ask(*first) for first in firsts.items() if first[0] not in found))
         return found
 
+    async def _settle(self) -> None:
+        """Begin no more exchanges, and wait until those under way are decided."""
+        node = self._node
+        node.ledger.is_closed = True
+        node.is_working = True
+        node.donor.close("its run has ended")
+        while node.ledger.is_busy:
+            await asyncio.sleep(self._pause / 10)
+
+    async def _agree(self, own: list[np.ndarray], within: float) -> tuple[list[np.ndarray], list[str]]:
+        return await ending.agree(self._node, own, within, self._pause / 4)
+
     async def _leave(self) -> None:
         self._has_left = True
         tasks = list(self._tasks)
@@ -348,3 +545,30 @@ class Island:
             if self._hosts.is_first:
                 await self._blocking(self._roster.withdraw, self.name, self._node.incarnation)
         await self._node.transport.close()
+
+
+def _is_averaged(leaf: Any) -> bool:
+    return isinstance(leaf, jax.Array | np.ndarray) and travels(leaf)
+
+
+def _check_said(label: str, settings: Any) -> None:
+    if not is_label(label):
+        raise ValueError(f"`label` must be at most {LONGEST_LABEL} characters of ASCII, got {label!r}.")
+    try:
+        length = len(json.dumps(settings))
+    except TypeError as error:
+        raise ValueError(f"`settings` must be JSON, and are not: {error}.") from error
+    if length > LONGEST_HEAD // 2:
+        raise ValueError(f"`settings` must have at most {LONGEST_HEAD // 2} bytes as JSON, got {length}.")
+
+
+def _check_place(roster: Roster, bind: str | None, advertise: str | None, hosts: int) -> None:
+    if bind is None and advertise is not None:
+        raise ValueError(
+            f"`advertise` must be None for an island that does not listen, got {advertise!r}: pass `bind`."
+        )
+    if hosts > 1 and (bind is None or isinstance(roster, through)):
+        raise ValueError(
+            f"an island of several hosts, here {hosts}, must listen and must be in a directory, a list or a DNS name: "
+            "pass `bind`, and such a roster."
+        )

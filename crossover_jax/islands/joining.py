@@ -6,14 +6,13 @@ import enum
 import random
 import socket
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from crossover_jax.islands.heads import as_dict, is_incarnation
-from crossover_jax.islands.node import STATE, Node
+from crossover_jax.islands.heads import STATE, as_dict, is_incarnation, other_run, short
+from crossover_jax.islands.node import Node
 from crossover_jax.islands.roster import Roster
-from crossover_jax.islands.state import digest_of, has_nan, longest_of
+from crossover_jax.islands.state import Receiver, Spoiled
 from crossover_jax.islands.stream import Head, LinkError
-from crossover_jax.leaves import PyTree
 
 CHECKPOINT = "a checkpoint"
 _NO_STATE = (
@@ -24,6 +23,9 @@ _NO_STATE = (
 _SECOND_RUN = (
     "{peer!r} has begun a second run, which the checkpoint of island {name!r} is no part of: end it, and start it "
     "again without `found=True` once this island runs."
+)
+_HALF_REPLACED = (
+    "island {name!r} has lost its donor halfway through the state, and nobody else has one: start it again."
 )
 SEED = "the run's seed"
 
@@ -106,24 +108,22 @@ def _seems_new(poll: Poll, now: float, deadlines: Deadlines) -> bool:
 
 async def first_state(
     node: Node,
-    state: PyTree,
+    receiver: Receiver,
     is_restored: bool,
     look_around: Callable[[], Awaitable[dict[str, str]]],
-    blocking: Callable[..., Awaitable[Any]],
     roster: Roster,
     found: bool | None,
-) -> bytes | bytearray:
-    """A peer's state in bytes, or no bytes if this island begins with its own state.
+) -> bool:
+    """Whether `receiver` has taken a peer's state; if not, this island begins with its own.
 
     The sources, in this order: a peer that has met others, the own checkpoint, a peer's checkpoint, the seed. Only the
     founder uses the seed, and only if no peer knows of anything that was delivered; a silent one might, and has
-    `patience` seconds to say so. `roster` and `found` say who it is. `blocking` calls a function while others are
-    answered. Raises `NoState`, also if a peer began a second run, and `ValueError` if a peer's state has other shapes.
+    `patience` seconds to say so. `roster` and `found` say who it is. Raises `NoState`, also if a peer began a second
+    run, and `ValueError` if a peer's state has other shapes.
     """
     now = asyncio.get_running_loop().time
     deadlines = _deadlines_from(now(), node.patience)
     rng = random.Random(f"{node.name}@{node.incarnation}")
-    longest = longest_of(state)
     spoiled: dict[str, str] = {}  # states with a NaN
     while True:
         poll = await poll_peers(node, look_around, spoiled, deadlines)
@@ -133,18 +133,19 @@ async def first_state(
             if action is Action.FETCH:
                 last_resorts = _last_resorts(poll, is_restored, now(), deadlines)
                 peers = rng.sample(poll.donors, len(poll.donors)) + rng.sample(last_resorts, len(last_resorts))
-                body = await _fetch(node, peers, state, longest, blocking, poll.problems, spoiled)
-                if body is not None:
-                    return body
+                if await _fetch(node, peers, receiver, poll.problems, spoiled):
+                    return True
                 poll.has_tried_fetching = True
             elif action is Action.CHECKPOINT:
                 node.origin = node.origin or CHECKPOINT
-                return b""
+                return False
             elif action is Action.SEED:
-                if await blocking(roster.may_found, node.name, found):
+                if receiver.has_replaced:
+                    raise NoState(_HALF_REPLACED.format(name=node.name))
+                if await node.blocking(roster.may_found, node.name, found):
                     node.is_founder = True
                     node.origin = SEED
-                    return b""
+                    return False
                 poll.has_tried_founding = True
             else:
                 raise NoState(_NO_STATE.format(name=node.name, seconds=2 * node.patience, why=_why_none(poll)))
@@ -182,8 +183,8 @@ async def poll_peers(
         if has_no_address and asyncio.get_running_loop().time() > deadlines.settle:
             del problems["roster"]  # a DNS name has no address before its first island runs
     heads = await _ask_all(node, problems)
-    is_cut_off = not heads and any(_state_of(peer) not in spoiled for peer in node.links.members or problems)
-    has_begun = any(head.get("total") and head.get("model") == node.layout.model for head in heads.values())
+    is_cut_off = not heads and any(_state_of(peer) not in spoiled for peer in node.links.peers or problems)
+    has_begun = any(head.get("total") and node.is_same_run(head) for head in heads.values())
     # The last life may have begun on a machine whose clock is ahead of this one's.
     newest = max((_newest(head, node.name) for head in heads.values()), default=0)
     if newest > node.incarnation and not node.origin:
@@ -206,27 +207,21 @@ def _check_same_run(node: Node, poll: Poll) -> None:
 
 
 async def _fetch(
-    node: Node,
-    peers: list[str],
-    like: PyTree,
-    longest: int,
-    blocking: Callable[..., Awaitable[Any]],
-    problems: dict[str, str],
-    spoiled: dict[str, str],
-) -> bytes | bytearray | None:
-    """The state of the first of `peers` that gives one without a NaN; None if none does. Notes why they did not."""
+    node: Node, peers: list[str], receiver: Receiver, problems: dict[str, str], spoiled: dict[str, str]
+) -> bool:
+    """Whether one of `peers`, asked in turn, has given a state without a NaN. Notes why they did not."""
     for peer in peers:
         try:
-            head, body = await node.fetch(peer, STATE, longest, digest=digest_of(like))
+            head = await node.fetch(peer, STATE, receiver)
         except LinkError as error:
             _note(node, problems, peer, str(error))
-            continue
-        if not await blocking(has_nan, body, like):
-            node.origin = f"{peer}, at its step {head.get('steps')}"
+        except Spoiled:
+            _note(node, spoiled, _state_of(peer), "it has a NaN in it, and was not taken")
+        else:
+            node.origin = f"{peer}, at its step {short(head.get('steps'))}"
             node.hear(head)  # only now is its clock this island's
-            return body
-        _note(node, spoiled, _state_of(peer), "it has a NaN in it, and was not taken")
-    return None
+            return True
+    return False
 
 
 def _why_none(poll: Poll) -> str:
@@ -246,11 +241,11 @@ def _note(node: Node, problems: dict[str, str], who: str, why: str) -> None:
 
 def _unable(head: Head, node: Node) -> str:
     """Why a peer that answers has no state to give; empty if it may have one."""
-    if head.get("model") != node.layout.model:
-        return "it has another model: names, shapes or dtypes of its parameters differ"
-    age = head.get("age")  # of its loop's last call
-    is_idle = isinstance(age, int | float) and age > node.patience
-    return f"its training loop has not called `exchange` for {node.patience:g} s" if is_idle else ""
+    if why := other_run(head, node.layout):
+        return f"it has {why}"
+    if head.get("ending"):
+        return "its run has ended"
+    return f"its training loop has not called `exchange` for {node.patience:g} s" if head.get("idle") else ""
 
 
 def _newest(head: Head, name: str) -> int:
@@ -268,5 +263,5 @@ async def _ask_all(node: Node, problems: dict[str, str]) -> dict[str, Head]:
         except LinkError as error:
             _note(node, problems, peer, str(error))
 
-    await asyncio.gather(*(ask(peer) for peer in node.links.members if _state_of(peer) not in problems))
+    await asyncio.gather(*(ask(peer) for peer in node.links.peers if _state_of(peer) not in problems))
     return found

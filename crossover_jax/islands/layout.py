@@ -1,10 +1,14 @@
 """What islands must have in common, and how the bits of a segment lie in a message."""
 
+import hashlib
+import json
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
+PROTOCOL = 2
+VERSIONS = {1: "0.2", 2: "0.3"}  # of the package, by the protocol that it brought
 Segment = tuple[Any, ...]  # as encoded for the wire: one vector of bits for each dtype
 # (segment, offered, mine, theirs) -> offered + ½ (theirs − mine), as encoded for the wire
 Mixed = Callable[[int, Segment, Segment, Segment], Segment]
@@ -18,6 +22,7 @@ class Layout(NamedTuple):
     segments: Sequence[Sequence[tuple[np.dtype, int]]]  # dtype and length of each vector
     mixed: Mixed
     largest: Callable[[int, Segment], float]  # largest magnitude in a segment; NaN or infinite if one number is
+    base: str = ""  # digest of what never travels and must be equal: a frozen model, the reference of differences
 
     def size(self, segment: int) -> int:
         """Bytes of a segment."""
@@ -44,3 +49,8 @@ class Layout(NamedTuple):
         return (
             f"must be finite and at most {limit:g} times as large as our parameters, {scale:.3g}, and has {largest:g}"
         )
+
+
+def digest(said: Any) -> str:
+    """A short hash of something that must be the same on both sides."""
+    return hashlib.sha256(json.dumps(said).encode()).hexdigest()[:16]

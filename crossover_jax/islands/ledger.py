@@ -2,7 +2,8 @@
 
 import collections
 import threading
-from typing import NamedTuple
+from collections.abc import Collection
+from typing import Any, NamedTuple
 
 from crossover_jax.islands.layout import Mixed, Segment
 
@@ -14,7 +15,7 @@ class Publication(NamedTuple):
     """An island's parameters at one moment, as encoded for the wire. `number` counts an incarnation's publications."""
 
     number: int
-    segments: list[Segment]
+    segments: list[Any]  # each a `Segment`; None for one of a large model that has not been packed
     scale: float  # the largest magnitude in all of them
 
 
@@ -39,6 +40,7 @@ class Ledger:
     def __init__(self, num_segments: int, rounds: int, mixed: Mixed):
         self.rounds, self._mixed = rounds, mixed
         self.now: Publication | None = None
+        self.is_closed = False  # no exchange begins any more
         self._packed_from = [0] * num_segments  # the first publication that includes the last difference
         self._reserved: dict[str, tuple[int, Publication]] = {}  # by the exchange's id
         self._busy: set[int] = set()  # segments that are reserved
@@ -47,18 +49,35 @@ class Ledger:
         self._outcomes: collections.OrderedDict[str, str] = collections.OrderedDict()
         self._lock = threading.Lock()
 
-    def publish(self, publication: Publication) -> None:
-        """Offer this publication instead of the last one; segments reserved from the last one stay reserved."""
+    def publish(self, publication: Publication, kept: Collection[int] = ()) -> None:
+        """Offer this publication instead of the last one; segments reserved from the last one stay reserved.
+
+        The `kept` segments that it lacks are taken over from the last one, if they are complete there.
+        """
+        segments = publication.segments
         for segment, mine, theirs in self._arrived:
-            if self._done[segment] < self.rounds:
-                publication.segments[segment] = self._mixed(segment, publication.segments[segment], mine, theirs)
+            if self._done[segment] < self.rounds and segments[segment] is not None:
+                segments[segment] = self._mixed(segment, segments[segment], mine, theirs)
+        for segment in kept:
+            if self.now is not None and segments[segment] is None and self.is_packed(segment):
+                segments[segment] = self.now.segments[segment]
         self.now = publication
+
+    def is_packed(self, segment: int) -> bool:
+        """Whether the segment has been packed since its last difference was added."""
+        now = self.now
+        return now is not None and now.segments[segment] is not None and now.number >= self._packed_from[segment]
 
     def is_offered(self, segment: int) -> bool:
         """Whether `reserve` would succeed."""
-        if self.now is None or segment in self._busy or self.now.number < self._packed_from[segment]:
+        if self.is_closed or segment in self._busy:
             return False
-        return self._done[segment] < self.rounds
+        return self.is_packed(segment) and self._done[segment] < self.rounds
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether an exchange is undecided."""
+        return bool(self._busy)
 
     def reserve(self, segment: int, id: str) -> Publication | None:
         """Reserve a segment for this exchange; None if it is not on offer, or the id is already known."""
@@ -70,14 +89,19 @@ class Ledger:
             self._reserved[id] = segment, self.now
             return self.now
 
-    def commit(self, id: str, theirs: Segment) -> bool:
-        """Decide, once, that the exchange takes place; False if it has been aborted."""
+    def commit(self, id: str, theirs: Segment, *, again: bool = True) -> bool:
+        """Decide, once, that the exchange takes place; False if it has been aborted.
+
+        Without `again`, the segment is offered for no further round until it has been packed anew.
+        """
         if id not in self._reserved:
             return self._outcomes.get(id) == COMMITTED
         segment, publication = self._reserved[id]
         mine, now = publication.segments[segment], self.now
         assert now is not None
-        if self._done[segment] + 1 < self.rounds:  # else it is not offered until it is packed again
+        if not again:
+            now.segments[segment] = None
+        elif self._done[segment] + 1 < self.rounds and now.segments[segment] is not None:
             now.segments[segment] = self._mixed(segment, now.segments[segment], mine, theirs)
         with self._lock:
             self._arrived.append(Arrival(segment, mine, theirs))
@@ -105,11 +129,22 @@ class Ledger:
         if len(self._outcomes) > KEPT:
             self._outcomes.popitem(last=False)
 
-    def take(self, next_number: int) -> list[Arrival]:
-        """What has arrived, to be added now, before publication `next_number` is packed."""
+    def arrived(self) -> set[int]:
+        """The segments of which `take` has something."""
         with self._lock:
-            arrived, self._arrived = self._arrived, []
-            for arrival in arrived:
+            return {arrival.segment for arrival in self._arrived}
+
+    def take(self, next_number: int, only: Collection[int] | None = None) -> list[Arrival]:
+        """What has arrived, or that of `only` some segments: to be added before publication `next_number` is packed."""
+        with self._lock:
+            taken = [arrival for arrival in self._arrived if only is None or arrival.segment in only]
+            self._arrived = [arrival for arrival in self._arrived if only is not None and arrival.segment not in only]
+            for arrival in taken:
                 self._packed_from[arrival.segment] = next_number
                 self._done[arrival.segment] = 0
-            return arrived
+            return taken
+
+    def outdate(self, next_number: int) -> None:
+        """Offer nothing that was packed before publication `next_number`: the parameters have been replaced."""
+        with self._lock:
+            self._packed_from = [next_number] * len(self._packed_from)

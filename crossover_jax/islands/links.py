@@ -1,9 +1,11 @@
 """What an island knows of its links: the last failure of each, when to try it again, and which are impaired."""
 
 import collections
+import contextlib
 import logging
 import re
 import statistics
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from crossover_jax.islands.heads import OTHERS
@@ -18,6 +20,8 @@ COSTLY = 0.015  # extra seconds per exchange; else milliseconds of processor tim
 CHEAP = 0.0075
 LOSSY = 0.005  # the share of packets that are sent again
 CLEAN = 0.0025
+CALLERS = 256  # islands that only dial out
+RECENT = 16  # exchanges over which a rate is measured
 NUMBER = re.compile(r"\d[\d.e+-]*")
 
 
@@ -47,6 +51,35 @@ class _Record(NamedTuple):
         )
 
 
+class Meter:
+    """Bytes per second each way, while anything is under way. Exchanges that overlap share their seconds."""
+
+    def __init__(self) -> None:
+        self._num_bytes = 0.0
+        self._seconds = 0.0
+        self._open = 0
+        self._since = 0.0
+
+    @property
+    def rate(self) -> float:
+        return self._num_bytes / max(self._seconds, 1e-9)
+
+    @contextlib.contextmanager
+    def carrying(self, num_bytes: int, now: Callable[[], float]) -> Iterator[None]:
+        """Around a transfer. The bytes of one that fails do not count."""
+        if not self._open:
+            self._since = now()
+        self._open += 1
+        try:
+            yield
+            keep = 1 - 1 / RECENT
+            self._num_bytes = keep * self._num_bytes + num_bytes
+            self._seconds = keep * self._seconds + now() - self._since
+            self._since = now()
+        finally:
+            self._open -= 1
+
+
 class Links:
     """The links of the island `name`, by peer. Time-outs show broken links, and paces show impaired ones.
 
@@ -65,11 +98,50 @@ class Links:
     def __init__(self, name: str):
         self.name = name
         self.members: dict[str, str] = {}  # addresses of other islands, by name or, if that is unknown, by address
+        self.callers: dict[str, float] = {}  # islands that reach this one and are no members: when they last called
+        self.one_way: set[str] = set()  # members that cannot dial this island
+        self.meter = Meter()  # of all links together
+        self._meters: dict[str, Meter] = {}
         self.errors: dict[str, str] = {}  # the last of each link, until it works again
         self.impaired: dict[str, str] = {}
         self.counts: collections.Counter[str] = collections.Counter()
         self._not_before: dict[str, tuple[float, float]] = {}  # peers that failed: next try, and the wait after it
         self._records: dict[str, _Record] = {}
+
+    @property
+    def peers(self) -> list[str]:
+        """Members and callers. Any thread may ask."""
+        return sorted({*self.members, *self.callers})
+
+    def has_called(self, peer: str, now: float) -> None:
+        """Note that an island is there, although this one may be unable to dial it."""
+        if peer not in self.members and (peer in self.callers or len(self.callers) < CALLERS):
+            self.callers = self.callers | {peer: now}
+
+    def keep_callers(self, since: float) -> None:
+        """Forget the callers that have been silent, and those that have become members."""
+        self.callers = {peer: at for peer, at in self.callers.items() if at >= since and peer not in self.members}
+        self.one_way &= self.members.keys()
+
+    def dials_us(self, peer: str, does: bool) -> None:
+        """Note whether a peer can dial this island."""
+        if does:
+            self.one_way.discard(peer)
+        else:
+            self.one_way.add(peer)
+
+    @contextlib.contextmanager
+    def carrying(self, peer: str, num_bytes: int, now: Callable[[], float]) -> Iterator[None]:
+        """Measure a transfer of so many bytes each way."""
+        meter = self._meters[peer] = self._meters.pop(peer, None) or Meter()
+        self.forget_the_oldest(self._meters)
+        with self.meter.carrying(num_bytes, now), meter.carrying(num_bytes, now):
+            yield
+
+    def rates(self) -> dict[str, float]:
+        """The measured rate to each peer, in Mbit/s each way. Any thread may ask."""
+        meters = self._meters.copy()
+        return {peer: 8e-6 * meters[peer].rate for peer in self.peers if peer in meters and meters[peer].rate}
 
     def living(self, now: float) -> list[str]:
         """The peers that are not known to be away."""
@@ -114,7 +186,7 @@ class Links:
 
     def forget_the_oldest(self, of_peers: dict[str, Any]) -> None:
         """Remove the first entry if there are many more than peers: anybody can invent names."""
-        if len(of_peers) > OTHERS + len(self.members):
+        if len(of_peers) > OTHERS + len(self.members) + len(self.callers):
             del of_peers[next(iter(of_peers))]
 
     def _median_pace(self, without: str) -> float:

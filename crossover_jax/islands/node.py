@@ -1,23 +1,39 @@
 """The protocol between islands: what they ask and answer, in coroutines that know neither sockets nor threads."""
 
 import asyncio
+import collections
 import contextlib
 import itertools
 import math
-from collections.abc import AsyncIterator
+import statistics
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from typing import Any
 
 import numpy as np
 
+from crossover_jax.islands import handover
 from crossover_jax.islands.clock import Clock
-from crossover_jax.islands.heads import PARAMS, STATE, is_incarnation, is_name, refusal, short
-from crossover_jax.islands.layout import Layout
+from crossover_jax.islands.heads import (
+    TREES,
+    is_incarnation,
+    is_label,
+    is_name,
+    other_run,
+    other_version,
+    refusal,
+    short,
+)
+from crossover_jax.islands.layout import PROTOCOL, Layout
 from crossover_jax.islands.ledger import ABORTED, COMMITTED, Ledger, Publication, Segment
 from crossover_jax.islands.links import Links
 from crossover_jax.islands.peers import deal, deal_again
-from crossover_jax.islands.roster import Superseded
+from crossover_jax.islands.roster import OBSERVER, Superseded
+from crossover_jax.islands.state import Receiver
 from crossover_jax.islands.stream import Head, LinkError
 from crossover_jax.islands.transport import Conversation, Transport
+
+TURN = 10.0  # seconds within which a caller must call again, if this island has a question for it
+Answer = Callable[[Conversation, Head], Awaitable[None]]
 
 
 class Node:
@@ -40,6 +56,7 @@ class Node:
         patience: float = 30.0,
         limit: float = 100.0,
         rounds: int = 1,
+        largest_batch: int = 0,
     ):
         self.name, self.incarnation, self.layout, self.transport = name, incarnation, layout, transport
         self.patience, self.limit = patience, limit
@@ -50,9 +67,23 @@ class Node:
         self.hosts: list[str] = []  # addresses of this island's hosts, the first one's first
         self.is_founder, self.origin, self.steps, self.exchanged, self.due = False, "", 0, 0, 0
         self.distance = math.nan
-        self.wanted: dict[str, list[asyncio.Future]] = {STATE: [], PARAMS: []}
+        self.label = ""
+        self.labels: dict[str, str] = {}  # of others, by name
+        self.listens = True
+        self.ending: Head = {}  # how far this island is with the run's end
+        self.donor = handover.Donor(largest_batch)
+        self.blocking: Callable[..., Awaitable[Any]] = asyncio.to_thread  # calls a function while others are answered
+        # For the parts above this one: their requests, and what they must hear of.
+        self.answers: dict[str, Answer] = {}
+        self.on_exchanged: Callable[[int, str], None] = lambda segment, peer: None
+        self.on_published: Callable[[], None] = lambda: None
+        self.is_offered_again: Callable[[], bool] = lambda: True  # in a further round
+        self.is_working = False  # the training loop has said that it evaluates or saves
+        self.longest_step = 0.0  # seconds between two of its calls
         self.called_at = math.inf  # when the training loop last called; its first step may compile for long
         self._published_at, self._interval = -math.inf, 1.0  # when the last one was, and seconds between two
+        self._intervals = collections.deque([self._interval], 5)
+        self._turns: dict[str, list[asyncio.Future]] = {}  # who waits for a caller's next call
         self._asking, self._published = 0.0, asyncio.Event()  # seconds to an answer
         self._dealt: tuple[int, list[list[str]]] = -1, []
         self._rng = np.random.default_rng([seed, incarnation % (1 << 32), *name.encode()])
@@ -60,20 +91,55 @@ class Node:
 
     # What the island calls
 
-    def publish(self, publication: Publication) -> None:
-        """Offer what has just been packed."""
-        self.ledger.publish(publication)
+    def publish(self, publication: Publication, kept: Collection[int] = ()) -> None:
+        """Offer what has just been packed, and the `kept` segments of the last publication."""
+        self.ledger.publish(publication, kept)
         now = asyncio.get_running_loop().time()
         if now > self._published_at > -math.inf:
             self._interval = now - self._published_at
+            self._intervals.append(self._interval)
         self._published_at = now
-        self.due += len(self.layout.segments) * self.ledger.rounds if self.links.members else 0
+        self.due += len(self.layout.segments) * self.ledger.rounds if self.links.peers else 0
         self._published.set()
         self._published = asyncio.Event()
+        self.on_published()
+
+    @property
+    def interval(self) -> float:
+        """The usual seconds between two publications; an evaluation does not count."""
+        return statistics.median_low(self._intervals)
+
+    @property
+    def longest_pause(self) -> float:
+        """Seconds without a call of the training loop after which it seems to have ended."""
+        return max(self.patience, 3 * self.longest_step)
+
+    def is_idle(self, now: float) -> bool:
+        """Whether the training loop seems to have ended."""
+        return not self.is_working and now - self.called_at > self.longest_pause
+
+    def is_current(self) -> bool:
+        """Whether the last publication is recent enough to be exchanged."""
+        age = asyncio.get_running_loop().time() - self._published_at
+        return not self.ledger.is_closed and age <= self.longest_pause
+
+    def is_reachable(self) -> bool:
+        """Whether all peers can dial this island, as far as it knows."""
+        return self.listens and not self.links.one_way
+
+    def is_same_run(self, head: Head) -> bool:
+        """Whether the sender of a message trains what this island trains."""
+        return not other_run(head, self.layout)
 
     def _reserve(self, segment: int, id: str) -> Publication | None:
-        is_old = asyncio.get_running_loop().time() - self._published_at > self.patience
-        return None if is_old else self.ledger.reserve(segment, id)
+        return self.ledger.reserve(segment, id) if self.is_current() else None
+
+    def _commit(self, id: str, theirs: Segment, segment: int, peer: str) -> bool:
+        if not self.ledger.commit(id, theirs, again=self.is_offered_again()):
+            return False
+        self.exchanged += 1
+        self.on_exchanged(segment, peer)
+        return True
 
     def is_donor(self) -> bool:
         """Whether newcomers prefer this island's state: it has met another in this life, or began the run."""
@@ -99,14 +165,16 @@ class Node:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(wait):
                         await published.wait()
-                peers = deal_again(self.name, self._living(), segment, self._rng)
+                peers = deal_again(self.name, self.living(), segment, self._rng, self.links.one_way)
 
     def _peers(self, number: int, segment: int) -> list[str]:
         if self._dealt[0] != number:
-            self._dealt = number, deal(self.name, self._living(), len(self.layout.segments), self._rng)
+            count = len(self.layout.segments)
+            self._dealt = number, deal(self.name, self.living(), count, self._rng, self.links.one_way)
         return self._dealt[1][segment]
 
-    def _living(self) -> list[str]:
+    def living(self) -> list[str]:
+        """The peers that this island can dial, and that are not known to be away."""
         return self.links.living(asyncio.get_running_loop().time())
 
     # Asking
@@ -119,7 +187,7 @@ class Node:
             return False
         theirs, granted, outcome = None, None, ABORTED
         try:
-            async with self._conversation(peer, "exchange", segment=segment, id=id) as (conversation, head):
+            async with self.ask(peer, "exchange", segment=segment, id=id) as (conversation, head):
                 if "granted" in head:
                     theirs = await self._swap(conversation, peer, segment, publication)
                     granted = head.get("incarnation")
@@ -130,26 +198,30 @@ class Node:
                     outcome = head.get("outcome", ABORTED)
                 self.links.counts["busy"] += "busy" in head
         except LinkError as error:
-            self.links.leave_alone(peer, asyncio.get_running_loop().time())
-            self.links.keep_error(peer, str(error), "failed")
+            self.failed(peer, error)
             if granted is not None:
                 outcome = await self._outcome(peer, id, granted)
         finally:
-            took_place = outcome == COMMITTED and theirs is not None and self.ledger.commit(id, theirs)
+            took_place = outcome == COMMITTED and theirs is not None and self._commit(id, theirs, segment, peer)
             if not took_place:
                 self.ledger.abort(id)
         if took_place:
-            self.exchanged += 1
             self.links.works(peer)  # not sooner: a peer may answer, and yet be unable to exchange
         return took_place
+
+    def failed(self, peer: str, error: LinkError) -> None:
+        """Note a link's error, and ask that peer for nothing for a while."""
+        self.links.leave_alone(peer, asyncio.get_running_loop().time())
+        self.links.keep_error(peer, str(error), "failed")
 
     async def _swap(self, conversation: Conversation, peer: str, segment: int, publication: Publication) -> Segment:
         """Send our segment and receive theirs at the same time; returns theirs if it is valid. Raises `LinkError`."""
         longest, began = self.layout.size(segment), asyncio.get_running_loop().time()
         sending = asyncio.ensure_future(conversation.send({}, *publication.segments[segment]))
         try:
-            _, body = await conversation.receive(longest)
-            await sending
+            with self.links.carrying(peer, longest, asyncio.get_running_loop().time):
+                _, body = await conversation.receive(longest)
+                await sending
             seconds = asyncio.get_running_loop().time() - began
             self.links.count(peer, longest, seconds, conversation.packets())
         finally:
@@ -170,7 +242,7 @@ class Node:
         until, wait = loop.time() + self.patience, 0.1
         while loop.time() < until and self.incarnations.get(peer, incarnation) == incarnation:
             try:
-                async with self._conversation(peer, "outcome", id=id) as (_, head):
+                async with self.ask(peer, "outcome", id=id) as (_, head):
                     if head.get("incarnation") == incarnation:
                         return head.get("outcome", ABORTED)
             except LinkError:
@@ -181,47 +253,76 @@ class Node:
 
     async def status(self, peer: str, address: str | None = None) -> Head:
         """The status of a peer, or of the island at an address. Raises `LinkError`."""
-        async with self._conversation(peer, "status", address) as (_, head):
+        async with self.ask(peer, "status", address) as (_, head):
             return head
 
-    async def fetch(
-        self, peer: str, what: str, longest: int, address: str | None = None, digest: str | None = None
-    ) -> tuple[Head, bytearray]:
-        """A peer's `STATE` or `PARAMS`, of one moment. Raises `LinkError`, and `ValueError` if `digest` differs."""
-        async with self._conversation(peer, what, address) as (conversation, head):
-            name, until = head["from"], asyncio.get_running_loop().time() + self.patience
-            while "ready" not in head:
-                if asyncio.get_running_loop().time() > until:
-                    raise LinkError(f"{what} was asked for, and not handed over within {self.patience:g} s")
-                head, _ = await conversation.receive()
+    async def fetch(self, peer: str, what: str, receiver: Receiver, address: str | None = None) -> Head:
+        """Fill `receiver` with one of a peer's `TREES`; returns the last head. Raises as `handover.take` does."""
+        async with self.ask(peer, what, address) as (conversation, first):
+
+            async def receive(longest: int) -> tuple[Head, bytearray]:
+                head, body = await conversation.receive(longest)
                 self._raise_if_refused(head)
-            if head.get("digest") != digest:
-                raise ValueError(
-                    f"the {what} of island {name!r} must have this one's names, shapes and dtypes, and has others: "
-                    "start all islands with the same model and optimizer."
-                )
-            head, body = await conversation.receive(longest)
-            if len(body) != longest:
-                raise LinkError(f"{what} of {longest} bytes was asked for, and {len(body)} have come")
-            self.hear(head, name)
-            return head, body
+                return head, body
+
+            head = await handover.take(receive, first, what, receiver, self.patience, self.blocking)
+            self.hear(head, first["from"])
+            return head
 
     @contextlib.asynccontextmanager
-    async def _conversation(
-        self, peer: str, do: str, address: str | None = None, **request: Any
+    async def ask(
+        self, peer: str, do: str, address: str | None = None, /, *, at: str | None = None, **request: Any
     ) -> AsyncIterator[tuple[Conversation, Head]]:
-        """A conversation with a peer, or with the island at an address, and the first answer in it."""
-        where = address or self.links.members.get(peer)
-        if where is None:
+        """A conversation and its first answer: with a peer, perhaps `at` a new place, or with anybody at `address`."""
+        where = address or at or self.links.members.get(peer)
+        if where is None and peer not in self.links.callers:
             raise LinkError(f"{peer} is not in the roster")
         began = asyncio.get_running_loop().time()
-        async with self.transport.connect(where, None if address else peer) as conversation:
+        opened = self.transport.connect(where, None if address else peer) if where else self._turned(peer)
+        async with opened as conversation:
             await conversation.send(self.hello() | {"do": do} | request)
             head, _ = await conversation.receive()
-            self._asking += 0.1 * (asyncio.get_running_loop().time() - began - self._asking)
+            if where:
+                self._asking += 0.1 * (asyncio.get_running_loop().time() - began - self._asking)
+            if (self.name, do) != (OBSERVER, "status") and "from" in head and (why := other_version(head)):
+                raise LinkError(why)
             self._raise_if_refused(head)
             self.hear(head, conversation.peer or (None if address else peer))
             yield conversation, head
+
+    @contextlib.asynccontextmanager
+    async def _turned(self, caller: str) -> AsyncIterator[Conversation]:
+        """A conversation with an island that cannot be dialled, on the connection of its next call."""
+        turn = asyncio.get_running_loop().create_future()
+        self._turns.setdefault(caller, []).append(turn)
+        is_whole = False
+        try:
+            await asyncio.wait([turn], timeout=min(TURN, self.patience))
+            if not turn.done():
+                self.links.callers = {peer: at for peer, at in self.links.callers.items() if peer != caller}
+                raise LinkError(f"{caller} only dials out, and has not called again")
+            yield turn.result()[0]
+            is_whole = True
+        finally:
+            self._turns[caller].remove(turn)
+            if not self._turns[caller]:
+                del self._turns[caller]
+            if not turn.cancel() and not turn.result()[1].done():
+                turn.result()[1].set_result(is_whole)
+
+    def next_turn(self, caller: str) -> Callable[[Conversation], Awaitable[None]] | None:
+        """If this island has a question for a caller: what lends it the caller's conversation, until it has ended."""
+        turn = next((turn for turn in self._turns.get(caller, ()) if not turn.done()), None)
+
+        async def lend(conversation: Conversation) -> None:
+            is_whole = asyncio.get_running_loop().create_future()
+            if turn is None or turn.done():
+                raise LinkError("the question has been withdrawn")
+            turn.set_result((conversation, is_whole))
+            if not await is_whole:
+                raise LinkError("the conversation has ended early")
+
+        return None if turn is None else lend
 
     def _raise_if_refused(self, head: Head) -> None:
         if "refused" in head:
@@ -245,8 +346,12 @@ class Node:
             await conversation.send(self.hello() | {"outcome": self.ledger.abort(head["id"])})
         elif head["do"] == "status":
             await conversation.send(self.hello() | self.describe(asyncio.get_running_loop().time()))
-        else:
+        elif head["do"] in TREES:
             await self._answer_fetch(conversation, head["do"])
+        elif head["do"] in self.answers:
+            await self.answers[head["do"]](conversation, head)
+        else:
+            await conversation.send(self.hello() | {"refused": f"{head['do']} is nothing that can be asked for"})
 
     async def _answer_exchange(self, conversation: Conversation, head: Head) -> None:
         segment, id = head["segment"], head["id"]
@@ -259,8 +364,7 @@ class Node:
             theirs = await self._swap(conversation, head["from"], segment, publication)
             said, _ = await conversation.receive()
             self._raise_if_refused(said)
-            if said.get("confirm") is True and self.ledger.commit(id, theirs):
-                self.exchanged += 1
+            if said.get("confirm") is True and self._commit(id, theirs, segment, head["from"]):
                 self.links.errors.pop(head["from"], None)
         except LinkError as error:
             self.links.keep_error(head["from"], str(error), "failed")
@@ -270,18 +374,16 @@ class Node:
         await conversation.send({"outcome": outcome})
 
     async def _answer_fetch(self, conversation: Conversation, what: str) -> None:
-        future = asyncio.get_running_loop().create_future()
-        self.wanted[what].append(future)
+        def waiting() -> Head:
+            if self.is_idle(asyncio.get_running_loop().time()):
+                return {"refused": f"its loop has not called `exchange` for {self.longest_pause:g} s"}
+            return {"wait": True, "working": self.is_working or self.longest_pause > self.patience}
+
+        def last() -> Head:
+            return self.hello() | {"steps": self.steps, "clock": self.clock.counts}
+
         await conversation.send(self.hello() | {"wait": True})
-        while not (await asyncio.wait([future], timeout=1.0))[0]:
-            if asyncio.get_running_loop().time() - self.called_at > self.patience:
-                self.wanted[what].remove(future)
-                await conversation.send({"refused": f"its loop has not called `exchange` for {self.patience:g} s"})
-                return
-            await conversation.send({"wait": True})  # so that the other side sees that we are still here
-        head, arrays = future.result()
-        await conversation.send({"ready": True} | head)
-        await conversation.send(self.hello() | {"steps": self.steps, "clock": self.clock.counts}, *arrays)
+        await self.donor.give(conversation, what, waiting, last, lambda: self.interval)
 
     # What all messages carry
 
@@ -290,7 +392,10 @@ class Node:
         return {
             "from": self.name,
             "incarnation": self.incarnation,
+            "protocol": PROTOCOL,
             "model": self.layout.model,
+            "base": self.layout.base,
+            "label": self.label,
             "fingerprint": self.layout.fingerprint,
             "clock": self.clock.latest,
         }
@@ -306,8 +411,13 @@ class Node:
             self._supersede(incarnation)
         self.incarnations[name] = max(incarnation, self.incarnations.pop(name, 0))
         self.links.forget_the_oldest(self.incarnations)
-        # Another model is another run. And who has no state yet would keep the clock of a run that has died.
-        if self.origin and isinstance(counts, dict) and head.get("model") == self.layout.model:
+        if not self.is_same_run(head):
+            return
+        if is_label(head.get("label")):
+            self.labels.pop(name, None)
+            self.labels[name] = head["label"]
+            self.links.forget_the_oldest(self.labels)
+        if self.origin and isinstance(counts, dict):  # who has no state yet would keep the clock of a run that has died
             self.clock.merge(counts)
 
     def _supersede(self, incarnation: Any) -> None:
@@ -326,16 +436,20 @@ class Node:
             "total": self.clock.total,
             "publication": self.ledger.now.number if self.ledger.now else None,
             "age": round(age, 3) if math.isfinite(age) else None,
+            "idle": self.is_idle(now),
+            "ending": self.ending,
             "origin": self.origin,
             "donor": self.is_donor(),
             "exchanged": self.exchanged,
             "due": max(self.due, self.exchanged),  # others may have come before we knew of them
             "distance": self.distance if math.isfinite(self.distance) else None,
-            "errors": self.links.errors,
+            "errors": self.links.errors.copy(),
+            "rates": self.links.rates(),
             "impaired": {peer: why for peer, why in impaired.items() if peer in self.links.members},
-            "strangers": getattr(self.transport, "refused", {}),
+            "strangers": getattr(self.transport, "refused", {}).copy(),
             "counts": dict(self.links.counts),
-            "members": sorted(self.links.members),
-            "incarnations": self.incarnations,
+            "members": self.links.peers,
+            "addresses": self.links.members,
+            "incarnations": self.incarnations.copy(),
             "hosts": self.hosts,
         }

@@ -2,20 +2,24 @@
 
 import asyncio
 import concurrent.futures
+import contextlib
 import time
 from collections.abc import Coroutine
 from typing import Any
 
 from crossover_jax.cuts import whole
-from crossover_jax.islands.heads import as_dict, hosts_in
+from crossover_jax.islands.ending import Mean
+from crossover_jax.islands.heads import PARAMS, as_dict, hosts_in, is_address, is_island
 from crossover_jax.islands.layout import Layout
-from crossover_jax.islands.node import PARAMS, Node
+from crossover_jax.islands.node import Node
 from crossover_jax.islands.payload import Payload
-from crossover_jax.islands.roster import OBSERVER, Roster
+from crossover_jax.islands.roster import OBSERVER, Roster, through
+from crossover_jax.islands.state import Pieces, Receiver, Spoiled
 from crossover_jax.islands.stream import Head, LinkError
 from crossover_jax.islands.transport import Tcp, Tls
 from crossover_jax.leaves import PyTree
 
+_NOT_FINITE = "its parameters must be finite, and are not"
 _NOTHING = Layout("", "", (), lambda segment, offered, mine, theirs: offered, lambda segment, bits: 0.0)
 
 
@@ -35,8 +39,38 @@ def gather_mean(
     none is left.
     """
     payload = Payload(like, whole(), None)
-    bodies = _run(_gather(roster, payload, _observer(payload.layout, tls, timeout, patience)))
-    return payload.mean(like, bodies)
+    mean = _run(_gather(roster, Pieces(payload.shapes), _observer(payload.layout, tls, timeout, patience)))
+    return payload.with_leaves(like, mean)
+
+
+def settings_of(roster: Roster, name: str, *, tls: Tls | None, timeout: float = 10.0) -> Any:
+    """The `settings` of the first island in the roster that answers the newcomer `name`. Raises `LinkError`."""
+    return _run(_settings(roster, Node(name, 0, _NOTHING, Tcp("127.0.0.1:0", tls=tls, timeout=timeout))))
+
+
+async def _settings(roster: Roster, node: Node) -> Any:
+    errors = []
+    try:
+        for name, address in roster.members().items():
+            try:
+                async with node.ask(name, "settings", address) as (_, head):
+                    return head.get("settings")
+            except LinkError as error:
+                errors.append(str(error))
+    finally:
+        await node.transport.close()
+    raise LinkError("; ".join(errors) or "the roster is empty")
+
+
+async def _members(roster: Roster, node: Node) -> dict[str, str]:
+    """The roster's addresses; for `through`, those that the first peer to answer knows."""
+    given = roster.members()
+    for address in given if isinstance(roster, through) else ():
+        with contextlib.suppress(LinkError):
+            async with node.ask(address, "members", address) as (_, head):
+                told = as_dict(head.get("members")).items()
+                return {name: at for name, at in told if is_island(name) and is_address(at)} | {head["from"]: address}
+    return given
 
 
 def _run(coroutine: Coroutine) -> Any:
@@ -65,29 +99,32 @@ async def _look(roster: Roster, tls: Tls | None, timeout: float) -> dict[str, He
         except LinkError as error:
             found[name] = {"error": str(error)}
 
-    await asyncio.gather(*(ask(name, address) for name, address in roster.members().items()))
+    await asyncio.gather(*(ask(name, address) for name, address in (await _members(roster, node)).items()))
     await node.transport.close()
     return dict(sorted(found.items()))
 
 
-async def _gather(roster: Roster, payload: Payload, node: Node) -> list[bytearray]:
-    bodies: dict[str, bytearray] = {}  # by name: a DNS name may list several hosts of one island
+async def _gather(roster: Roster, like: Pieces, node: Node) -> list[Any]:
+    found: dict[str, list[Any]] = {}  # by name: a DNS name may list several hosts of one island
     errors: list[str] = []
 
     async def fetch(name: str, address: str) -> None:
+        receiver = Receiver(like)
         try:
-            head, body = await node.fetch(name, PARAMS, payload.num_bytes, address)
-            if not await asyncio.to_thread(payload.is_finite, body):
-                raise LinkError(f"{head['from']}: its parameters must be finite, and are not")
-            bodies[head["from"]] = body
-        except LinkError as error:
+            head = await node.fetch(name, PARAMS, receiver, address)
+            found[head["from"]] = receiver.values
+        except Spoiled:
+            errors.append(f"{name}: {_NOT_FINITE}")
+        except (LinkError, ValueError) as error:
             errors.append(f"{name}: {error}")
 
-    await asyncio.gather(*(fetch(name, address) for name, address in roster.members().items()))
+    await asyncio.gather(*(fetch(name, address) for name, address in (await _members(roster, node)).items()))
     await node.transport.close()
-    if not bodies:
+    mean = Mean()
+    errors += [f"{name}: {_NOT_FINITE}" for name, arrays in sorted(found.items()) if not mean.add(arrays)]
+    if not mean.count:
         raise LinkError(f"no island has handed over its parameters: {'; '.join(errors) or 'the roster is empty'}")
-    return list(bodies.values())
+    return mean.result()
 
 
 def _observer(layout: Layout, tls: Tls | None, timeout: float, patience: float = 0.0) -> Node:

@@ -1,7 +1,7 @@
 """Which islands are asked for which segment: shifts of the living islands, dealt to segments as on a mesh."""
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import numpy as np
 
@@ -10,11 +10,14 @@ from crossover_jax.topology import latin, shuffle
 TRIES = 4  # peers that are asked for a segment of one publication
 
 
-def deal(name: str, living: Sequence[str], num_segments: int, rng: np.random.Generator) -> list[list[str]]:
+def deal(
+    name: str, living: Sequence[str], num_segments: int, rng: np.random.Generator, one_way: Collection[str] = ()
+) -> list[list[str]]:
     """For each segment, the peers that the island `name` asks, in order; none if it waits to be asked.
 
     An asking island is busy. So for each segment about half of the islands ask and half listen, drawn again each time.
-    Of two islands, always the same one asks for a segment; otherwise each would find the other busy.
+    Of two islands, always the same one asks for a segment; otherwise each would find the other busy. The peers in
+    `one_way` cannot dial this island, so it asks them for every segment.
 
     >>> [len(peers) for peers in deal("a", ["b"], 4, np.random.default_rng(0))]
     [0, 0, 1, 0]
@@ -28,19 +31,21 @@ def deal(name: str, living: Sequence[str], num_segments: int, rng: np.random.Gen
     dealt = []
     for segment, first in enumerate(rounds):
         order = [ring[peers[(first + attempt) % count]] for attempt in range(count)]
-        share = sum(asks(name, peer, segment) for peer in living) / len(living)
-        dealt.append(_asked(name, order, segment) if rng.random() < share else [])
+        share = len(_asked(name, living, segment, one_way)) / len(living)
+        dealt.append(_asked(name, order, segment, one_way)[:TRIES] if rng.random() < share else [])
     return dealt
 
 
-def deal_again(name: str, living: Sequence[str], segment: int, rng: np.random.Generator) -> list[str]:
+def deal_again(
+    name: str, living: Sequence[str], segment: int, rng: np.random.Generator, one_way: Collection[str] = ()
+) -> list[str]:
     """The same for one segment that has met no peer yet, in random order."""
-    mine = _asked(name, [living[i] for i in rng.permutation(len(living))], segment, len(living))
+    mine = _asked(name, [living[i] for i in rng.permutation(len(living))], segment, one_way)
     return mine[:TRIES] if living and rng.random() < len(mine) / len(living) else []
 
 
-def _asked(name: str, order: Sequence[str], segment: int, most: int = TRIES) -> list[str]:
-    return [peer for peer in order if asks(name, peer, segment)][:most]
+def _asked(name: str, order: Sequence[str], segment: int, one_way: Collection[str]) -> list[str]:
+    return [peer for peer in order if peer in one_way or asks(name, peer, segment)]
 
 
 def asks(one: str, other: str, segment: int) -> bool:

@@ -1,4 +1,4 @@
-"""The possible islands of a run: a shared directory, a list, or a DNS name. Only asking shows who is alive."""
+"""The possible islands of a run: a directory, a list, a DNS name, or any one peer. Asking shows who is alive."""
 
 import errno
 import json
@@ -13,6 +13,7 @@ from typing import Any, Protocol, runtime_checkable
 from crossover_jax.islands.transport import split_address
 
 OBSERVER = "observer"  # looks from outside, and is not an island
+NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
 class Superseded(RuntimeError):
@@ -96,6 +97,24 @@ class dns(_Given):
         return {address: address for address in addresses}
 
 
+class through(_Given):
+    """No list at all: an island learns the members from any one of them, at one of these addresses, "10.0.3.7:7000".
+
+    From then on it asks all that it knows, so the run goes on without that peer. The founder needs no address.
+
+    >>> through("10.0.3.7:7000").members()
+    {'10.0.3.7:7000': '10.0.3.7:7000'}
+    """
+
+    def __init__(self, *addresses: str):
+        for address in addresses:
+            split_address(address)
+        self.addresses = addresses
+
+    def members(self) -> dict[str, str]:
+        return {address: address for address in self.addresses}
+
+
 class directory:
     """A directory that all islands can write to: one file for each island, and one that names the run's founder.
 
@@ -174,7 +193,7 @@ class directory:
 
 def check_name(name: str) -> None:
     """Raise `ValueError` for a name that no island can have."""
-    if not isinstance(name, str) or not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", name):
+    if not isinstance(name, str) or not NAME.fullmatch(name):
         raise ValueError(
             f"an island's name must be 1 to 63 lower-case letters, digits and inner hyphens, as in a host name, got "
             f"{name!r}."
@@ -192,7 +211,9 @@ def _read(path: Any) -> dict[str, Any] | None:
 
 
 def roster_of(text: str) -> Roster:
-    """The roster that a command line names: a directory, "dns:NAME:PORT", or "a=HOST:PORT,b=HOST:PORT"."""
+    """The roster that a command line names: a directory, "dns:NAME:PORT", "a=HOST:PORT,b=…" or "join:HOST:PORT"."""
+    if text.startswith("join:"):
+        return through(*text.removeprefix("join:").split(","))
     if text.startswith("dns:"):
         return dns(text.removeprefix("dns:"))
     if "=" in text and "/" not in text:  # a directory may be named "lr=0.1"

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
+from crossover_jax.islands.ending import Ending
 from crossover_jax.islands.island import Island
 from crossover_jax.islands.roster import Roster
-from crossover_jax.islands.state import state_of
 from crossover_jax.islands.stream import Head, LinkError, bytes_of
 from crossover_jax.islands.transport import Conversation
 from crossover_jax.leaves import PyTree
@@ -187,7 +187,7 @@ class _Queues:
 
 
 class SimulatedIsland(Island):
-    """An `Island` on a `Network`, for use inside a `VirtualTime`: await `joined` and `left`.
+    """An `Island` on a `Network`, for use inside a `VirtualTime`: await `joined`, `finished` and `left`.
 
     `exchange` and its work in the background are `Island`'s own.
     """
@@ -205,13 +205,23 @@ class SimulatedIsland(Island):
     async def _blocking(self, function: Callable, *args: Any) -> Any:
         return function(*args)
 
+    def _is_running(self) -> bool:
+        return self.name not in self.network.stopped
+
     async def joined(self, state: PyTree, clock: Mapping[str, float] | None = None, *, found: bool | None = None):
         """As `Island.join`."""
         await self._open(clock or {})
         self._node.hosts = [self._address]
-        body = await self._first_state(state, clock is not None, found)
+        receiver = self._receiver(state, clock is not None, None)
+        is_taken = await self._first_state(receiver, clock is not None, found)
         await self._begin()
-        return state_of(body, state) if body else state
+        return receiver.like.placed(receiver.values) if is_taken else state
+
+    async def finished(self, params: PyTree, model_state: PyTree = None, *, within: float = 60.0) -> Ending:
+        """As `Island.finish`."""
+        await self._settle()
+        like, own = self._last(params, model_state)
+        return self._ending(params, model_state, like, *await self._agree(own, within))
 
     async def left(self) -> None:
         """As `Island.leave`."""

@@ -1,60 +1,245 @@
-"""How a newcomer gets a whole training state: copied to the host, sent as bytes, laid out as its own."""
+"""How a whole tree, such as a training state, travels: in pieces of a bounded size, and without any change."""
 
-from typing import Any
+import itertools
+import json
+import math
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jaxtyping import Array
 
-from crossover_jax.islands.payload import arrays_in, digest
+from crossover_jax.islands import boxes
+from crossover_jax.islands.hosts import Hosts
+from crossover_jax.islands.layout import digest
+from crossover_jax.islands.stream import Head, LinkError, bytes_of
 from crossover_jax.leaves import PyTree, flatten, seal, unseal
 
-
-def words_of(state: PyTree) -> list[Array]:
-    """All leaves; random keys become their key data. Functions in Equinox modules are no leaves."""
-    return [jax.random.key_data(x) if _is_typed(x) else jnp.asarray(x) for x in jax.tree.leaves(seal(state))]
+PYTHON = (bool, int, float, complex, str)
+WIDE = ("int64", "uint64", "float64", "complex128")  # numpy has them, and JAX by default narrows them
 
 
-def _shapes_of(state: PyTree) -> list[Any]:
-    return jax.eval_shape(words_of, seal(state))
+class Spoiled(Exception):
+    """What has come has a NaN in it. Infinite numbers are allowed: some optimizers use them."""
 
 
-def digest_of(state: PyTree) -> str:
-    """What two islands' states must have in common: names, shapes and dtypes."""
-    names, leaves, _ = flatten(seal(state))
-    return digest([[name, list(np.shape(x)), str(jnp.result_type(x))] for name, x in zip(names, leaves, strict=True)])
+class Batch(NamedTuple):
+    """Consecutive pieces of a tree, copied at one moment."""
+
+    description: Head  # the same in all batches of a tree
+    pieces: list[list[np.ndarray]]
+    values: list[Any] | None  # the tree's scalars, in its last batch
 
 
-def longest_of(state: PyTree) -> int:
-    """Bytes of a whole state."""
-    return sum(x.size * x.dtype.itemsize for x in _shapes_of(state))
+class Pieces:
+    """A tree, cut into pieces. A parameter and its moments, the leaves whose names end in its name, are cut alike.
+
+    Scalars travel as JSON with the last piece, so a Python integer may have any size. Raises `ValueError` for a leaf
+    that is no array, number or string.
+    """
+
+    def __init__(self, tree: PyTree, parameters: Collection[str] = ()):
+        names, self.leaves, self._tree = flatten(seal(tree))
+        kinds = [_kind(name, leaf) for name, leaf in zip(names, self.leaves, strict=True)]
+        self.digest = digest([[name, *kind] for name, kind in zip(names, kinds, strict=True)])
+        self.shapes = [shape for shape, _ in kinds]
+        self.dtypes = [dtype for _, dtype in kinds]
+        self.scalars = [i for i, shape in enumerate(self.shapes) if not shape]
+        families: dict[Any, list[int]] = {}
+        parameters = set(parameters)
+        for i, (name, shape) in enumerate(zip(names, self.shapes, strict=True)):
+            if shape:
+                families.setdefault((_ending(name, parameters), shape), []).append(i)
+        self.boxes = boxes.bounded(list(families.values()), self.shapes) or [[]]
+
+    def describe(self) -> Head:
+        """What a receiver must know first: the digest, and which arrays of the host have 64 bits."""
+        arrays = {i: leaf for i, leaf in enumerate(self.leaves) if isinstance(leaf, np.ndarray) and leaf.ndim}
+        wide = {str(i): leaf.dtype.name for i, leaf in arrays.items() if leaf.dtype.name != self.dtypes[i]}
+        return {"digest": self.digest, "wide": wide}
+
+    def batch(self, first: int, num_bytes: int, copied: Callable[[Sequence[Any]], list[np.ndarray]]) -> Batch:
+        """The pieces from number `first` on, until they have `num_bytes`."""
+        pieces = []
+        for piece in self.boxes[first:]:
+            if pieces and num_bytes <= 0:
+                return Batch(self.describe(), pieces, None)
+            pieces.append(copied([boxes.sliced(_words(self.leaves[box.leaf]), box) for box in piece]))
+            num_bytes -= sum(box.size * jnp.dtype(self.dtypes[box.leaf]).itemsize for box in piece)
+        scalars = [self.leaves[i] for i in self.scalars]
+        values = [_as_json(copied([leaf])[0] if isinstance(leaf, jax.Array) else leaf) for leaf in scalars]
+        return Batch(self.describe(), pieces, values)
+
+    def placed(self, values: Sequence[Any]) -> PyTree:
+        """A tree of these values, laid out as this one."""
+        return unseal(self._tree.unflatten(itertools.starmap(_placed, zip(values, self.leaves, strict=True))))
 
 
-def has_nan(body: Any, like: PyTree) -> bool:
-    """Whether the bytes of a state contain a NaN. Infinite numbers are allowed: some optimizers use them."""
-    values = arrays_in(body, _shapes_of(like))
-    return any(bool(np.isnan(x).any()) for x in values if jnp.issubdtype(x.dtype, jnp.inexact))
+class Receiver:
+    """Puts the pieces of a tree like `like` together, as `values`: one for each leaf, in the host's memory.
+
+    With `replace`, each array goes to the devices as soon as it is whole, and that of `like` is deleted: there are
+    never two states. `progress(done, total)` is told the bytes after each piece.
+    """
+
+    def __init__(self, like: Pieces, *, replace: bool = False, progress: Callable[[int, int], Any] | None = None):
+        self.like = like
+        self.digest = like.digest
+        self.values: list[Any] = []
+        self.has_replaced = False
+        self._replace = replace
+        self._progress = progress
+        self._dtypes: dict[int, np.dtype] = {}
+        self._missing: dict[int, int] = {}  # elements, by leaf
+        self._sizes: list[int] = []
+
+    def begin(self, description: Head) -> list[int]:
+        """Begin, or begin again; returns the bytes of each piece. Raises `LinkError`."""
+        like = self.like
+        wide = description.get("wide", {})
+        self._dtypes = {}
+        for i in (i for i, shape in enumerate(like.shapes) if shape):
+            own = like.dtypes[i]
+            said = wide.get(str(i), own) if isinstance(wide, dict) else None
+            if said != own and not (said in WIDE and jax.dtypes.canonicalize_dtype(said).name == own):
+                raise LinkError("a description of arrays that is not in this protocol")
+            self._dtypes[i] = jnp.dtype(said)
+        self._missing = {i: math.prod(like.shapes[i]) for i in self._dtypes}
+        self.values = [None] * len(like.shapes)
+        for i in (i for i, size in self._missing.items() if not size):
+            self.values[i] = np.empty(like.shapes[i], self._dtypes[i])
+        self._sizes = [sum(box.size * self._dtypes[box.leaf].itemsize for box in piece) for piece in like.boxes]
+        return self._sizes
+
+    def take(self, number: int, body: bytearray) -> None:
+        """Take a piece that has the right length. Raises `Spoiled`."""
+        offset = 0
+        for box in self.like.boxes[number]:
+            i = box.leaf
+            part = np.frombuffer(body, self._dtypes[i], box.size, offset).reshape(box.shape)
+            offset += part.nbytes
+            _check(part)
+            if self.values[i] is None:
+                self.values[i] = _aligned(self.like.shapes[i], part.dtype)
+            self.values[i][box.index] = part
+            self._missing[i] -= box.size
+            if self._replace and not self._missing[i]:
+                self._put(i)
+        if self._progress is not None:
+            self._progress(sum(self._sizes[: number + 1]), sum(self._sizes))
+
+    def _put(self, i: int) -> None:
+        old = self.like.leaves[i]
+        if isinstance(old, jax.Array) and not _is_typed(old):
+            self.has_replaced = True
+            old.delete()
+            self.values[i] = jax.block_until_ready(_placed(self.values[i], old))
+
+    def end(self, said: Any) -> None:
+        """Take the scalars. Raises `Spoiled`, and `LinkError` for values that the leaves cannot hold."""
+        try:
+            for i, value in zip(self.like.scalars, said or (), strict=True):
+                self.values[i] = _from_json(value, self.like.leaves[i])
+        except (TypeError, ValueError, OverflowError) as error:
+            raise LinkError(f"its scalars do not fit ours: {str(error)[:200]}") from error
 
 
-def state_of(body: Any, like: PyTree) -> PyTree:
-    """The state from the bytes of its `words_of`, laid out as `like`."""
-    leaves, tree = jax.tree.flatten(seal(like))
-    found: list[Any] = []
-    for leaf, value in zip(leaves, arrays_in(body, _shapes_of(like)), strict=True):
-        if _is_typed(leaf):
-            found.append(jax.random.wrap_key_data(jnp.asarray(value), impl=jax.random.key_impl(leaf)))
+def told(hosts: Hosts, like: Pieces, values: Sequence[Any] | None) -> list[Any]:
+    """The `values` that the first host has received, on all hosts. All of them must call this."""
+    if hosts.count == 1:
+        assert values is not None
+        return list(values)
+    head, body = {}, b""
+    if values is not None:
+        arrays = [value for value, shape in zip(values, like.shapes, strict=True) if shape]
+        scalars = [_as_json(values[i]) for i in like.scalars]
+        said = json.dumps([[array.dtype.name for array in arrays], scalars]).encode()
+        body = b"".join([said, *map(bytes_of, arrays)])
+        head = {"body": len(body), "said": len(said)}
+    head, body = hosts.tell(head, body)
+    offset = head["said"]
+    dtypes, scalars = map(iter, json.loads(body[:offset].tobytes()))
+    found = []
+    for leaf, shape in zip(like.leaves, like.shapes, strict=True):
+        if shape:
+            found.append(np.frombuffer(body, jnp.dtype(next(dtypes)), math.prod(shape), offset).reshape(shape))
+            offset += found[-1].nbytes
         else:
-            found.append(_placed(value, leaf) if isinstance(leaf, jax.Array) else value)
-    return unseal(tree.unflatten(found))
+            found.append(_from_json(next(scalars), leaf))
+    return found
 
 
-def _placed(value: np.ndarray, like: Array) -> Array:
-    if like.is_fully_addressable:
+def _kind(name: str, leaf: Any) -> tuple[tuple[int, ...], str]:
+    """Shape and dtype as JAX sees them: a counter may be a Python integer before the first step, and an array after."""
+    if isinstance(leaf, str):
+        return (), "str"
+    if _is_typed(leaf):
+        return jax.eval_shape(jax.random.key_data, jax.ShapeDtypeStruct(leaf.shape, leaf.dtype)).shape, "uint32"
+    dtype = getattr(leaf, "dtype", None)
+    if dtype is None:
+        dtype = next((np.dtype(kind) for kind in PYTHON if isinstance(leaf, kind)), None)
+    if dtype is None or not (jnp.issubdtype(dtype, jnp.number) or dtype == np.bool_):
+        raise ValueError(f"a state must have only arrays, numbers and strings, got {type(leaf).__name__} at {name!r}.")
+    return np.shape(leaf) if hasattr(leaf, "dtype") else (), jax.dtypes.canonicalize_dtype(dtype).name
+
+
+def _ending(name: str, parameters: Collection[str]) -> str:
+    """The longest name of a parameter in which `name` ends; else `name` itself.
+
+    >>> _ending("1/mu/head/kernel", {"kernel", "head/kernel"})
+    'head/kernel'
+    """
+    keys = name.split("/")
+    endings = ("/".join(keys[start:]) for start in range(len(keys) + 1))
+    return next((ending for ending in endings if ending in parameters), name)
+
+
+def _as_json(leaf: Any) -> Any:
+    value = leaf.item() if hasattr(leaf, "item") else leaf
+    return [value.real, value.imag] if isinstance(value, complex) else value
+
+
+def _from_json(said: Any, like: Any) -> Any:
+    value = complex(*said) if isinstance(said, list) else said
+    if not isinstance(value, PYTHON) or isinstance(value, str) != isinstance(like, str):
+        raise TypeError(f"got {type(value).__name__} for {type(like).__name__}")
+    if isinstance(value, float | complex):
+        _check(np.asarray(value))
+    if not hasattr(like, "dtype"):
+        return value
+    array = np.array(value, like.dtype)
+    return array[()] if isinstance(like, np.generic) else array
+
+
+def _check(array: np.ndarray) -> None:
+    if jnp.issubdtype(array.dtype, jnp.inexact) and np.isnan(array).any():
+        raise Spoiled
+
+
+def _aligned(shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
+    """An empty array that a CPU device can take over without a copy."""
+    size = math.prod(shape) * dtype.itemsize
+    memory = np.empty(size + 64, np.uint8)
+    start = -memory.ctypes.data % 64
+    return memory[start : start + size].view(dtype).reshape(shape)
+
+
+def _placed(value: Any, like: Any) -> Any:
+    if isinstance(value, jax.Array) or not isinstance(like, jax.Array):
+        return value
+    if _is_typed(like):
+        return jax.random.wrap_key_data(jnp.asarray(value), impl=jax.random.key_impl(like))
+    value = np.asarray(value, like.dtype)
+    if like.sharding.is_fully_addressable:
         # `jit` moves uncommitted arrays, such as optax's counters, to the devices of the others.
         return jax.device_put(value, like.sharding if like.committed else None)
     return jax.make_array_from_callback(value.shape, like.sharding, lambda index: value[index], dtype=value.dtype)
 
 
+def _words(leaf: Any) -> Any:
+    return jax.random.key_data(leaf) if _is_typed(leaf) else leaf
+
+
 def _is_typed(leaf: Any) -> bool:
-    return jax.dtypes.issubdtype(jnp.result_type(leaf), jax.dtypes.prng_key)
+    return hasattr(leaf, "dtype") and jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)

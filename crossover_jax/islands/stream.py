@@ -37,6 +37,7 @@ class Stream:
         self.reader, self.writer, self.timeout, self.if_mute, self.on_head = reader, writer, timeout, if_mute, on_head
         self._begun = b""  # first byte of the next message
         self._packets = 0, 0
+        self._socket = writer.get_extra_info("socket")
         self._until = asyncio.get_running_loop().time() + OLDEST
         names = (writer.get_extra_info("peercert") or {}).get("subjectAltName", ())  # of a verified certificate
         self.peer = next((name for kind, name in names if kind == "DNS"), None)
@@ -106,7 +107,8 @@ class Stream:
                 async with asyncio.timeout(seconds):
                     await self.writer.wait_closed()
         finally:
-            self.writer.transport.abort()
+            if self._socket is not None and self._socket.fileno() >= 0:  # asyncio cannot abort what it has closed
+                self.writer.transport.abort()
             with contextlib.suppress(OSError):
                 await self.writer.wait_closed()
 

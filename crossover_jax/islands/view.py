@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypeGuard
 
 from crossover_jax.islands.clock import Clock
-from crossover_jax.islands.heads import as_dict, short
+from crossover_jax.islands.heads import as_dict, is_island, short
 from crossover_jax.islands.observe import look
 from crossover_jax.islands.roster import Roster
 from crossover_jax.islands.stream import Head
@@ -44,7 +44,7 @@ def watch(show: Callable[[], str], every: float) -> str:
 def overview(said: Mapping[str, Head]) -> dict[str, Any]:
     """What `look` has found, and what follows from it: participation, and examples delivered, in total and by island.
 
-    `gone` has the islands of the clock that are no longer in the roster.
+    `gone` has the islands of the clock that are no longer in the roster, and `callers` those that only dial out.
 
     >>> overview({"a": {"clock": {"a@1": 64.0, "b@1": 32.0}, "exchanged": 3, "due": 4}})["gone"]
     {'b': 32.0}
@@ -63,8 +63,18 @@ def overview(said: Mapping[str, Head]) -> dict[str, Any]:
         if _is_number(exchanged) and _is_number(due) and due > 0:
             head["participation"] = exchanged / due
         head["delivered"] = delivered[name]
-    gone = {name: count for name, count in sorted(delivered.items()) if name not in said}
-    return {"delivered": float(clock.total), "islands": said, "gone": gone}
+    callers = {name: delivered.get(name, 0.0) for name in sorted(_callers(said)) if name not in said}
+    gone = {name: count for name, count in sorted(delivered.items()) if name not in said and name not in callers}
+    return {"delivered": float(clock.total), "islands": said, "callers": callers, "gone": gone}
+
+
+def _callers(said: Mapping[str, Head]) -> set[str]:
+    """The peers of which some island has no address."""
+    found = set()
+    for head in said.values():
+        if isinstance(head.get("members"), list) and isinstance(head.get("addresses"), dict):
+            found |= {name for name in head["members"] if is_island(name) and name not in head["addresses"]}
+    return found
 
 
 def as_text(found: Mapping[str, Any]) -> str:
@@ -73,9 +83,12 @@ def as_text(found: Mapping[str, Any]) -> str:
     answer = {name: head for name, head in islands.items() if "error" not in head}
     title = f"{len(answer)} of {len(islands)} islands in the roster answer; delivered in all: {found['delivered']:,.0f}"
     rows = [(short(name), *_row(head)) for name, head in islands.items()]
-    rows += [(short(name), *_row({"delivered": count, "origin": "not in the roster"})) for name, count in gone.items()]
+    for origin, counts in (("only dials out", found["callers"]), ("not in the roster", gone)):
+        rows += [(short(name), *_row({"delivered": count, "origin": origin})) for name, count in counts.items()]
     lines = [f"{name} does not answer: {head['error']}" for name, head in islands.items() if "error" in head]
     for name, head in answer.items():
+        rates = [f"{peer} {rate:,.1f}" for peer, rate in as_dict(head.get("rates")).items() if _is_number(rate)]
+        lines += [f"{name}, Mbit/s to {', '.join(rates)}"] if rates else []
         lines += [f"{name}, exchange with {peer}: {why}" for peer, why in as_dict(head.get("errors")).items()]
         lines += [f"{name}, link to {peer}: {why}" for peer, why in as_dict(head.get("impaired")).items()]
         lines += [f"{name} has refused {why}" for why in as_dict(head.get("strangers")).values()]

@@ -69,7 +69,7 @@ def main(port, processes, index, name, folder, wire):
         time.sleep(0.01)
 
     async def own_state(*_):
-        return b""  # the other island may have ended, and then hands over no state
+        return False  # the other island may have ended, and then hands over no state
 
     island._first_state = own_state
     island._is_away = index == "0"  # the first host was stopped: all hosts learn it at the same exchange, once

@@ -12,9 +12,15 @@ import numpy as np
 from crossover_jax.islands.layout import Layout
 from crossover_jax.islands.ledger import Publication
 from crossover_jax.islands.node import Node
+from crossover_jax.islands.state import Pieces, Receiver
 from crossover_jax.islands.transport import Tcp, Tls
 
 SEGMENTS, SIZE = 8, 16
+
+
+def receiver(num_bytes):
+    """What takes a tree of so many bytes."""
+    return Receiver(Pieces(np.zeros(num_bytes, np.uint8)))
 
 
 def layout(model="model", fingerprint="same"):

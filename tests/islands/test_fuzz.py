@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from crossover_jax.islands.transport import split_address
-from tests.islands.sockets import SEGMENTS, Peer, exchanges, run, until
+from tests.islands.sockets import SEGMENTS, Peer, exchanges, receiver, run, until
 
 CASES, AT_ONCE = 400, 16
 FIRST = 100_000  # so that all exchange numbers have the same number of digits
@@ -190,7 +190,7 @@ def test_damaged_answers_leave_an_island_as_able_as_before(seed):
                 for what in ("state", "params"):
                     for _ in range(50):
                         with contextlib.suppress(OSError):
-                            await a.node.fetch("h", what, 1000)
+                            await a.node.fetch("h", what, receiver(1000))
                 for _ in range(50):
                     with contextlib.suppress(OSError):
                         await a.node.status("h")

@@ -17,11 +17,12 @@ import pytest
 
 from crossover_jax.cuts import by_size
 from crossover_jax.islands import Island, Superseded, keys, static
+from crossover_jax.islands.layout import PROTOCOL
 from crossover_jax.islands.ledger import Publication
 from crossover_jax.islands.payload import Payload
 from crossover_jax.islands.stream import LinkError
 from crossover_jax.islands.transport import WAITING, Tls, split_address
-from tests.islands.sockets import SEGMENTS, SIZE, Peer, exchanges, layout, pair, run, until
+from tests.islands.sockets import SEGMENTS, SIZE, Peer, exchanges, layout, pair, receiver, run, until
 
 PARAMS = {"w": jnp.ones((8, 8))}
 WORDS = np.zeros(SIZE).tobytes()
@@ -160,7 +161,7 @@ def test_the_observer_may_look_and_nothing_else(certified):
             assert not await observer.node.exchange(0, "a")
             assert observer.node.links.errors["a"] == "refused: 'observer' may look, and nothing else"
             with pytest.raises(LinkError, match="may look, and nothing else"):
-                await observer.node.fetch("a", "state", 8)
+                await observer.node.fetch("a", "state", receiver(8))
             assert a.node.links.counts["refused"] == before + 2
             await observer.stop()
 
@@ -249,6 +250,7 @@ def hello(name="h", incarnation=7):
     return {
         "from": name,
         "incarnation": incarnation,
+        "protocol": PROTOCOL,
         "model": said.model,
         "fingerprint": said.fingerprint,
         "clock": clock,
@@ -327,7 +329,21 @@ WRONG = [None, True, -1, 1.5, 1e400, 10**400, 1 << 70, "", "x" * 100_000, [], [[
 
 
 @pytest.mark.parametrize(
-    "field", ["from", "incarnation", "clock", "do", "model", "fingerprint", "segment", "id", "more"]
+    "field",
+    [
+        "from",
+        "incarnation",
+        "clock",
+        "do",
+        "model",
+        "fingerprint",
+        "segment",
+        "id",
+        "protocol",
+        "base",
+        "label",
+        "more",
+    ],
 )
 def test_a_field_of_another_type_is_refused_or_without_effect(field):
     async def talk():
@@ -348,7 +364,7 @@ def test_a_field_of_another_type_is_refused_or_without_effect(field):
             assert a.node.incarnations.keys() <= {"b", "h", ""}
             assert set(a.node.incarnations.values()) <= {1, 7}
             assert json.dumps(a.node.describe(0.0), allow_nan=False)
-            a.node.wanted = {what: [] for what in a.node.wanted}
+            a.node.donor.close("the test has ended")
 
     run(talk())
 
@@ -514,7 +530,7 @@ def test_a_state_that_is_no_good_is_not_taken(messages, sentence):
         async def answer(conversation, what):
             await conversation.send(c.node.hello() | {"wait": True})
             for head, body in messages:
-                await conversation.send(c.node.hello() | head, body)
+                await conversation.send(c.node.hello() | {"digest": receiver(64).digest} | head, body)
                 await asyncio.sleep(0.01 if "wait" in head else 0)
             if not messages:
                 raise LinkError("it goes away")
@@ -523,7 +539,7 @@ def test_a_state_that_is_no_good_is_not_taken(messages, sentence):
         a.meets(c)
         c.node._answer_fetch = answer
         with pytest.raises(LinkError, match=sentence):
-            await a.node.fetch("c", "state", 64)
+            await a.node.fetch("c", "state", receiver(64))
         assert a.node.incarnations == {"c": 1}
         await a.stop(), await c.stop()
 

@@ -203,6 +203,7 @@ def test_exchange_before_join_and_after_a_long_stop(begin):
         island.exchange(params(0), state(0))
     own = island.join(state(0))
     value = island.exchange(own["params"], own)
+    island._loop.call_soon_threadsafe(time.sleep, 0.5)  # a stop of the process holds up the island's own thread too
     time.sleep(0.5)
     with pytest.raises(LongAway, match="call `join` again"):
         island.exchange(value, own)

@@ -276,7 +276,7 @@ def test_gossip_ends_whenever_it_is_cancelled():
 
     async def ends(turns):
         (a, _), _ = await pair(Network())
-        a.node._conversation = conversation
+        a.node.ask = conversation
         a.node._peers = lambda number, segment: ["b"]
         gossip = asyncio.create_task(a.node.gossip())
         for _ in range(turns):

@@ -71,7 +71,7 @@ def test_both_sides_add_half_of_the_difference_to_the_segments_that_arrived(cut,
         for k in arrived:
             belongs[k] += np.sum((other - before)[of == k] ** 2)
     if wire is None:
-        np.testing.assert_allclose(squares, belongs, rtol=1e-4)
+        np.testing.assert_allclose(squares[range(cut.num_segments)], belongs, rtol=1e-4)
     assert moved["b"]["count"] == 3
 
 
@@ -168,7 +168,7 @@ def test_what_is_offered_next_is_what_both_will_be(wire):
     payload = Payload(x, by_size(2, align=16), wire)
     mine, theirs = on_host(payload.pack(x)), on_host(payload.pack(y))
     quantized = lambda segment, k: np.asarray(
-        Wire(wire).decode(jnp.asarray(segment[0]), payload._says[0][k]), np.float64
+        Wire(wire).decode(jnp.asarray(segment[0]), payload.vectors[k][0].row), np.float64
     )
     for k in range(2):
         mixed = payload.mixed(k, mine[k], mine[k], theirs[k])
@@ -189,5 +189,5 @@ def test_what_is_offered_next_is_computed_on_the_host_and_not_behind_the_steps_o
     payload = Payload(x, whole(), "int8")
     [(bits,)] = on_host(payload.pack(x))
     with jax.default_device(jax.devices()[1]):
-        mixed = payload._mix(bits, bits, bits, payload._says[0][0])
+        mixed = payload.vectors[0][0].mixed(bits, bits, bits)
     assert mixed.devices() == {jax.local_devices(backend="cpu")[0]}

@@ -12,6 +12,7 @@ import pytest
 from crossover_jax import whole
 from crossover_jax.islands import LinkError, LongAway, NoState, Superseded, static
 from crossover_jax.islands.simulated import Network, SimulatedIsland
+from crossover_jax.islands.state import Pieces, Receiver
 from tests.islands.helpers import run
 
 ROSTER = static({"a": "a:1", "b": "b:1"})
@@ -95,7 +96,7 @@ def test_who_publishes_less_often_than_patience_hands_over_nevertheless(what):
             return b.status()["origin"]
         observer._node.patience = 600.0  # as in `gather_mean`
         stepping = asyncio.create_task(steps([a], [value], 16))
-        head, _ = await observer._node.fetch("a", "params", 16, "a:1")
+        head = await observer._node.fetch("a", "params", Receiver(Pieces(a._payload.shapes)), "a:1")
         await stepping
         return f"a, at its step {head['steps']}"
 
@@ -130,12 +131,11 @@ def test_a_newcomer_takes_no_room_on_the_devices_of_its_donor():
         a, value = island(Network(), "a", roster=static({})), tree(1.0)
         large = jnp.arange(12345.0)
         await a.joined((value, large), found=True)
-        waiting = asyncio.get_running_loop().create_future()
-        a._node.wanted["state"].append(waiting)
+        waiting = a._node.donor._order("state", 0, 0)
         a.exchange(value, (value, large))
         assert sum(x.shape == large.shape for x in jax.live_arrays()) == 1
         large.delete()  # as the next step does, if the state is donated
-        _, arrays = await waiting
+        (arrays,) = (await waiting).pieces
         np.testing.assert_array_equal(arrays[-1], np.arange(12345.0))
 
     run(scene())
@@ -281,7 +281,7 @@ def test_an_island_whose_loop_has_ended_gives_nothing_and_keeps_nobody_waiting(f
         observer._node.patience = 600.0
         async with asyncio.timeout(60.0):
             with pytest.raises(LinkError, match="its loop has not called `exchange` for 5 s"):
-                await observer._node.fetch("a", "params", 16, "a:1")
+                await observer._node.fetch("a", "params", Receiver(Pieces(a._payload.shapes)), "a:1")
             with pytest.raises(NoState, match=re.escape("(a: its training loop has not called `exchange` for 5 s)")):
                 await b.joined(tree(3.0), found=found)
 
@@ -295,7 +295,9 @@ def test_islands_that_were_all_away_at_once_go_on_from_their_own_states():
         one = await a.joined(tree(1.0), found=True)
         await joined_beside(a, one, b, one)
         await steps([a, b], [one, one])
-        await asyncio.sleep(20.0)  # as when the whole cluster is suspended
+        network.stopped = {"a", "b"}  # as when the whole cluster is suspended
+        await asyncio.sleep(20.0)
+        network.stopped = set()
         for stopped in (a, b):
             with pytest.raises(LongAway):
                 stopped.exchange(one, one)
@@ -377,3 +379,40 @@ def test_who_joins_again_after_a_long_stop_does_not_end_the_newer_process_of_its
             await steps([older], [one])
 
     run(scene())
+
+
+@pytest.mark.parametrize("fault", ["a deleted array", "another kind of leaf"])
+def test_a_state_that_cannot_be_copied_is_the_newcomers_error_and_not_the_donors(fault):
+    async def scene():
+        network = Network(latency=0.01)
+        a, b = (island(network, name) for name in "ab")
+        one = await a.joined(tree(1.0), found=True)
+        state = tree(1.0)
+        if fault == "a deleted array":
+            state["w"].delete()
+        else:
+            state["w"] = object()
+        joining = asyncio.create_task(b.joined(tree(3.0)))
+        for _ in range(3):
+            a.exchange(one, state)
+            await asyncio.sleep(1.0)
+        assert "its state could not be copied" in b.status()["errors"]["a"]
+        await steps([a], [one])
+        return await joining
+
+    np.testing.assert_array_equal(run(scene())["w"], tree(1.0)["w"])
+
+
+def test_a_step_that_takes_longer_than_patience_is_no_absence():
+    async def scene():
+        network = Network(latency=0.01)
+        a, b = (island(network, name) for name in "ab")
+        values = await asyncio.gather(a.joined(tree(1.0), clock={}), b.joined(tree(3.0), clock={}))
+        for _ in range(4):
+            for i, one in enumerate((a, b)):
+                values[i] = one.exchange(values[i], values[i])
+                await asyncio.sleep(4 * a.patience)
+        return values
+
+    for value in run(scene()):
+        np.testing.assert_array_equal(value["w"], tree(2.0)["w"])

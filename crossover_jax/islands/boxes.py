@@ -1,0 +1,121 @@
+"""Which elements of which leaves travel in one message: boxes in the leaves' own shapes, of a bounded size in all."""
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import jax
+from jax import lax
+
+from crossover_jax.cuts import Packing
+
+LARGEST_MESSAGE = 1 << 21  # elements
+Shape = tuple[int, ...]
+
+
+class Box(NamedTuple):
+    """A part of a leaf. It has the leaf's dimensions, because XLA writes in place only what it need not reshape."""
+
+    leaf: int
+    start: Shape
+    shape: Shape
+
+    @property
+    def size(self) -> int:
+        return math.prod(self.shape)
+
+    @property
+    def index(self) -> tuple[slice, ...]:
+        return tuple(slice(start, start + length) for start, length in zip(self.start, self.shape, strict=True))
+
+
+def of_cut(packings: Sequence[Packing], shapes: Sequence[Shape]) -> list[list[Box]]:
+    """The boxes of each segment of a cut."""
+    segments: list[list[Box]] = [[] for _ in packings[0].bounds[1:]]
+    for packing in packings:
+        for k, boxes in enumerate(segments):
+            offset = 0
+            for i in packing.leaves:
+                size = math.prod(shapes[i])
+                begin = max(packing.bounds[k] - offset, 0)
+                end = min(packing.bounds[k + 1] - offset, size)
+                boxes += [Box(i, *box) for box in _between(shapes[i], begin, end)]
+                offset += size
+            for i, dimension, length in packing.split:
+                start = tuple(k * length if d == dimension else 0 for d in range(len(shapes[i])))
+                boxes.append(Box(i, start, (*shapes[i][:dimension], length, *shapes[i][dimension + 1 :])))
+    return segments
+
+
+def _between(shape: Shape, begin: int, end: int) -> Iterator[tuple[Shape, Shape]]:
+    """Starts and shapes of the boxes that hold the elements from `begin` to `end` of a flattened leaf.
+
+    >>> list(_between((4, 10), 7, 32))
+    [((0, 7), (1, 3)), ((1, 0), (2, 10)), ((3, 0), (1, 2))]
+    """
+    if not shape and begin < end:
+        yield (), ()
+        return
+    while begin < end:
+        row = math.prod(shape[1:])
+        first, inside = divmod(begin, row)
+        rows = (end - begin) // row
+        if not inside and rows:
+            yield (first, *[0] * len(shape[1:])), (rows, *shape[1:])
+            begin += rows * row
+        else:
+            until = min(row, end - first * row)
+            for start, part in _between(shape[1:], inside, until):
+                yield (first, *start), (1, *part)
+            begin = first * row + until
+
+
+def bounded(families: Sequence[Sequence[int]], shapes: Sequence[Shape]) -> list[list[Box]]:
+    """Messages of at most `LARGEST_MESSAGE` elements: a large leaf is cut by rows, and small ones travel together.
+
+    The leaves of a family have one shape, and the same box of each of them is in the same message.
+    """
+    messages: list[list[Box]] = []
+    room = 0  # in the last message
+    for family in families:
+        shape = shapes[family[0]]
+        size = len(family) * math.prod(shape)
+        if size > LARGEST_MESSAGE:
+            most = max(LARGEST_MESSAGE // len(family), 1)
+            messages += [[Box(i, *box) for i in family] for box in _rows(shape, most)]
+            room = 0
+        elif size:
+            if size > room:
+                messages.append([])
+                room = LARGEST_MESSAGE
+            messages[-1] += [Box(i, (0,) * len(shape), shape) for i in family]
+            room -= size
+    return messages
+
+
+def _rows(shape: Shape, most: int) -> Iterator[tuple[Shape, Shape]]:
+    """Starts and shapes of boxes of at most `most` elements that cover a leaf. They have at most two shapes.
+
+    >>> list(_rows((5, 2), 6))
+    [((0, 0), (3, 2)), ((3, 0), (2, 2))]
+    """
+    row = math.prod(shape[1:])
+    if row > most:
+        for first in range(shape[0]):
+            for start, part in _rows(shape[1:], most):
+                yield (first, *start), (1, *part)
+        return
+    count = math.ceil(shape[0] / (most // row))
+    rows = math.ceil(shape[0] / count)
+    for first in range(0, shape[0], rows):
+        yield (first, *[0] * len(shape[1:])), (min(rows, shape[0] - first), *shape[1:])
+
+
+def sliced(leaf: Any, box: Box) -> Any:
+    """A box of an array, on the devices or on the host; the array itself if the box covers it."""
+    if box.shape == leaf.shape:
+        return leaf
+    return _slice(leaf, box.start, box.shape) if isinstance(leaf, jax.Array) else leaf[box.index]
+
+
+_slice = jax.jit(lax.dynamic_slice, static_argnums=2)  # one program for all boxes of a shape

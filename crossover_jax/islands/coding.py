@@ -1,0 +1,182 @@
+"""The compiled programs of an exchange: from boxes of leaves to the bits of segments, and back into the leaves."""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from crossover_jax.islands.boxes import Box
+from crossover_jax.islands.layout import Segment
+from crossover_jax.leaves import widened
+from crossover_jax.wire import BLOCK, LARGEST, Wire
+
+
+class Vector(NamedTuple):
+    """The boxes of one dtype in a segment, end to end, in `rows` equal rows that are encoded one by one."""
+
+    boxes: tuple[Box, ...]
+    dtype: np.dtype
+    wire: Wire
+    rows: int
+
+    @property
+    def is_narrowed(self) -> bool:
+        return self.wire.is_narrower(jax.ShapeDtypeStruct((1,), self.dtype))
+
+    @property
+    def block(self) -> int:
+        """How many values share a scale."""
+        return BLOCK if self.wire.name in LARGEST and self.is_narrowed else 1
+
+    @property
+    def offsets(self) -> list[int]:
+        """Where each box begins. A leaf begins a block: with its neighbour's scale, equal leaves would not stay so."""
+        offsets = []
+        end = 0
+        for before, box in zip((None, *self.boxes), self.boxes, strict=False):
+            if before is not None and before.leaf != box.leaf:
+                end += -end % self.block
+            offsets.append(end)
+            end += box.size
+        return offsets
+
+    @property
+    def row(self) -> jax.ShapeDtypeStruct:
+        """One row, before it is encoded."""
+        length = -(-(self.offsets[-1] + self.boxes[-1].size) // self.rows)
+        if self.rows > 1:
+            length += -length % self.block
+        return jax.ShapeDtypeStruct((length,), self.dtype)
+
+    @property
+    def bits(self) -> jax.ShapeDtypeStruct:
+        """One row, encoded."""
+        return _bits(self.wire, self.row)
+
+    def encode(self, parts: Sequence[jax.Array]) -> jax.Array:
+        ends = [*self.offsets[1:], self.rows * self.row.size]
+        padded = [
+            jnp.pad(part.reshape(-1).astype(self.dtype), (0, end - offset - part.size))
+            for part, offset, end in zip(parts, self.offsets, ends, strict=True)
+        ]
+        vector = jnp.concatenate(padded)
+        if self.rows == 1:
+            return _encode(self.wire, vector)
+        return jax.vmap(functools.partial(_encode, self.wire))(vector.reshape(self.rows, -1))
+
+    def decode(self, bits: jax.Array) -> jax.Array:
+        decode = functools.partial(self.wire.decode, x=self.row)
+        vector = decode(bits) if self.rows == 1 else jax.vmap(decode)(bits).reshape(-1)
+        return vector.astype(widened(self.dtype))
+
+    def mixed(self, offered: np.ndarray, mine: np.ndarray, theirs: np.ndarray) -> Any:
+        """The row offered + ½ (theirs − mine), encoded, on the host."""
+        if not self.is_narrowed:
+            wide = widened(self.dtype)
+            return (offered + (theirs.astype(wide) - mine.astype(wide)) / 2).astype(mine.dtype)
+        with jax.default_device(_cpu()):  # an accelerator would first finish all steps that the loop has dispatched
+            return _mix(self.wire, self.row, offered, mine, theirs)
+
+    def largest(self, bits: np.ndarray) -> float:
+        """The largest magnitude in an encoded row; NaN or infinite if one of its numbers is."""
+        most = 1
+        if not self.is_narrowed:
+            dtype = np.zeros(0, self.dtype).real.dtype
+        elif self.wire.name in LARGEST:
+            bits = bits[-4 * -(-self.row.size // BLOCK) :]  # the scales
+            dtype = np.dtype(np.float32)
+            most = LARGEST[self.wire.name]
+        else:
+            dtype = np.dtype(jnp.dtype(self.wire.name))
+        # Without the sign bit, floats have the same order as the integers with their bits, even infinities and NaN.
+        whole = bits.view(f"uint{8 * dtype.itemsize}")
+        largest = (whole & ~whole.dtype.type(1 << 8 * dtype.itemsize - 1)).max()
+        return float(largest.view(dtype)) * most
+
+
+Program = tuple[tuple[Vector, ...], ...]  # the segments that are packed, and added, together
+
+
+@functools.lru_cache(256)
+def packer(program: Program, sharding: Any) -> Callable:
+    """`pack(leaves, references, shift)`: the bits of each segment, of leaf − reference where there is one.
+
+    `shift` is None, or moves every box. So the equal boxes of a large leaf share one program.
+    """
+
+    def pack(leaves: list[jax.Array], references: list[Any], shift: Any) -> list[Segment]:
+        def part(box: Box) -> jax.Array:
+            values = _read(leaves[box.leaf], box, shift)
+            if references[box.leaf] is None:
+                return values
+            wide = widened(values.dtype)
+            return values.astype(wide) - _read(references[box.leaf], box, shift).astype(wide)
+
+        return [tuple(vector.encode([*map(part, vector.boxes)]) for vector in segment) for segment in program]
+
+    return jax.jit(pack, out_shardings=sharding)
+
+
+@functools.lru_cache(256)
+def adder(program: Program, shardings: tuple[Any, ...], donate: bool) -> Callable:
+    """`add(leaves, mine, theirs, shift)`: the leaves plus ½ (theirs − mine), and ‖theirs − mine‖² of each segment."""
+
+    def add(leaves: list[jax.Array], mine: list[Segment], theirs: list[Segment], shift: Any) -> tuple[list, jax.Array]:
+        leaves = list(leaves)
+        squares = []
+        for segment, our_bits, their_bits in zip(program, mine, theirs, strict=True):
+            square = jnp.float32(0)
+            for vector, ours, others in zip(segment, our_bits, their_bits, strict=True):
+                difference = vector.decode(others) - vector.decode(ours)
+                square += jnp.sum(jnp.abs(difference) ** 2).astype(jnp.float32)
+                for box, offset in zip(vector.boxes, vector.offsets, strict=True):
+                    leaf = leaves[box.leaf]
+                    half = difference[offset : offset + box.size].reshape(box.shape) / 2
+                    values = (_read(leaf, box, shift).astype(half.dtype) + half).astype(leaf.dtype)
+                    leaves[box.leaf] = _write(leaf, values, box, shift)
+            squares.append(square)
+        return leaves, jnp.stack(squares)
+
+    return jax.jit(add, out_shardings=(list(shardings), None), donate_argnums=(0,) if donate else ())
+
+
+def _read(leaf: jax.Array, box: Box, shift: Any) -> jax.Array:
+    if box.shape == leaf.shape:
+        return leaf
+    return leaf[box.index] if shift is None else lax.dynamic_slice(leaf, shift, box.shape)
+
+
+def _write(leaf: jax.Array, values: jax.Array, box: Box, shift: Any) -> jax.Array:
+    if box.shape == leaf.shape:
+        return values
+    return lax.dynamic_update_slice(leaf, values, box.start if shift is None else shift)
+
+
+def _encode(wire: Wire, row: jax.Array) -> jax.Array:
+    """Integers cannot say NaN, so their scales do: then the others refuse the segment."""
+    bits = wire.encode(row)
+    if wire.name not in LARGEST or not wire.is_narrower(row):
+        return bits
+    return jnp.where(jnp.isfinite(row).all(), bits, jnp.uint8(255))
+
+
+@functools.lru_cache(1024)
+def _bits(wire: Wire, row: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
+    return jax.eval_shape(wire.encode, row)
+
+
+@functools.partial(jax.jit, static_argnums=(0, 1))
+def _mix(wire: Wire, row: jax.ShapeDtypeStruct, offered: jax.Array, mine: jax.Array, theirs: jax.Array) -> jax.Array:
+    x, a, b = (wire.decode(bits, row) for bits in (offered, mine, theirs))
+    return _encode(wire, (x + (b - a) / 2).astype(row.dtype))
+
+
+def _cpu() -> jax.Device | None:
+    try:
+        return jax.local_devices(backend="cpu")[0]
+    except RuntimeError:  # JAX_PLATFORMS names only accelerators
+        return None

@@ -1,0 +1,139 @@
+"""Who else is in the run, without a shared roster: islands ask each other, and believe only who answers by name."""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any
+
+from crossover_jax.islands.heads import as_dict, is_address, is_island, is_label
+from crossover_jax.islands.node import Node
+from crossover_jax.islands.stream import Head, LinkError
+from crossover_jax.islands.transport import Conversation
+
+MOST = 256  # islands in each table, and in an answer
+
+
+class Members:
+    """What an island learns by asking every peer for its members, once a beat.
+
+    A peer's own address, and those that it tells of others, are only hints. An island becomes a member when it answers
+    at that address with the certificate of its name. A hint never moves a member that answers. Who asks, but cannot be
+    dialled, is a *caller*: it asks for all its exchanges itself, and an answer may turn the conversation round, so
+    that a caller can be asked for its status or its state.
+    """
+
+    def __init__(self, node: Node, spawn: Callable[[Coroutine], asyncio.Task]):
+        self.address: str | None = None  # where others can dial this island
+        self.settings: Any = None  # what a newcomer is told about the run
+        self._node = node
+        self._spawn = spawn
+        self._hints: dict[str, str] = {}
+        self._known: dict[
+            str, tuple[str, float]
+        ] = {}  # who has answered: where, and when last; the longest silent first
+        self._distant: dict[str, tuple[str, float]] = {}  # the callers of others: label, and when last heard of
+        self._polls: dict[tuple[str | None, str], asyncio.Task] = {}
+        self._silent: dict[str, str] = {}  # why, by address
+        node.answers["members"] = self._answer
+        node.answers["settings"] = self._answer_settings
+
+    async def poll(self, given: Mapping[str, str], seconds: float | None, *, learns: bool) -> dict[str, str]:
+        """Ask the `given` islands, by name or address, and with `learns` all others; returns why some do not answer.
+
+        It waits for at most `seconds`; a slower answer counts at a later call.
+        """
+        targets: list[tuple[str | None, str]] = []
+        if learns:
+            targets += [(name, address) for name, (address, _) in self._known.items()]
+            targets += self._hints.items()
+        self._hints = {}
+        answering = self.answering().values()
+        for name, address in given.items():
+            if name != address:
+                targets.append((name, address))
+            elif address not in answering and address != self.address:
+                targets.append((None, address))
+        self._polls = {target: task for target, task in self._polls.items() if not task.done()}
+        for target in targets:
+            if target not in self._polls and len(self._polls) < 2 * MOST:
+                self._polls[target] = self._spawn(self._ask(*target))
+        if self._polls:
+            await asyncio.wait(self._polls.values(), timeout=seconds)
+        self._silent = {address: self._silent[address] for _, address in targets if address in self._silent}
+        return {address: why for address, why in self._silent.items() if address in given.values()}
+
+    def answering(self) -> dict[str, str]:
+        """The addresses of the islands that have answered within `patience`."""
+        return self._recent(self._known)
+
+    def labels(self) -> dict[str, str]:
+        """The label of every other island that is there, also of those that neither side can dial."""
+        node = self._node
+        near = node.links.peers
+        return self._recent(self._distant) | {name: node.labels[name] for name in near if name in node.labels}
+
+    def _recent(self, table: Mapping[str, tuple[str, float]]) -> dict[str, str]:
+        oldest = asyncio.get_running_loop().time() - self._node.patience
+        return {name: said for name, (said, when) in table.items() if when >= oldest}
+
+    async def _ask(self, name: str | None, address: str) -> None:
+        node = self._node
+        try:
+            async with node.ask(
+                name or address, "members", None if name else address, at=address, address=self.address
+            ) as (conversation, head):
+                self._learn(head, address)
+                if head.get("turn") is True:
+                    await self._answer_turned(conversation, (name, address))
+        except LinkError as error:
+            self._silent[address] = str(error)
+        else:
+            self._silent.pop(address, None)
+
+    async def _answer_turned(self, conversation: Conversation, target: tuple[str | None, str]) -> None:
+        self._polls.pop(target, None)  # a state may take hours, and the beat must go on
+        await self._node.answer(conversation)
+
+    def _learn(self, head: Head, address: str) -> None:
+        node = self._node
+        name = head["from"]
+        if name == node.name or not is_island(name):
+            return
+        now = asyncio.get_running_loop().time()
+        _put(self._known, name, (address, now))
+        node.links.dials_us(name, head.get("dials") is True)
+        answering = self.answering()
+        for other, where in list(as_dict(head.get("members")).items())[:MOST]:
+            if is_island(other) and is_address(where) and other != node.name and other not in answering:
+                _put(self._hints, other, where)
+        for other, label in list(as_dict(head.get("callers")).items())[:MOST]:
+            if is_island(other) and is_label(label) and other != node.name:
+                _put(self._distant, other, (label, now))
+
+    async def _answer(self, conversation: Conversation, head: Head) -> None:
+        node = self._node
+        links = node.links
+        name = head["from"]
+        members = dict(list(links.members.items())[:MOST])
+        callers = {caller: node.labels.get(caller, "") for caller in links.callers}
+        said = node.hello() | {"members": members, "callers": callers, "dials": name in links.members}
+        turn = None
+        if is_island(name) and name != node.name:
+            if is_address(head.get("address")) and head["address"] != self.answering().get(name):
+                _put(self._hints, name, head["address"])
+            links.has_called(name, asyncio.get_running_loop().time())
+            turn = node.next_turn(name)
+        await conversation.send(said | {"turn": turn is not None})
+        if turn is not None:
+            await turn(conversation)
+
+    async def _answer_settings(self, conversation: Conversation, head: Head) -> None:
+        del head
+        await conversation.send(self._node.hello() | {"settings": self.settings})
+
+
+def _put(table: dict[str, Any], name: str, value: Any) -> None:
+    """Put an entry last, and drop the first one of too many: anybody can invent names."""
+    table.pop(name, None)
+    table[name] = value
+    if len(table) > MOST:
+        del table[next(iter(table))]

@@ -1,0 +1,65 @@
+"""The weights that all islands began from: checked, kept, and told from any others by a digest."""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from crossover_jax.islands.layout import digest
+from crossover_jax.leaves import PyTree, flatten, travels
+
+
+class Reference(NamedTuple):
+    """One array for each leaf that travels, or None for a leaf that is sent as it is."""
+
+    leaves: list[Any]
+    digest: str  # of the values, whatever their dtypes; empty without any
+    largest: float
+
+
+def reference_of(tree: PyTree, names: Sequence[str], shapes: Sequence[tuple[int, ...]]) -> Reference:
+    """A copy of `tree`, which may be donated afterwards. Raises `ValueError` unless it fits the leaves that travel."""
+    given = {name: leaf for name, leaf in zip(*flatten(tree)[:2], strict=True) if _is_weight(leaf)}
+    expected = dict(zip(names, shapes, strict=True))
+    for name, leaf in given.items():
+        if leaf.shape != expected.get(name):
+            raise ValueError(
+                f"`reference` must have the names and shapes of `like`, got {name!r} of shape {leaf.shape}, where "
+                f"`like` has {expected.get(name, 'no such leaf')}."
+            )
+    if not given:
+        return Reference([None] * len(names), "", 0.0)
+    copies = {name: jnp.array(leaf) for name, leaf in given.items()}
+    largest = largest_of(list(copies.values()))
+    if not np.isfinite(largest):
+        raise ValueError(f"`reference` must be finite, got a magnitude of {largest}.")
+    sums = {name: int(jax.block_until_ready(_checksum(leaf))) for name, leaf in copies.items()}
+    return Reference([copies.get(name) for name in names], digest(sorted(sums.items())), largest)
+
+
+def largest_of(leaves: Sequence[Any]) -> float:
+    """The largest magnitude in all leaves; NaN if one has any. One by one, so that equal shapes share a program."""
+    return float(np.max([float(_largest(leaf)) for leaf in leaves]))
+
+
+def _is_weight(leaf: Any) -> bool:
+    return hasattr(leaf, "dtype") and travels(leaf)
+
+
+@jax.jit
+def _largest(leaf: jax.Array) -> jax.Array:
+    return jnp.max(jnp.abs(leaf), initial=0)
+
+
+@jax.jit
+def _checksum(leaf: jax.Array) -> jax.Array:
+    """A sum of integers, so that it depends on neither the sharding nor the kind of device."""
+    words = lax.bitcast_convert_type(jnp.real(leaf).astype(jnp.float32), jnp.uint32)
+    for dimension in range(leaf.ndim):
+        words = (words ^ (words >> 16)) * jnp.uint32(0x45D9F3B) + lax.broadcasted_iota(
+            jnp.uint32, leaf.shape, dimension
+        )
+    return jnp.sum((words ^ (words >> 16)) * jnp.uint32(0x45D9F3B), dtype=jnp.uint32)

@@ -1,0 +1,195 @@
+"""The gossip of a large model: peers agree on the next few segments, both pack only those, and then exchange them."""
+
+import asyncio
+import collections
+import contextlib
+import dataclasses
+import itertools
+import math
+from collections.abc import Mapping
+
+import numpy as np
+
+from crossover_jax.islands.node import Node
+from crossover_jax.islands.stream import Head, LinkError
+from crossover_jax.islands.transport import Conversation
+
+IN_FLIGHT = 4  # exchanges that an island asks for at once
+WITH_ONE_PEER = 2  # of them: one sends while the other waits for an answer
+FEWEST = 2  # segments in the window, however slow the link
+
+
+@dataclasses.dataclass
+class _Appointment:
+    peer: str
+    made_at: float
+    not_before: float = 0.0
+    is_under_way: bool = False
+
+
+class Sweep:
+    """Which segments of a large model are packed, and with whom they are exchanged.
+
+    An island proposes the segments that have waited longest, and a peer accepts some of them. Both pack them at their
+    next step, and the proposer asks for the exchange. The *window*, the number of such appointments, is what the links
+    carry in two steps, within `buffer` bytes. So the work of a step follows the link, not the model. Appointments only
+    save work: the ledger alone keeps the sum, whatever becomes of them.
+    """
+
+    def __init__(self, node: Node, buffer: int, rng: np.random.Generator):
+        self.wanted: frozenset[int] = frozenset()  # replaced, not changed: the training loop reads it
+        self._node = node
+        self._rng = rng
+        count = len(node.layout.segments)
+        self._size = sum(map(node.layout.size, range(count))) / count
+        self._most = max(int(buffer / self._size), 2 * FEWEST)
+        self._queue = dict.fromkeys(range(count))  # the segment that has waited longest comes first
+        self._asked: dict[int, _Appointment] = {}
+        self._promised: dict[int, _Appointment] = {}
+        self._proposing: dict[str, tuple[int, list[int]]] = {}  # by peer: how many, and of which segments
+        self._changed = asyncio.Event()
+        node.answers["prepare"] = self._answer
+        node.on_exchanged = self._exchanged
+        node.on_published = self._change
+        node.is_offered_again = lambda: self._window() >= count
+
+    async def run(self) -> None:
+        """Propose and exchange, forever."""
+        async with asyncio.TaskGroup() as group:
+            for _ in range(IN_FLIGHT):
+                group.create_task(self._keep_exchanging())
+            while True:
+                self._expire()
+                for peer, count in self._shares().items():  # each in a task, so that one that hangs delays no other
+                    taken = {*self.wanted, *(k for _, proposed in self._proposing.values() for k in proposed)}
+                    free = (segment for segment in self._queue if segment not in taken)
+                    self._proposing[peer] = count, list(itertools.islice(free, 2 * count + 1))
+                    group.create_task(self._propose(peer))
+                await self._wait()
+
+    def _window(self) -> int:
+        carried = 2 * self._node.links.meter.rate * self._node.interval
+        return min(FEWEST + math.ceil(carried / self._size), self._most)
+
+    def _change(self) -> None:
+        self.wanted = frozenset([*self._asked, *self._promised])
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    def _pause(self) -> float:
+        return min(0.1 * self._node.interval, 1.0) * self._rng.uniform(0.5, 1.5)
+
+    async def _wait(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._pause()):
+                await self._changed.wait()
+
+    def _exchanged(self, segment: int, peer: str) -> None:
+        self._queue[segment] = self._queue.pop(segment)
+        for appointments in (self._asked, self._promised):
+            if segment in appointments and appointments[segment].peer == peer:
+                del appointments[segment]
+        self._change()
+
+    def _expire(self) -> None:
+        """Drop the appointments with peers that are gone, and those that have not come about for long."""
+        node = self._node
+        oldest = asyncio.get_running_loop().time() - node.longest_pause
+        away = node.links.members.keys() - node.living()
+        for appointments in (self._asked, self._promised):
+            for segment, appointment in list(appointments.items()):
+                if (appointment.peer in away or appointment.made_at < oldest) and not appointment.is_under_way:
+                    del appointments[segment]
+                    self._change()
+
+    def _held(self) -> collections.Counter[str]:
+        return collections.Counter(each.peer for each in (self._promised | self._asked).values())
+
+    # Asking
+
+    def _shares(self) -> Mapping[str, int]:
+        """How many more segments to propose to whom. Those with the fewest come first: a slow peer keeps its own."""
+        node = self._node
+        peers = [str(peer) for peer in self._rng.permutation(node.living()) if peer not in self._proposing]
+        if not peers or not node.is_current():
+            return {}
+        # A peer that is overdue is asked for none, and says whether it still has the old ones.
+        overdue = asyncio.get_running_loop().time() - 4 * node.interval
+        shares = {each.peer: 0 for each in self._asked.values() if each.made_at < overdue and each.peer in peers}
+        held = self._held()
+        pending = sum(count for count, _ in self._proposing.values())
+        for _ in range(min(self._window(), len(self._queue)) - len(self.wanted) - pending):
+            peer = min(peers, key=held.__getitem__)
+            held[peer] += 1
+            shares[peer] = shares.get(peer, 0) + 1
+        return shares
+
+    async def _propose(self, peer: str) -> None:
+        count, proposed = self._proposing[peer]
+        kept = [segment for segment, appointment in self._asked.items() if appointment.peer == peer]
+        prepared = []
+        try:
+            async with self._node.ask(peer, "prepare", segments=proposed, count=count, kept=kept) as (_, head):
+                prepared = head["prepared"] if isinstance(head.get("prepared"), list) else []
+        except LinkError as error:
+            self._node.failed(peer, error)
+        for segment in kept:
+            if segment not in prepared:
+                self._asked.pop(segment, None)
+        accepted = [segment for segment in proposed if segment in prepared][:count]
+        for segment in accepted:
+            self._asked[segment] = _Appointment(peer, asyncio.get_running_loop().time())
+        self._change()
+        if len(accepted) < max(count, 1):
+            self._proposing[peer] = 0, []
+            await asyncio.sleep(self._pause())
+        del self._proposing[peer]
+
+    async def _keep_exchanging(self) -> None:
+        now = asyncio.get_running_loop().time
+        while True:
+            segment = self._next(now())
+            if segment is None:
+                await self._wait()
+                continue
+            appointment = self._asked[segment]
+            appointment.is_under_way = True
+            took_place = await self._node.exchange(segment, appointment.peer)
+            appointment.is_under_way = False
+            if not took_place:  # the peer has not packed it yet, nor what was agreed later
+                again = now() + self._pause()
+                for other in self._asked.values():
+                    if other.peer == appointment.peer and other.made_at >= appointment.made_at:
+                        other.not_before = again
+
+    def _next(self, now: float) -> int | None:
+        under_way = collections.Counter(each.peer for each in self._asked.values() if each.is_under_way)
+        living = self._node.living()
+        for segment, appointment in self._asked.items():
+            is_free = not appointment.is_under_way and under_way[appointment.peer] < WITH_ONE_PEER
+            is_due = appointment.not_before <= now and appointment.peer in living
+            if is_free and is_due and self._node.ledger.is_offered(segment):
+                return segment
+        return None
+
+    # Answering
+
+    async def _answer(self, conversation: Conversation, head: Head) -> None:
+        """Accept some of the proposed segments. No peer gets more than its share of twice the window."""
+        node = self._node
+        peer = head["from"]
+        kept = set(head["kept"])
+        self._promised = {k: each for k, each in self._promised.items() if each.peer != peer or k in kept}
+        taken = {*self._asked, *self._promised}
+        most = min(2 * self._window(), self._most)
+        share = math.ceil(most / len({peer, *node.links.peers}))
+        promised = sum(each.peer == peer for each in self._promised.values())
+        # One appointment is granted beyond the window, or an island that only dials out might never find room.
+        room = min(share - promised, max(most - len(taken), int(not promised and len(taken) < 2 * most)))
+        count = max(min(head["count"], room), 0) if node.is_current() else 0
+        accepted = [segment for segment in dict.fromkeys(head["segments"]) if segment not in taken][:count]
+        now = asyncio.get_running_loop().time()
+        self._promised |= {segment: _Appointment(peer, now) for segment in accepted}
+        self._change()
+        prepared = [segment for segment, each in self._promised.items() if each.peer == peer]
+        await conversation.send(node.hello() | {"prepared": prepared})
