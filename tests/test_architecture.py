@@ -138,7 +138,7 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
     {"core"},
     {"checkpoints"},
     {"reporting"},
-    {"config_files", "flags", "island_flags", "parsing"},
+    {"config_files", "flags", "island_flags", "island_joining", "parsing"},
     {"hooks", "run"},
     {"loop"},
     {"train", "island", "export", "generate", "preflight", "launch"},

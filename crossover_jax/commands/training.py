@@ -81,17 +81,22 @@ TRAIN = Command(
 # island
 
 ROSTER = Flag("--roster", "ROSTER", "the peers: a directory, dns:NAME:PORT or a=HOST:PORT,b=HOST:PORT", path)
+JOIN = Flag("--join", "HOST:PORT", "instead of --roster: any island of the run, which tells the members and settings")
 NAME = Flag("--name", "NAME", "name of this island, unique in the run")
 KEYS = Flag("--keys", "DIR", "use TLS, with the keys that `crossover-jax islands keys` made", path)
 PLAIN_TEXT = switch("--plain_text", "use no TLS: anyone who reaches the port can change the model")
-BIND = Flag("--bind", "HOST:PORT", "where this island listens", default="127.0.0.1:0")
+BIND = Flag(
+    "--bind",
+    "HOST:PORT",
+    "where this island listens; with --join, leave it out to only dial out",
+    default="127.0.0.1:0",
+)
 ADVERTISE = Flag("--advertise", "HOST:PORT", "where others reach this island, if not at --bind")
 PATIENCE = Flag("--patience", "S", "seconds after which an absent island counts as gone", float, 60.0)
 FOUND = switch(
     "--found",
     "start the run from the seed if it has not begun, or with --nofound never (default: its directory decides)",
     default=None,
-    is_rare=True,
 )
 TIMEOUT = Flag("--timeout", "S", "seconds without progress after which a link has failed", float, 10.0, is_rare=True)
 PACE_MS = Flag("--pace_ms", "MS", "shortest time of a step, to simulate an accelerator", float, 0.0, is_rare=True)
@@ -101,10 +106,11 @@ ISLAND = Command(
     "island",
     "train one island: a process that exchanges with its peers and waits for none",
     """Train one of the `config.num_workers` islands of a run. Islands exchange in the background, and may join, leave
-    or fail at any time. The same command resumes an island. It needs --roster, --name, and --keys or --plain_text. Data
-    are fetched as by `train`.""",
+    or fail at any time. The same command resumes an island. It needs --name, one of --roster, --join and --found, and
+    --keys or --plain_text. Data are fetched as by `train`.""",
     (
-        ROSTER._replace(required=True),
+        ROSTER,
+        JOIN,
         NAME._replace(required=True),
         KEYS,
         PLAIN_TEXT,

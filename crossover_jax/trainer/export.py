@@ -121,7 +121,10 @@ def export(
     params, model_state = cj.mean_over_workers(own) if workers == "mean" else cj.one_worker(own, int(workers))
     model_state, statistics = _statistics(restored, params, model_state, workers, batch_norm, examples)
     figures = evaluate(workdir, restored, own[0], params, model_state)
-    what = "islands" if roster is not None else workers
+    mean_of = restored.record.get("mean_of")
+    if mean_of == [] and roster is None:
+        processes.say("WARNING: this island met no other at the end: its own model may be older than the run's.")
+    what = "islands" if roster is not None or len(mean_of or ()) > 1 else workers
     if task.export is not None:
         variables = Variables(*jax.device_get((params, model_state)), task.frozen)
         summary = summary_of(restored.record, _what(restored, what), figures, statistics)

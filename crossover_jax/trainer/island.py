@@ -11,7 +11,7 @@ import os
 import pathlib
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -22,9 +22,17 @@ from absl import app
 from crossover_jax import islands
 from crossover_jax.islands.roster import check_name
 from crossover_jax.islands.transport import Transport
-from crossover_jax.trainer import flags, hooks, island_flags, processes
+from crossover_jax.trainer import flags, hooks, island_flags, island_joining, processes, tasks
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, island_start
-from crossover_jax.trainer.core.island_program import IslandProgram, make_island_program, of_one_island
+from crossover_jax.trainer.core.island_program import (
+    IslandProgram,
+    Part,
+    label_of,
+    make_island_program,
+    of_one_island,
+    part_among,
+    reference_of,
+)
 from crossover_jax.trainer.core.program import place_workers
 from crossover_jax.trainer.core.settings import check_settings, upgraded, versions
 from crossover_jax.trainer.core.sizes import sized_for_islands
@@ -47,7 +55,7 @@ class Settings(NamedTuple):
     roster: islands.Roster
     name: str
     tls: islands.Tls | None
-    bind: str
+    bind: str | None  # None: it only dials out
     advertise: str | None = None
     found: bool | None = None
     patience: float = 60.0
@@ -75,18 +83,32 @@ def train(
     start from or the roster is away, and `islands.Superseded` if a newer process has taken the name.
     """
     devices = devices or jax.devices()
-    config = sized_for_islands(upgraded(config), num_devices=len(devices))
+    config = upgraded(config)
+    record = island_joining.last_record(workdir)
+    if isinstance(settings.roster, islands.through):
+        if settings.roster.addresses:
+            config = island_joining.config_of_run(
+                config, {} if resume.allow else record, settings.roster, settings.name, settings.tls, settings.patience
+            )
+        settings = settings._replace(roster=islands.through(*settings.roster.addresses, *record.get("members", ())))
+    config = sized_for_islands(config, num_devices=len(devices))
     with Run(config, Options(resume, profile, wandb, on_step)) as run:
         with run.setting_up(workdir, {"--name": settings.name}):
             made = set_up(run.config, settings, devices)
-            start = island_start(run.storage.root, made.record, made.init(), resume)
+            start = Start(made.init())
+            reference = reference_of(made, start.state)
+            start = island_start(run.storage.root, made.record, start.state, resume)
             if has_nothing_left(run, made, settings, start):
                 return start.state
-            island = make_island(made, settings, start.state)
+            island = make_island(made, settings, start.state, reference)
+            del reference  # the island has a copy
             run.at_end(island.leave)
             start = start._replace(state=join(island, start, settings))
         processes.say(f"{island.life} begins from {island.status()['origin']}, at {island.clock:.0f} examples")
-        state = train_from(run, IslandJob(made, settings, island), start)
+        job = IslandJob(made, settings, island)
+        if record.get("examples", 0) >= made.total:
+            job.mean_of = record.get("mean_of")
+        state = train_from(run, job, start)
         say_ended(settings.roster, made.total)
         return state
 
@@ -95,16 +117,19 @@ def train_from(run: Run, job: "IslandJob", start: Start) -> TrainState:
     """Train until the clock is at its end. Raises `Diverged` and, after SIGTERM, `Preempted`."""
     state = start.state
     position = job.position(start.step)
-    with (
-        Loop(run, job, start, position, rewinds=False) as loop,
-        contextlib.closing(job.made.batches(job.island.life, job.island.clock)) as batches,
-    ):
-        loop.begin(state)
+    if position.is_last and job.mean_of is None:
+        state = job.finish(state)
+    with Loop(run, job, start, position, rewinds=False) as loop, contextlib.closing(job.batches()) as batches:
+        with job.island.working():
+            loop.begin(state)
         while not position.is_last:
             state = loop.step(position.step + 1, job.step, state, next(batches), position.step)
             state = job.exchange(state)
             position = job.position(position.step + 1)
-            loop.after_step(position, state)
+            if position.is_last:
+                state = job.finish(state)
+            with job.island.working():
+                loop.after_step(position, state)
         loop.end()
     return state
 
@@ -121,12 +146,43 @@ class IslandJob:
         self.steps_per_epoch = made.steps_per_epoch
         self.leaves = made.program.leaves
         self.evaluator = made.evaluate
+        self.mean_of: list[str] | None = None  # the islands whose mean this one has taken at the end
         self._last: Step | None = None
         self._seconds: list[tuple[float, float]] = []  # per step since the last row: in all, and of its exchange
 
     def position(self, step: int) -> Position:
         clock = self.island.clock  # read once: it advances in the background
         return Position(step, clock / self.made.config.batch_size, is_last=clock >= self.made.total)
+
+    def batches(self) -> Iterator[PyTree]:
+        """This island's part of each batch. It changes when islands with the same data come or go."""
+        while True:
+            part = self._part()
+            with contextlib.closing(self.made.batches(self.island.life, self.island.clock, part)) as batches:
+                yield next(batches)
+                while self._part() == part:
+                    yield next(batches)
+
+    def _part(self) -> Part | None:
+        if jax.process_count() > 1:  # hosts would learn of a newcomer at different steps
+            return None
+        return part_among(self.island.name, self.island.labels, self.made.config.num_workers)
+
+    def finish(self, state: TrainState) -> TrainState:
+        """The state with the mean of all islands that are there."""
+        ending = self.island.finish(state.params, state.model_state, within=self.settings.patience)
+        name = self.island.name
+        if ending.missing and ending.islands == (name,):
+            self.mean_of = []
+            processes.say(
+                f"WARNING: island {name} has not met {', '.join(ending.missing)} at the end. It keeps its own model, "
+                "which is older than theirs if they have ended before it."
+            )
+        else:
+            self.mean_of = list(ending.islands)
+            without = f", without {', '.join(ending.missing)}" if ending.missing else ""
+            processes.say(f"the run ends with the mean of {', '.join(ending.islands)}{without}")
+        return state._replace(params=ending.params, model_state=ending.model_state)
 
     def step(self, state: TrainState, batch: PyTree, steps_before: int) -> tuple[TrainState, Metrics]:
         """One step at the learning rate of the run's clock."""
@@ -182,6 +238,8 @@ class IslandJob:
             "config": self.made.record,
             "provenance": versions(),
             "clock": self.island.counts,
+            "members": sorted(self.island.status()["addresses"].values()),
+            "mean_of": self.mean_of,
         }
 
     def _log_step(self, path: str, metrics: Metrics) -> None:
@@ -196,7 +254,7 @@ def set_up(config: ml_collections.ConfigDict, settings: Settings, devices: Seque
     """The island's program. What the system would refuse later is tried first, before data are read."""
     with processes.agreement() as fields:
         check_settings(config)
-        if settings.transport is None:
+        if settings.transport is None and settings.bind is not None:
             processes.require_address("--bind", settings.bind)
         if settings.step_log and processes.is_first():
             pathlib.Path(settings.step_log).parent.mkdir(parents=True, exist_ok=True)
@@ -224,7 +282,7 @@ def has_nothing_left(run: Run, made: IslandProgram, settings: Settings, start: S
     return False
 
 
-def make_island(made: IslandProgram, settings: Settings, state: TrainState) -> islands.Island:
+def make_island(made: IslandProgram, settings: Settings, state: TrainState, reference: PyTree = None) -> islands.Island:
     return islands.Island(
         settings.roster,
         settings.name,
@@ -236,6 +294,11 @@ def make_island(made: IslandProgram, settings: Settings, state: TrainState) -> i
         timeout=settings.timeout,
         seed=made.config.seed,
         transport=settings.transport,
+        reference=reference,
+        base="".join(tasks.frozen_digests(made.program.task)),
+        donate=True,
+        label=label_of(made),
+        settings=made.record["given"] | {"steps": made.total // made.config.batch_size},
         **made.exchange,
     )
 
@@ -243,7 +306,8 @@ def make_island(made: IslandProgram, settings: Settings, state: TrainState) -> i
 def join(island: islands.Island, start: Start, settings: Settings) -> TrainState:
     """The state to go on from. Raises `NoState` if the roster is away, and `ValueError` if it cannot ever be used."""
     try:
-        return island.join(start.state, start.clock, found=settings.found)
+        with island_joining.progress_bar() as progress:
+            return island.join(start.state, start.clock, found=settings.found, progress=progress)
     except OSError as error:
         if error.errno in AWAY:
             raise islands.NoState(f"`--roster` cannot be used now: {error}") from error
@@ -280,8 +344,14 @@ def settings_of_flags() -> Settings:
     """Raises `ValueError` for flags that are missing or do not fit together."""
     name = island_flags.NAME.value
     keys = island_flags.KEYS.value
-    if island_flags.ROSTER.value is None or name is None:
-        raise ValueError("`--roster` and `--name` must be given: where islands find each other, and this one.")
+    listed = island_flags.ROSTER.value
+    peers = island_flags.JOIN.value
+    if name is None or (listed is None and not peers and not island_flags.FOUND.value):
+        raise ValueError(
+            "`--name` and one of `--roster`, `--join` and `--found` must be given: this island, and its peers."
+        )
+    if listed is not None and peers:
+        raise ValueError("only one of `--roster` and `--join` must be given, got both: each says who the peers are.")
     check_name(name)
     if flags.RESUME_WORKERS.present:
         raise ValueError(
@@ -292,14 +362,15 @@ def settings_of_flags() -> Settings:
         raise ValueError(
             "one of `--keys` and `--plain_text` must be given: what travels is encrypted, or said not to be."
         )
-    roster = islands.roster_of(island_flags.ROSTER.value)
+    addresses = peers.split(",") if peers else []
+    roster = islands.through(*addresses) if listed is None else islands.roster_of(listed)
     if isinstance(roster, islands.directory):
         roster.patience = island_flags.PATIENCE.value
     return Settings(
         roster=roster,
         name=name,
         tls=islands.Tls.of(keys, name) if keys else None,
-        bind=island_flags.BIND.value,
+        bind=None if peers and not island_flags.BIND.present else island_flags.BIND.value,
         advertise=island_flags.ADVERTISE.value,
         found=island_flags.FOUND.value,
         patience=island_flags.PATIENCE.value,

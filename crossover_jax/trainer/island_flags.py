@@ -4,6 +4,7 @@ from crossover_jax.commands import training
 from crossover_jax.trainer.flags import define
 
 ROSTER = define(training.ROSTER)
+JOIN = define(training.JOIN)
 NAME = define(training.NAME)
 BIND = define(training.BIND)
 ADVERTISE = define(training.ADVERTISE)

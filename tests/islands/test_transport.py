@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 
 from crossover_jax.islands import keys
-from crossover_jax.islands.stream import CHUNK, LONGEST_HEAD, LinkError
+from crossover_jax.islands.stream import CHUNK, LONGEST_HEAD, LinkError, Stream
 from crossover_jax.islands.transport import WAITING, Tcp, Tls, split_address
 from tests.islands.sockets import run, until
 
@@ -501,3 +501,24 @@ def test_whoever_is_closed_while_another_connects_leaves_no_socket_open(tls_of):
         run(talk(turns))
         gc.collect()  # a leaked socket is a warning, and a warning is an error
     gc.unfreeze()
+
+
+def test_a_connection_that_ends_while_a_large_message_is_in_flight_ends_silently():
+    async def talk():
+        may_read, has_read = asyncio.Event(), asyncio.Event()
+
+        async def read_late(reader, writer):
+            await may_read.wait()
+            await reader.read()
+            writer.close()
+            has_read.set()
+
+        async with await asyncio.start_server(read_late, "127.0.0.1", 0) as server:
+            stream = Stream(*await asyncio.open_connection(*server.sockets[0].getsockname()), "a peer", 5.0)
+            stream.writer.write(bytes(1 << 24))
+            assert stream.writer.transport.get_write_buffer_size()
+            may_read.set()
+            await stream.end(5.0)
+            await has_read.wait()
+
+    run(talk())  # which fails if anything is raised or logged

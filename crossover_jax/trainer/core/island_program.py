@@ -2,7 +2,7 @@
 
 import operator
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import grain
@@ -12,7 +12,7 @@ import ml_collections
 import numpy as np
 from jax.sharding import Mesh
 
-from crossover_jax.trainer import tasks
+from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.algorithms import CUTS, ROWS
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
@@ -20,9 +20,17 @@ from crossover_jax.trainer.core.optimizers import learning_rate_schedule, optimi
 from crossover_jax.trainer.core.program import Program, first_state, program_of, steps_of, train_batches
 from crossover_jax.trainer.core.settings import as_json, check_settings
 from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.trainer.tasks.variables import by_name
 
 PyTree = Any
 READ = ("cut", "segments", "wire", "rounds", "local_steps")  # of `config.crossover`
+
+
+class Part(NamedTuple):
+    """Which of the islands that share a batch this one is."""
+
+    index: int
+    count: int
 
 
 class IslandProgram(NamedTuple):
@@ -33,7 +41,7 @@ class IslandProgram(NamedTuple):
     init: Callable[[], TrainState]  # a state `[1, ...]`
     step: Callable[[TrainState, PyTree, int, float, str], tuple[TrainState, PyTree]]  # (…, own step, rate, life)
     rate: Callable[[float], float]  # the learning rate at a clock value
-    batches: Callable[[str, float], grain.DatasetIterator]  # for a life of an island that begins at a clock value
+    batches: Callable[..., grain.DatasetIterator]  # (life, clock, part=None), from that clock value on
     evaluate: Evaluator
     examples: int  # per step of one island
     total: int  # examples of all islands together at which the run ends
@@ -83,11 +91,16 @@ def make_island_program(config: ml_collections.ConfigDict, workers: Mesh | int =
         placed = program.place_batch([batch]), program.place_step(own_step)
         return compiled(state, *placed, np.float32(rate), np.int32(seed_of(life)), frozen)
 
-    def batches(life: str, clock: float) -> grain.DatasetIterator:
-        own = part_of(life.rpartition("@")[0], config.num_workers)
-        if own is not None:  # like this worker of a mesh, so that islands do not share examples
-            part = slice(own, own + 1), program.batch_part((1, alone.batch_size))[1]
-            return train_batches(config, train_set, lambda _: part, int(clock / config.batch_size))
+    def batches(life: str, clock: float, part: Part | None = None) -> grain.DatasetIterator:
+        if part is None and (index := part_of(life.rpartition("@")[0], config.num_workers)) is not None:
+            part = Part(index, config.num_workers)
+        if part is not None:  # like this worker of a mesh, so that islands do not share examples
+            shared = alone.copy_and_resolve_references()
+            shared.num_workers = part.count
+            shared.batch_size = part.count * alone.batch_size
+            rows = slice(part.index, part.index + 1), program.batch_part((1, alone.batch_size))[1]
+            steps = int(clock / (alone.batch_size * max(part.count, config.num_workers)))
+            return train_batches(shared, train_set, lambda _: rows, steps)
         shuffled = alone.copy_and_resolve_references()
         shuffled.seed = seed_of(life)
         return train_batches(shuffled, train_set, program.batch_part)
@@ -143,6 +156,40 @@ def _check_unread(config: ml_collections.ConfigDict) -> None:
                 f"`config.{key}` must be {value!r} for islands, got {unread!r}: of `config.crossover` they read only "
                 f"{', '.join(READ)}."
             )
+
+
+def label_of(made: IslandProgram) -> str:
+    """What islands with the same training data have in common."""
+    return processes.digest(made.program.task.train_data.digest.encode())[:32]
+
+
+def reference_of(made: IslandProgram, first: TrainState) -> dict[str, jax.Array] | None:
+    """The pretrained parameters of the first state in their own dtypes, if a narrow wire would round them.
+
+    Parameters from the seed are left out: their last bits may differ between kinds of devices.
+    """
+    pretrained = made.program.task.pretrained
+    if pretrained is None or made.exchange["wire"] in (None, "float32"):
+        return None
+    given = by_name(pretrained.params)
+    own = {name: leaf for name, leaf in by_name(first.params).items() if name in given}
+    return {name: leaf.astype(jax.dtypes.canonicalize_dtype(given[name].dtype)) for name, leaf in own.items()}
+
+
+def part_among(name: str, labels: Mapping[str, str], expected: int) -> Part:
+    """The part of an island, given the `label_of` all that are there. Those with equal labels get different parts.
+
+    >>> [tuple(part_among(name, {"us-east-1": "x", "eu-west-1": "x"}, 2)) for name in ("us-east-1", "eu-west-1")]
+    [(1, 2), (0, 2)]
+    >>> part_among("c", {"a": "x", "c": "x"}, 4), part_among("c", {"a": "x", "c": "its own"}, 2)
+    (Part(index=2, count=4), Part(index=0, count=1))
+    """
+    alike = sorted(other for other, label in labels.items() if label == labels[name])
+    count = max(expected - (len(labels) - len(alike)), len(alike))
+    named = {other: index for other in alike if (index := part_of(other, count)) is not None}
+    if len(set(named.values())) == len(alike):  # these stay when others come and go
+        return Part(named[name], count)
+    return Part(alike.index(name), count)
 
 
 def part_of(name: str, count: int) -> int | None:

@@ -1,0 +1,88 @@
+"""What an island that joins by `--join` learns before it is set up, and the bar that shows a state arrive."""
+
+import contextlib
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import ml_collections
+from tqdm import tqdm
+
+from crossover_jax import islands
+from crossover_jax.trainer import checkpoints, processes
+from crossover_jax.trainer.core.settings import as_json, completed, config_of
+from crossover_jax.trainer.files.paths import run_path
+
+# Keys, and groups of keys, that an island never takes from a peer: what it reads or runs, and what its machine decides.
+OWN = (
+    *("task", "model.name", "dataset.name", "dataset.data_dir", "dataset.eval_data", "dataset.num_threads"),
+    *("simulate", "inner", "micro_batches", "eval_batch_size", "log_every", "checkpoint"),
+)
+
+
+def last_record(workdir: str | os.PathLike) -> dict[str, Any]:
+    """The record of an island's newest checkpoint; empty if there is none. Resuming reports what is wrong with it."""
+    root = run_path("workdir", workdir)
+    with contextlib.suppress(OSError, ValueError, checkpoints.Damaged):
+        for step in checkpoints.steps(root)[-1:]:
+            record = checkpoints.read_record(root, step)
+            return record if "clock" in record else {}
+    return {}
+
+
+def config_of_run(
+    own: ml_collections.ConfigDict,
+    record: dict[str, Any],
+    roster: islands.Roster,
+    name: str,
+    tls: islands.Tls | None,
+    patience: float,
+) -> ml_collections.ConfigDict:
+    """`own` with the run's settings, from the `record` of a checkpoint or else from a peer.
+
+    Raises `islands.NoState` if no peer answers, and `ValueError` if one tells no config of this version.
+    """
+    told = record["config"]["given"] if record else _asked(roster, name, tls, 2 * patience)
+    known = completed({})
+    if not isinstance(told, dict) or not all(key in known or key.startswith("model.options.") for key in told):
+        raise ValueError("`--join` must name an island of `crossover-jax island` of this version, got another program.")
+    mine = as_json(own)
+    taken = {key: value for key, value in told.items() if not _is_own(key)}
+    if changed := [f"{key}={value}" for key, value in taken.items() if mine.get(key) != value]:
+        processes.say(f"the run's settings: {', '.join(changed)}")
+    return config_of({key: value for key, value in mine.items() if _is_own(key)} | taken)
+
+
+def _is_own(key: str) -> bool:
+    return key in OWN or key.partition(".")[0] in OWN
+
+
+def _asked(roster: islands.Roster, name: str, tls: islands.Tls | None, seconds: float) -> Any:
+    """A peer's settings. It may still be loading its model, and listens only afterwards."""
+    deadline = time.monotonic() + seconds
+    said = ""
+    while True:
+        try:
+            return islands.settings_of(roster, name, tls=tls)
+        except islands.LinkError as error:
+            if time.monotonic() > deadline:
+                raise islands.NoState(f"`--join` has reached no island in {seconds:g} s: {error}.") from None
+            if str(error) != said:
+                said = str(error)
+                processes.say(f"waiting for an island to join: {said}")
+        time.sleep(1.0)
+
+
+@contextlib.contextmanager
+def progress_bar() -> Iterator[Callable[[int, int], None]]:
+    """The `progress` of `Island.join`: a bar on a terminal, once a state has been on its way for a second."""
+    is_shown = sys.stderr.isatty() and processes.is_first()
+    with tqdm(desc="state of a peer", unit="B", unit_scale=True, delay=1.0, disable=not is_shown) as bar:
+
+        def progress(done: int, total: int) -> None:
+            bar.total = total
+            bar.update(done - bar.n)
+
+        yield progress
