@@ -45,7 +45,7 @@ def make_mesh_exchange(pool: topology.Pool, cut: cj.Cut, wire: str | None) -> Ca
 
     def exchange(arrays, pieces, step):
         channels = traced_channels(table, step)
-        return exchange_by_channels(arrays, pieces, channels, pool, "worker", Wire(wire), None)
+        return exchange_by_channels(arrays, pieces, channels, pool, "worker", lambda _: Wire(wire), None)
 
     return lambda tree, step: map_packed(exchange, tree, cut, "worker", None, None, step)
 

@@ -18,6 +18,7 @@ from jax.sharding import PartitionSpec as P
 
 from crossover_jax import plan, profiles, topology
 from crossover_jax.cuts import Cut, by_size, whole
+from crossover_jax.lowering import is_sent_as_sums
 from crossover_jax.mixing import Mix, average, gossip, is_channels, make_table
 from crossover_jax.text import as_table
 from crossover_jax.topology import Pool
@@ -40,7 +41,9 @@ class Kind(NamedTuple):
         return gossip(self.pool, self.cut, self.table, wire=self.wire) if self.pool else average()
 
     def permutes(self) -> int | None:
-        """The number of permutes in its program, if all rounds are channels."""
+        """The number of permutes in its program, if all rounds are channels of permutes."""
+        if self.pool and any(is_sent_as_sums(row.tolist()) for rows in self.pool.receive_from for row in rows):
+            return None
         if self.pool and is_channels(make_table(self.table, self.pool, self.cut), self.cut):
             return int((self.pool.receive_from != np.arange(self.pool.num_workers)).any(-1).sum())
         return None

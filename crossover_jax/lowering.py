@@ -9,17 +9,24 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
 from jaxtyping import Array
 
+from crossover_jax.axes import checks_types
 from crossover_jax.leaves import widened
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table
 from crossover_jax.wire import BLOCK, LARGEST, Seams, Wire, seams_of
 
 LARGEST_INDEX = np.iinfo(np.int32).max  # of an element of an array, where JAX is not told to use 64 bits
+
+
+def is_on_cpu_hosts() -> bool:
+    """Whether processes on CPUs send the messages, over Gloo."""
+    return jax.process_count() > 1 and jax.default_backend() == "cpu"
 
 
 def row_at(table: Table, step: Any) -> Array:
@@ -84,6 +91,8 @@ def exchange_by_channels(
     in_flight: int | None,
 ) -> list[Array]:
     """Exchange in groups of `in_flight` channels (None: all at once). In a group no message waits for another."""
+    if in_flight is None and is_on_cpu_hosts():
+        in_flight = 1  # hosts that send in different orders wait for each other
     shapes = [x.shape for x in arrays]
     numbered = [_numbered(x, *piece) for x, piece in zip(arrays, pieces, strict=True)]
     arrays = [x for x, _ in numbered]
@@ -239,9 +248,37 @@ def _join(arrays: list[Array], pieces: Pieces, vectors: list[Array]) -> list[Arr
 def _receive(x: Array, pool: Pool, p: int, axis: str, wire: Wire) -> list[Array]:
     """The decoded messages of a round, from one `ppermute` for each peer index that any worker listens to."""
     message = wire.encode(x)
+    sources = [pool.receive_from[p, k].tolist() for k in _peers(pool, p)]
+    return [wire.decode(_permute(message, axis, of_peer), x) for of_peer in sources if x.size]
+
+
+def is_sent_as_sums(sources: Sequence[int]) -> bool:
+    """Whether a permutation, in which worker i hears `sources[i]`, is sent as an all-reduce of each pair.
+
+    That holds for swaps between CPU hosts. Gloo sends the two directions of a permute one after the other, and those
+    of an all-reduce at once.
+    """
+    return is_on_cpu_hosts() and all(j != i and sources[j] == i for i, j in enumerate(sources))
+
+
+def _permute(message: Array, axis: str, sources: list[int]) -> Array:
     # Fixed points are pairs too: vmap refuses partial permutations, and on GPUs partial ones can hang.
-    pairs = [[(int(j), i) for i, j in enumerate(pool.receive_from[p, k])] for k in _peers(pool, p)]
-    return [wire.decode(lax.ppermute(message, axis, pairs_of_peer), x) for pairs_of_peer in pairs if x.size]
+    pairs = [(j, i) for i, j in enumerate(sources)]
+    # No integer holds a complex number's bits, and JAX has no sums over groups where it checks types.
+    if not is_sent_as_sums(sources) or jnp.iscomplexobj(message) or checks_types(axis):
+        return lax.ppermute(message, axis, pairs)
+
+    def swap(x: Array) -> Array:
+        # Unsigned integers wrap around, so the pair's sum without one's own bits is exactly the other's bits.
+        bits = lax.bitcast_convert_type(x, jnp.dtype(f"uint{8 * x.dtype.itemsize}"))
+        both = lax.psum(bits, axis, axis_index_groups=[[j, i] for j, i in pairs if j < i])
+        return lax.bitcast_convert_type(both - bits, x.dtype)
+
+    if not jnp.issubdtype(message.dtype, jnp.floating):
+        return swap(message)
+    differentiable = jax.custom_jvp(swap)
+    differentiable.defjvps(lambda tangent, *_: lax.ppermute(tangent, axis, pairs))
+    return differentiable(message)
 
 
 def _average(x: Array, sent: Array, received: list[Array], share: Sequence[Any] | Array) -> Array:

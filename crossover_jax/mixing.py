@@ -105,8 +105,8 @@ def gossip(
       wire: dtype of the messages: "bfloat16", "float16", or "int8" and "int4", where up to 256 values of one leaf share
         a scale. Every wire keeps the sum over workers exactly: x_i <- x_i + Σ_j W[i, j] (Q(x_j) − Q(x_i)). Workers
         agree up to the rounding of Q. A wire that is not narrower than a leaf changes nothing.
-      in_flight: how many channels are in flight at once (default: all). Fewer take less memory, and on CPU hosts less
-        time; on TPUs only the last groups overlap with compute.
+      in_flight: how many channels are in flight at once (default: all, but one between CPU hosts, where that is
+        fastest). Fewer take less memory; on TPUs only the last groups overlap with compute.
 
     If all segments are equal and every row of the table uses each round equally often (`is_channels`), each round
     compiles to one static permute, a channel; which segment travels on it is random. Any other table compiles to one

@@ -50,7 +50,7 @@ def allreduce_seconds(num_bytes: float, workers: int, link: Link) -> float:
 def gossip_seconds(num_bytes: float, link: Link, rounds: int = 1, swaps: float = 0.0) -> float:
     """Rounds run one after the other, each with all segments together: the number of workers does not matter.
 
-    For CPU hosts, `swaps` is the share of the bytes that two workers send to each other: Gloo takes twice as long.
+    `swaps` is the share of the bytes that two CPU hosts send each other by a bare permute, which takes twice as long.
 
     >>> gossip_seconds(100.0, Link(rate=100.0, latency=0.25), rounds=2)
     2.5

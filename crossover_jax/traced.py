@@ -122,7 +122,8 @@ def _sent(axis: str, n: int, eqn: Equation) -> float:
     if name == "ppermute":
         return size * sum(i != j for i, j in params["perm"]) / n
     if name.startswith(("psum", "pmax", "pmin")):
-        return size * 2 * (n - 1) / n
+        groups = params.get("axis_index_groups") or [range(n)]
+        return size * 2 * (n - len(groups)) / n
     if name.startswith("all_gather"):
         return float(size * (n - 1))
     if name == "all_to_all":

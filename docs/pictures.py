@@ -8,7 +8,7 @@ import pathlib
 import statistics
 
 from benchmarks.network.contenders.tasks import is_peer
-from benchmarks.network.race_results import AHEAD, FORMS, RELATIVE, SHOWN, Results, shown_rate
+from benchmarks.network.race_results import FORMS, SHOWN, Results, shown_rate
 from crossover_jax.topology import Pool, latin, shuffle
 from crossover_jax.topology.tables import Table
 from crossover_jax.trainer.files import csv_rows
@@ -165,8 +165,7 @@ def race() -> str:
     made = Results(FORMS["short"], RACE)
     (wait,) = made.form.waits
     links = made.form.links
-    # `ahead` is a part of the benchmark, not of the library: the picture shows what a user can run.
-    racers = [RELATIVE if contender == AHEAD else contender for contender in made.form.contenders]
+    racers = made.form.contenders
     times = {
         link: {c: statistics.median(made.seconds_to_level("images", c, link, wait)) for c in racers} for link in links
     }

@@ -26,7 +26,7 @@ ALLOWED = {  # which of our modules each part of the library may import
     "mesh": {"axes", "checks", "leaves"},
     "devices": {"axes"},
     "packing": {"axes", "cuts", "devices", "leaves"},
-    "lowering": {"leaves", "topology", "wire"},
+    "lowering": {"axes", "leaves", "topology", "wire"},
     "steps": {"axes", "leaves"},
     "means": {"axes", "leaves", "wire"},
     "mixing": {"axes", "checks", "cuts", "leaves"} | {"lowering", "means", "packing", "steps", "topology", "wire"},
@@ -44,7 +44,7 @@ ALLOWED = {  # which of our modules each part of the library may import
     "arguments": set(),
     "workers": {"arguments", "axes", "copies", "guard", "leaves", "mesh"},
     "islands": {"checks", "cuts", "leaves", "text", "topology", "wire"},
-    "doctor": {"cuts", "mixing", "plan", "profiles", "text", "topology", "workers"},
+    "doctor": {"cuts", "lowering", "mixing", "plan", "profiles", "text", "topology", "workers"},
     "commands": {"topology", "plan", "text", "islands", "doctor", "mesh"},
     "__main__": {"__version__", "commands", "deprecated"},  # and by name the one module of the trainer that was chosen
 }

@@ -1,7 +1,6 @@
 """The race to a level of accuracy: its models, its contenders and its tiny form."""
 
 import csv
-import functools
 import math
 import os
 import pathlib
@@ -12,7 +11,6 @@ import types
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 
 import crossover_jax as cj
@@ -78,7 +76,7 @@ def test_all_reduce_is_momentum_on_one_big_batch(text):
 @pytest.mark.parametrize(
     "text",
     [
-        *("rows/during", "streamed/4/during", race.RELATIVE, race.AHEAD, race.AVERAGE),
+        *("rows/during", "streamed/4/during", race.RELATIVE, race.AVERAGE),
         *("outer/4/rows/during", "outer/4/int8/during"),
     ],
 )
@@ -103,7 +101,9 @@ def test_an_exchange_in_a_program_of_its_own_is_that_of_the_algorithm(text):
     assert np.ptp(made.vectors(), 0).max() > 1e-4  # not every worker heard from all others
 
 
-@pytest.mark.parametrize(("name", "text"), [("images", race.AHEAD), ("images", race.AVERAGE), ("text", race.AVERAGE)])
+@pytest.mark.parametrize(
+    ("name", "text"), [("images", race.RELATIVE), ("images", race.AVERAGE), ("text", race.AVERAGE)]
+)
 def test_a_contender_trains_on_a_mesh_as_in_its_simulation(name, text):
     """The race counts steps in a simulation, and times them on a mesh."""
     task, n = SMALL[name]._replace(batch=64, steps=20), 8
@@ -115,40 +115,6 @@ def test_a_contender_trains_on_a_mesh_as_in_its_simulation(name, text):
             made.step(t, tasks.batch_of(examples(task, 64), task, 0, t, range(n), n))
     np.testing.assert_allclose(meshed.vectors(), simulated.vectors(), atol=1e-5)
     assert np.ptp(meshed.vectors(), 0).max() > 1e-3
-
-
-def test_mixing_ahead_leaves_the_optimizer_as_it_is():
-    """x <- x + (W − I)(x + k u') + u, where u' is the update before: the workers' mean takes the optimizer's steps."""
-    n, k, grads = 4, 2.5, np.random.default_rng(0).normal(size=(5, 4, 3))
-    pool = cj.topology.ring(n, directed=True)
-    during = functools.partial(cj.mix_during, mix=cj.gossip(pool, cj.whole()))
-    algorithm = in_jax.ahead(during, optax.sgd(0.1, momentum=0.9), k)
-    update = jax.vmap(algorithm.update, in_axes=(0, 0, 0, None), axis_name="worker")
-    x, u, y = np.zeros((n, 3)), np.zeros((n, 3)), jnp.zeros((n, 3))
-    state = jax.vmap(algorithm.init)(y)
-    for t, g in enumerate(grads):
-        y, state = update(jnp.asarray(g, jnp.float32), state, y, t)
-        x += (pool.matrix(0) - np.eye(n)) @ (x + k * u)
-        u = 0.9 * u - 0.1 * g
-        x += u
-        np.testing.assert_allclose(algorithm.model(y, state), x, atol=1e-5)
-
-
-def heard(text, task, step):
-    """For each leaf, of how many workers the elements of worker 0 are made after one exchange."""
-    n, found = 8, {}
-    mix = jax.jit(jax.vmap(in_jax.mix_of(text, n), in_axes=(0, None), axis_name="worker"))
-    for j in range(n):
-        ones = {name: jnp.zeros((n, *shape)).at[j].set(1) for name, shape in tasks.shapes(task).items()}
-        for name, x in mix(ones, step).items():
-            found[name] = found.get(name, 0) + (np.asarray(x[0]) > 0.1)
-    return {name: set(counts.flat) for name, counts in found.items()}
-
-
-@pytest.mark.parametrize("step", [0, 1])
-def test_chosen_leaves_hear_more_workers_in_a_step_than_the_others(step):
-    always = {name: {2} for name in ("layer0/bias", "layer1/kernel", "layer1/bias")}
-    assert heard(race.AHEAD, SMALL["images"], step) == {"layer0/kernel": {1, 2}, **always}
 
 
 def test_a_step_without_a_wait_still_waits_for_the_one_before():
@@ -340,7 +306,6 @@ def test_a_step_is_predicted_by_the_bytes_that_it_sends(compute):
         "streamed/4/during",
         "streamed/4/int4/during",
         race.RELATIVE,
-        race.AHEAD,
         race.AVERAGE,
         "outer/16/rows",
         "outer/16/int8/3",

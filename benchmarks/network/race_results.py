@@ -25,10 +25,10 @@ GAP = 1e-4  # seconds per message and host, on two cores: from an all-reduce of 
 MAX_STEAL = 0.05  # a timing is disturbed if the hypervisor took more of the cores' time
 FIRST_SEED = 7  # of runs on test examples; earlier seeds were seen while settings were chosen
 CLOSE_SEEDS, CLOSE_TURNS = 9, 3  # of contenders whose times are close to a goal; of the turns the median counts
-RELATIVE, AHEAD = "streamed/4/int4/relative/during", "streamed/4/int4/relative/small/ahead/during"
+RELATIVE = "streamed/4/int4/relative/during"
 AVERAGE = "average/int4/relative/during"
 STREAMED = ("streamed/4/during", "streamed/4/int4/during")
-GOSSIP = ("sgp", "crossover", "rows/during", "int8/during", "int8/3", *STREAMED, RELATIVE, AHEAD, "outer/16/int8")
+GOSSIP = ("sgp", "crossover", "rows/during", "int8/during", "int8/3", *STREAMED, RELATIVE, "outer/16/int8")
 OURS, POWER = ("allreduce", AVERAGE, *GOSSIP), ("power/4/2", "power/2/2")
 DECENT, LOCAL = ("decent/complete", "decent/one-peer-exp"), ("post_local/4/100", "post_local/16/0", "post_local/64/0")
 DILOCO, TORCHFT = ("diloco/4", "diloco/16", "diloco/64"), ("torchft/16", "torchft/64")
@@ -37,9 +37,9 @@ THEIRS = ("ddp", "ddp/fp16", *POWER, *DECENT, *LOCAL, *DILOCO, "diloco/16/0.5", 
 SLOWER = ("post_local/64/0", "diloco/4", *OTHER_DILOCO, ACCUM)  # not timed: other settings do better
 MAIN = ("allreduce", "int8/during", "ddp", "power/4/2", "decent/one-peer-exp", "diloco/16", "diloco/64")
 OF_TEXT = (*MAIN, AVERAGE, *STREAMED, "ddp/fp16", "diloco/4/0.5", "diloco/16/0.5", *LOCAL, ACCUM)
-SHORT = (*MAIN, AVERAGE, AHEAD, "rows/during", "power/2/2", "post_local/4/100")
+SHORT = (*MAIN, AVERAGE, RELATIVE, "rows/during", "power/2/2", "post_local/4/100")
 CLOSE = {
-    "images": ("allreduce", "int8/during", STREAMED[1], RELATIVE, AHEAD, AVERAGE, *POWER, "diloco/64"),
+    "images": ("allreduce", "int8/during", STREAMED[1], RELATIVE, AVERAGE, *POWER, "diloco/64"),
     "text": ("allreduce", "int8/during", AVERAGE),
 }
 SHOWN = {  # contenders, as pages and pictures call them
@@ -58,7 +58,6 @@ SHOWN = {  # contenders, as pages and pictures call them
     "streamed/4/during": "ours, a quarter in int8, during",
     "streamed/4/int4/during": "ours, a quarter in int4, during",
     RELATIVE: "ours, a quarter in int4, relative, during",
-    AHEAD: "ours, a quarter in int4, ahead",
     AVERAGE: "ours, average in int4, during",
     "islands/1": "in int8",
     "islands/1/int4/relative": "in int4, relative",
@@ -109,7 +108,6 @@ WHOLE_CELLS = (
     ("int8/during", "50mbit", 0.05),
     ("rows/during", "200mbit", 0.05),
     ("streamed/4/during", "5mbit", 0.05),
-    (AHEAD, "5mbit", 0.05),
     (AVERAGE, "50mbit", 0.05),
     ("decent/one-peer-exp", "50mbit", 0.05),
 )
@@ -396,8 +394,7 @@ def predict(contender: str, task: Task, n: int, link: str, compute: float) -> fl
         exchange = sum(plan.allreduce_seconds(4.0 * size, n, on) for size in low_rank_sizes(task, int(options[0])))
     elif name == "streamed":
         each = plan.ALL_BYTES["int4" if "int4" in options else "int8"]
-        small = tasks.num_params(task, tasks.is_small) if "small" in options else 0
-        exchange = plan.gossip_seconds(each * (model / 4 - small) / int(options[0]) + plan.BYTES["int8"] * small, on)
+        exchange = plan.gossip_seconds(each * model / 4 / int(options[0]), on)
     elif name == "average":
         exchange = plan.allreduce_seconds(plan.ALL_BYTES["int4"] * model / 4, n, on)
     elif "int8" in (name, *options):

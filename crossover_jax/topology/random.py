@@ -21,8 +21,8 @@ def latin(num_workers: int, pool_size: int, seed: int = 0, *, tries: int = 40, s
     No worker hears another twice in a pass. In every round, all hosts and all slices send equally many messages.
     Between slices a shift compiles without conditionals. Of `tries` draws the best contracting one is kept: it has the
     smallest worst-direction mean square max_{f≠0} 1/P Σ_p ½(1 + cos 2πf s_p/n). Take P ≥ 2·log2 n. `swaps=False` leaves
-    out the shift of n/2, which exchanges in pairs: between CPU hosts (Gloo) one of a pair sends only after the other,
-    and the round takes twice as long. Raises `ValueError` if `pool_size` is more than the number of shifts.
+    out the shift of n/2, which exchanges in pairs: between CPU hosts (Gloo) such a round needs an all-reduce of each
+    pair to be as fast as the others. Raises `ValueError` if `pool_size` is more than the number of shifts.
 
     >>> np.sort(latin(5, pool_size=4).receive_from[:, 0, 0])  # whom worker 0 hears
     array([1, 2, 3, 4])

@@ -7,15 +7,13 @@ rounds. `during` uses `mix_during`. `streamed/H` sends one H-th of the model per
 exchange after every H steps, or beside them with `during`, and SGD with Nesterov's momentum, η 0.7, μ 0.5.
 `whole` sends the whole model to one peer. `streamed/H/int4` sends int4. `plain` is `pmean` and optax alone.
 `relative` sends differences to the first parameters, by `mix_relative`; with `average/int4`, to the latest average.
-With `small`, a streamed perceptron's small leaves travel at every step.
-`ahead` mixes the parameters of 2.5 steps later, as the last update predicts them, along shifts in a fixed order.
 """
 
 import functools
 import math
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -29,13 +27,8 @@ from crossover_jax import topology
 
 SEGMENTS = 8
 RENEW_EVERY = 2000  # longer than a run: at 5 Mbit/s the all-reduce of a renewal takes as long as 45 steps
-AHEAD = 2.5  # steps: with overlap, the mean time until a quarter's next exchange has arrived
 OUTER = functools.partial(optax.sgd, 0.7, momentum=0.5, nesterov=True)
 Params = dict[str, Any]
-
-
-class Lead(NamedTuple):
-    last: Params  # the previous update
 
 
 def mix_of(text: str, n: int) -> cj.Mix:
@@ -52,32 +45,9 @@ def mix_of(text: str, n: int) -> cj.Mix:
     if name == "whole":
         return cj.crossover(n, pool=pool, cut=cj.whole(), table=topology.cycle)
     if name == "streamed":
-        every = int(options[0])
-        order = _in_order(n, [1, 6, 5, 6], every) if "ahead" in options else {"pool": pool, "stream": every}
-        if "small" not in options:
-            return cj.crossover(n, **order, wire=wire, in_flight=1)
-        large = cj.crossover(n, **order, wire=wire, in_flight=1, leaves=lambda leaf: not tasks.is_small(leaf))
-        return cj.chain(large, cj.crossover(n, **_in_order(n, [1, 3]), wire="int8", leaves=tasks.is_small))
+        return cj.crossover(n, pool=pool, stream=int(options[0]), wire=wire, in_flight=1)
     mix = cj.crossover(n, pool=pool, cut=cj.by_rows(SEGMENTS), wire=wire, in_flight=1)
     return cj.repeat(3, mix) if "3" in options else mix
-
-
-def _in_order(n: int, shifts: list[int], every: int = 1) -> dict[str, Any]:
-    """Arguments of `crossover` by which each segment travels at one of `every` steps, along these shifts in turn."""
-    pool = topology.Pool.from_peers((np.arange(n) - np.reshape(shifts, (-1, 1, 1))) % n, 0.5)
-    table = np.kron(topology.rotate(len(shifts), len(shifts)) + 1, np.eye(every, dtype=int)) - 1
-    return {"pool": pool, "cut": cj.by_size(every * len(shifts)), "table": table}
-
-
-def ahead(algorithm: Callable[..., cj.Algorithm], optimizer: optax.GradientTransformation, k: float) -> cj.Algorithm:
-    """`algorithm(optimizer)` on y = x + k u, where u is the last update. Loss and evaluation still see x."""
-    lead = optax.GradientTransformation(
-        lambda params: Lead(optax.tree.zeros_like(params)),
-        lambda u, state, params=None: (jax.tree.map(lambda u, last: u + k * (u - last), u, state.last), Lead(u)),
-    )
-    return algorithm(optax.chain(optimizer, lead))._replace(
-        model=lambda y, state: optax.tree.add_scale(y, -k, optax.tree.get(state, "last"))
-    )
 
 
 def plain_allreduce(optimizer: optax.GradientTransformation) -> cj.Algorithm:
@@ -98,9 +68,6 @@ def algorithm_of(
     if name == "outer":
         mix = mix or mix_of("/".join(options[1:]), n)
         return cj.outer(optimizer, OUTER(), mix, int(options[0]), overlap="during" in options)
-    if "ahead" in options:
-        own = functools.partial(algorithm_of, text.replace("/ahead", ""), n=n, mix=mix or mix_of(text, n))
-        return ahead(own, optimizer, AHEAD)
     if "relative" in options:
         return cj.mix_relative(optimizer, mix or mix_of(text, n), RENEW_EVERY, overlap="during" in options)
     if name in ("crossover", "whole", "rows", "int8", "streamed"):

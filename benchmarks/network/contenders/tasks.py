@@ -8,7 +8,7 @@ import functools
 import itertools
 import math
 import pathlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -119,17 +119,8 @@ def as_params(vector: np.ndarray, task: Task) -> dict[str, np.ndarray]:
     return found
 
 
-def num_params(task: Task, leaves: Callable[[str], bool] = lambda name: True) -> int:
-    """
-    >>> num_params(TASKS["images"], is_small)
-    2826
-    """
-    return sum(math.prod(shape) for name, shape in shapes(task).items() if leaves(name))
-
-
-def is_small(name: str) -> bool:
-    """Of the perceptron's leaves, the biases and the output layer."""
-    return name != "layer0/kernel"
+def num_params(task: Task) -> int:
+    return sum(math.prod(shape) for shape in shapes(task).values())
 
 
 class Examples(NamedTuple):

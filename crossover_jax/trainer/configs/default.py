@@ -134,7 +134,7 @@ def add_algorithms(config: ml_collections.ConfigDict) -> None:
     config.crossover.seed = 0  # for pool and table
     config.crossover.wire = placeholder(str)  # of messages: "bfloat16", "float16", "int8", "int4"; None: unchanged
     config.crossover.stream = 1  # 4: each step sends a quarter of the model
-    config.crossover.in_flight = placeholder(int)  # messages in flight at once; None: all
+    config.crossover.in_flight = placeholder(int)  # messages in flight at once; None: all, on CPU hosts one
     config.crossover.local_steps = 1  # optimizer steps per exchange
     config.crossover.rounds = 1  # per exchange
     config.crossover.momentum_rounds = placeholder(int)  # rounds for the optimizer's momentum; None: it stays local
