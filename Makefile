@@ -4,7 +4,7 @@ WORKDIR ?= runs/$(RUN)-$(shell date +%Y%m%d-%H%M%S)
 BIN := .venv/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 
-.PHONY: train lm storm test test-tools test-all lint format docs linkcheck .venv
+.PHONY: train lm finetune oracles storm test test-tools test-all lint format docs linkcheck .venv
 
 .NOTPARALLEL:  # two pips must not write into .venv at once
 
@@ -17,6 +17,19 @@ INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --co
 .venv/for-training: pyproject.toml constraints.txt | .venv/pyvenv.cfg
 	@echo "installing the trainer into .venv: a minute or two"
 	$(INSTALL) --editable '.[trainer]'
+	@touch $@
+
+.venv/for-finetuning: .venv/for-training
+	$(INSTALL) --editable '.[huggingface]'
+	@touch $@
+
+# transformers and peft, which tests and benchmarks compare with. Apart, because they need another `tokenizers`.
+oracles: .venv/for-oracles
+
+.venv/for-oracles: pyproject.toml constraints.txt | .venv/pyvenv.cfg
+	$(PYTHON) -m venv .venv/oracles
+	$(BIN)/python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["oracles"], sep="\n")' > .venv/oracles/requirements.txt
+	.venv/oracles/bin/python -m pip install --quiet --disable-pip-version-check -r .venv/oracles/requirements.txt
 	@touch $@
 
 # jax[tpu] names the libtpu that fits the installed JAX. Not every platform or package index has it.
@@ -41,6 +54,11 @@ lm: RUN := lm
 lm: .venv/for-training
 	JAX_NUM_CPU_DEVICES=8 $(BIN)/crossover-jax train --config=lm --workdir=$(WORKDIR)
 
+# LoRA on SmolLM2-135M with two workers, about ten minutes; prints the held-out loss and an answer before and after.
+finetune: RUN := finetune
+finetune: .venv/for-finetuning
+	JAX_NUM_CPU_DEVICES=2 $(BIN)/python -m benchmarks.finetune_dictionary --workdir=$(WORKDIR)
+
 # Islands under every fault, about 8 minutes; WORKDIR/storm.png shows the run. As root, links fail too.
 storm: RUN := storm
 storm: .venv/for-tests
@@ -55,7 +73,8 @@ test-tools: .venv/for-tests
 	$(BIN)/python -m pytest -n auto --maxprocesses=8 --dist loadfile -m "tools and not slow"
 
 # All tests, each compiled with all of XLA's optimizations.
-test-all: .venv/for-tests
+test-all: export CROSSOVER_JAX_ORACLE ?= $(CURDIR)/.venv/oracles/bin/python
+test-all: .venv/for-tests .venv/for-oracles
 	JAX_DISABLE_MOST_OPTIMIZATIONS=0 $(BIN)/python -m pytest -n auto --maxprocesses=8 --dist loadfile
 
 # The site in build/site; a link that leads nowhere is an error.

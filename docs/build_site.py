@@ -28,7 +28,17 @@ OTHERS = {
     "CHANGELOG.md": "changes.md",
 }
 CONTENTS = {
-    "Use it": ["trainer", "start", "algorithms", "scaling", "cluster", "islands", "reliability", "troubleshooting"],
+    "Use it": [
+        "trainer",
+        "finetune",
+        "start",
+        "algorithms",
+        "scaling",
+        "cluster",
+        "islands",
+        "reliability",
+        "troubleshooting",
+    ],
     "Reference": ["concepts", "commands", "config", "api", "examples", "changes"],
     "Measurements": ["results", "performance", "studies"],
     "Development": ["design", "contributing"],
