@@ -72,7 +72,7 @@ def config_for(folder: pathlib.Path, steps: int) -> ml_collections.ConfigDict:
     config.dataset.sequence = 256
     config.update({"num_workers": 2, "batch_size": 4, "micro_batches": 1, "eval_batch_size": 4})
     config.update({"steps": steps, "eval_every": 1000.0})  # evaluates at the end alone
-    config.schedule.learning_rate = 1e-3  # for so few steps
+    config.schedule.learning_rate = 5e-4  # for so few steps
     config.schedule.warmup = 0.1
     return config.lock()
 
@@ -102,7 +102,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--workdir", type=pathlib.Path, default=pathlib.Path("runs/finetune"))
     parser.add_argument("--data_dir", default="data", help="where the dictionary is kept")
-    parser.add_argument("--steps", type=int, default=80)
+    parser.add_argument("--steps", type=int, default=100)
     args = parser.parse_args(argv)
     print(__doc__)
     config = config_for(args.workdir / "chats", args.steps)

@@ -204,7 +204,13 @@ class CausalLM(nnx.Module):
         return rms_norm(x, self.norm[...], architecture.rms_norm_eps), cache
 
     def _embedded(self, tokens: jax.Array) -> jax.Array:
-        x = self.embed_tokens[...][tokens].astype(self.dtype)
+        embedding = self.embed_tokens[...]
+        mesh = jax.sharding.get_abstract_mesh()
+        if any(mesh.shape[name] > 1 for name in ("fsdp", "tensor") if name in mesh.axis_names):
+            # Inside a worker, the compiler aborts on a lookup in a sharded table. A product it can shard.
+            x = jax.nn.one_hot(tokens, len(embedding), dtype=self.dtype) @ embedding.astype(self.dtype)
+        else:
+            x = embedding[tokens].astype(self.dtype)
         if self.architecture.pad_token_id is None:
             return x
         return jnp.where((tokens == self.architecture.pad_token_id)[..., None], lax.stop_gradient(x), x)

@@ -104,7 +104,7 @@ from crossover_jax.trainer.train import train
 
 def kill(step):
     if step.number == 3:
-        while not checkpoints.steps(run_path("workdir", sys.argv[2])):
+        while 2 not in checkpoints.steps(run_path("workdir", sys.argv[2])):
             time.sleep(0.1)
         os.kill(os.getpid(), signal.SIGKILL)
 
