@@ -129,7 +129,7 @@ def test_examples_parse_and_every_flag_has_both_spellings(command):
             name = "--" + flag.name[2:].replace("-", mark).replace("_", mark)
             word = name if flag.type is bool else f"{name}={value}"
             own, separator, passed_on = command.examples[0].partition(" -- ")
-            args = parse(command, [*own.split(), word, *separator.split(), *passed_on.split()])
+            args = parse(command, [*shlex.split(own), word, *separator.split(), *passed_on.split()])
             expected = [flag.type(value)] if flag.nargs else flag.type(value)
             assert getattr(args, flag.name[2:].replace("-", "_")) == expected
 
