@@ -125,7 +125,7 @@ def exchange(config: ml_collections.ConfigDict, program: Program, mesh: Mesh) ->
     sends_momentum = config.algorithm == "des_loc" or own_keys(config).get("momentum_rounds")
     optimizer = make_optimizer(config, num_steps=1) if sends_momentum else optax.identity()
     idle = optax.GradientTransformation(optimizer.init, lambda updates, state, params=None: (updates, state))
-    algorithm = make_algorithm(config, idle, shapes, specs)
+    algorithm = make_algorithm(config, idle, shapes, specs, program.task)
     of_state = cj.state_specs(jax.eval_shape(algorithm.init, shapes), shapes, specs)
 
     def mix(params, step):

@@ -31,6 +31,7 @@ from crossover_jax.trainer.core.program import (
     train_batches,
     wire_bytes_per_step,
 )
+from crossover_jax.trainer.core.rounding import RoundingWatch
 from crossover_jax.trainer.core.settings import (
     as_json,
     check_settings,
@@ -43,7 +44,7 @@ from crossover_jax.trainer.core.sizes import sized
 from crossover_jax.trainer.core.step import Diverged, TrainState
 from crossover_jax.trainer.files.workdir import METRICS, Row, saying
 from crossover_jax.trainer.hooks import StepHook
-from crossover_jax.trainer.loop import Loop, Position, title
+from crossover_jax.trainer.loop import Loop, Position, is_due, title
 from crossover_jax.trainer.processes import Preempted  # noqa: F401  # what `train` raises, for its callers
 from crossover_jax.trainer.reporting import curves, report
 from crossover_jax.trainer.reporting.window import Summary
@@ -98,6 +99,7 @@ def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list
     """Run all steps from `start` on. Raises `Diverged` and, after SIGTERM, `Preempted`."""
     state = start.state
     period = run.config.period
+    rounding = RoundingWatch(run.config, job.task)
     with (
         Loop(run, job, start, job.position(start.step), rewinds=True) as loop,
         contextlib.closing(job.batches(start.step)) as batches,
@@ -108,6 +110,8 @@ def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list
         for step in range(start.step + period, job.num_steps + 1, period):
             steps_before = job.program.place_step(step - period)
             state = loop.step(step, job.step, state, next(batches), steps_before, job.frozen)
+            if step == job.num_steps or is_due(step, run.config.eval_every * job.steps_per_epoch, step - period):
+                rounding.look(state.params)
             loop.after_step(job.position(step), state)
         loop.log.end()
         loop.end()

@@ -3,6 +3,8 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import jax
+import jax.numpy as jnp
 import ml_collections
 import optax
 
@@ -10,21 +12,62 @@ import crossover_jax as cj
 from crossover_jax import topology
 from crossover_jax.trainer import models
 from crossover_jax.trainer.core import others
+from crossover_jax.trainer.task import Task
 
 PyTree = Any
 CUTS = {"size": cj.by_size, "rows": cj.by_rows}
 POOLS = {"latin": topology.latin, "balanced": topology.balanced, "derangements": topology.derangements}
+WITH_DIFFERENCES = ("crossover", "outer")  # the algorithms that read `config.differences`
 ROWS = 8  # segments of the cut by rows: it divides most layers, and leaves that it does not divide are packed
 
 
 def make_algorithm(
-    config: ml_collections.ConfigDict, optimizer: optax.GradientTransformation, params: PyTree, specs: PyTree = None
+    config: ml_collections.ConfigDict,
+    optimizer: optax.GradientTransformation,
+    params: PyTree,
+    specs: PyTree = None,
+    task: Task | None = None,
 ) -> cj.Algorithm:
     """The algorithm that `config.algorithm` names, for one worker's `params`; `specs` says how these are sharded.
 
-    Raises `ValueError` if the keys of its group do not fit together.
+    `task` tells whether training begins from given weights. Raises `ValueError` if the keys of the algorithm's group do
+    not fit together.
     """
-    return ALGORITHMS[config.algorithm](optimizer, config.num_workers, params, specs, **own_keys(config))
+    options = dict(own_keys(config))
+    if sends_differences(config, task):
+        options |= {"relative": True, "reference_dtype": reference_dtype(task)}
+    return ALGORITHMS[config.algorithm](optimizer, config.num_workers, params, specs, **options)
+
+
+def narrow_wire(config: ml_collections.ConfigDict) -> str | None:
+    """The wire of the chosen algorithm if it rounds float32; else None."""
+    wire = own_keys(config).get("wire")
+    return None if wire == "float32" else wire
+
+
+def sends_differences(config: ml_collections.ConfigDict, task: Task | None) -> bool:
+    """Whether workers send differences to their first parameters. By default they do to fine-tune on a narrow wire.
+
+    Adapters on frozen weights count too: they begin equal on all workers, and their random half moves little.
+    """
+    if config.algorithm not in WITH_DIFFERENCES:
+        return False
+    if config.differences is not None:
+        return config.differences
+    if task is None or narrow_wire(config) is None or own_keys(config).get("momentum_rounds"):
+        return False
+    return task.pretrained is not None or task.frozen is not None
+
+
+def reference_dtype(task: Task | None) -> Any:
+    """The floating-point dtype that all given parameters came in; None if there is no such one."""
+    if task is None or task.pretrained is None:
+        return None
+    dtypes = {jnp.dtype(leaf.dtype) for leaf in jax.tree.leaves(task.pretrained.params)}
+    if len(dtypes) != 1:
+        return None
+    (dtype,) = dtypes
+    return dtype if jnp.issubdtype(dtype, jnp.floating) else None
 
 
 def own_keys(config: ml_collections.ConfigDict) -> Mapping[str, Any]:
@@ -49,6 +92,8 @@ def _crossover(
     renew_every: int | None,
     during: bool,
     seed: int,
+    relative: bool = False,
+    reference_dtype: Any = None,
     **messages: Any,
 ) -> cj.Algorithm:
     """The recommended form: `latin`, `shuffle`, `by_size`. The number of workers decides whatever is None."""
@@ -57,6 +102,11 @@ def _crossover(
         raise ValueError(
             f"`config.crossover.momentum_rounds` must be None beside `{'during' if during else 'renew_every'}`, got "
             f"{momentum_rounds}: momentum travels after the step, and without a reference."
+        )
+    if momentum_rounds and relative:
+        raise ValueError(
+            f"`config.crossover.momentum_rounds` must be None beside `config.differences`, got {momentum_rounds}: "
+            "momentum travels without a reference."
         )
     parts = (
         max(1, segments // stream) if segments else pool_size or (ROWS if cut == "rows" else None)
@@ -70,6 +120,8 @@ def _crossover(
         return cj.mix_with_momentum(optimizer, mix, cj.every(local_steps, cj.repeat(momentum_rounds, once)))
     if renew_every:
         return cj.mix_relative(optimizer, mix, renew_every, overlap=during)
+    if relative:
+        return cj.mix_relative(optimizer, mix, overlap=during, reference_dtype=reference_dtype)
     return (cj.mix_during if during else cj.mix_after)(optimizer, mix)
 
 
@@ -115,6 +167,7 @@ def _outer(
     wire: str | None,
     rounds: int,
     seed: int,
+    **of_reference: Any,
 ) -> cj.Algorithm:
     del params
     outer_optimizer = optax.sgd(learning_rate, momentum=momentum or None, nesterov=nesterov)
@@ -139,7 +192,7 @@ def _outer(
         )
     else:
         exchange = cj.repeat(rounds, cj.crossover(num_workers, wire=wire, seed=seed, specs=specs))
-    return cj.outer(optimizer, outer_optimizer, exchange, 1 if stream else every, overlap=overlap)
+    return cj.outer(optimizer, outer_optimizer, exchange, 1 if stream else every, overlap=overlap, **of_reference)
 
 
 def _noloco(

@@ -89,7 +89,7 @@ def program_of(
         frozen = jax.tree.map(lambda x, spec: variables.shape_of(x, NamedSharding(workers, spec)), frozen, of_frozen)
     if optimizer is None:
         optimizer = make_optimizer(config, num_steps, learning_rate)
-    algorithm = make_algorithm(config, optimizer, params, of_params)
+    algorithm = make_algorithm(config, optimizer, params, of_params, task)
     shapes = jax.eval_shape(partial(init_state, algorithm=algorithm), params, model_state)
     specs = None
     if of_params is not None:

@@ -20,7 +20,7 @@ from crossover_jax.deprecated import configs as old_configs
 from crossover_jax.traced import trace_worker
 from crossover_jax.trainer import data, models, processes, tasks
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.core.algorithms import ALGORITHMS, CUTS, POOLS
+from crossover_jax.trainer.core.algorithms import ALGORITHMS, CUTS, POOLS, WITH_DIFFERENCES
 from crossover_jax.trainer.core.optimizers import DECAYS, OPTIMIZERS
 from crossover_jax.wire import WIRES
 
@@ -34,6 +34,7 @@ READERS: dict[str, tuple[str, Callable[[Any], bool], str]] = {
     "lora.rank": ("dataset.name", lambda name: name == tasks.FILES, "a language model with --data"),
     "lora.alpha": ("lora.rank", lambda rank: rank is not None, "a run with --lora"),
     "lora.targets": ("lora.rank", lambda rank: rank is not None, "a run with --lora"),
+    "differences": ("algorithm", lambda name: name in WITH_DIFFERENCES, "the algorithms 'crossover' and 'outer'"),
     "checkpoint.keep": ("checkpoint.every", lambda every: every is not None, "a run with `config.checkpoint.every`"),
     "max_rollbacks": ("on_nan", lambda on_nan: on_nan == "rollback", "a run with --config.on_nan=rollback"),
 }

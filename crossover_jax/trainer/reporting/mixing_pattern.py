@@ -34,6 +34,8 @@ def exchanges(config: ml_collections.ConfigDict, count: int) -> list[Exchange]:
     """
     n = config.num_workers
     one = {f"layer{i}/kernel": jnp.zeros((ROWS, n)) for i in range(LAYERS)}
+    config = config.copy_and_resolve_references()
+    config.differences = None  # they change only the rounding, and need workers that begin equal
     algorithm = make_algorithm(config, optax.adam(0.0), one)  # with all momenta that may travel
 
     def exchange(params: PyTree, step: jax.Array) -> PyTree:
