@@ -16,6 +16,7 @@ from crossover_jax.optimizers import TrackFiniteState, apply_if_finite, track_fi
 from crossover_jax.outer_steps import outer
 from crossover_jax.periods import period
 from crossover_jax.presets import (
+    advised,
     allreduce_sgd,
     crossover,
     crossover_sgd,

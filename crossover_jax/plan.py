@@ -5,6 +5,7 @@ An exchange costs the latency α for each message that waits for another, and it
 """
 
 import math
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -176,12 +177,34 @@ class Advice(NamedTuple):
     step: float  # seconds
     reason: str
 
+    @property
+    def rounds(self) -> int:
+        """Exchanges per step."""
+        return self._number_after("repeat(") or 1
+
+    @property
+    def stream(self) -> int:
+        """Each step sends one of so many parts of the model."""
+        return self._number_after("stream=") or 1
+
+    @property
+    def every(self) -> int | None:
+        """Inner steps per outer step; None without outer steps."""
+        return self._number_after("every=")
+
+    def _number_after(self, words: str) -> int | None:
+        # These are no fields, because programs unpack an advice into its six.
+        found = re.search(rf"{re.escape(words)}(\d+)", self.take)
+        return int(found[1]) if found else None
+
 
 STREAMS = (("int8", 2), ("int8", 3), ("int8", 4), ("int4", 4))  # smaller parts were less accurate: docs/performance.md
 MANY = 32  # from so many workers on, one exchange per step was less accurate than three in int8: docs/results.md
 
 
-def recommend(params: float, workers: int, compute: float, link: Link, inside: float = 0.0) -> Advice:
+def recommend(
+    params: float, workers: int, compute: float, link: Link, inside: float = 0.0, *, in_groups: bool = True
+) -> Advice:
     """The algorithm that changes least among those whose step is at most 5 % longer than one without an exchange.
 
     AllReduce changes nothing. Else as few workers as possible gossip, each made of members that average gradients over
@@ -189,6 +212,7 @@ def recommend(params: float, workers: int, compute: float, link: Link, inside: f
     wire. If none of these fits, each step sends a part of the model in int8, down to a quarter in int4, which may
     double the step. On still slower links all workers take outer steps, so often that they double the step.
 
+    With `in_groups=False` the workers stay as they are: all gossip, or none. `advised` makes the algorithm.
     It ignores memory and accuracy (docs/results.md). Raises `ValueError` as `ways` does, and without compute.
 
     >>> advice = recommend(25.6e6, 8, compute=0.2, link=Link(rate=1.25e9, latency=5e-5))
@@ -205,13 +229,16 @@ def recommend(params: float, workers: int, compute: float, link: Link, inside: f
         return Advice("allreduce_sgd(opt)", 1, workers, "float32", allreduce, "An all-reduce hides behind compute.")
     reason = f"An all-reduce would make a step {allreduce / work:.3g} times as long as its compute"
     for i, (gossiping, members, *_) in enumerate(groups(params, workers, compute, link, inside)):
+        if members > 1 and not in_groups:
+            continue
         for wire, rounds in [("int8", 3)] * (gossiping >= MANY) + [(wire, 1) for wire in BYTES]:
             step = groups(params, workers, compute, link, inside, BYTES[wire], rounds)[i].step
             if step <= longest:
                 mix = f"crossover({gossiping}{'' if wire == 'float32' else f', wire={wire!r}'})".replace("'", '"')
                 mix = mix if rounds == 1 else f"repeat({rounds}, {mix})"
                 why = f"{wire} the widest wire" if rounds == 1 else "three in int8 are more accurate than one"
-                reason += f"; {gossiping} workers are the fewest whose exchange hides, {why}."
+                who = f"{gossiping} workers are the fewest whose exchange hides" if in_groups else "gossip hides"
+                reason += f"; {who}, {why}."
                 return Advice(f"mix_during(opt, {mix})", gossiping, members, wire, step, reason)
     reason += ", and no exchange of a whole model hides"
     for wire, parts in STREAMS:

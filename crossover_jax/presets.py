@@ -6,15 +6,18 @@
 from typing import Any
 
 import jax
+import optax
 from jax.typing import DTypeLike
 
 from crossover_jax.algorithms import Algorithm, Optimizer, mix_after, mix_during, mix_relative
 from crossover_jax.checks import at_least
 from crossover_jax.cuts import Cut, by_size, check_cut, whole
 from crossover_jax.leaves import PyTree, holds, is_key, is_own_gradient
-from crossover_jax.mixing import Mix, TableOrFunction, average, every, gossip
+from crossover_jax.mixing import Mix, TableOrFunction, average, every, gossip, repeat
 from crossover_jax.optimizers import apply_if_finite, as_optimizer, is_line_search
+from crossover_jax.outer_steps import outer
 from crossover_jax.packing import Leaves
+from crossover_jax.plan import Advice
 from crossover_jax.push_sum import push_sum
 from crossover_jax.references import check_reference_dtype
 from crossover_jax.topology import tables
@@ -102,6 +105,30 @@ def crossover_sgd(
     if relative:
         return mix_relative(optimizer, mix, reference_dtype=reference_dtype)
     return mix_after(optimizer, mix)
+
+
+def advised(
+    optimizer: Optimizer, advice: Advice, *, relative: bool = False, axis: str | None = None, specs: PyTree = None
+) -> Algorithm:
+    """The algorithm that `plan.recommend` advises, for `advice.gossiping` workers of `advice.members` each.
+
+    Pass `relative` to fine-tune: a narrow wire then carries differences to the first parameters. Outer steps take SGD
+    with a rate of 0.7 and Nesterov's momentum of 0.5.
+
+    >>> from crossover_jax import plan
+    >>> advice = plan.recommend(25.6e6, 8, compute=0.2, link=plan.Link(100e6 / 8, 1e-4), in_groups=False)
+    >>> algorithm = advised(optax.adam(1e-4), advice, relative=True)
+    """
+    if advice.gossiping == 1:
+        return allreduce_sgd(optimizer, axis, specs=specs)
+    wire = None if advice.wire == "float32" else advice.wire
+    relative = relative and wire is not None
+    mix = repeat(advice.rounds, crossover(advice.gossiping, wire=wire, stream=advice.stream, axis=axis, specs=specs))
+    if advice.every is not None:
+        return outer(optimizer, optax.sgd(0.7, momentum=0.5, nesterov=True), mix, advice.every, relative=relative)
+    if relative:
+        return mix_relative(optimizer, mix, overlap=True)
+    return mix_during(optimizer, mix)
 
 
 def crossover_sgd_paper(

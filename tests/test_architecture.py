@@ -38,7 +38,7 @@ ALLOWED = {  # which of our modules each part of the library may import
     "periods": {"checks", "leaves", "steps"},
     "adam": {"axes", "checks", "leaves"},
     "presets": {"algorithms", "checks", "cuts", "leaves", "mixing", "optimizers"}
-    | {"packing", "push_sum", "references", "topology"},
+    | {"outer_steps", "packing", "plan", "push_sum", "references", "topology"},
     "resize": {"checks", "leaves", "optimizers", "push_sum"},
     "copies": {"axes", "leaves", "mesh"},
     "arguments": set(),

@@ -24,7 +24,7 @@ WAITS = {20: [0.0], 5: [0.0, 0.35], 0: [0.05]}  # a ring all-reduce of 5 MB take
 STEPS = {20: 3, 5: 6, 0: 18}  # of a turn: whole cycles of Decent-DP's three peers
 TCP = {"Linux's own": {"limit_output_bytes": 1 << 22, "slow_start_after_idle": 1}, "advised": {}}
 PEERS = ("local", "ddp", "decent/one-peer-exp")
-OURS = ("alone", "plain", "allreduce", "whole", "rows", "rows/during", "int8/during")
+OURS = ("alone", "plain", "allreduce", "crossover", "whole", "rows", "rows/during", "int8/during")
 COLUMNS = ("tcp", "megabytes", "contender", "wait", "step_s")
 
 
@@ -67,6 +67,7 @@ def main(argv: Sequence[str]) -> None:
     parser.add_argument("--data_dir", default="data", help="where Fashion-MNIST is, or will be")
     parser.add_argument("--folder", type=pathlib.Path, default=pathlib.Path("runs/race"), help="the task's files")
     parser.add_argument("--table", action="store_true", help="print existing results instead of measuring")
+    parser.add_argument("--contenders", nargs="+", choices=PEERS + OURS, default=PEERS + OURS, help="only these")
     args = parser.parse_args(argv)
     path = args.out / "exchange.csv"
     try:
@@ -75,7 +76,8 @@ def main(argv: Sequence[str]) -> None:
             hosts.enter()
             done = {(row["tcp"], int(row["megabytes"]), row["contender"]) for row in csv_rows.read(path, str)}
             for megabytes, tcp, names in itertools.product(sorted(WIDTHS), TCP, (PEERS, OURS)):
-                if missing := [name for name in names if (tcp, megabytes, name) not in done]:
+                wanted = [name for name in names if name in args.contenders]
+                if missing := [name for name in wanted if (tcp, megabytes, name) not in done]:
                     csv_rows.append(path, measure(args.out, args.folder, tcp, megabytes, missing), COLUMNS)
     except (hosts.Missing, RuntimeError, ValueError) as error:
         sys.exit(f"error: {error}")

@@ -8,6 +8,7 @@ MODEL = Flag("--model", "NAME|DIR", "one of ours (resnet18, ...), a model of the
 DATA = Flag("--data", "PATH", "a folder with one sub-folder of images per class, or files of text")
 EVAL_DATA = Flag("--eval_data", "PATH", "held-out data (default: a part of --data)", is_rare=True)
 LORA = Flag("--lora", "RANK", "train LoRA adapters of this rank, not all weights")
+LINK = Flag("--link", "RATE", "bandwidth of a worker, as 100mbit: chooses the exchange from a timed step")
 OF_TASKS = (TASK, MODEL, DATA, EVAL_DATA, LORA)
 CONFIG = Flag("--config", "NAME|FILE", "a shipped config (lm, imagenet, ...) or a .py, .yaml, .toml or .json")
 CONFIG_KEY = Flag("--config.KEY", "VALUE", "set one key of the config, as in --config.num_workers=4")
@@ -68,6 +69,7 @@ TRAIN = Command(
     CROSSOVER_JAX_OFFLINE=1 and bring the files yourself (`crossover-jax prepare --help`).""",
     (
         *OF_TASKS,
+        LINK,
         CONFIG,
         CONFIG_KEY,
         WORKDIR,

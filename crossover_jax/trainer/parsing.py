@@ -33,6 +33,7 @@ SHORT = {
     "data": "dataset.data_dir",
     "eval_data": "dataset.eval_data",
     "lora": "lora.rank",
+    "link": "link",
 }
 MAY_BE_NONE = ("checkpoint.every", "num_workers", "batch_size", "micro_batches", "eval_batch_size")  # besides defaults
 

@@ -21,6 +21,7 @@ import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, flags, parsing, processes, tasks
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, first_or_restored
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
+from crossover_jax.trainer.core.link import parse_link, with_exchange
 from crossover_jax.trainer.core.optimizers import learning_rate_schedule
 from crossover_jax.trainer.core.program import (
     Program,
@@ -193,13 +194,20 @@ class MeshJob:
 def set_up(run: Run, devices: Sequence[jax.Device]) -> MeshJob:
     """The job, with its step and evaluation compiled. All processes must agree on what the settings produce."""
     config = run.config
-    with processes.agreement() as fields:
+    with processes.agreement():
         if processes.is_first():
             require_no_orphaned_rows(run)
         check_settings(config)
+        recorded = None
+        if config.link is not None:
+            parse_link(config.link)  # refuses it before the data are read
+            recorded = recorded_config(run)
         workers = place_workers(config, devices)
         task = tasks.make_task(config)
         num_steps = steps_of(config, task.train_data)
+    if config.link is not None:
+        config = run.config = with_exchange(config, task, workers, recorded)
+    with processes.agreement() as fields:
         program = program_of(config, task, workers, num_steps)
         train_batches(config, task.train_data, program.batch_part).close()  # refuses a batch that cannot be made
         fields |= fingerprint(config, program) | {"data": tasks.digests(task)}
@@ -221,6 +229,13 @@ def set_up(run: Run, devices: Sequence[jax.Device]) -> MeshJob:
         wire_bytes=wire_bytes_per_step(program.algorithm, program.shapes.params, config),
         provenance={**versions(), **fields, "devices of each process": device_counts()},
     )
+
+
+def recorded_config(run: Run) -> dict[str, Any] | None:
+    """The config in the newest checkpoint whose record can be read; None if there is none."""
+    root = run.storage.root
+    record, _ = checkpoints.newest_whole(root, lambda step: checkpoints.read_record(root, step))
+    return None if record is None else record["config"]
 
 
 def require_no_orphaned_rows(run: Run) -> None:

@@ -125,6 +125,7 @@ def add_optimizers(config: ml_collections.ConfigDict) -> None:
 def add_algorithms(config: ml_collections.ConfigDict) -> None:
     """The algorithms "alone", "allreduce" and "d_psgd" have no keys of their own."""
     config.algorithm = "crossover"  # or "alone", "allreduce", "d_psgd", or a group below, such as "outer"
+    config.link = placeholder(str)  # --link: a worker's bandwidth, as "100mbit"; `train` then chooses the exchange
     # Send differences to the first weights ("crossover", "outer"). None: to fine-tune given weights on a narrow wire.
     config.differences = placeholder(bool)
 

@@ -149,7 +149,7 @@ def of_one_island(config: ml_collections.ConfigDict) -> ml_collections.ConfigDic
 def _check_unread(config: ml_collections.ConfigDict) -> None:
     """Raise `ValueError` for a key that islands do not read and that is not as `default.py` has it."""
     unchanged = default.get_config()
-    for key in ("on_nan", *(f"crossover.{key}" for key in unchanged.crossover if key not in READ)):
+    for key in ("on_nan", "link", *(f"crossover.{key}" for key in unchanged.crossover if key not in READ)):
         value, unread = (operator.attrgetter(key)(each) for each in (unchanged, config))
         if unread != value:
             raise ValueError(
@@ -169,7 +169,7 @@ def reference_of(made: IslandProgram, first: TrainState) -> dict[str, jax.Array]
     Parameters from the seed are left out: their last bits may differ between kinds of devices.
     """
     pretrained = made.program.task.pretrained
-    if pretrained is None or made.exchange["wire"] in (None, "float32"):
+    if pretrained is None or made.exchange["wire"] in (None, "float32") or made.config.differences is False:
         return None
     given = by_name(pretrained.params)
     own = {name: leaf for name, leaf in by_name(first.params).items() if name in given}
