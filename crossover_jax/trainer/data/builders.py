@@ -124,8 +124,8 @@ def require_own_folder(name: str, data_dir: str | pathlib.Path) -> None:
     if others:
         raise ValueError(
             f"`config.dataset.data_dir` must be a new folder or one of prepared data sets, for {name} to be written "
-            f"there, got {data_dir}, which holds {others[0]}: name another (folders of your own images cannot be read; "
-            "for your own text, pass --config=lm)."
+            f"there, got {data_dir}, which holds {others[0]}: name another or, to train on these files, pass "
+            f"--data={data_dir} in its place."
         )
 
 

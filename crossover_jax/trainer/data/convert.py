@@ -24,8 +24,12 @@ def convert(name: str, old: pathlib.Path, new: pathlib.Path) -> pathlib.Path:
         raise ValueError(f"`from_tfrecord` must be a TFDS data directory that holds {name}, got {old}.") from None
     if builder.info.file_format.value != "tfrecord":
         raise ValueError(f"{builder.data_dir} must hold TFRecord files, got {builder.info.file_format.value}.")
+    return convert_builder(builder, new / name / pathlib.Path(builder.data_dir).name)
+
+
+def convert_builder(builder: tfds.core.DatasetBuilder, target: pathlib.Path) -> pathlib.Path:
+    """Copy the TFRecord files and the metadata of `builder` to the new version folder `target`, and return that."""
     source = pathlib.Path(builder.data_dir)
-    target = new / name / source.name
     partial = target.with_name(f"incomplete.{target.name}")  # renamed when complete: TFDS never looks into it
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir(parents=True)
@@ -38,7 +42,7 @@ def convert(name: str, old: pathlib.Path, new: pathlib.Path) -> pathlib.Path:
     info = json.loads((source / "dataset_info.json").read_text())
     (partial / "dataset_info.json").write_text(json.dumps(info | {"fileFormat": "array_record"}, indent=2))
     partial.rename(target)
-    print(f"{name}: converted from {source} to {target}.", flush=True)
+    print(f"{builder.name}: converted from {source} to {target}.", flush=True)
     return target
 
 

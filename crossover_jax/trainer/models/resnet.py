@@ -66,11 +66,13 @@ class Bottleneck(nnx.Module):
     """1x1 to `width`, 3x3 with the stride and 1x1 to `4 * width`, with a skip connection."""
 
     expansion = 4
+    strides_first = False
 
     def __init__(self, inputs: int, width: int, stride: int, *, conv: Callable, norm: Callable, last_scale: float):
         outputs = self.expansion * width
-        self.conv1, self.norm1 = conv(inputs, width, 1), norm(width)
-        self.conv2, self.norm2 = conv(width, width, 3, stride), norm(width)
+        first_stride = stride if self.strides_first else 1
+        self.conv1, self.norm1 = conv(inputs, width, 1, first_stride), norm(width)
+        self.conv2, self.norm2 = conv(width, width, 3, stride // first_stride), norm(width)
         self.conv3, self.norm3 = conv(width, outputs, 1), norm(outputs, scale=last_scale)
         self.shortcut = _shortcut(inputs, outputs, stride, conv=conv, norm=norm)
 
@@ -79,6 +81,12 @@ class Bottleneck(nnx.Module):
         y = jax.nn.relu(self.norm2(self.conv2(y), train))
         y = self.norm3(self.conv3(y), train)
         return jax.nn.relu(y + (x if self.shortcut is None else self.shortcut(x, train)))
+
+
+class OriginalBottleneck(Bottleneck):
+    """The bottleneck as He et al. published it, with the stride in the first 1x1 convolution."""
+
+    strides_first = True
 
 
 class Stem(nnx.Module):
@@ -95,10 +103,11 @@ class Stem(nnx.Module):
 class ResNet(nnx.Module):
     """`stem`, stages `layer1`, `layer2`, ... of `blocks[k]` blocks, and `fc` on the average over the image.
 
-    Stage `k` is `width * 2**k` wide. Each stage after the first halves height and width. Maps images
-    `[batch, height, width, channels]` to float32 logits `[batch, num_classes]`. Computes in `dtype` and keeps
-    parameters in float32. `zero_init` starts every block as the identity, with a zero scale in its last norm (the paper
-    does not). `stem` is a constructor, see `small_resnet` and `imagenet_resnet`.
+    The stem is `width` wide, and stage `k` is `widths[k]` wide (None: `width * 2**k`). The first stage has the stride
+    `first_stride`, and each later one halves height and width. Maps images `[batch, height, width, channels]` to
+    float32 logits `[batch, num_classes]`. Computes in `dtype` and keeps parameters in float32. `zero_init` starts every
+    block as the identity, with a zero scale in its last norm (the paper does not). `stem` is a constructor, see
+    `small_resnet` and `imagenet_resnet`.
     """
 
     def __init__(
@@ -115,16 +124,20 @@ class ResNet(nnx.Module):
         zero_init: bool,
         dtype: DTypeLike,
         rngs: nnx.Rngs,
+        widths: Sequence[int] | None = None,
+        first_stride: int = 1,
     ):
+        if widths is None:
+            widths = [width * 2**k for k in range(len(blocks))]
         layers = {"conv": partial(_conv, dtype=dtype, rngs=rngs), "norm": normalization(norm, bn_groups=bn_groups)}
         self.stem = stem(channels, width, **layers)
         self.num_stages, self.dtype = len(blocks), dtype
         inputs = width
         for k, num_blocks in enumerate(blocks):
-            outputs = block.expansion * width * 2**k
-            strides = [1 if k == 0 else 2] + [1] * (num_blocks - 1)
+            outputs = block.expansion * widths[k]
+            strides = [first_stride if k == 0 else 2] + [1] * (num_blocks - 1)
             shapes = zip([inputs] + [outputs] * (num_blocks - 1), strides, strict=True)
-            stage = [block(m, width * 2**k, s, last_scale=float(not zero_init), **layers) for m, s in shapes]
+            stage = [block(m, widths[k], s, last_scale=float(not zero_init), **layers) for m, s in shapes]
             setattr(self, f"layer{k + 1}", nnx.List(stage))
             inputs = outputs
         self.fc = nnx.Linear(inputs, num_classes, dtype=dtype, kernel_init=nnx.initializers.he_uniform(), rngs=rngs)

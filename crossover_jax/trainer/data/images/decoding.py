@@ -1,0 +1,124 @@
+"""An image file as a viewer shows it: upright, 8 bits per channel, and on white where it is transparent."""
+
+import contextlib
+import functools
+import pathlib
+import threading
+import warnings
+from typing import BinaryIO
+
+import numpy as np
+from PIL import Image, ImageOps
+
+MAX_PIXELS = 250_000_000  # the largest sensors of cameras and phones have 200 million
+LARGE = 50_000_000  # pixels; such images are decoded one at a time, because each takes up to a gigabyte
+# Not all that Pillow knows: for some it starts other programs, and some have no signature and would match any file.
+FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF", "AVIF", "JPEG2000", "PPM")
+ENDINGS = (".jpg", ".jpeg", ".jpe", ".jfif", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff", ".avif", ".jp2")
+# Pillow would take some of the raw files of cameras for TIFF, and decode their thumbnail.
+RAW_ENDINGS = (".dng", ".cr2", ".cr3", ".nef", ".arw", ".orf", ".raf", ".rw2")
+UNSUPPORTED_ENDINGS = (".heic", ".heif", ".jxl", ".svg", ".psd", ".tga", ".exr", ".dcm", *RAW_ENDINGS)
+
+_DECODING_LARGE = threading.Lock()
+
+
+class Unreadable(Exception):
+    """Why a file gives no image, as words that follow its name."""
+
+
+def configure_pillow() -> None:
+    """Set Pillow's limit, which is below the photos of some phones, and silence its warnings about metadata.
+
+    Both settings exist only for the whole process.
+    """
+    if Image.MAX_IMAGE_PIXELS is not None:
+        Image.MAX_IMAGE_PIXELS = max(Image.MAX_IMAGE_PIXELS, MAX_PIXELS)
+    warnings.filterwarnings("ignore", module=r"PIL\.")
+
+
+def is_image(path: pathlib.Path) -> bool:
+    """Whether a file is meant as an image, by its ending or else by its first bytes. It may still be unreadable."""
+    if path.suffix.lower() in ENDINGS + UNSUPPORTED_ENDINGS:
+        return True
+    if not path.is_file():
+        return False
+    try:
+        Image.open(path, formats=_formats()).close()
+    except Image.DecompressionBombError:
+        return True
+    except Exception:  # Pillow's parsers raise errors of many types
+        return False
+    return True
+
+
+def open_file(path: pathlib.Path) -> BinaryIO:
+    """The file, for `decode`. Raises `Unreadable`."""
+    if path.suffix.lower() in UNSUPPORTED_ENDINGS:
+        raise Unreadable(f"is {path.suffix[1:].upper()}, which Pillow cannot read: convert it to JPEG or PNG")
+    try:
+        if not path.is_file():  # opening a named pipe would wait for ever
+            raise Unreadable("is a link to nothing" if path.is_symlink() else "is missing, or not a regular file")
+        return open(path, "rb")
+    except OSError as error:
+        raise Unreadable(f"cannot be opened ({error.strerror})") from error
+
+
+def decode(file: BinaryIO, *, channels: int, min_side: int) -> Image.Image:
+    """The first frame of an image, grey for one channel and RGB for three. Raises `Unreadable`.
+
+    A JPEG is decoded at a half, a quarter or an eighth of its size, which is several times as fast, if both sides keep
+    `min_side` pixels.
+    """
+    too_large = f"has more than {MAX_PIXELS:,} pixels: scale it down"
+    try:
+        image = Image.open(file, formats=_formats())
+        if image.width * image.height > MAX_PIXELS:
+            raise Unreadable(too_large)
+        image.draft(None, (min_side, min_side))
+        with _DECODING_LARGE if image.width * image.height > LARGE else contextlib.nullcontext():
+            return _as_shown(image, "L" if channels == 1 else "RGB")
+    except Unreadable:
+        raise
+    except Image.DecompressionBombError:
+        raise Unreadable(too_large) from None
+    except Image.UnidentifiedImageError:
+        file.seek(0)
+        raise Unreadable("is not an image that Pillow can read" if file.read(1) else "is empty") from None
+    except Exception as error:  # Pillow's decoders raise errors of many types
+        raise Unreadable(f"is damaged ({error})") from error
+
+
+@functools.cache
+def _formats() -> tuple[str, ...]:
+    Image.init()
+    return tuple(name for name in FORMATS if name in Image.OPEN)  # older versions lack AVIF
+
+
+def _as_shown(image: Image.Image, mode: str) -> Image.Image:
+    image.load()
+    with contextlib.suppress(Exception):  # damaged metadata do not spoil the pixels
+        ImageOps.exif_transpose(image, in_place=True)
+    if image.mode.startswith(("I", "F")):
+        image = _in_8_bits(image)
+    if image.has_transparency_data:
+        white = Image.new("RGBA", image.size, "white")
+        image = Image.alpha_composite(white, image.convert("RGBA"))
+    if image.mode not in ("1", "L", "RGB"):  # not every mode converts to grey directly
+        image = image.convert("RGB")
+    if image.mode != mode:
+        image = image.convert(mode)
+    return image
+
+
+def _in_8_bits(image: Image.Image) -> Image.Image:
+    """Scale grey values of 16 or 32 bits. Pillow's `convert` would clip them, and so make most of the image white."""
+    values = np.asarray(image, np.float32)
+    if not (values.min() >= 0 and values.max() <= 65535):
+        raise Unreadable(f"has values from {values.min():g} to {values.max():g}: save it with 8 or 16 bits")
+    if image.mode.startswith("I;16") or image.format == "PPM" or values.max() > 255:
+        white = 65535
+    elif image.mode == "F" and values.max() <= 1:  # files of 32 bits do not say which value is white
+        white = 1
+    else:
+        white = 255
+    return Image.fromarray(np.rint(values * (255 / white)).astype(np.uint8))

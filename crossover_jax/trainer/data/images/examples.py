@@ -1,0 +1,187 @@
+"""Labelled images that are known to be readable: each is decoded once before a run, so that none can end it later."""
+
+import collections
+import concurrent.futures
+import contextlib
+import dataclasses
+import fcntl
+import hashlib
+import json
+import pathlib
+import sys
+from collections.abc import Iterator, Sequence
+from typing import BinaryIO, Protocol
+
+import numpy as np
+import PIL
+import tqdm
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.data import cache
+from crossover_jax.trainer.data.images.decoding import Unreadable, decode
+
+NAMED = 5  # so many names of a list are shown; the log has all
+CHUNK = 256  # images that are given to the threads at a time, so that Ctrl-C is not kept waiting
+
+
+class Source(Protocol):
+    """Encoded images by number, each with the name of its class."""
+
+    @property
+    def name(self) -> str:
+        """As the user would name it."""
+
+    @property
+    def location(self) -> str:
+        """Tells it from all other sources of this host."""
+
+    def __len__(self) -> int: ...
+
+    def name_of(self, index: int) -> str: ...
+
+    def stamp(self, index: int) -> str:
+        """Is cheap to find, and changes whenever the image or its class does."""
+
+    def open(self, index: int) -> tuple[BinaryIO, str]:
+        """The image's file and its class. Raises `Unreadable`."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Examples:
+    """Some images of a source. Their order follows from classes and contents, not from names or the file system."""
+
+    source: Source
+    indices: np.ndarray  # in the source
+    classes: np.ndarray  # names
+    hashes: np.ndarray  # uint64, of the files' bytes
+
+    def __len__(self) -> int:
+        return len(self.indices)
+
+    def select(self, which: np.ndarray) -> "Examples":
+        return Examples(self.source, self.indices[which], self.classes[which], self.hashes[which])
+
+
+def readable(source: Source, num_threads: int) -> Examples:
+    """The images of `source` that can be decoded. The others are counted and named.
+
+    Raises `ValueError` if none remains. What was readable is noted in the cache folder, and is not decoded again while
+    its stamp stays the same.
+    """
+    stamps = [source.stamp(index) for index in range(len(source))]
+    with _notes(source) as notes:
+        problems = _check_new(source, stamps, notes, num_threads)
+        for outdated in notes.keys() - set(stamps):
+            del notes[outdated]
+    _report(source, problems)
+    found = sorted((*notes[stamp], index) for index, stamp in enumerate(stamps) if index not in problems)
+    classes, hashes, indices = zip(*found, strict=True)
+    return Examples(source, np.array(indices), np.array(classes, object), np.array(hashes, np.uint64))
+
+
+def hold_out(examples: Examples, fraction: float) -> tuple[Examples, Examples]:
+    """Examples for training and for evaluation: `fraction` of each class, at least one image and never all.
+
+    Images are chosen by their hashes, so the choice depends on no seed, and copies of an image stay on one side.
+    """
+    by_class = collections.defaultdict(set)
+    for name, content in zip(examples.classes, examples.hashes.tolist(), strict=True):
+        by_class[name].add(content)
+    held = set()
+    for name, hashes in by_class.items():
+        count = min(max(1, round(fraction * len(hashes))), len(hashes) - 1)
+        held.update((name, content) for content in sorted(hashes)[:count])
+    if not held:
+        raise ValueError(
+            f"`--data` must have a class with two different images, so that one can be held out, got "
+            f"{examples.source.name} with one in each: add images, or pass --eval_data."
+        )
+    is_held = np.array([pair in held for pair in zip(examples.classes, examples.hashes.tolist(), strict=True)])
+    return examples.select(~is_held), examples.select(is_held)
+
+
+def some(names: Sequence[str], separator: str = ", ") -> str:
+    """The first names of a list.
+
+    >>> some("abcdefg")
+    'a, b, c, d, e and 2 more'
+    """
+    shown = separator.join(names[:NAMED])
+    if len(names) > NAMED:
+        return f"{shown} and {len(names) - NAMED} more"
+    return shown
+
+
+def _check_new(source: Source, stamps: list[str], notes: dict[str, list], num_threads: int) -> dict[int, str]:
+    """Add the class and hash of each new image to `notes`. Returns what is wrong with the others, by their index."""
+    new = [index for index, stamp in enumerate(stamps) if stamp not in notes]
+    problems = {}
+
+    def check(index: int) -> None:
+        try:
+            file, name = source.open(index)
+            with file:
+                decode(file, channels=3, min_side=1)
+                file.seek(0)
+                content = hashlib.file_digest(file, "sha256").digest()  # pyrefly: ignore  # all files have `readinto`
+        except Unreadable as error:
+            problems[index] = str(error)
+        else:
+            notes[stamps[index]] = [name, int.from_bytes(content[:8])]
+
+    interval = 0.1 if sys.stderr.isatty() else 30.0
+    bar = tqdm.tqdm(
+        desc=f"checking {source.name}",
+        total=len(new),
+        unit=" images",
+        delay=2.0,
+        mininterval=interval,
+        maxinterval=30.0,
+        disable=not processes.is_first(),
+    )
+    with bar, concurrent.futures.ThreadPoolExecutor(num_threads) as pool:
+        for start in range(0, len(new), CHUNK):
+            for _ in pool.map(check, new[start : start + CHUNK]):
+                bar.update()
+    return problems
+
+
+def _report(source: Source, problems: dict[int, str]) -> None:
+    sentences = [f"{source.name_of(index)} {problem}" for index, problem in sorted(problems.items())]
+    if len(problems) == len(source):
+        raise ValueError(f"{source.name} must hold an image that can be read, got none: {some(sentences, '; ')}.")
+    if problems:
+        processes.say(f"WARNING: {len(problems)} of {len(source)} images are skipped: {some(sentences, '; ')}.")
+        for sentence in sentences[NAMED:]:
+            processes.say(f"skipped: {sentence}", shown=False)
+
+
+@contextlib.contextmanager
+def _notes(source: Source) -> Iterator[dict[str, list]]:
+    """The class and hash of readable images by their stamps, kept afterwards, also after Ctrl-C.
+
+    Of several processes on a host, one checks and the others wait. Without a cache folder, each run checks anew.
+    """
+    key = hashlib.sha256(json.dumps([source.location, PIL.__version__]).encode()).hexdigest()[:32]
+    with contextlib.ExitStack() as stack:
+        path = cache.folder() / "images" / f"{key}.json"
+        notes = {}
+        with contextlib.suppress(OSError, ValueError):  # missing, or cut short by a kill
+            stack.enter_context(locked(path))
+            notes = json.loads(path.read_text())
+        before = set(notes)
+        try:
+            yield notes
+        finally:
+            if notes.keys() != before:
+                with contextlib.suppress(OSError):
+                    path.write_text(json.dumps(notes))
+
+
+@contextlib.contextmanager
+def locked(path: pathlib.Path) -> Iterator[None]:
+    """Wait until no other process works on this file or folder of the cache."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with open(path.with_suffix(".lock"), "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # released when the process ends, even if it is killed
+        yield

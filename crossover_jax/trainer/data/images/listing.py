@@ -1,0 +1,122 @@
+"""The files below a folder of this host or of a bucket, without those that systems and programs leave there."""
+
+import dataclasses
+import os
+import pathlib
+import unicodedata
+from collections.abc import Iterator
+
+from crossover_jax.trainer.data import cache
+from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
+
+# Besides these, all names that begin with a dot are passed over. In lower case.
+OF_SYSTEMS = {
+    "__macosx",
+    "__pycache__",
+    "@eadir",
+    "$recycle.bin",
+    "system volume information",
+    "lost+found",
+    "thumbs.db",
+    "desktop.ini",
+}
+
+
+@dataclasses.dataclass
+class Folder:
+    """A folder with the names of its files, and its sub-folders by name."""
+
+    name: str  # as the user would name it
+    path: pathlib.Path  # on this host; for a bucket, where `fetch` puts the files
+    url: RunPath | None = None
+    files: list[str] = dataclasses.field(default_factory=list)
+    folders: dict[str, "Folder"] = dataclasses.field(default_factory=dict)
+    objects: list[cache.Object] = dataclasses.field(default_factory=list)  # of `files`, in a bucket
+
+    def below(self, name: str) -> "Folder":
+        """The sub-folder of this name, which is added if it is new."""
+        if name not in self.folders:
+            self.folders[name] = Folder(self.name_of(name), self.path / name, self.url)
+        return self.folders[name]
+
+    def name_of(self, entry: str) -> str:
+        return f"{self.name}/{printable(entry)}"
+
+    def walk(self) -> Iterator["Folder"]:
+        """This folder and all below it."""
+        yield self
+        for folder in self.folders.values():
+            yield from folder.walk()
+
+    def fetch(self) -> None:
+        """Copy the files below a bucket's folder to this host, unless they are here already."""
+        if self.url is not None:
+            wanted = [each for folder in self.walk() for each in folder.objects]
+            # The built-in data sets keep decoded copies beside their records.
+            cache.download(self.url, [each for each in wanted if not each.name.endswith(".npz")])
+
+
+def listed(flag: str, path: str | os.PathLike) -> Folder:
+    """All below `path`, the value of `flag`. Raises `ValueError` if it is no folder, or if one cannot be read."""
+    place = run_path(flag, path)
+    name = printable(str(place))
+    if is_bucket(place):
+        return _of_bucket(flag, name, place)
+    root = Folder(name, pathlib.Path(place).absolute())
+    if not os.path.isdir(root.path):
+        got = "a file (unpack an archive; for text, name a language model with --model)"
+        if not os.path.exists(root.path):
+            got = "nothing"
+        raise ValueError(f"`{flag}` must be a folder of images, got {name}, where there is {got}.")
+    _scan(root, [root.path.resolve()])
+    return root
+
+
+def printable(name: str) -> str:
+    r"""A file's name as the same text on every system: macOS stores accents apart, and old archives are not UTF-8.
+
+    >>> printable("cafe\u0301") == "caf\u00e9", printable(os.fsdecode(b"caf\xe9"))
+    (True, 'caf\\xe9')
+    """
+    return unicodedata.normalize("NFC", os.fsencode(name).decode(errors="backslashreplace"))
+
+
+def _is_passed_over(name: str) -> bool:
+    return name.startswith(".") or name.lower() in OF_SYSTEMS
+
+
+def _scan(folder: Folder, inside: list[pathlib.Path]) -> None:
+    """Fill `folder`. Links are followed, unless they lead back to one of the real folders `inside` or above it."""
+    try:
+        with os.scandir(folder.path) as found:
+            entries = sorted(found, key=lambda entry: entry.name)
+    except OSError as error:
+        raise ValueError(f"{folder.name} must be a folder that can be read, got: {error.strerror}.") from None
+    for entry in entries:
+        if _is_passed_over(entry.name):
+            continue
+        is_folder = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()  # the latter raises for a loop
+        if not is_folder:
+            folder.files.append(entry.name)
+            continue
+        real = pathlib.Path(entry.path).resolve()
+        if not any(outer.is_relative_to(real) for outer in inside):
+            _scan(folder.below(entry.name), [*inside, real])
+
+
+def _of_bucket(flag: str, name: str, url: RunPath) -> Folder:
+    """From the bucket's listing, not from the cache folder, which also has copies of objects that were deleted."""
+    root = Folder(name, cache.place_of(url), url)
+    prefix = str(url).removeprefix("gs://") + "/"
+    for each in sorted(cache.objects(url)):
+        parts = each.name.removeprefix(prefix).split("/")
+        if not each.name.startswith(prefix) or any(map(_is_passed_over, parts)):
+            continue
+        folder = root
+        for part in parts[:-1]:
+            folder = folder.below(part)
+        folder.files.append(parts[-1])
+        folder.objects.append(each)
+    if not root.files and not root.folders:
+        raise ValueError(f"`{flag}` must be a folder of images, got {name}, below which there is nothing.")
+    return root

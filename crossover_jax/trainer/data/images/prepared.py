@@ -1,0 +1,178 @@
+"""Any data set for image classification that TFDS has prepared, read by its own metadata and without TensorFlow."""
+
+import hashlib
+import io
+import pathlib
+import re
+from typing import Any, BinaryIO
+
+import tensorflow_datasets as tfds
+from tensorflow_datasets.proto import tf_example_pb2
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.data import cache, convert
+from crossover_jax.trainer.data.builders import FEATURES
+from crossover_jax.trainer.data.host import allow_open_files
+from crossover_jax.trainer.data.images.decoding import ENDINGS, Unreadable
+from crossover_jax.trainer.data.images.examples import locked, some
+from crossover_jax.trainer.data.images.listing import Folder
+
+EVALUATION = ("validation", "valid", "val", "dev", "test")  # the first of these splits that has labels is taken
+
+
+class Prepared:
+    """The data set in a folder with TFDS' metadata. Raises `ValueError` if it has no images with one class each."""
+
+    def __init__(self, folder: Folder):
+        folder.fetch()
+        self.name = folder.name
+        self.builder = _builder(folder.name, folder.path)
+        self.image = self._feature(tfds.features.Image, "image")
+        self.label = self._feature(tfds.features.ClassLabel, "label")
+        self.classes: list[str] = self.builder.info.features[self.label].names
+        self.shape: tuple[int | None, ...] = self.builder.info.features[self.image].shape
+        self.stamp = _stamp(folder)
+        file_format = self.builder.info.file_format or tfds.core.FileFormat.TFRECORD
+        if file_format == tfds.core.FileFormat.TFRECORD:
+            self.builder = _builder(folder.name, _converted(folder, self.builder, self.stamp))
+        elif file_format != tfds.core.FileFormat.ARRAY_RECORD:
+            raise ValueError(
+                f"{self.name} must be prepared as array_record or tfrecord, got {file_format.value}: prepare it again, "
+                "with `tfds build --file_format=array_record`."
+            )
+        shards = sum(info.num_shards for info in self.builder.info.splits.values())
+        allow_open_files(shards, f"the {shards} shards of {self.name}")
+
+    def split(self, key: str, split: str) -> "Records":
+        """The examples of `split`, in TFDS' notation, which is the value of the config's `key`."""
+        try:
+            records = self.builder.as_data_source(split=split).data_source
+        except (ValueError, KeyError, AssertionError) as error:  # TFDS raises all three
+            raise ValueError(
+                f"`config.dataset.{key}` must select examples from the splits of {self.name}, "
+                f"{', '.join(self.builder.info.splits)}, got {split!r} ({error})."
+            ) from None
+        return Records(self, split, records)
+
+    def evaluation(self, train_split: str = "") -> "Records | None":
+        """The split for evaluation, if there is one that `train_split` does not name."""
+        for split in EVALUATION:
+            if split in self.builder.info.splits and split not in re.findall(r"\w+", train_split):
+                records = self.split("eval_split", split)
+                if records.has_labels():
+                    return records
+        return None
+
+    def _feature(self, kind: type, usual: str) -> str:
+        """The name of the feature of this kind: the supervised one, the only one, or the one with the usual name."""
+        info = self.builder.info
+        features = dict(info.features.items()) if isinstance(info.features, tfds.features.FeaturesDict) else {}
+        names = [name for name, feature in features.items() if isinstance(feature, kind)]
+        for name in (*(info.supervised_keys or ()), usual):
+            if name in names:
+                return name
+        if len(names) != 1:
+            raise ValueError(
+                f"{self.name} must have one feature of type {kind.__name__} for image classification, got "
+                f"{len(names)} among {', '.join(features)}: name another data set, or read it in a task of your own."
+            )
+        return names[0]
+
+
+class Records:
+    """One split of a prepared data set: a `Source`."""
+
+    def __init__(self, dataset: Prepared, split: str, records: Any):
+        self.name = f"{dataset.name}[{split}]"
+        self.location = f"{dataset.builder.data_dir}[{split}]"
+        self._dataset = dataset
+        self._records = records
+
+    def __len__(self) -> int:
+        return len(self._records)
+
+    def name_of(self, index: int) -> str:
+        return f"example {index} of {self.name}"
+
+    def stamp(self, index: int) -> str:
+        return f"{self._dataset.stamp} {index}"
+
+    def open(self, index: int) -> tuple[BinaryIO, str]:
+        image, label = self._read(index)
+        if not 0 <= label < len(self._dataset.classes):
+            raise Unreadable("has no label")
+        return io.BytesIO(image), self._dataset.classes[label]
+
+    def has_labels(self) -> bool:
+        """The test splits of competitions have the label -1 throughout."""
+        _, label = self._read(0)
+        return label >= 0
+
+    def _read(self, index: int) -> tuple[bytes, int]:
+        try:
+            record = self._records[index]
+        except (RuntimeError, IndexError) as error:  # a shard is missing, or ArrayRecord's hashes show damage
+            raise ValueError(
+                f"{self.name_of(index)} cannot be read ({error}): copy or prepare the data set again."
+            ) from error
+        # pyrefly: ignore[missing-attribute]  (protobuf makes its classes at run time)
+        features = tf_example_pb2.Example.FromString(record).features.feature
+        return features[self._dataset.image].bytes_list.value[0], features[self._dataset.label].int64_list.value[0]
+
+
+def find(flag: str, root: Folder) -> Prepared | None:
+    """The prepared data set at or below `root`, in its newest version. Raises `ValueError` if there are several."""
+    newest: dict[pathlib.Path, Folder] = {}
+    found = [folder for folder in root.walk() if {FEATURES, "dataset_info.json"} <= set(folder.files)]
+    for folder in sorted(found, key=_version):
+        if "incomplete" not in folder.path.name:
+            newest[folder.path.parent if _version(folder) else folder.path] = folder
+    if len(newest) > 1:
+        names = sorted(folder.name for folder in newest.values())
+        raise ValueError(f"`{flag}` must be one data set, got {root.name} with {some(names)}: name one of them.")
+    if not newest:
+        return None
+    (folder,) = newest.values()
+    if folder is not root and any(file.lower().endswith(ENDINGS) for below in root.walk() for file in below.files):
+        processes.say(f"not used: the prepared data set {folder.name}, because there are image files beside it")
+        return None
+    return Prepared(folder)
+
+
+def _version(folder: Folder) -> tuple[int, ...]:
+    if re.fullmatch(r"\d+\.\d+\.\d+", folder.path.name):
+        return tuple(map(int, folder.path.name.split(".")))
+    return ()
+
+
+def _builder(name: str, path: pathlib.Path) -> Any:
+    try:
+        return tfds.builder_from_directory(path)
+    except Exception as error:  # of JSON, protobuf or TFDS
+        cause = " ".join(str(error).split())
+        raise ValueError(f"{name} must have metadata that TFDS can read ({cause}): prepare it again.") from error
+
+
+def _stamp(folder: Folder) -> str:
+    """Changes whenever one of the data set's files does."""
+    stamp = hashlib.sha256(bytes(folder.path))
+    for file in folder.files:
+        if not file.endswith(".npz") and (folder.path / file).exists():
+            status = (folder.path / file).stat()
+            stamp.update(ascii((file, status.st_size, status.st_mtime_ns)).encode())
+    return stamp.hexdigest()[:16]
+
+
+def _converted(folder: Folder, builder: Any, stamp: str) -> pathlib.Path:
+    """A copy as ArrayRecord in the cache folder, made once: TFRecord cannot be read in a random order."""
+    target = cache.folder() / "images" / stamp
+    try:
+        with locked(target):
+            if not target.exists():
+                convert.convert_builder(builder, target)
+    except OSError as error:
+        raise ValueError(
+            f"{folder.name} cannot be converted from TFRecord into {target} ({error}): copy what is missing, or set "
+            f"{cache.VARIABLE} to a folder with room for it."
+        ) from error
+    return target

@@ -1,0 +1,76 @@
+"""Labelled images as the trainer reads them."""
+
+import hashlib
+import json
+from collections.abc import Sequence
+
+import jax
+import numpy as np
+
+from crossover_jax.trainer.data.augment import CROP
+from crossover_jax.trainer.data.images import crops
+from crossover_jax.trainer.data.images.decoding import Unreadable
+from crossover_jax.trainer.data.images.examples import Examples
+from crossover_jax.trainer.data.split import Draw
+from crossover_jax.trainer.models.preprocessing import Preprocessing
+
+KEPT_BYTES = 2**29  # a split whose central crops take no more keeps them in memory: 3500 images of 224 × 224
+
+
+class Images:
+    """A `Split` whose batches have "image", uint8 `[rows, height, width, channels]`, and "label", int32 `[rows]`.
+
+    A label is the place of the image's class in `classes`.
+    """
+
+    is_encoded = True
+
+    def __init__(self, examples: Examples, classes: Sequence[str], preprocessing: Preprocessing):
+        label_of = {name: label for label, name in enumerate(classes)}
+        self._examples = examples
+        self._labels = np.array([label_of[name] for name in examples.classes], np.int32)
+        self._preprocessing = preprocessing
+        self._kept: dict[int, np.ndarray] = {}
+        self._keeps = len(examples) * np.prod(preprocessing.shape) <= KEPT_BYTES
+        content = hashlib.sha256(json.dumps(list(classes)).encode())
+        content.update(self._labels.astype("<i4").tobytes())
+        content.update(examples.hashes.astype("<u8").tobytes())
+        self.digest = f"images:{len(examples)}:{content.hexdigest()[:12]}"
+
+    def __len__(self) -> int:
+        return len(self._examples)
+
+    def shapes(self, rows: int) -> dict[str, jax.ShapeDtypeStruct]:
+        return {
+            "image": jax.ShapeDtypeStruct((rows, *self._preprocessing.shape), np.uint8),
+            "label": jax.ShapeDtypeStruct((rows,), np.int32),
+        }
+
+    def read(self, places: np.ndarray, draw: Draw | None) -> dict[str, np.ndarray | list[np.ndarray]]:
+        if draw is None:
+            images = [self._central(place) for place in places.tolist()]
+        else:
+            rngs = [np.random.default_rng((draw.seed, CROP, draw.step, row)) for row in draw.rows.tolist()]
+            images = [self._pixels(place, rng) for place, rng in zip(places.tolist(), rngs, strict=True)]
+        return {"image": images, "label": self._labels[places]}
+
+    def _central(self, place: int) -> np.ndarray:
+        if place in self._kept:
+            return self._kept[place]
+        image = self._pixels(place, None)
+        if self._keeps:
+            self._kept[place] = image
+        return image
+
+    def _pixels(self, place: int, rng: np.random.Generator | None) -> np.ndarray:
+        source = self._examples.source
+        index = int(self._examples.indices[place])
+        try:
+            file, _ = source.open(index)
+            with file:
+                return crops.pixels(file, self._preprocessing, rng)
+        except Unreadable as error:
+            raise ValueError(
+                f"{source.name_of(index)} could be read when the run began, but {error}: put it back, and start the "
+                "run again to resume it."
+            ) from error

@@ -1,0 +1,142 @@
+"""How a ResNet of the Hub wants its images: the config of transformers' image processor, or of timm, as ours."""
+
+import pathlib
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+from PIL import Image
+
+from crossover_jax.trainer.huggingface import hub
+from crossover_jax.trainer.models.preprocessing import Preprocessing
+
+FILE = "preprocessor_config.json"
+CONVNEXT_CROPS_BELOW = 384  # from this size on, that processor resizes the whole image
+DEFAULTS = {  # of the processors that are implemented; those of ResNets are nearly always ConvNext's
+    "ConvNext": {"size": 384, "crop_pct": 0.875, "resample": 3, "image_mean": 0.5, "image_std": 0.5},
+    "ViT": {"size": 224, "resample": 2, "image_mean": 0.5, "image_std": 0.5},
+    "Bit": {
+        "size": 224,
+        "do_center_crop": True,
+        "crop_size": 224,
+        "resample": 3,
+        "image_mean": (0.48145466, 0.4578275, 0.40821073),
+        "image_std": (0.26862954, 0.26130258, 0.27577711),
+    },
+}
+
+
+def read(path: pathlib.Path, channels: int) -> Preprocessing:
+    """What a preprocessor_config.json does. Raises `ValueError` for all that is not implemented."""
+    given = {key: value for key, value in hub.read_json(path).items() if value is not None}
+    processor = given.get("image_processor_type") or given.get("feature_extractor_type") or "ConvNext"
+    kind = re.sub(r"(ImageProcessor|FeatureExtractor).*", "", str(processor))
+    try:
+        if kind not in DEFAULTS:
+            raise ValueError(f"the processor must be that of {', '.join(DEFAULTS)}, got {processor}")
+        fields = DEFAULTS[kind] | given
+        if not fields.get("do_resize", True) or fields.get("do_pad"):
+            raise ValueError("it must resize images, and must not pad them")
+        height, width, shorter_side = _geometry(kind, fields)
+        mean, std = _normalization(fields, channels)
+        resample = Image.Resampling(fields["resample"]).name.lower()
+        return Preprocessing(
+            height=height, width=width, shorter_side=shorter_side, mean=mean, std=std, resample=resample
+        )
+    except (ValueError, TypeError, KeyError, ZeroDivisionError) as error:
+        raise ValueError(f"{path} cannot be followed ({error}): correct it in a copy of the model's folder.") from None
+
+
+def of_timm(name: str, config: Mapping[str, Any]) -> Preprocessing:
+    """What timm does in evaluation at the size of training. Raises `ValueError` for all that is not implemented."""
+    try:
+        fields = config.get("pretrained_cfg", config)
+        _, size, width = fields["input_size"]
+        if size != width or fields.get("crop_mode", "center") != "center":
+            raise ValueError("it must crop a central square")
+        return Preprocessing(
+            height=size,
+            width=size,
+            shorter_side=int(size / fields.get("crop_pct", 0.875)),
+            mean=_per_channel(fields["mean"], 3),
+            std=_per_channel(fields["std"], 3),
+            resample=fields.get("interpolation", "bicubic"),
+        )
+    except (ValueError, TypeError, KeyError, ZeroDivisionError) as error:
+        raise ValueError(f"`pretrained_cfg` in the {hub.CONFIG} of {name} cannot be followed ({error}).") from None
+
+
+def write(folder: pathlib.Path, preprocessing: Preprocessing) -> None:
+    """Write the config of a processor that does `preprocessing`: that of ConvNext if it can, as is usual."""
+    fields = {
+        "do_resize": True,
+        "resample": int(Image.Resampling[preprocessing.resample.upper()]),
+        "do_rescale": True,
+        "rescale_factor": 1 / 255,
+        "do_normalize": True,
+        "image_mean": preprocessing.mean,
+        "image_std": preprocessing.std,
+        "do_convert_rgb": preprocessing.channels == 3,
+    }
+    size = {"height": preprocessing.height, "width": preprocessing.width}
+    if preprocessing.shorter_side is None:
+        fields |= {"image_processor_type": "ViTImageProcessor", "size": size}
+    else:
+        crop_pct = preprocessing.height / preprocessing.shorter_side
+        convnext = {"size": {"shortest_edge": preprocessing.height}, "crop_pct": crop_pct}
+        if _geometry("ConvNext", convnext) == (preprocessing.height, preprocessing.width, preprocessing.shorter_side):
+            fields |= {"image_processor_type": "ConvNextImageProcessor", **convnext}
+        else:
+            fields |= {
+                "image_processor_type": "BitImageProcessor",
+                "size": {"shortest_edge": preprocessing.shorter_side},
+                "do_center_crop": True,
+                "crop_size": size,
+            }
+    hub.write_json(folder / FILE, fields)
+
+
+def _geometry(kind: str, fields: Mapping[str, Any]) -> tuple[int, int, int | None]:
+    """Height, width and shorter side, as in `Preprocessing`."""
+    size = fields["size"]
+    if isinstance(size, int) and kind != "ViT":
+        size = {"shortest_edge": size}
+    if isinstance(size, dict):
+        size = {key: value for key, value in size.items() if value is not None}
+    is_by_side = isinstance(size, dict) and set(size) == {"shortest_edge"}
+    crops = bool(fields.get("do_center_crop"))
+    if kind == "ConvNext":
+        if is_by_side and not crops:
+            side = size["shortest_edge"]
+            return side, side, int(side / fields["crop_pct"]) if side < CONVNEXT_CROPS_BELOW else None
+    elif is_by_side and crops:
+        return *_height_and_width(fields["crop_size"]), size["shortest_edge"]
+    elif not is_by_side and not crops:
+        return *_height_and_width(size), None
+    raise ValueError(f"`size` {size} with `do_center_crop` {crops} is not implemented for the processor of {kind}")
+
+
+def _height_and_width(size: Any) -> tuple[int, int]:
+    if isinstance(size, int):
+        return size, size
+    if isinstance(size, dict):
+        return size["height"], size["width"]
+    height, width = size
+    return height, width
+
+
+def _normalization(fields: Mapping[str, Any], channels: int) -> tuple[tuple[float, ...], tuple[float, ...]]:
+    """Mean and standard deviation of pixels in [0, 1], whatever range the processor scales them to."""
+    white = 255 * fields.get("rescale_factor", 1 / 255) if fields.get("do_rescale", True) else 255
+    if not fields.get("do_normalize", True):
+        return (0.0,) * channels, (1 / white,) * channels
+    mean = tuple(value / white for value in _per_channel(fields["image_mean"], channels))
+    std = tuple(value / white for value in _per_channel(fields["image_std"], channels))
+    return mean, std
+
+
+def _per_channel(values: Any, channels: int) -> tuple[float, ...]:
+    if np.size(values) not in (1, channels):
+        raise ValueError(f"mean and deviation must have one value for each of {channels} channels, got {values}")
+    return tuple(np.broadcast_to(np.asarray(values, float), channels).tolist())

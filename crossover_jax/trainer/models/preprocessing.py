@@ -1,0 +1,68 @@
+"""What a classifier expects of its images. It travels with the weights: other pixels would cost accuracy silently."""
+
+import dataclasses
+
+IMAGENET_MEAN = (0.485, 0.456, 0.406)
+IMAGENET_STD = (0.229, 0.224, 0.225)
+FILTERS = ("nearest", "box", "bilinear", "hamming", "bicubic", "lanczos")
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Preprocessing:
+    """From an image of any size to the model's input of `height` × `width` pixels.
+
+    The image is resized so that its shorter side is `shorter_side`, and its centre is cut out. With None, all of it is
+    resized to the input, whatever its aspect ratio. `resample` names a filter of Pillow. `mean` and `std` are per
+    channel, of pixels scaled to [0, 1]; one channel is grey, and three are RGB. Raises `ValueError`.
+    """
+
+    height: int
+    width: int
+    shorter_side: int | None
+    mean: tuple[float, ...] = IMAGENET_MEAN
+    std: tuple[float, ...] = IMAGENET_STD
+    resample: str = "bilinear"
+
+    def __post_init__(self) -> None:
+        sizes = (self.height, self.width)
+        if not all(type(size) is int and size >= 1 for size in sizes):
+            raise ValueError(f"height and width must be positive integers, got {sizes}")
+        if self.shorter_side is not None and self.shorter_side < max(sizes):
+            raise ValueError(f"the shorter side must be at least the crop of {sizes}, got {self.shorter_side}")
+        if len(self.mean) not in (1, 3) or len(self.std) != len(self.mean) or min(self.std) <= 0:
+            raise ValueError(f"1 or 3 channels must have a mean and a positive deviation, got {self.mean}, {self.std}")
+        if self.resample not in FILTERS:
+            raise ValueError(f"the filter must be one of {', '.join(FILTERS)}, got {self.resample!r}")
+
+    @property
+    def channels(self) -> int:
+        return len(self.mean)
+
+    @property
+    def shape(self) -> tuple[int, int, int]:
+        return self.height, self.width, self.channels
+
+    def resized(self, size: int) -> "Preprocessing":
+        """The same for inputs of `size` × `size` pixels, which show the same part of an image.
+
+        >>> Preprocessing(height=224, width=224, shorter_side=256).resized(112).shorter_side
+        128
+        """
+        shorter_side = None
+        if self.shorter_side is not None:
+            shorter_side = self.shorter_side * size // max(self.height, self.width)
+        return dataclasses.replace(self, height=size, width=size, shorter_side=shorter_side)
+
+    def describe(self) -> str:
+        """The geometry in words.
+
+        >>> Preprocessing(height=224, width=224, shorter_side=256).describe()
+        'RGB, resized to a shorter side of 256 pixels (bilinear) and cut to the central 224 x 224'
+        """
+        colours = "grey" if self.channels == 1 else "RGB"
+        if self.shorter_side is None:
+            return f"{colours}, resized to {self.height} x {self.width} pixels ({self.resample})"
+        return (
+            f"{colours}, resized to a shorter side of {self.shorter_side} pixels ({self.resample}) and cut to the "
+            f"central {self.height} x {self.width}"
+        )
