@@ -42,6 +42,12 @@ class Preprocessing:
     def shape(self) -> tuple[int, int, int]:
         return self.height, self.width, self.channels
 
+    def in_grey(self) -> "Preprocessing":
+        """The same for one channel."""
+        mean = round(sum(self.mean) / self.channels, 4)
+        std = round(sum(self.std) / self.channels, 4)
+        return dataclasses.replace(self, mean=(mean,), std=(std,))
+
     def resized(self, size: int) -> "Preprocessing":
         """The same for inputs of `size` × `size` pixels, which show the same part of an image.
 
@@ -66,3 +72,6 @@ class Preprocessing:
             f"{colours}, resized to a shorter side of {self.shorter_side} pixels ({self.resample}) and cut to the "
             f"central {self.height} x {self.width}"
         )
+
+
+OF_IMAGENET = Preprocessing(height=224, width=224, shorter_side=256)

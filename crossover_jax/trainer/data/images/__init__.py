@@ -1,7 +1,7 @@
 """A user's own images for classification: folders with one sub-folder per class, and prepared data sets of TFDS.
 
-    found = load("photos", held_out=0.1)
-    train = Images(found.train, found.classes, Preprocessing(height=224, width=224, shorter_side=256))
+found = load("photos", held_out=0.1)
+train = Images(found.train, found.classes, Preprocessing(height=224, width=224, shorter_side=256))
 """
 
 # ruff: noqa: F401  # imported for callers

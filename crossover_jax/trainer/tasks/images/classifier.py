@@ -1,0 +1,93 @@
+"""An image classifier as --model names it: its architecture, its input and, if it has been trained, its weights."""
+
+import dataclasses
+import inspect
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+from flax import nnx
+
+from crossover_jax.trainer import models
+from crossover_jax.trainer.huggingface import resnet
+from crossover_jax.trainer.models.preprocessing import OF_IMAGENET, Preprocessing
+from crossover_jax.trainer.tasks.builtin import normalised
+
+PyTree = Any
+NAMES = tuple(name for name in models.MODELS if name != "decoder")
+HEAD = "fc"  # the last layer of every classifier
+SIZE = "image_size"  # the option that all classifiers have
+
+
+class Weights(NamedTuple):
+    """What a classifier has learned."""
+
+    classes: Sequence[str]  # of its head, in their order; none if they are not known
+    read: Callable[[tuple[PyTree, PyTree]], tuple[PyTree, PyTree]]  # the leaves of `(params, state)` of these shapes
+
+
+@dataclasses.dataclass(frozen=True)
+class Classifier:
+    """`architecture` is one of `NAMES`, or that of a ResNet of the Hub. `options` go to its constructor."""
+
+    architecture: str | resnet.Architecture
+    options: Mapping[str, Any]
+    preprocessing: Preprocessing
+    weights: Weights | None = None
+
+    def build(self, num_classes: int, key: jax.Array) -> tuple[nnx.GraphDef, PyTree, PyTree]:
+        """`(graphdef, params, state)` with random parameters, for `apply`."""
+        arguments = {"num_classes": num_classes, "rngs": nnx.Rngs(key), **self.options}
+        if isinstance(self.architecture, str):
+            model = models.MODELS[self.architecture](image_shape=self.preprocessing.shape, **arguments)
+        else:
+            model = self.architecture.build(**arguments)
+        graphdef, params, state = nnx.split(model, nnx.Param, nnx.BatchStat)
+        return graphdef, nnx.to_pure_dict(params), nnx.to_pure_dict(state)
+
+    def shapes(self, num_classes: int) -> tuple[nnx.GraphDef, PyTree, PyTree]:
+        """What `build` returns, without computing anything."""
+        return jax.eval_shape(lambda: self.build(num_classes, jax.random.key(0)))
+
+    def apply(
+        self, graphdef: nnx.GraphDef, params: PyTree, state: PyTree, image: jax.Array, *, train: bool, key: Any = None
+    ) -> tuple[jax.Array, PyTree]:
+        """The logits of uint8 images `[rows, height, width, channels]`, and the new state."""
+        inputs = normalised(image, self.preprocessing.mean, self.preprocessing.std)
+        return models.apply(graphdef, params, state, inputs, train=train, key=key)
+
+    def with_options(self, name: str, options: Mapping[str, Any], allowed: Iterable[str]) -> "Classifier":
+        """With the `options` of a run whose --model is `name`. Raises `ValueError` for those that are not `allowed`."""
+        allowed = list(allowed)
+        if refused := [option for option in options if option not in allowed]:
+            raise ValueError(
+                f"`config.model.options` must be among {', '.join(allowed)} for {name}, got {', '.join(refused)}; "
+                "--config.model.options={} leaves all at their defaults."
+            )
+        options = {**self.options, **options}
+        size = options.pop(SIZE, None)
+        if size is None:
+            return dataclasses.replace(self, options=options)
+        if type(size) is not int or size < 1:
+            raise ValueError(f"`config.model.options.{SIZE}` must be a number of pixels, such as 224, got {size!r}.")
+        return dataclasses.replace(self, options=options, preprocessing=self.preprocessing.resized(size))
+
+
+def untrained(name: str, options: Mapping[str, Any], shape: Sequence[int | None] = (None, None, None)) -> Classifier:
+    """Our model `name`, for images of `shape` where they all have one, or else of the size that it was designed for."""
+    if name in (f"resnet{depth}" for depth in models.resnet.IMAGENET):
+        preprocessing = OF_IMAGENET
+    else:
+        preprocessing = Preprocessing(height=32, width=32, shorter_side=32)
+    height, width, channels = shape
+    if height and width and max(height, width) <= 224:
+        preprocessing = Preprocessing(height=height, width=width, shorter_side=None)
+    if channels == 1:
+        preprocessing = preprocessing.in_grey()
+    return Classifier(name, {}, preprocessing).with_options(name, options, [SIZE, *options_of(name)])
+
+
+def options_of(name: str) -> list[str]:
+    """The options of our model `name`."""
+    taken = inspect.signature(models.MODELS[name]).parameters
+    return [option for option in taken if option not in ("depth", "num_classes", "image_shape", "rngs")]

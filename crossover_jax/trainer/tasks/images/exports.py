@@ -1,0 +1,136 @@
+"""The files of an exported classifier. One that came from the Hub has the Hub's format; one of ours has these:
+
+    model         orbax: nested dicts "params" and "model_state" of numpy arrays
+    config.json   the architecture and its options, the names of the classes, and the preprocessing
+    README.md     the model card
+
+In the export of a built-in data set, config.json is the config of the run, which names the model and the data set.
+"""
+
+import dataclasses
+import pathlib
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+import orbax.checkpoint as ocp
+import tensorflow_datasets as tfds
+
+from crossover_jax.trainer import data
+from crossover_jax.trainer.huggingface import hub, resnet, resnet_processor
+from crossover_jax.trainer.models.preprocessing import Preprocessing
+from crossover_jax.trainer.task import Trained
+from crossover_jax.trainer.tasks.images import card
+from crossover_jax.trainer.tasks.images.classifier import HEAD, NAMES, Classifier, Weights, options_of
+
+PyTree = Any
+WEIGHTS = "model"
+OF_THE_RUN = ("dtype", "bn_groups")  # options that suit one run's devices, and are not passed on
+BUILT_IN_CLASSES = {
+    "fashion_mnist": "T-shirt/top,Trouser,Pullover,Dress,Coat,Sandal,Shirt,Sneaker,Bag,Ankle boot",
+    "mnist": "0,1,2,3,4,5,6,7,8,9",
+    "cifar10": "airplane,automobile,bird,cat,deer,dog,frog,horse,ship,truck",
+}
+
+
+def write(trained: Trained, *, name: str, classifier: Classifier, classes: Sequence[str]) -> None:
+    """Write the files of a classifier that was trained from --model=`name`."""
+    folder = trained.folder
+    params, state, _ = trained.variables
+    if isinstance(classifier.architecture, resnet.Architecture):
+        resnet.write(folder, classifier.architecture, classes, (params, state))
+        resnet_processor.write(folder, classifier.preprocessing)
+    else:
+        with ocp.StandardCheckpointer() as checkpointer:
+            checkpointer.save(folder.resolve() / WEIGHTS, _plain({"params": params, "model_state": state or {}}))
+        description = {
+            "architecture": classifier.architecture,
+            "options": dict(classifier.options),
+            "classes": list(classes),
+            "preprocessing": dataclasses.asdict(classifier.preprocessing),
+        }
+        hub.write_json(folder / hub.CONFIG, description)
+    (folder / "README.md").write_text(card.text(name, classifier, classes, trained.summary), encoding="utf-8")
+
+
+def is_export(config: Mapping[str, Any]) -> bool:
+    """Whether this is the config.json of an export in our format, of any version and of any model."""
+    return "preprocessing" in config or "model.name" in config
+
+
+def read(folder: pathlib.Path, config: Mapping[str, Any]) -> Classifier:
+    """The classifier in `folder`, which has this config.json. Raises `ValueError` for other models, and for damage."""
+    description = config if "preprocessing" in config else _description_of_built_in(folder, config)
+    try:
+        name = description["architecture"]
+        classes = [str(each) for each in description["classes"]]
+        options = {option: value for option, value in description["options"].items() if option not in OF_THE_RUN}
+        fields = description["preprocessing"]
+        preprocessing = Preprocessing(**fields | {"mean": tuple(fields["mean"]), "std": tuple(fields["std"])})
+        if name not in NAMES or not set(options) <= set(options_of(name)):
+            raise ValueError(f"this version has no {name} with {options}")
+    except (KeyError, TypeError, AttributeError, ValueError) as error:
+        raise ValueError(
+            f"{folder / hub.CONFIG} must describe a classifier, got {error!r}: export the run again."
+        ) from None
+    classifier = Classifier(name, options, preprocessing)
+
+    def read_weights(like: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
+        params, state = _restored(folder, classifier, len(classes))
+        if HEAD not in like[0]:
+            del params[HEAD]
+        return params, state
+
+    return dataclasses.replace(classifier, weights=Weights(classes, read_weights))
+
+
+def _restored(folder: pathlib.Path, classifier: Classifier, num_classes: int) -> tuple[PyTree, PyTree]:
+    _, params, state = classifier.shapes(num_classes)
+    like = jax.tree.map(lambda x: np.empty(x.shape, x.dtype), {"params": params, "model_state": state})
+    try:
+        with ocp.StandardCheckpointer() as checkpointer:
+            saved = checkpointer.restore(folder.resolve() / WEIGHTS, like)
+        if jax.tree.map(np.shape, saved) != jax.tree.map(np.shape, like):
+            raise ValueError("their shapes differ")
+    except Exception as error:  # orbax and tensorstore raise errors of many types, with pages of text
+        cause = str(error).strip().partition("\n")[0][:200]
+        raise ValueError(
+            f"{folder / WEIGHTS} must hold the weights of its {classifier.architecture} ({cause}): copy the whole "
+            "export, or export the run again."
+        ) from error
+    return saved["params"], saved["model_state"]
+
+
+def _description_of_built_in(folder: pathlib.Path, config: Mapping[str, Any]) -> dict[str, Any]:
+    name = config.get("dataset.name")
+    if config.get("task") or name not in (*BUILT_IN_CLASSES, "imagenet2012"):
+        raise ValueError(
+            f"`--model` must be the export of an image classifier, got {folder}, which was trained on "
+            f"{config.get('task') or name}: name another model."
+        )
+    dataset = data.describe(name)
+    height, width, _ = dataset.image_shape
+    if name == "imagenet2012":
+        classes = tfds.core.tfds_path("datasets/imagenet2012/labels.txt").read_text().split()
+        shorter_side = 256
+    else:
+        classes = BUILT_IN_CLASSES[name].split(",")
+        shorter_side = height
+    preprocessing = Preprocessing(
+        height=height, width=width, shorter_side=shorter_side, mean=dataset.mean, std=dataset.std
+    )
+    prefix = "model.options."
+    return {
+        "architecture": config.get("model.name"),
+        "options": {key.removeprefix(prefix): value for key, value in config.items() if key.startswith(prefix)},
+        "classes": classes,
+        "preprocessing": dataclasses.asdict(preprocessing),
+    }
+
+
+def _plain(tree: PyTree) -> PyTree:
+    """Dicts with string keys and numpy arrays, which orbax restores on any device."""
+    if isinstance(tree, dict):
+        return {str(name): _plain(below) for name, below in tree.items()}
+    return np.asarray(tree)

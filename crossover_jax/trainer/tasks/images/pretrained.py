@@ -1,0 +1,57 @@
+"""Classifiers that have been trained: ResNets of the Hub or of a folder in its format, and our own exports."""
+
+import pathlib
+from collections.abc import Mapping
+from typing import Any
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.files.workdir import METRICS
+from crossover_jax.trainer.huggingface import hub, resnet, resnet_processor
+from crossover_jax.trainer.models.preprocessing import OF_IMAGENET, Preprocessing
+from crossover_jax.trainer.tasks.images import exports
+from crossover_jax.trainer.tasks.images.classifier import NAMES, SIZE, Classifier, Weights, options_of
+
+PyTree = Any
+WITHOUT_WEIGHTS = ("dtype", "bn_groups", "dropout")  # the options that leave the meaning of the weights as it is
+
+
+def find(name: str, options: Mapping[str, Any]) -> Classifier:
+    """The classifier in the folder `name`, or of that name on the Hub. Raises `ValueError`."""
+    path = hub.model_file(name, hub.CONFIG)
+    if path is not None and (path.parent / "checkpoints").is_dir() and (path.parent / METRICS).exists():
+        raise ValueError(f"`--model` must be an export, got the run {name}: run `crossover-jax export` on it first.")
+    config = {} if path is None else hub.read_json(path)
+    if not exports.is_export(config):
+        return _of_hub(name, config).with_options(name, options, [SIZE, "dtype", "bn_groups"])
+    classifier = exports.read(hub.model_folder(name, weights=False), config)
+    allowed = [option for option in options_of(str(classifier.architecture)) if option in WITHOUT_WEIGHTS]
+    if classifier.architecture != "mlp":  # whose first layer has a weight for each pixel
+        allowed.append(SIZE)
+    return classifier.with_options(name, options, allowed)
+
+
+def _of_hub(name: str, config: Mapping[str, Any]) -> Classifier:
+    of_timm = resnet.is_of_timm(config)
+    if not of_timm and config.get("model_type") != "resnet":
+        raise ValueError(
+            f"`--model` must be one of {', '.join(NAMES)}, an export or a ResNet in the format of the Hub, got {name}, "
+            f"which has no {hub.CONFIG} with the `model_type` 'resnet'."
+        )
+    architecture = resnet.architecture_of(name, config)
+    folder = hub.model_folder(name)
+    if of_timm:
+        preprocessing = resnet_processor.of_timm(name, config)
+    else:
+        preprocessing = _preprocessing(name, folder / resnet_processor.FILE, architecture.num_channels)
+
+    def read(like: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
+        return resnet.read_weights(folder, like, of_timm=of_timm)
+
+    return Classifier(architecture, {}, preprocessing, Weights(resnet.classes_of(config), read))
+
+
+def _preprocessing(name: str, path: pathlib.Path, channels: int) -> Preprocessing:
+    if path.is_file():
+        return resnet_processor.read(path, channels)
+    processes.say(f"WARNING: {name} has no {path.name}: images are prepared as is usual for ImageNet.")
+    return OF_IMAGENET.in_grey() if channels == 1 else OF_IMAGENET

@@ -1,0 +1,75 @@
+"""The task of training a classifier on --data."""
+
+from collections.abc import Sequence
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import ml_collections
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.data import images
+from crossover_jax.trainer.task import Task, Variables
+from crossover_jax.trainer.tasks.builtin import Classification
+from crossover_jax.trainer.tasks.images import exports, pretrained
+from crossover_jax.trainer.tasks.images.classifier import HEAD, NAMES, Classifier, untrained
+
+
+def make_task(config: ml_collections.ConfigDict) -> Task:
+    """The task of `config.model` on the images of `config.dataset`. Raises `ValueError` for bad input."""
+    name = config.model.name
+    options = config.model.options.to_dict()
+    unchanged = default.get_config().dataset
+    if config.dataset.sequence != unchanged.sequence:
+        raise ValueError(
+            f"`config.dataset.sequence` must stay {unchanged.sequence} for {name}, a model of images, got "
+            f"{config.dataset.sequence}: the size of images is `config.model.options.image_size`."
+        )
+    # The model first, so that a mistake in it does not wait for the check of all images.
+    classifier = untrained(name, options) if name in NAMES else pretrained.find(name, options)
+    splits = {
+        key: config.dataset[key] for key in ("train_split", "eval_split") if config.dataset[key] != unchanged[key]
+    }
+    found = images.load(
+        config.dataset.data_dir,
+        config.dataset.eval_data,
+        held_out=config.dataset.held_out,
+        num_threads=config.dataset.num_threads,
+        **splits,
+    )
+    if name in NAMES:
+        classifier = untrained(name, options, found.shape)
+
+    classes = found.classes
+    weights = classifier.weights
+    keeps_head = weights is not None and sorted(weights.classes) == sorted(classes)
+    if weights is not None and keeps_head:
+        classes = list(weights.classes)  # in the order of the head
+    graphdef, params, state = classifier.shapes(len(classes))
+    start = None
+    origin = "random weights"
+    if weights is not None:
+        origin = "its weights and its head"
+        if not keeps_head:
+            origin = "its weights and a new head"
+            del params[HEAD]
+        start = Variables(*weights.read((params, state)))
+    processes.say(f"{name} begins with {origin}; images are {classifier.preprocessing.describe()}")
+    return Task(
+        init=partial(_init, classifier, classes),
+        loss=Classification(partial(classifier.apply, graphdef), config.label_smoothing),
+        train_data=images.Images(found.train, classes, classifier.preprocessing),
+        eval_data=images.Images(found.evaluation, classes, classifier.preprocessing),
+        pretrained=start,
+        mean_weight=1.0,
+        best="accuracy",
+        export=partial(exports.write, name=name, classifier=classifier, classes=classes),
+    )
+
+
+def _init(classifier: Classifier, classes: Sequence[str], key: jax.Array) -> Variables:
+    _, params, state = classifier.build(len(classes), key)
+    if classifier.weights is not None:  # the gradients of a random head would disturb what the layers have learned
+        params[HEAD] = jax.tree.map(jnp.zeros_like, params[HEAD])
+    return Variables(params, state)
