@@ -39,15 +39,16 @@ def decoded(file, channels=3):
         *[(format, "RGB", 0) for format in ("PNG", "BMP", "TIFF", "PPM")],
         *[(format, "RGB", 4) for format in ("JPEG", "WEBP", "GIF")],
         ("PNG", "RGBA", 0),
-        ("PNG", "P", 14),
+        ("PNG", "P", 4),
         ("JPEG", "CMYK", 4),
         ("TIFF", "CMYK", 0),
         ("TIFF", "LAB", 2),
     ],
 )
 def test_colours_survive_formats_and_modes(format, mode, tolerance):
-    assert np.abs(decoded(saved(PICTURE.convert(mode), format)) - RGB).mean() <= tolerance
-    assert np.abs(decoded(saved(PICTURE.convert(mode), format), channels=1) - GREY).mean() <= tolerance + 0.1
+    image = PICTURE.convert(mode, palette=Image.Palette.ADAPTIVE)
+    assert np.abs(decoded(saved(image, format)) - RGB).mean() <= tolerance
+    assert np.abs(decoded(saved(image, format), channels=1) - GREY).mean() <= tolerance + 0.1
 
 
 @pytest.mark.parametrize(
