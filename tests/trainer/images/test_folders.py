@@ -189,9 +189,9 @@ def test_what_is_no_folder_of_images_gets_a_sentence(folder, tmp_path):
     (tmp_path / "texts" / "a.txt").touch()
     with pytest.raises(ValueError, match=r"with only .*a.txt \(for text, name a language model"):
         load(tmp_path / "texts")
-    with pytest.raises(ValueError, match="`--data` must be a folder of images, got .* where there is a file"):
+    with pytest.raises(ValueError, match=r"`--data` must be a folder of images, got .* where there is a file"):
         load(tmp_path / "texts" / "a.txt")
-    with pytest.raises(ValueError, match="`--eval_data` must be a folder of images, got .* where there is nothing"):
+    with pytest.raises(ValueError, match=r"`--eval_data` must be a folder of images, got .* where there is nothing"):
         load(folder, tmp_path / "missing")
     with pytest.raises(ValueError, match="`--eval_data` must have sub-folders with the names of classes"):
         load(folder, photos.write(tmp_path, {"flat": 1}) / "flat")

@@ -82,7 +82,7 @@ def test_splits_can_be_named(pets):
     assert sizes(load(pets, train_split="train[:9]", eval_split="train[9:]")) == (9, 3)
     assert sizes(load(pets, pets, eval_split="validation[:2]")) == (12, 2)
     assert sum(sizes(load(pets, train_split="train+validation"))) == 16  # "test" has no labels: a part is held out
-    with pytest.raises(ValueError, match="must select examples from the splits of .* got 'extra'"):
+    with pytest.raises(ValueError, match=r"must select examples from the splits of .* got 'extra'"):
         load(pets, eval_split="extra")
     with pytest.raises(ValueError, match=r"got none: example 0 of .*\[test\[:2\]\] has no label"):
         load(pets, eval_split="test[:2]")
