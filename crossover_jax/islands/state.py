@@ -121,7 +121,7 @@ class Receiver:
             offset += part.nbytes
             _check(part)
             if self.values[i] is None:
-                self.values[i] = _aligned(self.like.shapes[i], part.dtype)
+                self.values[i] = np.empty(self.like.shapes[i], part.dtype)
             self.values[i][box.index] = part
             self._missing[i] -= box.size
             if self._replace and not self._missing[i]:
@@ -217,14 +217,6 @@ def _check(array: np.ndarray) -> None:
         raise Spoiled
 
 
-def _aligned(shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
-    """An empty array that a CPU device can take over without a copy."""
-    size = math.prod(shape) * dtype.itemsize
-    memory = np.empty(size + 64, np.uint8)
-    start = -memory.ctypes.data % 64
-    return memory[start : start + size].view(dtype).reshape(shape)
-
-
 def _placed(value: Any, like: Any) -> Any:
     if isinstance(value, jax.Array) or not isinstance(like, jax.Array):
         return value
@@ -233,7 +225,8 @@ def _placed(value: Any, like: Any) -> Any:
     value = np.asarray(value, like.dtype)
     if like.sharding.is_fully_addressable:
         # `jit` moves uncommitted arrays, such as optax's counters, to the devices of the others.
-        return jax.device_put(value, like.sharding if like.committed else None)
+        # A CPU device would share numpy's memory, which cannot be donated: the first step would copy the whole state.
+        return jax.device_put(value, like.sharding if like.committed else None, may_alias=False)
     return jax.make_array_from_callback(value.shape, like.sharding, lambda index: value[index], dtype=value.dtype)
 
 
