@@ -356,7 +356,7 @@ def test_text_that_is_not_there_or_too_short_is_named(texts, tmp_path):
     root, _ = texts
     with pytest.raises(data.DataMissing, match=rf"No text in {tmp_path}/\*\.rst: `config.dataset.data_dir` must be a"):
         data.load("text", "train", data_dir=f"{tmp_path}/*.rst")
-    with pytest.raises(ValueError, match="`split` must hold at least one example, got 'test'"):
+    with pytest.raises(ValueError, match=r"has [\d,]+ bytes of text, and needs 1,290 to train and evaluate"):
         data.load("text", "test", data_dir=root, sequence=128)
     with pytest.raises(ValueError, match="`sequence` must be at least 1, got 0"):
         data.load("text", "train", data_dir=root, sequence=0)

@@ -183,6 +183,7 @@ def load(name: str, split: str, *, data_dir: str | pathlib.Path, sequence: int =
 
 
 def _windows(data_dir: str | pathlib.Path, sequence: int, split: str) -> Arrays | text.OnDisk:
+    text.require_enough(data_dir, sequence, [split])
     files = text.open_text(data_dir)
     starts = text.starts(len(files), sequence)
     infos = {name: tfds.core.SplitInfo(name, [len(first)], num_bytes=0) for name, first in starts.items()}

@@ -7,18 +7,24 @@ import glob
 import itertools
 import os
 import pathlib
+import re
 from collections.abc import Iterator, Sequence
 
 import numpy as np
+import tensorflow_datasets as tfds
 from jaxtyping import Int, Int32, UInt8
 
 from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.data.sources import DataMissing
 from crossover_jax.trainer.files.paths import is_bucket, run_path
+from crossover_jax.trainer.processes import say
 
 Windows = tuple[UInt8[np.ndarray, "examples sequence"], Int32[np.ndarray, "examples sequence"]]
 IN_MEMORY = 8 * 2**20  # bytes; a longer text stays on disk, because its windows take five times its size
 BLOCK = 2**20  # bytes that are read at a time when all are needed
+LARGEST = 2**50  # bytes; more than any text has
+STRUCTURED_SUFFIXES = (".json", ".jsonl", ".ndjson", ".csv", ".tsv")
+STRUCTURED_BEGINNING = re.compile(rb'\xef\xbb\xbf|\s*(\[\s*)?{\s*"')  # a byte order mark, or JSON
 
 
 class Files:
@@ -121,7 +127,42 @@ def open_text(data_dir: str | pathlib.Path) -> Files:
         )
     for path in paths:
         _require_text(path)
+    if structured := next(filter(_looks_structured, paths), None):
+        say(
+            f"warning: {structured} looks like JSON, a table or text with a byte order mark, and the data set 'text' "
+            "trains on its bytes as they are, with braces, headers and escapes: --data reads the text in it."
+        )
     return Files(paths)
+
+
+def require_enough(data_dir: str | pathlib.Path, sequence: int, splits: Sequence[str]) -> None:
+    """Raises `ValueError` if the text is too short to give each of the `splits`, in TFDS' notation, a window."""
+    size = len(open_text(data_dir))
+    if all(any(_parts(size, sequence, split)) for split in splits):
+        return
+
+    def is_enough(num_bytes: int) -> bool:
+        return all(all(_parts(num_bytes, sequence, split)) for split in splits)
+
+    if is_enough(LARGEST):  # otherwise the fault is the split's
+        needed = bisect.bisect_left(range(LARGEST), True, lo=size, key=is_enough)
+        raise ValueError(
+            f"{data_dir} has {size:,} bytes of text, and needs {needed:,} to train and evaluate on windows of "
+            f"{sequence} bytes: add text, or lower `config.dataset.sequence`."
+        )
+
+
+def _parts(num_bytes: int, sequence: int, split: str) -> list[range]:
+    """For each term of `split`, the first bytes of its windows."""
+    whole = starts(num_bytes, sequence)
+    infos = {name: tfds.core.SplitInfo(name, [len(first)], num_bytes=0) for name, first in whole.items()}
+    ranges = tfds.core.ReadInstruction.from_spec(split).to_absolute(infos)
+    return [whole[part.splitname][part.from_ : part.to] for part in ranges]
+
+
+def _looks_structured(path: pathlib.Path) -> bool:
+    with open(path, "rb") as file:
+        return path.suffix.lower() in STRUCTURED_SUFFIXES or STRUCTURED_BEGINNING.match(file.read(256)) is not None
 
 
 def starts(num_bytes: int, sequence: int) -> dict[str, range]:
@@ -166,7 +207,8 @@ def _require_text(path: pathlib.Path) -> None:
             if b"\0" in block:
                 raise ValueError(
                     f"`config.dataset.data_dir` must name files of text, got {path} among them, which has zero bytes: "
-                    "name a single file, or a pattern such as 'texts/**/*.txt'."
+                    "name a single file, or a pattern such as 'texts/**/*.txt'; --data reads compressed files, "
+                    "Parquet and UTF-16."
                 )
 
 

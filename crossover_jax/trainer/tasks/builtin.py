@@ -12,6 +12,7 @@ import numpy as np
 import optax
 
 from crossover_jax.trainer import data, models
+from crossover_jax.trainer.data import text
 from crossover_jax.trainer.task import Loss, Task, Variables
 
 PyTree = Any
@@ -50,6 +51,8 @@ def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> T
 def load_data(config: ml_collections.ConfigDict) -> tuple[data.Dataset, data.Dataset]:
     """The training set and the evaluation set. Raises `data.DataMissing`."""
     own = config.dataset
+    if own.name == "text":
+        text.require_enough(own.data_dir, own.sequence, [own.train_split, own.eval_split])
     load = partial(data.load, own.name, data_dir=own.data_dir, sequence=own.sequence)
     return load(own.train_split), load(own.eval_split)
 

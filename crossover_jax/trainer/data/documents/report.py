@@ -1,6 +1,7 @@
 """What the user is told about the text: what became of the rows, and one example with its mask."""
 
 import itertools
+import math
 from collections.abc import Iterator, Sequence
 
 from crossover_jax.trainer.data.documents import formats
@@ -72,9 +73,9 @@ def nothing_to_hold_out(entry: Entry, sequence: int) -> ValueError:
 
 def _needed(sequence: int, entry: Entry | None = None) -> str:
     bytes_per_token = 4.0  # of English
-    if entry is not None and entry.counts.rows == 1:
+    if entry is not None and entry.counts.rows == 1 and entry.counts.example is None:  # one plain text
         bytes_per_token = _size(entry.sources) / entry.train.tokens
-    size = round((sequence + 1) * bytes_per_token)
+    size = math.ceil(sequence * bytes_per_token * 1.1 / 100) * 100  # further text may have longer tokens
     return f"two documents, or a text of more than {sequence:,} tokens (about {size:,} bytes)"
 
 

@@ -1,6 +1,7 @@
 """Rows of CSV and Parquet files."""
 
 import csv
+import io
 import itertools
 import pathlib
 import re
@@ -28,7 +29,7 @@ class Header(NamedTuple):
 
 def read_csv(blocks: Iterator[str]) -> Rows:
     """The rows with the lines in which they begin. Raises `BadInput`."""
-    lines = _lines(blocks)
+    lines = itertools.chain.from_iterable(_lines(blocks))
     top = list(itertools.islice(lines, TITLE_LINES + 1))
     if not "".join(top).strip():
         return
@@ -82,24 +83,22 @@ def _without_nulls(cell: Any) -> Any:
     return cell
 
 
-def _lines(blocks: Iterator[str]) -> Iterator[str]:
-    """Unlike `splitlines`, this cuts at "\\n" only."""
+def _lines(blocks: Iterator[str]) -> Iterator[list[str]]:
+    """The lines that each block completes. Unlike `splitlines`, this cuts at "\\n" only."""
     number = 1
-    unfinished = []
-    size = 0
+    unfinished = ""
     for block in blocks:
-        *ends, rest = block.split("\n")
-        for end in ends:
-            yield "".join([*unfinished, end, "\n"])
-            number += 1
-            unfinished = []
-            size = 0
-        unfinished.append(rest)
-        size += len(rest)
-        if size > MAX_ROW:
+        whole, newline, rest = block.rpartition("\n")
+        if newline:
+            lines = io.StringIO(unfinished + whole + newline).readlines()
+            yield lines
+            number += len(lines)
+            unfinished = ""
+        unfinished += rest
+        if len(unfinished) > MAX_ROW:
             raise too_large(number)
-    if size:
-        yield "".join(unfinished)
+    if unfinished:
+        yield [unfinished]
 
 
 def _header(top: list[str]) -> Header:

@@ -1,0 +1,160 @@
+"""Speed and memory of reading text for --data, beside the library `tokenizers` alone.
+
+    python -m benchmarks.tokenizing
+
+The text is the source code of Python's standard library, in documents of 2,000 characters, repeated to the size asked
+for. `tokenizers` has the documents in memory, encodes them in batches, and hands out their ids; "bare" is the same
+without fetching the ids. Ours starts from a file and ends with packed rows in the cache. Speeds are by the processor
+time of all threads, and are medians of rounds in which the contenders take turns. Memory is the peak of a process of
+its own that tokenizes one file and reads all rows. It needs Linux, and 1 GB of disk.
+"""
+
+import argparse
+import concurrent.futures
+import contextlib
+import csv
+import io
+import itertools
+import json
+import multiprocessing
+import os
+import pathlib
+import re
+import statistics
+import sysconfig
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import numpy as np
+import pyarrow
+import pyarrow.parquet
+import tokenizers
+
+from crossover_jax.trainer.data import cache, documents
+from crossover_jax.trainer.data.documents.packed import Packed
+from crossover_jax.trainer.huggingface import hub, tokenizer
+
+DOCUMENT = 2000  # characters
+BATCH = 1000  # documents, as `datasets.map` has it
+SEQUENCE = 2048
+FILES = ("plain.txt", "rows.jsonl", "rows.json", "rows.csv", "rows.parquet", "chats.jsonl")
+
+
+def corpus(megabytes: float) -> list[str]:
+    sources = sorted(pathlib.Path(sysconfig.get_path("stdlib")).glob("*.py"))
+    text = "".join(path.read_text(encoding="utf-8") for path in sources)
+    different = [text[start : start + DOCUMENT] for start in range(0, len(text), DOCUMENT)]
+    return list(itertools.islice(itertools.cycle(different), int(megabytes * 1e6 / DOCUMENT)))
+
+
+def write(path: pathlib.Path, texts: Sequence[str]) -> pathlib.Path:
+    """The texts in the format that the name says. A chat has the two halves of a text as question and answer."""
+    if path.suffix == ".parquet":
+        pyarrow.parquet.write_table(pyarrow.table({"text": texts}), path, use_dictionary=False)
+        return path
+    with open(path, "w", encoding="utf-8", newline="") as file:
+        if path.suffix == ".txt":
+            file.writelines(texts)
+        elif path.suffix == ".csv":
+            csv.writer(file).writerows([("id", "text"), *enumerate(texts)])
+        elif path.suffix == ".json":
+            json.dump({"data": [{"text": text} for text in texts]}, file)
+        elif path.stem == "rows":
+            file.writelines(json.dumps({"text": text}) + "\n" for text in texts)
+        else:
+            for text in texts:
+                question = {"role": "user", "content": text[: DOCUMENT // 2]}
+                answer = {"role": "assistant", "content": text[DOCUMENT // 2 :]}
+                file.write(json.dumps({"messages": [question, answer]}) + "\n")
+    return path
+
+
+def ours(path: pathlib.Path, loaded: tokenizer.Tokenizer) -> Packed:
+    """With a cache that is empty."""
+    with tempfile.TemporaryDirectory(dir=path.parent) as folder:
+        os.environ[cache.VARIABLE] = folder
+        with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+            train, _ = documents.load(path, None, loaded, sequence=SEQUENCE, held_out=0.05)
+    return train
+
+
+def library(model: pathlib.Path) -> Callable[[Sequence[str]], list]:
+    """The fastest way of this version to encode a batch."""
+    backend = tokenizers.Tokenizer.from_file(str(model / "tokenizer.json"))
+    if hasattr(backend, "compile"):
+        return backend.compile().encode_batch
+    return backend.encode_batch_fast  # pyrefly: ignore  # before version 1
+
+
+def alone(encode: Callable[[Sequence[str]], list], texts: Sequence[str], *, fetch: bool) -> None:
+    for first in range(0, len(texts), BATCH):
+        encodings = encode(texts[first : first + BATCH])
+        if fetch:
+            for encoding in encodings:
+                _ = encoding.ids
+
+
+def speeds(model: pathlib.Path, folder: pathlib.Path, megabytes: float, rounds: int) -> None:
+    texts = corpus(megabytes)
+    loaded = tokenizer.load(model)
+    encode = library(model)
+    contenders = {
+        "tokenizers": partial(alone, encode, texts, fetch=True),
+        "tokenizers, bare": partial(alone, encode, texts, fetch=False),
+        **{name: partial(ours, write(folder / name, texts), loaded) for name in FILES},
+    }
+    seconds: dict[str, list[float]] = {name: [] for name in contenders}
+    for _ in range(rounds):
+        for name, run in contenders.items():
+            start = time.process_time()
+            run()
+            seconds[name].append(time.process_time() - start)
+    print(f"tokenizers {tokenizers.__version__}, {megabytes:g} MB")
+    print(f"{'':18}{'MB/s':>8}{'ratio':>8}")
+    for name, taken in seconds.items():
+        median = statistics.median(taken)
+        print(f"{name:18}{megabytes / median:8.1f}{statistics.median(seconds['tokenizers']) / median:8.2f}")
+
+
+def peaks(model: pathlib.Path, path: pathlib.Path) -> tuple[float, float]:
+    """MB at the peak after tokenizing, and after reading every row too."""
+
+    def peak() -> float:
+        found = re.search(r"VmHWM:\s*(\d+)", pathlib.Path("/proc/self/status").read_text())
+        assert found is not None
+        return int(found[1]) * 1024 / 1e6
+
+    train = ours(path, tokenizer.load(model))
+    tokenized = peak()
+    for first in range(0, len(train), 8):
+        train.read(np.arange(first, min(first + 8, len(train))), None)
+    return tokenized, peak()
+
+
+def memory(model: pathlib.Path, folder: pathlib.Path, megabytes: float, names: Sequence[str]) -> None:
+    print(f"{'peak memory, MB':18}{'text':>8}{'tokenized':>12}{'read':>8}")
+    for name, size in itertools.product(names, (megabytes, 10 * megabytes)):
+        path = write(folder / name, corpus(size))
+        with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+            tokenized, read = process.submit(peaks, model, path).result()
+        path.unlink()
+        print(f"{name:18}{size:8g}{tokenized:12.0f}{read:8.0f}", flush=True)
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="whose tokenizer is used")
+    parser.add_argument("--megabytes", type=float, default=20, help="of text; memory also with ten times as much")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--memory", nargs="*", choices=FILES, default=FILES[:5], help="the files to measure it for")
+    args = parser.parse_args(argv)
+    model = hub.model_folder(args.model, weights=False)
+    with tempfile.TemporaryDirectory() as folder:
+        speeds(model, pathlib.Path(folder), args.megabytes, args.rounds)
+        memory(model, pathlib.Path(folder), args.megabytes, args.memory)
+
+
+if __name__ == "__main__":
+    main()

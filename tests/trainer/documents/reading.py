@@ -1,0 +1,68 @@
+"""Files in, and what the trainer would see out."""
+
+import csv
+import io
+import itertools
+import json
+
+import numpy as np
+
+from crossover_jax.trainer.data import documents
+from crossover_jax.trainer.huggingface import tokenizer
+
+BYTES = tokenizer.of_bytes()
+EOS = "<|endoftext|>"
+
+
+def jsonl(rows):
+    return "".join(json.dumps(row) + "\n" for row in rows)
+
+
+def table(rows, **dialect):
+    text = io.StringIO()
+    writer = csv.DictWriter(text, list(rows[0]), lineterminator="\n", **dialect)
+    writer.writeheader()
+    writer.writerows(rows)
+    return text.getvalue()
+
+
+def saved(path, content):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(content.encode() if isinstance(content, str) else content)
+    return path
+
+
+def load(data, eval_data=None, *, using=BYTES, sequence=256, held_out=0.1):
+    return documents.load(data, eval_data, using, sequence=sequence, held_out=held_out)
+
+
+def whole(path, **options):
+    """All of a file, with nothing held out."""
+    return load(path, path, **options)[0]
+
+
+def pieces(split):
+    """The ids of each document in a split, and which of them are trained."""
+    batch = split.read(np.arange(len(split)), None)
+    for tokens, segments, trained in zip(batch["tokens"], batch["segments"], batch["trained"], strict=True):
+        for segment in range(1, segments.max() + 1):
+            yield tokens[segments == segment].tolist(), trained[segments == segment].tolist()
+
+
+def texts(split):
+    return sorted(BYTES.decode(ids).removesuffix(EOS) for ids, _ in pieces(split))
+
+
+def marked(split, using=BYTES):
+    """Each document as text, with what is trained «like this»."""
+    found = []
+    for ids, trained in pieces(split):
+        text = ""
+        stop = 0
+        for is_trained, run in itertools.groupby(trained):
+            before = using.decode(ids[:stop])
+            stop += len(list(run))
+            part = using.decode(ids[:stop]).removeprefix(before)
+            text += f"«{part}»" if is_trained else part
+        found.append(text)
+    return sorted(found)
