@@ -112,7 +112,7 @@ def sampling_of(generation: Mapping[str, Any], args: argparse.Namespace) -> Samp
     config = Fields(generation, "generation_config.json")
     flags = {name: getattr(args, name) for name in ("temperature", "top_k", "top_p", "repetition_penalty")}
     samples = config.switch("do_sample", False) or args.top_k is not None or args.top_p is not None
-    values = {
+    values: dict[str, Any] = {
         "temperature": config.positive("temperature", 1.0) if samples and config.get("temperature") != 0 else 0.0,
         "top_k": max(config.integer("top_k", 0, least=-1), 0),
         "top_p": config.positive("top_p", 1.0),

@@ -38,6 +38,7 @@ def generate(
     while capacity < len(tokens):
         capacity *= 2
     cache = model.empty_cache(1, capacity)
+    logits = None
     for start in range(0, len(tokens), PROMPT_BLOCK):
         block = tokens[start : start + PROMPT_BLOCK]
         # Later tokens overwrite the padding in the cache before they can see it.

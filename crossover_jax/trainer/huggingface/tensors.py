@@ -60,7 +60,7 @@ class Lazy:
         return _Transposed(self, axes, tuple(self.shape[axis] for axis in axes), self.dtype)
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(eq=False)
 class Stored(Lazy):
     """One tensor of a file."""
 
@@ -79,7 +79,7 @@ class Stored(Lazy):
             return file.get_slice(self.name)[index]
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(eq=False)
 class _Converted(Lazy):
     source: Lazy
     shape: tuple[int, ...]
@@ -89,7 +89,7 @@ class _Converted(Lazy):
         return self.source.read(index).astype(self.dtype, copy=False)
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(eq=False)
 class _Transposed(Lazy):
     source: Lazy
     axes: tuple[int, ...]
@@ -101,7 +101,7 @@ class _Transposed(Lazy):
         return np.ascontiguousarray(self.source.read(in_source).transpose(self.axes))
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(eq=False)
 class _Stacked(Lazy):
     sources: tuple[Lazy, ...]
     shape: tuple[int, ...]

@@ -58,10 +58,10 @@ def as_tree(named: Mapping[str, Lazy], shapes: PyTree, source: str) -> PyTree:
 
     tree = jax.tree_util.tree_map_with_path(leaf, shapes)
     # Older versions of transformers stored these frequencies, but compute them from the config too.
-    unused = sorted(name for name in unused if not name.endswith("rotary_emb.inv_freq"))
-    if unused:
+    extra = sorted(name for name in unused if not name.endswith("rotary_emb.inv_freq"))
+    if extra:
         raise ValueError(
-            f"{source} has {len(unused)} tensors for which its config has no place, such as {unused[0]}: use the "
+            f"{source} has {len(extra)} tensors for which its config has no place, such as {extra[0]}: use the "
             "config that belongs to these weights."
         )
     return tree
@@ -101,7 +101,7 @@ def _are_equal(one: Lazy, other: Lazy) -> bool:
     return all(np.array_equal(one[block], other[block]) for block in blocks)
 
 
-@dataclasses.dataclass(frozen=True, eq=False)
+@dataclasses.dataclass(eq=False)
 class _Merged(Lazy):
     weight: Lazy
     a: Any
