@@ -25,7 +25,7 @@ class Box(NamedTuple):
         return math.prod(self.shape)
 
     @property
-    def index(self) -> tuple[slice, ...]:
+    def slices(self) -> tuple[slice, ...]:
         return tuple(slice(start, start + length) for start, length in zip(self.start, self.shape, strict=True))
 
 
@@ -115,7 +115,7 @@ def sliced(leaf: Any, box: Box) -> Any:
     """A box of an array, on the devices or on the host; the array itself if the box covers it."""
     if box.shape == leaf.shape:
         return leaf
-    return _slice(leaf, box.start, box.shape) if isinstance(leaf, jax.Array) else leaf[box.index]
+    return _slice(leaf, box.start, box.shape) if isinstance(leaf, jax.Array) else leaf[box.slices]
 
 
 _slice = jax.jit(lax.dynamic_slice, static_argnums=2)  # one program for all boxes of a shape

@@ -147,7 +147,7 @@ def adder(program: Program, shardings: tuple[Any, ...], donate: bool) -> Callabl
 def _read(leaf: jax.Array, box: Box, shift: Any) -> jax.Array:
     if box.shape == leaf.shape:
         return leaf
-    return leaf[box.index] if shift is None else lax.dynamic_slice(leaf, shift, box.shape)
+    return leaf[box.slices] if shift is None else lax.dynamic_slice(leaf, shift, box.shape)
 
 
 def _write(leaf: jax.Array, values: jax.Array, box: Box, shift: Any) -> jax.Array:

@@ -21,7 +21,7 @@ from crossover_jax.leaves import Constant, PyTree, flatten, seal, travels
 from crossover_jax.wire import Wire, check_wire
 
 SMALL = 4  # a model of at most so many of the largest messages is packed whole
-Squares = dict[range, jax.Array]  # ‖theirs − mine‖² of some segments
+Squares = dict[range, Any]  # ‖theirs − mine‖² of some segments
 
 
 class _Group(NamedTuple):

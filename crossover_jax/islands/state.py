@@ -122,7 +122,7 @@ class Receiver:
             _check(part)
             if self.values[i] is None:
                 self.values[i] = np.empty(self.like.shapes[i], part.dtype)
-            self.values[i][box.index] = part
+            self.values[i][box.slices] = part
             self._missing[i] -= box.size
             if self._replace and not self._missing[i]:
                 self._put(i)

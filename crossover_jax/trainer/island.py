@@ -11,7 +11,7 @@ import os
 import pathlib
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -154,7 +154,7 @@ class IslandJob:
         clock = self.island.clock  # read once: it advances in the background
         return Position(step, clock / self.made.config.batch_size, is_last=clock >= self.made.total)
 
-    def batches(self) -> Iterator[PyTree]:
+    def batches(self) -> Generator[PyTree, None, None]:
         """This island's part of each batch. It changes when islands with the same data come or go."""
         while True:
             part = self._part()
