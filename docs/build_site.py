@@ -31,6 +31,7 @@ CONTENTS = {
     "Use it": [
         "trainer",
         "finetune",
+        "text",
         "start",
         "algorithms",
         "scaling",

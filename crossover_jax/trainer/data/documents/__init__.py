@@ -27,9 +27,7 @@ def load(
     """
     if sequence < 2:
         raise ValueError(f"`config.dataset.sequence` must be at least 2, got {sequence}.")
-    if eval_data is not None:
-        eval_data = os.fspath(eval_data)
-    files = listing.files(os.fspath(data), eval_data)
+    files = listing.files(str(data), None if eval_data is None else str(eval_data))
     if files.left_out:
         say(f"files that are not read: {listing.listed(files.left_out)}")
     if files.held_out:

@@ -4,7 +4,7 @@ import contextlib
 import itertools
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any, NamedTuple
 
 from crossover_jax.trainer.data.documents import columns, json_rows, tables
@@ -47,7 +47,7 @@ def unit(source: Source) -> str:
     return "row" if _is_parquet(source) else "line"
 
 
-def read(source: Source, advance: Callable[[int], None]) -> Iterator[tuple[int, Any]]:
+def read(source: Source, advance: Callable[[int], None]) -> Generator[tuple[int, Any], None, None]:
     """The rows of a file with their numbers. `advance` is told the bytes that are read. Raises `BadInput`."""
     if _is_parquet(source):
         yield from tables.read_parquet(source.path, advance)

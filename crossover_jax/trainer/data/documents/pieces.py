@@ -177,7 +177,7 @@ class Writer:
         is_trained = np.zeros(len(ids), bool)
         for tokens in trained:
             is_trained[tokens] = True
-        num_trained = np.count_nonzero(is_trained[1:])
+        num_trained = int(np.count_nonzero(is_trained[1:]))
         if not num_trained:
             self.counts.note("untrained", place)
             return

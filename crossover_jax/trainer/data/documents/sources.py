@@ -9,7 +9,7 @@ import json
 import lzma
 import pathlib
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any, NamedTuple
 
 BLOCK = 2**18  # bytes that are read at a time
@@ -57,7 +57,7 @@ def too_large(number: int | None = None) -> BadInput:
     )
 
 
-def read_bytes(path: pathlib.Path, advance: Callable[[int], None]) -> Iterator[bytes]:
+def read_bytes(path: pathlib.Path, advance: Callable[[int], None]) -> Generator[bytes, None, None]:
     """The file in blocks, decompressed if its first bytes say so. `advance` is told the bytes read from the disk."""
     with open(path, "rb") as file, contextlib.ExitStack() as stack:
         stream = stack.enter_context(_decompressed(file))
