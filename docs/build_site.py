@@ -30,6 +30,7 @@ OTHERS = {
 CONTENTS = {
     "Use it": [
         "trainer",
+        "images",
         "finetune",
         "text",
         "start",

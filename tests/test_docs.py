@@ -28,6 +28,7 @@ from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting.intervals import paired
 from experiments.frontier import final_bits
 from tests.trainer import made_up
+from tests.trainer.images import photos
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 PAGES = [
@@ -252,7 +253,9 @@ def short_form(words):
         return [sys.executable, *words[1:]]
     short = []
     if words[1] in ("train", "island", "launch"):
-        short = ["--config.steps=2", "--config.dataset.eval_split=test[:64]", "--config.eval_batch_size=64"]
+        short = ["--config.steps=2", "--config.eval_batch_size=64"]
+        if "--data=photos/" not in words:  # a folder of image files has no splits of TFDS
+            short.append("--config.dataset.eval_split=test[:64]")
     return [sys.executable, "-m", "crossover_jax", *words[1:], *short]
 
 
@@ -270,6 +273,7 @@ def test_the_commands_of_a_page_run_in_a_short_form(page, images, tmp_path):
     (tmp_path / "data").symlink_to(images)
     for name in ("benchmarks", "experiments"):
         (tmp_path / name).symlink_to(ROOT / name)
+    photos.write(tmp_path / "photos", {"cat": 4, "dog": 4})
     (tmp_path / "texts").mkdir()
     (tmp_path / "texts" / "a.txt").write_text("A worker averages its segments with those of its peers.\n" * 4000)
     for name, block in config_files(page).items():

@@ -17,6 +17,7 @@ from tensorflow_datasets.datasets.imagenet2012 import imagenet2012_dataset_build
 from tensorflow_datasets.image_classification import cifar as stock_cifar
 from tensorflow_datasets.image_classification import mnist as stock_mnist
 
+from crossover_jax.trainer import processes
 from crossover_jax.trainer.data import cache, convert, raw, sources
 from crossover_jax.trainer.data.corpora import CORPORA
 from crossover_jax.trainer.data.host import allow_open_files
@@ -25,6 +26,7 @@ from crossover_jax.trainer.files.paths import is_bucket, run_path
 from crossover_jax.trainer.files.workdir import METRICS
 
 FEATURES = "features.json"  # TFDS takes a folder with this file for a prepared data set
+IMAGE_ENDINGS = (".jpg", ".jpeg", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff")
 Splits = dict[str, Callable[[], raw.Examples]]
 
 
@@ -126,6 +128,22 @@ def require_own_folder(name: str, data_dir: str | pathlib.Path) -> None:
             f"`config.dataset.data_dir` must be a new folder or one of prepared data sets, for {name} to be written "
             f"there, got {data_dir}, which holds {others[0]}: name another or, to train on these files, pass "
             f"--data={data_dir} in its place."
+        )
+
+
+@functools.cache  # once for all splits
+def warn_of_own_images(name: str, data_dir: str | pathlib.Path) -> None:
+    """Warn if `data_dir` has class folders of images beside the prepared `name`: they may have been meant."""
+    classes = []
+    with contextlib.suppress(OSError):  # a bucket, or a folder that cannot be listed
+        for entry in sorted(pathlib.Path(data_dir).expanduser().iterdir()):
+            has_images = any(file.suffix.lower() in IMAGE_ENDINGS for file in entry.glob("*"))
+            if has_images and not _belongs_in_data_dir(entry):
+                classes.append(entry.name)
+    if len(classes) > 1:
+        processes.say(
+            f"WARNING: this run trains on {name}, not on the images in {data_dir}, such as those of {classes[0]}: to "
+            f"train on them, pass --data={data_dir} in place of `config.dataset.data_dir`."
         )
 
 

@@ -20,7 +20,7 @@ from PIL import Image
 from tensorflow_datasets.proto import tf_example_pb2
 
 from crossover_jax.trainer.data import augment, text
-from crossover_jax.trainer.data.builders import find, folder_on_disk, prepare, require_own_folder
+from crossover_jax.trainer.data.builders import find, folder_on_disk, prepare, require_own_folder, warn_of_own_images
 from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.sources import missing
 from crossover_jax.trainer.data.split import Draw
@@ -200,6 +200,7 @@ def _prepared(name: str, split: str, data_dir: str | pathlib.Path) -> Any:
         builder = prepare(name, data_dir=data_dir)
     if builder is None:
         raise missing(name, data_dir, [])
+    warn_of_own_images(name, data_dir)
     version_dir = folder_on_disk(builder)
     if DATASETS[name].pad is None:
         return _encoded(tfds.builder_from_directory(version_dir), split)

@@ -38,6 +38,9 @@ def read(path: pathlib.Path, channels: int) -> Preprocessing:
         fields = DEFAULTS[kind] | given
         if not fields.get("do_resize", True) or fields.get("do_pad"):
             raise ValueError("it must resize images, and must not pad them")
+        for key in ("size", "crop_size", "crop_pct", "rescale_factor"):
+            if isinstance(fields.get(key), str):
+                raise ValueError(f"`{key}` must be a number, got {fields[key]!r}")
         height, width, shorter_side = _geometry(kind, fields)
         mean, std = _normalization(fields, channels)
         resample = Image.Resampling(fields["resample"]).name.lower()
@@ -58,7 +61,7 @@ def of_timm(name: str, config: Mapping[str, Any]) -> Preprocessing:
         return Preprocessing(
             height=size,
             width=size,
-            shorter_side=int(size / fields.get("crop_pct", 0.875)),
+            shorter_side=_shorter_side(size, fields.get("crop_pct", 0.875)),
             mean=_per_channel(fields["mean"], 3),
             std=_per_channel(fields["std"], 3),
             resample=fields.get("interpolation", "bicubic"),
@@ -109,12 +112,18 @@ def _geometry(kind: str, fields: Mapping[str, Any]) -> tuple[int, int, int | Non
     if kind == "ConvNext":
         if is_by_side and not crops:
             side = size["shortest_edge"]
-            return side, side, int(side / fields["crop_pct"]) if side < CONVNEXT_CROPS_BELOW else None
+            return side, side, _shorter_side(side, fields["crop_pct"]) if side < CONVNEXT_CROPS_BELOW else None
     elif is_by_side and crops:
         return *_height_and_width(fields["crop_size"]), size["shortest_edge"]
     elif not is_by_side and not crops:
         return *_height_and_width(size), None
     raise ValueError(f"`size` {size} with `do_center_crop` {crops} is not implemented for the processor of {kind}")
+
+
+def _shorter_side(size: int, crop_pct: float) -> int:
+    if not 0 < crop_pct <= 1:
+        raise ValueError(f"`crop_pct` must be above 0 and at most 1, got {crop_pct}")
+    return int(size / crop_pct)
 
 
 def _height_and_width(size: Any) -> tuple[int, int]:

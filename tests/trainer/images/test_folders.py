@@ -205,6 +205,14 @@ def test_a_folder_of_photos_as_data_dir_is_not_written_to_and_names_the_flag(fol
     assert sorted(os.listdir(folder)) == ["cat", "dog"]
 
 
+def test_photos_beside_a_data_set_that_0_2_wrote_among_them_are_not_mistaken_for_it(folder, data_dir, capsys):
+    before = digests(load(folder))
+    shutil.copytree(data_dir / "fashion_mnist", folder / "fashion_mnist")
+    assert digests(load(folder)) == before
+    data.load("fashion_mnist", "test", data_dir=folder)
+    assert f"to train on them, pass --data={folder} in place" in capsys.readouterr().out
+
+
 def test_only_new_and_changed_files_are_decoded_again(folder, cache_folder, monkeypatch):
     decoded = []
     decode = examples.decode

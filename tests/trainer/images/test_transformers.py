@@ -29,7 +29,8 @@ import json, pathlib, torch
 
 files = sorted(pathlib.Path("../photos").glob("val/*/*"))
 labels = torch.tensor([model.config.label2id[file.parent.name] for file in files])
-print(json.dumps(model(**processor([Image.open(file) for file in files], return_tensors="pt"), labels=labels).loss.item()))
+inputs = processor([Image.open(file) for file in files], return_tensors="pt")
+print(json.dumps(model(**inputs, labels=labels).loss.item()))
 """
 
 

@@ -10,11 +10,13 @@ from typing import BinaryIO
 import numpy as np
 from PIL import Image, ImageOps
 
+from crossover_jax.trainer.data.builders import IMAGE_ENDINGS
+
 MAX_PIXELS = 250_000_000  # the largest sensors of cameras and phones have 200 million
 LARGE = 50_000_000  # pixels; such images are decoded one at a time, because each takes up to a gigabyte
 # Not all that Pillow knows: for some it starts other programs, and some have no signature and would match any file.
 FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF", "AVIF", "JPEG2000", "PPM")
-ENDINGS = (".jpg", ".jpeg", ".jpe", ".jfif", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff", ".avif", ".jp2")
+ENDINGS = (*IMAGE_ENDINGS, ".jpe", ".jfif", ".avif", ".jp2")
 # Pillow would take some of the raw files of cameras for TIFF, and decode their thumbnail.
 RAW_ENDINGS = (".dng", ".cr2", ".cr3", ".nef", ".arw", ".orf", ".raf", ".rw2")
 UNSUPPORTED_ENDINGS = (".heic", ".heif", ".jxl", ".svg", ".psd", ".tga", ".exr", ".dcm", *RAW_ENDINGS)

@@ -27,8 +27,9 @@ To train it further, on these classes or on others: `crossover-jax train --model
 ## Input
 
 Images are turned upright by their EXIF orientation, put on white where they are transparent, and converted to
-{geometry}. The model takes pixels divided by 255, minus the mean {mean} and over the standard deviation {std} of each
-channel.
+{geometry}.
+The model takes pixels divided by 255, minus the mean {mean} and over the standard deviation
+{std} of each channel.
 
 ## Classes
 

@@ -37,7 +37,7 @@ class Classifier:
 
     def build(self, num_classes: int, key: jax.Array) -> tuple[nnx.GraphDef, PyTree, PyTree]:
         """`(graphdef, params, state)` with random parameters, for `apply`."""
-        arguments = {"num_classes": num_classes, "rngs": nnx.Rngs(key), **self.options}
+        arguments: dict[str, Any] = {"num_classes": num_classes, "rngs": nnx.Rngs(key), **self.options}
         if isinstance(self.architecture, str):
             model = models.MODELS[self.architecture](image_shape=self.preprocessing.shape, **arguments)
         else:

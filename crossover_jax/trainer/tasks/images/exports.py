@@ -103,7 +103,7 @@ def _restored(folder: pathlib.Path, classifier: Classifier, num_classes: int) ->
 
 
 def _description_of_built_in(folder: pathlib.Path, config: Mapping[str, Any]) -> dict[str, Any]:
-    name = config.get("dataset.name")
+    name = str(config.get("dataset.name"))
     if config.get("task") or name not in (*BUILT_IN_CLASSES, "imagenet2012"):
         raise ValueError(
             f"`--model` must be the export of an image classifier, got {folder}, which was trained on "
