@@ -17,9 +17,8 @@ def get_config() -> ml_collections.ConfigDict:
     config.eval_batch_size = 32
     config.dataset.name = "files"
     config.dataset.held_out = 0.1
-    config.dataset.augment = True
 
-    config.schedule.learning_rate = 3e-4
+    config.schedule.learning_rate = 1e-3  # a new head must learn within the hundred steps of a few hundred photos
     config.optimizer = "adamw"
     config.adamw.b2 = 0.999
     config.adamw.weight_decay = 0.01

@@ -135,6 +135,7 @@ def test_a_head_that_is_kept_keeps_its_order_of_classes(data, tmp_path):
     assert np.mean(batch["image"], (1, 2)).argmax(-1).tolist() == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_a_resnet_of_the_hub_is_trained_from_its_weights_and_leaves_in_its_format(of_hub):
     config = json.loads((of_hub.out / "config.json").read_text())
     assert config["id2label"] == {"0": "cat", "1": "dog", "2": "eel"}
