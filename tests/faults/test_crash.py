@@ -41,10 +41,10 @@ def test_killed_runs_end_bit_for_bit_as_one_that_was_left_alone(num_processes, k
     assert 0 < resumed[0] < resumed[1]  # it did not start from the beginning
 
 
-def run_of(workdir, state, rows, **changed):
+def run_of(workdir, state, rows, best=None):
     """Write the files of a run that are compared."""
-    saves = checkpoints.Checkpoints(workdir, keep=1)
-    saves.save(3, state, {"examples": 24, "rollbacks": 0, "best": None} | changed)
+    saves = checkpoints.Checkpoints(workdir, keep=1, best=best)
+    saves.save(3, state, {"examples": 24, "rollbacks": 0})
     saves.close()
     (workdir / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     return workdir
@@ -66,7 +66,7 @@ def test_every_difference_is_seen(tmp_path):
     assert difference("twice", rows=[*rows, rows[2]]) == "there are 4 rows of metrics, not 3"
     assert difference("rounded", rows=rounded) == "1 rows of metrics differ, first row 3"
     assert difference("state", state=other) == "leaves in the record of step 3 differ"
-    assert difference("best", best=[2, 0.5]) == "best in the record of step 3 differ"
+    assert difference("best", best=checkpoints.Best(2, 0.5)) == "best in the record of step 3 differ"
     found, wanted = (crash.state_of(tmp_path / name, 3) for name in ("state", "reference"))
     assert [name for name in wanted if found[name] != wanted[name]] == ["['w']"]
     assert crash.differences(reference, reference, 4) == "there is no checkpoint of step 4"
