@@ -49,10 +49,11 @@ class _Loader(yaml.SafeLoader):
     """Leaves words as they are: to YAML, `simulate: no` would be False. A key's type decides what a word means."""
 
     def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
-        keys = [key.value for key, _ in node.value]
+        seen = []
         for key, _ in node.value:
-            if keys.count(key.value) > 1:
+            if key.value in seen:
                 raise yaml.MarkedYAMLError(problem=f"`{key.value}` is set twice", problem_mark=key.start_mark)
+            seen.append(key.value)
         return super().construct_mapping(node, deep)
 
     def truth_or_word(self, node: yaml.ScalarNode) -> bool | str:

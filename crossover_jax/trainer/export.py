@@ -126,7 +126,7 @@ def export(
         processes.say("WARNING: this island met no other at the end: its own model may be older than the run's.")
     what = "islands" if roster is not None or len(mean_of or ()) > 1 else workers
     if task.export is not None:
-        variables = Variables(*jax.device_get((params, model_state)), task.frozen)
+        variables = Variables(jax.device_get(params), jax.device_get(model_state), task.frozen)
         summary = summary_of(restored.record, _what(restored, what), figures, statistics)
         export_files = task.export
         publish(out, lambda folder: export_files(Trained(variables, folder, summary, merge)))

@@ -90,7 +90,7 @@ def errors(params, examples):
 
 
 def in_numpy():
-    """SGD on the summed loss of each whole batch over its expected weight: the parameters, and the sums of each step."""
+    """SGD on each whole batch's summed loss over its expected weight: the parameters, and each step's sums."""
     params = {"change": FIRST.astype(np.float64), "bias": np.full(6, 0.5)}
     expected_weight = BATCH * TRAIN["mask"].sum(1).mean()
     sums = []
@@ -229,7 +229,9 @@ def test_a_module_has_other_dropout_for_each_key_and_none_in_evaluation():
     task = tasks.make_task(example_config("nnx_task"))
     variables = task.init(jax.random.key(0))
     batch = task.train_data.read(np.arange(8), None)
-    call = jax.jit(lambda seed, train: task.loss(variables, batch, key=jax.random.key(seed), train=train), static_argnums=1)
+    call = jax.jit(
+        lambda seed, train: task.loss(variables, batch, key=jax.random.key(seed), train=train), static_argnums=1
+    )
     assert not np.array_equal(call(0, True).value, call(1, True).value)
     np.testing.assert_array_equal(call(0, False).value, call(1, False).value)
     first = batch["point"] @ variables.params["first"]["kernel"]
@@ -252,7 +254,9 @@ def test_one_worker_is_a_plain_optax_loop(tmp_path):
         terms = task.loss(Variables(params), batch, key=None, train=True)
         return (terms.value * terms.weight).sum() / (128 * task.mean_weight)
 
-    for _, batch in zip(range(6), data.train_batches(task.train_data, batch_size=128, num_workers=1, seed=0), strict=False):
+    for _, batch in zip(
+        range(6), data.train_batches(task.train_data, batch_size=128, num_workers=1, seed=0), strict=False
+    ):
         updates, moments = optimizer.update(gradient(params, jax.tree.map(lambda x: x[0], batch)), moments, params)
         params = optax.apply_updates(params, updates)
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x[0], y, atol=1e-5), state.params, params)
@@ -290,7 +294,9 @@ def test_augmentation_follows_the_place_in_the_run_and_not_the_reader():
 
     whole = second_batch(num_workers=1, num_threads=1)
     assert len(set(whole.tolist())) == 32
-    np.testing.assert_array_equal(second_batch(num_workers=4, num_threads=3, part=(slice(2, 4), slice(0, 8))), whole[16:])
+    np.testing.assert_array_equal(
+        second_batch(num_workers=4, num_threads=3, part=(slice(2, 4), slice(0, 8))), whole[16:]
+    )
     assert split.read(np.array([0]), Draw(3, 2, np.array([0]), 32))[0] != whole[0]
 
 

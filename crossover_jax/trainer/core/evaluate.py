@@ -289,7 +289,8 @@ def _check_finite(step: int, of_mean: Totals, of_each: Totals | None) -> None:
             f"the held-out data must have a positive weight, got {of_mean.weight}: nothing in them counts."
         )
     of_workers = of_mean if of_each is None else of_each
-    fetch(step, [{f"evaluation {name}": np.ravel(x) / of_mean.weight for name, x in _by_name(of_workers).items()}])
+    means: Any = {f"evaluation {name}": np.ravel(x) / of_mean.weight for name, x in _by_name(of_workers).items()}
+    fetch(step, [means])
     if not np.isfinite(of_mean.loss):
         raise Diverged(
             f"evaluation loss of the averaged model is {of_mean.loss} at step {step}, but that of each worker is "

@@ -50,10 +50,11 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
         )
     if task.train_data is None or task.eval_data is None:
         raise ValueError(f"{name}() of {source} must give `train_data` and `eval_data`, got None: hold a part out.")
-    functions = {field: getattr(task, field) for field in ("init", "loss", "preprocess", "scores", "export")}
-    return dataclasses.replace(
-        task, **{field: _locating(field, function) for field, function in functions.items() if function is not None}
-    )
+    locating: dict[str, Any] = {}
+    for field in ("init", "loss", "preprocess", "scores", "export"):
+        if getattr(task, field) is not None:
+            locating[field] = _locating(field, getattr(task, field))
+    return dataclasses.replace(task, **locating)
 
 
 def split(spelled: str) -> tuple[str, str]:
