@@ -30,6 +30,7 @@ OTHERS = {
 CONTENTS = {
     "Use it": [
         "trainer",
+        "tasks",
         "images",
         "finetune",
         "text",

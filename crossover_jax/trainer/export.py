@@ -152,13 +152,15 @@ def _statistics(
     return model_state, (
         "BatchNorm has statistics that were made for this model: the mean and the biased variance of each layer's "
         f"input over {number * size} examples of {split} without augmentation, in {number} "
-        f"batches of {size} which the layers below normalise each by its own."
+        f"{'batch' if number == 1 else 'batches'} of {size} which the layers below normalise each by its own."
     )
 
 
 def _what(restored: Restored, workers: str) -> str:
     if workers == "islands":
         return "The average of the models of all islands"
+    if restored.record["num_workers"] == 1:
+        return "The model of one worker"
     of = f"{restored.record['num_workers']} workers"
     return f"The average of the models of {of}" if workers == "mean" else f"Worker {workers}, one of {of},"
 

@@ -70,3 +70,4 @@ def join_processes() -> None:
         heartbeat_timeout=HEARTBEAT_TIMEOUT.value,
     )
     processes.avoid_cache_on_cpus()
+    processes.compile_alike_on_cpus()

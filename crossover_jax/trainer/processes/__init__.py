@@ -12,6 +12,13 @@ from crossover_jax.trainer.processes.agreement import (
 )
 from crossover_jax.trainer.processes.arrays import fetch, place
 from crossover_jax.trainer.processes.identity import code_version, digest
-from crossover_jax.trainer.processes.join import avoid_cache_on_cpus, choose_platform, join, leave, require_address
+from crossover_jax.trainer.processes.join import (
+    avoid_cache_on_cpus,
+    choose_platform,
+    compile_alike_on_cpus,
+    join,
+    leave,
+    require_address,
+)
 from crossover_jax.trainer.processes.log import is_first, log_name, log_to, say, show
 from crossover_jax.trainer.processes.preemption import PREEMPTED, Preempted, Preemption

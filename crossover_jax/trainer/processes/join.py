@@ -76,6 +76,16 @@ def avoid_cache_on_cpus() -> None:
         jax.config.update("jax_enable_compilation_cache", False)
 
 
+def compile_alike_on_cpus() -> None:
+    """Keep source locations out of the programs of several CPU processes. Call it before the first compilation.
+
+    With jaxlib 0.12.1, their collectives meet only if the programs have the same fingerprint, which covers the files
+    and lines of the call stack. Hosts that have Python or the package in different folders would wait for ever.
+    """
+    if jax.default_backend() == "cpu" and jax.process_count() > 1:
+        jax.config.update("jax_traceback_in_locations_limit", 0)
+
+
 def require_address(flag: str, address: str, host: str | None = None) -> None:
     """Raise `ValueError` unless this process can listen on the port of `address`, at its host or at `host`."""
     named, _, port = address.rpartition(":")
