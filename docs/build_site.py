@@ -51,6 +51,10 @@ PARTS = {
     name: f"{name.replace('.', '/')}/__init__.py"
     for name in ("crossover_jax", "crossover_jax.topology", "crossover_jax.islands")
 }
+OF_TASKS = {
+    "crossover_jax.trainer.task": ("Task", "Variables", "Loss", "Trained"),
+    "crossover_jax.trainer.tasks.nnx": ("nnx_task",),
+}
 CONF = """
 project = "crossover_jax"
 html_title = "crossover_jax"
@@ -174,6 +178,8 @@ def reference() -> str:
         for name, module in sorted(public_names(part)):
             if not name.startswith("_"):
                 parts.append(entry(name, module))
+    for module, names in OF_TASKS.items():
+        parts += [f"## {module}", *(entry(name, module) for name in names)]
     return "\n\n".join(parts) + "\n"
 
 

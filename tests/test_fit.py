@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from benchmarks.network import fit
-from benchmarks.network.hosts import bits_per_second
+from crossover_jax.calibration import bits_per_second
 
 
 @pytest.mark.parametrize(("latency", "slowdown"), [(0.004, 1.07), (0.0, 1.3)])

@@ -66,7 +66,7 @@ def test_the_reference_has_every_config_key_with_its_default(sources):
         key: ast.literal_eval(value) for key, value in re.findall(r"^\| `(\S+)` \| `(.*?)` \|", page, re.MULTILINE)
     }
     assert shown == flat_settings(default.get_config())
-    assert "| `batch_size` | `256` | of all workers together |" in page
+    assert "| `log_every` | `20` | steps |" in page
     assert re.search(r"`model.options`.* \| The model's own options", page)  # a comment above its line
 
 

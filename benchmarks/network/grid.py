@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.network.hosts import bits_per_second
+from crossover_jax.calibration import bits_per_second
 from crossover_jax.trainer.files import csv_rows
 
 SCALING = "benchmarks.network.scaling"

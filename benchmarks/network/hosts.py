@@ -21,6 +21,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from crossover_jax.calibration import bits_per_second
 from crossover_jax.trainer.launch.supervisor import ProcessGroup, exit_code
 
 INSIDE = "CROSSOVER_JAX_LABORATORY"  # set for the process that holds the bridge
@@ -46,23 +47,10 @@ AFTER_IDLE = 0
 BURST_S = 0.01  # with JAX on the hosts: how long the kernel may neglect a link before it loses capacity
 NETWORK = "10.99.0.0/24"
 MAX_HOSTS = 250
-UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}  # per second
 
 
 class Missing(Exception):
     """This machine lacks something that hosts need."""
-
-
-def bits_per_second(rate: str) -> float:
-    """Bits per second of a link rate as `tc` writes it.
-
-    >>> bits_per_second("200mbit")
-    200000000.0
-    """
-    for unit, factor in UNITS.items():
-        if rate.endswith(unit):
-            return float(rate.removesuffix(unit)) * factor
-    raise ValueError(f"a rate must end with one of {', '.join(UNITS)}, got {rate!r}.")
 
 
 def address(host: int) -> str:

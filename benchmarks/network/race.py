@@ -40,7 +40,6 @@ import numpy as np
 from benchmarks.network import hosts
 from benchmarks.network.contenders import host, in_jax, tasks
 from benchmarks.network.contenders.tasks import Task, is_peer, period_of
-from benchmarks.network.hosts import bits_per_second
 from benchmarks.network.race_results import (
     BASES,
     CLOSE_SEEDS,
@@ -56,6 +55,7 @@ from benchmarks.network.race_results import (
     predict,
     without_warmup,
 )
+from crossover_jax.calibration import bits_per_second
 from crossover_jax.trainer.files import csv_rows
 
 ENV = {"JAX_PLATFORMS": "cpu", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "eth0", "PYTHONWARNINGS": "ignore"}

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from benchmarks.network.contenders import tasks
 from benchmarks.network.contenders.tasks import TASKS, Task, is_peer, period_of
-from benchmarks.network.hosts import bits_per_second
 from crossover_jax import plan
+from crossover_jax.calibration import bits_per_second
 from crossover_jax.trainer.files import csv_rows
 
 STEPS = ("task", "contender", "hosts", "part", "learning_rate", "seed", "steps", "best")

@@ -40,8 +40,8 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from benchmarks.network import hosts, turns
-from benchmarks.network.hosts import bits_per_second
 from crossover_jax import topology
+from crossover_jax.calibration import bits_per_second
 from crossover_jax.text import as_table
 from crossover_jax.traced import wire_bytes
 from crossover_jax.trainer.files import csv_rows

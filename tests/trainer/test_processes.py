@@ -243,6 +243,24 @@ def test_only_several_cpu_devices_do_without_the_compilation_cache(backend, devi
     assert updates.get("jax_enable_compilation_cache", True) == is_used
 
 
+def test_cpu_processes_compile_the_same_program_wherever_its_source_lies(monkeypatch):
+    def lowered(path):
+        names = {}
+        exec(compile("def double(x): return 2 * x", path, "exec"), names)
+        return jax.jit(names["double"]).lower(1.0).as_text(debug_info=True)
+
+    before = jax.config.jax_traceback_in_locations_limit
+    try:
+        jax.config.update("jax_traceback_in_locations_limit", 10)
+        assert "/home/a/task.py" in lowered("/home/a/task.py")
+        monkeypatch.setattr(jax, "process_count", lambda: 2)
+        processes.compile_alike_on_cpus()
+        monkeypatch.undo()
+        assert lowered("/home/a/task.py") == lowered("/home/b/task.py")
+    finally:
+        jax.config.update("jax_traceback_in_locations_limit", before)
+
+
 def test_reports_that_differ_are_named_by_field_process_and_value():
     alike = {"seed": "0", "code": "abc"}
     assert processes.differences([alike, alike]) == ""

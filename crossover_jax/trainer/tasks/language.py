@@ -78,6 +78,8 @@ def make_task(config: ml_collections.ConfigDict, with_data: bool = True) -> Task
     """Raises `ValueError` for a model, options or data that cannot be used. Without data, it says nothing."""
     if config.dataset.augment:
         raise ValueError("`config.dataset.augment` must be False for text, got True.")
+    if config.label_smoothing:
+        raise ValueError(f"`config.label_smoothing` must be 0 for a language model, got {config.label_smoothing}.")
     model = model_of(config)
     graphdef, of_weights, of_adapters = model.abstract()
     stored = model.stored_variables()
