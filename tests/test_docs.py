@@ -184,6 +184,9 @@ def check_flags(page, command, words):
     for word in words:
         if word.startswith("--config="):
             name = word.removeprefix("--config=").partition(":")[0]
+            if name.endswith("/config.json"):  # a run's own
+                assert f"--workdir={name.removesuffix('/config.json')}" in page.read_text(), word
+                continue
             assert name in parsing.SHIPPED or name in config_files(page) or (ROOT / name).is_file(), word
     parse(command, [word for word in words if not word.startswith("--config")], fail=pytest.fail)
 
@@ -254,7 +257,7 @@ def short_form(words):
     short = []
     if words[1] in ("train", "island", "launch"):
         short = ["--config.steps=2", "--config.eval_batch_size=64"]
-        if "--data=photos/" not in words:  # a folder of image files has no splits of TFDS
+        if not any(word.startswith(("--data=", "--task=")) for word in words):  # these have no splits of TFDS
             short.append("--config.dataset.eval_split=test[:64]")
     return [sys.executable, "-m", "crossover_jax", *words[1:], *short]
 

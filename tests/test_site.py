@@ -40,8 +40,10 @@ def sources(site, tmp_path_factory):
 def test_the_reference_has_every_public_name_with_its_docstring(sources):
     reference = (sources / "api.md").read_text()
     parts = re.split(r"^## (.*)$", reference, flags=re.MULTILINE)[1:]
-    for part, text in zip(parts[::2], parts[1::2], strict=True):
-        package = {"crossover_jax": cj, "crossover_jax.topology": topology, "crossover_jax.islands": islands}[part]
+    sections = dict(zip(parts[::2], parts[1::2], strict=True))
+    assert "### Task\n" in sections["crossover_jax.trainer.task"]
+    for package in (cj, topology, islands):
+        text = sections[package.__name__]
         public = {n for n in vars(package) if not n.startswith("_") and not inspect.ismodule(getattr(package, n))}
         public -= {"Any", "sys"}
         assert set(re.findall(r"^### (\w+)$", text, re.MULTILINE)) == public

@@ -38,7 +38,7 @@ class Hooks:
             self._watching.start()
 
     def transport(self, settings: island.Settings) -> Transport:
-        tcp = Tcp(settings.bind, tls=settings.tls, timeout=settings.timeout)
+        tcp = Tcp(settings.bind or "127.0.0.1:0", tls=settings.tls, timeout=settings.timeout)
         watched = Watched(tcp, self._control)
         return Alone(watched) if self._control.is_alone() else watched
 

@@ -401,6 +401,7 @@ def predict(contender: str, task: Task, n: int, link: str, compute: float) -> fl
         exchange = plan.gossip_seconds(plan.BYTES["int8"] * model / 4, on, rounds=3 if "3" in options else 1)
     else:
         # One of these pools' rounds is the shift by n / 2. PyTorch's swaps are as fast as its other messages.
+        # The published rows are of version 0.2, whose swaps took twice as long on CPU hosts.
         swaps = {"sgp": 1 / math.log2(n), "crossover": 1 / (n - 1)}.get(name, 0.0)
         exchange = plan.gossip_seconds(model, on, swaps=swaps)
     if name == "torchft" and options[1:]:

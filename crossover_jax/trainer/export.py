@@ -119,11 +119,13 @@ def export(
         tls = islands.Tls.of(keys, OBSERVER) if keys else None
         own = islands.gather_mean(islands.roster_of(roster), like=own[0], tls=tls), own[1]
     params, model_state = cj.mean_over_workers(own) if workers == "mean" else cj.one_worker(own, int(workers))
+    mean_of = restored.record.get("mean_of")
+    if "clock" in restored.record and not mean_of and roster is None:
+        processes.say("WARNING: this is one island's own model, not the mean of all: it may be older than the run's.")
+    if len(mean_of or ()) > 1:  # they have averaged their statistics; each one's own data would give other ones
+        batch_norm = "average"
     model_state, statistics = _statistics(restored, params, model_state, workers, batch_norm, examples)
     figures = evaluate(workdir, restored, own[0], params, model_state)
-    mean_of = restored.record.get("mean_of")
-    if mean_of == [] and roster is None:
-        processes.say("WARNING: this island met no other at the end: its own model may be older than the run's.")
     what = "islands" if roster is not None or len(mean_of or ()) > 1 else workers
     if task.export is not None:
         variables = Variables(jax.device_get(params), jax.device_get(model_state), task.frozen)

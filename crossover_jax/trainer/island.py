@@ -295,7 +295,7 @@ def make_island(made: IslandProgram, settings: Settings, state: TrainState, refe
         seed=made.config.seed,
         transport=settings.transport,
         reference=reference,
-        base="".join(tasks.frozen_digests(made.program.task)),
+        base=tasks.common_ground(made.program.task),
         donate=True,
         label=label_of(made),
         settings=made.record["given"] | {"steps": made.total // made.config.batch_size},

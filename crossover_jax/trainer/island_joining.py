@@ -19,6 +19,7 @@ from crossover_jax.trainer.files.paths import run_path
 OWN = (
     *("task", "model.name", "dataset.name", "dataset.data_dir", "dataset.eval_data", "dataset.num_threads"),
     *("simulate", "inner", "micro_batches", "eval_batch_size", "log_every", "checkpoint"),
+    *("model.options.remat", "model.options.dtype"),
 )
 
 
@@ -49,13 +50,15 @@ def config_of_run(
     if not isinstance(told, dict) or not all(key in known or key.startswith("model.options.") for key in told):
         raise ValueError("`--join` must name an island of `crossover-jax island` of this version, got another program.")
     mine = as_json(own)
-    taken = {key: value for key, value in told.items() if not _is_own(key)}
+    taken = {key: value for key, value in told.items() if not _is_own(key, own)}
     if changed := [f"{key}={value}" for key, value in taken.items() if mine.get(key) != value]:
         processes.say(f"the run's settings: {', '.join(changed)}")
-    return config_of({key: value for key, value in mine.items() if _is_own(key)} | taken)
+    return config_of({key: value for key, value in mine.items() if _is_own(key, own)} | taken)
 
 
-def _is_own(key: str) -> bool:
+def _is_own(key: str, config: ml_collections.ConfigDict) -> bool:
+    if config.task is not None and key.startswith("model.options."):  # a task may take them for paths
+        return True
     return key in OWN or key.partition(".")[0] in OWN
 
 

@@ -140,7 +140,7 @@ def _configured(source: str | None, overrides: Sequence[_Override]) -> tuple[ml_
     if source is None:
         source = _suitable(overrides) or DEFAULT_CONFIG.stem
     if not config_files.is_config_file(source):
-        return *_overridden(_load(source), overrides), source
+        return *_overridden(_load(_with_variant(source, overrides)), overrides), source
     try:
         words = config_files.read(pathlib.Path(source).expanduser())
     except OSError as error:
@@ -150,7 +150,7 @@ def _configured(source: str | None, overrides: Sequence[_Override]) -> tuple[ml_
     base = words.pop("base", None)
     of_file = [override for key, word in words.items() for override in _spelled_out(key, word)]
     base = base or _suitable([*of_file, *overrides])
-    config = default.get_config().lock() if base is None else _load(base)
+    config = default.get_config().lock() if base is None else _load(_with_variant(base, [*of_file, *overrides]))
     config, was_old = _overridden(config, of_file, is_file=True)
     config, is_old = _overridden(config.lock(), overrides)
     return config, was_old or is_old, source
@@ -165,7 +165,13 @@ def _suitable(overrides: Sequence[_Override]) -> str | None:
         return None
     model = words.get("model.name")
     if model is None:
-        return "images" if tasks.looks_like_images(words.get("dataset.data_dir", "")) else "lm"
+        source = words.get("dataset.data_dir", "")
+        if "://" in source:
+            raise flags.Error(
+                f"--model must be given with data in a bucket, got only {source}: pass --model=resnet18 for images, "
+                "or --model=decoder for text."
+            )
+        return "images" if tasks.looks_like_images(source) else "lm"
     if model == "decoder":
         return "lm"
     try:
@@ -174,7 +180,14 @@ def _suitable(overrides: Sequence[_Override]) -> str | None:
         raise flags.Error(str(error)) from None
     if kind == "images":
         return "images"
-    return "finetune:lora" if "lora.rank" in words else "finetune"
+    return "finetune"
+
+
+def _with_variant(name: str, overrides: Sequence[_Override]) -> str:
+    """Adapters have another learning rate than whole models."""
+    if name == "finetune" and dict(overrides).get("lora.rank", "None") != "None":
+        return "finetune:lora"
+    return name
 
 
 def _load(source: str) -> ml_collections.ConfigDict:

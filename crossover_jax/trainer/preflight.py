@@ -85,6 +85,10 @@ def preflight(
         raise ValueError(
             "`config.simulate` must be 'auto' or 'no' here, where workers have their own devices, got 'yes'."
         )
+    if tasks.kind_of(config) == "language" and devices[0].platform != "cpu":  # this process itself may compute on a CPU
+        config = config.copy_and_resolve_references()
+        with config.unlocked():
+            config.model.options.update({"dtype": "bfloat16", "remat": True} | config.model.options.to_dict())
     task = tasks.make_task(config, with_data=not is_builtin)  # the shapes of other examples are found by reading
     dataset = task.train_data
     program = program_of(config, task, mesh, num_steps=config.steps or 1000)

@@ -12,7 +12,7 @@ import jax
 import ml_collections
 from absl import flags, logging
 
-from crossover_jax.trainer import checkpoints, data, processes
+from crossover_jax.trainer import checkpoints, data, processes, tasks
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume
 from crossover_jax.trainer.core.settings import run_identity
 from crossover_jax.trainer.core.step import Diverged
@@ -83,6 +83,7 @@ class Run:
         began = time.perf_counter()
         with self.preemption.setting_up():
             with processes.agreement() as fields:
+                tasks.require_outside_data(self.config, workdir)
                 fields |= {**run_identity(self.config), **(identity or {})}
                 self.storage = open_storage(workdir)
                 self.at_end(self.storage.close)

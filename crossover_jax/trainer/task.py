@@ -2,7 +2,7 @@
 
 import dataclasses
 import pathlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import jax
@@ -65,6 +65,7 @@ class Task:
       unit: what `Loss.weight` counts, such as "token"; rows then have `tokens_per_second`.
       scores: further figures for an evaluation's row, such as a perplexity, from its mean loss and metrics by name.
       best: the metric or score that is highest for the best checkpoint, or after a minus the one that is lowest.
+      classes: the names of the model's outputs, in order. Islands with other ones refuse each other.
       export: writes the files of `crossover-jax export`. None: the variables as an orbax checkpoint, and a model card.
     """
 
@@ -81,4 +82,5 @@ class Task:
     unit: str | None = None
     scores: Callable[[Mapping[str, float]], Mapping[str, float]] | None = None
     best: str = "-loss"
+    classes: Sequence[str] = ()
     export: Callable[[Trained], None] | None = None

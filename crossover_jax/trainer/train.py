@@ -290,7 +290,7 @@ def results(config: ml_collections.ConfigDict, row: Row, seconds: dict[str, floa
         held_out[f"{name}, averaged model"] = f"{row[f'eval/mean/{name}']:.4f}"
         held_out[f"{name}, workers"] = report.of_workers(row, name)
     return {
-        "algorithm": f"{config.algorithm}, {config.num_workers} workers",
+        "algorithm": f"{config.algorithm}, {config.num_workers} worker{'' if config.num_workers == 1 else 's'}",
         "steps": f"{row['step']} of {config.batch_size} examples, {row['epoch']:.2f} epochs",
         **held_out,
         "consensus distance": f"{row['consensus_distance']:.4f}",
@@ -328,6 +328,7 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
         flags.join_processes()
         workdir = flags.WORKDIR.value
         if workdir is None:
+            tasks.require_outside_data(config, "runs")
             workdir = new_workdir(parsing.config_name())
             processes.say(f"this run is in {workdir}; --workdir={workdir} resumes it")
         train(

@@ -640,7 +640,7 @@ def test_sigterm_ends_an_evaluation_and_the_next_start_makes_up_for_it(step, con
     config = changed(config, eval_every=3 * 48 / NUM_TRAIN - 1e-9, eval_batch_size=40)
     state, rows = train.train(config, tmp_path / "whole")
     assert ["eval/mean/loss" in row for row in rows] == [True, True]
-    read, seen = data.eval_batches, []
+    read, seen = data.masked_batches, []
 
     def batches(*args, **kwargs):
         for batch in read(*args, **kwargs):
@@ -650,7 +650,7 @@ def test_sigterm_ends_an_evaluation_and_the_next_start_makes_up_for_it(step, con
             yield batch
 
     with monkeypatch.context() as patch:
-        patch.setattr(data, "eval_batches", batches)
+        patch.setattr(data, "masked_batches", batches)
         with pytest.raises(train.Preempted, match=f"ended at step {step} by SIGTERM"):
             train.train(config, tmp_path / "cut")
     assert len(seen) % 5 == 2

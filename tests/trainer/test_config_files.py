@@ -5,7 +5,7 @@ import json
 import pytest
 from PIL import Image
 
-from crossover_jax.trainer import flags, parsing
+from crossover_jax.trainer import flags, parsing, train
 from crossover_jax.trainer.core.settings import as_json
 from crossover_jax.trainer.core.sizes import sized, sized_for_islands
 
@@ -101,6 +101,7 @@ def test_a_mistake_in_a_file_is_one_line(name, content, message, tmp_path):
         ("--task mine.py:make", "task", 1e-3),
         ("--model=llama --data=a.jsonl", "finetune", 2e-5),
         ("--model=llama --data=a.jsonl --lora=4", "finetune", 2e-4),
+        ("--config=finetune --data=a.jsonl --lora=4", "finetune", 2e-4),
         ("--data=a.jsonl", "lm", 0.016),
         ("--data=photos", "images", None),
         ("--model=resnet --data=photos --eval-data=others", "images", None),
@@ -113,6 +114,7 @@ def test_a_model_and_data_choose_the_config_that_suits_them(words, name, rate, t
         (tmp_path / kind / "config.json").write_text(json.dumps({"model_type": kind}))
     (tmp_path / "photos" / "cats").mkdir(parents=True)
     Image.new("RGB", (4, 4)).save(tmp_path / "photos" / "cats" / "A.JPG")
+    (tmp_path / "photos" / "cats" / "A.txt").write_text("a caption")
     config = parsed(*words.split())
     assert parsing.config_name() == name
     assert rate is None or config.schedule.learning_rate == rate
@@ -137,3 +139,9 @@ def test_sizes_that_are_left_open_fit_the_devices(words, hosts, devices, expecte
 def test_an_island_evaluates_on_its_own_devices():
     config = sized_for_islands(parsed("--config=finetune"), num_devices=4)
     assert (config.num_workers, config.batch_size, config.eval_batch_size) == (2, 16, 8)
+
+
+def test_a_run_is_refused_before_it_writes_into_its_own_data(tmp_path):
+    with pytest.raises(ValueError, match=r"^`--workdir` must lie outside of the data in \., got"):
+        train.train(parsed("--data=."), "below/run")
+    assert list(tmp_path.iterdir()) == []

@@ -1,5 +1,6 @@
 """The model in a run's checkpoint, and the config that made it."""
 
+import glob
 import os
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -95,7 +96,7 @@ def _find_files(config: ml_collections.ConfigDict, directory: str) -> None:
 
     def found(path: str) -> str:
         there = os.path.join(directory, path)
-        exists = os.path.exists(os.path.dirname(there.partition("*")[0]) if "*" in path else there)
+        exists = os.path.exists(there) or any(glob.iglob(path, root_dir=directory, recursive=True))
         return there if exists and directory != os.getcwd() else path
 
     config.dataset.data_dir = found(config.dataset.data_dir)

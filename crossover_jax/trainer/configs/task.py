@@ -1,4 +1,4 @@
-"""Eight workers train a task of your own with AdamW and Crossover-SGD: the config of --task.
+"""A task of your own, with AdamW and one worker for each host: the config of --task.
 
     crossover-jax train --task=my_task.py:make_task
 
@@ -12,6 +12,7 @@ from crossover_jax.trainer.configs import default
 
 def get_config() -> ml_collections.ConfigDict:
     config = default.get_config()
+    config.num_workers = None  # one for each host
     config.batch_size = 128  # of all workers together
     config.eval_batch_size = 128
     config.dataset.augment = True  # the task's `preprocess` is given a random generator in training

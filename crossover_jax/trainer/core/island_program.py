@@ -169,6 +169,8 @@ def reference_of(made: IslandProgram, first: TrainState) -> dict[str, jax.Array]
     Parameters from the seed are left out: their last bits may differ between kinds of devices.
     """
     pretrained = made.program.task.pretrained
+    if pretrained is None and made.config.differences:
+        raise ValueError("`config.differences` must not be True for islands that train no pretrained parameters.")
     if pretrained is None or made.exchange["wire"] in (None, "float32") or made.config.differences is False:
         return None
     given = by_name(pretrained.params)

@@ -3,6 +3,7 @@
 import importlib
 import itertools
 import os
+import pathlib
 from collections.abc import Mapping
 from typing import Any, Literal
 
@@ -63,11 +64,11 @@ def kind_of_model(name: str) -> Kind:
 
 
 def looks_like_images(path: str) -> bool:
-    """Whether `path` is a prepared set of TFDS, or a folder in which more of the first files are images than not."""
+    """Whether `path` is a prepared set of TFDS, or a folder of images, which may have captions beside them."""
     names = (name for _, _, names in os.walk(path, followlinks=True) for name in names if not name.startswith("."))
     first = [name.lower() for name in itertools.islice(names, 1000)]
     images = sum(name.endswith(tuple(Image.registered_extensions())) for name in first)
-    return "dataset_info.json" in first or images > len(first) / 2
+    return "dataset_info.json" in first or images > len(first) / 4
 
 
 def digests(task: Task) -> str:
@@ -77,6 +78,20 @@ def digests(task: Task) -> str:
 
 def frozen_digests(task: Task) -> list[str]:
     return [] if task.frozen is None else [f"frozen weights:{task.frozen_digest}"]
+
+
+def common_ground(task: Task) -> str:
+    """What islands never exchange but must share, whatever their data: frozen variables and the order of classes."""
+    return ", ".join([*frozen_digests(task), *task.classes])
+
+
+def require_outside_data(config: ml_collections.ConfigDict, workdir: str | os.PathLike) -> None:
+    """Raise `ValueError` if a run would write into the folder of its own data, and later read that as data."""
+    if config.dataset.name != FILES or "://" in os.fspath(workdir):
+        return
+    for folder in filter(None, (config.dataset.data_dir, config.dataset.eval_data)):
+        if pathlib.Path(workdir).resolve().is_relative_to(pathlib.Path(folder).resolve()):
+            raise ValueError(f"`--workdir` must lie outside of the data in {folder}, got {workdir}: name another one.")
 
 
 def subject(settings: Mapping[str, Any]) -> str:

@@ -15,6 +15,7 @@ import numpy as np
 from flax import nnx
 
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.data import documents
 from crossover_jax.trainer.huggingface import causal_lm, lora, pretrained, saving, tensors, weights
 from crossover_jax.trainer.huggingface.cross_entropy import cross_entropy
@@ -80,6 +81,12 @@ def make_task(config: ml_collections.ConfigDict, with_data: bool = True) -> Task
         raise ValueError("`config.dataset.augment` must be False for text, got True.")
     if config.label_smoothing:
         raise ValueError(f"`config.label_smoothing` must be 0 for a language model, got {config.label_smoothing}.")
+    for key in ("train_split", "eval_split"):
+        if config.dataset[key] != default.get_config().dataset[key]:
+            raise ValueError(
+                f"`config.dataset.{key}` must be left out for text in --data, got {config.dataset[key]!r}: use "
+                "--eval_data or `config.dataset.held_out`."
+            )
     model = model_of(config)
     graphdef, of_weights, of_adapters = model.abstract()
     stored = model.stored_variables()

@@ -17,6 +17,7 @@ from typing import Any
 
 import ml_collections
 
+from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.task import Task
 
 FUNCTION = "make_task"  # if --task names none
@@ -121,13 +122,17 @@ def _add_to_path(folder: str) -> None:
 
 
 def _refuse_unread(config: ml_collections.ConfigDict, name: str) -> None:
+    unchanged = default.get_config()
     given = {
+        "--model": config.model.name != unchanged.model.name,
         "--data": config.dataset.name == "files",
         "--eval_data": config.dataset.eval_data is not None,
         "--lora": config.lora.rank is not None,
         "--config.label_smoothing": config.label_smoothing != 0,
         "--config.model.options": bool(config.model.options),
     }
+    for key in ("data_dir", "train_split", "held_out", "sequence"):
+        given[f"--config.dataset.{key}"] = config.dataset[key] != unchanged.dataset[key]
     for flag, is_given in given.items():
         if is_given:
             raise ValueError(

@@ -64,6 +64,7 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
         pretrained=start,
         mean_weight=1.0,
         best="accuracy",
+        classes=classes,
         export=partial(exports.write, name=name, classifier=classifier, classes=classes),
     )
 
