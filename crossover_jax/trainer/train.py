@@ -282,7 +282,7 @@ def results(config: ml_collections.ConfigDict, row: Row, seconds: dict[str, floa
     of_text = {}
     if "bits_per_byte" in row:
         of_text["bits per byte, averaged model"] = f"{row['bits_per_byte']:.4f}"
-    if "tokens_per_second" in row:
+    if "wire_bytes_per_token" in row:
         of_text["sent per worker and token"] = f"{row['wire_bytes_per_token']:.1f} bytes"
         of_text["tokens per second"] = f"{row['tokens_per_second']:.0f}"
     held_out = {}
