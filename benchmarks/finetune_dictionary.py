@@ -95,7 +95,8 @@ def first_loss(config: ml_collections.ConfigDict) -> float:
 
 def show(when: str, loss: float, model: str) -> None:
     print(f"\n{when}: held-out loss {loss:.4f}\n> {question(WORD)}", flush=True)
-    generate.main([model, f"--prompt={question(WORD)}", "--max_new_tokens=48", "--temperature=0"])
+    greedy = ["--temperature=0", "--repetition_penalty=1.2"]  # without a penalty, so small a model repeats itself
+    generate.main([model, f"--prompt={question(WORD)}", "--max_new_tokens=48", *greedy])
 
 
 def main(argv: Sequence[str] | None = None) -> None:
