@@ -85,7 +85,7 @@ def library(model: pathlib.Path) -> Callable[[Sequence[str]], list]:
     backend = tokenizers.Tokenizer.from_file(str(model / "tokenizer.json"))
     if hasattr(backend, "compile"):
         return backend.compile().encode_batch
-    return backend.encode_batch_fast  # pyrefly: ignore  # before version 1
+    return backend.encode_batch_fast  # pyrefly: ignore  # only tokenizers before version 1 has it
 
 
 def alone(encode: Callable[[Sequence[str]], list], texts: Sequence[str], *, fetch: bool) -> None:

@@ -263,6 +263,7 @@ def specs(tree: PyTree, *, fsdp: int, tensor: int) -> PyTree:
             "lora_A": (None, None, inputs),
             "lora_B": (None, outputs, None),
         }.get(name, ())
-        return P(*(axis if axis and size % ways[axis] == 0 else None for axis, size in zip(axes, leaf.shape)))  # noqa: B905
+        sizes = zip(axes, leaf.shape, strict=False)  # leaves that are not listed have no axes
+        return P(*(axis if axis and size % ways[axis] == 0 else None for axis, size in sizes))
 
     return jax.tree_util.tree_map_with_path(spec, tree)

@@ -18,13 +18,7 @@ WEIGHTS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
-# Repositories also hold the same weights for other frameworks, often several times.
-SMALL_FILES = (
-    CONFIG,
-    INDEX,
-    ADAPTER_CONFIG,
-    GENERATION_CONFIG,
-    "preprocessor_config.json",
+TOKENIZER_FILES = (
     "tokenizer.json",
     "tokenizer_config.json",
     "special_tokens_map.json",
@@ -32,6 +26,15 @@ SMALL_FILES = (
     "chat_template.jinja",
     "chat_template.json",
     "additional_chat_templates/*.jinja",
+)
+# Repositories also hold the same weights for other frameworks, often several times.
+SMALL_FILES = (
+    CONFIG,
+    INDEX,
+    ADAPTER_CONFIG,
+    GENERATION_CONFIG,
+    "preprocessor_config.json",
+    *TOKENIZER_FILES,
 )
 
 

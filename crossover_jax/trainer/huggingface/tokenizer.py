@@ -17,15 +17,6 @@ from crossover_jax.trainer.huggingface.template import Message, Template, Templa
 from crossover_jax.trainer.processes.identity import digest
 
 Ids = Int[np.ndarray, "tokens"]
-FILES = (
-    "tokenizer.json",
-    "tokenizer_config.json",
-    "special_tokens_map.json",
-    "added_tokens.json",
-    "chat_template.jinja",
-    "chat_template.json",
-    "additional_chat_templates/*.jinja",
-)
 JOINED = 32  # documents per string in `encode_documents`
 TOKEN_FLAGS = ("single_word", "lstrip", "rstrip", "normalized", "special")
 BYTES_EOS = "<|endoftext|>"
@@ -212,7 +203,7 @@ def load(folder: str | pathlib.Path) -> Tokenizer:
     if not isinstance(stop_ids, list):
         stop_ids = [stop_ids]
     try:
-        paths = [path for pattern in FILES for path in folder.glob(pattern)]
+        paths = [path for pattern in hub.TOKENIZER_FILES for path in folder.glob(pattern)]
         files = {path.relative_to(folder).as_posix(): path.read_bytes() for path in paths}
         return Tokenizer(files, model_config, [token for token in stop_ids if isinstance(token, int) and token >= 0])
     except Exception as error:  # tokenizers raises plain exceptions
