@@ -135,6 +135,12 @@ def test_alpaca_rows_keep_their_input_and_system_message(tmp_path):
     assert marked(whole(saved(tmp_path / "a.jsonl", jsonl([row])))) == [expected]
 
 
+@pytest.mark.parametrize("answer", ['[{"from": "Oslo", "to": "Rome"}]', '[{"role": "CEO"}]', '[{"value": 3}] or so'])
+def test_an_answer_in_json_is_not_taken_for_messages(answer, tmp_path):
+    rows = jsonl([{"prompt": "Extract: ", "completion": answer}])
+    assert marked(whole(saved(tmp_path / "a.jsonl", rows))) == [f"Extract: «{answer}{EOS}»"]
+
+
 def test_parquet_adds_no_keys_to_the_calls_of_tools(tiny, tmp_path):
     calls = [{"function": {"a": 1}}, {"function": {"b": 2}}]
     rows = [{"messages": [USER, {"role": "assistant", "content": None, "tool_calls": [call]}]} for call in calls]
@@ -165,6 +171,7 @@ BAD = [
     ("a.jsonl", jsonl([{"messages": [{**USER, "content": [{"type": "image"}]}]}]), "line 1: message 1 must hold only"),
     ("a.csv", "messages\nhello\n", "line 2: `messages` must be a JSON list, got 'hello'"),
     ("a.csv", "\nid;body\n1;a\n", "line 2: a row must have the column `text`, .* got `id`, `body`"),
+    ("a.csv", ",type,body\n0,image,a\n1,text,b\n2,text,c\n", "line 1: a row must have .* `type`, `body`"),
     ("a.csv", 'id,text\n1,"a\nb"\n2,c, d\n', "line 4: the row must have 2 cells like the header, got 3"),
     ("a.csv", "text,id\na\nb,1\n", "line 2: the row must have 2 cells like the header, got 1"),
     ("a.csv", 'id,text\n1,a\n2,"b\n3,c\n', "line 3: the row's quotes do not match"),

@@ -67,6 +67,12 @@ def test_ids_of_the_byte_tokenizer_are_bytes(tmp_path):
             "«the 字<|im_end|>»\n<|im_start|>user\nthe 字<|im_end|>\n<|im_start|>assistant\n«no<|im_end|>»\n",
         ),
         (
+            "llama3",
+            "<|begin|><|head|>system<|body|>\n\nBe kind.<|eot|><|head|>user<|body|>\n\nCafe\u0301?<|eot|>"
+            "<|head|>assistant<|body|>\n\n«the 字<|eot|>»<|head|>user<|body|>\n\nthe 字<|eot|>"
+            "<|head|>assistant<|body|>\n\n«no<|eot|>»",
+        ),
+        (
             "qwen",
             "<|im_start|>system\nBe kind.<|im_end|>\n<|im_start|>user\nCafé?<|im_end|>\n<|im_start|>assistant\n"
             "«the 字<|im_end|>»\n<|im_start|>user\nthe 字<|im_end|>\n<|im_start|>assistant\n"

@@ -45,6 +45,12 @@ INSTRUCT = (
     "{{ ' ' + m.content + ' ' + eos_token }}{% elif m.role != 'system' %}{{ raise_exception('No such role.') }}"
     "{% endif %}{% endfor %}"
 )
+# Like Llama 3's, it writes the BOS token itself, and begins with a system turn in any case.
+HEADERS = (
+    "{{ bos_token }}{% if messages[0].role != 'system' %}<|head|>system<|body|>\n\n<|eot|>{% endif %}"
+    "{% for m in messages %}{{ '<|head|>' + m.role + '<|body|>\n\n' + m.content | trim + '<|eot|>' }}{% endfor %}"
+    "{% if add_generation_prompt %}{{ '<|head|>assistant<|body|>\n\n' }}{% endif %}"
+)
 
 
 def conversation(*turns):
@@ -111,6 +117,19 @@ def sentencepiece():
     return with_bos(tokenizer_json(alphabet, merges, ["<unk>", "<s>", "</s>"], normalizer=normalizer), "<s>")
 
 
+def llama3():
+    """It splits by a pattern of its own, takes words of the vocabulary whole, and has two post-processors."""
+    words = r"[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+    split = {"type": "Split", "pattern": {"Regex": words}, "behavior": "Isolated", "invert": False}
+    pre_tokenizer = {"type": "Sequence", "pretokenizers": [split, {**BYTE_LEVEL, "use_regex": False}]}
+    special = ["Ġtheme", "<|begin|>", "<|end|>", "<|head|>", "<|body|>", "<|eot|>"]
+    fields = with_bos(byte_level(special, pre_tokenizer=pre_tokenizer), "<|begin|>")
+    del fields["added_tokens"][0]  # an ordinary word, to which no merge leads
+    fields["model"]["ignore_merges"] = True
+    fields["post_processor"] = {"type": "Sequence", "processors": [BYTE_LEVEL, fields["post_processor"]]}
+    return fields
+
+
 IM = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
 DIGITS_FIRST = {"type": "Sequence", "pretokenizers": [{"type": "Digits", "individual_digits": True}, BYTE_LEVEL]}
 TRUNCATION = {"direction": "Right", "max_length": 4, "strategy": "LongestFirst", "stride": 0}
@@ -157,6 +176,16 @@ FOLDERS = {
         "config.json": {"model_type": "llama"},
         "tokenizer.json": sentencepiece(),
         "tokenizer_config.json": {"tokenizer_class": "LlamaTokenizer", "legacy": True, "chat_template": INSTRUCT},
+    },
+    "llama3": {
+        "config.json": {"model_type": "llama"},
+        "tokenizer.json": llama3(),
+        "tokenizer_config.json": {
+            "tokenizer_class": "PreTrainedTokenizerFast",
+            "bos_token": "<|begin|>",
+            "eos_token": "<|eot|>",
+            "chat_template": HEADERS,
+        },
     },
 }
 WITH_TOOLS = ("qwen", "tagged")

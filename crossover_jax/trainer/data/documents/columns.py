@@ -28,6 +28,7 @@ KNOWN = frozenset(name for layout in LAYOUTS for name in layout) | frozenset(OPT
 ROLES = ("system", "developer", "user", "assistant", "tool", "function", "ipython")
 OTHER_ROLES = {"human": "user", "gpt": "assistant", "bot": "assistant", "model": "assistant", "observation": "tool"}
 LOOKS_LIKE_MESSAGES = re.compile(r"""\s*\[\s*{\s*["'](role|content|from|value)["']""")
+HAS_ROLE = re.compile(rf"""["'](role|from)["']\s*:\s*["']({"|".join([*ROLES, *OTHER_ROLES])})["']""", re.IGNORECASE)
 
 
 class Completion(NamedTuple):
@@ -161,7 +162,10 @@ def _chat(cells: Mapping[str, Any], messages: list[Message], first_trained: int)
 
 
 def _holds_messages(cell: Any) -> bool:
-    return isinstance(cell, list) or (isinstance(cell, str) and LOOKS_LIKE_MESSAGES.match(cell) is not None)
+    """A string needs a role that we know: an answer may be other JSON, as `[{"from": "Oslo", "to": "Rome"}]` is."""
+    if isinstance(cell, str):
+        return LOOKS_LIKE_MESSAGES.match(cell) is not None and HAS_ROLE.search(cell) is not None
+    return isinstance(cell, list)
 
 
 def _turns(column: str, cell: Any, role: str) -> list[Message]:

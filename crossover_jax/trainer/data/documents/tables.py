@@ -113,7 +113,7 @@ def _header(top: list[str]) -> Header:
             headers.sort(key=lambda header: len(header.names), reverse=True)
             candidates.extend(headers)
     for header in candidates:
-        if columns.has_layout(tuple(header.names)):
+        if columns.has_layout(tuple(header.names)) and not _is_below_a_header(header, candidates):
             _require_distinct(header)
             if len(header.names) == 1:
                 return header._replace(delimiter=NO_DELIMITER)
@@ -121,6 +121,15 @@ def _header(top: list[str]) -> Header:
     if not candidates:
         raise BadInput("the table has no header: name its columns in the first line", 1)
     raise columns.unknown_columns(candidates[0].names, candidates[0].line)
+
+
+def _is_below_a_header(header: Header, candidates: list[Header]) -> bool:
+    """Whether the line is a row, such as `7,text,Hello` below `id,type,body`. A title does not fill its columns."""
+    if all(columns.normalized(name) in columns.KNOWN for name in header.names):
+        return False
+    above = [other.names for other in candidates if other.line < header.line and other.delimiter == header.delimiter]
+    # pandas leaves the name of its first column empty.
+    return any(len(names) == len(header.names) and all(map(str.strip, names[1:])) for names in above)
 
 
 def _names(line: str, delimiter: str) -> list[str]:
