@@ -350,6 +350,7 @@ def test_an_example_of_another_shape_is_named():
         ("import jax\nimport nothing", {}, r"fails in .*mine.py, line 2: ModuleNotFoundError"),
         ("def make_task(:", {}, r"SyntaxError: .*mine.py, line 1"),
         ("def make_task(): return 1", {}, "must return a .*Task`, got int"),
+        ("def make_task(): return 1", {"dataset__data_dir": "/of/a/launch/file"}, "must return a .*Task`, got int"),
         ("def make_task(): ...", {"lora__rank": 4}, "`--lora` must be left out for a task that does not read"),
         ("def make_task(config): raise KeyError(config.lora.rank)", {"lora__rank": 4}, "line 1: KeyError: 4"),
     ],

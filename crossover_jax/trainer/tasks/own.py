@@ -131,7 +131,7 @@ def _refuse_unread(config: ml_collections.ConfigDict, name: str) -> None:
         "--config.label_smoothing": config.label_smoothing != 0,
         "--config.model.options": bool(config.model.options),
     }
-    for key in ("data_dir", "train_split", "held_out", "sequence"):
+    for key in ("train_split", "held_out", "sequence"):  # not `data_dir`, which every launch file sets
         given[f"--config.dataset.{key}"] = config.dataset[key] != unchanged.dataset[key]
     for flag, is_given in given.items():
         if is_given:
