@@ -150,7 +150,8 @@ def _print_answer(args: argparse.Namespace) -> None:
     _check(args)
     model, source, is_chat = load(args.model, step=args.step, dtype=args.dtype, ignore=args.ignore.split(","))
     tokenizer = source.tokenizer
-    prompt = prompt_ids(tokenizer, args.prompt, system=args.system, is_chat=args.chat or (is_chat and not args.raw))
+    is_chat = args.chat or (is_chat and not args.raw)
+    prompt = prompt_ids(tokenizer, args.prompt, system=args.system, is_chat=is_chat)
     positions = source.architecture.max_position_embeddings
     if len(prompt) > positions:
         print(f"note: the prompt has {len(prompt)} tokens, but the model is made for {positions}", file=sys.stderr)
@@ -158,7 +159,7 @@ def _print_answer(args: argparse.Namespace) -> None:
         model,
         prompt,
         max_new_tokens=args.max_new_tokens,
-        stop_ids=tokenizer.eos_ids,
+        stop_ids=tokenizer.stop_ids(is_chat=is_chat),
         sampling=sampling_of(source.generation, args),
         seed=args.seed,
     )

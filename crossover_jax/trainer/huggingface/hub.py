@@ -87,9 +87,10 @@ def model_file(name: str, filename: str) -> pathlib.Path | None:
             return pathlib.Path(huggingface_hub.hf_hub_download(repository, filename, revision=revision or None))
         except errors.LocalEntryNotFoundError:
             # The Hub is out of reach. A model that is in the cache is there with all the files that it has.
-            cached = huggingface_hub.try_to_load_from_cache(repository, CONFIG, revision=revision or None)
-            if isinstance(cached, str):
-                return None
+            for config in (CONFIG, ADAPTER_CONFIG):
+                cached = huggingface_hub.try_to_load_from_cache(repository, config, revision=revision or None)
+                if isinstance(cached, str):
+                    return None
             raise
         except errors.EntryNotFoundError:
             return None

@@ -68,7 +68,7 @@ def open_model(name: str, *, ignore: Collection[str] = (), from_scratch: bool = 
         raise ValueError(f"The base model that {folder / hub.ADAPTER_CONFIG} names cannot be used. {error}") from None
     own: dict[str, Any] = {"adapter": adapter}
     if (folder / "tokenizer.json").is_file():
-        own["tokenizer"] = tokenizer.load(folder)
+        own["tokenizer"] = tokenizer.load(folder, base_eos_ids=model.tokenizer.eos_ids)
     if (folder / hub.GENERATION_CONFIG).is_file():
         own["generation"] = hub.read_json(folder / hub.GENERATION_CONFIG)
     return dataclasses.replace(model, **own)

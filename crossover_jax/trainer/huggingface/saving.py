@@ -56,7 +56,7 @@ def _write_companions(folder: pathlib.Path, source: Pretrained, library: str, su
     if source.stored is None and not has_chats:  # with a template, tools would chat with a model that never saw a chat
         (folder / "chat_template.jinja").unlink(missing_ok=True)
     generation = {name: value for name, value in source.generation.items() if name != "_from_model_config"}
-    generation["eos_token_id"] = list(source.tokenizer.eos_ids)  # with the one that training taught
+    generation["eos_token_id"] = list(source.tokenizer.stop_ids(is_chat=has_chats))  # with the one that training taught
     hub.write_json(folder / hub.GENERATION_CONFIG, generation)
     (folder / "README.md").write_text(_card(source, library, summary, has_chats), encoding="utf-8")
 

@@ -81,6 +81,12 @@ class Template:
             cause = " ".join(str(error).split()).rstrip(".")
             raise TemplateError(f"the model's chat template refuses the messages ({cause})") from None
 
+    def end_of_turn(self) -> str | None:
+        """The special token that follows an assistant's answer, if one does."""
+        messages = [{"role": "user", "content": "?"}, {"role": "assistant", "content": PLACEHOLDER}]
+        following = self.render(messages, False, {}).partition(PLACEHOLDER)[2].lstrip()
+        return next((token for token in self._special_tokens if following.startswith(token)), None)
+
     def spans(
         self, text: str, messages: Sequence[Message], turns: Sequence[int], options: Mapping[str, Any]
     ) -> list[Span]:

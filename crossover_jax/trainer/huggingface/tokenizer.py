@@ -33,7 +33,7 @@ class Tokenizer:
       vocab_size: more than the largest id.
       bos_ids: what the tokenizer puts before a text; often nothing.
       eos_id: the token that ends a document.
-      eos_ids: all tokens at which generation stops.
+      eos_ids: all tokens at which its configs stop generation.
       has_template: whether it has a chat template.
       digest: identifies the tokenizer and its templates.
     """
@@ -91,6 +91,18 @@ class Tokenizer:
             special_tokens = [token.content for token in self._added_tokens.values() if token.special]
             self._templates[name] = Template(self._sources[name], self._named, eos_tokens, special_tokens)
         return self._templates[name]
+
+    def stop_ids(self, *, is_chat: bool) -> tuple[int, ...]:
+        """`eos_ids`, and in a chat the token that ends a turn. The configs of Qwen's base models do not name it."""
+        if not is_chat:
+            return self.eos_ids
+        try:
+            token = self.template({}).end_of_turn()
+        except TemplateError:  # it wants more than a question and an answer
+            token = None
+        if token is None:
+            return self.eos_ids
+        return tuple(dict.fromkeys([*self.eos_ids, self._backend.token_to_id(token)]))
 
     def save(self, folder: pathlib.Path) -> None:
         """Write the files of tokenizer and templates as they were read."""
@@ -189,8 +201,11 @@ class Tokenizer:
         return tuple(itertools.takewhile(lambda token: token not in bare, self.encode("a")))
 
 
-def load(folder: str | pathlib.Path) -> Tokenizer:
-    """The tokenizer of the model in `folder`. Raises `ValueError` if it has none, or one that cannot be read."""
+def load(folder: str | pathlib.Path, *, base_eos_ids: Sequence[int] = ()) -> Tokenizer:
+    """The tokenizer of the model in `folder`. Raises `ValueError` if it has none, or one that cannot be read.
+
+    `base_eos_ids` are for an adapter's folder, which often has no config that says where generation stops.
+    """
     folder = pathlib.Path(folder)
     if not (folder / "tokenizer.json").is_file():
         raise ValueError(
@@ -199,7 +214,7 @@ def load(folder: str | pathlib.Path) -> Tokenizer:
         )
     model_config = _optional_json(folder / hub.CONFIG)
     generation_config = _optional_json(folder / "generation_config.json")
-    stop_ids = generation_config.get("eos_token_id", model_config.get("eos_token_id"))
+    stop_ids = generation_config.get("eos_token_id", model_config.get("eos_token_id", list(base_eos_ids)))
     if not isinstance(stop_ids, list):
         stop_ids = [stop_ids]
     try:

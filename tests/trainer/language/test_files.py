@@ -5,10 +5,12 @@ import json
 import numpy as np
 import pytest
 import safetensors.numpy
+from huggingface_hub import constants
 
 from crossover_jax.trainer import generate
-from crossover_jax.trainer.huggingface import sampling, tensors, tokenizer
+from crossover_jax.trainer.huggingface import hub, pretrained, sampling, saving, tensors, tokenizer
 from crossover_jax.trainer.tasks import language
+from tests.trainer.documents import tokenizer_cases
 from tests.trainer.language import tiny
 from tests.trainer.language.test_model import config_of
 
@@ -110,3 +112,45 @@ def test_tokens_are_sampled_with_their_probabilities():
 def test_text_is_streamed_in_whole_characters():
     of_bytes = tokenizer.of_bytes()
     assert list(generate.pieces(of_bytes, [65], [*"é€!".encode(), 256])) == ["é", "€", "!", ""]
+
+
+def test_a_base_model_that_chats_stops_at_the_end_of_its_turn(tmp_path, monkeypatch):
+    """As in Qwen's base models, the template ends turns with a token that no config names."""
+    folder = tiny.write("plain", tmp_path / "m", vocab_size=268)
+    config = (folder / "config.json").read_text()
+    (tokenizer_cases.write("qwen", folder) / "config.json").write_text(config)
+    (folder / "generation_config.json").unlink()
+    source = pretrained.open_model(str(folder))
+    end_of_text, end_of_turn = source.tokenizer.encode("<|endoftext|><|im_end|>")
+
+    stops = []
+    monkeypatch.setattr(generate, "load", lambda *_, **__: generate.Loaded(None, source, is_chat=True))
+    monkeypatch.setattr(sampling, "generate", lambda *_, stop_ids, **__: stops.append(stop_ids) or [])
+    for has_chats in (True, False):
+        generate.main([str(folder), "--prompt=Hi", "--chat" if has_chats else "--raw"])
+        saving.write_model(tmp_path, source, {"a": np.zeros(1)}, "", has_chats=has_chats)
+        exported = json.loads((tmp_path / "generation_config.json").read_text())["eos_token_id"]
+        for found in (stops[-1], exported):
+            assert end_of_text in found
+            assert (end_of_turn in found) == has_chats
+
+
+def test_an_adapter_with_its_own_tokenizer_stops_where_its_base_does(tmp_path):
+    """peft saves no generation config, and generates by that of the base."""
+    folder = tiny.write("adapter", tmp_path / "m")
+    tokenizer.of_bytes().save(folder)
+    (tmp_path / "m-base" / "generation_config.json").write_text('{"eos_token_id": [256, 7]}')
+    assert pretrained.open_model(str(folder)).tokenizer.eos_ids == (256, 7)
+
+
+def test_an_adapter_in_the_hubs_cache_is_found_offline(tmp_path, monkeypatch):
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
+    repository = tmp_path / "models--me--adapter"
+    tiny.write("adapter", repository / "snapshots" / ("a" * 40))
+    (repository / "refs").mkdir()
+    (repository / "refs" / "main").write_text("a" * 40)
+    assert hub.model_file("me/adapter", "config.json") is None
+    assert pretrained.open_model("me/adapter").adapter.lora.rank == tiny.ADAPTER["r"]
+    with pytest.raises(ValueError, match="not in the cache"):
+        hub.model_file("me/other", "config.json")
