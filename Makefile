@@ -54,7 +54,7 @@ lm: RUN := lm
 lm: .venv/for-training
 	JAX_NUM_CPU_DEVICES=8 $(BIN)/crossover-jax train --config=lm --workdir=$(WORKDIR)
 
-# LoRA on SmolLM2-135M with two workers, about ten minutes; prints the held-out loss and an answer before and after.
+# LoRA on SmolLM2-135M with two workers, some minutes; prints the held-out loss and an answer before and after.
 finetune: RUN := finetune
 finetune: .venv/for-finetuning
 	JAX_NUM_CPU_DEVICES=2 $(BIN)/python -m benchmarks.finetune_dictionary --workdir=$(WORKDIR)

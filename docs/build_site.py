@@ -54,6 +54,7 @@ PARTS = {
 OF_TASKS = {
     "crossover_jax.trainer.task": ("Task", "Variables", "Loss", "Trained"),
     "crossover_jax.trainer.tasks.nnx": ("nnx_task",),
+    "crossover_jax.trainer.tasks.images.prediction": ("classify",),
 }
 CONF = """
 project = "crossover_jax"

@@ -22,8 +22,10 @@ from benchmarks.network import exchange, race_results
 from crossover_jax.__main__ import COMMANDS
 from crossover_jax.__main__ import main as crossover_jax
 from crossover_jax.commands.parser import parse
+from crossover_jax.trainer import config_files as config_formats
 from crossover_jax.trainer import parsing
 from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.core.settings import flat_settings
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting.intervals import paired
 from experiments.frontier import final_bits
@@ -111,10 +113,26 @@ def test_modules_files_and_config_keys_exist(page):
                 value = value[name]
 
 
+@pytest.mark.parametrize("package", ["crossover_jax", "crossover_jax/islands", "crossover_jax/trainer"])
+def test_the_map_of_the_code_has_every_module(package):
+    design = (ROOT / "docs" / "design.md").read_text()
+    tables = "".join(line for line in design.splitlines() if line.startswith("|"))
+    modules = [path.stem for path in (ROOT / package).glob("[a-z]*.py")]
+    folders = [f"{path.parent.name}/" for path in (ROOT / package).glob("*/__init__.py")]
+    assert [name for name in modules + folders if not re.search(f"`(crossover_jax/)?{name}`", tables)] == []
+
+
+def test_the_files_that_the_design_names_exist():
+    for name in re.findall(r"`([\w/]+\.py)`", (ROOT / "docs" / "design.md").read_text()):
+        assert (ROOT / name).exists() or any(any((ROOT / top).rglob(name)) for top in ("crossover_jax", "tests")), name
+
+
 def test_the_errors_that_troubleshooting_quotes_are_the_librarys():
     source = "".join(path.read_text() for path in sorted((ROOT / "crossover_jax").rglob("*.py")))
     source = re.sub(r'"\s*f?"', "", source)  # join strings that continue on the next line
-    sentences = re.findall(r'^\|.*\| "(.*)" \|$', (ROOT / "docs" / "troubleshooting.md").read_text(), re.MULTILINE)
+    page = (ROOT / "docs" / "troubleshooting.md").read_text()
+    sentences = re.findall(r'^\|.*\| "(.*)" \|$', page, re.MULTILINE)
+    sentences += re.findall(r'^\|[^|"]*"([^"]+)"', page, re.MULTILINE)  # the trainer's are in the first column
     assert len(sentences) > 10
     assert [sentence for sentence in sentences if sentence not in source] == []
 
@@ -126,7 +144,17 @@ def test_the_errors_that_troubleshooting_quotes_are_the_librarys():
 def test_every_block_is_tested_or_marked(page):
     """Only blocks of `text` are neither run nor parsed: they hold output and diagrams."""
     for language, block in re.findall(r"^```(\w*)\n(.*?)^```$", page.read_text(), re.DOTALL | re.MULTILINE):
-        assert language in ("python", "bash", "text") or is_marked(block), block
+        assert language in ("python", "bash", "yaml", "text") or is_marked(block), block
+        assert language != "text" or not re.search("^crossover-jax ", block, re.MULTILINE), block
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if "```yaml" in page.read_text()], ids=name_of)
+def test_the_config_files_of_a_page_have_known_keys(page, tmp_path):
+    known = {"base", *parsing.SHORT, *flat_settings(default.get_config())}
+    for block in blocks(page, "yaml"):
+        (tmp_path / "config.yaml").write_text(block)
+        keys = config_formats.read(tmp_path / "config.yaml")
+        assert {key for key in keys if not key.startswith(parsing.OPTIONS)} <= known
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if "```python" in page.read_text()], ids=name_of)
@@ -175,8 +203,9 @@ def command_of(words):
 
 
 def config_files(page):
-    """The Python blocks of a page that begin with the name of a file, by that name."""
-    named = {re.match(r"\s*(?:# (\w+\.py)\n)?", block)[1]: block for block in blocks(page, "python")}
+    """The blocks of a page that begin with the name of a file, by that name."""
+    found = [*blocks(page, "python"), *blocks(page, "yaml")]
+    named = {re.match(r"\s*(?:# (\w+\.(?:py|yaml))\n)?", block)[1]: block for block in found}
     return {name: block for name, block in named.items() if name}
 
 

@@ -16,7 +16,7 @@ VIEW = Command(
     """Show all islands: live in a terminal, until Ctrl-C, and once elsewhere. It needs --keys or --plain-text. The
     command `crossover-jax islands keys DIR NAME ...` makes the keys.""",
     (
-        Flag("roster", "ROSTER", "a directory, dns:NAME:PORT or a=HOST:PORT,b=HOST:PORT", path),
+        Flag("roster", "ROSTER", "a directory, dns:NAME:PORT, a=HOST:PORT,b=HOST:PORT or join:HOST:PORT", path),
         Flag("--keys", "DIR", f"where ca.crt and the key of {OBSERVER!r} are", path),
         switch("--plain-text", "the run does not use TLS"),
         switch("--json", "print everything that the islands say, as JSON"),

@@ -42,14 +42,14 @@ def get_config() -> Config:
 
     config.dataset = ml_collections.ConfigDict()
     config.dataset.name = "fashion_mnist"  # or "mnist", "cifar10", "imagenet2012", "text"; --data sets "files"
-    config.dataset.data_dir = "data"  # folder of prepared images; for text a file, a folder or a pattern
+    config.dataset.data_dir = "data"  # --data: a folder of images; for text a file, a folder or a pattern
     config.dataset.train_split = "train"  # in the notation of TFDS, such as "train[:90%]"
     config.dataset.eval_split = "test"  # the same, for evaluation
     config.dataset.eval_data = placeholder(str)  # --eval_data; None: a validation folder, or a part held out
     config.dataset.held_out = 0.05  # the fraction of --data that is held out for evaluation if there is no other
-    config.dataset.augment = False  # random shifts and flips; they pay off in longer runs
+    config.dataset.augment = False  # random shifts or crops, and flips; they pay off in longer runs
     config.dataset.sequence = 256  # tokens per example; bytes for the data set "text"
-    config.dataset.num_threads = placeholder(int)  # that decode ImageNet; None: one for each core of the process
+    config.dataset.num_threads = placeholder(int)  # that read images or a task's data; None: one for each core
 
     config.model = ml_collections.ConfigDict()
     config.model.name = "resnet8"  # --model: "mlp", "decoder", "resnet50", ...; with --data a folder or Hub name too
@@ -139,8 +139,8 @@ def add_algorithms(config: ml_collections.ConfigDict) -> None:
     config.crossover.stream = 1  # 4: each step sends a quarter of the model
     config.crossover.in_flight = placeholder(int)  # messages in flight at once; None: all, on CPU hosts one
     config.crossover.local_steps = 1  # optimizer steps per exchange
-    config.crossover.rounds = 1  # per exchange
-    config.crossover.momentum_rounds = placeholder(int)  # rounds for the optimizer's momentum; None: it stays local
+    config.crossover.rounds = 1  # exchanges in a row, each with other peers
+    config.crossover.momentum_rounds = placeholder(int)  # exchanges of the momentum; None: it stays local
     config.crossover.renew_every = placeholder(int)  # steps per reference; differences to it are sent; None: off
     config.crossover.during = False  # mix while the gradient is computed, not after the update
 

@@ -3,8 +3,8 @@
     crossover-jax train --config=lm
 
 The text is Python's standard library, as in `decoder.py`. Evaluation uses ten places of its second-to-last tenth, on
-which learning rates are tuned; the last tenth, "test", is for the end of a study. After 800 steps (7 minutes on two
-busy cores, 8 virtual devices) the averaged model needs 2.085 bits per byte. Everything else: `default.py`.
+which learning rates are tuned; the last tenth, "test", is for the end of a study. docs/results.md has what it
+reaches. Everything else: `default.py`.
 """
 
 import sysconfig
