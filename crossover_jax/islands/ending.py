@@ -2,7 +2,9 @@
 
 import asyncio
 import collections
-from collections.abc import Collection, Sequence
+import logging
+import math
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,8 +15,11 @@ from crossover_jax.islands.state import Pieces, Receiver, Spoiled
 from crossover_jax.islands.stream import Head, LinkError
 from crossover_jax.leaves import PyTree, widened
 
+log = logging.getLogger("crossover_jax.islands")
 READY, AVERAGING, AVERAGED = "ready", "averaging", "averaged"
 TRIES = 3  # to get a status, or the mean, from one peer
+SNAPSHOTS = 3  # that a peer may offer before it ends: of its step under way, and those until all its hosts know
+LONGEST_WAIT = 60  # times `within`: for a peer whose steps, evaluation or save take long
 EVERYTHING = 1 << 62  # bytes
 
 
@@ -24,62 +29,98 @@ class Ending(NamedTuple):
     params: PyTree
     model_state: PyTree
     islands: tuple[str, ...]  # whose mean this is; only this island's name if it has met no other
-    missing: tuple[str, ...]  # islands that have delivered something in this run, and are no part of the mean
+    missing: tuple[str, ...]  # islands that have delivered something in this run, and were not met at its end
+    late: tuple[str, ...] = ()  # islands that take the mean, but whose own parameters were too old to be part of it
 
 
-async def agree(node: Node, own: list[np.ndarray], within: float, pause: float) -> tuple[list[np.ndarray], list[str]]:
-    """The mean of `own` and the arrays of the other islands, and their names.
+class Agreed(NamedTuple):
+    """The mean, the islands whose mean it is, and those that only take it."""
+
+    mean: list[np.ndarray]
+    islands: list[str]
+    late: list[str]
+
+
+async def agree(node: Node, own: list[np.ndarray], within: float, pause: float) -> Agreed:
+    """The mean of `own` and the arrays of the other islands.
 
     The leader is the first by name of the islands that all can dial. It waits `within` seconds for those that still
-    train. Every island decides from the status of the others, again after each `pause`, so any of them may die.
+    train, and longer for those that are on their way to the end. Every island decides from the status of the others,
+    again after each `pause`, so any of them may die.
     """
     now = asyncio.get_running_loop().time
-    deadline = now() + within
+    began = now()
+    longest = LONGEST_WAIT * within
     like = Pieces(own)
     node.donor.kept[FINAL] = like.batch(0, EVERYTHING, list)
-    survey = _Survey(node)
+    survey = _Survey(node, within)
     failures: collections.Counter[str] = collections.Counter()
+    peers: set[str] = set()
+    has_told = False
     while True:
-        node.ending = {"phase": READY, "leads": node.is_reachable()}
-        endings = await survey.of([peer for peer in node.links.peers if failures[peer] < TRIES])
+        node.ending = {"phase": READY, "leads": node.is_reachable(), "behind": node.is_behind}
+        peers = {*node.links.peers, *filter(survey.is_there, peers)}
+        endings = await survey.of([peer for peer in sorted(peers) if failures[peer] < TRIES])
         phases = {peer: ending.get("phase") for peer, ending in endings.items()}
         finished = sorted(peer for peer, phase in phases.items() if phase == AVERAGED)
         if finished:
             mean = await _fetch(node, finished[0], MEAN, like)
             if mean is not None:
-                names = _names(endings[finished[0]])
-                _keep(node, mean, names)
-                return mean, names
+                said = endings[finished[0]]
+                return _kept(node, Agreed(mean, _names(said.get("islands")), _names(said.get("late"))))
             failures[finished[0]] += 1
             continue
-        ready = [peer for peer, phase in phases.items() if phase == READY]
-        ranks = [(endings[peer].get("leads") is not True, peer) for peer in ready]
+        ready = {peer: endings[peer] for peer, phase in phases.items() if phase == READY}
+        ranks = [(ending.get("leads") is not True, peer) for peer, ending in ready.items()]
         is_leader = all((not node.ending["leads"], node.name) < rank for rank in ranks)
-        is_time = len(ready) == len(phases) or now() > deadline
+        waited = now() - began
+        awaited = [peer for peer, phase in phases.items() if phase is None]
+        if waited > within:
+            awaited = [peer for peer in awaited if survey.is_on_its_way(peer) and waited <= longest]
+            if awaited and not has_told:
+                has_told = True
+                log.warning("%s waits up to %g s for the last step of %s", node.name, longest, ", ".join(awaited))
         # A leader that never begins is given up, but only after its own time for waiting has passed.
-        if AVERAGING not in phases.values() and is_time and (is_leader or now() > deadline + within + node.patience):
+        if AVERAGING not in phases.values() and not awaited and (is_leader or waited > 2 * longest + node.patience):
             return await _lead(node, survey, like, ready, within, pause)
         await asyncio.sleep(pause)
 
 
-def _keep(node: Node, mean: list[np.ndarray], names: list[str]) -> None:
+def _kept(node: Node, agreed: Agreed) -> Agreed:
     """Offer the mean to whoever asks, until this island leaves."""
-    node.donor.kept = {MEAN: Pieces(mean).batch(0, EVERYTHING, list)}
-    node.ending = {"phase": AVERAGED, "islands": names}
+    node.donor.kept = {MEAN: Pieces(agreed.mean).batch(0, EVERYTHING, list)}
+    node.ending = {"phase": AVERAGED, "islands": agreed.islands, "late": agreed.late}
+    return agreed
 
 
 class _Survey:
-    """What the islands of this run say about their end. One that is silent is believed gone only after some tries."""
+    """What the islands of this run say about their end.
 
-    def __init__(self, node: Node):
+    One that is silent is believed gone after some tries, and no sooner than after `within` seconds if it has just been
+    seen to train: a busy machine may miss a few calls.
+    """
+
+    def __init__(self, node: Node, within: float):
         self._node = node
+        self._within = within
+        self._now = asyncio.get_running_loop().time
         self._said: dict[str, Head] = {}
         self._misses: collections.Counter[str] = collections.Counter()
+        self._excused_until = dict.fromkeys(node.links.callers, self._now() + within)
+        self._snapshot: dict[str, Any] = {}  # the last one of each peer
+        self._snapshots: collections.Counter[str] = collections.Counter()  # new ones since it was first asked
 
     async def of(self, peers: Collection[str]) -> dict[str, Head]:
         """The last word of each peer that is there; it is empty for one that still trains."""
-        await asyncio.gather(*(self._ask(peer) for peer in peers if self._misses[peer] < TRIES))
-        return {peer: self._said[peer] for peer in peers if peer in self._said and self._misses[peer] < TRIES}
+        await asyncio.gather(*(self._ask(peer) for peer in peers if self.is_there(peer)))
+        return {peer: self._said[peer] for peer in peers if peer in self._said and self.is_there(peer)}
+
+    def is_there(self, peer: str) -> bool:
+        return self._misses[peer] < TRIES or self._now() < self._excused_until.get(peer, -math.inf)
+
+    def is_on_its_way(self, peer: str) -> bool:
+        """Whether a peer has had no chance yet to act on the clock, which it learns when it is first asked."""
+        return self._snapshots[peer] < SNAPSHOTS
 
     async def _ask(self, peer: str) -> None:
         try:
@@ -90,30 +131,42 @@ class _Survey:
             return
         self._misses[peer] = 0
         self._said.pop(peer, None)
-        if self._node.is_same_run(head) and head.get("origin") and (head.get("ending") or not head.get("idle")):
-            self._said[peer] = as_dict(head.get("ending"))
+        self._excused_until.pop(peer, None)
+        if not self._node.is_same_run(head) or not head.get("origin"):
+            return
+        self._said[peer] = as_dict(head.get("ending"))
+        if not self._said[peer]:
+            self._excused_until[peer] = self._now() + self._within
+        snapshot = head.get("publication")
+        self._snapshots[peer] += snapshot != self._snapshot.get(peer, snapshot)
+        self._snapshot[peer] = snapshot
 
 
 async def _lead(
-    node: Node, survey: _Survey, like: Pieces, peers: Sequence[str], within: float, pause: float
-) -> tuple[list[np.ndarray], list[str]]:
+    node: Node, survey: _Survey, like: Pieces, ready: Mapping[str, Head], within: float, pause: float
+) -> Agreed:
+    endings = {**ready, node.name: node.ending}
     node.ending = {"phase": AVERAGING}
+    late = sorted(name for name, ending in endings.items() if ending.get("behind") is True)
+    if len(late) == len(endings):  # nobody has newer parameters
+        late = []
     total = Mean()
     names = []
-    for name in sorted([node.name, *peers]):  # in this order, two leaders of the same islands get the same bits
+    for name in sorted(endings.keys() - late):  # in this order, two leaders of the same islands get the same bits
         arrays = like.leaves if name == node.name else await _fetch(node, name, FINAL, like)
         if arrays is not None and await node.blocking(total.add, arrays):
             names.append(name)
-    mean = await node.blocking(total.result) if names else like.leaves
-    names = names or [node.name]
-    _keep(node, mean, names)
+    if names:
+        agreed = _kept(node, Agreed(await node.blocking(total.result), names, late))
+    else:
+        agreed = _kept(node, Agreed(like.leaves, [node.name], []))
     now = asyncio.get_running_loop().time
     deadline = now() + max(within, node.patience)
-    waiting = set(peers)
+    waiting = set(ready)
     while waiting and (now() < deadline or node.donor.active):
         await asyncio.sleep(pause)
         waiting = {peer for peer, ending in (await survey.of(waiting)).items() if ending.get("phase") == READY}
-    return mean, names
+    return agreed
 
 
 async def _fetch(node: Node, peer: str, what: str, like: Pieces) -> list[np.ndarray] | None:
@@ -132,8 +185,7 @@ async def _fetch(node: Node, peer: str, what: str, like: Pieces) -> list[np.ndar
     return None
 
 
-def _names(ending: Head) -> list[str]:
-    said = ending.get("islands")
+def _names(said: Any) -> list[str]:
     return [name for name in said if is_island(name)] if isinstance(said, list) else []
 
 

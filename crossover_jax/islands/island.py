@@ -15,10 +15,11 @@ import numpy as np
 from crossover_jax.checks import at_least
 from crossover_jax.cuts import Cut, check_cut
 from crossover_jax.islands import ending
-from crossover_jax.islands.ending import Ending
+from crossover_jax.islands.ending import Agreed, Ending
 from crossover_jax.islands.heads import LONGEST_LABEL, PARAMS, STATE, hosts_in, is_label
 from crossover_jax.islands.hosts import Word
 from crossover_jax.islands.joining import NoState, first_state
+from crossover_jax.islands.lag import Lag
 from crossover_jax.islands.ledger import Publication, Segment
 from crossover_jax.islands.members import Members
 from crossover_jax.islands.node import Node
@@ -31,10 +32,11 @@ from crossover_jax.islands.transport import Tcp, Tls, Transport
 from crossover_jax.leaves import PyTree, travels
 
 BUFFER = 1 << 26  # bytes; or a sixteenth of the parameters' own, if that is more
+_NOT_JOINED = "`join` must be called before `exchange`: an island begins with the run's state."
 
 
 class LongAway(RuntimeError):
-    """This process was stopped for so long that it must join again."""
+    """This process was stopped, or its loop has stalled, for so long that it must join again."""
 
 
 class Island:
@@ -46,7 +48,8 @@ class Island:
     more. `bind` is the address at which others reach this island, "10.0.3.7:7000"; with `advertise` they are told
     another one, and with None it only dials out. `tls` has its certificate; None must be given explicitly, and means
     plain text. A link on which nothing moves for `timeout` seconds has failed. An island whose process was stopped for
-    `patience` seconds counts as gone.
+    `patience` seconds counts as gone. So does one whose loop has stalled while the clock advanced by more than
+    `max_lag`: its old parameters would pull the others back.
 
     With a `reference`, the weights that all islands began from, differences to it are sent: a narrow wire then rounds
     these, not the weights. It is copied, may have a narrower dtype, and may lack leaves. `base` identifies whatever
@@ -79,6 +82,7 @@ class Island:
         advertise: str | None = None,
         timeout: float = 10.0,
         patience: float = 60.0,
+        max_lag: float = math.inf,
         seed: int = 0,
         transport: Transport | None = None,
         reference: PyTree = None,
@@ -93,10 +97,14 @@ class Island:
         if not isinstance(roster, Roster):
             raise ValueError(f"`roster` must be one, as `islands.directory(path)`, got {roster!r}.")
         at_least(1, every=every, rounds=rounds)
+        if not max_lag > 0:
+            raise ValueError(f"`max_lag` must be positive, in the unit of `delivered`, got {max_lag}.")
         _check_said(label, settings)
         self.name, self.every, self.patience = name, every, patience
         self._roster, self._advertise = roster, advertise
         self._donate = donate
+        self._max_lag = max_lag
+        self._lag = Lag()
         self._payload = Payload(like, cut, wire, reference, base)
         self._hosts = self._payload.hosts
         _check_place(roster, bind, advertise, self._hosts.count)
@@ -121,7 +129,8 @@ class Island:
             self._sweep = Sweep(node, buffer, np.random.default_rng([seed, *name.encode()]))
         self._number, self._total, self._address = 0, 0.0, ""
         self._is_publishing = self._has_joined = self._has_left = self._is_away = False
-        self._is_open = self._is_measured = False
+        self._is_open = self._is_measured = self._must_join = False
+        self._missed = 0.0  # of the clock, in the last stall
         self._squares: Squares = {}  # of the last differences, on the devices
         self._differences = np.full(len(layout.segments), np.nan)  # squared norm of the last one of each segment
         self._ticked_at = math.inf  # when this process was last seen to run
@@ -221,10 +230,12 @@ class Island:
         Call it after each step. `state` is what a new island would get, in the structure that `join` was given; it is
         copied only if somebody asks. `delivered` is the amount trained on since the last call, in the unit of the run's
         clock: examples, tokens or steps. Raises `Superseded` if a newer process has this island's name, and `LongAway`
-        if this process was stopped for `patience` seconds: then `join` again.
+        if this process was stopped for `patience` seconds, or has missed more than `max_lag`: then `join` again.
         """
         node = self._node
         self._raise_if_over()
+        if self._must_join:
+            raise RuntimeError(_NOT_JOINED)
         node.clock.add(self.life, delivered)
         node.steps += 1
         if node.steps % self.every:
@@ -234,11 +245,12 @@ class Island:
         word = self._hosts.agree(Word(node.clock.total, self._is_away, *orders))
         self._total = word.total
         if word.is_away:
-            self._is_away, self._called_at = False, None
+            self._is_away = False
+            self._must_join = node.is_behind = True
             raise LongAway(
-                f"island {self.name!r} was away for longer than `patience`, {self.patience:g} s: call `join` again and "
-                "go on from what it returns."
+                f"island {self.name!r} {self._why_away()}: call `join` again and go on from what it returns."
             )
+        node.is_behind = False
         self._hand_over(STATE, state, self._payload.names, *word.of_state)  # first: `params` may be donated
         if not self._is_measured:
             self._is_measured = True
@@ -252,6 +264,11 @@ class Island:
                 self._is_publishing, self._number = True, self._number + 1
                 self._do(self._publish(self._number, packed))
         return params
+
+    def _why_away(self) -> str:
+        if self._missed > self._max_lag:
+            return f"has stalled while the clock advanced by {self._missed:g}, more than {self._max_lag:g}"
+        return f"was away for longer than `patience`, {self.patience:g} s"
 
     def _add_arrived(self, params: PyTree) -> tuple[PyTree, set[int] | None]:
         """The parameters plus what has arrived; and the segments to pack, if several hosts had to agree on them."""
@@ -307,18 +324,19 @@ class Island:
     def finish(self, params: PyTree, model_state: PyTree = None, *, within: float = 60.0) -> Ending:
         """End the run with one model: all islands that call this get their mean, bit for bit. Then `leave`.
 
-        `model_state`, such as BatchNorm's statistics, is averaged too. Islands that still train are waited for up to
-        `within` seconds. Then one island fetches the parameters of all and hands the mean back, which takes as long as
-        its link needs. An island that comes later gets that mean if a peer is still there, and else keeps its own
-        parameters: `Ending.islands` says whose mean it is.
+        `model_state`, such as BatchNorm's statistics, is averaged too. Islands that train on are waited for up to
+        `within` seconds, and one in a long step, evaluation or save up to 60 times as long. Then one island fetches the
+        parameters of all and hands the mean back, which takes as long as its link needs. An island that comes later
+        gets that mean if a peer is still there, and else keeps its own parameters: `Ending.islands` says whose mean it
+        is. One that has got `LongAway`, and no peer's state since, takes the mean and is no part of it.
         """
         self._raise_if_over()
         self._wait_for(self._settle())
         like, own = self._last(params, model_state)
         hosts = self._hosts
-        mean, names = self._wait_for(self._agree(own, within)) if hosts.is_first else (None, [])
+        mean, *names = self._wait_for(self._agree(own, within)) if hosts.is_first else (None,)
         names = hosts.tell({"names": names})[0]["names"]
-        return self._ending(params, model_state, like, told(hosts, like, mean), names)
+        return self._ending(params, model_state, like, Agreed(told(hosts, like, mean), *names))
 
     def _last(self, params: PyTree, model_state: PyTree) -> tuple[Pieces, list[np.ndarray]]:
         """All that is averaged at the end, with the last differences added, and a copy of it on the host."""
@@ -329,12 +347,13 @@ class Island:
         leaves = self._payload.leaves_of(params) + [leaf for leaf in jax.tree.leaves(model_state) if _is_averaged(leaf)]
         return Pieces(leaves), self._hosts.copied(leaves)
 
-    def _ending(self, params: PyTree, model_state: PyTree, like: Pieces, mean: list, names: list[str]) -> Ending:
-        placed = iter(like.placed(mean))
+    def _ending(self, params: PyTree, model_state: PyTree, like: Pieces, agreed: Agreed) -> Ending:
+        placed = iter(like.placed(agreed.mean))
         params = self._payload.with_leaves(params, [next(placed) for _ in self._payload.names])
         model_state = jax.tree.map(lambda leaf: next(placed) if _is_averaged(leaf) else leaf, model_state)
         delivering = {life.rpartition("@")[0] for life, count in self.counts.items() if count}
-        return Ending(params, model_state, tuple(names), tuple(sorted(delivering.difference(names))))
+        missing = sorted(delivering.difference(agreed.islands, agreed.late))
+        return Ending(params, model_state, tuple(agreed.islands), tuple(missing), tuple(agreed.late))
 
     def leave(self) -> None:
         """End this life: the island tells others nothing more, and exchanges nothing more."""
@@ -352,12 +371,15 @@ class Island:
         if self._failure is not None:
             raise RuntimeError(f"island {self.name!r} failed in the background: {self._failure!r}") from self._failure
         if self._called_at is None or self._has_left:
-            raise RuntimeError("`join` must be called before `exchange`: an island begins with the run's state.")
+            raise RuntimeError(_NOT_JOINED)
         if self._node.ledger.is_closed:
             raise RuntimeError(f"island {self.name!r} has finished: only `leave` is left to call.")
         node = self._node
         now = self._loop.time()
         self._is_away |= now - self._ticked_at > self.patience
+        if not self._is_away:
+            self._missed = self._lag.at_call(now, node.clock.total, node.interval / self.every)
+            self._is_away = self._missed > self._max_lag
         if not self._is_away:
             node.longest_step = max(node.longest_step, now - min(self._called_at, now))
             node.called_at = now
@@ -427,7 +449,8 @@ class Island:
         self._node.ledger.outdate(self._number + 1)
         self._labels = self._members.labels()
         self._ticked_at = self._loop.time()
-        self._is_measured = False
+        self._is_measured = self._must_join = False
+        self._lag.begin(self._node.clock.total)
         self._called_at, self._is_away = math.inf, False  # the first step may take as long to compile as it likes
 
     async def _announce(self) -> None:
@@ -528,11 +551,12 @@ class Island:
         node = self._node
         node.ledger.is_closed = True
         node.is_working = True
+        node.is_behind |= self._is_away
         node.donor.close("its run has ended")
         while node.ledger.is_busy:
             await asyncio.sleep(self._pause / 10)
 
-    async def _agree(self, own: list[np.ndarray], within: float) -> tuple[list[np.ndarray], list[str]]:
+    async def _agree(self, own: list[np.ndarray], within: float) -> Agreed:
         return await ending.agree(self._node, own, within, self._pause / 4)
 
     async def _leave(self) -> None:

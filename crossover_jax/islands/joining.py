@@ -219,6 +219,7 @@ async def _fetch(
             _note(node, spoiled, _state_of(peer), "it has a NaN in it, and was not taken")
         else:
             node.origin = f"{peer}, at its step {short(head.get('steps'))}"
+            node.is_behind = False
             node.hear(head)  # only now is its clock this island's
             return True
     return False

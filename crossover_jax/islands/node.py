@@ -79,6 +79,7 @@ class Node:
         self.on_published: Callable[[], None] = lambda: None
         self.is_offered_again: Callable[[], bool] = lambda: True  # in a further round
         self.is_working = False  # the training loop has said that it evaluates or saves
+        self.is_behind = False  # it was away, and has neither taken a peer's state nor gone on from its own
         self.longest_step = 0.0  # seconds between two of its calls
         self.called_at = math.inf  # when the training loop last called; its first step may compile for long
         self._published_at, self._interval = -math.inf, 1.0  # when the last one was, and seconds between two
@@ -142,8 +143,8 @@ class Node:
         return True
 
     def is_donor(self) -> bool:
-        """Whether newcomers prefer this island's state: it has met another in this life, or began the run."""
-        return self.exchanged > 0 or self.is_founder
+        """Whether newcomers prefer this island's state: it has met another or began the run, and is not behind."""
+        return (self.exchanged > 0 or self.is_founder) and not self.is_behind
 
     async def gossip(self) -> None:
         """Exchange every segment of every publication, forever. A peer that hangs delays only one segment."""

@@ -219,9 +219,10 @@ class SimulatedIsland(Island):
 
     async def finished(self, params: PyTree, model_state: PyTree = None, *, within: float = 60.0) -> Ending:
         """As `Island.finish`."""
+        self._raise_if_over()
         await self._settle()
         like, own = self._last(params, model_state)
-        return self._ending(params, model_state, like, *await self._agree(own, within))
+        return self._ending(params, model_state, like, await self._agree(own, within))
 
     async def left(self) -> None:
         """As `Island.leave`."""

@@ -18,6 +18,7 @@ import jax
 import ml_collections
 import numpy as np
 from absl import app
+from tqdm import tqdm
 
 from crossover_jax import islands
 from crossover_jax.islands.roster import check_name
@@ -47,6 +48,9 @@ from crossover_jax.trainer.run import Options, Run, as_command
 PyTree = Any
 ENDED = "ended"  # file in the roster's directory: the clock at which the run has ended
 AWAY = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)  # of a roster that may soon have room, or be back
+# An island joins again if it has missed this share of the run in one stall, and at least so many global batches.
+LARGEST_LAG = 0.25
+FEWEST_MISSED = 8
 
 
 class Settings(NamedTuple):
@@ -146,7 +150,7 @@ class IslandJob:
         self.steps_per_epoch = made.steps_per_epoch
         self.leaves = made.program.leaves
         self.evaluator = made.evaluate
-        self.mean_of: list[str] | None = None  # the islands whose mean this one has taken at the end
+        self.mean_of: list[str] | None = None  # the islands that have ended with the same model as this one
         self._last: Step | None = None
         self._seconds: list[tuple[float, float]] = []  # per step since the last row: in all, and of its exchange
 
@@ -172,16 +176,17 @@ class IslandJob:
         """The state with the mean of all islands that are there."""
         ending = self.island.finish(state.params, state.model_state, within=self.settings.patience)
         name = self.island.name
-        if ending.missing and ending.islands == (name,):
+        if ending.missing and ending.islands == (name,) and not ending.late:
             self.mean_of = []
-            processes.say(
+            _say_above_bar(
                 f"WARNING: island {name} has not met {', '.join(ending.missing)} at the end. It keeps its own model, "
                 "which is older than theirs if they have ended before it."
             )
         else:
-            self.mean_of = list(ending.islands)
+            self.mean_of = sorted({*ending.islands, *ending.late})
             without = f", without {', '.join(ending.missing)}" if ending.missing else ""
-            processes.say(f"the run ends with the mean of {', '.join(ending.islands)}{without}")
+            late = f"; {', '.join(ending.late)} had fallen behind, and only took it" if ending.late else ""
+            _say_above_bar(f"the run ends with the mean of {', '.join(ending.islands)}{without}{late}")
         return state._replace(params=ending.params, model_state=ending.model_state)
 
     def step(self, state: TrainState, batch: PyTree, steps_before: int) -> tuple[TrainState, Metrics]:
@@ -200,8 +205,9 @@ class IslandJob:
         try:
             params = self.island.exchange(state.params, state, delivered=self.made.examples)
         except islands.LongAway as error:
-            processes.say(str(error))
-            return self.island.join(state, self.island.counts)  # if no peer is left, it keeps its own state
+            _say_above_bar(f"{str(error).rpartition(': ')[0]}: it joins again")
+            with island_joining.progress_bar() as progress:  # if no peer is left, it keeps its own state
+                return self.island.join(state, self.island.counts, progress=progress)
         ended = time.perf_counter()
         self._seconds.append((ended - self._last.began, ended - stepped))
         if self.settings.step_log:
@@ -250,6 +256,11 @@ class IslandJob:
                 file.write(f"{time.time():.4f} {self.island.clock:.0f} {whole:.5f} {exchange:.5f} {loss:.5f}\n")
 
 
+def _say_above_bar(message: str) -> None:
+    with tqdm.external_write_mode():
+        processes.say(message)
+
+
 def set_up(config: ml_collections.ConfigDict, settings: Settings, devices: Sequence[jax.Device]) -> IslandProgram:
     """The island's program. What the system would refuse later is tried first, before data are read."""
     with processes.agreement() as fields:
@@ -291,6 +302,7 @@ def make_island(made: IslandProgram, settings: Settings, state: TrainState, refe
         bind=settings.bind,
         advertise=settings.advertise,
         patience=settings.patience,
+        max_lag=max(LARGEST_LAG * made.total, FEWEST_MISSED * made.config.batch_size),
         timeout=settings.timeout,
         seed=made.config.seed,
         transport=settings.transport,

@@ -1,6 +1,7 @@
 """Runs without a roster, islands that only dial out, and the end of a run, in virtual time."""
 
 import asyncio
+import contextlib
 import json
 
 import jax.numpy as jnp
@@ -8,7 +9,7 @@ import numpy as np
 import pytest
 
 from crossover_jax import by_size
-from crossover_jax.islands import boxes, members, static, through
+from crossover_jax.islands import LongAway, boxes, members, static, through
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 from crossover_jax.islands.stream import LONGEST_HEAD
 from tests.islands.helpers import run
@@ -48,13 +49,13 @@ class Site:
         return ending
 
 
-async def sites(network, names, dial_out=""):
+async def sites(network, names, dial_out="", **common):
     """The first founds the run, and each other one joins through the last that listens."""
-    made = [await Site(network, names[0], through(), label=names[0]).start(found=True)]
+    made = [await Site(network, names[0], through(), label=names[0], **common).start(found=True)]
     for name in names[1:]:
         door = [site.island.name for site in made if site.island.name not in dial_out][-1]
         keys = {"bind": None} if name in dial_out else {}
-        made.append(await Site(network, name, through(f"{door}:1"), label=name, **keys).start())
+        made.append(await Site(network, name, through(f"{door}:1"), label=name, **keys, **common).start())
     await asyncio.sleep(6)
     return made
 
@@ -176,9 +177,9 @@ def test_all_end_with_the_same_bits_and_these_are_their_mean(dial_out):
     run(scene())
 
 
-async def apart(network):
+async def apart(network, **keys):
     roster = static({name: f"{name}:1" for name in "abc"})
-    made = [Site(network, name, roster) for name in "abc"]
+    made = [Site(network, name, roster, **keys) for name in "abc"]
     for site in made:
         site.island._node.ledger.is_offered = lambda segment: False
     await asyncio.gather(*(site.start(clock={}) for site in made))
@@ -217,5 +218,114 @@ def test_the_others_end_with_their_mean_without_the_first(trouble):
             asyncio.get_running_loop().call_later(3.0, lambda: (leading.cancel(), network.dead.add("a")))
         endings = await asyncio.gather(*(site.finish() for site in others))
         assert_one_mean(endings, np.mean([site.value for site in others], 0), [site.island.name for site in others])
+
+    run(scene())
+
+
+async def ends_after(site, *pauses):
+    """The loop is held up for each of `pauses`, with a step's `exchange` after each, and then finishes."""
+    site.task.cancel()
+    for seconds in pauses:
+        await asyncio.sleep(seconds)
+        with contextlib.suppress(LongAway):
+            site.value = site.island.exchange(site.value, site.value)
+    return await site.finish(within=5.0)
+
+
+@pytest.mark.parametrize("slow", range(3))
+def test_an_island_whose_last_steps_take_longer_than_patience_is_part_of_the_mean(slow):
+    async def scene():
+        made = await apart(Network(latency=0.01))
+        mean = np.mean([site.value for site in made], 0)
+        last = made.pop(slow)
+        assert_one_mean(await asyncio.gather(ends_after(last, 12, 12), *map(ends_after, made)), mean, "abc")
+
+    run(scene())
+
+
+def test_an_island_that_hangs_is_waited_for_no_longer_than_stated():
+    async def scene():
+        hanging, *others = await apart(Network(latency=0.01))
+        hanging.task.cancel()
+        began = asyncio.get_running_loop().time()
+        endings = await asyncio.gather(*(site.finish(within=0.25) for site in others))
+        assert 15.0 < asyncio.get_running_loop().time() - began < 17.0
+        assert_one_mean(endings, np.mean([site.value for site in others], 0), "bc")
+
+    run(scene())
+
+
+def test_an_island_that_only_dials_out_may_miss_its_calls_at_the_end_for_a_while():
+    async def scene():
+        network = Network(latency=0.01)
+        a, b = await sites(network, "ab", dial_out="b")
+        network.parts = [{"a"}, {"b"}]
+        asyncio.get_running_loop().call_later(15.0, network.parts.clear)
+        endings = await asyncio.gather(a.finish(within=30.0), b.finish(20.0, within=30.0))
+        assert_one_mean(endings, a.value, "ab")
+
+    run(scene())
+
+
+@pytest.mark.parametrize("stalled", range(3))
+def test_an_island_that_stalled_until_the_end_takes_the_mean_and_does_not_move_it(stalled):
+    async def scene():
+        made = await apart(Network(latency=0.01), max_lag=20)
+        behind = made.pop(stalled)
+        endings = await asyncio.gather(ends_after(behind, 25), *(site.finish(20, within=5.0) for site in made))
+        assert_one_mean(endings, np.mean([site.value for site in made], 0), [site.island.name for site in made])
+        assert {(ending.late, ending.missing) for ending in endings} == {((behind.island.name,), ())}
+
+    run(scene())
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_an_island_that_stalled_must_join_again_before_it_offers_anything(is_cut_off):
+    """If it is cut off, as a stopped process is, it hears of the others' progress only after its first call."""
+
+    async def scene():
+        network = Network(latency=0.01)
+        a, b, _ = await apart(network, max_lag=8)
+        b.task.cancel()
+        network.parts = [{"a", "c"}, {"b"}] if is_cut_off else []
+        await asyncio.sleep(9)
+        if is_cut_off:
+            network.parts = []
+            b.island.exchange(b.value, b.value)
+        await b.island._node.status("a")
+        with pytest.raises(LongAway, match="call `join` again"):
+            b.island.exchange(b.value, b.value)
+        a.island._node.is_founder = True
+        np.testing.assert_array_equal(await b.island.joined(b.value), a.value)
+        endings = await asyncio.gather(a.finish(within=1.0), b.finish(within=1.0))
+        assert endings[0].islands == ("a", "b")
+
+    run(scene())
+
+
+def test_islands_that_trained_on_through_a_partition_both_count():
+    async def scene():
+        network = Network(latency=0.01)
+        a, b = await sites(network, "ab", max_lag=8)
+        network.parts = [{"a"}, {"b"}]
+        scatter([a, b])
+        mean = (a.value + b.value) / 2
+        await asyncio.sleep(20)
+        network.parts = []
+        assert_one_mean(await asyncio.gather(a.finish(40), b.finish(40)), mean, "ab")
+
+    run(scene())
+
+
+def test_islands_that_were_all_stopped_end_with_the_mean_of_all():
+    async def scene():
+        network = Network(latency=0.01)
+        made = await apart(network)
+        for site in made:
+            site.task.cancel()
+        network.stopped = set("abc")
+        asyncio.get_running_loop().call_later(20.0, network.stopped.clear)
+        endings = await asyncio.gather(*(ends_after(site, 22) for site in made))
+        assert_one_mean(endings, np.mean([site.value for site in made], 0), "abc")
 
     run(scene())

@@ -44,9 +44,9 @@ def make_task():
 """
 
 
-def launch(folder, *how, workdir, more=()):
+def launch(folder, *how, workdir):
     (folder / "mine.py").write_text(TASK)
-    flags = ["--task=mine.py", f"--workdir={workdir}", f"--config.steps={STEPS}", "--config.batch_size=16", *more]
+    flags = ["--task=mine.py", f"--workdir={workdir}", f"--config.steps={STEPS}", "--config.batch_size=16"]
     flags += ["--config.checkpoint.every=20", "--config.checkpoint.keep=20", "--config.eval_every=100"]
     command = [
         sys.executable,
@@ -76,8 +76,7 @@ def test_a_killed_run_of_two_processes_ends_with_the_bits_of_an_undisturbed_one(
 
 
 def test_two_islands_end_with_one_model_that_has_learned_the_identity(tmp_path):
-    # Without a pace, one island would all but end the run while the other still compiles its step.
-    launch(tmp_path, "--islands=2", workdir="run", more=["--pace_ms=60"])
+    launch(tmp_path, "--islands=2", workdir="run")
     a, b = (read_model(tmp_path / "run" / name)[2] for name in "ab")
     jax.tree.map(np.testing.assert_array_equal, a.params, b.params)
     np.testing.assert_allclose(a.frozen + a.params, np.eye(4), atol=0.15)
