@@ -139,7 +139,7 @@ def mix_after(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
     """Step, then mix: x <- W(x + u). "Adapt then combine", the order of Crossover-SGD and SGP.
 
     `init` raises `ValueError` for an optimizer that moves parameters of its own (`optax.contrib.schedule_free`): only x
-    travels, so the workers' own parameters would drift apart. Use `mix_with_momentum` there.
+    is sent, so the workers' own parameters would drift apart. Use `mix_with_momentum` there.
 
     >>> from crossover_jax import average
     >>> algorithm = mix_after(optax.sgd(1.0), average())
@@ -271,7 +271,7 @@ def mix_relative(
         otherwise the differences also hold what its rounding left out.
 
     Raises `ValueError` for `renew_every` below 1, and for a `reference_dtype` that is not floating-point. If parameters
-    are narrower than float32, their differences travel as float32, or in the dtype of the wire. If a loop restores one
+    are narrower than float32, their differences are sent as float32, or in the wire's dtype. If a loop restores one
     worker's state from before r last changed, the sum over workers is still kept, but their agreement is not until the
     next renewal.
 
@@ -297,7 +297,7 @@ def mix_relative(
         return params, stored_as(mean(params, step), reference)
 
     def init(params):
-        # A renewal replaces the whole tree. Without one, leaves that stay at home need no copy.
+        # A renewal replaces the whole tree. Without one, leaves that are not sent need no copy.
         kept = moving_part(params, mix.leaves) if renew_every is None else params
         return RelativeState(first(params), make_reference(kept, reference_dtype))
 

@@ -1,6 +1,6 @@
-"""What travels together: a cut divides a tree of parameters into segments.
+"""What is sent together: a cut divides a tree of parameters into segments.
 
-The leaves that travel are packed into one vector per dtype; a cut says in which order, and where the vector is cut.
+The leaves to send are packed into one vector per dtype; a cut says in which order, and where the vector is cut.
 """
 
 import dataclasses
@@ -95,7 +95,7 @@ class Cut:
         return Packing(tuple(sorted(group, key=lambda i: segments[i])), (0, *np.cumsum(lengths).tolist()))
 
     def segment_of(self, tree: PyTree) -> PyTree:
-        """For every element of every leaf, the segment it belongs to; −1 for leaves that do not travel.
+        """For every element of every leaf, the segment it belongs to; −1 for leaves that are not sent.
 
         Use it for a reference in numpy: element e of segment s is mixed by the matrix of round `table[t, s]`.
 
@@ -161,10 +161,10 @@ def by_rows(num_segments: int, *, align: int = 1024) -> Cut:
 
 
 def by_module(tree: PyTree, depth: int | Callable[[str], str] = 1) -> Cut:
-    """Segments at module boundaries: the parameters below one module, `depth` levels down, travel together.
+    """Segments at module boundaries: the parameters below one module, `depth` levels down, are sent together.
 
     Levels count from where the names part: "params/Dense_0/kernel" and "params/Dense_1/kernel" are two segments.
-    `tree` is the tree that will travel (arrays, or their shapes). `depth` may also be a function from a leaf's name,
+    `tree` is the tree to be sent (arrays, or their shapes). `depth` may also be a function from a leaf's name,
     "layer1/0/conv1/kernel", to the name of its segment. Segments are numbered in the order of the leaves.
     Raises `ValueError` for a depth below 1. Reference: Crossover-SGD, arXiv:2012.15198, segment-wise model exchange.
 

@@ -180,7 +180,7 @@ def _name(path: tuple[Any, ...]) -> str:
 
 
 def travels(leaf: Any) -> bool:
-    """Floating-point and complex leaves can be averaged; counters, flags and random keys stay at home."""
+    """Floating-point and complex leaves can be averaged; counters, flags and random keys are not sent."""
     dtype = leaf.dtype if hasattr(leaf, "dtype") else jnp.result_type(leaf)
     return jax.dtypes.issubdtype(dtype, np.inexact)
 

@@ -253,7 +253,7 @@ def _receive(x: Array, pool: Pool, p: int, axis: str, wire: Wire) -> list[Array]
 
 
 def is_sent_as_sums(sources: Sequence[int]) -> bool:
-    """Whether a permutation, in which worker i hears `sources[i]`, is sent as an all-reduce of each pair.
+    """Whether a permutation, in which worker i receives from `sources[i]`, is sent as an all-reduce of each pair.
 
     That holds for swaps between CPU hosts. Gloo sends the two directions of a permute one after the other, and those
     of an all-reduce at once.

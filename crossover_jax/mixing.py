@@ -51,10 +51,10 @@ class Mix:
 
     function: Callable[[PyTree, Step], PyTree]
     axis: Axis | None = None  # None: the axis that names the workers
-    leaves: Leaves = None  # which travel
+    leaves: Leaves = None  # which are sent
     specs: PyTree = None  # how leaves lie inside a worker
     can_overlap: bool = True  # compiles without a conditional, which nothing can overlap
-    stays: Callable[[PyTree, Step], PyTree] | None = None  # which elements stay at home at a step; None: none ever
+    stays: Callable[[PyTree, Step], PyTree] | None = None  # which elements are not sent at a step; None: none ever
     wires: tuple[str | None, ...] = ()  # dtypes of messages; None: that of the leaves
     # In place of `function`: its result, and a mean of the tree that is the same on all workers, bit for bit.
     with_mean: Callable[[PyTree, Step], tuple[PyTree, PyTree]] | None = None
@@ -93,12 +93,12 @@ def gossip(
     """Mix every segment with the peers that `table` names: x_i <- Σ_j W[i, j] x_j, W = pool.matrix(round).
 
     Args:
-      pool: who hears whom; it must keep agreement (see `push_sum` for those that do not).
-      cut: which elements travel together.
-      table: at step t segment s takes round `table[t % period, s]` of the pool; −1 leaves it at home, bit for bit. Or a
+      pool: who receives from whom; it must be row-stochastic (see `push_sum` for those that do not).
+      cut: which elements are sent together.
+      table: at step t segment s takes round `table[t % period, s]` of the pool; −1 leaves it unsent, bit for bit. Or a
         function `(num_segments, pool_size) -> table`, such as `topology.rotate`.
       axis: the axis along which to exchange; by default the one that names the workers.
-      leaves: a predicate on names such as "layers/0/kernel" that chooses what travels. Only floating-point leaves can.
+      leaves: a predicate on names such as "layers/0/kernel" that chooses what is sent. Only floating-point leaves can.
       specs: how leaves lie inside a worker of several devices: PartitionSpecs over the inner axes, or a prefix of such
         a tree. None: whole on every device or, with Explicit axes, as their types say. Each device sends its own part,
         and `by_size` cuts each device's part. JAX cannot differentiate through such an exchange.
@@ -109,7 +109,7 @@ def gossip(
         fastest). Fewer take less memory; on TPUs only the last groups overlap with compute.
 
     If all segments are equal and every row of the table uses each round equally often (`is_channels`), each round
-    compiles to one static permute, a channel; which segment travels on it is random. Any other table compiles to one
+    compiles to one static permute, a channel; which segment it carries is random. Any other table compiles to one
     `lax.switch` per segment, which cannot overlap with compute. If `step` is a Python integer, the rounds are chosen
     while tracing. Averages are taken in float32 at least and returned in the leaf's own dtype.
 
@@ -229,7 +229,7 @@ def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = 
 
 
 def every(k: int, mix: AnyMix) -> Mix:
-    """Apply `mix` after every `k` steps, with the number of exchanges so far as its step. In between nothing travels.
+    """Apply `mix` after every `k` steps, with the number of exchanges so far as its step. In between nothing is sent.
 
     `every(k, average())` after an optimizer's update is Local SGD (arXiv:1805.09767). The step must be shared by all
     workers. Raises `ValueError` for k < 1.

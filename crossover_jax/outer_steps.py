@@ -43,25 +43,25 @@ def outer(
     """Take an outer step after every `every` inner steps: φ <- W(φ + u(φ − θ)), θ <- φ.
 
     θ are the parameters, φ those after the last outer step. The outer optimizer takes φ − θ as its gradient and gives
-    the update u; for `None`, u = θ − φ, so φ <- W θ. Nothing travels between two outer steps.
+    the update u; for `None`, u = θ − φ, so φ <- W θ. Nothing is sent between two outer steps.
 
     With `overlap` the outer step is φ <- W φ + u(φ − θ). Its exchange needs only values from before the inner steps, so
     it can overlap with all of them (see `period`). Changes by the exchange never enter φ − θ, nor the momentum.
 
     `average()` with `optax.sgd(η, momentum=μ, nesterov=True)` is DiLoCo in exact arithmetic if all φ start equal, since
-    this u is linear. Adam, clipping and signs are not linear, and differ. With `crossover(n)` one model travels per
+    this u is linear. Adam, clipping and signs are not linear, and differ. With `crossover(n)` one model is sent per
     period. Outer momentum multiplies steps by 1 / (1 − μ), so compare different μ at the same η / (1 − μ).
 
     Args:
       inner: an optimizer, or an algorithm with its own exchanges, as `allreduce_sgd(optimizer, "fast")` inside a group.
-      mix: the exchange; its step is the number of earlier outer steps. Leaves that it keeps at home take no outer step.
+      mix: the exchange; its step is the number of earlier outer steps. Leaves that it does not send take no outer step.
       every: the number of inner steps per outer step.
       relative: send differences to the first parameters, as `mix_relative` does: the same in exact arithmetic, but a
         narrow wire rounds them more finely. The first parameters must be the same on all workers.
       reference_dtype: as in `mix_relative`.
 
     If an outer step is not finite, the worker skips it and continues from φ. Raises `ValueError` for `every` below 1
-    and if `inner` is push-sum; `init` raises it if `mix` lets no leaf travel.
+    and if `inner` is push-sum; `init` raises it if `mix` sends no leaf.
     Reference: Douillard et al., DiLoCo, arXiv:2311.08105, Algorithm 1.
 
     >>> from crossover_jax import average

@@ -45,7 +45,7 @@ def crossover(
 
     The default is a pool of P = `advised_pool_size` distinct shifts (`latin`) and P equal segments (`by_size`). Each
     step assigns the shifts to the segments at random (`shuffle`). Each worker sends and receives 1/P of the model per
-    shift, one model in all. `stream=4` sends a quarter of the model at each step: each segment travels at every fourth.
+    shift, one model in all. `stream=4` sends a quarter of the model at each step: each segment is sent at every fourth.
     `seed` draws the pool and the table, unless you pass them. It must be the same on all processes. The other
     arguments are those of `gossip`.
 
@@ -165,7 +165,7 @@ def crossover_sgd_phases(
     """The one-peer exponential graph with every segment in its own phase: exact averages, many peers per step.
 
     At step t, segment s takes hop 2**((s + t) mod log2 n). If n is a power of two, each segment is averaged exactly
-    every log2 n steps, and a worker hears log2 n different peers at each step.
+    every log2 n steps, and a worker receives from log2 n different peers at each step.
 
     >>> import jax, jax.numpy as jnp, optax
     >>> algorithm, x = crossover_sgd_phases(optax.sgd(0.0), 4), jnp.arange(8.0).reshape(4, 2)
@@ -187,7 +187,7 @@ def sgp(
     axis: str | None = None,
     specs: PyTree = None,
 ) -> Algorithm:
-    """Stochastic gradient push: the whole model travels along the exponential graph, and z = x / w is trained.
+    """Stochastic gradient push: the whole model is sent along the exponential graph, and z = x / w is trained.
 
     On the exponential graph (the default, with any number of peers) every W is doubly stochastic: all weights w stay 1
     and are not stored. A `pool` that keeps only mass needs them (see `push_sum`).

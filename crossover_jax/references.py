@@ -57,7 +57,7 @@ def _narrowed(x: jax.Array, dtype: DTypeLike) -> jax.Array:
 def mix_differences(mix: Mix, params: PyTree, reference: PyTree, step: Step) -> tuple[PyTree, PyTree]:
     """x + (W d − d) for d = x − r, and the next reference: it follows a mean that `mix` gives to all workers alike.
 
-    The reference may be None for leaves that `mix` keeps at home.
+    The reference may be None for leaves that `mix` does not send.
     """
 
     def subtract(x: Any, r: Any) -> Any:
@@ -87,5 +87,5 @@ def mix_differences(mix: Mix, params: PyTree, reference: PyTree, step: Step) -> 
 
 
 def _moved(x: jax.Array, before: Any, after: jax.Array) -> jax.Array:
-    """x + (after − before), and not r + after: values that stay at home must not change in any bit."""
+    """x + (after − before), and not r + after: values that are not sent must not change in any bit."""
     return x.astype(after.dtype) + (after - before)

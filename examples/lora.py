@@ -1,4 +1,4 @@
-"""LoRA: only the adapters train and gossip (`leaves=`); the base does not change and does not travel."""
+"""LoRA: only the adapters train and gossip (`leaves=`); the base does not change and is not sent."""
 
 import jax
 import jax.numpy as jnp

@@ -1,6 +1,6 @@
 """Define your own topology: two racks of four workers, with three rounds inside the racks and one across.
 
-A pool is two numpy arrays. Row k of round p says whom each worker hears, and `share` says with what weight.
+A pool is two numpy arrays. Row k of round p says whom each worker receives from, and `share` with what weight.
 """
 
 import jax

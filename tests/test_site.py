@@ -51,7 +51,7 @@ def test_the_reference_has_every_public_name_with_its_docstring(sources):
             value = getattr(package, name)
             if callable(value):
                 assert inspect.getdoc(value).split("\n")[0].replace("<-", "←") in text, name
-    assert "* `pool`: who hears whom; it must keep agreement" in reference
+    assert "* `pool`: who receives from whom; it must be row-stochastic" in reference
     assert "\n".join(("```pycon", ">>> from crossover_jax import by_size, topology")) in reference
 
 

@@ -1,4 +1,4 @@
-"""Who hears whom, and when: numpy only, the same on every host."""
+"""Who receives from whom, and when: numpy only, the same on every host."""
 # ruff: noqa: F401  # imported for callers
 
 from crossover_jax.topology.graphs import base, complete, exponential, hypercube, ring

@@ -82,7 +82,7 @@ def as_text(name: str, report: dict[str, Any]) -> str:
 
 
 def draw(name: str, pool: Pool, hosts: int, slices: int) -> Any:
-    """A matplotlib figure: who hears whom, what is left of disagreement, what leaves workers, hosts and slices."""
+    """A matplotlib figure: the peers, what is left of disagreement, what leaves workers, hosts and slices."""
     try:
         from matplotlib import collections, figure
     except ModuleNotFoundError:
@@ -95,7 +95,7 @@ def draw(name: str, pool: Pool, hosts: int, slices: int) -> Any:
     news = np.stack(list(itertools.accumulate(rounds, lambda x, p: pool.apply(p, x), initial=np.eye(n)[0])))
     colors, ends = np.where(news[p, j] > 0, "tab:blue", "lightgray"), np.stack([p, j, p + 1, i], 1).reshape(-1, 2, 2)
     who.add_collection(collections.LineCollection(ends.tolist(), colors=colors, linewidths=0.8))
-    who.set(title=f"{name}: who hears whom; blue: news of worker 0", xlim=(0, len(rounds)), ylim=(n - 0.5, -0.5))
+    who.set(title=f"{name}: who sends to whom; blue: news of worker 0", xlim=(0, len(rounds)), ylim=(n - 0.5, -0.5))
     t = np.arange(2 * max(len(rounds), 8) + 1)
     in_turn, at_random = spectral.decay(pool, t[:-1] % len(rounds)), spectral.contraction(pool).worst ** (t / 2)
     left.semilogy(t, np.maximum([1.0, *in_turn], 1e-4), t, np.maximum(at_random, 1e-4))

@@ -14,7 +14,7 @@ from crossover_jax.topology.pool import Pool
 
 
 def ring(num_workers: int, directed: bool = False) -> Pool:
-    """Every worker hears its two neighbours with weights 1/3; if `directed`, only the previous one, with weight 1/2.
+    """Every worker receives from both neighbours with weights 1/3; if `directed`, from the previous one with 1/2.
 
     Two workers simply average. A round on a directed ring leaves cos(π/n) of the disagreement, so it mixes slowly.
 
@@ -59,7 +59,7 @@ def hypercube(num_workers: int) -> Pool:
 
 
 def complete(num_workers: int) -> Pool:
-    """Everyone hears everyone, all with weight 1/n: the exact average in one round of n − 1 messages per worker.
+    """All receive from all, with weight 1/n: the exact average in one round of n − 1 messages per worker.
 
     >>> complete(3).num_peers
     2
@@ -119,7 +119,7 @@ class _Round:
         j %= len(factors)
         size = factors[j]
         cliques = workers.reshape(-1, size, math.prod(factors[:j])).swapaxes(1, 2).reshape(-1, size)
-        # Every member must hear all others. As peers are permutations, they are the size − 1 rotations of the clique.
+        # Each receives from all others. As peers are permutations, they are the size − 1 rotations of the clique.
         for shift in range(1, size):
             self.receive_from[shift - 1, cliques] = np.roll(cliques, shift, axis=1)
             self.share[shift - 1, cliques] = 1 / size

@@ -1,4 +1,4 @@
-"""`Pool`: who hears whom, as data."""
+"""`Pool`: who receives from whom, as data."""
 
 import dataclasses
 
@@ -72,7 +72,7 @@ class Pool:
         return self.receive_from.shape[2]
 
     def matrix(self, p: int | np.integer) -> Float[np.ndarray, "workers workers"]:
-        """Mixing matrix W of round `p`: row `i` holds the weights with which worker `i` hears the others."""
+        """Mixing matrix W of round `p`: row `i` holds the weights that worker `i` gives to each worker."""
         mixing = np.diag(self.share[p, 0]).astype(np.float64)
         for k, sources in enumerate(self.receive_from[p]):
             # Two peers may be the same worker: their shares add up, which an assignment would not do.
@@ -86,7 +86,7 @@ class Pool:
 
     def transpose(self) -> "Pool":
         """The pool with the transposed matrices: what was pulled is pushed."""
-        # The worker that i heard now hears i, with the share that i gave it: permutation and shares are inverted.
+        # The worker that sent to i receives from i, with the same share: permutation and shares are inverted.
         backward = np.argsort(self.receive_from, axis=-1)
         pushed = np.take_along_axis(self.share[:, 1:], backward, axis=-1)
         return Pool(backward, np.concatenate([self.share[:, :1], pushed], axis=1))

@@ -18,13 +18,13 @@ from crossover_jax.topology.pool import Pool
 def latin(num_workers: int, pool_size: int, seed: int = 0, *, tries: int = 40, swaps: bool = True) -> Pool:
     """Rows of the cyclic Latin square: in round `p` everyone sends `s_p` workers ahead, for distinct random `s_p`.
 
-    No worker hears another twice in a pass. In every round, all hosts and all slices send equally many messages.
+    No worker sends to another twice in a pass. In every round, all hosts and all slices send equally many messages.
     Between slices a shift compiles without conditionals. Of `tries` draws the best contracting one is kept: it has the
     smallest worst-direction mean square max_{f≠0} 1/P Σ_p ½(1 + cos 2πf s_p/n). Take P ≥ 2·log2 n. `swaps=False` leaves
     out the shift of n/2, which exchanges in pairs: between CPU hosts (Gloo) such a round needs an all-reduce of each
     pair to be as fast as the others. Raises `ValueError` if `pool_size` is more than the number of shifts.
 
-    >>> np.sort(latin(5, pool_size=4).receive_from[:, 0, 0])  # whom worker 0 hears
+    >>> np.sort(latin(5, pool_size=4).receive_from[:, 0, 0])  # whom worker 0 receives from
     array([1, 2, 3, 4])
     """
     at_least(1, num_workers=num_workers, pool_size=pool_size, tries=tries)
@@ -89,7 +89,7 @@ def _divisor_near(wanted: int, most: int, number: int) -> int | None:
 def symmetric(num_workers: int, pool_size: int, slices: int, *, seed: int = 0) -> Pool:
     """Random permutations without fixed points that are alike in every slice: moving all slices by one changes nothing.
 
-    Worker `(slice, local)` hears `(slice + d[local], π[local])`: every slice sends equally many messages out, and the
+    `(slice, local)` receives from `(slice + d[local], π[local])`: every slice sends equally many messages out, and the
     permutation compiles without a branch per slice. Raises `ValueError` when `slices` does not divide `num_workers`.
 
     >>> source = symmetric(12, pool_size=1, slices=3).receive_from[0, 0].reshape(3, 4)
@@ -133,11 +133,11 @@ def derangements(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
 
 
 def pull(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
-    """An ablation without load balancing: every worker hears an independent random other one, with weight 1/2.
+    """An ablation without load balancing: every worker receives from an independent random other one, with weight 1/2.
 
     Popular workers send several copies, unpopular ones none: rows of W sum to 1, columns do not, and the average
     drifts. The pool has K permutations, with share 0 where nothing is wanted; K is the most copies that a worker sends
-    in a round. K models per worker travel here, one under MPI. `transpose()` is the push that keeps the sum.
+    in a round. K models per worker are sent here, one under MPI. `transpose()` is the push that keeps the sum.
 
     >>> pool = pull(8, pool_size=4)
     >>> pool.keeps_agreement, pool.keeps_mass
@@ -150,7 +150,7 @@ def pull(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
     # A uniform number below n − 1, raised by one from the worker's own number on, is uniform among the others.
     other = rng.integers(num_workers - 1, size=(pool_size, num_workers))
     wanted = other + (other >= np.arange(num_workers))
-    # Of the workers that want the same one, the k-th hears it in permutation k: each permutation asks it only once.
+    # Of the workers that want the same one, the k-th gets it in permutation k: each permutation asks it only once.
     copy = np.stack([_rank_among_equals(row) for row in wanted])
     heard = copy[:, None] == np.arange(copy.max() + 1)[:, None]
     receive_from = [[_completed(row, this) for this in those] for row, those in zip(wanted, heard, strict=True)]
@@ -196,8 +196,8 @@ def _completed(source: Int[np.ndarray, "workers"], wanted: Bool[np.ndarray, "wor
     """A permutation that agrees with `source` where `wanted`, with as few other messages as possible."""
     everyone = np.arange(len(source))
     result = np.where(wanted, source, -1)
-    # A worker that neither hears nor is heard keeps itself: no message. A worker that is only heard must hear somebody:
-    # it gets one of the workers that nobody hears, which are equally many, and that message has share 0.
+    # A worker that neither receives nor sends keeps itself: no message. A worker that only sends must receive too:
+    # it gets one of the workers that send nothing, which are equally many, and that message has share 0.
     idle = np.setdiff1d(everyone[~wanted], source[wanted])
     result[idle] = idle
     result[result < 0] = np.setdiff1d(everyone, result)

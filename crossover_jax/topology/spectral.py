@@ -70,7 +70,7 @@ def contraction(pool: Pool) -> Contraction:
 
 
 def ideal_contraction(num_workers: int, peers: int = 1) -> float:
-    """Contraction in every direction when all others are heard equally often: (n/(k+1) − 1) / (n − 1), k = `peers`.
+    """Contraction in every direction when all others are met equally often: (n/(k+1) − 1) / (n − 1), k = `peers`.
 
     >>> round(ideal_contraction(64), 3)
     0.492
@@ -93,7 +93,7 @@ def product(pool: Pool, rounds: Rounds) -> Float[np.ndarray, "workers workers"]:
 def decay(pool: Pool, rounds: Rounds) -> Iterator[float]:
     """After each of `rounds`, the largest share of any disagreement that is left: |(I−J) W…W (I−J)|₂.
 
-    For doubly stochastic rounds this is the second singular value of the product. Rounds of −1 stay at home.
+    For doubly stochastic rounds this is the second singular value of the product. Rounds of −1 send nothing.
 
     >>> from crossover_jax.topology import exponential
     >>> [round(left, 3) for left in decay(exponential(8), [0, 1, 2])]
@@ -129,7 +129,7 @@ def rounds_until(pool: Pool, rounds: Rounds, below: float = 0.1) -> int | None:
 
 
 def effective_neighbors(pool: Pool, gamma: float = 0.9, *, in_turn: bool = False) -> float:
-    """The number of workers over which one effectively averages: from 1 (nobody hears anybody) to n (exact averages).
+    """The number of workers over which one effectively averages: from 1 (nothing is sent) to n (exact averages).
 
     In the random walk x <- W (√γ x + noise), with white noise of unit variance,
 
@@ -164,7 +164,7 @@ def messages(pool: Pool, hosts: int = 1, slices: int = 1) -> Messages:
     """How many messages every worker sends in each round, and how many leave every host and every slice.
 
     Workers are numbered host by host and slice by slice. As rows are permutations, as many arrive as leave. A message
-    with share 0 counts: it travels. Raises `ValueError` unless `hosts` and `slices` divide the number of workers.
+    with share 0 counts: it is sent. Raises `ValueError` unless `hosts` and `slices` divide the number of workers.
 
     >>> from crossover_jax.topology import ring
     >>> messages(ring(8, directed=True), hosts=2)
@@ -187,7 +187,7 @@ def modes(pool: Pool) -> Complex[np.ndarray, "pool workers"] | None:
     >>> np.abs(modes(ring(4, directed=True))).round(2).tolist()
     [[1.0, 0.71, 0.0, 0.71]]
     """
-    # A shift with equal shares is a circulant matrix: what worker 0 hears defines it, and the Fourier transform of that
+    # A shift with equal shares is a circulant matrix: the row of worker 0 defines it, and the Fourier transform of that
     # gives its eigenvalues. All rounds then commute, so mixing in any order is a product of numbers, mode by mode.
     everyone = np.arange(pool.num_workers)
     hop = (everyone - pool.receive_from) % pool.num_workers

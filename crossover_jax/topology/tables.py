@@ -1,4 +1,4 @@
-"""Tables: row `t mod period` says which round of the pool each segment takes at step `t`; −1: it stays at home.
+"""Tables: row `t mod period` says which round of the pool each segment takes at step `t`; −1: it is not sent.
 
 Numpy draws them: the same on every host, in every JAX version and after every resume. Sizes below 1: `ValueError`.
 """
@@ -28,7 +28,7 @@ def shuffle(num_segments: int, pool_size: int, period: int = 1024, *, seed: int 
 def rotate(num_segments: int, pool_size: int) -> Table:
     """Segment `s` takes round (s + t) mod P at step `t`: all walk through the pool in order, each in its own phase.
 
-    With one peer and 2^k workers, P steps of `exponential` or `base` average every segment exactly. A worker hears up
+    With one peer and 2^k workers, P steps of `exponential` or `base` average every segment exactly. A worker meets up
     to P others per step.
 
     >>> rotate(4, pool_size=3)
@@ -66,7 +66,7 @@ def cycle(num_segments: int, pool_size: int) -> Table:
 
 
 def stream(num_segments: int, pool_size: int, every: int, *, period: int = 1024, seed: int = 0) -> Table:
-    """Segment `s` travels only at steps t ≡ s (mod `every`), and then takes a random round, as in `shuffle`.
+    """Segment `s` is sent only at steps t ≡ s (mod `every`), and then takes a random round, as in `shuffle`.
 
     So every step sends 1/`every` of the model. `period` is rounded up to a multiple of `every`.
 
@@ -80,7 +80,7 @@ def stream(num_segments: int, pool_size: int, every: int, *, period: int = 1024,
     passes = -(-period // every)
     table = np.full((passes * every, num_segments), -1, np.int32)
     for phase in range(min(every, num_segments)):
-        # Segments of one phase travel together, so these must share the rounds evenly.
+        # Segments of one phase are sent together, so these must share the rounds evenly.
         travellers = len(range(phase, num_segments, every))
         table[phase::every, phase::every] = _shuffled(rng, passes, travellers, pool_size)
     return table

@@ -226,7 +226,7 @@ def test_a_ring_is_a_ring_and_where_gradients_travel_parameters_do_not():
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"algorithm": "alone"}, "No worker hears another: parameters do not travel."),
+        ({"algorithm": "alone"}, "Workers train alone: parameters are not sent."),
         ({"algorithm": "local_sgd", "local_sgd__local_steps": 1000}, "No exchange in the first 512 steps."),
     ],
 )

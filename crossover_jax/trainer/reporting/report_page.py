@@ -1,4 +1,4 @@
-"""One HTML page about one or several runs: curves, who hears whom, settings and results. It only needs a browser.
+"""One HTML page about one or several runs: curves, who exchanges, settings and results. It only needs a browser.
 
     crossover-jax report runs/a runs/b --out report.html
 
@@ -325,13 +325,13 @@ def errors(runs: Sequence[Run]) -> str:
     return f"<h2>The last error of each link</h2><ul>{items}</ul>" if last else ""
 
 
-# Who hears whom
+# Who receives from whom
 
 
 def patterns(runs: Sequence[Run]) -> Iterable[str]:
-    yield "<h2>Who hears whom</h2>"
+    yield "<h2>Who receives from whom</h2>"
     yield (
-        '<p class="quiet">A row is a worker, a column whom it hears; the darker, the more of its parameters comes from '
+        '<p class="quiet">A row is a receiver, a column a sender; the darker, the more of its parameters comes from '
         "there. The first pictures are of one layer, the last of the whole model. Measured with this version of the "
         "code, on a model of twelve equal layers.</p>"
     )
@@ -350,8 +350,8 @@ def pattern(run: Run) -> str:
         return f'<p class="none">{html.escape(f"This version cannot build the algorithm: {error}")}</p>'
     if not found:
         why = {
-            "allreduce": "Gradients are averaged over all workers at every step: parameters do not travel.",
-            "alone": "No worker hears another: parameters do not travel.",
+            "allreduce": "Gradients are averaged over all workers at every step: parameters are not sent.",
+            "alone": "Workers train alone: parameters are not sent.",
         }
         return f'<p class="none">{why.get(run.config["algorithm"], f"No exchange in the first {STEPS} steps.")}</p>'
     together = functools.reduce(lambda so_far, own: own.model @ so_far, found, np.eye(len(found[0].model)))
