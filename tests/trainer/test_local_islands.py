@@ -131,9 +131,23 @@ def test_a_bucket_keeps_its_url_and_the_roster_is_on_this_machine(capfd):
     assert roster in err
 
 
-def test_a_job_that_is_one_island_is_left_to_take_its_folder_by_its_name(capfd):
-    assert local.main(["--processes=1", "--", "--roster=peers", "--name=a"], program=["echo"]) == 0
-    assert capfd.readouterr() == ("island --roster=peers --name=a --distributed=no\n", "")
+@pytest.mark.parametrize("peers", ["--roster=peers", "--join=127.0.0.1:7000", "--found"])
+def test_a_job_that_is_one_island_is_left_to_take_its_folder_by_its_name(peers, capfd):
+    assert local.main(["--processes=1", "--", peers, "--name=a"], program=["echo"]) == 0
+    assert capfd.readouterr() == (f"island {peers} --name=a --distributed=no\n", "")
+
+
+def test_an_island_without_a_roster_is_one_process(capfd):
+    assert local.main(["--", "--name=a", "--found"], program=["echo"]) == 0
+    assert capfd.readouterr().out == "island --name=a --found --distributed=no\n"
+
+
+@pytest.mark.parametrize("how", ["--islands=2", "--processes=2"])
+def test_only_a_single_island_can_join_by_an_address(how, capfd):
+    with pytest.raises(SystemExit, match="2"):
+        local.main([how, "--", "--join=127.0.0.1:7000", "--name=c"], program=["echo"])
+    out, err = capfd.readouterr()
+    assert (out, f"leave out {how.partition('=')[0]}" in err) == ("", True)
 
 
 # Signals to the launcher itself, which runs in its own process

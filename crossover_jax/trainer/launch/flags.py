@@ -29,6 +29,15 @@ def value_of(flags: Sequence[str], name: str) -> str | None:
     return found
 
 
+def is_island(flags: Sequence[str]) -> bool:
+    """Whether the flags say who an island's peers are.
+
+    >>> is_island(["--found", "--name=a"]), is_island(["--config=lm"])
+    (True, False)
+    """
+    return any(name_of(word) in ("roster", "join", "found") for word in _with_flagfiles(flags))
+
+
 def replaced(flags: Sequence[str], new: Mapping[str, str]) -> list[str]:
     """The flags, with the values in `new` replacing those of the same name.
 

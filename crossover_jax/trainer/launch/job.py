@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from crossover_jax.trainer.launch.flags import value_of
+from crossover_jax.trainer.launch.flags import is_island
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 
 # Without -P, a folder `crossover_jax` in the working directory would take the place of this package.
@@ -14,7 +14,7 @@ PROGRAM = (sys.executable, "-P", "-m", "crossover_jax")
 
 
 class Job(NamedTuple):
-    """What is started. `program` is followed by `train`, or by `island` if the flags name a roster, and the flags."""
+    """What is started. `program` is followed by `train`, or by `island` if the flags are an island's, and the flags."""
 
     flags: Sequence[str]
     processes: int
@@ -35,7 +35,7 @@ def command(
     flags: Sequence[str], port: int, num_processes: int, process_id: int, *, program: Sequence[str] = PROGRAM
 ) -> list[str]:
     """The command line of one process. A single one joins nobody, not even the other tasks of Slurm."""
-    loop = "train" if value_of(flags, "roster") is None else "island"
+    loop = "island" if is_island(flags) else "train"
     if num_processes == 1:
         return [*program, loop, *flags, "--distributed=no"]
     by_hand = [f"--coordinator=localhost:{port}", f"--num_processes={num_processes}", f"--process_id={process_id}"]

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 
 from crossover_jax.commands import parser, tools
 from crossover_jax.trainer.launch.failures import PREEMPTED, say  # noqa: F401  # for callers
-from crossover_jax.trainer.launch.flags import value_of
+from crossover_jax.trainer.launch.flags import is_island, value_of
 from crossover_jax.trainer.launch.islands import run_islands
 from crossover_jax.trainer.launch.job import PROGRAM, Job, command, free_port  # noqa: F401  # for callers
 from crossover_jax.trainer.launch.restarts import run_with_restarts
@@ -49,7 +49,15 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         parser.refuse(f"error: --shrink needs --restarts of at least 1, got {args.restarts}.")
     if args.islands and args.shrink:
         parser.refuse("error: --shrink is for processes of one job: islands that are left go on by themselves.")
-    args.processes = args.processes or (1 if args.islands else 2)
+    if args.islands and value_of(args.train_flags, "join") is not None:
+        parser.refuse(
+            "error: --join is for one island, with a name that the run does not have yet: leave out --islands, and "
+            "pass --name behind --."
+        )
+    has_no_roster = not args.islands and is_island(args.train_flags) and value_of(args.train_flags, "roster") is None
+    if has_no_roster and (args.processes or 1) > 1:
+        parser.refuse("error: an island of several processes needs --roster: pass one, or leave out --processes.")
+    args.processes = args.processes or (1 if args.islands or has_no_roster else 2)
     args.devices_per_process = args.devices_per_process or (1 if args.islands else 4)
     return args
 
@@ -57,7 +65,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 @contextlib.contextmanager
 def _with_workdir(job: Job, islands: int) -> Iterator[Job]:
     """The job with a folder that stays the same at each start. Left to itself, `train` would take a new one."""
-    is_one_island = not islands and value_of(job.flags, "roster") is not None  # which takes a folder by its name
+    is_one_island = not islands and is_island(job.flags)  # which takes a folder by its name
     if is_one_island or value_of(job.flags, "workdir") is not None:
         yield job
         return
