@@ -52,11 +52,14 @@ class Island:
     `max_lag`: its old parameters would pull the others back.
 
     With a `reference`, the weights that all islands began from, differences to it are sent: a narrow wire then rounds
-    these, not the weights. It is copied, may have a narrower dtype, and may lack leaves. `base` identifies whatever
-    else must be equal and does not travel, such as a frozen model. With `donate`, `exchange` changes `params` in place,
-    and `join` may delete a fresh state: use only what they return. Of a large model, at most `buffer` bytes are on
-    offer at a time, and twice as many of the state are copied for a newcomer in one step. `label` is a short text that
-    peers see in `labels`, and `settings` is JSON that a newcomer gets from `settings_of`.
+    these, not the weights. It is copied, may have a narrower dtype, and may lack leaves. With `reference_is_seeded`,
+    its last bits may differ between islands, as those of random numbers do between kinds of devices. `base` identifies
+    whatever else must be equal and does not travel, such as a frozen model.
+
+    With `donate`, `exchange` changes `params` in place, and `join` may delete a fresh state: use only what they return.
+    Of a large model, at most `buffer` bytes are on offer at a time, and twice as many of the state are copied for a
+    newcomer in one step. `label` is a short text that peers see in `labels`, and `settings` is JSON that a newcomer
+    gets from `settings_of`.
 
     An exchange adds half of the difference of two islands to one and subtracts it from the other. This keeps the sum
     over islands, whatever their speed: x_i ← x_i + ½ (Q(x_j) − Q(x_i)) and x_j ← x_j + ½ (Q(x_i) − Q(x_j)), of segments
@@ -86,6 +89,7 @@ class Island:
         seed: int = 0,
         transport: Transport | None = None,
         reference: PyTree = None,
+        reference_is_seeded: bool = False,
         base: str = "",
         donate: bool = False,
         buffer: int | None = None,
@@ -105,7 +109,7 @@ class Island:
         self._donate = donate
         self._max_lag = max_lag
         self._lag = Lag()
-        self._payload = Payload(like, cut, wire, reference, base)
+        self._payload = Payload(like, cut, wire, reference, base, reference_is_seeded)
         self._hosts = self._payload.hosts
         _check_place(roster, bind, advertise, self._hosts.count)
         if buffer is None:

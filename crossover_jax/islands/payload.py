@@ -42,7 +42,15 @@ class Payload:
     size that follow its leaves, each with a program that touches no other leaf.
     """
 
-    def __init__(self, like: PyTree, cut: Cut, wire: str | None, reference: PyTree = None, base: str = ""):
+    def __init__(
+        self,
+        like: PyTree,
+        cut: Cut,
+        wire: str | None,
+        reference: PyTree = None,
+        base: str = "",
+        is_seeded: bool = False,
+    ):
         self.hosts = hosts = Hosts(like)
         names, _, self._tree = flatten(like)
         shapes = {
@@ -57,7 +65,7 @@ class Payload:
         self._wire = Wire(wire)
         self.names = [names[i] for i in self._moving]
         self.shapes = [shapes[i] for i in self._moving]
-        self._reference = reference_of(reference, self.names, [leaf.shape for leaf in self.shapes])
+        self._reference = reference_of(reference, self.names, [leaf.shape for leaf in self.shapes], is_seeded=is_seeded)
         segments, self.is_large = self._cut(cut)
         self.vectors = [self._vectors(segment) for segment in segments]
         self._groups = self._grouped(segments)

@@ -20,8 +20,14 @@ class Reference(NamedTuple):
     largest: float
 
 
-def reference_of(tree: PyTree, names: Sequence[str], shapes: Sequence[tuple[int, ...]]) -> Reference:
-    """A copy of `tree`, which may be donated afterwards. Raises `ValueError` unless it fits the leaves that travel."""
+def reference_of(
+    tree: PyTree, names: Sequence[str], shapes: Sequence[tuple[int, ...]], *, is_seeded: bool = False
+) -> Reference:
+    """A copy of `tree`, which may be donated afterwards. Raises `ValueError` unless it fits the leaves that travel.
+
+    Numbers drawn from a seed may differ in their last bits between kinds of devices. That does no harm, because an
+    exchange keeps the sum under any references. So with `is_seeded`, the digest has only their signs and their scale.
+    """
     given = {name: leaf for name, leaf in zip(*flatten(tree)[:2], strict=True) if _is_weight(leaf)}
     expected = dict(zip(names, shapes, strict=True))
     for name, leaf in given.items():
@@ -36,8 +42,11 @@ def reference_of(tree: PyTree, names: Sequence[str], shapes: Sequence[tuple[int,
     largest = largest_of(list(copies.values()))
     if not np.isfinite(largest):
         raise ValueError(f"`reference` must be finite, got a magnitude of {largest}.")
-    sums = {name: int(jax.block_until_ready(_checksum(leaf))) for name, leaf in copies.items()}
-    return Reference([copies.get(name) for name in names], digest(sorted(sums.items())), largest)
+    if is_seeded:
+        said = [f"{largest:.3g}", *sorted((name, int(_checksum(jnp.sign(leaf)))) for name, leaf in copies.items())]
+    else:
+        said = sorted((name, int(_checksum(leaf))) for name, leaf in copies.items())
+    return Reference([copies.get(name) for name in names], digest(said), largest)
 
 
 def largest_of(leaves: Sequence[Any]) -> float:

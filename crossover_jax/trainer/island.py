@@ -28,6 +28,7 @@ from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, island
 from crossover_jax.trainer.core.island_program import (
     IslandProgram,
     Part,
+    is_seeded,
     label_of,
     make_island_program,
     of_one_island,
@@ -103,6 +104,7 @@ def train(
             reference = reference_of(made, start.state)
             start = island_start(run.storage.root, made.record, start.state, resume)
             if has_nothing_left(run, made, settings, start):
+                warn_if_missed_the_mean(record, settings.name)
                 return start.state
             island = make_island(made, settings, start.state, reference)
             del reference  # the island has a copy
@@ -112,6 +114,8 @@ def train(
         job = IslandJob(made, settings, island)
         if record.get("examples", 0) >= made.total:
             job.mean_of = record.get("mean_of")
+        if job.mean_of is not None:  # it does not look for the others again
+            warn_if_missed_the_mean(record, settings.name)
         state = train_from(run, job, start)
         say_ended(settings.roster, made.total)
         return state
@@ -293,6 +297,15 @@ def has_nothing_left(run: Run, made: IslandProgram, settings: Settings, start: S
     return False
 
 
+def warn_if_missed_the_mean(record: dict[str, Any], name: str) -> None:
+    """For an island whose run has ended; `record` is that of its last checkpoint, if it has one."""
+    if record and not record.get("mean_of"):
+        processes.say(
+            f"WARNING: island {name} has missed the end of the run. Its model may be older than the run's: export an "
+            "island that was there at the end."
+        )
+
+
 def make_island(made: IslandProgram, settings: Settings, state: TrainState, reference: PyTree = None) -> islands.Island:
     return islands.Island(
         settings.roster,
@@ -307,6 +320,7 @@ def make_island(made: IslandProgram, settings: Settings, state: TrainState, refe
         seed=made.config.seed,
         transport=settings.transport,
         reference=reference,
+        reference_is_seeded=is_seeded(made),
         base=tasks.common_ground(made.program.task),
         donate=True,
         label=label_of(made),

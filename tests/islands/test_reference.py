@@ -83,3 +83,10 @@ def test_a_reference_of_other_shapes_is_one_sentence():
         ValueError, match=r"^`reference` must have .* got 'w' of shape \(512,\), where `like` has \(3,\)"
     ):
         Payload({"w": jnp.ones(3)}, whole(), None, {"w": FIRST})
+
+
+def test_a_seeded_reference_may_differ_in_its_last_bits_but_not_in_its_seed_or_scale():
+    first = np.random.default_rng(0).standard_normal(512, np.float32)
+    others = np.nextafter(first, np.inf), np.random.default_rng(1).permutation(first), 2 * first
+    own, *bases = (Payload(first, whole(), "int8", x, is_seeded=True).layout.base for x in (first, *others))
+    assert [base == own for base in bases] == [True, False, False]

@@ -138,6 +138,20 @@ def test_who_comes_after_the_end_has_nothing_to_train(config, tmp_path, capsys):
         train(config, tmp_path / "c", settings(tmp_path, "c", found=True))
 
 
+@pytest.mark.slow
+def test_an_island_that_is_started_again_after_the_end_says_if_it_has_missed_the_mean(config, tmp_path, capsys):
+    config.steps = 2
+    with pytest.raises(island.Preempted):
+        train(config, tmp_path / "a", settings(tmp_path, "a"), on_step=sigterm_at(1))
+    island.say_ended(islands.directory(tmp_path / "roster"), 32)
+    train(config, tmp_path / "a", settings(tmp_path, "a"))
+    assert "WARNING: island a has missed the end of the run" in capsys.readouterr().out
+    (tmp_path / "roster" / island.ENDED).unlink()
+    for _ in range(2):
+        train(config, tmp_path / "a", settings(tmp_path, "a"))
+    assert "WARNING" not in capsys.readouterr().out
+
+
 def test_a_run_whose_only_island_was_killed_early_goes_on_from_its_first_checkpoint(config, tmp_path):
     def killed_at_the_third(step):
         if step.number == 3:

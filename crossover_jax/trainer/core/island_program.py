@@ -14,7 +14,7 @@ from jax.sharding import Mesh
 
 from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.core.algorithms import CUTS, ROWS
+from crossover_jax.trainer.core.algorithms import CUTS, ROWS, narrow_wire, sends_differences
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import learning_rate_schedule, optimizer_at
 from crossover_jax.trainer.core.program import Program, first_state, program_of, steps_of, train_batches
@@ -164,18 +164,23 @@ def label_of(made: IslandProgram) -> str:
 
 
 def reference_of(made: IslandProgram, first: TrainState) -> dict[str, jax.Array] | None:
-    """The pretrained parameters of the first state in their own dtypes, if a narrow wire would round them.
-
-    Parameters from the seed are left out: their last bits may differ between kinds of devices.
-    """
-    pretrained = made.program.task.pretrained
-    if pretrained is None and made.config.differences:
-        raise ValueError("`config.differences` must not be True for islands that train no pretrained parameters.")
-    if pretrained is None or made.exchange["wire"] in (None, "float32") or made.config.differences is False:
+    """The parameters of the first state, if differences to them are sent. Pretrained ones have their own dtypes."""
+    if narrow_wire(made.config) is None or not sends_differences(made.config, made.program.task):
         return None
-    given = by_name(pretrained.params)
-    own = {name: leaf for name, leaf in by_name(first.params).items() if name in given}
-    return {name: leaf.astype(jax.dtypes.canonicalize_dtype(given[name].dtype)) for name, leaf in own.items()}
+    reference = by_name(first.params)
+    for name, given in _pretrained(made).items():
+        reference[name] = reference[name].astype(jax.dtypes.canonicalize_dtype(given.dtype))
+    return reference
+
+
+def is_seeded(made: IslandProgram) -> bool:
+    """Whether some first parameters come from the seed, such as new adapters or a new head."""
+    return len(_pretrained(made)) < len(made.program.leaves)
+
+
+def _pretrained(made: IslandProgram) -> dict[str, Any]:
+    pretrained = made.program.task.pretrained
+    return {} if pretrained is None else by_name(pretrained.params)
 
 
 def part_among(name: str, labels: Mapping[str, str], expected: int) -> Part:
