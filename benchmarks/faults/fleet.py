@@ -72,8 +72,7 @@ class Fleet:
         Call this from the main thread only: Linux ends the process together with the thread that started it.
         """
         self.control(name).mkdir(parents=True, exist_ok=True)
-        flags = [f"--workdir={self.folder}", f"--bind={self.address(name)}", f"--step_log={self.steps(name)}"]
-        flags = island_flags([*flags, *self.flags], name, self.islands)
+        flags = self.flags_of(name)
         program = [sys.executable, "-P", "-m", "benchmarks.faults.hooks", str(self.control(name))]
         with open(self.folder / "logs" / name, "ab") as log, self._lock:
             began = time.time()
@@ -81,6 +80,11 @@ class Fleet:
             self._group.start(command, env=self.environment, stdout=log, stderr=subprocess.STDOUT)
             self.lives.append(Life(name, began))
         return began
+
+    def flags_of(self, name: str) -> list[str]:
+        """The flags of an island's next life."""
+        own = [f"--workdir={self.folder}", f"--bind={self.address(name)}", f"--step_log={self.steps(name)}"]
+        return island_flags([*own, *self.flags], name, self.islands)
 
     def steps(self, name: str) -> pathlib.Path:
         return self.folder / "steps" / name
@@ -139,6 +143,7 @@ class Fleet:
 
     def slow_down(self, name: str, pace_ms: float) -> float:
         """Set the minimum time per step from now on, in all lives; returns the current time."""
+        self.control(name).mkdir(parents=True, exist_ok=True)
         rewrite(self.control(name) / "pace", str(pace_ms))
         return time.time()
 
@@ -178,6 +183,14 @@ class Fleet:
         self._group.send_signal(signal.SIGCONT)
         self._group.send_signal(signal.SIGTERM)
         self._group.wait(timeout=grace)
+        return {name: self._process(name).poll() for name in alive}
+
+    def wait_for_all(self, seconds: float) -> dict[str, int | None]:
+        """Wait until the run has ended; returns the return codes of those that were alive, None if one still is."""
+        alive = self.alive()
+        until = time.monotonic() + seconds
+        while self.alive() and time.monotonic() < until:
+            time.sleep(0.2)
         return {name: self._process(name).poll() for name in alive}
 
     def close(self) -> None:

@@ -166,9 +166,12 @@ def machine() -> str:
 
 
 def named_in(event: Event, views: Sequence[tuple[float, View]]) -> tuple[float, str]:
-    """Seconds from an event to the first look that showed it, and the sign; (NaN, "no") if none did in time."""
+    """Seconds from an event to the first look that showed it, and the sign; (NaN, "no") if none did.
+
+    Looks count for `AFTER_S`, or as long as the fault lasts.
+    """
     before = next((view for at, view in reversed(views) if at <= event.at), {})
-    later = [(at, view) for at, view in views if event.at < at <= event.at + AFTER_S]
+    later = [(at, view) for at, view in views if event.at < at <= max(event.at + AFTER_S, event.until)]
     for at, view in later:
         for victim in event.victims:
             words = sign(event, victim, before, view, [*([(event.at, before)] if before else []), *later], at)
@@ -180,25 +183,34 @@ def named_in(event: Event, views: Sequence[tuple[float, View]]) -> tuple[float, 
 def sign(event: Event, victim: str, before: View, view: View, looks: Sequence[tuple[float, View]], at: float) -> str:
     """What in one view shows that something happened to an island; empty if nothing does."""
     head, old = view.get(victim), before.get(victim)
-    if head is None:
-        return f"{victim} is not in the roster" if old else ""
+    if head is None and old:
+        return f"{victim} is not in the roster"
+    if head is None:  # it has not begun yet, or cannot be dialled
+        return _sign_of_links(event, victim, before, view)
     if "error" in head:
         return f"{victim} does not answer: {head['error']}"
     if not old or head.get("incarnation") != old.get("incarnation", head.get("incarnation")):
         return (
             f"{victim} is new, its state from {head.get('origin')}" if event.is_new_life or event.fault == LATE else ""
         )
+    if words := _sign_of_links(event, victim, before, view):
+        return words
+    if event.fault == SLOW and at - event.at > 4:
+        first = next(look for when, look in looks if when > event.at + 0.5)
+        return _falls_behind(victim, first, view)
+    return ""
+
+
+def _sign_of_links(event: Event, victim: str, before: View, view: View) -> str:
+    """A new error or impairment of one of the victim's links, as either end tells it."""
     kind = _WORSE.get(event.fault, "nothing")
     for name, peer in [(other, victim) for other in view] + [(victim, other) for other in view]:
-        error = view[name].get("errors", {}).get(peer)
+        error = view.get(name, {}).get("errors", {}).get(peer)
         if error and error != before.get(name, {}).get("errors", {}).get(peer):
             return f"{name}, exchange with {peer}: {error}"
         worse, was = (look.get(name, {}).get("impaired", {}).get(peer, "") for look in (view, before))
         if kind in worse and kind not in was:  # an earlier fault may not be over yet
             return f"{name}, link to {peer}: {worse}"
-    if event.fault == SLOW and at - event.at > 4:
-        first = next(look for when, look in looks if when > event.at + 0.5)
-        return _falls_behind(victim, first, view)
     return ""
 
 

@@ -7,12 +7,12 @@ import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-from benchmarks.faults.faults import ALL_BUT_ONE, EMPTY, KILLED, LATE, OF_LINKS, OLD, SLOW, STOPPED, Event
+from benchmarks.faults.faults import ALL_BUT_ONE, EMPTY, GONE, KILLED, LATE, OF_LINKS, OLD, SLOW, STOPPED, Event
 from benchmarks.faults.measures import Track
 
 TRAINING, COMING, STANDS, CUT = "tab:green", "tab:olive", "tab:red", "tab:purple"
 COLOURS = {KILLED: "black", STOPPED: STANDS, SLOW: "tab:blue", LATE: COMING, OLD: "black", EMPTY: "black"}
-MARKS = {KILLED: "x", STOPPED: "s", SLOW: "v", LATE: ">", OLD: "P", EMPTY: "o", ALL_BUT_ONE: "x"}
+MARKS = {KILLED: "x", STOPPED: "s", SLOW: "v", LATE: ">", OLD: "P", EMPTY: "o", ALL_BUT_ONE: "x", GONE: "x"}
 
 
 def draw(
@@ -34,7 +34,9 @@ def draw(
     steps.set(ylabel="step, ms", yscale="log")
     for name, own in tracks.items():
         loss.plot(*_smoothed(own.ends - began, own.loss), linewidth=0.8, alpha=0.6, label=f"{name}, training")
-    loss.plot([m["at"] - began for m in means], [m["loss"] for m in means], "k.-", label="mean of all, held-out data")
+    if means:
+        times = [mean["at"] - began for mean in means]
+        loss.plot(times, [mean["loss"] for mean in means], "k.-", label="mean of all, held-out data")
     loss.set(ylabel="loss", xlabel="seconds", yscale="log", xlim=(0, ended - began))
     loss.legend(loc="upper right", ncols=3, fontsize="small")
     for axes in (steps, loss):

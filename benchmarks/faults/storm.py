@@ -1,7 +1,8 @@
 """A storm of faults over islands on this machine: how it affects the others, and how its victims recover.
 
     python -m benchmarks.faults.storm --workdir=runs/storm                           # every fault, about 8 minutes
-    python -m benchmarks.faults.storm --workdir=runs/few --faults killed:saving,slow,late
+    python -m benchmarks.faults.storm --workdir=runs/sites --sites                   # 10M parameters, --join, NAT
+    python -m benchmarks.faults.storm --workdir=runs/few --faults killed:saving,slow@c,late
     python -m benchmarks.faults.storm --workdir=runs/lm --config=lm -- --config.seed=1
     python -m benchmarks.faults.storm --workdir=runs/waits --nobody-waits            # does anybody wait for a victim?
 
@@ -11,18 +12,22 @@ need a few milliseconds, but a starting process takes both cores for seconds, wh
 
 A kill and a stop happen once in each of these windows: idle, half of a segment sent, half received, between two
 segments, while a checkpoint is written, in the first exchange of a life. The victim signals itself through hooks
-(hooks.py); if it does not reach the window within 15 s, it is hit from outside. Other faults come at any time. Link
-faults need root on Linux and are left out elsewhere. Each island then has a network namespace. Its link is cut, halved
-or made to lose 1 % of its packets, or all links between two halves of the islands are cut. The roster is a directory,
-which stays reachable.
+(hooks.py); if it does not reach the window within 15 s and 30 steps, it is hit from outside. Other faults come at any
+time. Link faults need root on Linux and are left out elsewhere. Each island then has a network namespace. Its link is
+cut, halved or made to lose 1 % of its packets, or all links between two halves of the islands are cut. The roster is a
+directory, which stays reachable.
+
+With --sites there is no roster, and the perceptron has ten million parameters. Island a founds the run, the others join
+through it, and then it is killed for good. Island b is behind NAT, which needs nftables. After ten faults the islands
+stop waiting in their steps and train to the run's end, where they must have one model.
 
     --workdir/events.csv   one line per event, see measures.py
-    --workdir/means.csv    the mean of all islands on held-out data, over time
+    --workdir/means.csv    the mean of all islands on held-out data, over time; not with --sites
     --workdir/storm.png    islands over time, steps, loss
 
 The model is a perceptron on Fashion-MNIST if `--data-dir` has it, else the small language model. `--config` names
-another config, and flags after `--` go to all islands. The exit code is 1 if an island ended without being hit, or if a
-victim did not come back.
+another config, and flags after `--` go to all islands. The exit code is 1 if an island ended without being hit, if a
+victim did not come back, or if one of the last lines begins with NOT.
 """
 
 import argparse
@@ -34,15 +39,16 @@ import signal
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 
-from benchmarks.faults import faults, links, nobody_waits
+from benchmarks.faults import faults, links, nobody_waits, sites
 from benchmarks.faults.faults import Event, Hitter, Planned
 from benchmarks.faults.fleet import Fleet, Life, NotBegun, environment
-from benchmarks.faults.measures import machine, participation, returns, row_of, track
+from benchmarks.faults.measures import AFTER_S, Track, machine, participation, returns, row_of, track
 from benchmarks.faults.picture import draw
+from benchmarks.faults.sites import Finding
 from benchmarks.faults.watcher import Watcher, watching
 from crossover_jax.commands.parser import respelled
 from crossover_jax.text import as_table
@@ -65,23 +71,36 @@ SHOWN = (
 )
 
 
+class Record(NamedTuple):
+    """What is known when the last fault is over; times in seconds since the epoch."""
+
+    events: Sequence[Event]
+    tracks: Mapping[str, Track]
+    watcher: Watcher
+    ready: float  # when all islands exchanged for the first time
+    ended: float
+
+
 def main(argv: Sequence[str]) -> int:
     """Run a storm, or with --nobody-waits the measurement of waiting; returns the exit code."""
     args = parse(argv)
+    if args.sites and (reason := links.why_not(with_nat=True)):
+        sys.exit(f"error: `--sites` cannot run on this machine: {reason}")
     if args.network == "yes" and (reason := links.why_not()):
         sys.exit(f"error: `--network` must be no on this machine: {reason}")
     if args.network == "yes":
         links.hosts.enter()
     jax.config.update("jax_platforms", "cpu")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # end like Ctrl-C, through every `finally`
+    model = config_flags(args)
     try:
         args.folder.mkdir(parents=True)
     except FileExistsError:
         sys.exit(f"error: `--workdir` must be a new folder, got {args.folder}, which is there.")
     try:
         if args.nobody_waits:
-            return nobody_waits.measure(args.folder, config_flags(args), args.pace_ms or 60.0, args.steps)
-        return storm(args)
+            return nobody_waits.measure(args.folder, model, args.pace_ms or 60.0, args.steps)
+        return storm(args, model)
     except NotBegun as error:
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
@@ -93,13 +112,14 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--workdir", required=True, help="a new folder for all output of islands and storm")
     parser.add_argument("--islands", type=int, default=4, help="islands at the start; each `late` adds one")
-    parser.add_argument("--pace_ms", type=float, help="minimum time per step; default 100, with --nobody-waits 60")
+    parser.add_argument("--sites", action="store_true", help="a large model, --join, NAT, and the run's end")
+    parser.add_argument("--pace_ms", type=float, help="least time per step: 100; --sites: 1000; --nobody-waits: 60")
     parser.add_argument("--seed", type=int, default=0, help="seed for the order of faults and for their victims")
-    parser.add_argument("--faults", help=f"default: all. fault or fault:window,...: {', '.join(faults.FAULTS)}")
+    parser.add_argument("--faults", help=f"default: all. fault[:window][@island],...: {', '.join(faults.FAULTS)}")
     parser.add_argument("--calm", type=float, default=6.0, help="seconds between events, after all victims are back")
     parser.add_argument("--timeout", type=float, default=3.0, help="seconds without progress until a link fails")
     parser.add_argument("--network", choices=("yes", "no"), help="link faults; default: if they are possible here")
-    parser.add_argument("--rate", default="50mbit", help="bandwidth of each link, in tc's notation")
+    parser.add_argument("--rate", help="bandwidth of each link, in tc's notation: 50mbit; --sites: 100mbit")
     parser.add_argument("--config", help="default: a perceptron on Fashion-MNIST, or lm")
     parser.add_argument("--data-dir", default="data", help="where Fashion-MNIST is")
     parser.add_argument("--nobody-waits", action="store_true", help="measure whether anybody waits for a victim")
@@ -113,6 +133,13 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         args.planned = [Planned.of(text) for text in args.faults.split(",")] if args.faults else None
     except ValueError as error:
         parser.error(str(error))
+    if args.sites:
+        _complete_for_sites(parser, args)
+    first = list(itertools.islice(island_names(), args.islands))
+    for planned in args.planned or ():
+        if planned.victim not in (None, *first):
+            parser.error(f"--faults must name islands of {', '.join(first)}, got {planned.victim!r}")
+    args.rate = args.rate or "50mbit"
     of_links = args.planned is None or any(fault.fault in faults.OF_LINKS for fault in args.planned)
     if args.network is None:
         args.network = "yes" if of_links and not args.nobody_waits and not links.why_not() else "no"
@@ -123,57 +150,100 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     return args
 
 
+def _complete_for_sites(parser: argparse.ArgumentParser, args: argparse.Namespace) -> None:
+    if args.nobody_waits or args.network == "no":
+        parser.error("--sites must come without --nobody-waits and --network=no")
+    if args.islands < sites.FEWEST_ISLANDS:
+        parser.error(f"--islands must be at least {sites.FEWEST_ISLANDS} with --sites, got {args.islands}")
+    args.network = "yes"
+    args.planned = args.planned or list(sites.SCHEDULE)
+    args.pace_ms = args.pace_ms or 1000.0
+    args.rate = args.rate or "100mbit"
+
+
 def config_flags(args: argparse.Namespace) -> list[str]:
-    """The flags that choose model and data."""
+    """The flags that choose model and data. Ends this process with one line if --sites lacks its data."""
     if args.config:
         return [f"--config={args.config}", *args.island_flags]
     place = f"--config.dataset.data_dir={pathlib.Path(args.data_dir).absolute()}"
     try:
         data.load("fashion_mnist", "test[:1]", data_dir=args.data_dir)
-    except data.DataMissing:
+    except data.DataMissing as error:
+        if args.sites:
+            sys.exit(f"error: `--sites` needs Fashion-MNIST in `--data-dir`, or a `--config`: {error}")
         return ["--config=lm", "--config.dataset.eval_split=validation[:5%]", *args.island_flags]
+    if args.sites:
+        sizes = [f"--config.batch_size={sites.EACH * args.islands}", f"--config.eval_batch_size={250 * args.islands}"]
+        return ["--config=fashion_mnist", place, *sites.WIDE_PERCEPTRON, *sizes, *args.island_flags]
     return ["--config=fashion_mnist", place, *PERCEPTRON, *args.island_flags]
 
 
 # The storm
 
 
-def storm(args: argparse.Namespace) -> int:
+def storm(args: argparse.Namespace, model: Sequence[str]) -> int:
     """Start islands, run the faults and report; returns the exit code."""
     late = sum(planned.fault == faults.LATE for planned in args.planned)
     names = list(itertools.islice(island_names(), args.islands + late))
     first = names[: args.islands]
     pace_ms = args.pace_ms or 100.0
-    seconds = 40 + sum(25 + args.calm for _ in args.planned)  # an estimate
-    config, *more = config_flags(args)
-    own = [
-        config,
-        f"--pace_ms={pace_ms}",
-        f"--timeout={args.timeout}",
-        f"--config.steps={math.ceil(1.5 * seconds / (pace_ms / 1e3))}",  # the run must not end before the storm
-        "--config.log_every=50",
-        "--config.checkpoint.every=50",
-        f"--config.eval_every={nobody_waits.NEVER}",  # an evaluation would count as a slow step
-        *more,
-    ]
+    own = common_flags(args, model, pace_ms)
     with contextlib.ExitStack() as stack:
-        lab = stack.enter_context(links.linked(names, args.rate)) if args.network == "yes" else None
-        where: dict[str, Any] = {"inside": lab.inside, "address": lab.address} if lab else {}
-        fleet = Fleet(args.folder, own, environment(args.folder), islands=args.islands, **where)
+        lab = None
+        if args.network == "yes":
+            lab = stack.enter_context(links.linked(names, args.rate, [sites.BEHIND_NAT] if args.sites else []))
+        fleet = make_fleet(args, own, lab)
         stack.callback(fleet.close)
-        made = program([*own, f"--config.num_workers={args.islands}"])
+        if args.sites and lab is not None:
+            roster = sites.roster(lab, names)
+            made = None
+        else:
+            roster = str(fleet.folder / "roster")
+            made = program([*own, f"--config.num_workers={args.islands}"])
+        for name in names:
+            fleet.slow_down(name, pace_ms)
         for name in first:
             fleet.start(name)
-        with watching(str(fleet.folder / "roster"), made, args.folder / "views.jsonl") as watcher:
+        with watching(roster, made, args.folder / "views.jsonl") as watcher:
             fleet.wait_until(lambda: all(len(track(fleet, name).exchanges) for name in first), first)
             ready = time.time()
             print(f"all {len(first)} islands exchange after {ready - fleet.lives[0].began:.1f} s", flush=True)
-            events = happen(args, fleet, Hitter(fleet, lab, names[args.islands :], pace_ms, args.seed))
+            hitter = Hitter(fleet, lab, names[args.islands :], pace_ms, args.seed)
+            events = happen(args, fleet, hitter)
         watcher.look()
         watcher.evaluate()
-        ended = time.time()
-        codes = fleet.end()
-    return report(args, fleet, events, watcher, ready, ended, codes)
+        record = Record(events, {name: track(fleet, name) for name in fleet.names()}, watcher, ready, time.time())
+        if args.sites:
+            findings = end_by_itself(fleet, record, hitter.slow)
+        else:
+            findings = [last_mean(watcher), end_by_sigterm(fleet)]
+    return report(args, fleet, record, findings)
+
+
+def common_flags(args: argparse.Namespace, model: Sequence[str], pace_ms: float) -> list[str]:
+    """The flags of all islands. The run must not end before the storm; with --sites it should end soon after."""
+    seconds = 40 + sum(25 + args.calm for _ in args.planned)  # an estimate
+    margin = 1.25 if args.sites else 1.5
+    every = 20 if args.sites else 50
+    config, *more = model
+    return [
+        config,
+        f"--timeout={args.timeout}",
+        f"--config.steps={math.ceil(margin * seconds / (pace_ms / 1e3))}",
+        f"--config.log_every={every}",
+        f"--config.checkpoint.every={every}",
+        f"--config.eval_every={nobody_waits.NEVER}",  # an evaluation would count as a slow step
+        *more,
+    ]
+
+
+def make_fleet(args: argparse.Namespace, words: Sequence[str], lab: links.Links | None) -> Fleet:
+    variables = environment(args.folder)
+    if lab is None:
+        return Fleet(args.folder, words, variables, islands=args.islands)
+    if args.sites:
+        return sites.Sites(args.folder, words, variables, islands=args.islands, links=lab)
+    return Fleet(args.folder, words, variables, islands=args.islands, inside=lab.inside, address=lab.address)
 
 
 def program(words: Sequence[str]) -> IslandProgram:
@@ -189,11 +259,13 @@ def happen(args: argparse.Namespace, fleet: Fleet, hitter: Hitter) -> list[Event
         fleet.keep(name)  # for islands that come back with an old checkpoint
     events: list[Event] = []
     for planned in args.planned:
+        if any(life.code == 0 for life in fleet.lives):
+            sys.exit("error: the run has ended before the storm: pass more steps, as `-- --config.steps=1000`.")
         event = hitter.bring(planned)
         events.append(event)
         until = time.time() + faults.PATIENCE_S
         time.sleep(max(0.0, event.at + faults.STOP_S - time.time()))
-        while time.time() < until and not is_back(fleet, event):
+        while time.time() < until and set(event.victims) <= set(fleet.alive()) and not is_back(fleet, event):
             time.sleep(0.2)
         victims = ", ".join(event.victims)
         step, exchange = returns(event, {name: track(fleet, name) for name in event.victims})
@@ -209,24 +281,43 @@ def is_back(fleet: Fleet, event: Event) -> bool:
     )
 
 
+def last_mean(watcher: Watcher) -> Finding:
+    if not watcher.means:
+        return Finding("no island has handed over its parameters for a mean", False)
+    mean = watcher.means[-1]
+    figures = f"loss {mean['loss']:.4f}, accuracy {mean['accuracy']:.4f}"
+    return Finding(f"mean of all islands, at {mean['clock']:.0f} examples: {figures}", True)
+
+
+def end_by_sigterm(fleet: Fleet) -> Finding:
+    codes = set(fleet.end().values())
+    return Finding(f"SIGTERM ended them with: {' '.join(sorted(map(str, codes)))}", codes == {processes.PREEMPTED})
+
+
+def end_by_itself(fleet: Fleet, record: Record, slow: Sequence[str]) -> list[Finding]:
+    """Let the islands train to the end without their timed waits. Those that were slowed down stay slow."""
+    print("the islands train to the run's end", flush=True)
+    for name in fleet.alive():
+        if name not in slow:
+            fleet.slow_down(name, 0.0)
+    codes = fleet.wait_for_all(faults.PATIENCE_S)
+    return [
+        sites.share_behind_nat(record.events, record.tracks, record.ready),
+        *(sites.outlived(event, record.tracks) for event in record.events if event.fault == faults.GONE),
+        sites.one_model(fleet.folder, codes),
+    ]
+
+
 # What is shown and kept
 
 
-def report(
-    args: argparse.Namespace,
-    fleet: Fleet,
-    events: Sequence[Event],
-    watcher: Watcher,
-    ready: float,
-    ended: float,
-    codes: Mapping[str, int | None],
-) -> int:
+def report(args: argparse.Namespace, fleet: Fleet, record: Record, findings: Sequence[Finding]) -> int:
     """Write and print all results; returns the exit code."""
-    tracks = {name: track(fleet, name) for name in fleet.names()}
+    events, tracks, watcher, ready, ended = record
     rows = [row_of(i, event, events, tracks, watcher.views, ready) for i, event in enumerate(events, 1)]
     csv_rows.append(args.folder / "events.csv", [{k: _text(v) for k, v in row.items()} for row in rows], list(rows[0]))
-    means = [{**mean, "at": mean["at"] - ready} for mean in watcher.means]
-    csv_rows.append(args.folder / "means.csv", means, list(means[0]))
+    if means := [{**mean, "at": mean["at"] - ready} for mean in watcher.means]:
+        csv_rows.append(args.folder / "means.csv", means, list(means[0]))
     title = f"{args.islands} islands, {len(events)} faults, seed {args.seed}"
     draw(args.folder / "storm.png", events, tracks, watcher.means, fleet.lives[0].began, ended, title)
     print()
@@ -234,26 +325,27 @@ def report(
     print()
     for row in rows:
         print(f"{row['event']:3} {row['fault']}: {row['named']}")
+    print()
     alone = by_themselves(fleet, events, ended)
     lost = [row for row in rows if math.isinf(row["back_to_step_s"]) or math.isinf(row["back_to_exchange_s"])]
-    mean, (_, last) = watcher.means[-1], watcher.views[-1]
+    unnamed = [row["fault"] for row in rows if row["named"] == "no" or row["named_s"] > AFTER_S]
+    _, last = watcher.views[-1]
     nothing = {name: {"due": 0, "exchanged": 0} for name in last}
     share = participation([(0.0, nothing), (1.0, last)], list(last), 0.0, 1.0)
     print(
-        f"\nmean of all islands, at {mean['clock']:.0f} examples: loss {mean['loss']:.4f}, "
-        f"accuracy {mean['accuracy']:.4f}"
-        f"\nparticipation of the last lives: {share:.2f}"
+        f"participation of the last lives: {share:.2f}"
         f"\nended without being hit: {', '.join(f'{life.name} with {life.code}' for life in alone) or 'none'}"
         f"\ndid not come back: {', '.join(row['victims'] for row in lost) or 'none'}"
-        f"\nnot named within 10 s: {', '.join(row['fault'] for row in rows if row['named'] == 'no') or 'none'}"
-        f"\nSIGTERM ended them with: {' '.join(sorted({str(code) for code in codes.values()}))}"
-        f"\n{machine()}"
+        f"\nnot named within {AFTER_S:g} s: {', '.join(unnamed) or 'none'}"
     )
-    return int(bool(alone or lost or set(codes.values()) != {processes.PREEMPTED}))
+    for finding in findings:
+        print(finding.text if finding.holds else f"NOT AS IT MUST BE: {finding.text}")
+    print(machine())
+    return int(bool(alone or lost) or not all(finding.holds for finding in findings))
 
 
 def by_themselves(fleet: Fleet, events: Sequence[Event], ended: float) -> list[Life]:
-    """Lives that ended without being hit. At the end of the storm, SIGTERM ends all the others."""
+    """Lives that ended without being hit. The others end after the storm, by SIGTERM or with the run."""
 
     def is_hit(life: Life) -> bool:
         # A hit in the first exchange of a life follows the end of the life before it.

@@ -177,7 +177,7 @@ def stolen_seconds() -> float:
 
 def plug(i: int, pid: int, rate: str | None, burst: int) -> None:
     """Give the host with this process its link to the bridge."""
-    _wait_for_namespace(pid)
+    wait_for_namespace(pid)
     inside = ["nsenter", f"--net=/proc/{pid}/ns/net"]
     ip(f"link add port{i} type veth peer name eth0 netns {pid}", f"link set port{i} master bridge0 up")
     ip(f"addr add {address(i)}/24 dev eth0", "link set lo up", inside=inside)
@@ -203,7 +203,8 @@ def _tune(pid: int, congestion: str, tcp: Mapping[str, int]) -> None:
             raise ValueError(f"`tcp` must be what a namespace may have, got {name} = {value!r}: {done.stderr.strip()}")
 
 
-def _wait_for_namespace(pid: int) -> None:
+def wait_for_namespace(pid: int) -> None:
+    """Wait until a process that was started with `unshare` has its own network."""
     own = os.readlink("/proc/self/ns/net")
     while os.readlink(f"/proc/{pid}/ns/net") == own:
         time.sleep(0.001)
