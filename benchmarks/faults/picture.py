@@ -85,8 +85,9 @@ def _draw_islands(axes, events: Sequence[Event], tracks: Mapping[str, Track], be
     axes.legend(handles=patches, loc="upper left", bbox_to_anchor=(1.0, 1.0), fontsize="small")
 
 
-def _smoothed(x: np.ndarray, y: np.ndarray, over: int = 25) -> tuple[np.ndarray, np.ndarray]:
-    """Means of groups of `over` values."""
+def _smoothed(x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Means of groups of up to 25 values."""
+    over = min(1 + len(x) // 50, 25)
     groups = len(x) // over
     x, y = (a[: groups * over].reshape(groups, over).mean(1) for a in (x, y))
     return x, y

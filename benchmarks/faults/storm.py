@@ -348,11 +348,18 @@ def by_themselves(fleet: Fleet, events: Sequence[Event], ended: float) -> list[L
     """Lives that ended without being hit. The others end after the storm, by SIGTERM or with the run."""
 
     def is_hit(life: Life) -> bool:
-        # A hit in the first exchange of a life follows the end of the life before it.
-        when = [(event.at - faults.PATIENCE_S, event.until + 1) for event in events if life.name in event.victims]
+        when = [_when_killed(event) for event in events if life.name in event.victims]
         return life.code == -signal.SIGKILL and any(first <= (life.ended or 0.0) <= last for first, last in when)
 
     return [life for life in fleet.lives if life.ended is not None and life.ended < ended and not is_hit(life)]
+
+
+def _when_killed(event: Event) -> tuple[float, float]:
+    """The times between which an event may have ended a life."""
+    if event.fault == faults.GONE:  # no new start says by when the process was dead
+        return event.at, math.inf
+    # A hit in the first exchange of a life follows the end of the life before it.
+    return event.at - faults.PATIENCE_S, event.until + 1
 
 
 def _text(value: Any) -> str:

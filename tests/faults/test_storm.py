@@ -169,8 +169,9 @@ def test_who_ends_without_being_hit_is_told():
         Life("b", 0.0, 70.0, -9),  # killed by the system when memory is short
         Life("c", 0.0, 60.0, 1),
         Life("d", 0.0),
+        Life("e", 0.0, 83.0, -9),  # slow to die
     ]
-    events = [Event("killed", "idle", ("a",), 49.9, 50.0, True)]
+    events = [Event("killed", "idle", ("a",), 49.9, 50.0, True), Event("gone", "any time", ("e",), 80.0, 80.0)]
     found = storm.by_themselves(types.SimpleNamespace(lives=lives), events, ended=99.0)
     assert [life.name for life in found] == ["b", "c"]
 
@@ -318,14 +319,15 @@ def with_nat():
 @pytest.mark.tools
 def test_sites_outlive_their_founder_and_end_with_one_model(tmp_path, with_nat):
     folder = tmp_path / "storm"
-    own = [f"--workdir={folder}", "--sites", "--islands=3", "--pace_ms=500", "--calm=0", "--faults=gone@a,killed@b"]
-    sizes = ["--config.batch_size=12", "--config.eval_batch_size=60", "--config.steps=600"]
+    own = [f"--workdir={folder}", "--sites", "--islands=3", "--pace_ms=500", "--calm=0"]
+    own.append("--faults=gone@a,killed@b,late,link down@b")
+    sizes = ["--config.batch_size=12", "--config.eval_batch_size=60", "--config.steps=450"]
     command = [sys.executable, "-m", "benchmarks.faults.storm", *own, *TINY, *sizes]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "of b behind NAT" in done.stdout
     assert "exchanges since a is gone: b " in done.stdout
-    assert "b, c end with one model" in done.stdout
+    assert "b, c, d end with one model" in done.stdout
     assert (folder / "logs" / "b").read_text().count(" begins from c, ") >= 1
 
 

@@ -31,7 +31,7 @@ SETTINGS = (
     "--config.eval_every=1000",
 )
 # Alone the founder would need minutes, so the newcomer arrives in time on a busy machine too.
-PACES = {"a": "--pace_ms=1000", "b": "--pace_ms=50"}
+PACES = {"a": "--pace_ms=1000", "b": "--pace_ms=100"}
 
 
 def documented(folder):
