@@ -59,13 +59,13 @@ def _draw_axes(by_time: Axes, by_bytes: Axes) -> None:
     by_time.set_xlim(left=0)
     by_time.set_xlabel("seconds", color=QUIET)
     by_time.set_ylabel("held-out loss of the mean model", color=QUIET)
-    by_time.margins(y=0.1)
     by_bytes.set_xscale("log")
     by_bytes.minorticks_off()
     by_bytes.xaxis.set_major_formatter("{x:g}")
     by_bytes.set_xlabel("megabytes that a host has sent", color=QUIET)
     by_bytes.tick_params(labelleft=False)
     for axes in (by_time, by_bytes):
+        axes.margins(y=0.09)
         axes.grid(color=RULE, linewidth=0.7)
         axes.tick_params(labelcolor=QUIET)
 
@@ -78,15 +78,15 @@ def _draw_notes(by_time: Axes, by_bytes: Axes, rows: Sequence[Row]) -> None:
         final = ddp[-1]["loss"]
         by_time.axhline(final, **dotted)
         by_bytes.axhline(final, **dotted)
-        left = by_time.get_yaxis_transform()
-        by_time.annotate("DDP's final loss", (0, final), (2, -3), xycoords=left, color=QUIET, **note)
+        across = by_time.get_yaxis_transform()
+        by_time.annotate("DDP's final loss", (0.72, final), (0, -4), xycoords=across, color=QUIET, **note)
     if (compute := compute_seconds(rows)) is not None:
         by_time.axvline(compute, **dotted)
-        by_time.annotate("time of compute alone", (compute, 1), (4, -20), xycoords=top, color=QUIET, **note)
+        by_time.annotate("time of compute alone", (compute, 1), (4, -3), xycoords=top, color=QUIET, **note)
     for killed in select(rows, "islands", KILLED):
         colour = STYLES["islands"]["color"]
         back = select(rows, "islands", BACK)
         until = (back or select(rows, "islands", POINT))[-1]["seconds"]
         by_time.axvspan(killed["seconds"], until, color=colour, alpha=0.1, linewidth=0)
         text = "one island is killed, and comes back" if back else "one island is killed"
-        by_time.annotate(text, (killed["seconds"], 1), (3, -3), xycoords=top, color=colour, **note)
+        by_time.annotate(text, (killed["seconds"], 1), (0, 15), xycoords=top, color=colour, **note)

@@ -79,6 +79,7 @@ class Settings:
             f"{self.optimizer}.b1": BETAS[0],
             f"{self.optimizer}.b2": BETAS[1],
             f"{self.optimizer}.weight_decay": 0.0,
+            "eval_every": 1e6,  # epochs
             "checkpoint.every": None,
         }
 
