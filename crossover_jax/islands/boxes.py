@@ -1,10 +1,12 @@
 """Which elements of which leaves travel in one message: boxes in the leaves' own shapes, of a bounded size in all."""
 
+import functools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import numpy as np
 from jax import lax
 
 from crossover_jax.cuts import Packing
@@ -119,3 +121,15 @@ def sliced(leaf: Any, box: Box) -> Any:
 
 
 _slice = jax.jit(lax.dynamic_slice, static_argnums=2)  # one program for all boxes of a shape
+
+
+def written(leaf: jax.Array, box: Box, values: np.ndarray) -> jax.Array:
+    """The array with other values in a box. It is donated, and the result lies where it lay."""
+    # `jit` moves uncommitted arrays to the devices of the others, so they must stay uncommitted.
+    write = _writer(leaf.sharding if leaf.committed else None)
+    return write(leaf, np.asarray(values, leaf.dtype), box.start)
+
+
+@functools.lru_cache(256)
+def _writer(sharding: Any) -> Callable:
+    return jax.jit(lax.dynamic_update_slice, donate_argnums=0, out_shardings=sharding)

@@ -1,7 +1,7 @@
 """The compiled programs of an exchange: from boxes of leaves to the bits of segments, and back into the leaves."""
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -102,7 +102,7 @@ Program = tuple[tuple[Vector, ...], ...]  # the segments that are packed, and ad
 
 
 @functools.lru_cache(256)
-def packer(program: Program, sharding: Any) -> Callable:
+def packer(program: Program, sharding: Any) -> jax.stages.Wrapped:
     """`pack(leaves, references, shift)`: the bits of each segment, of leaf − reference where there is one.
 
     `shift` is None, or moves every box. So the equal boxes of a large leaf share one program.
@@ -122,7 +122,7 @@ def packer(program: Program, sharding: Any) -> Callable:
 
 
 @functools.lru_cache(256)
-def adder(program: Program, shardings: tuple[Any, ...], donate: bool) -> Callable:
+def adder(program: Program, shardings: tuple[Any, ...], donate: bool) -> jax.stages.Wrapped:
     """`add(leaves, mine, theirs, shift)`: the leaves plus ½ (theirs − mine), and ‖theirs − mine‖² of each segment."""
 
     def add(leaves: list[jax.Array], mine: list[Segment], theirs: list[Segment], shift: Any) -> tuple[list, jax.Array]:

@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import functools
 import json
+import logging
 import math
 import threading
 import time
@@ -31,6 +33,7 @@ from crossover_jax.islands.sweep import Sweep
 from crossover_jax.islands.transport import Tcp, Tls, Transport
 from crossover_jax.leaves import PyTree, travels
 
+log = logging.getLogger("crossover_jax.islands")
 BUFFER = 1 << 26  # bytes; or a sixteenth of the parameters' own, if that is more
 _NOT_JOINED = "`join` must be called before `exchange`: an island begins with the run's state."
 
@@ -441,6 +444,16 @@ class Island:
                 address = await node.transport.serve(node.answer)
                 self._address = self._members.address = self._advertise or address
             self._is_open = True
+            if self._payload.is_large and self._hosts.count == 1:
+                self._spawn(self._compile())
+
+    async def _compile(self) -> None:
+        """Compile while this island joins. Else its loop would stall for each kind of segment that it meets first."""
+        for segment in self._payload.kinds():
+            try:
+                await self._blocking(functools.partial(self._payload.compile, segment, donate=self._donate))
+            except Exception as error:  # `like` need not lie as the parameters do, and this thread has no mesh set
+                log.debug("segment %d is compiled when it is first sent: %r", segment, error)
 
     async def _begin(self) -> None:
         """Become one of the islands, after all hosts have settled what they have in common."""

@@ -65,6 +65,7 @@ class Payload:
         self._wire = Wire(wire)
         self.names = [names[i] for i in self._moving]
         self.shapes = [shapes[i] for i in self._moving]
+        self._shardings = [_committed_sharding(leaf) for leaf in self.leaves_of(like)]
         self._reference = reference_of(reference, self.names, [leaf.shape for leaf in self.shapes], is_seeded=is_seeded)
         segments, self.is_large = self._cut(cut)
         self.vectors = [self._vectors(segment) for segment in segments]
@@ -113,6 +114,20 @@ class Payload:
         if segments is None or not self.is_large:
             return self._groups
         return [self._groups[k] for k in sorted(segments)]
+
+    def kinds(self) -> list[int]:
+        """One segment of a large model for each of its programs."""
+        return sorted({group.program: group.segments.start for group in self._groups}.values())
+
+    def compile(self, k: int, *, donate: bool) -> None:
+        """Compile what packs and adds segment `k` of a large model, on one host, for leaves that lie as in `like`."""
+        group = self._groups[k]
+        leaves = [self.shapes[i].update(sharding=self._shardings[i]) for i in group.leaves]
+        references = [self._reference.leaves[i] for i in group.leaves]
+        coding.packer(group.program, self.hosts.along).lower(leaves, references, group.shift).compile()
+        bits = [tuple(vector.bits for vector in self.vectors[k])]
+        add = coding.adder(group.program, tuple(map(_named_sharding, leaves)), donate)
+        add.lower(leaves, bits, bits, group.shift).compile()
 
     def pack(self, params: PyTree, wanted: Collection[int] | None = None) -> list[Segment | None]:
         """The encoded segments, still on the devices. Of a large model, those that are not `wanted` are None."""
@@ -213,6 +228,12 @@ class Payload:
         for i, leaf in zip(self._moving, moved, strict=True):
             leaves[i] = leaf
         return self._tree.unflatten(leaves)
+
+
+def _committed_sharding(leaf: Any) -> Any:
+    if isinstance(leaf, jax.Array) and not leaf.committed:
+        return None
+    return getattr(leaf, "sharding", None)
 
 
 def _named_sharding(leaf: Any) -> NamedSharding | None:

@@ -1,5 +1,6 @@
 """How a whole tree, such as a training state, travels: in pieces of a bounded size, and without any change."""
 
+import collections
 import itertools
 import json
 import math
@@ -79,7 +80,7 @@ class Pieces:
 class Receiver:
     """Puts the pieces of a tree like `like` together, as `values`: one for each leaf, in the host's memory.
 
-    With `replace`, each array goes to the devices as soon as it is whole, and that of `like` is deleted: there are
+    With `replace`, pieces are written straight into the arrays of `like` on the devices, which are donated: there are
     never two states. `progress(done, total)` is told the bytes after each piece.
     """
 
@@ -89,9 +90,11 @@ class Receiver:
         self.values: list[Any] = []
         self.has_replaced = False
         self._replace = replace
+        # An array that stands for several leaves, such as one tree of zeros for both moments, cannot be donated.
+        uses = collections.Counter(map(id, like.leaves))
+        self._shared = {i for i, leaf in enumerate(like.leaves) if uses[id(leaf)] > 1}
         self._progress = progress
         self._dtypes: dict[int, np.dtype] = {}
-        self._missing: dict[int, int] = {}  # elements, by leaf
         self._sizes: list[int] = []
 
     def begin(self, description: Head) -> list[int]:
@@ -105,9 +108,8 @@ class Receiver:
             if said != own and not (said in WIDE and jax.dtypes.canonicalize_dtype(said).name == own):
                 raise LinkError("a description of arrays that is not in this protocol")
             self._dtypes[i] = jnp.dtype(said)
-        self._missing = {i: math.prod(like.shapes[i]) for i in self._dtypes}
         self.values = [None] * len(like.shapes)
-        for i in (i for i, size in self._missing.items() if not size):
+        for i in (i for i in self._dtypes if not math.prod(like.shapes[i])):
             self.values[i] = np.empty(like.shapes[i], self._dtypes[i])
         self._sizes = [sum(box.size * self._dtypes[box.leaf].itemsize for box in piece) for piece in like.boxes]
         return self._sizes
@@ -120,21 +122,23 @@ class Receiver:
             part = np.frombuffer(body, self._dtypes[i], box.size, offset).reshape(box.shape)
             offset += part.nbytes
             _check(part)
-            if self.values[i] is None:
-                self.values[i] = np.empty(self.like.shapes[i], part.dtype)
-            self.values[i][box.slices] = part
-            self._missing[i] -= box.size
-            if self._replace and not self._missing[i]:
-                self._put(i)
+            self._write(box, part)
         if self._progress is not None:
             self._progress(sum(self._sizes[: number + 1]), sum(self._sizes))
 
-    def _put(self, i: int) -> None:
-        old = self.like.leaves[i]
-        if isinstance(old, jax.Array) and not _is_typed(old):
+    def _write(self, box: boxes.Box, part: np.ndarray) -> None:
+        i = box.leaf
+        leaf = self.like.leaves[i]
+        if self._replace and isinstance(leaf, jax.Array) and not _is_typed(leaf):
             self.has_replaced = True
-            old.delete()
-            self.values[i] = jax.block_until_ready(_placed(self.values[i], old))
+            if i in self._shared:
+                self._shared.remove(i)
+                leaf = jnp.copy(leaf)
+            self.values[i] = self.like.leaves[i] = jax.block_until_ready(boxes.written(leaf, box, part))
+            return
+        if self.values[i] is None:
+            self.values[i] = np.empty(self.like.shapes[i], part.dtype)
+        self.values[i][box.slices] = part
 
     def end(self, said: Any) -> None:
         """Take the scalars. Raises `Spoiled`, and `LinkError` for values that the leaves cannot hold."""

@@ -7,12 +7,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
 
 from crossover_jax import by_size, whole
 from crossover_jax.islands import NoState, boxes, handover, static
 from crossover_jax.islands.ledger import Arrival
 from crossover_jax.islands.payload import Payload
 from crossover_jax.islands.simulated import Network, SimulatedIsland
+from crossover_jax.islands.state import Pieces, Receiver
 from tests.islands.helpers import run
 
 MESSAGE = 256
@@ -143,6 +146,51 @@ def test_a_slow_peer_and_a_dead_one_leave_the_others_their_link():
         return (islands[0]._node.exchanged - before) / 30
 
     assert run(scene()) > 0.7 * 6
+
+
+def over_two_devices(x):
+    return jax.device_put(x, NamedSharding(Mesh(jax.devices()[:2], "fsdp"), P("fsdp")))
+
+
+@pytest.mark.parametrize("place", [jnp.asarray, over_two_devices])
+def test_exchanges_find_their_programs_compiled(place, caplog):
+    def compiled():
+        lines = [line for line in caplog.messages if "Finished XLA compilation" in line]
+        return [line for line in lines if "(pack)" in line or "(add)" in line]
+
+    async def scene():
+        values = [{"w": place(np.full((14, 100), i + 1.0, "f4")), "b": place(np.ones(6, "f4"))} for i in range(2)]
+        islands = await fleet(Network(latency=0.001), values, donate=True, wire="int8")
+        before = compiled()
+        await train(islands, values, 10)
+        np.testing.assert_allclose(values[0]["w"], 1.5, atol=0.02)
+        return before
+
+    with jax.log_compiles():
+        before = run(scene())
+    assert len(before) == 4
+    assert compiled() == before
+
+
+@pytest.mark.parametrize("place", [jnp.array, over_two_devices])
+def test_a_fresh_state_is_overwritten_where_it_lies_also_from_a_second_donor(place):
+    def addresses(x):
+        return [shard.data.unsafe_buffer_pointer() for shard in x.addressable_shards]
+
+    zeros = place(jnp.zeros((8, 100)))
+    own = {"w": place(jnp.ones((8, 100))), "b": place(jnp.ones(4)), "mu": zeros, "nu": zeros}
+    rng = np.random.default_rng(0)
+    donors = [{name: rng.standard_normal(x.shape, np.float32) for name, x in own.items()} for _ in range(2)]
+    before = {name: (addresses(own[name]), own[name].sharding, own[name].committed) for name in "wb"}
+    receiver = Receiver(Pieces(own), replace=True)
+    for theirs, count in zip(donors, (-2, None), strict=True):
+        batch = Pieces(theirs).batch(0, 1 << 30, list)
+        receiver.begin(batch.description)
+        for number, arrays in enumerate(batch.pieces[:count]):
+            receiver.take(number, bytearray(b"".join(array.tobytes() for array in arrays)))
+    taken = receiver.like.placed(receiver.values)
+    assert {name: (addresses(taken[name]), taken[name].sharding, taken[name].committed) for name in "wb"} == before
+    np.testing.assert_array_equal(vector(taken), vector(donors[1]))
 
 
 def state_at(step, rows=40):
