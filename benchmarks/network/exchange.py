@@ -24,15 +24,21 @@ WAITS = {20: [0.0], 5: [0.0, 0.35], 0: [0.05]}  # a ring all-reduce of 5 MB take
 STEPS = {20: 3, 5: 6, 0: 18}  # of a turn: whole cycles of Decent-DP's three peers
 TCP = {"Linux's own": {"limit_output_bytes": 1 << 22, "slow_start_after_idle": 1}, "advised": {}}
 PEERS = ("local", "ddp", "decent/one-peer-exp")
-OURS = ("alone", "plain", "allreduce", "crossover", "whole", "rows", "rows/during", "int8/during")
+OURS = ("alone", "plain", "allreduce", "whole", "rows", "rows/during", "int8/during")
 COLUMNS = ("tcp", "megabytes", "contender", "wait", "step_s")
 
 
-def measure(out: pathlib.Path, folder: pathlib.Path, tcp: str, megabytes: int, names: Sequence[str]) -> list[dict]:
+def sizes_of(megabytes: int) -> dict[str, int]:
+    return {"in": 784, "hidden": WIDTHS[megabytes], "out": 10, "layers": 5}
+
+
+def measure(
+    out: pathlib.Path, folder: pathlib.Path, tcp: str, megabytes: int, names: Sequence[str], waits: list[float]
+) -> list[dict]:
     """One row for each contender, wait and turn."""
-    sizes = {"in": 784, "hidden": WIDTHS[megabytes], "out": 10, "layers": 5}
+    sizes = sizes_of(megabytes)
     race = Race(Form(HOSTS, (), (), (), (), 0, changed={"sizes": sizes, "timed_batch": HOSTS}), out, folder)
-    waits, periods = WAITS[megabytes] * TURNS, [(1, STEPS[megabytes])] * len(names)
+    waits, periods = waits * TURNS, [(1, STEPS[megabytes])] * len(names)
     job = {"kind": "time", "task": "images", "contenders": names, "waits": waits, "periods": periods}
     outputs = race.run(LINK, TCP[tcp], ALLOCATOR, **job)
     rows = []
@@ -78,7 +84,8 @@ def main(argv: Sequence[str]) -> None:
             for megabytes, tcp, names in itertools.product(sorted(WIDTHS), TCP, (PEERS, OURS)):
                 wanted = [name for name in names if name in args.contenders]
                 if missing := [name for name in wanted if (tcp, megabytes, name) not in done]:
-                    csv_rows.append(path, measure(args.out, args.folder, tcp, megabytes, missing), COLUMNS)
+                    rows = measure(args.out, args.folder, tcp, megabytes, missing, WAITS[megabytes])
+                    csv_rows.append(path, rows, COLUMNS)
     except (hosts.Missing, RuntimeError, ValueError) as error:
         sys.exit(f"error: {error}")
     print(as_text(args.out))

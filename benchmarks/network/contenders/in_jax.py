@@ -7,6 +7,7 @@ rounds. `during` uses `mix_during`. `streamed/H` sends one H-th of the model per
 exchange after every H steps, or beside them with `during`, and SGD with Nesterov's momentum, η 0.7, μ 0.5.
 `whole` sends the whole model to one peer. `streamed/H/int4` sends int4. `plain` is `pmean` and optax alone.
 `relative` sends differences to the first parameters, by `mix_relative`; with `average/int4`, to the latest average.
+`advised/PARAMETERS/SECONDS/RATE` is the choice of `--link=RATE` for such a step, in one program as in the trainer.
 """
 
 import functools
@@ -23,10 +24,12 @@ import optax
 import crossover_jax as cj
 from benchmarks.network.contenders import tasks
 from benchmarks.network.contenders.tasks import Task
-from crossover_jax import topology
+from crossover_jax import plan, topology
+from crossover_jax.calibration import bits_per_second
 
 SEGMENTS = 8
 RENEW_EVERY = 2000  # longer than a run: at 5 Mbit/s the all-reduce of a renewal takes as long as 45 steps
+LATENCY = 1e-4  # seconds, as `--link` assumes
 OUTER = functools.partial(optax.sgd, 0.7, momentum=0.5, nesterov=True)
 Params = dict[str, Any]
 
@@ -60,11 +63,24 @@ def plain_allreduce(optimizer: optax.GradientTransformation) -> cj.Algorithm:
     return cj.Algorithm(optimizer.init, update)
 
 
+def advice_of(text: str, n: int) -> plan.Advice:
+    """The advice behind an `advised` contender.
+
+    >>> advice_of("advised/5000000/0.15/200mbit", 8).take
+    'mix_during(opt, crossover(8, wire="int8", stream=2))'
+    """
+    _, num_params, seconds, rate = text.split("/")
+    link = plan.Link(bits_per_second(rate) / 8, LATENCY)
+    return plan.recommend(int(num_params), n, float(seconds), link, in_groups=False)
+
+
 def algorithm_of(
     text: str, optimizer: optax.GradientTransformation, n: int, mix: Callable | None = None
 ) -> cj.Algorithm:
     """The algorithm that the race calls `text`; `mix` replaces its exchange. Raises `ValueError` for another name."""
     name, *options = text.split("/")
+    if name == "advised":
+        return cj.advised(optimizer, advice_of(text, n))
     if name == "outer":
         mix = mix or mix_of("/".join(options[1:]), n)
         return cj.outer(optimizer, OUTER(), mix, int(options[0]), overlap="during" in options)
