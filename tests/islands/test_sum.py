@@ -33,7 +33,7 @@ def test_the_sum_drifts_no_more_than_rounding(num_islands, rounds, tmp_path, mon
     monkeypatch.setattr(stream.Stream, "send", delayed)
     add = jax.jit(lambda x, u: {"w": x["w"] + u})
     values = [{"w": jnp.asarray(rng.standard_normal(SIZE), jnp.float32)} for _ in range(num_islands)]
-    expected, largest, until = sum(map(exactly, values)), 0.0, time.monotonic() + 300
+    expected, largest = sum(map(exactly, values)), 0.0
     islands = [
         Island(directory(tmp_path), f"i{k}", like=values[0], cut=by_size(4), tls=None, rounds=rounds)
         for k in range(num_islands)
@@ -54,9 +54,11 @@ def test_the_sum_drifts_no_more_than_rounding(num_islands, rounds, tmp_path, mon
         def exchanges():  # both sides count each exchange
             return sum(island._node.exchanged for island in islands) // 2
 
-        while exchanges() < EXCHANGES:
-            assert time.monotonic() < until
+        fruitless = 0
+        while (before := exchanges()) < EXCHANGES:
             step(updates=True)
+            fruitless = fruitless + 1 if exchanges() == before else 0
+            assert fruitless < 5000, "the islands have stopped exchanging"
         for island in islands:
             island._node.ledger.is_offered = lambda segment: False
         while any(island._node.ledger._busy for island in islands):
