@@ -43,6 +43,10 @@ def flags_for(folder):
     ]
 
 
+def consensus_distance(adapters):
+    return np.sqrt(sum(np.var([own[name] for own in adapters], axis=0, dtype=float).sum() for name in adapters[0]))
+
+
 class Race:
     """The files of a finished run of all arms."""
 
@@ -52,7 +56,7 @@ class Race:
         self.rows = csv_rows.read(folder / "work" / "headline.csv")
         self.task = language.make_task(inputs.config_of(self.settings), with_data=False)
         self.first = jax.tree.map(variables.on_host, self.task.pretrained.params)
-        self.frozen = jax.tree.map(variables.on_host, self.task.frozen)
+        self.frozen = jax.device_put(jax.tree.map(variables.on_host, self.task.frozen))
         self.batches = dict(np.load(self.settings.rows))
         self.loss = jax.jit(self._loss)
 
@@ -167,7 +171,7 @@ def test_the_killed_island_comes_back_and_all_end_with_one_model(race):
 def test_every_arm_learns_and_hosts_that_exchange_stay_closer_than_those_that_do_not(race):
     for arm in results.LABELS:
         assert race.end(arm)["loss"] < race.rows[0]["loss"] - 0.1
-    apart = {arm: race.distance(*race.adapters(arm, recording.POINT)[:2]) for arm in results.LABELS}
+    apart = {arm: consensus_distance(race.adapters(arm, recording.POINT)) for arm in results.LABELS}
     assert apart["ddp"] == apart["powersgd"] == 0
     assert max(apart["islands"], apart["mesh"]) < apart["alone"] / 2
 
@@ -180,7 +184,8 @@ def test_the_kernel_counts_the_bytes_of_the_arithmetic(race):
     assert 1 <= sent["ddp"] / (STEPS * ring) < 1.25
     assert 2 * ring < sent["powersgd"] < sent["ddp"] / 2
     assert sent["alone"] < ring / 10
-    assert 1 <= race.end("alone", recording.AVERAGED)["megabytes"] / ring < 1.5
+    headers = 0.006 * len(jax.tree.leaves(race.first))  # each leaf has a ring of its own, of dozens of packets
+    assert ring <= race.end("alone", recording.AVERAGED)["megabytes"] < ring + headers
 
 
 @pytest.mark.slow
