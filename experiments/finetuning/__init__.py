@@ -1,0 +1,1 @@
+"""The study of fine-tuning: when does an exchange pay, and how little is enough?"""
