@@ -29,10 +29,10 @@ CONFIGURATION = """
 ClusterName=test
 SlurmctldHost=node-a
 SlurmUser=root
-AuthInfo=socket={folder}/munge.socket,cred_expire=10
+AuthInfo=socket=/run/munge.socket,cred_expire=10
 StateSaveLocation={folder}/state
 SlurmctldPidFile={folder}/controller.pid
-SlurmdSpoolDir={folder}/spool-%n
+SlurmdSpoolDir=/run/spool-%n
 SlurmdPidFile={folder}/%n.pid
 ProctrackType=proctrack/linuxproc
 SelectType=select/cons_tres
@@ -56,11 +56,13 @@ ip address add 192.0.2.1/32 dev lo
 ip address add 192.0.2.2/32 dev lo
 hostname node-a
 mount --bind hosts /etc/hosts
+# The path of a socket has at most 107 bytes, too few for a test's own folder.
+mount -t tmpfs none /run
 mungekey --create --keyfile=munge.key
-# --force: the socket lies in a folder that only root can enter.
-munged --foreground --force --socket="$PWD/munge.socket" --key-file="$PWD/munge.key" \
+# --force: munged dislikes the permissions of temporary folders.
+munged --foreground --force --socket=/run/munge.socket --key-file="$PWD/munge.key" \
   --pid-file="$PWD/munge.pid" --seed-file="$PWD/munge.seed" &
-until [ -S munge.socket ]; do sleep 0.1; done
+until [ -S /run/munge.socket ]; do sleep 0.1; done
 slurmctld -D &
 slurmd -D -N node-a &
 slurmd -D -N node-b &
