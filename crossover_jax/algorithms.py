@@ -11,6 +11,7 @@ from jax.typing import DTypeLike
 
 from crossover_jax.axes import highest
 from crossover_jax.checks import at_least, warn_caller
+from crossover_jax.cpu_hosts import InTurn
 from crossover_jax.leaves import PyTree, arrays_of, holds, is_none, is_own_gradient, travels
 from crossover_jax.mixing import AnyMix, Mix, as_mix, average, every
 from crossover_jax.optimizers import (
@@ -223,8 +224,9 @@ def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | 
     def update(grads, state, params, step, **extra):
         updates, new = optimizer.update(grads, state, params, **extra)
         params, state = apply_if_finite(params, updates, new, state, sent=_momenta(new, params))
-        state = _map_momenta(lambda x: momentum_mix(x, step), state, params)
-        return mix(params, step), state
+        in_turn = InTurn(not (mix.can_overlap and momentum_mix.can_overlap))
+        state = _map_momenta(lambda x: in_turn(momentum_mix, x, step), state, params)
+        return in_turn(mix, params, step), state
 
     return Algorithm(init, update)
 

@@ -15,6 +15,7 @@ import numpy as np
 from jax import lax
 from jaxtyping import Array
 
+from crossover_jax import cpu_hosts
 from crossover_jax.axes import checks_types
 from crossover_jax.leaves import widened
 from crossover_jax.topology.pool import Pool
@@ -22,11 +23,6 @@ from crossover_jax.topology.tables import Table
 from crossover_jax.wire import BLOCK, LARGEST, Seams, Wire, seams_of
 
 LARGEST_INDEX = np.iinfo(np.int32).max  # of an element of an array, where JAX is not told to use 64 bits
-
-
-def is_on_cpu_hosts() -> bool:
-    """Whether processes on CPUs send the messages, over Gloo."""
-    return jax.process_count() > 1 and jax.default_backend() == "cpu"
 
 
 def row_at(table: Table, step: Any) -> Array:
@@ -91,7 +87,7 @@ def exchange_by_channels(
     in_flight: int | None,
 ) -> list[Array]:
     """Exchange in groups of `in_flight` channels (None: all at once). In a group no message waits for another."""
-    if in_flight is None and is_on_cpu_hosts():
+    if in_flight is None and cpu_hosts.are_in_use():
         in_flight = 1  # hosts that send in different orders wait for each other
     shapes = [x.shape for x in arrays]
     numbered = [_numbered(x, *piece) for x, piece in zip(arrays, pieces, strict=True)]
@@ -203,13 +199,16 @@ def exchange_by_switch(
             return x
         return _average(x, wire.quantize(x), _receive(x, pool, p, axis, wire), _shares(pool, p, axis))
 
+    in_turn = cpu_hosts.InTurn()
     mixed = []
     for s in range(table.shape[1]):
         rounds = np.unique(table[:, s])  # a segment's switch has only the rounds that it ever takes
         wire = wire_of([(s, 1)])
         branches = [partial(mix_round, p, wire) for p in rounds.tolist()]
         part = _take(arrays, pieces, [(s, 1)])
-        mixed.append(lax.switch(jnp.searchsorted(rounds.astype(np.int32), row[s]), branches, part))
+        switch = partial(lax.switch, jnp.searchsorted(rounds.astype(np.int32), row[s]), branches)
+        with cpu_hosts.tracing_conditional():
+            mixed.append(in_turn(switch, part))
     return _join(arrays, pieces, mixed)
 
 
@@ -258,7 +257,7 @@ def is_sent_as_sums(sources: Sequence[int]) -> bool:
     That holds for swaps between CPU hosts. Gloo sends the two directions of a permute one after the other, and those
     of an all-reduce at once.
     """
-    return is_on_cpu_hosts() and all(j != i and sources[j] == i for i, j in enumerate(sources))
+    return cpu_hosts.may_swap_by_sum() and all(j != i and sources[j] == i for i, j in enumerate(sources))
 
 
 def _permute(message: Array, axis: str, sources: list[int]) -> Array:

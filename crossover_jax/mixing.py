@@ -15,6 +15,7 @@ from jaxtyping import Array
 
 from crossover_jax.axes import Axis, all_axes, axis_or_default, check_axis, is_simulated, same_on_all_workers
 from crossover_jax.checks import at_least
+from crossover_jax.cpu_hosts import InTurn
 from crossover_jax.cuts import Cut, check_cut
 from crossover_jax.leaves import PyTree, flatten
 from crossover_jax.lowering import (
@@ -147,6 +148,7 @@ def exchange(
         # The step is an argument of the nested `shard_map`, which may not close over values that are traced outside.
         traced = () if is_static else (same_on_all_workers(step),)
         fixed = table[int(step) % len(table)] if is_static else table[0] if _is_constant(table) else None
+        in_turn = InTurn()  # each dtype has switches of its own
 
         def mix_packed(arrays: list[Array], pieces: Pieces, starts: tuple[int, ...], *traced: Array) -> list[Array]:
             wire_of = partial(wire_of_message, coding, arrays, pieces, starts)
@@ -156,7 +158,7 @@ def exchange(
             if fixed is not None or is_channels(table, cut):
                 channels = traced_channels(table, *traced) if fixed is None else static_channels(fixed)
                 return exchange_by_channels(arrays, pieces, channels, pool, along, wire_of, in_flight)
-            return exchange_by_switch(arrays, pieces, row_at(table, *traced), table, pool, along, wire_of)
+            return in_turn(exchange_by_switch, arrays, pieces, row_at(table, *traced), table, pool, along, wire_of)
 
         return map_packed_leaves(mix_packed, tree, cut, along, leaves, specs, *traced)
 
@@ -265,8 +267,9 @@ def repeat(k: int, mix: AnyMix) -> Mix:
     mix = as_mix(mix)
 
     def mix_again(tree: PyTree, step: Step) -> PyTree:
+        in_turn = InTurn(not mix.can_overlap)
         for i in range(k):
-            tree = mix(tree, k * step + i)
+            tree = in_turn(mix, tree, k * step + i)
         return tree
 
     def stays(tree: PyTree, step: Step) -> PyTree:
@@ -297,8 +300,9 @@ def chain(*mixes: AnyMix) -> Mix:
     known = [as_mix(mix) for mix in mixes] or [Mix(lambda tree, step: tree)]
 
     def mix(tree: PyTree, step: Step) -> PyTree:
+        in_turn = InTurn(not can_overlap)
         for one in known:
-            tree = one(tree, step)
+            tree = in_turn(one, tree, step)
         return tree
 
     def stays(tree: PyTree, step: Step) -> PyTree:

@@ -10,6 +10,7 @@ from jax import lax
 from jaxtyping import Array, Integer
 
 from crossover_jax.axes import Axis, all_axes, check_axis, holding, same_on_all_workers, vary
+from crossover_jax.cpu_hosts import tracing_conditional
 from crossover_jax.leaves import PyTree, seal, unseal
 
 Step = Integer[Array, ""] | int | np.integer
@@ -60,5 +61,6 @@ def after_each(
     for name in all_axes(axis):
         sealed = jax.tree.map(lambda x, name=name: vary(x, name), sealed)
     due = step % every == every - 1
-    sealed = lax.cond(due, lambda x: seal(function(unseal(x), step // every)), lambda x: x, sealed)
+    with tracing_conditional():
+        sealed = lax.cond(due, lambda x: seal(function(unseal(x), step // every)), lambda x: x, sealed)
     return jax.tree.map(lambda _, x: unseal(x), tree, sealed)

@@ -1,15 +1,20 @@
 """What an exchange does by itself between CPU hosts. One process plays them; `test_processes.py` has real ones."""
 
+import itertools
+import re
+
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax import doctor, lowering
+from crossover_jax import cpu_hosts, doctor
 from crossover_jax.compiled import collectives
 from crossover_jax.traced import trace_worker, wire_bytes
+from crossover_jax.trainer.core.others import des_loc
 
 WORKERS = 4
 MIXES = {
@@ -22,7 +27,7 @@ MIXES = {
 
 @pytest.fixture
 def become_cpu_hosts(monkeypatch):
-    return lambda: monkeypatch.setattr(lowering, "is_on_cpu_hosts", lambda: True)
+    return lambda: monkeypatch.setattr(cpu_hosts, "are_in_use", lambda: True)
 
 
 def make_mesh(devices=1):
@@ -40,7 +45,7 @@ def make_tree():
 def test_cpu_hosts_are_several_processes_on_cpus(processes, backend, expected, monkeypatch):
     monkeypatch.setattr(jax, "process_count", lambda: processes)
     monkeypatch.setattr(jax, "default_backend", lambda: backend)
-    assert lowering.is_on_cpu_hosts() == expected
+    assert cpu_hosts.are_in_use() == expected
 
 
 @pytest.mark.each_value_once
@@ -69,6 +74,54 @@ def test_channels_leave_in_turn_unless_told_otherwise_and_only_the_swap_is_a_sum
     found = collectives(step.lower(np.zeros((WORKERS, 30), np.float32), np.int32(0)).compile().as_text())
     assert (found["collective-permute"], found["all-reduce"]) == (2, 1)
     assert doctor.Kind("swap", cj.topology.ring(2)).permutes() is None
+
+
+def by_switch(segments=1):
+    return cj.gossip(cj.topology.exponential(WORKERS), cj.by_size(segments), cj.topology.cycle)
+
+
+def only(name):
+    return cj.every(2, cj.crossover(WORKERS, leaves=lambda leaf: leaf == name))
+
+
+ADAM = optax.adam(0.1)
+WITH_CONDITIONALS = {
+    "segments": lambda: cj.mix_after(ADAM, by_switch(3)),
+    "repeat": lambda: cj.mix_after(ADAM, cj.repeat(2, by_switch())),
+    "chain": lambda: cj.mix_after(ADAM, cj.chain(only("a"), only("b"))),
+    "momentum": lambda: cj.mix_with_momentum(ADAM, only("a")),
+    "des_loc": lambda: des_loc(ADAM, cj.crossover(WORKERS), 2, 2, 4),
+}
+
+
+def independent_conditionals(text):
+    """The pairs of conditionals in a compiled program of which neither needs the other's result."""
+    needs, conditionals = {}, []
+    for name, operation in re.findall(r"^ +(?:ROOT )?%(\S+) = (.*)", text[text.index("ENTRY") :], re.MULTILINE):
+        needs[name] = {name}.union(*(needs.get(operand, ()) for operand in re.findall(r"%([\w.-]+)", operation)))
+        if " conditional(" in operation:
+            conditionals.append(name)
+    assert len(conditionals) > 1
+    return [(first, second) for first, second in itertools.combinations(conditionals, 2) if first not in needs[second]]
+
+
+@pytest.mark.parametrize("name", WITH_CONDITIONALS)
+def test_each_conditional_waits_for_those_before_it_and_changes_no_bit(name, become_cpu_hosts):
+    grads = {"a": make_tree()["b"], "b": make_tree()["narrow"]}
+
+    def run():
+        algorithm = WITH_CONDITIONALS[name]()
+        step = cj.per_worker(lambda g, t: algorithm.update(g, algorithm.init(g), g, t), make_mesh(), (1,), donate=False)
+        compiled = jax.jit(step).lower(grads, np.int32(7)).compile()
+        return compiled.as_text(), jax.device_get(compiled(grads, np.int32(7)))
+
+    text, expected = run()
+    assert independent_conditionals(text)
+    become_cpu_hosts()
+    ordered, found = run()
+    assert independent_conditionals(ordered) == []
+    assert collectives(ordered) == collectives(text)  # no swap has become an all-reduce
+    jax.tree.map(np.testing.assert_array_equal, found, expected)
 
 
 @pytest.mark.parametrize("check_vma", [False, True])

@@ -10,6 +10,7 @@ import optax
 import crossover_jax as cj
 from crossover_jax import topology
 from crossover_jax.algorithms import is_like
+from crossover_jax.cpu_hosts import InTurn
 
 PyTree = Any
 
@@ -106,11 +107,12 @@ def des_loc(
         return state
 
     def update(grads, state, params, step, **extra):
-        new, state = local.update(grads, state, params, step, **extra)
+        in_turn = InTurn()
+        new, state = in_turn(lambda grads: local.update(grads, state, params, step, **extra), grads)
         is_moment = is_like(params)
 
         def mixed(path: tuple, x: PyTree) -> PyTree:
-            return clocks[name_of(path)](x, step) if is_moment(x) and name_of(path) in clocks else x
+            return in_turn(clocks[name_of(path)], x, step) if is_moment(x) and name_of(path) in clocks else x
 
         return new, jax.tree.map_with_path(mixed, state, is_leaf=is_moment)
 
