@@ -18,7 +18,7 @@ import tomllib
 import numpy as np
 import pytest
 
-from benchmarks.network import exchange, race_results
+from benchmarks.network import defaults, exchange, race_results
 from crossover_jax.__main__ import COMMANDS
 from crossover_jax.__main__ import main as crossover_jax
 from crossover_jax.commands.parser import parse
@@ -28,6 +28,7 @@ from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.settings import flat_settings
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting.intervals import paired
+from experiments.finetuning import report
 from experiments.frontier import final_bits
 from tests.trainer import made_up
 from tests.trainer.images import photos
@@ -233,6 +234,8 @@ def check_flags_of_module(module, words):
         raise Understood
 
     program = importlib.import_module(module)
+    if hasattr(program, "__path__"):
+        program = importlib.import_module(f"{module}.__main__")
     with pytest.MonkeyPatch.context() as patch, pytest.raises(Understood):  # noqa: PT012
         patch.setattr(argparse.ArgumentParser, "parse_args", parse_and_stop)
         program.main(words)
@@ -342,11 +345,18 @@ def with_minus(figure):
 
 def test_rows_of_network_benchmarks_are_those_of_their_files():
     race = race_results.Results(race_results.FORMS["full"], race_results.PUBLISHED)
-    tables = race.as_text() + "\n" + exchange.as_text(race_results.PUBLISHED)
+    tables = "\n".join([race.as_text(), *(each.as_text(race_results.PUBLISHED) for each in (exchange, defaults))])
     measured = [cells(line)[1:] for line in tables.splitlines()]  # a page may have its own name for a method
     shown = list(rows_below("performance.md", r"(?:learning rate \| steps|a slow host|time of a step)"))
     assert shown
     assert [row for row in shown if row[1:] not in measured] == []
+
+
+def test_rows_of_fine_tuning_are_those_of_its_study():
+    measured = [cells(line) for line in report.as_text(results("finetuning")).splitlines()]
+    shown = list(rows_below("results.md", "MB sent"))
+    assert shown
+    assert [row for row in shown if row not in measured] == []
 
 
 def test_rows_of_language_models_are_those_of_their_studies():

@@ -8,8 +8,10 @@ import numpy as np
 import optax
 import pytest
 
+import crossover_jax as cj
 from crossover_jax import plan
 from crossover_jax.__main__ import main
+from crossover_jax.traced import wire_bytes
 
 LINK = plan.Link(rate=100e6, latency=1e-3)  # a million float32 take 40 ms
 
@@ -216,28 +218,18 @@ def test_the_command_says_what_to_take_and_why(capsys):
         plan.recommend(1e6, 4, 0.0, LINK)
 
 
-WAYS = {  # rows of the table in docs/algorithms.md, and their names in `plan`
-    "allreduce_sgd(opt)": ("allreduce, beside the backward pass", "float32"),
-    "mix_during(opt, crossover(n))": ("crossover, during", "float32"),
-    'mix_during(opt, crossover(n, wire="bfloat16"))': ("crossover, during", "bfloat16"),
-    'mix_during(opt, crossover(n, wire="int8"))': ("crossover, during", "int8"),
-}
-
-
 def test_the_thresholds_of_the_page_that_chooses_are_where_exchanges_begin_to_hide():
     page = (pathlib.Path(__file__).parents[1] / "docs" / "algorithms.md").read_text()
-    rows = re.findall(r"^\| ([\d.]+) or more \| `(.*?)` \|", page, re.MULTILINE)
-    whole, quarters = rows[:-2], rows[-2:]
-    for least, name in quarters:
-        fits, slower = (plan.recommend(1e6, 8, 1.0, plan.Link(k * float(least) * 4e6, 0.0)) for k in (1, 0.93))
-        assert fits.take == name.replace("(n,", "(8,") != slower.take
-    assert [name for _, name in whole] == [*WAYS]
-    for least, name in whole:
-        link = plan.Link(rate=float(least) * 4e6, latency=0.0)  # `least` models of a million parameters per second
-        for workers in (4, 64, 1024):
-            assert step_of(*WAYS[name], workers=workers, compute=1.0, link=link).step == pytest.approx(1.0)
-        slower = link._replace(rate=0.97 * link.rate)  # a slightly slower link does not suffice
-        assert step_of(*WAYS[name], workers=1024, compute=1.0, link=slower).step > 1.0
+    (least, _), *rows = re.findall(r"^\| ([\d.]+) or more \| `(.*?)` \|", page, re.MULTILINE)
+    allreduce = "allreduce, beside the backward pass", "float32"
+    link = plan.Link(rate=float(least) * 4e6, latency=0.0)  # `least` models of a million parameters per second
+    assert step_of(*allreduce, workers=1024, compute=1.0, link=link).step == pytest.approx(1.0)
+    assert step_of(*allreduce, workers=1024, compute=1.0, link=link._replace(rate=0.97 * link.rate)).step > 1.0
+    params = np.zeros(12 * 1024, np.float32)
+    for (least, code), steps in zip(rows, (1, 2), strict=True):  # the quarter may take as long as two steps
+        algorithm = eval(code, vars(cj) | {"opt": optax.sgd(0.1), "n": 4})
+        sent = wire_bytes(algorithm.update, params, algorithm.init(params), params, np.int32(0), num_workers=4)
+        assert 0.93 < sent / params.nbytes / (steps * float(least)) <= 1
     (H,) = (int(h) for h in re.findall(r"with 0.01 models per step H = (\d+)", page))
     link = plan.Link(rate=0.01 * 4e6, latency=0.0)
     step = {

@@ -5,7 +5,7 @@
     tuning  the rate of each arm, on shuffled data, until the best one lies between two worse ones
     seeds   paired seeds, with shuffled data and with one text at each site
     long    one run at the sites that is four times as long
-    lora    adapters of all layers at the sites; the other stages train the top layers
+    lora    adapters of all layers at the sites, at the same rates; the other stages train the top layers
     adam    `gossip_adamw` with its ratio per leaf, layer and row, on shuffled data at the rate of AllReduce
 
 A run that is in runs.csv is not repeated. `python -m experiments.finetuning.report` prints and draws that file.
@@ -24,11 +24,10 @@ from experiments.finetuning.model import Model
 from experiments.finetuning.training import Run
 
 STAGES = ("seeds", "long", "lora", "adam")
-RATES = (3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2)
+RATES = (1e-4, 3e-4, 5e-4, 1e-3, 2e-3, 3e-3, 1e-2)
 TUNING_SEED = 100
 LONG = 4  # times the steps
 LORA_ARMS = (arms.ALLREDUCE, arms.ONE_AVERAGE, arms.QUARTER)
-LORA_RATE = 1e-3
 LORA_SEEDS = 2
 
 
@@ -59,14 +58,15 @@ def runs_of(stage: str, rates: Mapping[str, float], steps: int, seeds: int) -> I
             yield Run(stage, data, arm, steps, rates[arm], seed)
     elif stage == "long":
         for arm in rates:
-            yield Run(stage, "sites", arm, LONG * steps, rates[arm], 0)
+            if arm != arms.INT4:  # it would send more than the quarter, and take longest
+                yield Run(stage, "sites", arm, LONG * steps, rates[arm], 0)
     elif stage == "lora":
         for seed, arm in itertools.product(range(min(LORA_SEEDS, seeds)), rates):
             if arm in LORA_ARMS:
-                yield Run(stage, "sites", arm, steps, LORA_RATE, seed)
+                yield Run(stage, "sites", arm, steps, rates[arm], seed)
     elif arms.ALLREDUCE in rates:
-        for seed, arm in itertools.product(range(seeds), arms.ADAMS):
-            yield Run(stage, "shuffled", arm, steps, rates[arms.ALLREDUCE], seed)
+        for arm in arms.ADAMS:
+            yield Run(stage, "shuffled", arm, steps, rates[arms.ALLREDUCE], 0)
 
 
 def study(args: argparse.Namespace) -> None:

@@ -63,7 +63,7 @@ def as_text(rows: Sequence[Row]) -> str:
             tables.append(table(title, groups, (arms.ALLREDUCE, arms.DILOCO, arms.ONE_AVERAGE)))
     if groups := by_arm(rows, "adam", "shuffled"):
         if plain := by_arm(rows, "seeds", "shuffled").get(arms.QUARTER):
-            groups["AdamW, tuned"] = plain
+            groups["AdamW, tuned"] = [row for row in plain if row["seed"] == 0]
         tables.append(table("`gossip_adamw`", groups, (arms.PER_LEAF,)))
     return "\n\n".join(tables)
 
