@@ -34,7 +34,7 @@ class Lazy:
 
     def read(self, index: Slices) -> np.ndarray:
         """`index` has one slice for each axis, with its start and its stop."""
-        raise NotImplementedError
+        raise NotImplementedError  # each subclass reads its own source
 
     def __getitem__(self, index: Any) -> np.ndarray:
         if index is Ellipsis:
