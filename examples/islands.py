@@ -40,7 +40,7 @@ def train(i):
     state = island.join(state, clock={})  # new
     while island.clock < workers * steps:  # was: while t < steps:
         state, _ = step(state, jax.random.normal(jax.random.fold_in(key, t), (128, 16)))
-        state = island.exchange(state[0], state), state[1]  # new
+        state = island.exchange(jax.block_until_ready(state[0]), state), state[1]  # new
         t += 1
         time.sleep(0.004 * (1 + i))  # a step of a real model takes longer
     print(f"island {i} took {t} steps")

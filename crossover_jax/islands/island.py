@@ -238,6 +238,8 @@ class Island:
         copied only if somebody asks. `delivered` is the amount trained on since the last call, in the unit of the run's
         clock: examples, tokens or steps. Raises `Superseded` if a newer process has this island's name, and `LongAway`
         if this process was stopped for `patience` seconds, or has missed more than `max_lag`: then `join` again.
+
+        Wait for the step first, with `jax.block_until_ready`: a loop that runs ahead of its devices exchanges less.
         """
         node = self._node
         self._raise_if_over()

@@ -203,8 +203,11 @@ class IslandJob:
         return state, metrics
 
     def exchange(self, state: TrainState) -> TrainState:
-        """Add what has arrived from peers, and offer them the result."""
+        """Wait for the step, add what has arrived from peers, and offer them the result."""
         assert self._last is not None
+        # What arrives during the step must be added after it. A loop that ran ahead of its devices would add it steps
+        # later, offer only some of its steps, and count examples that are not trained yet.
+        jax.block_until_ready(state.params)
         stepped = time.perf_counter()
         try:
             params = self.island.exchange(state.params, state, delivered=self.made.examples)

@@ -123,6 +123,32 @@ def test_a_run_whose_clock_comes_to_its_end_between_two_steps_is_evaluated_never
     assert [("bits_per_byte" in found, found["step"]) for found in rows(tmp_path / "a")] == [(False, 10), (True, 11)]
 
 
+def test_an_exchange_follows_the_end_of_its_step_not_the_dispatch(config, tmp_path, monkeypatch):
+    """With devices that are behind their host, as accelerators are."""
+    step, exchange = island.IslandJob.step, islands.Island.exchange
+    was_computed = []
+
+    @jax.jit
+    def delayed(params, matrix):
+        matrix = jax.lax.fori_loop(0, 40, lambda _, x: jnp.tanh(x @ x), matrix)
+        return jax.tree.map(lambda leaf: leaf + matrix.sum(), params)
+
+    def long_step(*args):
+        state, metrics = step(*args)
+        with jax.transfer_guard("allow"):
+            return state._replace(params=delayed(state.params, np.zeros((400, 400), np.float32))), metrics
+
+    def watched_exchange(self, params, *args, **keys):
+        was_computed.append(all(leaf.is_ready() for leaf in jax.tree.leaves(params)))
+        return exchange(self, params, *args, **keys)
+
+    monkeypatch.setattr(island.IslandJob, "step", long_step)
+    monkeypatch.setattr(islands.Island, "exchange", watched_exchange)
+    config.steps, config.checkpoint.every = 2, None
+    train(config, tmp_path / "a", settings(tmp_path, "a"))
+    assert was_computed == [True] * 4
+
+
 def test_who_comes_after_the_end_has_nothing_to_train(config, tmp_path, capsys):
     config.steps, config.checkpoint.every = 2, None
     train(config, tmp_path / "a", settings(tmp_path, "a"))
