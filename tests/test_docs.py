@@ -18,6 +18,7 @@ import tomllib
 import numpy as np
 import pytest
 
+from benchmarks.headline import results as headline
 from benchmarks.network import defaults, exchange, race_results
 from crossover_jax.__main__ import COMMANDS
 from crossover_jax.__main__ import main as crossover_jax
@@ -350,6 +351,14 @@ def test_rows_of_network_benchmarks_are_those_of_their_files():
     shown = list(rows_below("performance.md", r"(?:learning rate \| steps|a slow host|time of a step)"))
     assert shown
     assert [row for row in shown if row[1:] not in measured] == []
+
+
+def test_rows_of_the_headline_are_those_of_its_file():
+    table = headline.table(csv_rows.read(race_results.PUBLISHED / "headline.csv"))
+    measured = [cells(line) for line in table.splitlines()]
+    shown = list(rows_below("performance.md", "to DDP's final loss"))
+    assert shown
+    assert [row for row in shown if row not in measured] == []
 
 
 def test_rows_of_fine_tuning_are_those_of_its_study():

@@ -38,6 +38,7 @@ def flags_for(folder):
     return [
         *("--texts", *(folder / f"{name}.txt" for name in ALPHABETS)),
         *(f"--model={folder / 'model'}", f"--workdir={folder / 'work'}", f"--steps={STEPS}", "--points=3"),
+        "--optimizer=adamw",
         *(f"--sequence={SEQUENCE}", f"--learning_rate={RATE}", f"--island_flags=--pace_ms={PACE_MS}"),
         f"--peer={os.environ['CROSSOVER_JAX_ORACLE']}",
     ]

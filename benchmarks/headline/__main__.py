@@ -1,7 +1,7 @@
 """Four hosts with slow links fine-tune a language model by LoRA, each on a text of its own. Nothing is simulated.
 
-    sudo python -m benchmarks.headline --texts a.txt b.txt c.txt d.txt --steps=48    # resumes after the last whole arm
-    python -m benchmarks.headline --redraw=runs/headline/headline.csv                # the table and the picture
+    sudo python -m benchmarks.headline --texts a.txt b.txt c.txt d.txt    # resumes after the last whole arm
+    python -m benchmarks.headline --redraw=runs/headline/headline.csv     # the table and the picture
 
     islands     `crossover-jax island` with TLS; one island is killed and started again
     alone       `crossover-jax train` without an exchange, and one average at the end: the time of compute alone
@@ -42,13 +42,13 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     add("--texts", nargs=HOSTS, type=os.path.abspath, metavar="TEXT", help="a file of plain text for each host")
     add("--workdir", type=pathlib.Path, default=pathlib.Path("runs/headline"))
     add("--arms", nargs="+", choices=results.LABELS, default=list(results.LABELS))
-    add("--steps", type=int, default=48, help="of each host, with one row each")
+    add("--steps", type=int, default=40, help="of each host, with one row each")
     add("--model", default=finetune.get_config().model.name)
     add("--sequence", type=int, default=256, help="tokens in a row")
-    add("--learning_rate", type=float, default=5e-4, help="the peak")
-    add("--optimizer", choices=("adamw", "gossip_adamw"), default="adamw", help="of the arms that are not DDP")
+    add("--learning_rate", type=float, default=1e-3, help="the peak")
+    add("--optimizer", choices=("adamw", "gossip_adamw"), default="gossip_adamw", help="of all arms but DDP's")
     add("--rate", default="20mbit", help="of each host's link, each way")
-    add("--points", type=int, default=6, help="of a curve, after its first")
+    add("--points", type=int, default=5, help="of a curve, after its first")
     add("--held_out_rows", type=int, default=4, help="of each text")
     add("--power_rank", type=int, default=2, help="of PowerSGD")
     add("--kill_at", type=float, default=0.2, help="the fraction of the run at which an island is killed")

@@ -79,7 +79,7 @@ def _draw_notes(by_time: Axes, by_bytes: Axes, rows: Sequence[Row]) -> None:
         by_time.axhline(final, **dotted)
         by_bytes.axhline(final, **dotted)
         across = by_time.get_yaxis_transform()
-        by_time.annotate("DDP's final loss", (0.72, final), (0, -4), xycoords=across, color=QUIET, **note)
+        by_time.annotate("DDP's final loss", (0, final), (4, -4), xycoords=across, color=QUIET, **note)
     if (compute := compute_seconds(rows)) is not None:
         by_time.axvline(compute, **dotted)
         by_time.annotate("time of compute alone", (compute, 1), (4, -3), xycoords=top, color=QUIET, **note)
