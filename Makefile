@@ -59,7 +59,7 @@ finetune: RUN := finetune
 finetune: .venv/for-finetuning
 	JAX_NUM_CPU_DEVICES=2 $(BIN)/python -m benchmarks.finetune_dictionary --workdir=$(WORKDIR)
 
-# Islands under every fault, about 8 minutes; WORKDIR/storm.png shows the run. As root, links fail too.
+# Islands under every fault, about 9 minutes; WORKDIR/storm.png shows the run. As root, links fail too.
 storm: RUN := storm
 storm: .venv/for-tests
 	$(BIN)/python -m benchmarks.faults.storm --workdir=$(WORKDIR)

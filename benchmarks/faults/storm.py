@@ -1,6 +1,6 @@
 """A storm of faults over islands on this machine: how it affects the others, and how its victims recover.
 
-    python -m benchmarks.faults.storm --workdir=runs/storm                           # every fault, about 8 minutes
+    python -m benchmarks.faults.storm --workdir=runs/storm                           # every fault, about 9 minutes
     python -m benchmarks.faults.storm --workdir=runs/sites --sites                   # 10M parameters, --join, NAT
     python -m benchmarks.faults.storm --workdir=runs/few --faults killed:saving,slow@c,late
     python -m benchmarks.faults.storm --workdir=runs/lm --config=lm -- --config.seed=1
