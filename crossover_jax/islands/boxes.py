@@ -123,6 +123,11 @@ def sliced(leaf: Any, box: Box) -> Any:
 _slice = jax.jit(lax.dynamic_slice, static_argnums=2)  # one program for all boxes of a shape
 
 
+def compile_slice(leaf: jax.ShapeDtypeStruct, shape: Shape) -> None:
+    """Compile what `sliced` needs for the boxes of this shape."""
+    _slice.lower(leaf, (0,) * len(shape), shape).compile()
+
+
 def written(leaf: jax.Array, box: Box, values: np.ndarray) -> jax.Array:
     """The array with other values in a box. It is donated, and the result lies where it lay."""
     # `jit` moves uncommitted arrays to the devices of the others, so they must stay uncommitted.

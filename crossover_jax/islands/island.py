@@ -16,7 +16,7 @@ import numpy as np
 
 from crossover_jax.checks import at_least
 from crossover_jax.cuts import Cut, check_cut
-from crossover_jax.islands import ending
+from crossover_jax.islands import boxes, ending
 from crossover_jax.islands.ending import Agreed, Ending
 from crossover_jax.islands.heads import LONGEST_LABEL, PARAMS, STATE, hosts_in, is_label
 from crossover_jax.islands.hosts import Word
@@ -202,7 +202,7 @@ class Island:
         if self._has_left:
             raise RuntimeError(f"island {self.name!r} has left the run: make a new `Island` to join it again.")
         receiver = self._receiver(state, clock is not None, progress)
-        self._wait_for(self._open(clock or {}))
+        self._wait_for(self._open(clock or {}, receiver.like))
         hosts, node = self._hosts, self._node
         node.hosts = hosts.gather(self._address)
         head = {}
@@ -435,7 +435,7 @@ class Island:
         segments = [None if segment is None else tuple(map(self._hosts.own_rows, segment)) for segment in packed]
         return Publication(number, segments, self._payload.scale(segments))
 
-    async def _open(self, clock: Mapping[str, float]) -> None:
+    async def _open(self, clock: Mapping[str, float], state: Pieces) -> None:
         """Make this island reachable, and give it an incarnation of its own."""
         node = self._node
         node.clock.merge(clock)
@@ -446,16 +446,20 @@ class Island:
                 address = await node.transport.serve(node.answer)
                 self._address = self._members.address = self._advertise or address
             self._is_open = True
-            if self._payload.is_large and self._hosts.count == 1:
-                self._spawn(self._compile())
+            if self._hosts.count == 1:
+                self._spawn(self._compile(state.slices()))
 
-    async def _compile(self) -> None:
-        """Compile while this island joins. Else its loop would stall for each kind of segment that it meets first."""
-        for segment in self._payload.kinds():
+    async def _compile(self, slices: Sequence[tuple[jax.ShapeDtypeStruct, boxes.Shape]]) -> None:
+        """Compile while this island joins. Else its loop would stall for each new kind of piece or segment."""
+        payload = self._payload
+        compilations = [functools.partial(boxes.compile_slice, leaf, shape) for leaf, shape in slices]
+        if payload.is_large:
+            compilations += [functools.partial(payload.compile, k, donate=self._donate) for k in payload.kinds()]
+        for compilation in compilations:
             try:
-                await self._blocking(functools.partial(self._payload.compile, segment, donate=self._donate))
+                await self._blocking(compilation)
             except Exception as error:  # `like` need not lie as the parameters do, and this thread has no mesh set
-                log.debug("segment %d is compiled when it is first sent: %r", segment, error)
+                log.debug("a program is compiled when it is first needed: %r", error)
 
     async def _begin(self) -> None:
         """Become one of the islands, after all hosts have settled what they have in common."""

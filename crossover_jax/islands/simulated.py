@@ -210,9 +210,9 @@ class SimulatedIsland(Island):
 
     async def joined(self, state: PyTree, clock: Mapping[str, float] | None = None, *, found: bool | None = None):
         """As `Island.join`."""
-        await self._open(clock or {})
-        self._node.hosts = [self._address]
         receiver = self._receiver(state, clock is not None, None)
+        await self._open(clock or {}, receiver.like)
+        self._node.hosts = [self._address]
         is_taken = await self._first_state(receiver, clock is not None, found)
         await self._begin()
         return receiver.like.placed(receiver.values) if is_taken else state

@@ -72,6 +72,16 @@ class Pieces:
         values = [_as_json(copied([leaf])[0] if isinstance(leaf, jax.Array) else leaf) for leaf in scalars]
         return Batch(self.describe(), pieces, values)
 
+    def slices(self) -> list[tuple[jax.ShapeDtypeStruct, boxes.Shape]]:
+        """A leaf and the shape of a box, for each program that `batch` runs on the devices, in its order."""
+        found = []
+        for box in itertools.chain.from_iterable(self.boxes):
+            leaf = self.leaves[box.leaf]
+            if isinstance(leaf, jax.Array) and not _is_typed(leaf) and box.shape != leaf.shape:
+                sharding = leaf.sharding if leaf.committed else None
+                found.append((jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding), box.shape))
+        return list(dict.fromkeys(found))
+
     def placed(self, values: Sequence[Any]) -> PyTree:
         """A tree of these values, laid out as this one."""
         return unseal(self._tree.unflatten(itertools.starmap(_placed, zip(values, self.leaves, strict=True))))

@@ -172,6 +172,21 @@ def test_exchanges_find_their_programs_compiled(place, caplog):
     assert compiled() == before
 
 
+@pytest.mark.parametrize("place", [jnp.asarray, over_two_devices])
+def test_a_donor_finds_its_programs_compiled(place, caplog):
+    def compiled():
+        return sum("Finished XLA compilation of jit(dynamic_slice)" in line for line in caplog.messages)
+
+    weights = np.arange(22 * 70, dtype=np.float32).reshape(22, 70)
+    state = {"w": place(weights)}
+    with jax.log_compiles():
+        run(fleet(Network(latency=0.001), [state, state]))
+        assert compiled() == 2  # for pieces of three rows, and for the last one
+        batch = Pieces(state).batch(0, 1 << 30, jax.device_get)
+    assert compiled() == 2
+    np.testing.assert_array_equal(np.concatenate([piece for (piece,) in batch.pieces]), weights)
+
+
 @pytest.mark.parametrize("place", [jnp.array, over_two_devices])
 def test_a_fresh_state_is_overwritten_where_it_lies_also_from_a_second_donor(place):
     def addresses(x):
