@@ -38,8 +38,13 @@ def run(tmp_path_factory):
         while "a" not in b._node.links.members:  # earlier exchanges count as exchanged, but not as due
             assert time.monotonic() < end
             time.sleep(0.01)
-        # An island learns its distance a call after it has added a difference.
-        while any(said["exchanged"] < 8 or said["distance"] is None for said in map(Island.status, islands)):
+
+        def has_much_to_show(island):
+            """An island learns its distance a call after it has added a difference, and meets c only by chance."""
+            said = island.status()
+            return said["exchanged"] >= 8 and said["distance"] is not None and "c" in said["errors"]
+
+        while not all(map(has_much_to_show, islands)):
             assert time.monotonic() < end
             for k, island in enumerate(islands):
                 values[k] = island.exchange(values[k], {"w": PARAMS}, delivered=32.0)
