@@ -13,6 +13,7 @@ from crossover_jax.cuts import Packing
 
 LARGEST_MESSAGE = 1 << 21  # elements
 Shape = tuple[int, ...]
+Slice = tuple[jax.ShapeDtypeStruct, Shape]  # a leaf, and the shape of a box in it
 
 
 class Box(NamedTuple):
@@ -128,10 +129,16 @@ def compile_slice(leaf: jax.ShapeDtypeStruct, shape: Shape) -> None:
     _slice.lower(leaf, (0,) * len(shape), shape).compile()
 
 
+def committed_sharding(leaf: Any) -> Any:
+    """None for an uncommitted array. It must stay so, because `jit` moves it to the devices of the others."""
+    if isinstance(leaf, jax.Array) and not leaf.committed:
+        return None
+    return getattr(leaf, "sharding", None)
+
+
 def written(leaf: jax.Array, box: Box, values: np.ndarray) -> jax.Array:
     """The array with other values in a box. It is donated, and the result lies where it lay."""
-    # `jit` moves uncommitted arrays to the devices of the others, so they must stay uncommitted.
-    write = _writer(leaf.sharding if leaf.committed else None)
+    write = _writer(committed_sharding(leaf))
     return write(leaf, np.asarray(values, leaf.dtype), box.start)
 
 

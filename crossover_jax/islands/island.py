@@ -202,7 +202,7 @@ class Island:
         if self._has_left:
             raise RuntimeError(f"island {self.name!r} has left the run: make a new `Island` to join it again.")
         receiver = self._receiver(state, clock is not None, progress)
-        self._wait_for(self._open(clock or {}, receiver.like))
+        self._wait_for(self._open(clock or {}, receiver.like.slices()))
         hosts, node = self._hosts, self._node
         node.hosts = hosts.gather(self._address)
         head = {}
@@ -435,7 +435,7 @@ class Island:
         segments = [None if segment is None else tuple(map(self._hosts.own_rows, segment)) for segment in packed]
         return Publication(number, segments, self._payload.scale(segments))
 
-    async def _open(self, clock: Mapping[str, float], state: Pieces) -> None:
+    async def _open(self, clock: Mapping[str, float], slices: Sequence[boxes.Slice] = ()) -> None:
         """Make this island reachable, and give it an incarnation of its own."""
         node = self._node
         node.clock.merge(clock)
@@ -447,9 +447,9 @@ class Island:
                 self._address = self._members.address = self._advertise or address
             self._is_open = True
             if self._hosts.count == 1:
-                self._spawn(self._compile(state.slices()))
+                self._spawn(self._compile(slices))
 
-    async def _compile(self, slices: Sequence[tuple[jax.ShapeDtypeStruct, boxes.Shape]]) -> None:
+    async def _compile(self, slices: Sequence[boxes.Slice]) -> None:
         """Compile while this island joins. Else its loop would stall for each new kind of piece or segment."""
         payload = self._payload
         compilations = [functools.partial(boxes.compile_slice, leaf, shape) for leaf, shape in slices]

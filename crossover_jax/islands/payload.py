@@ -65,7 +65,7 @@ class Payload:
         self._wire = Wire(wire)
         self.names = [names[i] for i in self._moving]
         self.shapes = [shapes[i] for i in self._moving]
-        self._shardings = [_committed_sharding(leaf) for leaf in self.leaves_of(like)]
+        self._shardings = [boxes.committed_sharding(leaf) for leaf in self.leaves_of(like)]
         self._reference = reference_of(reference, self.names, [leaf.shape for leaf in self.shapes], is_seeded=is_seeded)
         segments, self.is_large = self._cut(cut)
         self.vectors = [self._vectors(segment) for segment in segments]
@@ -228,12 +228,6 @@ class Payload:
         for i, leaf in zip(self._moving, moved, strict=True):
             leaves[i] = leaf
         return self._tree.unflatten(leaves)
-
-
-def _committed_sharding(leaf: Any) -> Any:
-    if isinstance(leaf, jax.Array) and not leaf.committed:
-        return None
-    return getattr(leaf, "sharding", None)
 
 
 def _named_sharding(leaf: Any) -> NamedSharding | None:

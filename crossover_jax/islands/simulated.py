@@ -211,7 +211,7 @@ class SimulatedIsland(Island):
     async def joined(self, state: PyTree, clock: Mapping[str, float] | None = None, *, found: bool | None = None):
         """As `Island.join`."""
         receiver = self._receiver(state, clock is not None, None)
-        await self._open(clock or {}, receiver.like)
+        await self._open(clock or {}, receiver.like.slices())
         self._node.hosts = [self._address]
         is_taken = await self._first_state(receiver, clock is not None, found)
         await self._begin()

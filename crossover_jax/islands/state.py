@@ -72,13 +72,13 @@ class Pieces:
         values = [_as_json(copied([leaf])[0] if isinstance(leaf, jax.Array) else leaf) for leaf in scalars]
         return Batch(self.describe(), pieces, values)
 
-    def slices(self) -> list[tuple[jax.ShapeDtypeStruct, boxes.Shape]]:
+    def slices(self) -> list[boxes.Slice]:
         """A leaf and the shape of a box, for each program that `batch` runs on the devices, in its order."""
         found = []
         for box in itertools.chain.from_iterable(self.boxes):
             leaf = self.leaves[box.leaf]
             if isinstance(leaf, jax.Array) and not _is_typed(leaf) and box.shape != leaf.shape:
-                sharding = leaf.sharding if leaf.committed else None
+                sharding = boxes.committed_sharding(leaf)
                 found.append((jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding), box.shape))
         return list(dict.fromkeys(found))
 
@@ -240,7 +240,7 @@ def _placed(value: Any, like: Any) -> Any:
     if like.sharding.is_fully_addressable:
         # `jit` moves uncommitted arrays, such as optax's counters, to the devices of the others.
         # A CPU device would share numpy's memory, which cannot be donated: the first step would copy the whole state.
-        return jax.device_put(value, like.sharding if like.committed else None, may_alias=False)
+        return jax.device_put(value, boxes.committed_sharding(like), may_alias=False)
     return jax.make_array_from_callback(value.shape, like.sharding, lambda index: value[index], dtype=value.dtype)
 
 

@@ -28,7 +28,6 @@ from crossover_jax.islands import (
     look,
     static,
 )
-from crossover_jax.islands.state import Pieces
 from crossover_jax.trainer.launch.local import free_port
 
 N = 3
@@ -320,7 +319,7 @@ def test_a_dns_name_is_a_roster_whose_addresses_learn_their_names(begin, monkeyp
 def test_a_dns_name_may_list_two_hosts_of_an_island(begin, monkeypatch):
     roster = dns_of(["127.0.7.2", "127.0.7.3"], monkeypatch)
     first, second = (begin("a", roster=roster, bind=f"127.0.7.{i}:{roster.port}") for i in (2, 3))
-    second._wait_for(second._open({}, Pieces({})))  # it has another incarnation until the first one has joined
+    second._wait_for(second._open({}))  # it has another incarnation until the first one has joined
     second._node.hosts = [f"127.0.7.{i}:{roster.port}" for i in (2, 3)]
     first._hosts.gather = lambda address: second._node.hosts
     first.join(state(1), found=True)

@@ -322,7 +322,7 @@ def test_the_hosts_of_an_island_that_has_moved_are_asked_for_again():
         b.kill()
         await moved.joined(tree(1.0), clock={})
         moved._node.hosts = ["b:1", "new:1"]
-        await a._open({}, Pieces({}))
+        await a._open({})
         await moved._node.status("a")  # its exchanges work, so the old address shows no error
         await a._look_around()
         assert a._node.links.members == {"b": "new:1"}
