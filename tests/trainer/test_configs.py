@@ -184,8 +184,9 @@ def test_cifar10_compiles_for_16_accelerators_on_four_hosts():
 
 
 @pytest.mark.slow  # `test_sweep` compares a study's run with train's; this test reproduces a row in `results/`
-@pytest.mark.parametrize("which", ["gap/allreduce", "gap/three rounds in int8"])
-def test_an_arm_s_run_by_train_is_the_row_of_the_study(which, real_data_dir, tmp_path):
+@pytest.mark.parametrize(("which", "more_scales"), [("gap/allreduce", 0), ("gap/three rounds in int8", 3 * 3)])
+def test_an_arm_s_run_by_train_is_the_row_of_the_study(which, more_scales, real_data_dir, tmp_path):
+    """In the study's rows, leaves share scales. Three of the four begin inside a block, in each of three rounds."""
     config = fashion_mnist_study.get_config(which)
     config.dataset.data_dir, config.checkpoint.every, config.eval_every = str(real_data_dir), None, 10.0
     _, rows = train.train(config, tmp_path)
@@ -193,7 +194,7 @@ def test_an_arm_s_run_by_train_is_the_row_of_the_study(which, real_data_dir, tmp
     rows_of_study = csv_rows.read(figures.PAPER.parent / "gap.csv")
     *_, row = (row for row in rows_of_study if (row["arm"], row["stage"], row["seed"]) == arm)
     assert rows[-1]["step"] == row["step"]
-    assert rows[-1]["wire_bytes_per_step"] == row["wire_bytes_per_step"]
+    assert rows[-1]["wire_bytes_per_step"] == row["wire_bytes_per_step"] + 4 * more_scales
     assert rows[-1]["consensus_distance"] == pytest.approx(row["consensus_distance"], rel=0.05)
     assert 100 * rows[-1]["eval/mean/accuracy"] == pytest.approx(row["accuracy"], abs=0.15)  # three times the rounding
 
