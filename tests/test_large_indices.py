@@ -9,7 +9,9 @@ import pytest
 import crossover_jax as cj
 from crossover_jax import lowering, mixing
 
-WORKERS, SGD = 4, optax.sgd(0.1)
+WORKERS = 4
+# Products with a power of two are exact, so the bits do not depend on which multiply-adds XLA fuses.
+SGD = optax.sgd(0.125)
 MODELS = {
     "two leaves": {"a": (32768, 32768), "b": (32768, 32768)},
     "one long leaf": {"a": (7,), "b": (2**33 + 8,)},
