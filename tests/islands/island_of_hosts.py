@@ -66,6 +66,10 @@ def main(port, processes, index, name, folder, wire):
             # A newcomer gets its state during an exchange, so all hosts must call `exchange` equally often.
             while not (island.clock > step + 1):
                 params = island.exchange(params, params, delivered=0)
+        # The clock counts both islands' steps. One that ran ahead would end before the other's updates are mixed.
+        while island.clock < 2 * step:
+            time.sleep(0.01)
+            params = island.exchange(params, params, delivered=0)
         time.sleep(0.01)
 
     async def own_state(*_):
