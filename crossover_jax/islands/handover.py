@@ -1,11 +1,11 @@
 """The two sides of a conversation in which one island hands a whole tree to another, piece by piece."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
 from crossover_jax.islands.heads import PARAMS, STATE
-from crossover_jax.islands.state import Batch, Receiver
+from crossover_jax.islands.state import Batch, Receiver, checksum
 from crossover_jax.islands.stream import Head, LinkError
 from crossover_jax.islands.transport import Conversation
 
@@ -73,11 +73,12 @@ class Donor:
         waiting: Callable[[], Head],
         last: Callable[[], Head],
         interval: Callable[[], float],
+        checksums: Sequence[Any],
     ) -> None:
         """Hand a tree over.
 
         `waiting` is said every second without a batch, and may be a refusal. `last` goes with the last piece.
-        `interval` is the time between two chances to order.
+        `interval` is the time between two chances to order. A piece is left out if it has the receiver's `checksums`.
         """
         if self.active >= AT_ONCE:
             await conversation.send({"refused": f"it hands something over to {AT_ONCE} others"})
@@ -99,13 +100,14 @@ class Donor:
                 if description is None:
                     description = batch.description
                     await conversation.send({"ready": True} | description)
+                known = checksums[first : first + len(batch.pieces)]
                 first += len(batch.pieces)
                 if batch.values is not None:
-                    await _send(conversation, batch, lambda values=batch.values: last() | {"values": values})
+                    await _send(conversation, batch, known, lambda values=batch.values: last() | {"values": values})
                     return
                 future = self._order(what, first, 1.5 * rate * interval())
                 began = now()
-                rate = await _send(conversation, batch, dict) / max(now() - began, 1e-6)
+                rate = await _send(conversation, batch, known, dict) / max(now() - began, 1e-6)
                 del batch  # before the next one is copied
         finally:
             self.active -= 1
@@ -123,10 +125,15 @@ async def _awaited(future: asyncio.Future, conversation: Conversation, waiting: 
     return future.result()
 
 
-async def _send(conversation: Conversation, batch: Batch, last: Callable[[], Head]) -> int:
+async def _send(conversation: Conversation, batch: Batch, checksums: Sequence[Any], last: Callable[[], Head]) -> int:
     """Send the pieces of a batch; returns their bytes."""
-    for number, arrays in enumerate(batch.pieces, 1):
-        await conversation.send(last() if number == len(batch.pieces) else {}, *arrays)
+    for number, arrays in enumerate(batch.pieces):
+        head = last() if number == len(batch.pieces) - 1 else {}
+        if number < len(checksums) and checksums[number] == checksum(arrays):
+            await conversation.send(head | {"same": True})
+            await asyncio.sleep(0)  # so short a message never waits, and other conversations need their turn
+        else:
+            await conversation.send(head, *arrays)
     return sum(array.nbytes for arrays in batch.pieces for array in arrays)
 
 
@@ -137,6 +144,7 @@ async def take(
     receiver: Receiver,
     patience: float,
     blocking: Callable[..., Awaitable[Any]],
+    num_checksums: int,
 ) -> Head:
     """The side that takes, after the first answer `head`; returns the head of the last piece.
 
@@ -168,6 +176,8 @@ async def take(
         )
     for number, size in enumerate(receiver.begin(head)):
         head, body = await after_waits(size)
+        if head.get("same") is True and number < num_checksums:
+            body = await blocking(receiver.like.body, number)
         if len(body) != size:
             raise LinkError(f"{what} of {size} bytes was asked for, and {len(body)} have come")
         await blocking(receiver.take, number, body)

@@ -169,7 +169,7 @@ async def first_state(
             if action is Action.FETCH:
                 last_resorts = _last_resorts(poll, is_restored, now(), deadlines)
                 peers = rng.sample(poll.donors, len(poll.donors)) + rng.sample(last_resorts, len(last_resorts))
-                if await _fetch(node, peers, receiver, poll.problems, spoiled):
+                if await _fetch(node, peers, receiver, poll, spoiled):
                     return True
                 poll.has_tried_fetching = True
                 for peer in (peer for peer in peers if _state_of(peer) in spoiled):
@@ -292,15 +292,17 @@ def _check_same_run(node: Node, poll: Poll) -> None:
             raise NoState(_SECOND_RUN.format(peer=peer, name=node.name))
 
 
-async def _fetch(
-    node: Node, peers: list[str], receiver: Receiver, problems: dict[str, str], spoiled: dict[str, str]
-) -> bool:
+async def _fetch(node: Node, peers: list[str], receiver: Receiver, poll: Poll, spoiled: dict[str, str]) -> bool:
     """Whether one of `peers`, asked in turn, has given a state without a NaN. Notes why they did not."""
     for peer in peers:
+        checksums = []
+        if not poll.has_begun:  # then the same seed has probably given both the same state
+            with contextlib.suppress(Exception):  # slicing may need the caller's mesh, which is not set in this thread
+                checksums = await node.blocking(receiver.like.checksums)
         try:
-            head = await node.fetch(peer, STATE, receiver)
+            head = await node.fetch(peer, STATE, receiver, checksums=checksums)
         except LinkError as error:
-            _note(node, problems, peer, str(error))
+            _note(node, poll.problems, peer, str(error))
         except Spoiled:
             _note(node, spoiled, _state_of(peer), "it has a NaN in it, and was not taken")
         else:

@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import math
 import statistics
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from typing import Any
 
 import numpy as np
@@ -279,16 +279,21 @@ class Node:
         async with self.ask(peer, "status", address) as (_, head):
             return head
 
-    async def fetch(self, peer: str, what: str, receiver: Receiver, address: str | None = None) -> Head:
-        """Fill `receiver` with one of a peer's `TREES`; returns the last head. Raises as `handover.take` does."""
-        async with self.ask(peer, what, address) as (conversation, first):
+    async def fetch(
+        self, peer: str, what: str, receiver: Receiver, address: str | None = None, checksums: Sequence[str] = ()
+    ) -> Head:
+        """Fill `receiver` with one of a peer's `TREES`; returns the last head. Raises as `handover.take` does.
+
+        With the `checksums` of the receiver's own pieces, only those that differ travel.
+        """
+        async with self.ask(peer, what, address, checksums=list(checksums)) as (conversation, first):
 
             async def receive(longest: int) -> tuple[Head, bytearray]:
                 head, body = await conversation.receive(longest)
                 self._raise_if_refused(head)
                 return head, body
 
-            head = await handover.take(receive, first, what, receiver, self.patience, self.blocking)
+            head = await handover.take(receive, first, what, receiver, self.patience, self.blocking, len(checksums))
             self.hear(head, first["from"])
             return head
 
@@ -372,7 +377,7 @@ class Node:
         elif head["do"] == "status":
             await conversation.send(self.hello() | self.describe(asyncio.get_running_loop().time()))
         elif head["do"] in TREES:
-            await self._answer_fetch(conversation, head["do"])
+            await self._answer_fetch(conversation, head)
         elif head["do"] in self.answers:
             await self.answers[head["do"]](conversation, head)
         else:
@@ -403,7 +408,7 @@ class Node:
             outcome = self.ledger.abort(id)  # does nothing once it has been committed
         await conversation.send({"outcome": outcome})
 
-    async def _answer_fetch(self, conversation: Conversation, what: str) -> None:
+    async def _answer_fetch(self, conversation: Conversation, head: Head) -> None:
         def waiting() -> Head:
             if self.is_idle(asyncio.get_running_loop().time()):
                 return {"refused": f"its loop has not called `exchange` for {self.longest_pause:g} s"}
@@ -413,7 +418,8 @@ class Node:
             return self.hello() | {"steps": self.steps} | self.lineage.summary(self.clock.counts)
 
         await conversation.send(self.hello() | {"wait": True})
-        await self.donor.give(conversation, what, waiting, last, lambda: self.interval)
+        checksums = head["checksums"] if isinstance(head.get("checksums"), list) else []
+        await self.donor.give(conversation, head["do"], waiting, last, lambda: self.interval, checksums)
 
     # What all messages carry
 

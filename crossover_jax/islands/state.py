@@ -1,6 +1,7 @@
 """How a whole tree, such as a training state, travels: in pieces of a bounded size, and without any change."""
 
 import collections
+import hashlib
 import itertools
 import json
 import math
@@ -19,6 +20,7 @@ from crossover_jax.leaves import PyTree, flatten, seal, unseal
 
 PYTHON = (bool, int, float, complex, str)
 WIDE = ("int64", "uint64", "float64", "complex128")  # numpy has them, and JAX by default narrows them
+MOST_CHECKSUMS = 1 << 15  # so many fit into the head of a request
 
 
 class Spoiled(Exception):
@@ -71,6 +73,17 @@ class Pieces:
         scalars = [self.leaves[i] for i in self.scalars]
         values = [_as_json(copied([leaf])[0] if isinstance(leaf, jax.Array) else leaf) for leaf in scalars]
         return Batch(self.describe(), pieces, values)
+
+    def body(self, number: int) -> bytearray:
+        """One piece as it would arrive from a peer. This host must hold all of it."""
+        arrays = [np.array(boxes.sliced(_words(self.leaves[box.leaf]), box), order="C") for box in self.boxes[number]]
+        return bytearray().join(map(bytes_of, arrays))
+
+    def checksums(self) -> list[str]:
+        """Of the first pieces, for a peer that may have the same. An island of several hosts has none to tell."""
+        if not all(leaf.is_fully_addressable for leaf in self.leaves if isinstance(leaf, jax.Array)):
+            return []
+        return [checksum([self.body(number)]) for number in range(min(len(self.boxes), MOST_CHECKSUMS))]
 
     def slices(self) -> list[boxes.Slice]:
         """A leaf and the shape of a box, for each program that `batch` runs on the devices, in its order."""
@@ -157,6 +170,14 @@ class Receiver:
                 self.values[i] = _from_json(value, self.like.leaves[i])
         except (TypeError, ValueError, OverflowError) as error:
             raise LinkError(f"its scalars do not fit ours: {str(error)[:200]}") from error
+
+
+def checksum(parts: Sequence[Any]) -> str:
+    """Of the bytes of a piece."""
+    sha = hashlib.sha256()
+    for part in parts:
+        sha.update(bytes_of(part))
+    return sha.hexdigest()[:20]
 
 
 def told(hosts: Hosts, like: Pieces, values: Sequence[Any] | None) -> list[Any]:

@@ -219,8 +219,8 @@ class Tcp:
         whom, is_whole = f"{name} at {address}" if name else address, False
         with as_link_error(whom):
             secure = self._secure(server=False, check_name=name is not None)
-            key = address, name, secure.get("ssl")  # a new context if the files have changed
-            if not (stream := self._kept_one(key)):
+            context = self._secure(server=False).get("ssl")  # a new one if the files have changed
+            if not (stream := self._kept_one(address, name, context)):
                 host, port = split_address(address)
                 secure |= {"server_hostname": name or ""} if self.tls else {}
                 async with asyncio.timeout(self.timeout):
@@ -232,15 +232,20 @@ class Tcp:
         finally:
             if is_whole:  # whatever was said has been heard
                 timer = asyncio.get_running_loop().call_later(self.timeout / 2, self._let_go, stream)
-                self._kept[stream] = key, timer
+                self._kept[stream] = (address, name or stream.peer, context), timer
                 if len(self._kept) > KEPT:
                     self._let_go(next(iter(self._kept)))
             else:
                 self._let_go(stream)
 
-    def _kept_one(self, key: Any) -> Stream | None:
-        """The most recently used connection that both sides have kept."""
-        for stream in [stream for stream, (whom, _) in self._kept.items() if whom == key][::-1]:
+    def _kept_one(self, address: str, name: str | None, context: ssl.SSLContext | None) -> Stream | None:
+        """The most recently used connection that both sides have kept.
+
+        One that was opened to a bare address serves for the name in its certificate, which saves a join a handshake.
+        """
+        for stream, ((kept_address, kept_name, kept_context), _) in reversed(list(self._kept.items())):
+            if (kept_address, kept_context) != (address, context) or name not in (None, kept_name):
+                continue
             self._kept.pop(stream)[1].cancel()
             if stream.can_be_kept():
                 return stream

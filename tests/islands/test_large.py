@@ -291,3 +291,26 @@ def test_a_donor_that_evaluates_for_longer_than_patience_is_waited_for():
     params, errors = run(scene())
     assert 0 < params.min() < 5 < 45 <= params.max()
     assert errors == {}
+
+
+@pytest.mark.parametrize("donate", [False, True])
+@pytest.mark.parametrize(("own_seed", "least", "most"), [(0, 0.0, 0.2), (1, 0.9, 1.3)], ids=["same", "other"])
+def test_before_the_first_step_only_pieces_that_differ_travel(own_seed, least, most, donate):
+    founders = model(0)
+    own = model(own_seed) | {"bias": jnp.zeros(7), "gain": jnp.float32(5)}
+
+    async def scene():
+        network = Network(latency=0.001)
+        a, b = pair(network, like=founders, donate=donate)
+        await a.joined(founders, found=True)
+        before = network.sent["a"]
+        joining = asyncio.create_task(b.joined(own))
+        while not joining.done():
+            if a.is_asked:
+                a.exchange(founders, founders, delivered=0)
+            await asyncio.sleep(0.001)
+        return joining.result(), network.sent["a"] - before
+
+    state, sent = run(scene())
+    np.testing.assert_array_equal(vector(state), vector(model(0)))
+    assert least < sent / (4 * vector(state).size) < most

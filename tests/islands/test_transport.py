@@ -192,6 +192,23 @@ def test_an_island_is_who_its_certificate_says(certified):
     run(talk())
 
 
+def test_a_connection_to_a_bare_address_is_kept_for_the_name_in_its_certificate_alone(certified):
+    async def talk():
+        async with served(echo, Tls.of(str(certified), "a")) as (_, address):
+            client = Tcp("127.0.0.1:0", tls=Tls.of(str(certified), "c"))
+            async with client.connect(address, None) as first:
+                await first.send({"k": 1})
+                await first.receive()
+            with pytest.raises(LinkError, match="not valid for 'b'"):
+                async with client.connect(address, "b"):
+                    pass
+            async with client.connect(address, "a") as second:
+                assert second is first
+            await client.close()
+
+    run(talk())
+
+
 def test_a_certificate_that_is_renewed_is_used_at_once(tmp_path):
     keys.make_keys(str(tmp_path), ["a", "b"])
 
