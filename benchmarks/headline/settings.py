@@ -75,6 +75,7 @@ class Settings:
             "adamw.b1": BETAS[0],
             "adamw.b2": BETAS[1],
             "eval_batch_size": HOSTS,
+            "eval_workers": False,  # so that a host scores as many rows in every arm
         }
 
     def save(self) -> None:

@@ -40,7 +40,6 @@ from crossover_jax.islands.observe import OBSERVER
 from crossover_jax.trainer import checkpoints, data, models, processes, tasks
 from crossover_jax.trainer.checkpoints import Damaged, stored_run
 from crossover_jax.trainer.checkpoints.averaging import Model, StoredModels
-from crossover_jax.trainer.checkpoints.facts import language_model
 from crossover_jax.trainer.checkpoints.model import Restored, at_step, restore, stored_models  # noqa: F401  # for callers
 from crossover_jax.trainer.checkpoints.saving import in_chunks
 from crossover_jax.trainer.core.step import Diverged
@@ -50,7 +49,7 @@ from crossover_jax.trainer.files.paths import RunPath, run_path
 from crossover_jax.trainer.reporting import card, report
 from crossover_jax.trainer.reporting.figures import HeldOut, in_dtypes, make_figures, mean_metrics, row_at, workers_row
 from crossover_jax.trainer.reporting.summary import Figures, summary_of, task_card
-from crossover_jax.trainer.task import Task, Trained, Variables
+from crossover_jax.trainer.task import Task, Trained, Variables, language_model_of
 from crossover_jax.trainer.tasks.loss import loss_terms
 from crossover_jax.trainer.user_code import with_objects
 
@@ -183,7 +182,7 @@ def _export(
         try:
             task = _with_data(record, config, task)
         except (ValueError, OSError, data.DataMissing) as error:
-            if request.evaluate == "yes" or language_model(task) is None:
+            if request.evaluate == "yes" or language_model_of(task) is None:
                 raise
             processes.say(f"WARNING: the model is exported without its data: {error}")
             evaluates = False
@@ -228,7 +227,7 @@ def _evaluates(
     if tasks.kind_of(config) == "builtin":  # its card describes the data
         return True
     num_weights = sum(math.prod(leaf.shape) for leaf in jax.tree.leaves((stored.shapes.params, task.frozen)))
-    is_whole_language_model = language_model(task) is not None and task.frozen is None
+    is_whole_language_model = language_model_of(task) is not None and task.frozen is None
     return num_weights <= (ALWAYS_EVALUATED if has_figures or is_whole_language_model else EVALUATED)
 
 

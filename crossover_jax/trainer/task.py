@@ -85,3 +85,8 @@ class Task:
     best: str = "-loss"
     classes: Sequence[str] = ()
     export: Callable[[Trained], None] | None = None
+
+
+def language_model_of(task: Task | None) -> Any:
+    """The `LanguageModel` of a `LanguageTask`, else None. Importing these classes would need the extra."""
+    return getattr(task, "model", None) if hasattr(task, "specs_for") else None

@@ -343,7 +343,8 @@ def results(config: ml_collections.ConfigDict, row: Row, seconds: dict[str, floa
     held_out = {}
     for name in report.evaluated(row):
         held_out[f"{name}, averaged model"] = f"{row[f'eval/mean/{name}']:.4f}"
-        held_out[f"{name}, workers"] = report.of_workers(row, name)
+        if f"eval/workers/{name}" in row:
+            held_out[f"{name}, workers"] = report.of_workers(row, name)
     return {
         "algorithm": f"{config.algorithm}, {config.num_workers} worker{'' if config.num_workers == 1 else 's'}",
         "steps": f"{row['step']} of {config.batch_size} examples, {row['epoch']:.2f} epochs",

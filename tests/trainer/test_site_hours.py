@@ -1,6 +1,7 @@
 """Starting and stopping as users do it: Ctrl-C, a site that never comes, bad keys, and data of another meaning."""
 
 import contextlib
+import dataclasses
 import datetime
 import json
 import pathlib
@@ -15,14 +16,17 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from crossover_jax import islands, trainer
+from crossover_jax import islands, trainer, whole
 from crossover_jax.islands import keys, view
 from crossover_jax.islands.validity import check_keys
 from crossover_jax.trainer import checkpoints, island
 from crossover_jax.trainer.checkpoints.model import read_model
+from crossover_jax.trainer.islands.terms import terms_of
 from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.processes import Preemption
+from crossover_jax.trainer.tasks import language
 from tests.trainer import slopes
+from tests.trainer.language import tiny
 
 
 @pytest.fixture(autouse=True)
@@ -97,6 +101,42 @@ def test_keys_that_expire_soon_warn_and_mixed_up_ones_are_refused(tmp_path, monk
     for wrong in other, new._replace(ca=old.ca), new._replace(key=old.key), new._replace(certificate=new.key):
         with pytest.raises(ValueError, match="make a new one"):
             check_keys(wrong, "a")
+
+
+@pytest.mark.parametrize("part", ["vocabulary", "chat template"])
+def test_a_site_whose_tokens_mean_something_else_is_refused_by_name(part, tmp_path):
+    def site(name, roster):
+        config = trainer.load_config(model=tmp_path / name, data="chat.jsonl")
+        terms = terms_of(config, language.make_task(config, with_data=False))
+        return islands.Island(roster, name, like=np.ones(4, "f4"), cut=whole(), tls=None, terms=terms)
+
+    for name in "ab":
+        tiny.write("llama", tmp_path / name)
+    fields = json.loads((tmp_path / "b/tokenizer.json").read_text())
+    if part == "vocabulary":
+        ids = fields["model"]["vocab"]
+        ids["x"], ids["y"] = ids["y"], ids["x"]
+    else:
+        (tmp_path / "b/chat_template.jinja").write_text("{% for m in messages %}{{ m.content }}{% endfor %}")
+    (tmp_path / "b/tokenizer.json").write_text(json.dumps(fields))  # another layout of the file is no difference
+
+    with contextlib.ExitStack() as stack:
+        a, b = (site(name, islands.directory(tmp_path / "roster")) for name in "ab")
+        stack.callback(a.leave)
+        stack.callback(b.leave)
+        a.join(np.ones(4, "f4"))
+        with pytest.raises(islands.Mismatch, match=f"this run: the tokenizer's {part} must be as on a[^;]*$"):
+            b.join(np.ones(4, "f4"))
+
+
+def test_a_users_task_with_a_model_of_its_own_is_no_language_task(tmp_path):
+    @dataclasses.dataclass(frozen=True, kw_only=True)
+    class WithModel(trainer.Task):
+        model: str = "a flax module"
+
+    config = trainer.load_config(task=WithModel(**vars(slopes.small())), steps=2, num_workers=1)
+    _, rows = alone(config, tmp_path / "a", devices=jax.devices()[:1])
+    assert rows[-1]["step"] == 2
 
 
 # The command, in processes of its own

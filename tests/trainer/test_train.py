@@ -16,7 +16,7 @@ from PIL import Image
 
 import crossover_jax as cj
 from crossover_jax import topology
-from crossover_jax.trainer import data, models, train
+from crossover_jax.trainer import data, export, models, train
 from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.cli import train as train_command
 from crossover_jax.trainer.core import program
@@ -674,3 +674,15 @@ def test_curves_are_drawn_of_rows_without_evaluation(tmp_path):
     rows = [{"step": 1, "epoch": 0.1, "train/loss": 2.0}]
     curves.draw_curves(rows, tmp_path / "curves.png", "a run that was stopped early")
     check_picture(tmp_path / "curves.png")
+
+
+@pytest.mark.usefixtures("pictures")
+def test_a_run_may_leave_the_evaluation_of_its_workers_to_the_export(config, tmp_path, data_dir):
+    config = changed(config, eval_workers=False, checkpoint__every=STEPS)
+    state, rows = train.train(config, tmp_path / "run")
+    test = data.load("fashion_mnist", config.dataset.eval_split, data_dir=data_dir).source
+    expected = evaluation(state.params, test.image, test.label)
+    assert rows[-1]["eval/mean/loss"] == pytest.approx(expected["eval/mean/loss"], rel=1e-5)
+    assert not any(key.startswith("eval/workers/") for key in rows[-1])
+    figures = export(tmp_path / "run", tmp_path / "model")
+    assert figures.workers["eval/workers/loss_max"] == pytest.approx(expected["eval/workers/loss_max"], rel=1e-5)

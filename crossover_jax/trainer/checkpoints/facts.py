@@ -4,7 +4,7 @@ from typing import Any
 
 import crossover_jax as cj
 from crossover_jax.algorithms import params_as_they_are
-from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.task import Task, language_model_of
 
 
 def model_facts(task: Task, algorithm: cj.Algorithm) -> dict[str, Any]:
@@ -13,18 +13,13 @@ def model_facts(task: Task, algorithm: cj.Algorithm) -> dict[str, Any]:
         "is_params": algorithm.model is params_as_they_are,
         "has_own_export": task.export is not None,
     }
-    if (model := language_model(task)) is not None:
+    if (model := language_model_of(task)) is not None:
         facts["language"] = {"has_chats": getattr(task, "has_chats", True), "tokenizer": model.source.tokenizer.meaning}
         facts["starts_from_files"] = starts_from_files(task)
     return facts
 
 
-def language_model(task: Task | None) -> Any:
-    """The `LanguageModel` of a `LanguageTask`, else None. Importing these classes would need the extra."""
-    return getattr(task, "model", None) if hasattr(task, "specs_for") else None
-
-
 def starts_from_files(task: Task) -> bool:
     """Whether all first parameters are a language model's tensors, which have the same bits on every machine."""
-    model = language_model(task)
+    model = language_model_of(task)
     return model is not None and task.pretrained is not None and model.source.adapter is None

@@ -26,7 +26,7 @@ FREE = (
     *("dataset.data_dir", "dataset.eval_data", "dataset.num_threads"),  # digests identify the data
     *("dataset.columns", "dataset.encoding", "dataset.revision", "dataset.date"),
     *("model.options.attention", "model.options.remat"),  # they only round differently, as other devices do
-    *("checkpoint.every", "checkpoint.keep", "on_nan", "max_rollbacks"),
+    *("checkpoint.every", "checkpoint.keep", "on_nan", "max_rollbacks", "eval_workers"),
 )
 OF_SCHEDULE = ("steps", "epochs", "schedule.")
 # Digests of the traced update, by their names in a record.

@@ -9,10 +9,9 @@ from typing import Any
 import ml_collections
 
 from crossover_jax.trainer import models, processes, tasks, user_code
-from crossover_jax.trainer.checkpoints.facts import language_model
 from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.settings.checks import config_of
-from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.task import Task, language_model_of
 
 Record = dict[str, Any]
 NOT_SETTINGS = ("data", "given")
@@ -79,16 +78,18 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
 
     with target.planning(target.current()):
         task = tasks.make_task(config, with_data=False)
-    if task.frozen is not None and (with_frozen or language_model(task).source.stored):
+    if task.frozen is not None and (with_frozen or language_model_of(task).source.stored):
         task = tasks.make_task(config, with_data=False)
         require_same_frozen(record, config, task)
     if facts is None:
         return task
-    if language_model(task).source.tokenizer.meaning != facts["tokenizer"]:
+    if language_model_of(task).source.tokenizer.meaning != facts["tokenizer"]:
         processes.say(f"WARNING: {config.model.name} has another tokenizer or chat template than the run trained with.")
     from crossover_jax.trainer.tasks.language import export_files  # needs the extra
 
-    return dataclasses.replace(task, export=partial(export_files, language_model(task), has_chats=facts["has_chats"]))
+    return dataclasses.replace(
+        task, export=partial(export_files, language_model_of(task), has_chats=facts["has_chats"])
+    )
 
 
 def require_same_frozen(record: Record, config: ml_collections.ConfigDict, task: Task) -> None:
@@ -97,7 +98,7 @@ def require_same_frozen(record: Record, config: ml_collections.ConfigDict, task:
         was = record["config"]["data"].partition(", ")[0]
         if digest != was:
             advice = (
-                "" if language_model(task) is None else ", or name it by --base=FOLDER or --base=OWNER/MODEL@COMMIT"
+                "" if language_model_of(task) is None else ", or name it by --base=FOLDER or --base=OWNER/MODEL@COMMIT"
             )
             raise ValueError(
                 f"{config.task or config.model.name} must have the weights that the run was trained on, {was}, got "

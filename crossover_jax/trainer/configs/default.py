@@ -32,6 +32,7 @@ def get_config() -> Config:
     config.steps = placeholder(int)  # None: from `epochs`
     config.log_every = 20  # steps
     config.eval_every = 1.0  # epochs
+    config.eval_workers = True  # also score each worker's own model, which costs `num_workers` times as much
     config.eval_batch_size = 1024  # on a mesh, a multiple of the number of devices; None: 2,048 tokens for each
     config.on_nan = "stop"  # or "rollback": return to the last checkpoint, with the data in another order
     config.max_rollbacks = 2  # how often `on_nan="rollback"` may go back

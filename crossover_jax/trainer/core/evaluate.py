@@ -181,7 +181,7 @@ def make_evaluator(
     `frozen` are the task's frozen variables on the devices, or their shapes if the evaluation is only compiled.
     """
     task = program.task
-    stages = _stages(task.loss, program.algorithm, workers, program.specs, each)
+    stages = _stages(task.loss, program.algorithm, workers, program.specs, each and config.eval_workers)
     # We do not know the wire of a user's algorithm, but a reference serves only a narrow one.
     is_narrow = narrow_wire(config) is not None or user_code.is_user_code(config.algorithm)
     if is_narrow and stages.average is not None and shared_reference(program.shapes) is not None:

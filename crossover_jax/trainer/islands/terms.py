@@ -6,7 +6,7 @@ from typing import Any
 import ml_collections
 
 from crossover_jax.trainer import tasks
-from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.task import Task, language_model_of
 
 KEYS = ("weighting", "optimizer", "crossover.wire", "lora.rank")
 
@@ -23,8 +23,8 @@ def terms_of(config: ml_collections.ConfigDict, task: Task) -> dict[str, str]:
         terms["the classes"] = json.dumps(list(task.classes), ensure_ascii=False)
     if task.frozen is not None:
         terms["the frozen weights"] = str(task.frozen_digest)
-    if language_model := getattr(task, "model", None):
-        meaning = language_model.source.tokenizer.meaning
+    if model := language_model_of(task):
+        meaning = model.source.tokenizer.meaning
         terms |= {f"the tokenizer's {part}": str(digest) for part, digest in meaning.items()}
     return terms
 

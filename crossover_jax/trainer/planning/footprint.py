@@ -10,13 +10,12 @@ from jax.sharding import AbstractMesh
 
 import crossover_jax as cj
 from crossover_jax.islands.island import BUFFER
-from crossover_jax.trainer.checkpoints.facts import language_model
 from crossover_jax.trainer.core.program import program_of, variable_specs
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import num_bytes
 from crossover_jax.trainer.models.language.layers import FROZEN_MLP_TOKENS, MLP_TOKENS
 from crossover_jax.trainer.models.language.target import Target
-from crossover_jax.trainer.task import Task, Variables
+from crossover_jax.trainer.task import Task, Variables, language_model_of
 
 PyTree = Any
 LOGITS_AT_A_TIME = 2**26
@@ -87,7 +86,7 @@ class Footprint:
         config = self._config
         held = self.held(fsdp)
         backward = held.parameters * (1 if micro_batches == 1 else 2)  # gradients, and their sum
-        if model := language_model(self._task):
+        if model := language_model_of(self._task):
             tokens = rows_per_device(config, self._cluster) / micro_batches * config.dataset.sequence
             per_worker = _pass_bytes(
                 model, tokens, self._cluster.target, is_sharded=fsdp > 1, tensor=config.inner.tensor
@@ -107,7 +106,7 @@ class Footprint:
     def is_roomy(self, fsdp: int, micro_batches: int) -> bool:
         """Whether the run fits even if the estimate is much too low."""
         estimate = self.estimate(fsdp, micro_batches)
-        if language_model(self._task) is None:  # half is left for the activations
+        if language_model_of(self._task) is None:  # half is left for the activations
             return 2 * estimate <= self._cluster.usable_bytes
         held = self.held(fsdp).total
         return held + SAFETY_FACTOR * (estimate - held) <= self._cluster.usable_bytes

@@ -44,8 +44,9 @@ def _plot_metric(axes: Any, rows: list[Row], name: str) -> None:
     scale, unit = (100, ", %") if name == "accuracy" else (1, "")
     epoch, low = _column(rows, f"eval/workers/{name}_min")
     _, high = _column(rows, f"eval/workers/{name}_max")
-    axes.fill_between(epoch, scale * low, scale * high, color="tab:orange", alpha=0.3, label="workers, min to max")
-    _plot(axes, rows, f"eval/workers/{name}", "workers, mean", scale=scale, color="tab:orange")
+    if epoch.size:
+        axes.fill_between(epoch, scale * low, scale * high, color="tab:orange", alpha=0.3, label="workers, min to max")
+        _plot(axes, rows, f"eval/workers/{name}", "workers, mean", scale=scale, color="tab:orange")
     _plot(axes, rows, f"eval/mean/{name}", "averaged model", scale=scale, color="tab:blue", marker="o")
     axes.set(title=f"held-out {name}{unit}", xlabel="epoch")
     axes.legend(loc="best")

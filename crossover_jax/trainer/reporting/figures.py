@@ -12,13 +12,12 @@ from tqdm import tqdm
 
 from crossover_jax.trainer import data
 from crossover_jax.trainer.checkpoints.averaging import Model, StoredModels
-from crossover_jax.trainer.checkpoints.facts import language_model
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files.paths import RunPath
 from crossover_jax.trainer.files.workdir import METRICS, Row, read_rows, readable
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.reporting.summary import Figures
-from crossover_jax.trainer.task import Task, Variables
+from crossover_jax.trainer.task import Task, Variables, language_model_of
 from crossover_jax.trainer.tasks import variables
 from crossover_jax.trainer.tasks.loss import totals
 
@@ -32,7 +31,7 @@ class HeldOut:
     """Evaluates single models on a task's held-out data. `shapes` are those of its parameters."""
 
     def __init__(self, config: ml_collections.ConfigDict, task: Task, shapes: PyTree):
-        fitting = EXAMPLES if language_model(task) is None else max(1, TOKENS // config.dataset.sequence)
+        fitting = EXAMPLES if language_model_of(task) is None else max(1, TOKENS // config.dataset.sequence)
         size = min(fitting, config.eval_batch_size)
         self._batches = partial(
             data.masked_batches,

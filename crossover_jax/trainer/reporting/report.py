@@ -177,12 +177,11 @@ def _summary(row: Row) -> str:
     if "life" in row:
         parts.append(f"{label} of {row['life'].rpartition('@')[0]} {row[f'eval/mean/{name}']:.4f}")
     else:
-        parts += [
-            f"{label}: averaged model {row[f'eval/mean/{name}']:.4f}",
-            f"workers {row[f'eval/workers/{name}']:.4f} "
-            f"[{row[f'eval/workers/{name}_min']:.4f}, {row[f'eval/workers/{name}_max']:.4f}]",
-            f"consensus distance {row['consensus_distance']:.3f}",
-        ]
+        parts.append(f"{label}: averaged model {row[f'eval/mean/{name}']:.4f}")
+        if f"eval/workers/{name}" in row:
+            mean, low, high = (row[f"eval/workers/{name}{end}"] for end in ("", "_min", "_max"))
+            parts.append(f"workers {mean:.4f} [{low:.4f}, {high:.4f}]")
+        parts.append(f"consensus distance {row['consensus_distance']:.3f}")
     return "  ".join(parts)
 
 

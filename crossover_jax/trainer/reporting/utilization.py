@@ -6,11 +6,10 @@ from typing import Any
 import jax
 
 from crossover_jax.traced import operations
-from crossover_jax.trainer.checkpoints.facts import language_model
 from crossover_jax.trainer.hardware import memory
 from crossover_jax.trainer.hardware.gpus import GPUS
 from crossover_jax.trainer.models.language.architecture import flops_per_token
-from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.task import Task, language_model_of
 from crossover_jax.trainer.tasks.loss import training_loss
 from crossover_jax.trainer.tasks.variables import first_variables, shape_of
 
@@ -59,7 +58,7 @@ class Utilization:
 def model_flops(task: Task, examples: int) -> float:
     """The matrix operations that the gradient of so many examples needs without recomputation; 0 if unknown."""
     batch = task.train_data.shapes(examples)
-    if model := language_model(task):  # its loops skip what is masked, which no trace shows
+    if model := language_model_of(task):  # its loops skip what is masked, which no trace shows
         if task.unit != "token" or "tokens" not in batch:  # a user's loss may call the model any number of times
             return 0.0
         sequence = batch["tokens"].shape[1]

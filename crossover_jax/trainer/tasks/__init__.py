@@ -11,7 +11,7 @@ import ml_collections
 from crossover_jax.trainer import models
 from crossover_jax.trainer.data.images.detection import looks_like_images  # noqa: F401  # for callers
 from crossover_jax.trainer.huggingface import hub
-from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.task import Task, language_model_of
 from crossover_jax.trainer.tasks import builtin, own
 from crossover_jax.trainer.tasks.checks import completed
 
@@ -69,8 +69,8 @@ def digests(task: Task) -> str:
 
 def device_choices(task: Task) -> dict[str, str]:
     """What each process has chosen by a trial on its own device. All must have chosen the same."""
-    language_model = getattr(task, "model", None)
-    return {} if language_model is None else {"config.model.options.attention": language_model.kernel}
+    model = language_model_of(task)
+    return {} if model is None else {"config.model.options.attention": model.kernel}
 
 
 def frozen_digests(task: Task) -> list[str]:

@@ -8,7 +8,7 @@ import ml_collections
 
 from crossover_jax.trainer import processes, user_code
 from crossover_jax.trainer.configs import default, fashion_mnist
-from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.task import Task, language_model_of
 from crossover_jax.trainer.user_code import located, split
 
 
@@ -33,7 +33,7 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
             raise ValueError(f"{origin} must return a `crossover_jax.trainer.task.Task`, got {type(task).__name__}.")
     elif not isinstance(task, Task):
         raise ValueError(f"`task` must be a `Task`, a function that returns one, or FILE:FUNCTION, got {task!r}.")
-    elif not hasattr(task, "model") and (flags := _flags_for_the_task(config)):
+    elif language_model_of(task) is None and (flags := _flags_for_the_task(config)):
         # No mistake if the task was made from this config, as that of a language model always is.
         processes.say(f"note: the task is given as an object, so the trainer itself does not read {', '.join(flags)}")
     if task.train_data is None or task.eval_data is None:
