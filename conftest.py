@@ -87,11 +87,9 @@ library = [path for path in ROOT.glob("crossover_jax/**/*.py") if "trainer" not 
 annotated = [path for path in library if "from jaxtyping import" in path.read_text()]
 install_import_hook([".".join(path.relative_to(ROOT).with_suffix("").parts) for path in annotated], "beartype.beartype")
 
-# Wrappers of third-party packages are collected only where these are installed: `pip install -e '.[peers]'`.
-collect_ignore = [] if importlib.util.find_spec("torch") else ["benchmarks/network/contenders/in_torch.py"]
 # These only forward to modules whose own files are collected.
 STUBS = ("train", "island", "export", "preflight", "report_page", "crash_test", "resize_test")
-collect_ignore += [f"experiments/{name}.py" for name in STUBS]
+collect_ignore = [f"experiments/{name}.py" for name in STUBS]
 collect_ignore += ["experiments/launch/local.py", *(path for path in ROOT.glob("experiments/*/*") if path.is_symlink())]
 
 # Compiling for TPUs needs libtpu, which not every platform or package index has.

@@ -5,10 +5,7 @@ The library's own pools and tables determine who hears whom. What gossip costs c
 
 import math
 import pathlib
-import statistics
 
-from benchmarks.network.contenders.tasks import is_peer
-from benchmarks.network.race_results import FORMS, SHOWN, Results, shown_rate
 from crossover_jax.topology import Pool, latin, shuffle
 from crossover_jax.topology.tables import Table
 from crossover_jax.trainer.files import csv_rows
@@ -32,8 +29,6 @@ ARMS = {  # of the studies, as shown: name, the end of it that is at the point, 
     "NoLoCo 16": ("NoLoCo every 16", "left", 8),
     "allreduce": ("AllReduce", "right", 8),
 }
-
-RACE = pathlib.Path(__file__).parents[1] / "benchmarks" / "network" / "results"
 
 
 def drawn() -> tuple[Pool, Table]:
@@ -160,40 +155,6 @@ def frontier() -> str:
         )
 
 
-def race() -> str:
-    """Seconds to a level of accuracy on eight hosts, for our and others' programs at each link: medians of seeds."""
-    made = Results(FORMS["short"], RACE)
-    (wait,) = made.form.waits
-    links = made.form.links
-    racers = made.form.contenders
-    times = {
-        link: {c: statistics.median(made.seconds_to_level("images", c, link, wait)) for c in racers} for link in links
-    }
-    order = sorted(racers, key=lambda c: times[links[0]][c])
-    colours = [COLOURS[1 if is_peer(contender) else 0] for contender in order]
-    height = 46 + 26 * len(order)
-    with svg.plain_style(font_size=13):
-        figure = svg.figure_of_size(WIDTH, height, "white")
-        margins = {"left": 0.3, "right": 0.99, "top": 1 - 34 / height, "bottom": 0.01, "wspace": 0.08}
-        panels = figure.subplots(1, len(links), sharey=True, gridspec_kw=margins)
-        for axes, link in zip(panels, links, strict=True):
-            seconds = [times[link][contender] for contender in order]
-            lengths = [own if math.isfinite(own) else 0 for own in seconds]
-            bars = axes.barh(range(len(order)), lengths, height=0.7, color=colours)
-            axes.bar_label(bars, [f"{own:.0f} s" if own else "not by most seeds" for own in lengths], padding=6)
-            axes.set(xlim=(0, 1.4 * max(lengths)), xticks=[], ylim=(len(order) - 0.5, -0.5))
-            axes.set_title(shown_rate(link), loc="left", fontsize=13)
-        panels[0].set_yticks(range(len(order)), [SHOWN[contender] for contender in order])
-        for label, colour in zip(panels[0].get_yticklabels(), colours, strict=True):
-            label.set_color(colour)
-        return (
-            svg.as_svg(
-                figure, "Seconds to 88 % on Fashion-MNIST, eight hosts: crossover_jax in blue, PyTorch's in orange"
-            )
-            + "\n"
-        )
-
-
 def _step(gradient: str, update: str, sent: str = "") -> list[tuple[float, float, str]]:
     """A step's bars: beginning, length and colour of each."""
     return [(0, 1, gradient), (1, 0.2, update), *([(1.2, 0.4, sent)] if sent else [])]
@@ -214,7 +175,7 @@ def _bar(x: float, y: float, width: float, colour: str, thick: float = THICK) ->
     return f'<rect x="{x:g}" y="{y:g}" width="{width:g}" height="{thick:g}" fill="{colour}"/>'
 
 
-PICTURES = (exchange, pool, table, orders, frontier, race)
+PICTURES = (exchange, pool, table, orders, frontier)
 
 if __name__ == "__main__":
     for picture in PICTURES:

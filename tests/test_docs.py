@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 
 from benchmarks.headline import results as headline
-from benchmarks.network import defaults, exchange, race_results
+from benchmarks.network.defaults import results as defaults
 from crossover_jax.__main__ import COMMANDS
 from crossover_jax.__main__ import main as crossover_jax
 from crossover_jax.commands.parser import parse
@@ -340,19 +340,14 @@ def with_minus(figure):
     return figure.replace("-", "\u2212")
 
 
-def test_rows_of_network_benchmarks_are_those_of_their_files():
-    race = race_results.Results(race_results.FORMS["full"], race_results.PUBLISHED)
-    tables = "\n".join([race.as_text(), *(each.as_text(race_results.PUBLISHED) for each in (exchange, defaults))])
-    measured = [cells(line)[1:] for line in tables.splitlines()]  # a page may have its own name for a method
-    shown = list(rows_below("performance.md", r"(?:learning rate \| steps|a slow host|time of a step)"))
-    assert shown
-    assert [row for row in shown if row[1:] not in measured] == []
-
-
-def test_rows_of_the_headline_are_those_of_its_file():
-    table = headline.table(csv_rows.read(race_results.PUBLISHED / "headline.csv"))
+@pytest.mark.parametrize(
+    ("table_of", "file", "column"),
+    [(defaults.table, "defaults.csv", "time of a step"), (headline.table, "headline.csv", "to DDP's final loss")],
+)
+def test_rows_of_network_benchmarks_are_those_of_their_files(table_of, file, column):
+    table = table_of(csv_rows.read(ROOT / "benchmarks" / "network" / "results" / file))
     measured = [cells(line) for line in table.splitlines()]
-    shown = list(rows_below("performance.md", "to DDP's final loss"))
+    shown = list(rows_below("performance.md", column))
     assert shown
     assert [row for row in shown if row not in measured] == []
 

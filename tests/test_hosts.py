@@ -1,6 +1,7 @@
 """Hosts with limited links on this machine: what a link carries, and that nothing is left behind."""
 
 import csv
+import os
 import pathlib
 import signal
 import subprocess
@@ -8,6 +9,8 @@ import sys
 import time
 
 import pytest
+
+from benchmarks.network.hosts import stolen_seconds
 
 pytestmark = pytest.mark.tools
 ROOT = pathlib.Path(__file__).parents[1]
@@ -161,3 +164,9 @@ def test_an_option_that_an_algorithm_does_not_have_is_refused():
         assert done.returncode == 1
         assert done.stderr.startswith("error: ")
         assert text.split("/")[-1] in done.stderr
+
+
+def test_steal_is_the_eighth_number_of_the_kernel_for_each_core(monkeypatch):
+    text = "cpu  1 2 3 4 5 6 7 800 9 10\ncpu0 0\ncpu1 0\nintr 5\n"
+    monkeypatch.setattr("pathlib.Path.read_text", lambda _: text)
+    assert stolen_seconds() == 400 / os.sysconf("SC_CLK_TCK")

@@ -28,7 +28,6 @@ from collections.abc import Sequence
 from benchmarks.headline import arms, inputs, picture, results
 from benchmarks.headline.settings import HOSTS, Settings
 from benchmarks.network import hosts
-from benchmarks.network.race import ALLOCATOR
 from crossover_jax.trainer.configs import finetune
 from crossover_jax.trainer.files import csv_rows
 
@@ -93,7 +92,7 @@ def show(path: pathlib.Path) -> None:
 
 
 def measure(args: argparse.Namespace) -> None:
-    os.environ.update(ALLOCATOR, CROSSOVER_JAX_CACHE=str(args.workdir / "cache"))
+    os.environ.update(hosts.ALLOCATOR, CROSSOVER_JAX_CACHE=str(args.workdir / "cache"))
     for folder in args.workdir.glob("seed*"):  # all seeds of a table must have the same settings
         settings_of(args, int(folder.name.removeprefix("seed"))).save()
     all_settings = [settings_of(args, seed) for seed in args.seeds]

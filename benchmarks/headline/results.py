@@ -4,7 +4,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from benchmarks.network.race_results import markdown_table
+from benchmarks.tables import markdown_table
 from crossover_jax.trainer.reporting.intervals import paired
 
 Row = Mapping[str, Any]

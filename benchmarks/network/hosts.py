@@ -48,6 +48,14 @@ AFTER_IDLE = 0
 BURST_S = 0.01  # with JAX on the hosts: how long the kernel may neglect a link before it loses capacity
 NETWORK = "10.99.0.0/24"
 MAX_HOSTS = 250
+# XLA takes a step's temporaries as one block. By default glibc gives a large block back to the kernel after each step,
+# which must then clear its pages again. Peers get the same settings.
+ALLOCATOR = {
+    "MALLOC_ARENA_MAX": "1",
+    "MALLOC_MMAP_MAX_": "0",
+    "MALLOC_TRIM_THRESHOLD_": str(1 << 34),
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
+}
 
 
 class Missing(Exception):

@@ -8,7 +8,7 @@ import pathlib
 import statistics
 from collections.abc import Mapping, Sequence
 
-from benchmarks.network.race_results import markdown_table
+from benchmarks.tables import markdown_table
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.csv_rows import Row
 from crossover_jax.trainer.reporting import svg
