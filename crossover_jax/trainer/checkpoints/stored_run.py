@@ -83,13 +83,12 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
         require_same_frozen(record, config, task)
     if facts is None:
         return task
-    if language_model_of(task).source.tokenizer.meaning != facts["tokenizer"]:
+    language_model = language_model_of(task)
+    if language_model.source.tokenizer.meaning != facts["tokenizer"]:
         processes.say(f"WARNING: {config.model.name} has another tokenizer or chat template than the run trained with.")
     from crossover_jax.trainer.tasks.language import export_files  # needs the extra
 
-    return dataclasses.replace(
-        task, export=partial(export_files, language_model_of(task), has_chats=facts["has_chats"])
-    )
+    return dataclasses.replace(task, export=partial(export_files, language_model, has_chats=facts["has_chats"]))
 
 
 def require_same_frozen(record: Record, config: ml_collections.ConfigDict, task: Task) -> None:

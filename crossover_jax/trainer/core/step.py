@@ -15,6 +15,7 @@ from crossover_jax import Algorithm, per_worker
 from crossover_jax import period as period_of
 from crossover_jax.optimizers import is_tracker
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.core.convolutions import with_channels_last
 from crossover_jax.trainer.models.language import sharding
 
 PyTree = Any
@@ -43,13 +44,14 @@ def train_step(
     seed: int | jax.Array,
     micro_batches: int = 1,
     specs: TrainState | None = None,
+    is_cpu: bool = False,
 ) -> tuple[TrainState, PyTree]:
     """One worker's step: gradients without communication, then the algorithm's update. Returns this worker's metrics.
 
     `micro_batches` is the paper's communication interval: the batch is processed in this many equal parts, whose
     gradients are averaged before a single optimizer step and round. Dropout keys differ between workers, steps and
-    micro-batches. `specs.params` gives the sharding of gradients inside the worker. Raises `ValueError` if the batch
-    cannot be divided.
+    micro-batches. `specs.params` gives the sharding of gradients inside the worker. `is_cpu` says that the step is
+    compiled for CPUs. Raises `ValueError` if the batch cannot be divided.
     """
     params = algorithm.model(state.params, state.algorithm)
     key = jax.random.fold_in(jax.random.fold_in(jax.random.key(seed), step), lax.axis_index("worker"))
@@ -64,7 +66,7 @@ def train_step(
     if micro_batches == 1:
         model_state, (grads, metrics) = one(state.model_state, batch, 0)
     else:
-        model_state, (grads, metrics) = _accumulate(one, state.model_state, batch, micro_batches)
+        model_state, (grads, metrics) = _accumulate(one, state.model_state, batch, micro_batches, is_cpu)
     bad = jnp.stack([~jnp.isfinite(optax.tree.norm(leaf)) for leaf in jax.tree.leaves(grads)])
     metrics = {**metrics, "grad_norm": optax.tree.norm(grads), "bad_leaves": bad.sum(), "first_bad": bad.argmax()}
     params, own = algorithm.update(grads, state.algorithm, state.params, step)
@@ -74,7 +76,9 @@ def train_step(
     return TrainState(params, model_state, own), metrics
 
 
-def _accumulate(one: Callable, model_state: PyTree, batch: PyTree, micro_batches: int) -> tuple[PyTree, PyTree]:
+def _accumulate(
+    one: Callable, model_state: PyTree, batch: PyTree, micro_batches: int, is_cpu: bool
+) -> tuple[PyTree, PyTree]:
     size = len(jax.tree.leaves(batch)[0])
     if size % micro_batches:
         raise ValueError(f"`micro_batches` must divide each worker's batch of {size}, got {micro_batches}.")
@@ -86,6 +90,8 @@ def _accumulate(one: Callable, model_state: PyTree, batch: PyTree, micro_batches
     numbers = jnp.arange(micro_batches)
     _, shapes = jax.eval_shape(one, model_state, jax.tree.map(lambda x: x[0], parts), numbers[0])
     total = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
+    if is_cpu:
+        one = with_channels_last(one)
 
     def add(carry, part):
         model_state, total = carry
@@ -114,11 +120,18 @@ def make_train_step(
     is a mesh, or the number of workers to simulate on one device. `specs` is the state's sharding inside a worker.
     A fourth argument, `frozen`, goes to `loss_fn`. It has no axis of workers, so a device holds it once.
     """
+    platform = workers.devices.flat[0].platform if isinstance(workers, Mesh) else jax.default_backend()
 
     def steps(state: TrainState, batch: PyTree, step: jax.Array, frozen: PyTree = None) -> tuple[TrainState, PyTree]:
         loss = loss_fn if frozen is None else partial(loss_fn, frozen=frozen)
         one = partial(
-            train_step, loss_fn=loss, algorithm=algorithm, seed=seed, micro_batches=micro_batches, specs=specs
+            train_step,
+            loss_fn=loss,
+            algorithm=algorithm,
+            seed=seed,
+            micro_batches=micro_batches,
+            specs=specs,
+            is_cpu=platform == "cpu",
         )
         whole = one if period == 1 else period_of(one, period)
         return whole(state, batch, step)
