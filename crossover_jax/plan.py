@@ -204,7 +204,7 @@ class Advice(NamedTuple):
 
 
 STREAMS = (("int8", 2), ("int8", 3), ("int8", 4), ("int4", 4))  # smaller parts were less accurate: docs/results.md
-MANY = 32  # from so many workers on, one exchange per step was less accurate than three in int8: docs/results.md
+MANY = 32  # from so many workers on, one exchange per step was less accurate than three in int8: docs/paper.md
 
 
 def recommend(

@@ -50,7 +50,7 @@ def crossover(
     arguments are those of `gossip`.
 
     With many workers, use `repeat(3, crossover(n, wire="int8"))`: three exchanges for 0.76 of the bytes. With 64 it is
-    as accurate as AllReduce, while one exchange in float32 was 0.4 points less accurate (docs/results.md).
+    as accurate as AllReduce, while one exchange in float32 was 0.4 points less accurate (docs/paper.md).
 
     Raises `ValueError` if `pool` is for another number of workers, for `stream` beside a `cut` or `table`, or if no
     good pool size divides the number of segments; the message names the nearest numbers that work.

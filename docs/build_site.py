@@ -46,7 +46,7 @@ CONTENTS = {
         "troubleshooting",
     ],
     "Reference": ["concepts", "commands", "config", "api", "examples", "changes"],
-    "Measurements": ["results", "performance", "studies"],
+    "Measurements": ["results", "paper", "performance", "faults", "studies"],
     "Development": ["design", "protocol", "contributing"],
 }
 DEFAULTS = "crossover_jax/trainer/configs/default.py"

@@ -11,7 +11,7 @@ minute or less each on two cores:
 4. hierarchies (figure 8): `workers/crossover 8`, which stands for any number of workers in 8 groups
 5. the gap closed (ours): `gap/three rounds in int8`
 
-`docs/results.md` has the paper's numbers and ours.
+`docs/paper.md` has the paper's numbers and ours.
 """
 
 import importlib
