@@ -101,13 +101,24 @@ def check_steps(config, data_dir, workdir, num_classes, devices_each=1, spread=0
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SENT)
-def test_imagenet_takes_real_steps_on_a_stand_in(name, imagenet_dir, tmp_path):
+@pytest.mark.parametrize(
+    ("name", "width"),
+    [
+        ("allreduce", 8),
+        ("sgp", 8),
+        ("hierarchical", 8),
+        pytest.param("crossover", 64, marks=pytest.mark.full_compilation),
+    ],
+)
+def test_imagenet_takes_real_steps_on_a_stand_in(name, width, imagenet_dir, tmp_path):
     """Few workers, with two micro-batches of two images each. In the hierarchy, each of a worker's devices gets one.
 
-    More would take longer than the 40 s after which XLA:CPU gives up waiting for a device.
+    More would take longer than the 40 s after which XLA:CPU gives up waiting for a device. The full width takes
+    minutes, so only one config has it.
     """
     config = imagenet_config(name)
+    with config.unlocked():
+        config.model.options.width = width
     config.num_workers, config.micro_batches, devices_each = 4, 2, 1
     if name == "hierarchical":
         config.num_workers, config.model.options.bn_groups, devices_each = 3, 2, 2
@@ -184,6 +195,7 @@ def test_cifar10_compiles_for_16_accelerators_on_four_hosts():
 
 
 @pytest.mark.slow  # `test_sweep` compares a study's run with train's; this test reproduces a row in `results/`
+@pytest.mark.full_compilation  # hundreds of steps of 64 workers
 @pytest.mark.parametrize(("which", "more_scales"), [("gap/allreduce", 0), ("gap/three rounds in int8", 3 * 3)])
 def test_an_arm_s_run_by_train_is_the_row_of_the_study(which, more_scales, real_data_dir, tmp_path):
     """In the study's rows, leaves share scales. Three of the four begin inside a block, in each of three rounds."""

@@ -121,7 +121,8 @@ def test_processes_train_as_one_process_does_step_by_step(num_processes, devices
 
 
 def without_evaluation(row):
-    return {key: value for key, value in row.items() if not key.startswith("eval/")}
+    """The consensus distance is measured from the evaluation's mean."""
+    return {key: value for key, value in row.items() if not key.startswith(("eval/", "consensus_distance"))}
 
 
 def test_processes_that_differ_are_refused_by_all_of_them_by_field(tmp_path, data_dir, cleanup):
