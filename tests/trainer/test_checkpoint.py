@@ -560,16 +560,32 @@ def test_checksums_are_numpys_however_the_leaf_lies(dtype):
         assert np.asarray(finite).all()
 
 
+@pytest.mark.parametrize("dtype", ["float32", "complex64"])
+def test_each_worker_s_leaves_are_finite_as_in_numpy(dtype):
+    leaves = [np.ones(shape, dtype) for shape in [(4,), (4, 0), (4, 3, 2)]]
+    leaves[0][1] = np.nan
+    leaves[2][3, 1, 0] = -np.inf
+    _, _, finite = checksums.inspect(leaves)
+    assert finite.tolist() == [[np.isfinite(copy).all() for copy in leaf] for leaf in leaves]
+
+
+@pytest.mark.full_compilation
+def test_checksums_need_no_copy_of_the_state():
+    state = [jax.ShapeDtypeStruct((2, 512, 512), np.float32)] * 3
+    memory = checksums.inspect.lower(state).compile().memory_analysis()
+    assert memory.temp_size_in_bytes < memory.argument_size_in_bytes / 100
+
+
 def test_no_flipped_bit_and_no_exchange_goes_unseen():
     leaf = np.asarray(jax.random.normal(jax.random.key(0), (2, 5)))
-    sums = np.asarray(jax.jit(checksums._checksums)(leaf))
+    sums = np.asarray(checksums.inspect(leaf)[1])
     for i in range(2 * 5 * 32):
         other = leaf.copy()
         other.view(np.uint32).flat[i // 32] ^= np.uint32(1 << i % 32)
-        differ = (np.asarray(jax.jit(checksums._checksums)(other)) != sums).any(-1)
+        differ = (np.asarray(checksums.inspect(other)[1]) != sums).any(-1)
         assert differ.tolist() == [i < 5 * 32, i >= 5 * 32]
-    assert (np.asarray(checksums._checksums(leaf[::-1])) != sums).any()
-    assert (np.asarray(checksums._checksums(leaf[:, ::-1])) != sums).any()
+    assert (np.asarray(checksums.inspect(leaf[::-1])[1]) != sums).any()
+    assert (np.asarray(checksums.inspect(leaf[:, ::-1])[1]) != sums).any()
 
 
 # ---- signals, and two runs at once ----

@@ -15,24 +15,22 @@ from jax import lax
 from crossover_jax.leaves import travels
 
 PyTree = Any
+Summary = tuple[jax.Array, jax.Array, jax.Array]  # two checksums, and whether all values are finite
 SEEDS = (1, 0x7F4A7C15)
 
 
 @jax.jit
 def inspect(state: PyTree) -> tuple[jax.Array, jax.Array, jax.Array]:
     """Checksums of leaves `[leaves, 2]` and of workers `[workers, 2]`, and which are finite, `[leaves, workers]`."""
-    leaves = jax.tree.leaves(state)
-    sums = jnp.stack([_checksums(x) for x in leaves])
-    return sums.sum(1, dtype=jnp.uint32), sums.sum(0, dtype=jnp.uint32), jnp.stack([_is_finite(x) for x in leaves])
+    summaries = [_leaf_summary(x) for x in jax.tree.leaves(state)]
+    first, second, is_finite = (jnp.stack(column) for column in zip(*summaries, strict=True))
+    sums = jnp.stack([first, second], -1)
+    return sums.sum(1, dtype=jnp.uint32), sums.sum(0, dtype=jnp.uint32), is_finite
 
 
-def _is_finite(x: jax.Array) -> jax.Array:
-    inner = tuple(range(1, x.ndim))
-    return jnp.isfinite(x).all(inner) if travels(x) else jnp.ones(len(x), bool)
-
-
-def _checksums(x: jax.Array) -> jax.Array:
-    """Two uint32 per worker: sums modulo 2**32 of every word mixed with its position.
+@jax.jit  # leaves of one shape are traced once
+def _leaf_summary(x: jax.Array) -> Summary:
+    """For each worker, two sums modulo 2**32 of every word mixed with its position, and whether all values are finite.
 
     Integer sums do not depend on their order, so the checksum does not depend on the sharding. The mixing is one to one
     in the word: it detects every change of a single word, and misses other changes with probability 2**-64.
@@ -42,8 +40,17 @@ def _checksums(x: jax.Array) -> jax.Array:
     for d in reversed(range(words.ndim)):
         place += lax.broadcasted_iota(jnp.uint32, words.shape, d) * np.uint32(stride % 2**32)
         stride *= words.shape[d]
-    inner = tuple(range(1, words.ndim))
-    return jnp.stack([_mixed(words, place, seed).sum(inner, dtype=jnp.uint32) for seed in SEEDS], -1)
+    first, second = (_mixed(words, place, seed) for seed in SEEDS)
+    is_finite = jnp.ones_like(words, bool)
+    if travels(x):
+        is_finite &= jnp.expand_dims(jnp.isfinite(x), range(x.ndim, words.ndim))
+    # One reduction for all three. For separate ones, XLA:CPU first writes their operands to memory: twice the state.
+    empty = (np.uint32(0), np.uint32(0), np.True_)
+    return lax.reduce((first, second, is_finite), empty, _merge, range(1, words.ndim))
+
+
+def _merge(left: Summary, right: Summary) -> Summary:
+    return left[0] + right[0], left[1] + right[1], left[2] & right[2]
 
 
 def piece_checksums(piece: np.ndarray, origin: Sequence[int], leaf_shape: Sequence[int]) -> np.ndarray:
