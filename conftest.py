@@ -17,6 +17,7 @@ from jax.experimental import topologies
 from jaxtyping import install_import_hook
 
 from tests.cases import thin_out_products
+from tests.executables import reusing_executables
 
 pytest_plugins = ["tests.tiers"]
 
@@ -33,8 +34,6 @@ hypothesis.settings.load_profile("seeded")
 # algorithm's contract takes half the time. Tests of bits, memory, a schedule or many rounds have the marker
 # `full_compilation`, and JAX_DISABLE_MOST_OPTIMIZATIONS=0 gives it to all. Processes that a test starts compile as it
 # does, except those of `tools`, which must keep their pace.
-# There is no compilation cache. It saves nothing more. And on CPUs a cached step of two-device workers with a switch
-# hangs or aborts with jaxlib 0.10.2: its collectives no longer wait for each other.
 CHEAP = "JAX_DISABLE_MOST_OPTIMIZATIONS" not in os.environ
 TRACEBACK_FRAMES = jax.config.jax_traceback_in_locations_limit
 
@@ -62,6 +61,7 @@ def compile_options(*args, env_options_overrides=None, backend=None, **kwargs):
 
 
 compiler.get_compile_options = compile_options
+compiler.backend_compile_and_load = reusing_executables(compiler.backend_compile_and_load)
 
 
 XLA_FLAGS = os.environ.get("XLA_FLAGS", "")
