@@ -54,6 +54,10 @@ gpu-compiler: .venv/for-gpu-compiler
 	$(INSTALL) --editable '.[trainer,gcs,huggingface,islands,dev]'
 	@touch $@
 
+.venv/for-docs: .venv/for-training
+	$(INSTALL) --editable '.[docs]'
+	@touch $@
+
 # Eight virtual devices, so that eight workers exchange real messages on a CPU; ignored where there is an accelerator.
 train: RUN := fashion_mnist
 train: .venv/for-training
@@ -92,9 +96,10 @@ $(PARTS): export CROSSOVER_JAX_ORACLE ?= $(CURDIR)/.venv/oracles/bin/python
 $(PARTS): test-%: .venv/for-tests .venv/for-gpu-compiler .venv/for-oracles
 	$(PYTEST) --tier=$* --junitxml=build/$*.xml
 
+test-tools: .venv/for-docs  # a test builds the site
+
 # The site in build/site; a link that leads nowhere is an error.
-docs: .venv/for-training
-	$(INSTALL) --editable '.[docs]'
+docs: .venv/for-docs
 	$(BIN)/python docs/build_site.py build/site
 
 # Links to other sites too; needs the internet.

@@ -93,6 +93,7 @@ def wait_for_an_evaluation(workdir, started):
 
 
 # Each of four processes compiles the config's own ResNet-50 for minutes; the small model finds most faults sooner.
+@pytest.mark.timeout(2400)  # ResNet-50 needs ten minutes of two cores, which it may share with another test
 @pytest.mark.parametrize("model", ["resnet8", pytest.param("resnet50", marks=pytest.mark.slow)])
 def test_imagenet_is_prepared_trained_preempted_resumed_and_exported(model, tmp_path, monkeypatch, compiled_alike):
     monkeypatch.setenv("JAX_NUM_CPU_DEVICES", "1")
