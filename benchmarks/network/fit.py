@@ -1,7 +1,8 @@
 """Fit links to measured steps: how long a message waits, and how much longer than nominal a transfer takes.
 
     python -m benchmarks.network.fit benchmarks/network/results/hosts.csv
-    python -m benchmarks.network.fit benchmarks/network/results/hosts.csv --check benchmarks/network/results/grid.csv
+    python -m benchmarks.network.fit benchmarks/network/results/hosts.csv \\
+        --check benchmarks/network/results/held_out.csv
 
 The rows are those that `scaling.py` writes. `--check` predicts the steps of another file, which the fit has not seen.
 """
