@@ -208,7 +208,10 @@ def test_an_arm_s_run_by_train_is_the_row_of_the_study(which, more_scales, real_
     assert rows[-1]["step"] == row["step"]
     assert rows[-1]["wire_bytes_per_step"] == row["wire_bytes_per_step"] + 4 * more_scales
     assert rows[-1]["consensus_distance"] == pytest.approx(row["consensus_distance"], rel=0.05)
-    assert 100 * rows[-1]["eval/mean/accuracy"] == pytest.approx(row["accuracy"], abs=0.15)  # three times the rounding
+    assert rows[-1]["eval/mean/loss"] == pytest.approx(row["loss"], rel=0.01)
+    # In points. Other scales give int8 other noise; its deviation is that of the study's differences to AllReduce.
+    deviation = 0.17 if more_scales else 0.05
+    assert 100 * rows[-1]["eval/mean/accuracy"] == pytest.approx(row["accuracy"], abs=3 * deviation)
 
 
 def test_a_study_or_an_arm_that_there_is_not_is_refused_with_those_that_there_are():
