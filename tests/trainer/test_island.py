@@ -86,7 +86,6 @@ def test_two_islands_train_until_the_clock_is_at_its_end_and_the_mean_is_exporte
         assert last["train/loss"] < found[name][0]["train/loss"]
         assert last["participation"] > 0
         assert last["bits_per_byte"] > 0
-    assert sum(found[name][-1]["step"] for name in "ab") == pytest.approx(60, abs=2)
     assert report_page.main([str(tmp_path)]) == 0
     page = (tmp_path / "report.html").read_text()
     assert all(f"<td>{found[name][-1]['bits_per_byte']:.6g}</td>" in page for name in "ab")
