@@ -210,7 +210,7 @@ def _export(
 
 
 def _recalibrates(record: Record, config: ml_collections.ConfigDict, stored: StoredModels, request: _Request) -> bool:
-    if config.task is not None:  # nothing says which of its state are statistics, and of what momentum
+    if tasks.kind_of(config).is_user_code:  # nothing says which of its state are statistics, and of what momentum
         return False
     if _is_mean_of_islands(record):  # they have averaged their statistics; each one's own data would give other ones
         return False
@@ -224,7 +224,7 @@ def _evaluates(
         return choice == "yes"
     if task is None or not stored_run.is_available(config.task):
         return False
-    if tasks.kind_of(config) == "builtin":  # its card describes the data
+    if tasks.kind_of(config).has_named_data:  # its card describes the data
         return True
     num_weights = sum(math.prod(leaf.shape) for leaf in jax.tree.leaves((stored.shapes.params, task.frozen)))
     is_whole_language_model = language_model_of(task) is not None and task.frozen is None
@@ -232,7 +232,7 @@ def _evaluates(
 
 
 def _with_data(record: Record, config: ml_collections.ConfigDict, task: Task | None) -> Task:
-    if task is None or task.eval_data is None or tasks.kind_of(config) == "builtin":
+    if task is None or task.eval_data is None or tasks.kind_of(config).has_named_data:
         return stored_run.task_with_data(record, config)
     stored_run.require_same_data(record, config, task)
     return task
@@ -260,7 +260,7 @@ def _kept_statistics(model: Model, config: ml_collections.ConfigDict, task: Task
     if not jax.tree.leaves(model.state):
         return "" if task is None or task.export else "The model has no BatchNorm."
     averaged = ", averaged over the workers" if worker is None else ""
-    if config.task is not None:
+    if tasks.kind_of(config).is_user_code:
         return f"The model's state is that of training{averaged}."
     return f"BatchNorm has the running statistics of training{averaged}."
 

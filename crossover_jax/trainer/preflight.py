@@ -80,7 +80,7 @@ def preflight(
     config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster))
     if island:
         check_island_settings(config)
-    is_builtin = tasks.kind_of(config) == "builtin"
+    is_builtin = tasks.kind_of(config).has_named_data
     if step_time is not None and not is_builtin:
         raise ValueError(f"--step_time must be left out with --task or --data, got {step_time}: it times our own sets.")
     if step_time is not None and not 0 < step_time < math.inf:

@@ -86,7 +86,16 @@ class Task:
     classes: Sequence[str] = ()
     export: Callable[[Trained], None] | None = None
 
+    def specs_for(self, *, fsdp: int, tensor: int) -> Variables | None:
+        """`specs` for a worker with these axes, which may have been chosen after the task was made."""
+        del fsdp, tensor
+        return self.specs
+
+    @property
+    def language_model(self) -> Any:
+        """The `LanguageModel` of a task that `language_task` made, else None."""
+        return None
+
 
 def language_model_of(task: Task | None) -> Any:
-    """The `LanguageModel` of a `LanguageTask`, else None. Importing these classes would need the extra."""
-    return getattr(task, "model", None) if hasattr(task, "specs_for") else None
+    return None if task is None else task.language_model

@@ -12,6 +12,7 @@ from crossover_jax.trainer import models, processes, tasks, user_code
 from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.settings.checks import config_of
 from crossover_jax.trainer.task import Task, language_model_of
+from crossover_jax.trainer.tasks.kinds import without_user_task
 
 Record = dict[str, Any]
 NOT_SETTINGS = ("data", "given")
@@ -65,13 +66,11 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
     if not is_available(config.task):
         if facts is None:
             return None
-        config = config.copy_and_resolve_references()
-        config.update({"task": None, "label_smoothing": 0.0})  # another loss leaves variables and export as they are
-        config.dataset.name = tasks.FILES
+        config = without_user_task(config)
     kind = _kind_of(config)
-    if kind == "images":  # the classes come from the data
+    if kind.needs_data:
         return task_with_data(record, config)
-    if kind != "language":
+    if not kind.is_language_model:
         task = tasks.make_task(config, with_data=False)
         require_same_frozen(record, config, task)
         return task
@@ -110,7 +109,7 @@ def require_same_data(record: Record, config: ml_collections.ConfigDict, task: T
     digests = tasks.digests(task)
     if digests == record["config"]["data"]:
         return
-    if config.task is not None:
+    if tasks.kind_of(config).is_user_code:
         raise ValueError(
             f"{config.task} must give the data of the run, {record['config']['data']}, got {digests}: draw random "
             "data and splits from a fixed seed, or pass --evaluate=no."

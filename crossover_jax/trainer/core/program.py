@@ -154,9 +154,7 @@ def variable_specs(config: ml_collections.ConfigDict, task: Task, mesh: Mesh, sh
             return cj.fsdp_specs(part, mesh)
         return cj.on_mesh(jax.tree.broadcast(specs, part), mesh)
 
-    given = task.specs or Variables(None)
-    if specs_for := getattr(task, "specs_for", None):  # the axes may have been chosen after the task was made
-        given = specs_for(fsdp=mesh.shape.get("fsdp", 1), tensor=mesh.shape.get("tensor", 1))
+    given = task.specs_for(fsdp=mesh.shape.get("fsdp", 1), tensor=mesh.shape.get("tensor", 1)) or Variables(None)
     specs = Variables(of_part(given.params, shapes.params), frozen=of_part(given.frozen, shapes.frozen))
     for (name, leaf), spec in zip(variables.by_name(shapes).items(), jax.tree.leaves(specs), strict=True):
         for size, axes in zip(leaf.shape, spec, strict=False):

@@ -17,7 +17,7 @@ def terms_of(config: ml_collections.ConfigDict, task: Task) -> dict[str, str]:
     terms |= {f"--config.{key}": str(value) for key, value in data_settings(config, task).items()}
     if config.lora.rank is not None:
         terms["--config.lora.alpha"] = f"{config.lora.alpha or 2 * config.lora.rank:g}"
-    if tasks.kind_of(config) == "builtin":  # MNIST and Fashion-MNIST have the same shapes
+    if tasks.kind_of(config).has_named_data:  # MNIST and Fashion-MNIST have the same shapes
         terms["--config.dataset.name"] = config.dataset.name
     if task.classes and "--config.dataset.classes" not in terms:
         terms["the classes"] = json.dumps(list(task.classes), ensure_ascii=False)
@@ -31,8 +31,4 @@ def terms_of(config: ml_collections.ConfigDict, task: Task) -> dict[str, str]:
 
 def data_settings(config: ml_collections.ConfigDict, task: Task) -> dict[str, Any]:
     """What this island has taken from its data, by config keys. A newcomer reads its own data by them."""
-    if tasks.kind_of(config) != "images":
-        return {}
-    from crossover_jax.trainer.tasks.images.training import shared_settings  # only images need its libraries
-
-    return shared_settings(task)
+    return tasks.kind_of(config).data_settings(task)

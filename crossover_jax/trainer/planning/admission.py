@@ -54,7 +54,7 @@ def _check_before_download(config: ml_collections.ConfigDict, cluster: Cluster, 
         footprint = Footprint(config, task, cluster)
         if footprint.is_roomy(config.inner.fsdp, config.micro_batches):
             return
-        if config.task is None:  # a user's task may hold less than the one that stands in for it
+        if not tasks.kind_of(config).is_user_code:  # a user's task may hold less than the one that stands in for it
             _require_room_for_state(footprint, config, task, cluster)
         processes.say("memory may be short: compiling the run from shapes, before any weight is downloaded")
         with planning(cluster.target), contextlib.redirect_stdout(io.StringIO()):  # the real task says the same

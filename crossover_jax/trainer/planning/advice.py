@@ -43,7 +43,7 @@ def alternatives(
         changes.append(f"lower `config.eval_batch_size` from {config.eval_batch_size}")
     if workers_per_device(config, cluster) > 1:
         changes.append(f"--config.num_workers=1: this device holds all {config.num_workers} workers")
-    if tasks.kind_of(config) == "language":
+    if tasks.kind_of(config).is_language_model:
         changes += _for_language_model(config, task, cluster, (needs or {}).get("step", 0))
     elif too_large != ["evaluation"] or not changes:
         changes += _for_any_task(config, cluster)

@@ -1,7 +1,6 @@
 """Chooses workers, sharding and micro-batches from the devices' memory, for `train`, `island` and `preflight` alike."""
 
 import contextlib
-import os
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -52,14 +51,7 @@ def planned_language_task(config: ml_collections.ConfigDict, cluster: Cluster) -
     It also stands in for a user's task around that model, whose function may be slow to call.
     """
     with planning(cluster.target):
-        if tasks.kind_of(config) == "language":
-            return tasks.make_task(config, with_data=False)
-        name = config.model.name
-        if config.task is not None and ("/" in name or os.path.isdir(name)):
-            model_alone = with_values(config, {"task": None, "dataset.name": tasks.FILES, "label_smoothing": 0.0})
-            with contextlib.suppress(ValueError):  # a user's task may mean anything by --model
-                return planned_language_task(model_alone, cluster)
-    return None
+        return tasks.kind_of(config).planned(config)
 
 
 def best_layout(config: ml_collections.ConfigDict, task: Task, cluster: Cluster) -> Layout:
@@ -135,7 +127,7 @@ def _micro_batch_choices(
     if given.micro_batches is not None:
         return [given.micro_batches]
     # A user's loss may need far more for a token than ours.
-    most_tokens = MOST_TOKENS_AT_A_TIME if given.task is None else TOKENS_AT_A_TIME
+    most_tokens = TOKENS_AT_A_TIME if tasks.kind_of(given).is_user_code else MOST_TOKENS_AT_A_TIME
     most_rows = max(1, most_tokens // given.dataset.sequence)
     rows = rows_per_device(candidate, cluster)
     return [parts for parts in _divisors(rows) if rows // parts <= most_rows]

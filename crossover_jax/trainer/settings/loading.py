@@ -171,9 +171,7 @@ def _suitable(overrides: Sequence[Override]) -> str | None:
         kind = tasks.kind_of_model(model, words.get("model.revision"))
     except ValueError as error:
         raise flags.Error(str(error)) from None
-    if kind == "images":
-        return "images"
-    return "finetune"
+    return kind.preset
 
 
 def _is_pretrained_language_model(name: str | None) -> bool:
@@ -181,7 +179,7 @@ def _is_pretrained_language_model(name: str | None) -> bool:
     if name is None or not ("/" in name or os.path.isdir(name)):
         return False
     try:
-        return tasks.kind_of_model(name) == "language"
+        return tasks.kind_of_model(name).is_language_model
     except ValueError:
         return False
 

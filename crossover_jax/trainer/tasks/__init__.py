@@ -1,22 +1,15 @@
 """The task that a config names: a user's, or one of ours."""
 
-import importlib
 import os
 import pathlib
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Any
 
 import ml_collections
 
-from crossover_jax.trainer import models
 from crossover_jax.trainer.data.images.detection import looks_like_images  # noqa: F401  # for callers
-from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.task import Task, language_model_of
-from crossover_jax.trainer.tasks import builtin, own
-from crossover_jax.trainer.tasks.checks import completed
-
-Kind = Literal["own", "builtin", "images", "language"]
-FILES = "files"  # `config.dataset.name` for --data
+from crossover_jax.trainer.tasks.kinds import FILES, Kind, kind_of, kind_of_model  # noqa: F401  # for callers
 
 
 def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> Task:
@@ -24,42 +17,7 @@ def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> T
 
     Without data, none are read where the model does not depend on them.
     """
-    kind = kind_of(config)
-    if kind == "builtin":
-        return builtin.make_task(config, with_data=with_data)
-    if kind == "images" and config.lora.rank is not None:
-        raise ValueError(
-            f"`--lora` must be left out for {config.model.name}, a model of images, got {config.lora.rank}."
-        )
-    # These two are imported only when needed: the language models need an extra.
-    if kind == "language":
-        hub.require_extra()
-        task = importlib.import_module(f"{__name__}.language").make_task(config, with_data=with_data)
-    elif kind == "images":
-        task = importlib.import_module(f"{__name__}.images").make_task(config)
-    else:
-        task = own.make_task(config)
-    return completed(task, rows=max(1, config.batch_size // config.num_workers // config.micro_batches))
-
-
-def kind_of(config: ml_collections.ConfigDict) -> Kind:
-    """Which module makes the task of a config."""
-    if config.task is not None:
-        return "own"
-    if config.dataset.name != FILES:
-        return "builtin"
-    return kind_of_model(config.model.name, config.model.get("revision"))
-
-
-def kind_of_model(name: str, revision: str | None = None) -> Kind:
-    """Whether one of our models, a folder or a model of the Hub reads images or text."""
-    if name in models.MODELS:
-        return "language" if name == "decoder" else "images"
-    path = hub.any_config(hub.at_revision(name, revision))
-    if path is None:  # such as an adapter, of which the language models know more
-        return "language"
-    model_type = hub.read_json(path).get("model_type")
-    return "images" if model_type in (None, "resnet") else "language"  # our own exports have no such key
+    return kind_of(config).make(config, with_data=with_data)
 
 
 def digests(task: Task) -> str:

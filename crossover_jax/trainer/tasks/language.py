@@ -42,6 +42,10 @@ class LanguageTask(Task):
         """`specs` for a worker with other axes than the config had when the task was made."""
         return _specs(self.model, fsdp, tensor)
 
+    @property
+    def language_model(self) -> LanguageModel:
+        return self.model
+
 
 def language_task(
     config: ml_collections.ConfigDict,

@@ -1,0 +1,174 @@
+"""One record for each kind of task. Code outside of this folder reads its fields, and never compares kinds.
+
+The modules of images and of language models are imported only when needed: they are slow to load, or need an extra.
+"""
+
+import contextlib
+import os
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from ml_collections import ConfigDict
+
+from crossover_jax.trainer import models, processes
+from crossover_jax.trainer.files.paths import local_path
+from crossover_jax.trainer.huggingface import hub
+from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.tasks import builtin, own
+from crossover_jax.trainer.tasks.checks import completed
+
+FILES = "files"  # `config.dataset.name` for --data
+
+
+class Kind(NamedTuple):
+    """What the trainer must know about a kind of task, besides the `Task` itself.
+
+    Attributes:
+      name: for messages and tables.
+      preset: the shipped config that a run without --config starts from.
+      make: `make(config, with_data=...)` gives the checked task.
+      planned: the config's language task without data, by which a layout is chosen; None if it has no such model.
+      inspect: `inspect(config, examples, sheet)` describes the data, and returns the number of training examples.
+      example_unit: what a batch counts, in the plural.
+      data_settings: the config values that a task took from its data. Islands must agree on them.
+      is_user_code: whether a user's function makes the task, and gives the keys of model and data their meaning.
+      has_named_data: whether the data set is one of ours, whose shapes are known without reading it.
+      needs_data: whether the shapes of the variables depend on the data, so that an export must read these.
+      is_language_model: whether the config alone describes a language model, whose weights can stay unread.
+    """
+
+    name: str
+    preset: str
+    make: Callable[..., Task]
+    planned: Callable[[ConfigDict], Task | None] = lambda _config: None
+    inspect: Callable[[ConfigDict, int, str | os.PathLike], int] | None = None
+    example_unit: str = "examples"
+    data_settings: Callable[[Task], dict[str, Any]] = lambda _task: {}
+    is_user_code: bool = False
+    has_named_data: bool = False
+    needs_data: bool = False
+    is_language_model: bool = False
+
+
+def kind_of(config: ConfigDict) -> Kind:
+    """For --data without --task, this reads the model's config.json, and raises `ValueError` if there is no model."""
+    if config.task is not None:
+        return OWN
+    if config.dataset.name != FILES:
+        return BUILTIN
+    return kind_of_model(config.model.name, config.model.get("revision"))
+
+
+def kind_of_model(name: str, revision: str | None = None) -> Kind:
+    """Whether one of our models, a folder or a model of the Hub reads images or text."""
+    if name in models.MODELS:
+        return LANGUAGE if name == "decoder" else IMAGES
+    path = hub.any_config(hub.at_revision(name, revision))
+    if path is None:  # such as an adapter, of which the language models know more
+        return LANGUAGE
+    model_type = hub.read_json(path).get("model_type")
+    return IMAGES if model_type in (None, "resnet") else LANGUAGE  # our own exports have no such key
+
+
+def without_user_task(config: ConfigDict) -> ConfigDict:
+    """The config of the model that a user's task is built around. Another loss leaves its variables as they are."""
+    config = config.copy_and_resolve_references()
+    config.update_from_flattened_dict({"task": None, "dataset.name": FILES, "label_smoothing": 0.0})
+    return config
+
+
+def _checked(task: Task, config: ConfigDict) -> Task:
+    return completed(task, rows=max(1, config.batch_size // config.num_workers // config.micro_batches))
+
+
+# A user's task
+
+
+def _make_own(config: ConfigDict, *, with_data: bool) -> Task:
+    del with_data  # the user's function decides what it reads
+    return _checked(own.make_task(config), config)
+
+
+def _plan_own(config: ConfigDict) -> Task | None:
+    """The language model alone stands in for the task, whose function may be slow to call."""
+    if "/" in config.model.name or os.path.isdir(config.model.name):
+        model_config = without_user_task(config)
+        with contextlib.suppress(ValueError):  # a user's task may mean anything by --model
+            return kind_of(model_config).planned(model_config)
+    return None
+
+
+# Images
+
+
+def _make_images(config: ConfigDict, *, with_data: bool) -> Task:
+    from crossover_jax.trainer.tasks.images.training import make_task
+
+    del with_data  # the classes come from the data
+    if config.lora.rank is not None:
+        raise ValueError(
+            f"`--lora` must be left out for {config.model.name}, a model of images, got {config.lora.rank}."
+        )
+    return _checked(make_task(config), config)
+
+
+def _inspect_images(config: ConfigDict, _examples: int, sheet: str | os.PathLike) -> int:
+    from crossover_jax.trainer.tasks.images.inspection import inspect_images
+
+    return inspect_images(config, local_path("--sheet", sheet))
+
+
+def _image_settings(task: Task) -> dict[str, Any]:
+    from crossover_jax.trainer.tasks.images.training import shared_settings
+
+    return shared_settings(task)
+
+
+# Language models
+
+
+def _make_language(config: ConfigDict, *, with_data: bool) -> Task:
+    hub.require_extra()
+    from crossover_jax.trainer.tasks.language import make_task
+
+    return _checked(make_task(config, with_data=with_data), config)
+
+
+def _plan_language(config: ConfigDict) -> Task:
+    return _make_language(config, with_data=False)
+
+
+def _inspect_text(config: ConfigDict, examples: int, _sheet: str | os.PathLike) -> int:
+    hub.require_extra()
+    from crossover_jax.trainer.data.documents import load_dataset, report
+    from crossover_jax.trainer.tasks.language_model import model_of
+
+    source = model_of(config).source
+    train, _ = load_dataset(
+        config.dataset, source.tokenizer, vocab_size=source.architecture.vocab_size, num_examples=examples
+    )
+    for line in report.lengths(train):
+        processes.say(line)
+    return len(train)
+
+
+BUILTIN = Kind("builtin", "fashion_mnist", builtin.make_task, has_named_data=True)
+OWN = Kind("own", "task", _make_own, planned=_plan_own, is_user_code=True)
+IMAGES = Kind(
+    "images",
+    "images",
+    _make_images,
+    inspect=_inspect_images,
+    example_unit="images",
+    data_settings=_image_settings,
+    needs_data=True,
+)
+LANGUAGE = Kind(
+    "language",
+    "finetune",
+    _make_language,
+    planned=_plan_language,
+    inspect=_inspect_text,
+    example_unit="rows",
+    is_language_model=True,
+)
