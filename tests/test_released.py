@@ -1,4 +1,4 @@
-"""Programs written against versions 0.1 (90c2415), 0.2 (3aa14ce) and 0.3 (5d6172e) keep working.
+"""Programs written against versions 0.1 (90c2415), 0.2 (3aa14ce), 0.3 (5d6172e) and 0.4 (9c21214) keep working.
 
 `released/surface_*.txt` list what each version offered, read from its package by `inspect`; `...` stands for a default
 that is no literal. The other files there are the programs of its pages, unchanged. None of them is ever edited.
@@ -24,7 +24,7 @@ from crossover_jax import topology
 pytestmark = pytest.mark.filterwarnings("ignore:.*version 0.1:DeprecationWarning")
 
 RELEASED = pathlib.Path(__file__).parent / "released"
-VERSIONS = ["0.1", "0.2", "0.3"]
+VERSIONS = ["0.1", "0.2", "0.3", "0.4"]
 WORKERS = 4
 SGD = optax.sgd(0.1, momentum=0.9)
 POOL, TABLE, CUT = topology.latin(WORKERS, 3), topology.shuffle(3, 3), cj.by_size(3)

@@ -1,4 +1,4 @@
-"""A user's files for the stored runs of version 0.3. Each archive holds those that its command names."""
+"""A user's files for the stored runs from version 0.3 on. Each archive holds those that its command names."""
 
 import json
 
@@ -42,13 +42,42 @@ def make_task():
         eval_data={"x": x[:128], "y": y[:128]},
     )
 """
+SITES = """import numpy as np
+
+from crossover_jax.trainer import Task
 
 
-def write_model(folder):
+def loss(variables, batch, *, key, train):
+    return (batch["x"] * variables.params["slope"].sum() - batch["y"]) ** 2
+
+
+def site(rows, slope):
+    x = np.resize(np.float32([-1, 1]), rows)
+    data = {"x": x, "y": slope * x}
+    return Task(init=lambda key: {"slope": np.zeros(8, np.float32)}, loss=loss, train_data=data, eval_data=data)
+
+
+def large():
+    return site(768, 1)
+
+
+def small():
+    return site(128, -1)
+"""
+ALGORITHM = """import crossover_jax as cj
+
+
+def make_algorithm(optimizer, local_steps=1):
+    return cj.local_sgd(optimizer, local_steps)
+"""
+
+
+def write_model(folder, **sizes):
+    fields = MODEL | sizes
     folder.mkdir()
-    (folder / "config.json").write_text(json.dumps(MODEL))
+    (folder / "config.json").write_text(json.dumps(fields))
     tokenizer.of_bytes().save(folder)
-    tensors = tiny.drawn(tiny.shapes_of(MODEL), ml_dtypes.bfloat16)
+    tensors = tiny.drawn(tiny.shapes_of(fields), ml_dtypes.bfloat16)
     safetensors.numpy.save_file(tensors, folder / "model.safetensors", {"format": "pt"})
 
 
@@ -81,4 +110,7 @@ WRITERS = {
     "instructions.jsonl": write_instructions,
     "photos": write_photos,
     "slope.py": lambda path: path.write_text(TASK),
+    "sites.py": lambda path: path.write_text(SITES),
+    "local.py": lambda path: path.write_text(ALGORITHM),
+    "wide": lambda folder: write_model(folder, hidden_size=16, intermediate_size=16, num_hidden_layers=1),
 }

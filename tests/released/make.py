@@ -8,6 +8,7 @@ save. Its later rows show how that version went on. An island is stopped by SIGT
 A run on a user's files comes with these, with its export, and with the parameters that it had at its end.
 """
 
+import contextlib
 import os
 import pathlib
 import shutil
@@ -51,6 +52,10 @@ COMMANDS = {
 }
 _TRAIN = f"-m crossover_jax train --workdir=run {_SHORT}"
 _CHATS = "--model=base --data=chat.jsonl --config.dataset.sequence=64"
+_SITE = (
+    "-m crossover_jax island --roster=roster --plain_text --pace_ms=50 --config.num_workers=2 --config.epochs=20 "
+    "--config.eval_every=20 --config.log_every=2 --config.checkpoint.keep=1 --config.schedule.learning_rate=0.01"
+)
 # Runs on a user's files (`inputs.py`). They leave to the trainer what it can choose, since a later one may choose anew.
 ON_FILES = {
     "0.3-lora": f"{_TRAIN} {_CHATS} --lora=2 --config.num_workers=4",
@@ -64,7 +69,17 @@ ON_FILES = {
     "0.3-island": f"-m crossover_jax island --workdir=run {_CHATS} --lora=2 --config.steps=10 --config.log_every=2 "
     "--config.checkpoint.keep=1 --config.crossover.wire=int8 --name=a --bind=127.0.0.1:0 --plain_text --found "
     "--patience=1 --pace_ms=50",
+    "0.4-nf4": f"{_TRAIN} --model=wide --data=chat.jsonl --config.dataset.sequence=64 --lora=2 "
+    "--config.model.options.quantize=nf4",
+    "0.4-gossip": f"{_TRAIN} {_CHATS} --config.num_workers=4",
+    "0.4-photos": f"{_TRAIN} --model=resnet8 --data=photos --config.model.options.width=1 --config.num_workers=2 "
+    "--config.model.options.image_size=8",
+    "0.4-algorithm": f"{_TRAIN} --task=slope.py --algorithm=local.py --config.algorithm_options.local_steps=2 "
+    "--config.num_workers=4",
+    "0.4-weighted-island": f"{_SITE} --workdir=run --name=a --task=sites.py:large",
 }
+# The command of a second island, which runs at the same time.
+PEERS = {"0.4-weighted-island": f"{_SITE} --workdir=peer --name=b --task=sites.py:small --weight=2"}
 EXPORT = "-m experiments.export run exported --batch_norm=average"
 
 
@@ -101,18 +116,31 @@ def parameters_in(path):
     return {name: leaf for name, leaf in by_plain_orbax(path).items() if name.startswith("params/")}
 
 
+@contextlib.contextmanager
+def started(name, folder, tree):
+    """The processes of a run, which do not outlive the block."""
+    commands = [table[name] for table in (COMMANDS, ON_FILES, PEERS) if name in table]
+    processes = [subprocess.Popen([sys.executable, *c.split()], cwd=folder, env=environment(tree)) for c in commands]
+    try:
+        yield processes
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
+
+
 def write_run(name, folder, tree):
-    command = [sys.executable, *(COMMANDS | ON_FILES)[name].split()]
-    with subprocess.Popen(command, cwd=folder, env=environment(tree)) as process:
+    with started(name, folder, tree) as processes:
         if name.endswith("island"):
-            rows = folder / "run/metrics.jsonl"
-            while process.poll() is None and not (rows.exists() and rows.read_text().count("\n") >= 2):
-                time.sleep(0.01)
-            process.send_signal(signal.SIGTERM)
-    if name.endswith("island"):
-        assert process.returncode == os.EX_TEMPFAIL
-        return
-    assert process.returncode == 0
+            for process, workdir in zip(processes, ("run", "peer"), strict=False):
+                rows = folder / workdir / "metrics.jsonl"
+                while process.poll() is None and not (rows.exists() and rows.read_text().count("\n") >= 2):
+                    time.sleep(0.01)
+            for process in processes:
+                process.send_signal(signal.SIGTERM)
+            assert {process.wait() for process in processes} == {os.EX_TEMPFAIL}
+            return
+        assert processes[0].wait() == 0
     if name in ON_FILES:
         np.savez(folder / "last.npz", **parameters_in(folder / "run/checkpoints/6/state"))
     for checkpoint in (folder / "run/checkpoints").iterdir():
@@ -147,7 +175,7 @@ def write_run_on_files(name, tree):
         export = [sys.executable, "-m", "crossover_jax", "export", "run", "exported"]
         subprocess.run(export, cwd=folder, env=environment(tree), check=True)
         with tarfile.open(HERE / f"{name}.tar.xz", "w:xz") as archive:
-            for part in ("run", "exported", "last.npz", *files):
+            for part in ("run", "peer", "roster", "exported", "last.npz", *files):
                 if (folder / part).exists():
                     archive.add(folder / part, part, filter=packed)
 

@@ -16,6 +16,7 @@ from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.settings.checks import as_json
 from experiments.studies import study
+from tests.test_released import check_entry
 
 ROOT = pathlib.Path(__file__).parents[2]
 LINES = [line.split() for line in (ROOT / "tests/released/names.txt").read_text().splitlines() if line[0] != "#"]
@@ -30,8 +31,9 @@ def test_a_released_module_is_today_s_and_has_its_names(old):
     assert [name for name in [*RELEASED[old], *NAMES.get(old, ())] if not hasattr(module, name)] == []
 
 
-def test_the_modules_flags_and_config_keys_of_0_3_are_there():
-    released = json.loads((ROOT / "tests/released/trainer_0.3.json").read_text())
+@pytest.mark.parametrize("version", ["0.3", "0.4"])
+def test_the_released_modules_flags_and_config_keys_are_there(version):
+    released = json.loads((ROOT / f"tests/released/trainer_{version}.json").read_text())
     for name in released["modules"]:
         path = f"crossover_jax{name}"
         assert importlib.import_module(path) is importlib.import_module(new_path(path) or path)
@@ -39,6 +41,11 @@ def test_the_modules_flags_and_config_keys_of_0_3_are_there():
     for command, names in released["flags"].items():
         assert set(names.split()) <= flags[command]
     assert released["config"].items() <= as_json(default.get_config()).items()
+
+
+def test_the_trainer_s_functions_take_the_arguments_of_0_4():
+    for entry in json.loads((ROOT / "tests/released/trainer_0.4.json").read_text())["names"]:
+        check_entry(entry)
 
 
 def test_a_name_that_has_moved_warns_and_is_the_same_object():

@@ -1,10 +1,8 @@
-"""Runs of version 0.3 on a user's files resume by the same command, as they began, and export."""
+"""Runs of versions 0.3 and 0.4 on a user's files resume by the same command, as they began, and export."""
 
 import json
 import pathlib
 import re
-import subprocess
-import sys
 import tarfile
 
 import numpy as np
@@ -19,6 +17,7 @@ from tests.trainer.helpers import read_rows
 
 ROOT = pathlib.Path(__file__).parents[2]
 RUNS = list(make.ON_FILES)
+ON_A_MESH = [name for name in RUNS if not name.endswith("island")]
 RUN = pathlib.Path("run")
 
 
@@ -38,16 +37,15 @@ def newest_record():
 
 
 def resume(name, record):
-    command = [sys.executable, *make.ON_FILES[name].split()]
-    done = subprocess.run(command, env=make.environment(ROOT), capture_output=True, text=True, timeout=900)
-    assert done.returncode == 0, done.stdout + done.stderr
+    with make.started(name, ".", ROOT) as processes:
+        assert {process.wait(900) for process in processes} == {0}
     began, now = given_config(record), given_config(newest_record())
     assert {key: now[key] for key in began} == began
     assert newest_record()["config"]["data"] == record["config"]["data"]
 
 
 @pytest.mark.usefixtures("compiled_alike")
-@pytest.mark.parametrize("name", slow_except([name for name in RUNS if name != "0.3-island"], "0.3-lora-by-path"))
+@pytest.mark.parametrize("name", slow_except(ON_A_MESH, "0.3-lora-by-path", "0.4-algorithm"))
 def test_the_same_command_goes_on_as_that_version_did(name, record):
     expected = read_rows(RUN)
     (RUN / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in expected[: record["step"]]))
@@ -75,6 +73,20 @@ def test_an_island_goes_on_to_its_end(name, record):
     assert record["clock"].items() <= newest_record()["clock"].items()  # the examples of its earlier life still count
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("compiled_alike")
+@pytest.mark.parametrize("name", ["0.4-weighted-island"])
+def test_weighted_islands_go_on_to_the_optimum_of_their_weighted_data(name, record):
+    before = read_rows(RUN)
+    resume(name, record)
+    assert read_rows(RUN)[: len(before)] == before
+    assert record["clock"].keys() < newest_record()["clock"].keys()
+    assert newest_record()["mean_of"] == ["a", "b"]
+    export.export("run", "again")
+    slope = arrays_in(pathlib.Path("again"))["params/slope"].sum()
+    assert slope == pytest.approx((768 - 2 * 128) / (768 + 2 * 128), abs=0.1)  # 0.71 without --weight, 0 if equal
+
+
 def arrays_in(folder):
     if (folder / "model").is_dir():
         return make.by_plain_orbax(folder / "model")
@@ -82,7 +94,7 @@ def arrays_in(folder):
     return safetensors.numpy.load_file(path)
 
 
-@pytest.mark.parametrize("name", slow_except(RUNS, "0.3-differences", "0.3-task", "0.3-island"))
+@pytest.mark.parametrize("name", slow_except(RUNS, "0.3-differences", "0.3-task", "0.3-island", "0.4-nf4"))
 def test_it_exports_what_that_version_did(name, record):
     figures = export.export("run", "again")
     arrays, expected = arrays_in(pathlib.Path("again")), arrays_in(pathlib.Path("exported"))
