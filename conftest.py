@@ -12,12 +12,11 @@ os.environ.setdefault("ALLOW_MULTIPLE_LIBTPU_LOAD", "1")  # tests that compile f
 import hypothesis
 import jax
 import pytest
-from jax._src import compiler  # its options for all programs have no public name
 from jax.experimental import topologies
 from jaxtyping import install_import_hook
 
 from tests.cases import thin_out_products
-from tests.executables import reusing_executables
+from tests.executables import reusing_executables, wrap_compiler
 
 pytest_plugins = ["tests.tiers"]
 
@@ -51,17 +50,20 @@ compile_cheaply(CHEAP)
 QUICKLY = {"xla_cpu_parallel_codegen_split_count": 1}
 if jax.__version_info__ < (0, 11):  # later jaxlibs have no other emitters
     QUICKLY["xla_cpu_use_fusion_emitters"] = False
-options_of_jax = compiler.get_compile_options
 
 
-def compile_options(*args, env_options_overrides=None, backend=None, **kwargs):
-    if jax.config.read("jax_disable_most_optimizations") and backend is not None and backend.platform == "cpu":
-        env_options_overrides = QUICKLY | dict(env_options_overrides or {})
-    return options_of_jax(*args, env_options_overrides=env_options_overrides, backend=backend, **kwargs)
+def with_quick_options(options_of_jax):
+    def compile_options(*args, env_options_overrides=None, backend=None, **kwargs):
+        if jax.config.read("jax_disable_most_optimizations") and backend is not None and backend.platform == "cpu":
+            env_options_overrides = QUICKLY | dict(env_options_overrides or {})
+        return options_of_jax(*args, env_options_overrides=env_options_overrides, backend=backend, **kwargs)
+
+    return compile_options
 
 
-compiler.get_compile_options = compile_options
-compiler.backend_compile_and_load = reusing_executables(compiler.backend_compile_and_load)
+if not wrap_compiler("get_compile_options", with_quick_options):
+    QUICKLY.clear()  # children must compile as this process does
+wrap_compiler("backend_compile_and_load", reusing_executables)
 
 
 XLA_FLAGS = os.environ.get("XLA_FLAGS", "")

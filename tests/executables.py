@@ -7,11 +7,29 @@ a switch, its collectives do not wait for each other. This cache keeps the execu
 
 import collections
 import hashlib
+import importlib
+import sys
 import threading
 
 import jax
 
 CAPACITY = 200  # each executable holds memory maps, of which Linux allows a process 65,530
+
+
+def wrap_compiler(name, wrapper):
+    """Wrap a private function of JAX's compiler, and say whether that works. If it does not, tests are only slower."""
+    original = None
+    try:
+        compiler = importlib.import_module("jax._src.compiler")
+        original = getattr(compiler, name)
+        setattr(compiler, name, wrapper(original))
+        jax.jit(lambda x: x + 1).lower(0).compile()
+    except Exception as error:
+        if original is not None:
+            setattr(compiler, name, original)
+        print(f"tests compile slowly, because JAX's {name} has changed: {error!r}", file=sys.stderr)
+        return False
+    return True
 
 
 def reusing_executables(compile_and_load):
