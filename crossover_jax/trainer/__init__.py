@@ -16,7 +16,7 @@ from typing import Any
 
 from crossover_jax.deprecated import modules as _old_modules
 
-# The module that defines each public name.
+# The module that defines each public name. `__init__.pyi` says the same to type checkers.
 _HOMES = {
     "load_config": "settings.loading",
     "train": "train",
@@ -46,12 +46,16 @@ class _FunctionModule(ModuleType):
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.__wrapped__(*args, **kwargs)
 
+    def __reduce__(self) -> tuple[Any, tuple[str]]:  # by name, as a function is pickled for a process pool
+        return importlib.import_module, (self.__name__,)
+
 
 class _Package(ModuleType):
     def __setattr__(self, name: str, value: Any) -> None:
         # Importing a module binds its name here, over any function of that name. Programs use both.
         if _HOMES.get(name) == name and isinstance(value, ModuleType):
             value.__class__ = _FunctionModule
+            value.__doc__ = getattr(value, name).__doc__
         super().__setattr__(name, value)
 
 

@@ -46,6 +46,7 @@ from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.outputs import check_vacant, publish
 from crossover_jax.trainer.files.paths import RunPath, run_path
+from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.reporting import card, report
 from crossover_jax.trainer.reporting.figures import HeldOut, in_dtypes, make_figures, mean_metrics, row_at, workers_row
 from crossover_jax.trainer.reporting.summary import Figures, summary_of, task_card
@@ -75,6 +76,7 @@ class _Request(NamedTuple):
     evaluate: str
 
 
+@changes.scope()
 def export(
     workdir: str | os.PathLike,
     out: str | os.PathLike,
@@ -355,6 +357,7 @@ def write(out: RunPath, tree: PyTree, readme: str, config: str) -> None:
     publish(out, fill)
 
 
+@changes.scope(undo=False)
 def main(argv: Sequence[str]) -> None:
     """Reports a user's mistake in one sentence, and anything else as a traceback."""
     args = parse(EXPORT, argv, fail=sys.exit)

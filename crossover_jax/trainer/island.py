@@ -47,7 +47,10 @@ from crossover_jax.trainer.islands.terms import data_settings, terms_of
 from crossover_jax.trainer.loop import Loop
 from crossover_jax.trainer.planning.admission import admit, check_step
 from crossover_jax.trainer.planning.layout import choose_sizes, plain_sizes, with_values
-from crossover_jax.trainer.processes import Preempted  # noqa: F401  # what `train` raises, for its callers
+from crossover_jax.trainer.processes import (
+    Preempted,  # noqa: F401  # what `train` raises, for its callers
+    changes,
+)
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.run import Options, Run
 from crossover_jax.trainer.settings.checks import upgraded
@@ -59,6 +62,7 @@ PyTree = Any
 AWAY = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)  # of a roster that may soon have room, or be back
 
 
+@changes.scope()
 def train_island(
     config: ml_collections.ConfigDict,
     workdir: str | os.PathLike,

@@ -19,13 +19,14 @@ from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.storage import Storage, open_storage
 from crossover_jax.trainer.hardware.memory import enlarge_pool
 from crossover_jax.trainer.hooks import StepHook
+from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.processes.join import keep_xla_caches_off_buckets
-from crossover_jax.trainer.processes.log import LOG, close_log
+from crossover_jax.trainer.processes.log import LOG, close_log, log_traceback
 from crossover_jax.trainer.reporting import report, tracking
 from crossover_jax.trainer.settings.checks import run_identity
 
 INTERRUPTED = 130  # the exit code after Ctrl-C
-# What a user can mend. Any other exception is a bug of ours, and keeps its traceback.
+# What a user can mend. Any other exception is a bug of ours, and shows its traceback on the terminal too.
 MISTAKES = (
     ValueError,
     OSError,
@@ -62,6 +63,7 @@ class Run:
     def __enter__(self) -> "Run":
         if self.options.wandb is not None:
             tracking.library()  # raises now instead of after the set-up
+        self._resources.enter_context(changes.scope())
         processes.avoid_cache_on_cpus()
         processes.compile_alike_on_cpus()
         keep_xla_caches_off_buckets()
@@ -71,10 +73,10 @@ class Run:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         # Now, while the log can still reach a bucket.
-        if isinstance(error, (processes.Preempted, *MISTAKES)):
+        if isinstance(error, Exception) and not isinstance(error, processes.Preempted):
+            log_traceback(error)  # also of `MISTAKES`: JAX's errors and our bugs may be `ValueError`s too
+        if isinstance(error, Exception):
             LOG.error(error)
-        elif isinstance(error, Exception):
-            LOG.error(error, exc_info=error)
         self._resources.close()
 
     def at_end(self, callback: Callable[[], object]) -> None:
@@ -133,7 +135,8 @@ def as_command(
     if not flags.FLAGS["verbosity"].present:
         logging.set_verbosity(logging.WARNING)  # TFDS logs each file that it reads
     try:
-        yield
+        with changes.scope(undo=False):
+            yield
     except (processes.Preempted, *passing) as error:
         processes.show(str(error))
         if isinstance(error, KeyboardInterrupt):  # no launcher may start it again

@@ -41,7 +41,10 @@ from crossover_jax.trainer.hooks import StepHook
 from crossover_jax.trainer.loop import Loop, Position, title
 from crossover_jax.trainer.planning.admission import admit, check_step
 from crossover_jax.trainer.planning.layout import choose_sizes
-from crossover_jax.trainer.processes import Preempted  # noqa: F401  # what `train` raises, for its callers
+from crossover_jax.trainer.processes import (
+    Preempted,  # noqa: F401  # what `train` raises, for its callers
+    changes,
+)
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.reporting.window import Summary
 from crossover_jax.trainer.run import Options, Run
@@ -62,6 +65,7 @@ from crossover_jax.trainer.user_code import with_objects
 PyTree = Any
 
 
+@changes.scope()
 def train(
     config: ml_collections.ConfigDict,
     workdir: str | os.PathLike,
@@ -140,7 +144,6 @@ def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list
         Loop(run, job, start, job.position(start.step), rewinds=True, traffic=job.traffic) as loop,
         contextlib.closing(job.batches(start.step)) as batches,
         drawing_curves(run, loop.log.rows),
-        jax.transfer_guard("disallow"),
     ):
         loop.begin(state)
         for step in range(start.step + period, job.num_steps + 1, period):

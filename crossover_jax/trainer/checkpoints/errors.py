@@ -1,9 +1,11 @@
 """Tells a damaged checkpoint from one that this machine cannot read now. Only the first may be set aside."""
 
 import contextlib
+import importlib.metadata
 import os
 import re
-from collections.abc import Iterator
+import traceback
+from collections.abc import Iterable, Iterator
 
 import jax
 
@@ -30,7 +32,10 @@ class Unreadable(OSError):
 
 @contextlib.contextmanager
 def reading(folder: RunPath, what: str = "it") -> Iterator[None]:
-    """Turn any error of a block that reads `what` of the checkpoint in `folder` into `Unreadable` or `Damaged`."""
+    """Turn the errors of a block that reads `what` of the checkpoint in `folder` into `Unreadable` or `Damaged`.
+
+    An error that neither the machine nor the files explain, such as that of a changed API, stays what it is.
+    """
     quieten()
     try:
         yield
@@ -38,8 +43,11 @@ def reading(folder: RunPath, what: str = "it") -> Iterator[None]:
         raise
     except Exception as error:
         cause = next(filter(_is_of_machine, _chain(error)), None) or _first_refusal(folder)
+        if cause is None and any(map(_is_of_files, _chain(error))):
+            raise Damaged(f"{what} cannot be read: {_summary(error)}") from error
         if cause is None:
-            raise Damaged(f"{what} cannot be read: {_summary(error)}") from None
+            error.add_note(f"This is no sign of damage, so the checkpoint {folder} is left as it is: {_check_orbax()}.")
+            raise
         advice = "check the permissions and the connection to its storage"
         if isinstance(cause, MemoryError) or NO_MEMORY.search(str(cause)):
             advice = "free memory, or shard the model over more devices"
@@ -47,6 +55,32 @@ def reading(folder: RunPath, what: str = "it") -> Iterator[None]:
             f"the checkpoint {folder} cannot be read here ({_summary(cause)}); it is left as it is: {advice}, and "
             "start again."
         ) from error
+
+
+def common_cause(errors: Iterable[Damaged]) -> str:
+    """A sentence to append if a library has raised the same error for all checkpoints, as damage seldom makes it do."""
+    causes = [list(_chain(error))[-1] for error in errors]
+    summaries = {re.sub(r"\d+", "", _summary(cause)) for cause in causes}  # they may name their steps
+    if len(causes) < 2 or len(summaries) > 1 or isinstance(causes[0], Damaged):
+        return ""
+    return f" All fail alike ({_summary(causes[0])}): check that the folder was copied whole, and {_check_orbax()}."
+
+
+def without_locals(error: Damaged) -> Damaged:
+    """The error, whose traceback no longer keeps a damaged state in memory while the next one is read."""
+    for cause in _chain(error):
+        traceback.clear_frames(cause.__traceback__)
+    return error
+
+
+def _check_orbax() -> str:
+    version = importlib.metadata.version("orbax-checkpoint")
+    return f"try the version of orbax-checkpoint that its record/metadata names; this is {version}"
+
+
+def _is_of_files(error: BaseException) -> bool:
+    """Whether files that are missing, cut short or changed can cause this."""
+    return isinstance(error, ValueError | LookupError | EOFError | OSError) or getattr(error, "code", None) == 404
 
 
 def _is_of_machine(error: BaseException) -> bool:

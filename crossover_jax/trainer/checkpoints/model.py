@@ -12,6 +12,7 @@ import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, data, processes, user_code
 from crossover_jax.trainer.checkpoints import Damaged
 from crossover_jax.trainer.checkpoints.averaging import StoredModels
+from crossover_jax.trainer.checkpoints.errors import common_cause
 from crossover_jax.trainer.checkpoints.pieces import StoredLeaves
 from crossover_jax.trainer.checkpoints.reading import require_leaves, require_state
 from crossover_jax.trainer.checkpoints.stored_run import config_from, task_with_data, task_without_data
@@ -104,7 +105,7 @@ def at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
         except Damaged as error:
             raise Damaged(
                 f"the checkpoint of step {number} in {workdir} is damaged: {error}; name another --step."
-            ) from None
+            ) from error
 
     found = checkpoints.steps(workdir)
     if not found:
@@ -113,14 +114,16 @@ def at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
         )
     none_whole = f"`WORKDIR` must hold a whole checkpoint, got {workdir} where all {len(found)} are damaged."
     if step == "last":
-        result, _ = checkpoints.newest_whole(workdir, attempt, lambda _, error: processes.say(f"WARNING: {error}"))
+        result, damaged = checkpoints.newest_whole(
+            workdir, attempt, lambda _, error: processes.say(f"WARNING: {error}")
+        )
         if result is None:
-            raise Damaged(none_whole)
+            raise Damaged(none_whole + common_cause(damaged.values())) from damaged[max(damaged)]
         return result
     if step == "best":
-        record, _ = checkpoints.newest_whole(workdir, lambda number: checkpoints.read_record(workdir, number))
+        record, damaged = checkpoints.newest_whole(workdir, lambda number: checkpoints.read_record(workdir, number))
         if record is None:
-            raise Damaged(none_whole)
+            raise Damaged(none_whole + common_cause(damaged.values())) from damaged[max(damaged)]
         if record["best"] is None:
             raise ValueError(
                 f"`--step` must not be 'best' where {workdir} has no evaluation up to step {record['step']}: name one."

@@ -4,18 +4,21 @@ import functools
 import logging
 import os
 import sys
-import warnings
+from collections.abc import Callable
 
 import absl.logging
+
+from crossover_jax.trainer.processes import changes
 
 
 @functools.cache
 def quieten() -> None:
     """For one failed read or write, orbax and its threads print ten pages; `NotSaved` and `Damaged` summarise them."""
-    absl.logging.get_absl_handler().addFilter(lambda record: f"{os.sep}orbax{os.sep}" not in record.pathname)
+    changes.undo_later(quieten.cache_clear)
+    _add_filter(absl.logging.get_absl_handler(), lambda record: f"{os.sep}orbax{os.sep}" not in record.pathname)
     for name in ("asyncio", "concurrent.futures"):
-        logging.getLogger(name).addFilter(_is_not_about_orbax)  # an island's network logs there too
-    warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
+        _add_filter(logging.getLogger(name), _is_not_about_orbax)  # an island's network logs there too
+    changes.ignore_warnings("coroutine .* was never awaited", RuntimeWarning)
     before = sys.unraisablehook
 
     def hook(unraisable):
@@ -24,7 +27,13 @@ def quieten() -> None:
         if not is_orbax and str(unraisable.exc_value) != "Event loop is closed":
             before(unraisable)
 
-    sys.unraisablehook = hook
+    changes.set_attribute(sys, "unraisablehook", hook)
+
+
+def _add_filter(owner: logging.Filterer, keeps: Callable[[logging.LogRecord], bool]) -> None:
+    if keeps not in owner.filters:
+        owner.addFilter(keeps)
+        changes.undo_later(owner.removeFilter, keeps)
 
 
 def _is_not_about_orbax(record: logging.LogRecord) -> bool:

@@ -19,7 +19,7 @@ from crossover_jax.optimizers import is_tracker
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints import omissions
 from crossover_jax.trainer.checkpoints.checksums import inspect
-from crossover_jax.trainer.checkpoints.errors import Damaged, reading
+from crossover_jax.trainer.checkpoints.errors import Damaged, reading, without_locals
 from crossover_jax.trainer.checkpoints.folders import FOLDER, steps
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
@@ -34,18 +34,18 @@ FORMAT = 4
 
 def newest_whole(
     workdir: RunPath, attempt: Callable[[int], T], tell: Callable[[int, Damaged], None] = lambda *_: None
-) -> tuple[T | None, list[int]]:
+) -> tuple[T | None, dict[int, Damaged]]:
     """Try the steps, newest first, until `attempt` does not raise `Damaged`. Returns its result and the damaged steps.
 
     The result is None if no step is whole. `tell` is called for each damaged one.
     """
-    damaged: list[int] = []
+    damaged: dict[int, Damaged] = {}
     for step in reversed(steps(workdir)):
         try:
             return attempt(step), damaged
         except Damaged as error:
             tell(step, error)
-            damaged.append(step)
+            damaged[step] = without_locals(error)
     return None, damaged
 
 
@@ -57,6 +57,8 @@ def read_record(workdir: RunPath, step: int) -> dict[str, Any]:
     path = workdir / FOLDER / str(step) / "record" / "metadata"
     with reading(path.parent.parent, "its record"):
         record = json.loads(buckets.patiently(path, path.read_bytes) if is_bucket(path) else path.read_text())
+        if not isinstance(record, dict):
+            raise Damaged("its record is not as it was written")
         found, told = record_digest({k: v for k, v in record.items() if k != "digest"}), record["digest"]
     if found != told or record["step"] != step:
         raise Damaged("its record is not as it was written")

@@ -14,9 +14,11 @@ import crossover_jax as cj
 from crossover_jax.deprecated.config_keys import todays_keys
 from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, omissions
+from crossover_jax.trainer.checkpoints.errors import common_cause
 from crossover_jax.trainer.core.program import Program, first_state
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.processes.log import log_traceback
 from crossover_jax.trainer.settings.checks import as_json, completed
 from crossover_jax.trainer.settings.revisions import REVISIONS
 
@@ -84,12 +86,12 @@ def first_or_restored(
         if damaged:
             raise ValueError(
                 f"`workdir` must hold a whole checkpoint, got {workdir} where all {len(damaged)} are damaged; nothing "
-                "was deleted: name another one to begin anew."
-            )
+                f"was deleted: name another one to begin anew.{common_cause(damaged.values())}"
+            ) from damaged[max(damaged)]
         return _first(program, workers)
     record, state = found
     if damaged:
-        checkpoints.set_aside(workdir, damaged)
+        checkpoints.set_aside(workdir, list(damaged))
         processes.say(f"going back to step {record['step']}; the damaged are in {workdir / checkpoints.DAMAGED}")
     if state is None:
         return _first(program, workers)
@@ -130,8 +132,8 @@ def island_start(workdir: RunPath, described: dict[str, Any], first: TrainState,
 
     found, damaged = read_newest(workdir, like)
     if found is None:
-        return Start(first, damaged=damaged)
-    checkpoints.set_aside(workdir, damaged)
+        return Start(first, damaged=list(damaged))
+    checkpoints.set_aside(workdir, list(damaged))
     record, state = found
     assert state is not None  # islands omit nothing
     is_evaluation_due = record.get("evaluation_due", False)
@@ -174,7 +176,7 @@ def _best(record: dict[str, Any], digests: str) -> Best | None:
 
 def read_newest(
     workdir: RunPath, like: Callable[[dict[str, Any]], TrainState], first_params: Any = None
-) -> tuple[tuple[dict[str, Any], TrainState | None] | None, list[int]]:
+) -> tuple[tuple[dict[str, Any], TrainState | None] | None, dict[int, Damaged]]:
     """What `read` finds in the newest whole checkpoint, None if there is none, and the damaged steps."""
 
     def attempt(step: int) -> tuple[dict[str, Any], TrainState | None]:
@@ -185,6 +187,7 @@ def read_newest(
         return read(workdir, step, like, first_params)
 
     def tell(step: int, error: Damaged) -> None:
+        log_traceback(error)
         processes.say(f"WARNING: the checkpoint of step {step} is damaged: {error}")
 
     return checkpoints.newest_whole(workdir, attempt, tell)
@@ -210,7 +213,7 @@ def read(
     if message and processes.any_process(is_other_error):
         raise error if error is not None and is_other_error else Unreadable(message)
     if message:
-        raise Damaged(message)
+        raise Damaged(message) from error
     if state is not None:
         checkpoints.verify(record, state)
     return record, state

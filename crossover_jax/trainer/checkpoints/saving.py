@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import math
 import os
 import pathlib
 import time
@@ -23,6 +24,7 @@ from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 from crossover_jax.trainer.files.workdir import rewrite
+from crossover_jax.trainer.processes.log import log_traceback
 
 PyTree = Any
 SMALL = 2**22  # bytes of a leaf, over all workers
@@ -86,7 +88,7 @@ class Checkpoints:
     def is_best(self, score: float) -> bool:
         """Whether a model with this score would be the best. One that could not be saved does not count."""
         self.wait()
-        return self.best is None or score > self.best.score
+        return math.isfinite(score) and (self.best is None or score > self.best.score)
 
     def save(self, step: int, state: PyTree, record: dict[str, Any], *, score: float | None = None) -> None:
         """Begin to save the state after `step`. Waits for the previous save, and returns once the state is copied.
@@ -224,6 +226,8 @@ class Checkpoints:
     def _report_failure(self, step: int, error: BaseException | None) -> None:
         if processes.is_first():
             self._delete_unfinished()  # it takes up room
+        if error is not None:
+            log_traceback(error)
         reason = "another process could not write its part" if error is None else _reason(error)
         if self.last is None or (self._last_record is not None and not omissions.has_state(self._last_record)):
             advice = "use faster storage" if isinstance(error, TimeoutError) else "make room"

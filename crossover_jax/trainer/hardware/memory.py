@@ -11,6 +11,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax.trainer.hardware.gpus import GIB, GPUS, Gpu, card_of
+from crossover_jax.trainer.processes import changes
 
 PyTree = Any
 FRACTION_VARIABLES = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")  # JAX refuses both at once
@@ -21,7 +22,7 @@ USABLE = 0.9  # of the pool: a program's temporaries are one block, which the ga
 def enlarge_pool() -> None:
     """Let JAX take `POOL_FRACTION` of each GPU instead of 0.75, unless the user has chosen. Call it before JAX runs."""
     if not is_pool_chosen():
-        os.environ[FRACTION_VARIABLES[0]] = str(POOL_FRACTION)
+        changes.add_variable(FRACTION_VARIABLES[0], str(POOL_FRACTION))
 
 
 def is_pool_chosen() -> bool:

@@ -8,6 +8,7 @@ from crossover_jax import islands
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints.resume import Start
 from crossover_jax.trainer.islands.settings import Settings
+from crossover_jax.trainer.processes.log import log_traceback
 
 ENDED = "ended"  # file in the roster's directory: the clock at which the run has ended
 
@@ -47,8 +48,14 @@ def has_ended(roster: islands.Roster, total: int) -> bool:
 def say_ended(roster: islands.Roster, total: int) -> None:
     """Tell islands that come later, if the roster is a directory."""
     if isinstance(roster, islands.directory) and processes.is_first():
-        with contextlib.suppress(Exception):  # the roster may be away, and buckets have errors of their own
+        try:
             (roster.path / ENDED).write_text(str(total))
+        except Exception as error:  # the roster may be away, and buckets have errors of their own
+            log_traceback(error)
+            processes.say(
+                f"WARNING: the end of the run could not be marked in {roster.path} ({error}). An island that starts "
+                "later may train on alone: run this command again once the folder can be written."
+            )
 
 
 def has_begun(roster: islands.Roster) -> bool:

@@ -12,7 +12,7 @@ from crossover_jax.trainer.core.program import steps_of
 from crossover_jax.trainer.hardware.cluster import survey
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.planning.layout import choose_sizes
-from crossover_jax.trainer.processes import say
+from crossover_jax.trainer.processes import changes, say
 from crossover_jax.trainer.settings.resolve import resolve
 
 
@@ -24,6 +24,7 @@ class Inspection(NamedTuple):
     num_steps: int
 
 
+@changes.scope()
 def inspect_data(
     config: ml_collections.ConfigDict, *, examples: int = 3, sheet: str | os.PathLike = "examples.png"
 ) -> Inspection:

@@ -9,6 +9,8 @@ from typing import NoReturn
 
 import jax
 
+from crossover_jax.trainer.processes import changes
+
 ACCELERATORS = ("/dev/accel*", "/dev/vfio/[0-9]*", "/dev/nvidia[0-9]*", "/dev/kfd", "/dev/dxg")
 
 
@@ -78,7 +80,7 @@ def keep_xla_caches_off_buckets() -> None:
     JAX puts them into the same folder, and XLA's compiler for GPUs can only open local files.
     """
     if "://" in str(jax.config.values["jax_compilation_cache_dir"]):
-        jax.config.update("jax_persistent_cache_enable_xla_caches", "none")
+        changes.set_jax_option("jax_persistent_cache_enable_xla_caches", "none")
 
 
 def avoid_cache_on_cpus() -> None:
@@ -88,7 +90,7 @@ def avoid_cache_on_cpus() -> None:
     and hang. This was seen with jaxlib 0.10.2.
     """
     if jax.default_backend() == "cpu" and jax.device_count() > 1:
-        jax.config.update("jax_enable_compilation_cache", False)
+        changes.set_jax_option("jax_enable_compilation_cache", False)
 
 
 def compile_alike_on_cpus() -> None:
@@ -98,7 +100,7 @@ def compile_alike_on_cpus() -> None:
     and lines of the call stack. Hosts that have Python or the package in different folders would wait for ever.
     """
     if jax.default_backend() == "cpu" and jax.process_count() > 1:
-        jax.config.update("jax_traceback_in_locations_limit", 0)
+        changes.set_jax_option("jax_traceback_in_locations_limit", 0)
 
 
 def require_address(flag: str, address: str, host: str | None = None) -> None:

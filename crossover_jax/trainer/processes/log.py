@@ -6,8 +6,11 @@ import os
 import pathlib
 import socket
 import sys
+from typing import TextIO
 
 import jax
+
+from crossover_jax.trainer.processes import changes
 
 LOG = logging.getLogger("crossover_jax.trainer")
 LOG.setLevel(logging.INFO)
@@ -39,21 +42,37 @@ def log_to(workdir: pathlib.Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     handler = _RunLog(path)
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
-    logging.raiseExceptions = False  # a full disk would print a traceback for every line
+    changes.set_attribute(logging, "raiseExceptions", False)  # a full disk would print a traceback for every line
     close_log()
     for logger in (LOG, logging.getLogger()):
         logger.addHandler(handler)
     if jax.process_count() > 1:
-        terminal = os.dup(sys.stdout.fileno())
+        sys.stdout.flush()
+        terminal = os.fdopen(os.dup(sys.stdout.fileno()), "w", buffering=1)
+        changes.undo_later(_restore_output, sys.stdout, terminal)
         with open(path, "a") as log:
             os.dup2(log.fileno(), sys.stdout.fileno())
         if is_first():
-            sys.stdout = os.fdopen(terminal, "w", buffering=1)
+            sys.stdout = terminal
         else:
             sys.stdout.reconfigure(line_buffering=True)  # pyrefly: ignore  # otherwise SIGKILL would lose buffered text
     # On TPUs the runtime numbers the processes, whatever the numbers of their hosts.
     who = f"process {jax.process_index()} of {jax.process_count()}"
     say(f"{who}, {jax.local_device_count()} devices, on {socket.gethostname()}", shown=False)
+
+
+def _restore_output(stdout: TextIO, terminal: TextIO) -> None:
+    with contextlib.suppress(OSError):  # a full disk
+        stdout.flush()
+    os.dup2(terminal.fileno(), stdout.fileno())
+    sys.stdout = stdout
+    with contextlib.suppress(OSError):
+        terminal.close()
+
+
+def log_traceback(error: BaseException) -> None:
+    """Keep in the log what the terminal gets only one sentence of."""
+    LOG.info("the traceback of the next message:", exc_info=error)
 
 
 def close_log() -> None:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.column_roles import normalized
 from crossover_jax.trainer.data.documents.sources import MAX_ROW, BadInput, Rows, Schema, too_large
+from crossover_jax.trainer.processes import changes
 
 DELIMITERS = ",;\t|"
 NO_DELIMITER = "\x1f"  # for a single column, whose cells a spreadsheet may have left unquoted in spite of commas
@@ -33,7 +34,8 @@ def read_csv(blocks: Iterator[str], schema: Schema, account: Account) -> Rows:
         return
     header = choose_header(_candidates(top), schema, account)
     keys = distinct(header.names)
-    csv.field_size_limit(max(MAX_ROW, csv.field_size_limit()))
+    if csv.field_size_limit() < MAX_ROW:
+        changes.undo_later(csv.field_size_limit, csv.field_size_limit(MAX_ROW))
     is_spaced = all(name.startswith(" ") for name in header.names[1:]) and len(header.names) > 1
     body = itertools.chain(top[header.line :], lines)
     reader = csv.reader(body, delimiter=header.delimiter, skipinitialspace=is_spaced, strict=True)

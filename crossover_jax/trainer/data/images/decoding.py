@@ -4,7 +4,6 @@ import contextlib
 import functools
 import pathlib
 import threading
-import warnings
 from collections.abc import Iterator
 from typing import BinaryIO
 
@@ -13,6 +12,7 @@ from PIL import ExifTags, Image, ImageOps
 
 from crossover_jax.trainer.data.images import deep
 from crossover_jax.trainer.data.images.pixel_range import FULL, Extent, PixelRange, extent_of
+from crossover_jax.trainer.processes import changes
 
 MAX_PIXELS = 250_000_000  # the largest sensors of cameras and phones have 200 million
 LARGE = 50_000_000  # pixels; such images are decoded one at a time, because each takes up to a gigabyte
@@ -40,8 +40,8 @@ def configure_pillow() -> None:
     Both settings exist only for the whole process.
     """
     if Image.MAX_IMAGE_PIXELS is not None:
-        Image.MAX_IMAGE_PIXELS = max(Image.MAX_IMAGE_PIXELS, MAX_PIXELS)
-    warnings.filterwarnings("ignore", module=r"PIL\.")
+        changes.set_attribute(Image, "MAX_IMAGE_PIXELS", max(Image.MAX_IMAGE_PIXELS, MAX_PIXELS))
+    changes.ignore_warnings(module=r"PIL\.")
 
 
 def is_image(path: pathlib.Path) -> bool:

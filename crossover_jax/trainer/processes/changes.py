@@ -1,0 +1,71 @@
+"""Changes to the whole process, which are undone when the trainer returns to the program that called it."""
+
+import contextlib
+import os
+import threading
+import warnings
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import jax
+
+_lock = threading.RLock()
+_open_scopes: list[object] = []  # they nest, and overlap where islands train in threads
+_undo = contextlib.ExitStack()
+
+
+@contextlib.contextmanager
+def scope(*, undo: bool = True) -> Iterator[None]:
+    """A block or function whose changes are undone once no scope is open. A command keeps them: it owns its process."""
+    token = object()
+    with _lock:
+        _open_scopes.append(token)
+    try:
+        yield
+    finally:
+        with _lock:
+            _open_scopes.remove(token)
+            if not _open_scopes:
+                callbacks = _undo.pop_all()
+                if undo:
+                    callbacks.close()
+
+
+def undo_later(callback: Callable[..., object], *args: Any) -> None:
+    """Call this when the last scope ends. Outside of any scope, a change stays."""
+    with _lock:
+        if _open_scopes:
+            _undo.callback(callback, *args)
+
+
+def set_attribute(owner: object, name: str, value: Any) -> None:
+    with _lock:
+        if getattr(owner, name) != value:
+            undo_later(setattr, owner, name, getattr(owner, name))
+            setattr(owner, name, value)
+
+
+def set_jax_option(name: str, value: Any) -> None:
+    with _lock:
+        undo_later(jax.config.update, name, jax.config.values[name])
+        jax.config.update(name, value)
+
+
+def add_variable(name: str, value: str) -> None:
+    """Set an environment variable that has no value."""
+    undo_later(os.environ.pop, name, None)
+    os.environ[name] = value
+
+
+def ignore_warnings(message: str = "", category: type[Warning] = Warning, module: str = "") -> None:
+    """Only this filter is removed later: `warnings.catch_warnings` would also drop those of the user's code."""
+    with _lock:
+        before = list(warnings.filters)
+        warnings.filterwarnings("ignore", message, category, module)
+        if warnings.filters[0] not in before:
+            undo_later(_remove_filter, warnings.filters[0])
+
+
+def _remove_filter(entry: tuple) -> None:
+    with contextlib.suppress(ValueError):  # the filters have been reset meanwhile
+        warnings.filters.remove(entry)  # pyrefly: ignore  # it is a list
