@@ -253,6 +253,19 @@ def test_mnist_files_are_read_back_equal_by_tfds_and_by_load(tmp_path, monkeypat
     assert as_set(*data.load("mnist", "test", data_dir=tmp_path / "d").source) == as_set(x_test, y_test)
 
 
+@pytest.mark.parametrize("num_shards", [None, 5])
+def test_examples_are_in_the_order_of_the_shuffler_of_tfds(tmp_path, monkeypatch, num_shards):
+    images, labels, _, _ = write_idx(tmp_path, "mnist", monkeypatch)
+    builders.prepare("mnist", data_dir=tmp_path / "d", manual_dir=tmp_path, num_shards=num_shards)
+    shuffler = builders.shuffle.Shuffler(tmp_path, hash_salt="train")
+    for index in range(len(labels)):
+        shuffler.add(index, bytes([index]))
+    order = [index for _, (index,) in shuffler]
+    loaded = data.load("mnist", "train", data_dir=tmp_path / "d").source
+    np.testing.assert_array_equal(loaded.image[..., 0], images[order])
+    np.testing.assert_array_equal(loaded.label, labels[order])
+
+
 def test_cifar10_archive_is_read_back_equal(tmp_path):
     images, labels = RNG.integers(0, 256, (12, 32, 32, 3), np.uint8), RNG.integers(0, 10, 12, np.uint8)
     stand_ins.write_cifar10(tmp_path, images, labels)

@@ -18,7 +18,7 @@ from tensorflow_datasets.image_classification import cifar as stock_cifar
 from tensorflow_datasets.image_classification import mnist as stock_mnist
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.data import cache, convert, raw, sources
+from crossover_jax.trainer.data import cache, convert, raw, records, sources
 from crossover_jax.trainer.data.corpora import CORPORA
 from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.sources import DataMissing
@@ -42,7 +42,7 @@ def prepare(
 
     Raw files come from `manual_dir`; for Fashion-MNIST they are found or fetched automatically. `from_tfrecord` is
     another data directory, where TFDS has prepared `name` as TFRecord; it is converted. `num_shards` is per split; None
-    lets TFDS decide by size. Raises `DataMissing` with the commands to type if the files cannot be obtained or
+    decides by size. Raises `DataMissing` with the commands to type if the files cannot be obtained or
     written, and `ValueError` for an unknown name or a corrupt file.
 
     If several processes start at the same time, one prepares and the others wait; if it cannot fetch the files, all
@@ -162,16 +162,24 @@ def _build(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | N
     with tempfile.TemporaryDirectory() as scratch:
         found = sources.raw_files(name, data_dir, cache.raw_folder(name, manual_dir), pathlib.Path(scratch))
         splits, label_names = read(found)
-        if name == "imagenet2012":  # TFDS shuffles what exceeds 1 GB through temporary files
+        is_large = name == "imagenet2012"
+        if is_large:  # TFDS shuffles what exceeds 1 GB through temporary files
             allow_open_files(shuffle.BUCKETS_NUMBER, f"preparing {name}")
 
         # pyrefly: ignore[invalid-inheritance]  (the stock builder is chosen by name)
         class Offline(stock, skip_registration=True):
             pkg_dir_path = tfds.core.tfds_path(package)
 
-            def _split_generators(self, dl_manager):
+            def _download_and_prepare(self, dl_manager, download_config):
                 if label_names is not None:
                     self.info.features["label"].names = label_names
+                if is_large:
+                    super()._download_and_prepare(dl_manager, download_config)
+                    return
+                infos = [records.write_split(self, split, splits[split](), num_shards or 1) for split in splits]
+                self.info.set_splits(tfds.core.SplitDict(infos))
+
+            def _split_generators(self, dl_manager):
                 return {split: self._generate_examples(examples) for split, examples in splits.items()}
 
             def _generate_examples(self, examples):

@@ -4,7 +4,6 @@ import contextlib
 import dataclasses
 import functools
 import hashlib
-import io
 import os
 import pathlib
 import tempfile
@@ -16,7 +15,6 @@ import jax
 import numpy as np
 from etils import epy
 from jaxtyping import Int32, UInt8
-from PIL import Image
 
 from crossover_jax.trainer.data import augment, text
 from crossover_jax.trainer.data.host import allow_open_files
@@ -25,7 +23,9 @@ from crossover_jax.trainer.data.split import Draw
 from crossover_jax.trainer.files.paths import is_bucket
 
 with epy.lazy_imports():  # TFDS is slow to import, and only the built-in data sets need it
+    import imagecodecs
     import tensorflow_datasets as tfds
+    from array_record.python import array_record_module
     from tensorflow_datasets import proto
 
     from crossover_jax.trainer.data import builders
@@ -134,10 +134,9 @@ class Dataset:
                     f"example {place} of {self.name}[{self.split}] cannot be read ({error}): copy or prepare the "
                     "data set again."
                 ) from error
-            # pyrefly: ignore[missing-attribute]  (protobuf makes its classes at run time)
-            features = proto.tf_example_pb2.Example.FromString(record).features.feature
-            images.append(features["image"].bytes_list.value[0])
-            labels.append(features["label"].int64_list.value[0])
+            image, label = _image_and_label(record)
+            images.append(image)
+            labels.append(label)
         return images, np.array(labels, np.int32)
 
 
@@ -173,7 +172,7 @@ def load(name: str, split: str, *, data_dir: str | pathlib.Path, sequence: int =
     """`split` of data set `name`, as prepared in `data_dir`. Fashion-MNIST is prepared there if it is missing.
 
     `split` uses TFDS' notation: "train", "test", "validation", "train[:90%]", "train[90%:]". Small data sets are
-    decoded into memory and cached beside their files: 12 s once for Fashion-MNIST, then 0.2 s. Slices are views. For
+    decoded into memory and cached beside their files. Slices are views. For
     "text", `data_dir` is a file, a folder or a pattern of files, the same on all hosts, read in windows of `sequence`
     bytes; its "validation" is the second-to-last tenth. Raises `DataMissing` with instructions if the data are missing,
     and `ValueError` for an unknown name or split. Data in a bucket, gs://…, are first copied to `cache.folder()`.
@@ -234,8 +233,8 @@ def _decode_split(name: str, version_dir: str, split: str) -> Arrays:
     arrays = _kept(kept, stamp)
     if arrays is None:
         try:
-            arrays = _decode_all(name, _encoded(builder, split))
-        except (RuntimeError, OSError) as error:  # ArrayRecord's hashes and Pillow detect damaged data
+            arrays = _decode_all(name, builder.info.splits[split])
+        except (RuntimeError, OSError, ValueError) as error:  # ArrayRecord's hashes and libpng detect damaged data
             raise ValueError(f"{version_dir} is corrupt ({error}): delete it and prepare {name} again.") from error
         _keep(kept, stamp, arrays)
     for array in arrays:
@@ -250,7 +249,7 @@ def _stamp(builder: "tfds.core.DatasetBuilder", split: str) -> str:
 
 
 def _kept(path: pathlib.Path, stamp: str) -> Arrays | None:
-    """The arrays that an earlier process decoded from the same files. Reading them is 50 times as fast as decoding."""
+    """The arrays that an earlier process decoded from the same files."""
     try:
         with np.load(path) as found:
             return Arrays(found["image"], found["label"]) if str(found["stamp"]) == stamp else None
@@ -266,12 +265,19 @@ def _keep(path: pathlib.Path, stamp: str, arrays: Arrays) -> None:
         os.replace(unfinished, path)
 
 
-def _decode_all(name: str, source: Any) -> Arrays:
-    image = np.empty((len(source), *DATASETS[name].image_shape), np.uint8)
-    label = np.empty(len(source), np.int32)
-    for start in range(0, len(source), 4096):  # TFDS reads many at once three times as fast as one by one
-        stop = min(start + 4096, len(source))
-        for i, example in enumerate(source.__getitems__(range(start, stop)), start):
-            image[i] = np.asarray(Image.open(io.BytesIO(example["image"]))).reshape(image.shape[1:])
-            label[i] = example["label"]
-    return Arrays(image, label)
+def _decode_all(name: str, split: "tfds.core.SplitInfo") -> Arrays:
+    records = []
+    for shard in split.filepaths:
+        with contextlib.closing(array_record_module.ArrayRecordReader(os.fspath(shard))) as reader:
+            records += reader.read_all()
+    if len(records) != split.num_examples:
+        raise ValueError(f"it has {len(records)} of {split.num_examples} examples")
+    images, labels = zip(*map(_image_and_label, records), strict=True)
+    pixels = np.array(list(map(imagecodecs.png_decode, images)))  # Pillow takes five times as long for such small ones
+    return Arrays(pixels.reshape(len(records), *DATASETS[name].image_shape), np.array(labels, np.int32))
+
+
+def _image_and_label(record: bytes) -> tuple[bytes, int]:
+    # pyrefly: ignore[missing-attribute]  (protobuf makes its classes at run time)
+    features = proto.tf_example_pb2.Example.FromString(record).features.feature
+    return features["image"].bytes_list.value[0], features["label"].int64_list.value[0]

@@ -1,6 +1,6 @@
 """Raw files as `(key, example)` pairs with the features of TFDS' own builders, without TensorFlow.
 
-Images are yielded as PIL images or encoded bytes: TFDS would call TensorFlow to encode an array.
+Images are yielded as encoded bytes: TFDS would call TensorFlow to encode an array.
 """
 
 import io
@@ -8,6 +8,7 @@ import pathlib
 import tarfile
 from collections.abc import Iterator
 
+import imagecodecs
 import numpy as np
 import tensorflow_datasets as tfds
 from jaxtyping import UInt8
@@ -32,7 +33,12 @@ def parse_idx(data: bytes) -> UInt8[np.ndarray, "..."]:
 def idx_examples(images: bytes, labels: bytes) -> Examples:
     """Examples of one split of MNIST or Fashion-MNIST."""
     for i, (image, label) in enumerate(zip(parse_idx(images), parse_idx(labels), strict=True)):
-        yield i, {"image": Image.fromarray(image), "label": int(label)}
+        yield i, {"image": _png(image), "label": int(label)}
+
+
+def _png(image: UInt8[np.ndarray, "..."]) -> bytes:
+    """Not compressed: that would take longer than all the rest of the preparation."""
+    return bytes(imagecodecs.png_encode(np.ascontiguousarray(image), level=0, filter=imagecodecs.PNG.FILTER.NONE))
 
 
 def cifar10_files(archive: bytes) -> dict[str, bytes]:
@@ -46,7 +52,7 @@ def cifar10_examples(split: str, batches: list[bytes]) -> Examples:
     records = np.concatenate([np.frombuffer(batch, np.uint8).reshape(-1, 3073) for batch in batches])
     images = records[:, 1:].reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1)
     for i, (image, label) in enumerate(zip(images, records[:, 0], strict=True)):
-        yield i, {"id": f"{split}_{i:05d}", "image": Image.fromarray(np.ascontiguousarray(image)), "label": int(label)}
+        yield i, {"id": f"{split}_{i:05d}".encode(), "image": _png(image), "label": int(label)}
 
 
 def imagenet_train_examples(path: pathlib.Path) -> Examples:
