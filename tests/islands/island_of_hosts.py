@@ -7,6 +7,7 @@ import time
 
 import jax
 import numpy as np
+from jax.experimental import multihost_utils
 from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -14,6 +15,7 @@ from crossover_jax import by_size, islands
 from crossover_jax.islands import hosts
 
 STEPS, DEVICES = 120, 2
+NEWER, LEAD = 7.0, 10_000  # the last state of island a, and the training that it has more than b's
 
 
 def ramp(shape):
@@ -26,6 +28,34 @@ def wait_for(folder, names):
     while not all((folder / name).exists() for name in names):
         assert time.monotonic() < until, names
         time.sleep(0.01)
+
+
+def run_ahead(island, params, folder):
+    """Train much more than the other island, and stay until that is back."""
+    wait_for(folder, ["b0 has stopped"])
+    params = island.exchange(params, params, delivered=LEAD)
+    (folder / "a is ahead").touch()
+    while not multihost_utils.process_allgather((folder / "b0 is back").exists()).any():
+        params = island.exchange(params, params, delivered=0)
+        time.sleep(0.01)
+    return params
+
+
+def fall_behind(island, params, folder, index):
+    """The state after the first host was stopped, and the exchanges at which this host has learned of that."""
+    counts = island.counts
+    (folder / f"b{index} has stopped").touch()
+    wait_for(folder, ["a is ahead"])
+    island._is_away = index == "0"
+    interruptions = []
+    for number in range(4):
+        try:
+            params = island.exchange(params, params, delivered=0)
+        except islands.LongAway:
+            interruptions.append(number)
+            params = island.join(params, counts)
+    (folder / f"b{index} is back").touch()
+    return params, interruptions
 
 
 def main(port, processes, index, name, folder, wire):
@@ -50,8 +80,6 @@ def main(port, processes, index, name, folder, wire):
     island = islands.Island(
         islands.directory(folder / "roster"), name, like=params, cut=by_size(3), wire=wire or None, tls=None, rounds=2
     )
-    # At the end each island rejoins with its own state. The one that is a step behind would rightly be called stale.
-    islands.lineage.is_stale = lambda counts, other: False
     if name == "b":
         wait_for(folder, ["a has begun"])
     params = island.join(params)
@@ -73,19 +101,6 @@ def main(port, processes, index, name, folder, wire):
             time.sleep(0.01)
             params = island.exchange(params, params, delivered=0)
         time.sleep(0.01)
-
-    async def own_state(*_):
-        return False  # the other island may have ended, and then hands over no state
-
-    island._first_state = own_state
-    island._is_away = index == "0"  # the first host was stopped: all hosts learn it at the same exchange, once
-    params, times = island.exchange(params, params), 0
-    for _ in range(3):
-        try:
-            params = island.exchange(params, params)
-        except islands.LongAway:
-            times += 1
-            island.join(params, island.counts)
     island._node.ledger.is_offered = lambda segment: False
     (folder / f"{name}{index} is quiet").touch()
     wait_for(folder, [f"{n}{i} is quiet" for n in "ab" for i in range(int(processes))])
@@ -93,12 +108,16 @@ def main(port, processes, index, name, folder, wire):
     params = island.exchange(params, params, delivered=0)
     found = {
         "life": life,
-        "away": times,
         "start": start,
         "end": values(params),
         "places": [list(params[key].sharding.spec) for key in places],
         "status": island.status(),
     }
+    if name == "a":
+        params = run_ahead(island, placed(NEWER), folder)
+    else:
+        params, found["away"] = fall_behind(island, params, folder, index)
+    found["last"] = values(params)
     (folder / f"{name}{index}.json").write_text(json.dumps(found))
     island.leave()
 

@@ -11,7 +11,7 @@ import pytest
 from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 from tests.islands import island_of_hosts
-from tests.islands.island_of_hosts import DEVICES, STEPS, ramp
+from tests.islands.island_of_hosts import DEVICES, NEWER, STEPS, ramp
 
 # Processes that talk over sockets: run by `make test-tools`.
 pytestmark = pytest.mark.tools
@@ -40,9 +40,12 @@ def test_hosts_exchange_each_their_rows_and_hold_the_same_model(tmp_path, wire):
             assert first[key] == second[key], (name, key)
         assert first["places"] == [["d"], []]
         for host in (first, second):
-            assert host["away"] == 1
+            for last in map(np.array, host["last"].values()):  # b was stale, and each of its hosts has a's state
+                np.testing.assert_array_equal(last, NEWER * ramp(last.shape))
             assert host["status"]["exchanged"] > 20
             assert not host["status"]["errors"]
+    assert len(found["b", 0]["away"]) == 1
+    assert found["b", 0]["away"] == found["b", 1]["away"]
     assert found["b", 0]["status"]["origin"].startswith("a, at its step")
     for key in ("sharded", "replicated"):
         a, b = (np.array(found[name, 0]["end"][key]) for name in "ab")

@@ -81,8 +81,8 @@ def test_two_islands_train_until_the_clock_is_at_its_end_and_the_mean_is_exporte
     found = {name: rows(tmp_path / name) for name in "ab"}
     for name in "ab":
         last = found[name][-1]
-        # 30 steps of 16 examples, from both islands together. Each trains on until it hears of the other's last steps.
-        assert 480 <= last["clock"] <= 8 * (found["a"][-1]["step"] + found["b"][-1]["step"]) <= 1.25 * 480
+        # 30 steps of 16 examples, from both islands together. test_unequal_sites.py bounds the overshoot.
+        assert 480 <= last["clock"] <= 8 * (found["a"][-1]["step"] + found["b"][-1]["step"])
         assert last["train/loss"] < found[name][0]["train/loss"]
         assert last["participation"] > 0
         assert last["bits_per_byte"] > 0

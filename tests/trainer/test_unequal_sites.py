@@ -68,6 +68,13 @@ def test_other_objectives(both, small, weight, share):
     assert results["b"].share == pytest.approx(share, abs=0.02)
 
 
+@pytest.mark.parametrize("seconds", [(0.1, 0.1), (0.1, 0.3)])
+def test_each_island_trains_at_most_one_step_beyond_the_end(seconds):
+    """Each trains on until it hears of the other's last steps. In real time that would depend on the machine's load."""
+    _, results = slope_of({name: Site(program(60 * 64, 1), step) for name, step in zip("ab", seconds, strict=True)})
+    assert 60 <= results["a"].steps + results["b"].steps <= 62
+
+
 def test_a_small_site_waits_for_a_large_one_that_comes_late_and_goes_away():
     sites = {"b": Site(program(100, -1), 0.1), "a": Site(program(10_000, 1), 0.4, starts_at=60, away=(80, 200))}
     slope, results = slope_of(sites)
