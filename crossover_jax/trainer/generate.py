@@ -68,10 +68,12 @@ def load(
     else:
         if step is not None:
             raise ValueError(f"`--step` must be left out for {name}, which is no run, got {step}.")
-        source = pretrained.open_model(name, ignore=ignore, base=base)
+        with contextlib.redirect_stdout(sys.stderr):
+            source = pretrained.open_model(name, ignore=ignore, base=base)
         if source.stored is None:
             raise ValueError(f"`MODEL` must have weights, got the file {name}: name the model's folder.")
-        model = language.LanguageModel(source, source.adapter.lora if source.adapter else None, dtype, remat=False)
+        lora = source.adapter.lora if source.adapter else None
+        model = language.LanguageModel(source, lora, dtype, remat=False, quantize=source.adapted_format)
         variables = model.stored_variables()
     graphdef, _, _ = model.abstract()
 

@@ -8,7 +8,9 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
+from crossover_jax.trainer import processes
 from crossover_jax.trainer.huggingface import hub, lora, tensors, tokenizer, weights
+from crossover_jax.trainer.huggingface.base_record import BaseRecord, read_base_record
 from crossover_jax.trainer.huggingface.tensors import Lazy, Stored
 from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
 from crossover_jax.trainer.models.language import architecture
@@ -22,6 +24,7 @@ class Adapter(NamedTuple):
     lora: lora.Lora
     tensors: Mapping[str, Lazy]
     name: str
+    base: BaseRecord
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -36,6 +39,7 @@ class Pretrained:
     generation: Mapping[str, Any]  # the fields of generation_config.json
     stored: Mapping[str, Stored] | None  # None: the model starts from random weights
     adapter: Adapter | None = None
+    ignored: tuple[str, ...] = ()  # the fields of config.json that were left out
 
     def __post_init__(self) -> None:
         if self.tokenizer.vocab_size > self.architecture.vocab_size + MAX_TOKENS_WITHOUT_EMBEDDING:
@@ -51,6 +55,11 @@ class Pretrained:
             return self.stored[weights.EMBEDDING].dtype
         name = self.fields.get("dtype") or self.fields.get("torch_dtype")
         return jnp.dtype(name if name in ("bfloat16", "float16") else "float32")
+
+    @property
+    def adapted_format(self) -> str | None:
+        """How the base was quantized while its adapter was trained."""
+        return None if self.adapter is None else self.adapter.base.quantize
 
     def named_weights(self) -> dict[str, Lazy]:
         """The base's tensors by name."""
@@ -84,9 +93,16 @@ def open_model(
 
     folder = hub.model_folder(name, weights=False)
     settings, stored = lora.read_adapter(name)
+    record = read_base_record(next(iter(stored.values())).path)
+    ignore = [*ignore, *(record.ignore or "").split(",")]
     with lora.explaining_base(name):
         model = _open_base(hub.at_revision(base, base_revision), ignore, from_scratch=False, with_weights=with_weights)
-    adapter = Adapter(settings, lora.in_all_layers(stored, model.architecture.num_hidden_layers), name)
+    if with_weights and model.stored and record.digest not in (None, tensors.sample_digest(model.stored)):
+        processes.say(
+            f"WARNING: the adapter {name} was trained on other weights than {model.name} has now. Name the original by "
+            "--config.model.base=MODEL, or for `generate` by --base=MODEL."
+        )
+    adapter = Adapter(settings, lora.in_all_layers(stored, model.architecture.num_hidden_layers), name, record)
     own: dict[str, Any] = {"adapter": adapter}
     if (folder / "tokenizer.json").is_file():
         own["tokenizer"] = tokenizer.load(folder, base_eos_ids=model.tokenizer.eos_ids)
@@ -147,6 +163,7 @@ def _open_base(name: str, ignore: Collection[str], from_scratch: bool, with_weig
         tokenizer=tokenizer.of_bytes() if not stored and not has_tokenizer else tokenizer.load(folder),
         generation=hub.read_json(folder / hub.GENERATION_CONFIG) if has_generation else {},
         stored=stored,
+        ignored=tuple(sorted(set(ignore) - {""})),
     )
 
 

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 
 from crossover_jax.trainer.files.paths import is_bucket
 from crossover_jax.trainer.huggingface import hub, lora, tensors
+from crossover_jax.trainer.huggingface.base_record import BaseRecord
 from crossover_jax.trainer.huggingface.pretrained import Pretrained
 from crossover_jax.trainer.models.language import architecture
 from crossover_jax.trainer.models.language.families import FULL, SLIDING
@@ -99,9 +100,12 @@ def write_adapter(
     summary: str,
     *,
     has_chats: bool,
+    quantize: str | None = None,
 ) -> None:
-    """`named` has the tensors of an adapter for `source`."""
-    tensors.write_file(folder / hub.ADAPTER_WEIGHTS, named)
+    """`named` has the tensors of an adapter for `source`, which was held in the format `quantize`."""
+    digest = tensors.sample_digest(source.stored) if source.stored else None  # an export need not download its base
+    record = BaseRecord(quantize, digest, ",".join(source.ignored))
+    tensors.write_file(folder / hub.ADAPTER_WEIGHTS, named, record.as_metadata())
     hub.write_json(folder / hub.ADAPTER_CONFIG, lora.config_fields(settings, source.name, source.revision))
     _write_companions(folder, source, has_chats)
     base = "BASE" if is_bucket(source.name) else json.dumps(source.name, ensure_ascii=False)

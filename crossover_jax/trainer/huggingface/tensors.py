@@ -182,6 +182,15 @@ def digest(tensors: Mapping[str, Stored]) -> str:
     return hashlib.sha256(" ".join(of_files).encode()).hexdigest()[:16]
 
 
+def sample_digest(tensors: Mapping[str, Stored]) -> str:
+    """Tells trainings apart by the first row of each projection: quickly, and whatever the shards."""
+    hashed = hashlib.sha256()
+    for name in sorted(tensors):
+        if name.endswith("proj.weight"):  # whether a file has a tied head or buffers is up to its writer
+            hashed.update(tensors[name][:1].astype(jnp.bfloat16).tobytes())
+    return hashed.hexdigest()[:16]
+
+
 def _sha256(path: pathlib.Path) -> str:
     # One link only: the Hub's blob may itself be a link, to a file that is named by another hash.
     target = path.readlink() if path.is_symlink() else path
@@ -191,14 +200,22 @@ def _sha256(path: pathlib.Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def write_file(path: pathlib.Path, tensors: Mapping[str, Any]) -> None:
+def read_metadata(path: pathlib.Path) -> dict[str, str]:
+    """The texts in the header of a file that `read_file` has accepted."""
+    import safetensors
+
+    with safetensors.safe_open(path, framework="numpy") as file:
+        return file.metadata() or {}
+
+
+def write_file(path: pathlib.Path, tensors: Mapping[str, Any], metadata: Mapping[str, str] | None = None) -> None:
     """Write arrays or lazy leaves as PyTorch's libraries expect them."""
     import safetensors.numpy
 
     arrays = {name: np.asarray(tensor, order="C") for name, tensor in tensors.items()}
     path.touch()
     mode = path.stat().st_mode
-    safetensors.numpy.save_file(arrays, path, metadata={"format": "pt"})
+    safetensors.numpy.save_file(arrays, path, metadata={"format": "pt", **(metadata or {})})
     path.chmod(mode)  # safetensors leaves a file that only its owner can read
 
 

@@ -199,10 +199,13 @@ def export_files(model: LanguageModel, trained: Trained, *, has_chats: bool) -> 
         summary = trained.summary
         if model.quantize is not None:
             summary = (
-                f"The adapter was trained and evaluated on a base in {model.quantize}. The code above loads the base "
-                f"unquantized, which gives another loss; `export --merge` writes the trained model.\n\n{summary}"
+                f"The adapter was trained and evaluated on a base in {model.quantize}, and `crossover-jax` loads it "
+                "so. The Python code above loads the base unquantized, which gives another loss; `export --merge` "
+                f"writes the trained model.\n\n{summary}"
             )
-        saving.write_adapter(trained.folder, source, model.lora, named, summary, has_chats=has_chats)
+        saving.write_adapter(
+            trained.folder, source, model.lora, named, summary, has_chats=has_chats, quantize=model.quantize
+        )
 
 
 def _digest(source: Pretrained, quantize: str | None) -> str:
@@ -224,6 +227,11 @@ def _describe(model: LanguageModel, choice: kernel_choice.Choice, sequence: int)
         frozen = "frozen" if model.quantize is None else f"frozen in {model.quantize}"
         trained = f"{frozen}; LoRA of rank {model.lora.rank} trains {_count(adapter_shapes):,}"
     processes.say(f"model: {source.name}, {start}, in {model.dtype}; {_count(weight_shapes):,} weights, {trained}")
+    if model.lora is not None and source.adapted_format not in (None, model.quantize):
+        processes.say(
+            f"WARNING: the adapter was trained on a base in {source.adapted_format}, and begins with another loss on "
+            "this one: leave out `config.model.options.quantize` to keep its format."
+        )
     if choice.reason:
         processes.say(f"attention: {choice.kernel}, because {choice.reason}")
     elif choice.kernel != "blockwise":

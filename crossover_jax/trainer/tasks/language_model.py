@@ -102,6 +102,8 @@ class LanguageModel:
             return base, None
         adapters = weights.as_tree(source.adapter.tensors, adapter_shapes, source.adapter.name)
         if self.lora is None:
+            if source.adapted_format is not None:
+                named = quantized.dequantized(named, source.adapted_format)
             named = weights.merged(named, source.adapter.tensors, source.adapter.lora.scale)
             base = weights.as_tree(named, weight_shapes, source.name)
         return base, adapters
@@ -153,6 +155,8 @@ def model_of(config: ml_collections.ConfigDict) -> LanguageModel:
             from_scratch=_switch(options, "from_scratch", False),
             with_weights=not target.is_planning(),
         )
+    if config.lora.rank is not None and "quantize" not in options:
+        quantize = source.adapted_format
     return LanguageModel(source, _lora(config.lora, source), dtype, remat, quantize, attention)
 
 
