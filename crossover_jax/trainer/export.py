@@ -51,7 +51,9 @@ from crossover_jax.trainer.reporting import card, report
 from crossover_jax.trainer.reporting.figures import HeldOut, in_dtypes, make_figures, mean_metrics, row_at, workers_row
 from crossover_jax.trainer.reporting.summary import Figures, summary_of, task_card
 from crossover_jax.trainer.task import Task, Trained, Variables, language_model_of
+from crossover_jax.trainer.tasks import batch_norm as task_statistics
 from crossover_jax.trainer.tasks.loss import loss_terms
+from crossover_jax.trainer.tasks.variables import place, shape_of
 from crossover_jax.trainer.user_code import with_objects
 
 PyTree = Any
@@ -176,7 +178,7 @@ def _export(
     task = stored_run.task_without_data(record, config, with_frozen=request.merge)
     stored = stored_models(workdir, record, config, task)
     row = row_at(workdir, record["step"])
-    recalibrates = _recalibrates(record, config, stored, request)
+    recalibrates = _recalibrates(record, config, task, stored, request)
     is_runs_model = request.worker is None and request.gather is None and not recalibrates
     metrics = mean_metrics(row) if is_runs_model else {}
     evaluates = _evaluates(config, task, stored, request.evaluate, has_figures=bool(metrics))
@@ -195,10 +197,12 @@ def _export(
     if held_out is not None and has_other_models and "eval/workers/loss" not in row:
         computed = held_out.workers_row(stored)  # first, so that each has left the memory when the mean is read
     model = _read(stored, record, request)
+    statistics = _kept_statistics(model, config, task, request.worker)
     if task is not None and recalibrates:
-        model, statistics = _with_new_statistics(model, task, stored.shapes.params, config.seed, request.examples)
-    else:
-        statistics = _kept_statistics(model, config, task, request.worker)
+        if recalibrated := _with_new_statistics(model, task, stored.shapes.params, config, request.examples):
+            model, statistics = recalibrated
+        else:
+            processes.say("note: the task's means and variances are no running averages, and are not recalibrated")
     if held_out is not None:
         metrics = held_out.metrics(model)
         computed = computed or workers_row([metrics])
@@ -211,12 +215,20 @@ def _export(
     return figures
 
 
-def _recalibrates(record: Record, config: ml_collections.ConfigDict, stored: StoredModels, request: _Request) -> bool:
-    if tasks.kind_of(config).is_user_code:  # nothing says which of its state are statistics, and of what momentum
+def _recalibrates(
+    record: Record, config: ml_collections.ConfigDict, task: Task | None, stored: StoredModels, request: _Request
+) -> bool:
+    if request.batch_norm != "recalibrate" or not task_statistics.find_layers(stored.shapes.model_state):
         return False
     if _is_mean_of_islands(record):  # they have averaged their statistics; each one's own data would give other ones
         return False
-    return request.batch_norm == "recalibrate" and bool(jax.tree.leaves(stored.shapes.model_state))
+    if tasks.kind_of(config).is_user_code and (task is None or tasks.digests(task) != record["config"]["data"]):
+        processes.say(
+            "WARNING: BatchNorm keeps the running statistics of training: recalibrating them needs `task=` with the "
+            "data of the run."
+        )
+        return False
+    return True
 
 
 def _evaluates(
@@ -267,21 +279,29 @@ def _kept_statistics(model: Model, config: ml_collections.ConfigDict, task: Task
     return f"BatchNorm has the running statistics of training{averaged}."
 
 
-def _with_new_statistics(model: Model, task: Task, shapes: PyTree, seed: int, examples: int) -> tuple[Model, str]:
+def _with_new_statistics(
+    model: Model, task: Task, shapes: PyTree, config: ml_collections.ConfigDict, examples: int
+) -> tuple[Model, str] | None:
     """The model with BatchNorm statistics over `examples` of the training set, and a sentence that says so."""
     train_set = task.train_data
     examples = min(examples, len(train_set))
-    number = -(-examples // BATCH)
+    recalibrate, most_rows = models.recalibrate, BATCH
+    if tasks.kind_of(config).is_user_code:  # whose examples may be of any size
+        recalibrate, most_rows = task_statistics.recalibrate, min(BATCH, config.batch_size // config.num_workers)
+    number = -(-examples // most_rows)
     size = examples // number
-    batches = data.train_batches(train_set, batch_size=size, num_workers=1, seed=seed, augment=False)
+    batches = data.train_batches(train_set, batch_size=size, num_workers=1, seed=config.seed, augment=False)
     params = jax.device_put(in_dtypes(model.params, shapes))
+    frozen = jax.tree.map(lambda leaf: place(leaf, shape_of(leaf)), task.frozen)
 
     def forward(state: PyTree, batch: PyTree) -> PyTree:
-        return loss_terms(task.loss, Variables(params, state), batch, key=jax.random.key(0), train=True).state
+        return loss_terms(task.loss, Variables(params, state, frozen), batch, key=jax.random.key(0), train=True).state
 
     with contextlib.closing(batches):
         of_one_worker = (jax.tree.map(lambda x: x[0], batch) for batch in itertools.islice(batches, number))
-        state = models.recalibrate(forward, model.state, of_one_worker)
+        state = recalibrate(forward, model.state, of_one_worker)
+    if state is None:
+        return None
     split = f"`{train_set.split}`" if isinstance(train_set, data.Dataset) else "the training data"
     return model._replace(state=jax.device_get(state)), (
         "BatchNorm has statistics that were made for this model: the mean and the biased variance of each layer's "

@@ -210,7 +210,7 @@ def test_the_card_s_lines_load_an_export_into_the_user_s_module_from_any_folder(
     monkeypatch.chdir(EXAMPLES)
     _, rows = train.train(example_config("nnx_task", task="nnx_task.py"), tmp_path / "run")
     monkeypatch.chdir(tmp_path)
-    export.export("run", "out")
+    export.export("run", "out", batch_norm="average")
     monkeypatch.chdir("out")
     card = pathlib.Path("README.md").read_text()
     module = sys.modules["crossover_jax_task_nnx_task"]

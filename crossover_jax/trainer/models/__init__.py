@@ -108,7 +108,10 @@ def annotations(graphdef: nnx.GraphDef, params: PyTree, model_state: PyTree) -> 
 
 
 def recalibrate(
-    forward: Callable[[PyTree, jax.Array], PyTree], model_state: PyTree, batches: Iterable[jax.Array]
+    forward: Callable[[PyTree, jax.Array], PyTree],
+    model_state: PyTree,
+    batches: Iterable[jax.Array],
+    momentum: PyTree = MOMENTUM,
 ) -> PyTree:
     """Model state whose running statistics are those of each layer's inputs over all `batches` combined.
 
@@ -117,6 +120,7 @@ def recalibrate(
     variance of their means. No worker ever ran the average of the workers' parameters, so no worker's statistics fit
     it. Evaluation uses the average of the workers' running statistics by default; this function is exact but more
     expensive. A model without BatchNorm gets its empty state back. Raises `ValueError` without batches.
+    `momentum` is that of all statistics, or a tree with that of each.
 
     Reference: Wu and Johnson, Rethinking "Batch" in BatchNorm, arXiv:2105.07576, section 3 (PreciseBN).
     """
@@ -126,8 +130,9 @@ def recalibrate(
     seen = [jax.device_get(moved(zero, images)) for images in batches]
     if not seen:
         raise ValueError("`batches` must hold at least one batch, got none.")
-    # Starting from zero, a running statistic becomes (1 - MOMENTUM) times the batch's.
-    stacked = jax.tree.map(lambda *x: np.stack(x).astype(np.float64) / (1 - MOMENTUM), *seen)
+    # Starting from zero, a running statistic becomes (1 - momentum) times the batch's.
+    momenta = jax.tree.broadcast(momentum, model_state)
+    stacked = jax.tree.map(lambda m, *x: np.stack(x).astype(np.float64) / (1 - m), momenta, *seen)
     return jax.tree.map(lambda new, old: new.astype(old.dtype), _together(stacked), model_state)
 
 
@@ -137,6 +142,6 @@ def _together(batches: PyTree) -> PyTree:
     >>> _together({"norm": {"mean": np.array([[0.0], [2.0]]), "var": np.array([[1.0], [3.0]])}})
     {'norm': {'mean': array([1.]), 'var': array([3.])}}
     """
-    if "mean" in batches:
+    if "var" in batches:
         return {"mean": batches["mean"].mean(0), "var": batches["var"].mean(0) + batches["mean"].var(0)}
     return {name: _together(below) for name, below in batches.items()}
