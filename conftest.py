@@ -76,6 +76,13 @@ def let_children_compile_cheaply(cheap):
     os.environ["JAX_DISABLE_MOST_OPTIMIZATIONS"] = str(int(cheap))
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _cache_outside_home(tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path_factory.mktemp("cache")))
+        yield
+
+
 @pytest.fixture
 def compiled_alike():
     """Processes that the test starts compile as this one does, to the same bits, even in a test of `tools`."""

@@ -80,7 +80,7 @@ class Launch:
         port = job.free_port()
         environment = job.environment(DEVICES // num_processes)
         # With a compilation cache, a resumed run would not compile its own step, which must give the same bits.
-        environment.pop("JAX_COMPILATION_CACHE_DIR", None)
+        environment["JAX_ENABLE_COMPILATION_CACHE"] = "false"
         flags = [
             *FLAGS,
             f"--config.algorithm={self._setting.algorithm}",

@@ -16,11 +16,11 @@ from crossover_jax.trainer import checkpoints, data, processes, tasks
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files.buckets import BucketError
+from crossover_jax.trainer.files.compilation_cache import add_checksums, use_compilation_cache
 from crossover_jax.trainer.files.storage import Storage, open_storage
 from crossover_jax.trainer.hardware.memory import enlarge_pool
 from crossover_jax.trainer.hooks import StepHook
 from crossover_jax.trainer.processes import changes
-from crossover_jax.trainer.processes.join import keep_xla_caches_off_buckets
 from crossover_jax.trainer.processes.log import LOG, close_log, log_traceback
 from crossover_jax.trainer.reporting import report, tracking
 from crossover_jax.trainer.settings.checks import run_identity
@@ -64,9 +64,9 @@ class Run:
         if self.options.wandb is not None:
             tracking.library()  # raises now instead of after the set-up
         self._resources.enter_context(changes.scope())
-        processes.avoid_cache_on_cpus()
         processes.compile_alike_on_cpus()
-        keep_xla_caches_off_buckets()
+        self._cache_folder = use_compilation_cache()
+        self.at_end(lambda: add_checksums(self._cache_folder))
         self.at_end(close_log)
         self._resources.enter_context(self.preemption)
         return self
@@ -104,6 +104,7 @@ class Run:
             self._require_same_checkpoints()
             self.storage.start()
             yield
+        add_checksums(self._cache_folder)
         self.setup_seconds = time.perf_counter() - began
 
     def _require_same_checkpoints(self) -> None:

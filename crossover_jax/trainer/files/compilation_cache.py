@@ -1,0 +1,131 @@
+"""JAX's persistent compilation cache for a run whose user has set none: bounded, private, and checked for damage.
+
+For each program JAX writes KEY-cache and then KEY-atime. It never replaces an entry that a killed process left half
+written, and with zstd it does not notice a flipped bit. So we add KEY-crc32, and delete entries that do not match it.
+"""
+
+import contextlib
+import os
+import pathlib
+import platform
+import stat
+import zlib
+from typing import Any
+
+import filelock
+import jax
+from jax.experimental.compilation_cache.compilation_cache import reset_cache
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.files import cache
+from crossover_jax.trainer.processes import changes
+from crossover_jax.trainer.processes.join import keep_xla_caches_off_buckets
+
+MAX_BYTES = 2**28  # every start reads them all
+MAX_ENTRIES = 500  # JAX looks at them all for each one that it writes
+LOCK_SECONDS = 3
+DIRECTORY = "jax_compilation_cache_dir"
+IS_ENABLED = "jax_enable_compilation_cache"
+DEFAULTS = {  # JAX's value of an option, and ours
+    "jax_compilation_cache_max_size": (-1, MAX_BYTES),
+    "jax_persistent_cache_min_compile_time_secs": (1.0, 0.0),
+    # XLA's own caches have neither a bound nor checksums.
+    "jax_persistent_cache_enable_xla_caches": ("xla_gpu_per_fusion_autotune_cache_dir", "none"),
+}
+CPU_INFO = pathlib.Path("/proc/cpuinfo")
+CPU_FIELDS = ("model name", "flags", "CPU part", "Features")  # of x86, and of Arm
+
+
+def use_compilation_cache() -> pathlib.Path | None:
+    """Use a cache where that is safe, until the `changes.scope` ends. Returns its folder if it is ours."""
+    changes.undo_later(reset_cache)  # JAX reads its options only once
+    processes.avoid_cache_on_cpus()
+    keep_xla_caches_off_buckets()
+    is_left_to_us = jax.config.values[IS_ENABLED] and jax.config.values[DIRECTORY] is None
+    # Only process 0 writes. Without a shared folder, the others would compile alone, and GPUs autotune together.
+    folder = _open_folder() if is_left_to_us and jax.process_count() == 1 else None
+    if folder is not None:
+        for name, value in _our_options(folder).items():
+            changes.set_jax_option(name, value)
+    reset_cache()
+    return folder
+
+
+def add_checksums(folder: pathlib.Path | None) -> None:
+    """Let later runs use what has been compiled so far, even if this one is killed."""
+    if folder is None:
+        return
+    with contextlib.suppress(OSError), _locked(folder):
+        for access_time in folder.glob("*-atime"):
+            key = access_time.name.removesuffix("-atime")
+            if not (folder / f"{key}-crc32").exists():
+                (folder / f"{key}-crc32").write_bytes(_checksum(folder / f"{key}-cache"))
+
+
+def _our_options(folder: pathlib.Path) -> dict[str, Any]:
+    options: dict[str, Any] = {DIRECTORY: os.fspath(folder)}
+    for name, (of_jax, ours) in DEFAULTS.items():
+        if jax.config.values[name] == of_jax and name.upper() not in os.environ:
+            options[name] = ours
+    if jax.config.values["jax_compilation_cache_max_size"] == -1:  # without any bound, JAX writes no KEY-atime
+        options.setdefault("jax_compilation_cache_max_size", 2**62)
+    return options
+
+
+def _open_folder() -> pathlib.Path | None:
+    try:
+        folder = (cache.folder() / f"compiled-{_user_and_processor()}").resolve()
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        _require_private(folder)
+        with _locked(folder):
+            _delete_old(folder)
+            _delete_damaged(folder)
+    except (OSError, RuntimeError) as error:  # the latter without a home folder, or on a file system without locks
+        processes.say(f"compiled programs are not kept ({error}); {cache.VARIABLE} names another folder for them")
+        return None
+    return folder
+
+
+def _user_and_processor() -> str:
+    """Hosts may share a home folder, and XLA:CPU compiles for the instructions and cores that it finds."""
+    lines = CPU_INFO.read_text().splitlines() if CPU_INFO.exists() else [f"model name: {platform.node()}"]
+    processor = sorted({line for line in lines if line.startswith(CPU_FIELDS)})
+    num_cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    return processes.digest(repr((os.getuid(), platform.machine(), processor, num_cores)).encode())
+
+
+def _require_private(folder: pathlib.Path) -> None:
+    """Whoever can write an entry, or replace the folder, can run code in this process."""
+    status = folder.stat()
+    if status.st_uid != os.getuid() or status.st_mode & 0o077:
+        raise PermissionError(f"{folder} is open to other users")
+    for parent in folder.parents:
+        status = parent.stat()
+        others = stat.S_IWOTH if status.st_gid == os.getgid() else stat.S_IWOTH | stat.S_IWGRP
+        if status.st_mode & others and not status.st_mode & stat.S_ISVTX:
+            raise PermissionError(f"other users can write to {parent}")
+
+
+def _locked(folder: pathlib.Path) -> filelock.BaseFileLock:
+    """The lock that JAX holds while it reads or writes an entry."""
+    return filelock.FileLock(folder / ".lockfile", timeout=LOCK_SECONDS)
+
+
+def _delete_old(folder: pathlib.Path) -> None:
+    by_last_use = sorted(folder.glob("*-atime"), key=lambda path: int.from_bytes(path.read_bytes(), "little"))
+    for access_time in by_last_use[:-MAX_ENTRIES]:
+        access_time.unlink()  # the rest of its entry then counts as damaged
+
+
+def _delete_damaged(folder: pathlib.Path) -> None:
+    for key in {path.name.rpartition("-")[0] for path in folder.glob("*-*")}:
+        entry, access_time, checksum = (folder / f"{key}-{kind}" for kind in ("cache", "atime", "crc32"))
+        with contextlib.suppress(OSError):
+            if access_time.exists() and checksum.read_bytes() == _checksum(entry):
+                continue
+        for path in (entry, access_time, checksum):
+            path.unlink(missing_ok=True)
+
+
+def _checksum(entry: pathlib.Path) -> bytes:
+    return zlib.crc32(entry.read_bytes()).to_bytes(4)
