@@ -6,6 +6,7 @@ because absl's flags are global.
 
 import argparse
 import difflib
+import gc
 import importlib
 import os
 import sys
@@ -56,6 +57,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run() -> NoReturn:
     """`main` as a process. After a failure, no thread that is left, of a library or of a user's task, can hold it."""
+    gc.set_threshold(50_000, 10, 10)  # imports and traces make a million objects, of which few are garbage
     try:
         sys.exit(main())
     except BaseException as error:

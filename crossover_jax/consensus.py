@@ -1,10 +1,13 @@
 """How far apart the workers are."""
 
+from typing import Any
+
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from crossover_jax.leafwise import stacked_results
 from crossover_jax.leaves import PyTree, flatten, is_key, on_automatic_axes, stacked, travels, widened
 
 
@@ -17,37 +20,31 @@ def consensus_distance(tree: PyTree) -> jax.Array:
     >>> consensus_distance({"w": jnp.array([[0.0, 0.0], [6.0, 8.0]])}).item()
     5.0
     """
-    return _distance([x for x in jax.tree.leaves(stacked(tree)) if travels(x)])
+    leaves = [x for x in jax.tree.leaves(stacked(tree)) if travels(x)]
+    if not leaves:
+        return jnp.zeros(())
+    return jnp.sqrt(stacked_results(_mean_squared_distance, leaves).sum())
 
 
 @jax.jit
-def _distance(leaves: list[jax.Array]) -> jax.Array:
-    def spread(x):
-        x = x.astype(widened(x.dtype))
-        mean = x.mean(0, keepdims=True)
-        return jnp.square(jnp.abs(jnp.where(x == mean, 0, x - mean))).sum() / x.shape[0]  # equal infinities are 0 apart
-
-    return jnp.sqrt(sum(map(spread, leaves)))
+def _mean_squared_distance(x: jax.Array) -> jax.Array:
+    x = x.astype(widened(x.dtype))
+    mean = x.mean(0, keepdims=True)
+    return jnp.square(jnp.abs(jnp.where(x == mean, 0, x - mean))).sum() / x.shape[0]  # equal infinities are 0 apart
 
 
-@jax.jit
-def _first_that_differs(leaves: list[jax.Array]) -> list[jax.Array]:
-    """For each leaf, the first worker that differs from worker 0, or 0 if none does."""
-
-    def first(x):
-        same = (x == x[:1]) | ((x != x) & (x[:1] != x[:1]))  # NaN equals NaN
-        return jnp.any(~same, axis=tuple(range(1, x.ndim))).argmax()
-
-    return [first(x) for x in leaves]
+def _first_that_differs(x: Any) -> Any:
+    """The first worker that differs from worker 0, or 0 if none does. For arrays of JAX and of numpy."""
+    same = (x == x[:1]) | ((x != x) & (x[:1] != x[:1]))  # NaN equals NaN
+    return (~same).any(axis=tuple(range(1, x.ndim))).argmax()
 
 
-@jax.jit
 def _first_with_other_checksum(leaves: list[jax.Array]) -> jax.Array:
     """`_first_that_differs` by four bytes of each leaf. A comparison of the values would send them all."""
-    checksums = jnp.stack([_checksum(x) for x in leaves], axis=1)
-    return (checksums != checksums[:1]).argmax(0)
+    return jax.jit(jax.vmap(_first_that_differs))(stacked_results(_checksum, leaves))
 
 
+@jax.jit
 def _checksum(x: jax.Array) -> jax.Array:
     """For each worker, the sum of its words, each mixed one to one with its position."""
     if jnp.iscomplexobj(x):
@@ -73,9 +70,15 @@ def check_copies(tree: PyTree) -> None:
     """
     names, leaves, _ = flatten(on_automatic_axes(stacked(tree)))
     alike = [(name, leaf) for name, leaf in zip(names, leaves, strict=True) if not is_key(leaf, leading=1)]
-    # One program and one transfer for all leaves: a model has hundreds.
-    compare = _first_with_other_checksum if alike and jax.process_count() > 1 else _first_that_differs
-    firsts = jax.device_get(compare([leaf for _, leaf in alike]))
+    if not alike:
+        return
+    leaves = [leaf for _, leaf in alike]
+    if jax.process_count() > 1:
+        firsts = jax.device_get(_first_with_other_checksum(leaves))
+    elif jax.default_backend() == "cpu":  # the values are on the host already, and numpy compiles nothing
+        firsts = [_first_that_differs(jax.device_get(leaf)) for leaf in leaves]
+    else:
+        firsts = jax.device_get(stacked_results(jax.jit(_first_that_differs), leaves))
     for (name, _), first in zip(alike, firsts, strict=True):
         if first:
             raise ValueError(

@@ -82,6 +82,7 @@ class Loop:
         self._before = position  # after the previous step
         self._is_evaluation_due = start.is_evaluation_due
         self._is_stopping = False
+        self._has_evaluated = False
         self.window = Window(start.step, job.leaves, start.window)
         self._utilization = Utilization(job.task, config.batch_size // config.num_workers, config.micro_batches)
         self._traffic = traffic
@@ -108,8 +109,9 @@ class Loop:
     def begin(self, state: TrainState) -> None:
         """Save the first state of a new run, or catch up on the evaluation that SIGTERM cut short."""
         if self._checkpoints is not None and self._checkpoints.last is None:
-            self._save(self._before, state)  # before the first row: metrics without a checkpoint match no config
-            self._checkpoints.wait()
+            with processes.busy_with("writing the first checkpoint"):
+                self._save(self._before, state)  # before the first row: metrics without a checkpoint match no config
+                self._checkpoints.wait()
         if self._is_evaluation_due:
             self.after_step(self._before, state)
         elif self._checkpoints is not None and self._before.is_last and self._checkpoints.last != self._before.step:
@@ -146,7 +148,8 @@ class Loop:
         """Wait until everything is written. Raises `BucketError` and `NotSaved`."""
         self._run.storage.sync()
         if self._checkpoints is not None:
-            self._checkpoints.end()
+            with processes.busy_with("writing the last checkpoint"):
+                self._checkpoints.end()
 
     def _look_for_sigterm(self) -> bool:
         self._is_stopping = self._run.preemption.reached()
@@ -166,12 +169,14 @@ class Loop:
 
         self.window.read()  # an error of training names an earlier step than one of evaluation would
         try:
-            scores = self._job.evaluator(position.step, state, stop_if_asked, position.is_last)
+            with processes.busy_with("evaluating", is_routine=self._has_evaluated and not position.is_last):
+                scores = self._job.evaluator(position.step, state, stop_if_asked, position.is_last)
         except _Stopping:
             return None
         finally:
             self.window.lap("evaluation")
         self._is_evaluation_due = False
+        self._has_evaluated = True
         return scores
 
     def _count_bytes(self, position: Position, *, has_evaluated: bool) -> None:

@@ -19,7 +19,7 @@ import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, first_or_restored
-from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
+from crossover_jax.trainer.core.evaluate import Evaluator, evaluator_for_training
 from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step
 from crossover_jax.trainer.core.optimizers import learning_rate_schedule
 from crossover_jax.trainer.core.program import (
@@ -255,23 +255,28 @@ def settle_config(
         workers = place_workers(config, devices)
         fields |= tasks.device_choices(task)
     if config.link is not None:
-        config = with_exchange(config, task, workers, record and record["config"])
+        with processes.busy_with("choosing the exchange for the link"):
+            config = with_exchange(config, task, workers, record and record["config"])
     return config, task, workers
 
 
 def set_up(config: ml_collections.ConfigDict, task: Task, workers: Mesh | int) -> MeshJob:
     """The job, with its step and evaluation compiled. All processes must agree on what the settings produce."""
-    with processes.agreement() as fields:
+    with processes.busy_with("tracing the optimizer and the exchange"), processes.agreement() as fields:
         num_steps = steps_of(config, task.train_data)
         program = program_of(config, task, workers, num_steps)
         train_batches(config, task.train_data, program.batch_part).close()  # refuses a batch that cannot be made
         fields |= fingerprint(config, program) | {"data": tasks.digests(task)}
     state = cj.abstract_copies(program.shapes, workers, specs=program.specs)
     batch = abstract_batch(config, task.train_data, workers)
-    frozen = program.place_frozen()
-    step = program.step.lower(state, batch, program.place_step(0), frozen).compile()
-    evaluator = make_evaluator(config, program, workers, task.eval_data, frozen=frozen)
-    evaluator.compile(state)  # if it does not fit into memory, that shows now and not after an epoch
+    with processes.busy_with("reading the frozen weights"):
+        frozen = program.place_frozen()
+    with processes.busy_with("compiling the training step"):
+        step = program.step.lower(state, batch, program.place_step(0), frozen).compile()
+    with processes.busy_with("compiling the evaluation"):
+        evaluator = evaluator_for_training(config, program, workers, frozen)
+        evaluator.compile(state)  # if it does not fit into memory, that shows now and not after an epoch
+        traffic = traffic_of(config, program, evaluator, num_steps)
     return MeshJob(
         config=config,
         workers=workers,
@@ -282,7 +287,7 @@ def set_up(config: ml_collections.ConfigDict, task: Task, workers: Mesh | int) -
         learning_rate=jax.jit(learning_rate_schedule(config, num_steps)),
         num_steps=num_steps,
         wire_bytes=wire_bytes_per_step(program.algorithm, program.shapes.params, config),
-        traffic=traffic_of(config, program, evaluator, num_steps),
+        traffic=traffic,
         provenance={**versions(), **fields, "devices of each process": device_counts()},
     )
 

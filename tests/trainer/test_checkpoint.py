@@ -572,7 +572,7 @@ def test_each_worker_s_leaves_are_finite_as_in_numpy(dtype):
 @pytest.mark.full_compilation
 def test_checksums_need_no_copy_of_the_state():
     state = [jax.ShapeDtypeStruct((2, 512, 512), np.float32)] * 3
-    memory = checksums.inspect.lower(state).compile().memory_analysis()
+    memory = jax.jit(checksums.inspect).lower(state).compile().memory_analysis()
     assert memory.temp_size_in_bytes < memory.argument_size_in_bytes / 100
 
 

@@ -13,7 +13,7 @@ import crossover_jax as cj
 from crossover_jax.compiled import traffic
 from crossover_jax.trainer import data, preflight
 from crossover_jax.trainer.configs import fashion_mnist, imagenet
-from crossover_jax.trainer.core import evaluate
+from crossover_jax.trainer.core import evaluate, worker_sample
 from crossover_jax.trainer.core.program import make_program, place_workers
 
 RNG = np.random.default_rng(0)
@@ -72,6 +72,42 @@ def test_every_worker_is_evaluated_on_every_example_by_what_was_compiled_ahead(n
         "consensus_distance": np.sqrt(kernel.var(0).sum() + bias.var(0).sum()),
     }
     assert {name: row[name] for name in expected} == pytest.approx(expected, rel=1e-5)
+
+
+def accuracies_in_numpy(state, places):
+    """Of the averaged model, and of each worker."""
+    bias, kernel = sorted(jax.device_get(jax.tree.leaves(state.params)), key=np.ndim)
+    image, label = (array[places] for array in IMAGES.source)
+    logits = (image.reshape(len(label), -1) / 255 - IMAGES.mean[0]) / IMAGES.std[0] @ kernel + bias[:, None]
+    return (logits.mean(0).argmax(-1) == label).mean(), (logits.argmax(-1) == label).mean(1)
+
+
+@pytest.mark.parametrize("num_devices", [1, 4], ids=["simulated", "mesh"])
+def test_before_the_end_workers_differ_from_the_averaged_model_as_they_do_on_a_sample(num_devices):
+    evaluator, like = linear(4, num_devices)
+    evaluator.compile(like)
+    state = random_state(like)
+    whole = evaluator(7, state)
+    evaluator.sample = worker_sample.Sample(IMAGES, np.arange(0, EXAMPLES, 3))
+    assert evaluator(7, state) == whole
+    row = evaluator(7, state, exact=False)
+    assert row.pop("eval/worker_sample_size") == 34
+    assert row.keys() == whole.keys()
+    assert row["eval/mean/loss"] == whole["eval/mean/loss"]
+    of_mean, of_each = accuracies_in_numpy(state, evaluator.sample.places)
+    expected = np.maximum(whole["eval/mean/accuracy"] + of_each - of_mean, 0)
+    estimates = [row[f"eval/workers/accuracy{end}"] for end in ("_min", "", "_max")]
+    assert estimates == pytest.approx([expected.min(), expected.mean(), expected.max()])
+
+
+@pytest.mark.parametrize("num_devices", [1, 4], ids=["simulated", "mesh"])
+def test_equal_workers_are_evaluated_without_a_mean(num_devices):
+    evaluator, like = linear(4, num_devices)
+    evaluator.stages = evaluator.compile(like)._replace(average=pytest.fail)
+    state = jax.tree.map(lambda x: jax.device_put(np.asarray(x)[[0] * 4], x.sharding), random_state(like))
+    with jax.transfer_guard("disallow"):
+        row = evaluator.at_start(state)
+    assert row["eval/mean/accuracy"] == accuracies_in_numpy(state, ...)[0]
 
 
 def test_a_single_worker_is_evaluated_once():

@@ -15,6 +15,7 @@ import pytest
 import crossover_jax as cj
 from crossover_jax import trainer
 from crossover_jax.__main__ import main
+from crossover_jax.traced import wire_bytes
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, make_algorithm
 from crossover_jax.trainer.core.exchange_bytes import NUM_STEPS, bytes_by_step, wire_bytes_per_step
 from tests.trainer import line
@@ -101,7 +102,12 @@ def test_the_cycle_of_each_record_is_that_of_its_program(name, keys):
     params = {"layer/kernel": jnp.zeros((96, 8))}
     algorithm = make_algorithm(config, optax.adam(0.1), params)
     expected = wire_bytes_per_step(algorithm, params, config)
-    assert bytes_by_step(algorithm, params, 4, NUM_STEPS).mean() == pytest.approx(expected)
+    by_step = bytes_by_step(algorithm, params, 4, NUM_STEPS)
+    assert by_step.mean() == pytest.approx(expected)
+    step = int(by_step.argmax())  # as a Python integer, it leaves no choice in the trace
+    state = jax.eval_shape(algorithm.init, params)
+    sent = wire_bytes(lambda x, state: algorithm.update(x, state, x, step), params, state, num_workers=4)
+    assert by_step[step] == pytest.approx(sent)
 
 
 def test_bytes_follow_a_conditional_of_the_user_s():

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from crossover_jax.leafwise import stacked_results
 from crossover_jax.leaves import travels
 
 PyTree = Any
@@ -19,17 +20,19 @@ Summary = tuple[jax.Array, jax.Array, jax.Array]  # two checksums, and whether a
 SEEDS = (1, 0x7F4A7C15)
 
 
-@jax.jit
 def inspect(state: PyTree) -> tuple[jax.Array, jax.Array, jax.Array]:
     """Checksums of leaves `[leaves, 2]` and of workers `[workers, 2]`, and which are finite, `[leaves, workers]`."""
-    summaries = [_leaf_summary(x) for x in jax.tree.leaves(state)]
-    first, second, is_finite = (jnp.stack(column) for column in zip(*summaries, strict=True))
-    sums = jnp.stack([first, second], -1)
-    return sums.sum(1, dtype=jnp.uint32), sums.sum(0, dtype=jnp.uint32), is_finite
+    return _totals(stacked_results(_leaf_summary, jax.tree.leaves(state)))
 
 
-@jax.jit  # leaves of one shape are traced once
-def _leaf_summary(x: jax.Array) -> Summary:
+@jax.jit
+def _totals(summaries: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
+    sums = summaries[..., :2]
+    return sums.sum(1, dtype=jnp.uint32), sums.sum(0, dtype=jnp.uint32), summaries[..., 2].astype(bool)
+
+
+@jax.jit
+def _leaf_summary(x: jax.Array) -> jax.Array:
     """For each worker, two sums modulo 2**32 of every word mixed with its position, and whether all values are finite.
 
     Integer sums do not depend on their order, so the checksum does not depend on the sharding. The mixing is one to one
@@ -46,7 +49,8 @@ def _leaf_summary(x: jax.Array) -> Summary:
         is_finite &= jnp.expand_dims(jnp.isfinite(x), range(x.ndim, words.ndim))
     # One reduction for all three. For separate ones, XLA:CPU first writes their operands to memory: twice the state.
     empty = (np.uint32(0), np.uint32(0), np.True_)
-    return lax.reduce((first, second, is_finite), empty, _merge, range(1, words.ndim))
+    summary = lax.reduce((first, second, is_finite), empty, _merge, range(1, words.ndim))
+    return jnp.stack(summary, -1, dtype=jnp.uint32)
 
 
 def _merge(left: Summary, right: Summary) -> Summary:

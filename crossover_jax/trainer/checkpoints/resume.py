@@ -174,6 +174,7 @@ def _best(record: dict[str, Any], digests: str) -> Best | None:
     return Best(*record["best"])
 
 
+@processes.busy_with("restoring the newest checkpoint")
 def read_newest(
     workdir: RunPath, like: Callable[[dict[str, Any]], TrainState], first_params: Any = None
 ) -> tuple[tuple[dict[str, Any], TrainState | None] | None, dict[int, Damaged]]:

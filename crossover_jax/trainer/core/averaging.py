@@ -5,11 +5,13 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax.algorithms import RelativeState
+from crossover_jax.leafwise import stacked_results
 from crossover_jax.leaves import flatten, travels
 from crossover_jax.optimizers import difference
 from crossover_jax.outer_steps import RelativeOuterState
@@ -49,7 +51,7 @@ def mean_on_worker(model: Model, reference: PyTree | None, specs: PyTree = None)
 def mean_and_distances(
     models: Model, reference: PyTree | None, *, workers: Mesh | int, specs: TrainState | None
 ) -> tuple[Model, jax.Array]:
-    """The averaged model, and each worker's squared distances to it, `[workers, segments]`.
+    """The averaged model, and each worker's squared distances to it, `[workers, parameters]`.
 
     On a mesh every worker holds the mean. Simulated workers share one, with a leading axis of 1.
     """
@@ -63,20 +65,24 @@ def mean_and_distances(
         mean = jax.tree.map(lambda x: x[None], cj.mean_over_workers(models))
     else:
         mean = jax.tree.map(lambda x: x[:1], cj.per_worker(mean_on_worker, workers, donate=False)(models, reference))
-    return mean, _squared_distances(models[0], mean[0])
+    distances = partial(_squared_distances, is_sharded=isinstance(workers, Mesh) and len(workers.axis_names) > 1)
+    return mean, stacked_results(distances, jax.tree.leaves(models[0]), jax.tree.leaves(mean[0])).T
 
 
-def segment_names(params: PyTree) -> list[str]:
-    """The paper's segments of a model, which are the same for any cut."""
+def by_segment(params: PyTree, values: np.ndarray) -> dict[str, float]:
+    """Sums one value for each parameter over the paper's segments of a model, which are the same for any cut."""
     names, _, _ = flatten(params)
-    return sorted({fine(name) for name in names})
+    sums = dict.fromkeys(sorted(map(fine, names)), 0.0)
+    for name, value in zip(names, values, strict=True):
+        sums[fine(name)] += value
+    return sums
 
 
-def _squared_distances(params: PyTree, mean: PyTree) -> jax.Array:
-    names, leaves, _ = flatten(params)
-    sums = {segment: jnp.zeros(len(leaves[0])) for segment in segment_names(params)}
-    for name, leaf, center in zip(names, leaves, jax.tree.leaves(mean), strict=True):
-        if travels(leaf):
-            squares = jnp.square(jnp.abs(difference(leaf, jnp.broadcast_to(center, leaf.shape))))
-            sums[fine(name)] += squares.sum(tuple(range(1, leaf.ndim)))
-    return jnp.stack(list(sums.values()), axis=1)
+@partial(jax.jit, static_argnames="is_sharded")
+def _squared_distances(leaf: jax.Array, mean: jax.Array, *, is_sharded: bool) -> jax.Array:
+    if not travels(leaf):
+        return jnp.zeros(len(leaf))
+    squares = jnp.square(jnp.abs(difference(leaf, jnp.broadcast_to(mean, leaf.shape))))
+    if not is_sharded:  # XLA:CPU is slow to compile a sum over the four axes of a filter
+        squares = squares.reshape(len(leaf), -1)
+    return squares.sum(tuple(range(1, squares.ndim)))

@@ -1,7 +1,7 @@
 """Loss and metrics of the averaged model and of the workers' own models.
 
 Only the mean crosses the links between workers. They share the examples for the averaged model, and each reads all of
-them for its own.
+them for its own, or a sample.
 """
 
 import contextlib
@@ -24,8 +24,9 @@ from crossover_jax.copies import deal_out
 from crossover_jax.mesh import shardings_of
 from crossover_jax.trainer import data, processes, user_code
 from crossover_jax.trainer.core.algorithms import narrow_wire
-from crossover_jax.trainer.core.averaging import Model, mean_and_distances, segment_names, shared_reference
+from crossover_jax.trainer.core.averaging import Model, by_segment, mean_and_distances, shared_reference
 from crossover_jax.trainer.core.step import Diverged, TrainState, fetch
+from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE, Sample, estimated_totals, sample_for_workers
 from crossover_jax.trainer.files.workdir import OF_SEGMENT
 from crossover_jax.trainer.hardware.memory import bytes_per_chip
 from crossover_jax.trainer.task import LossFunction, Task, Variables
@@ -40,6 +41,8 @@ Scores = Callable[[Mapping[str, float]], Mapping[str, float]]
 # Yields batches on the devices, `(examples, mask)`, by the names of the stages that take them. With the argument k,
 # those for "of_workers" consist of k equal parts, one for each of the workers that share a batch.
 Batches = Callable[[int], Generator[dict[str, PyTree], None, None]]
+CPU_BATCH_ELEMENTS = 256 * 28 * 28  # of its images: the activations of a larger batch leave the processor's cache
+MIN_CPU_BATCH = 8
 
 
 class Evaluable(Protocol):
@@ -68,6 +71,10 @@ class Stages(NamedTuple):
     of_workers: Any  # the same for the workers' models, if they are evaluated; on a mesh the same program
 
 
+class _WeightlessSample(Exception):
+    """Nothing in the workers' sample counts, so they need all examples."""
+
+
 class Evaluator:
     """Evaluates a run's state on all of a data set."""
 
@@ -88,6 +95,7 @@ class Evaluator:
         self.num_threads = num_threads
         self.frozen = frozen
         self.scores = scores
+        self.sample: Sample | None = None
 
     def __call__(
         self, step: int, state: TrainState, between_batches: Callable[[], object] = lambda: None, exact: bool = True
@@ -96,11 +104,25 @@ class Evaluator:
 
         `between_batches` is called before each batch, equally often on all processes. It may raise to end the
         evaluation; no thread is left then. Unless `exact`, a run that sends differences on a narrow wire takes the mean
-        from rounded differences, for a quarter of the bytes.
+        from rounded differences, for a quarter of the bytes, and the workers' own metrics are estimated from `sample`.
         """
-        batches = partial(self._batches, between_batches)
         stages = self.stages._replace(rounded_average=None) if exact else self.stages
-        return _evaluate(stages, step, state, batches, self.frozen, self.scores)
+        evaluate = partial(_evaluate, stages, step, state, frozen=self.frozen, scores=self.scores)
+        if not exact and self.sample is not None:
+            with contextlib.suppress(_WeightlessSample):
+                return evaluate(partial(self._batches, between_batches, self.sample)) | {SAMPLE_SIZE: len(self.sample)}
+        return evaluate(partial(self._batches, between_batches, None))
+
+    def at_start(self, state: TrainState, between_batches: Callable[[], object] = lambda: None) -> Row:
+        """The metrics "eval/mean/..." and the scores of workers that are still equal, so that no mean is sent."""
+        models = _models_of(self.stages, state)
+        if self.sharding is None and _count(models) > 1:
+            models = _first_worker(models)
+        batches = self._read(between_batches, self.dataset, 1, "of_mean")
+        sums = _summed({"of_mean": partial(self.stages.of_mean, models, self.frozen)}, batches)
+        of_mean = jax.tree.map(np.sum, sums["of_mean"])
+        _check_finite(0, of_mean, None)
+        return _mean_row(of_mean, self.scores)
 
     def compile(self, state: TrainState) -> Stages:
         """Compile for a state of these shapes and shardings, as `abstract_copies` gives them. Reads no example.
@@ -137,19 +159,28 @@ class Evaluator:
         shapes = self.dataset.shapes(self.batch_size), jax.ShapeDtypeStruct((self.batch_size,), np.bool_)
         return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=self.sharding), shapes)
 
-    def _batches(self, between_batches: Callable[[], object], repeats: int) -> Generator[dict[str, PyTree], None, None]:
+    def _batches(
+        self, between_batches: Callable[[], object], sample: Sample | None, repeats: int
+    ) -> Generator[dict[str, PyTree], None, None]:
+        read = partial(self._read, between_batches)
+        examples = self.dataset
+        of_mean = "of_mean"
+        if sample is not None:
+            yield from read(self.dataset, 1, "of_mean")
+            examples = sample
+            of_mean = "of_mean_on_sample"
         if repeats == 1:
-            yield from self._read(between_batches, 1, "of_mean", "of_workers")
+            yield from read(examples, 1, of_mean, "of_workers")
         else:
-            yield from self._read(between_batches, 1, "of_mean")
-            yield from self._read(between_batches, repeats, "of_workers")
+            yield from read(examples, 1, of_mean)
+            yield from read(examples, repeats, "of_workers")
 
     def _read(
-        self, between_batches: Callable[[], object], repeats: int, *stages: str
+        self, between_batches: Callable[[], object], examples: data.Split, repeats: int, *stages: str
     ) -> Generator[dict[str, PyTree], None, None]:
         size = self.batch_size // repeats
         rows, places = np.unique(local_rows(self.sharding, self.batch_size) % size, return_inverse=True)
-        local = data.masked_batches(self.dataset, batch_size=size, rows=rows, num_threads=self.num_threads)
+        local = data.masked_batches(examples, batch_size=size, rows=rows, num_threads=self.num_threads)
         with contextlib.closing(local):
             for batch in local:
                 between_batches()
@@ -187,6 +218,21 @@ def make_evaluator(
     if is_narrow and stages.average is not None and shared_reference(program.shapes) is not None:
         stages = stages._replace(rounded_average=stages.average)
     return Evaluator(stages, workers, dataset, config.eval_batch_size, config.dataset.num_threads, frozen, task.scores)
+
+
+def evaluator_for_training(
+    config: ml_collections.ConfigDict, program: Evaluable, workers: Mesh | int, frozen: PyTree
+) -> Evaluator:
+    """`make_evaluator` with the savings that a plan cannot know, since it has neither the examples nor the devices."""
+    task = program.task
+    evaluator = make_evaluator(config, program, workers, task.eval_data, frozen=frozen)
+    if config.eval_workers and config.get("sample_eval_workers", True):
+        evaluator.sample = sample_for_workers(task.eval_data, config.num_workers, task.mean_weight or 1)
+    # A user's loss may depend on its batch, as a contrastive one does.
+    if isinstance(workers, int) and jax.default_backend() == "cpu" and isinstance(task.loss, builtin.Classification):
+        num_images = CPU_BATCH_ELEMENTS // task.eval_data.shapes(1)["image"].size
+        evaluator.batch_size = min(evaluator.batch_size, max(num_images, MIN_CPU_BATCH))
+    return evaluator
 
 
 def make_evaluate(
@@ -323,9 +369,8 @@ def _evaluate(
     stages: Stages, step: int, state: TrainState, batches: Batches, frozen: PyTree = None, scores: Scores | None = None
 ) -> Row:
     """The metrics of `state`."""
-    mean = models = (state.params, state.model_state) if stages.models is None else stages.models(state)
-    segments = segment_names(models[0])
-    squares = np.zeros(len(segments))
+    mean = models = _models_of(stages, state)
+    squares = np.zeros(len(jax.tree.leaves(models[0])))
     if stages.average is not None:
         if stages.rounded_average is None:
             mean, distances = stages.average(models, None)
@@ -333,6 +378,7 @@ def _evaluate(
             mean, distances = stages.rounded_average(models, shared_reference(state))
         squares = processes.fetch(distances).mean(0, dtype=np.float64)
     programs = {"of_mean": partial(stages.of_mean, mean, frozen)}
+    programs["of_mean_on_sample"] = programs["of_mean"]
     repeats = 1
     if stages.of_workers is not None and stages.average is not None:  # a single worker is the averaged model
         programs["of_workers"] = partial(stages.of_workers, models, frozen)
@@ -341,15 +387,28 @@ def _evaluate(
     of_mean = jax.tree.map(np.sum, sums["of_mean"])
     of_each = None if stages.of_workers is None else sums.get("of_workers", sums["of_mean"])
     _check_finite(step, of_mean, of_each)
-    means = {name: float(total / of_mean.weight) for name, total in _by_name(of_mean).items()}
-    row = {f"eval/mean/{name}": mean for name, mean in means.items()}
+    if "of_mean_on_sample" in sums and of_each is not None:
+        on_sample = jax.tree.map(np.sum, sums["of_mean_on_sample"])
+        if not on_sample.weight > 0:
+            raise _WeightlessSample
+        of_each = estimated_totals(of_each, on_sample, of_mean)
+    row = _mean_row(of_mean, scores)
     if of_each is not None:
         for name, each in _by_name(of_each).items():
             row[f"eval/workers/{name}"] = float(each.mean() / of_mean.weight)
             row[f"eval/workers/{name}_min"] = float(each.min() / of_mean.weight)
             row[f"eval/workers/{name}_max"] = float(each.max() / of_mean.weight)
     row["consensus_distance"] = math.sqrt(squares.sum())
-    row |= {OF_SEGMENT + name: math.sqrt(square) for name, square in zip(segments, squares, strict=True)}
+    return row | {OF_SEGMENT + name: math.sqrt(square) for name, square in by_segment(models[0], squares).items()}
+
+
+def _models_of(stages: Stages, state: TrainState) -> Model:
+    return (state.params, state.model_state) if stages.models is None else stages.models(state)
+
+
+def _mean_row(of_mean: Totals, scores: Scores | None) -> Row:
+    means = {name: float(total / of_mean.weight) for name, total in _by_name(of_mean).items()}
+    row = {f"eval/mean/{name}": mean for name, mean in means.items()}
     if scores is not None:
         row |= {name: float(score) for name, score in scores(means).items()}
     return row
@@ -377,3 +436,8 @@ def _check_finite(step: int, of_mean: Totals, of_each: Totals | None) -> None:
 @jax.jit
 def _add(sums: PyTree, more: PyTree) -> PyTree:
     return jax.tree.map(jnp.add, sums, more)
+
+
+@jax.jit
+def _first_worker(models: Model) -> Model:
+    return jax.tree.map(lambda x: x[:1], models)

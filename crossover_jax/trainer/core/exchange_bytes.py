@@ -1,8 +1,8 @@
 """The bytes that an algorithm sends per step, read from its trace."""
 
+import functools
 import math
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any
 
 import jax
@@ -29,21 +29,28 @@ def wire_bytes_per_step(algorithm: cj.Algorithm, params: PyTree, config: ml_coll
     cycle = recipe_of(config).cycle
     if cycle is None:
         return float(bytes_by_step(algorithm, params, config.num_workers, NUM_STEPS).mean())
-    state = jax.eval_shape(algorithm.init, params)
-    keys = own_keys(config)
-    every, period = cycle(keys)
+    every, period = cycle(own_keys(config))
     num_steps = period * math.ceil(FEWEST_ROUNDS * every / period)
-    # Nothing is sent between two exchanges, except that a reference may be renewed there, independent of `every`.
-    renew_every = keys.get("renew_every") or every
-    sending = [step for step in range(num_steps) if not (step + 1) % every or not (step + 1) % renew_every]
+    return float(bytes_by_step(algorithm, params, config.num_workers, num_steps).mean())
 
-    def sent(step: int) -> float:
-        def update(params: PyTree, state: PyTree) -> PyTree:
-            return algorithm.update(params, state, params, step)
 
-        return traced.wire_bytes(update, params, state, num_workers=config.num_workers)
+def traced_update(algorithm: cj.Algorithm, params: PyTree, num_workers: int) -> core.ClosedJaxpr:
+    """One worker's update on a mesh, with the step as its first argument. Byte counts and digests share this trace."""
+    leaves, structure = jax.tree.flatten(params)
+    shapes = tuple(jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves)
+    return _traced_update(algorithm.init, algorithm.update, structure, shapes, num_workers)
 
-    return sum(map(sent, sending)) / num_steps
+
+@functools.lru_cache(maxsize=1)
+def _traced_update(
+    init: Callable, update: Callable, structure: Any, shapes: tuple[jax.ShapeDtypeStruct, ...], num_workers: int
+) -> core.ClosedJaxpr:
+    def step_first(step: jax.Array, params: PyTree, state: PyTree) -> PyTree:
+        return update(params, state, params, step)
+
+    params = jax.tree.unflatten(structure, shapes)
+    state = jax.eval_shape(init, params)
+    return traced.trace_worker(step_first, np.int32(0), params, state, axes={"worker": num_workers})
 
 
 def bytes_by_step(algorithm: cj.Algorithm, params: PyTree, num_workers: int, num_steps: int) -> np.ndarray:
@@ -55,24 +62,19 @@ def bytes_by_step(algorithm: cj.Algorithm, params: PyTree, num_workers: int, num
     >>> bytes_by_step(cj.local_sgd(optax.sgd(0.1), 3), jnp.zeros(100), num_workers=4, num_steps=6)
     array([  0.,   0., 600.,   0.,   0., 600.])
     """
-
-    def update(step: jax.Array, params: PyTree, state: PyTree) -> PyTree:
-        return algorithm.update(params, state, params, step)
-
-    state = jax.eval_shape(algorithm.init, params)
-    trace = traced.trace_worker(update, np.int32(0), params, state, axes={"worker": num_workers})
+    trace = traced_update(algorithm, params, num_workers)
     unknown = [None] * (len(trace.jaxpr.invars) - 1)
-    cost = partial(traced.sent_bytes, "worker", num_workers)
+    cost = functools.partial(traced.sent_bytes, "worker", num_workers)
 
     def sent(step: jax.Array) -> jax.Array:
-        return _cost_and_outputs(trace, [step, *unknown], cost)[0]
+        return jnp.asarray(_cost_and_outputs(trace, [step, *unknown], cost)[0])
 
     return np.asarray(jax.jit(jax.vmap(sent))(np.arange(num_steps, dtype=np.int32)), np.float64)
 
 
 def _cost_and_outputs(
     trace: core.ClosedJaxpr, arguments: Sequence[Any], cost: Callable[[traced.Equation], float]
-) -> tuple[jax.Array, list[Any]]:
+) -> tuple[jax.Array | float, list[Any]]:
     """Evaluates the part of `trace` that needs only the known arguments. None stands for a value that is unknown."""
     jaxpr = trace.jaxpr
     values = dict(zip([*jaxpr.constvars, *jaxpr.invars], [*trace.consts, *arguments], strict=True))
@@ -80,7 +82,7 @@ def _cost_and_outputs(
     def value_of(atom: Any) -> Any:
         return atom.val if isinstance(atom, core.Literal) else values.get(atom)
 
-    total = jnp.zeros(())
+    total = 0.0  # an array only once it depends on the step
     for equation in jaxpr.eqns:
         inputs = [value_of(atom) for atom in equation.invars]
         outputs = [None] * len(equation.outvars)

@@ -19,6 +19,7 @@ from crossover_jax.trainer import data, processes
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.evaluate import batch_axes
 from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step  # noqa: F401  # for callers
+from crossover_jax.trainer.core.initialization import drawn_on_host
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.step import TrainState, init_state, make_train_step
 from crossover_jax.trainer.task import Task, Variables
@@ -112,21 +113,25 @@ def program_of(
     return Program(algorithm, task, names, init, shapes, specs, frozen, step, *placements(workers, config.period))
 
 
+@processes.busy_with("initializing the weights")
 def first_state(program: Program, workers: Mesh | int) -> TrainState:
     """All workers' state before the first step, with the task's pretrained variables."""
-    if program.task.pretrained is None:
-        return cj.copies(program.init, workers, specs=program.specs)
-    shapes = pretrained_shapes(program, workers)
-    leaves = variables.by_name(program.task.pretrained)
+    given = program.task.pretrained
+    if given is None:
+        given = drawn_on_host(lambda: Variables(*program.init()[:2]), Variables(*program.shapes[:2]))
+    shapes = pretrained_shapes(program, workers, given)
+    leaves = variables.by_name(given)
     load = state_loader(program, workers, cj.abstract_copies(program.shapes, workers, specs=program.specs))
     return load({name: variables.place(leaves[name], shapes[name]) for name in leaves})
 
 
-def pretrained_shapes(program: Program, workers: Mesh | int) -> dict[str, jax.ShapeDtypeStruct]:
-    """How the task's pretrained leaves lie on the devices while the first state is made, by name."""
+def pretrained_shapes(
+    program: Program, workers: Mesh | int, given: Variables | None = None
+) -> dict[str, jax.ShapeDtypeStruct]:
+    """How the `given` or else the pretrained leaves lie on the devices while the first state is made, by name."""
     specs = {} if program.specs is None else variables.by_name(Variables(program.specs.params))
     shapes = {}
-    for name, leaf in variables.by_name(program.task.pretrained).items():
+    for name, leaf in variables.by_name(given or program.task.pretrained).items():
         sharding = NamedSharding(workers, specs.get(name, P())) if isinstance(workers, Mesh) else None
         shapes[name] = variables.shape_of(leaf, sharding)
     return shapes

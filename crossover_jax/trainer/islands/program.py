@@ -122,6 +122,7 @@ def make_island_program(
     )
     compiled: Callable = jitted
 
+    @processes.busy_with("compiling the training step and the evaluation")
     def compile_ahead() -> jax.stages.Compiled:
         nonlocal compiled
         state = cj.abstract_copies(program.shapes, workers, specs=program.specs)

@@ -28,7 +28,7 @@ def admit(
     """
     if cluster.pool_bytes is not None:
         _check_before_download(config, cluster, devices)
-    with processes.agreement():
+    with processes.busy_with("reading the data and the model"), processes.agreement():
         task = tasks.make_task(config)
         config = choose_sharding(config, task, cluster)
         if cluster.pool_bytes is not None:

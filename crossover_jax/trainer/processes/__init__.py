@@ -2,6 +2,7 @@
 
 # ruff: noqa: F401  # imported for callers
 
+from crossover_jax.trainer.processes.activity import busy_with
 from crossover_jax.trainer.processes.agreement import (
     Disagreement,
     agreement,

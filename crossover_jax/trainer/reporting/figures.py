@@ -13,6 +13,7 @@ from tqdm import tqdm
 from crossover_jax.trainer import data
 from crossover_jax.trainer.checkpoints.averaging import Model, StoredModels
 from crossover_jax.trainer.core.step import Diverged
+from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE
 from crossover_jax.trainer.files.paths import RunPath
 from crossover_jax.trainer.files.workdir import METRICS, Row, read_rows, readable
 from crossover_jax.trainer.reporting import report
@@ -97,6 +98,8 @@ def make_figures(step: int, metrics: Row, row: Row, computed: Row, consensus_dis
     """`metrics` may be empty. The workers' are those in the run's `row`, or else the `computed` ones, if any."""
     if "eval/workers/loss" in row:
         workers, source = row, f"from the run's `{METRICS}`"
+        if SAMPLE_SIZE in row:
+            source += f", estimated from {row[SAMPLE_SIZE]} examples"
     else:
         workers, source = computed, "computed from the checkpoint" if computed else "not known"
     workers = workers | {"consensus_distance": consensus_distance}

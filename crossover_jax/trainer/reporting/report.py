@@ -11,6 +11,7 @@ import time
 
 from etils import epy
 
+from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE
 from crossover_jax.trainer.files.workdir import METRICS, STATUS, Row, append, read_rows, rewrite, saying
 from crossover_jax.trainer.reporting.progress import Progress
 from crossover_jax.trainer.reporting.tracking import Wandb
@@ -180,7 +181,8 @@ def _summary(row: Row) -> str:
         parts.append(f"{label}: averaged model {row[f'eval/mean/{name}']:.4f}")
         if f"eval/workers/{name}" in row:
             mean, low, high = (row[f"eval/workers/{name}{end}"] for end in ("", "_min", "_max"))
-            parts.append(f"workers {mean:.4f} [{low:.4f}, {high:.4f}]")
+            about = "about " if SAMPLE_SIZE in row else ""
+            parts.append(f"workers {about}{mean:.4f} [{low:.4f}, {high:.4f}]")
         parts.append(f"consensus distance {row['consensus_distance']:.3f}")
     return "  ".join(parts)
 
@@ -203,7 +205,8 @@ def headline(row: Row) -> str:
 def of_workers(row: Row, name: str) -> str:
     """The mean and range of the workers' own models."""
     mean, low, high = (row[f"eval/workers/{name}{end}"] for end in ("", "_min", "_max"))
-    return f"{mean:.4f}, from {low:.4f} to {high:.4f}"
+    source = f", estimated from {row[SAMPLE_SIZE]} examples" if SAMPLE_SIZE in row else ""
+    return f"{mean:.4f}, from {low:.4f} to {high:.4f}{source}"
 
 
 def table(rows: dict[str, str]) -> str:

@@ -28,7 +28,7 @@ def first_variables(task: Task, seed: int | jax.Array, given: Mapping[str, jax.A
         return variables
     names, leaves, treedef = flatten(variables)
     return treedef.unflatten(
-        jnp.asarray(given.get(name, leaf), leaf.dtype) for name, leaf in zip(names, leaves, strict=True)
+        jnp.asarray(given.get(name, leaf), jnp.result_type(leaf)) for name, leaf in zip(names, leaves, strict=True)
     )
 
 

@@ -1,0 +1,37 @@
+"""A few numbers of each leaf of a tree, in a compile time that grows with the number of shapes, not of leaves."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+OPERANDS = 32  # of one concatenation: XLA:CPU takes seconds to compile one of a thousand
+
+
+def stacked_results(function: Callable[..., jax.Array], *leaves: Sequence[Any]) -> jax.Array:
+    """`jnp.stack(list(map(function, *leaves)))` for a jitted `function` with small results, also under `jit`.
+
+    >>> stacked_results(jnp.sum, [jnp.ones(2), jnp.ones(3)]).tolist()
+    [2.0, 3.0]
+    """
+    results = [_in_order(function(*arguments)) for arguments in zip(*leaves, strict=True)]
+    starts = range(0, len(results), OPERANDS)
+    blocks = [_in_order(_block(results[start : start + OPERANDS])) for start in starts]
+    return _in_order(jnp.concatenate(blocks))
+
+
+@jax.jit
+def _block(results: list[jax.Array]) -> jax.Array:
+    # Under `jit`, XLA would otherwise fuse all leaves' work into one kernel, where it now shares one for each shape.
+    return lax.optimization_barrier(jnp.stack(lax.optimization_barrier(results)))
+
+
+def _in_order(result: jax.Array) -> jax.Array:
+    """CPU devices run independent programs at once, and then their collectives can meet the wrong partner."""
+    if not isinstance(result, jax.core.Tracer):
+        devices = result.sharding.device_set
+        if len(devices) > 1 and next(iter(devices)).platform == "cpu":
+            result.block_until_ready()
+    return result

@@ -1,0 +1,36 @@
+"""Draws the first variables of a small model. That runs once, so nearly all of its time is compilation."""
+
+import itertools
+from collections.abc import Callable
+
+import jax
+import jax.numpy as jnp
+from jax.extend import core
+from jax.interpreters import partial_eval
+
+from crossover_jax.trainer.task import Variables
+
+MANY_LEAVES = 128
+MAX_ELEMENTS = 2**26  # that one device holds beside the state, for a moment
+MAX_UNOPTIMIZED_ELEMENTS = 2**22
+UNOPTIMIZED = {"xla_backend_optimization_level": 0, "xla_cpu_parallel_codegen_split_count": 1}
+
+
+def drawn_on_host(init: Callable[[], Variables], shapes: Variables) -> Variables | None:
+    """What `init` returns, as numpy arrays. None if it is better made in place, by the program that makes the state."""
+    leaves = jax.tree.leaves(shapes)
+    num_elements = sum(leaf.size for leaf in leaves)
+    if len(leaves) >= MANY_LEAVES and num_elements <= MAX_ELEMENTS:
+        return jax.device_get(_operation_by_operation(init))
+    if jax.default_backend() == "cpu" and num_elements <= MAX_UNOPTIMIZED_ELEMENTS:
+        # LLVM would optimize the random number generator for a second for each shape of filters.
+        return jax.device_get(jax.jit(init, compiler_options=UNOPTIMIZED)())
+    return None
+
+
+def _operation_by_operation(init: Callable[[], Variables]) -> Variables:
+    """Layers of one shape share their programs. What `jit` would drop, such as Linen's forward pass, does not run."""
+    trace, shapes = jax.make_jaxpr(init, return_shape=True)()
+    jaxpr, is_used, _ = partial_eval.dce_jaxpr_consts(trace.jaxpr, [True] * len(trace.jaxpr.outvars))
+    leaves = core.jaxpr_as_fun(core.ClosedJaxpr(jaxpr, list(itertools.compress(trace.consts, is_used))))()
+    return jax.tree.unflatten(jax.tree.structure(shapes), map(jnp.asarray, leaves))  # a constant may be a number
