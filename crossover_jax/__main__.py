@@ -106,10 +106,10 @@ def _run_main(module: str, command: Command, words: list[str]) -> int:
 
 def _run_under_absl(module: str, command: Command, words: list[str]) -> int:
     """Run a module of the trainer that takes a config. absl ends the process."""
-    del command
     program = _trainer(module)
     app = importlib.import_module("absl.app")
-    return app.run(program.main, argv=[PROGRAM, *words], flags_parser=_trainer("cli.flags").parse_flags)
+    parser = partial(_trainer("cli.flags").parse_flags, command=command)
+    return app.run(program.main, argv=[PROGRAM, *words], flags_parser=parser)
 
 
 def _generate(command: Command, words: list[str]) -> int:

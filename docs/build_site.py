@@ -7,7 +7,6 @@ nowhere are errors. Needs `pip install '.[docs]'`, but not the trainer's package
 """
 
 import ast
-import itertools
 import pathlib
 import posixpath
 import re
@@ -15,10 +14,11 @@ import shutil
 import sys
 import textwrap
 from collections.abc import Iterator
-from typing import NamedTuple
 
 from crossover_jax.__main__ import COMMANDS
 from crossover_jax.commands import screens
+from crossover_jax.trainer.configs.declaration import ABSENT, Key
+from crossover_jax.trainer.configs.keys import SECTIONS
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 OTHERS = {
@@ -49,7 +49,7 @@ CONTENTS = {
     "Measurements": ["results", "paper", "performance", "faults", "studies"],
     "Development": ["design", "protocol", "contributing"],
 }
-DEFAULTS = "crossover_jax/trainer/configs/default.py"
+DEFAULTS = "crossover_jax/trainer/configs/keys.py"
 PARTS = {
     name: f"{name.replace('.', '/')}/__init__.py"
     for name in ("crossover_jax", "crossover_jax.topology", "crossover_jax.islands")
@@ -121,55 +121,25 @@ def commands() -> str:
     return "\n\n".join(parts) + "\n"
 
 
-class Key(NamedTuple):
-    """One assignment of the default config."""
-
-    name: str
-    default: str | None  # None for a group of keys
-    meaning: str
-
-
 def config() -> str:
-    """Every config key with its default and its comment. Each function of the default config is a section."""
-    source = (ROOT / DEFAULTS).read_text()
+    """Every config key, from its declaration."""
     parts = [
         "# Config keys",
         "Set a key with `--config.KEY=VALUE`, or in [a config file](trainer.md#configs). Shipped configs change some "
         "of these defaults. An algorithm or optimizer reads only the group that has its name.",
     ]
-    for function in ast.parse(source).body:
-        if not isinstance(function, ast.FunctionDef):
-            continue
-        title = "General" if function.name == "get_config" else function.name.removeprefix("add_").capitalize()
-        rows = ["| key | default | meaning |", "|---|---|---|"]
-        for key in keys_of(function, source.splitlines()):
-            if key.default is not None:
-                rows.append(f"| `{key.name}` | `{key.default}` | {key.meaning} |")
-            elif key.meaning:
-                rows.append(f"| **`{key.name}`** | | {key.meaning} |")
-        parts += [f"## {title}", ast.get_docstring(function) or "", "\n".join(rows)]
+    for title, keys in SECTIONS.items():
+        header = ["| key | default | meaning | must be | read by | on resume |", "|---|---|---|---|---|---|"]
+        parts += [f"## {title}", "\n".join([*header, *map(row_of, keys)])]
     return "\n\n".join(parts) + "\n"
 
 
-def keys_of(function: ast.FunctionDef, lines: list[str]) -> Iterator[Key]:
-    for node in function.body:
-        if not isinstance(node, ast.Assign) or not ast.unparse(node.targets[0]).startswith("config."):
-            continue
-        name = ast.unparse(node.targets[0]).removeprefix("config.")
-        default = ast.unparse(node.value)
-        if default.startswith("placeholder("):
-            default = "None"
-        elif default.endswith("ConfigDict()"):
-            default = None
-        yield Key(name, default, comment_of(node, lines))
-
-
-def comment_of(node: ast.stmt, lines: list[str]) -> str:
-    """The lines of comment directly above a statement, and the comment at its end, for a cell of a table."""
-    above = itertools.takewhile(lambda line: line.lstrip().startswith("#"), reversed(lines[: node.lineno - 1]))
-    comments = [*reversed(list(above)), lines[(node.end_lineno or node.lineno) - 1]]
-    text = " ".join(line.partition("# ")[2] for line in comments).strip()
-    return text.replace("|", "\\|")
+def row_of(key: Key) -> str:
+    default = "" if key.default in (ABSENT, {}) else f"`{key.default_value!r}`"
+    readers = "; ".join(reader.description.rstrip(",") for reader in key.read_by)
+    on_resume = {"same": "", "free": "may differ", "resize": "may differ with `--resume_workers`"}[key.on_resume]
+    cells = [f"`{key.name}`", default, key.help, key.check.requirement if key.check else "", readers, on_resume]
+    return f"| {' | '.join(cells)} |"
 
 
 def public_names(part: str) -> Iterator[tuple[str, str]]:

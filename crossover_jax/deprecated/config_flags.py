@@ -23,15 +23,15 @@ def is_old_key(key: str) -> bool:
 
 
 def set_old_keys(config: configs.WithOldKeys, words: Mapping[str, str]) -> None:
-    """Set keys of version 0.1 to the values that `words` spell. Raises `flags.Error` for a wrong key or value."""
+    """Set keys of version 0.1 to the values that `words` spell. Raises `ValueError` for a wrong key or value."""
     for key, word in words.items():
         try:
             parser = PARSERS[type(config_keys.DEFAULTS.get(key, ""))]
             configs.set_old(config, key, parser.parse(word))
         except KeyError as error:
-            raise flags.Error(error.args[0]) from None
+            raise ValueError(error.args[0]) from None
         except ValueError as error:
-            raise flags.IllegalFlagValueError(f"flag --config.{key}={word}: {error}") from None
+            raise ValueError(f"flag --config.{key}={word}: {error}") from None
 
 
 def tell_todays_flags(before: Mapping[str, object], config: ml_collections.ConfigDict) -> None:

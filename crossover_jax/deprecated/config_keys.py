@@ -95,8 +95,6 @@ NAMES = {
     | {"crossover_paper", *ABLATIONS},
     "optimizer": {"sgd", "lars", "adamw"},
 }
-# What a run did whose record lacks one of these keys, where that is not the key's default.
-UNRECORDED: Values = {"dataset.reader_version": 1, "narrow_reference": False, "weighting": "speed"}
 ZERO_FOR_NONE = ("steps", "checkpoint.every")
 SPLITS = ("dataset.train_split", "dataset.eval_split")
 

@@ -68,7 +68,7 @@ class WithOldKeys(ml_collections.ConfigDict):
         super().update_from_flattened_dict(rest, strip_prefix)
 
     def _is_name(self, key: str) -> bool:
-        return key in CHOICES and isinstance(self.get(key), str)
+        return key in CHOICES and key in self and isinstance(self[key], str)
 
 
 Config = WithOldKeys  # the name in pickles of version 0.3

@@ -10,7 +10,6 @@ import errno
 import os
 import runpy
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any
 
 import jax
@@ -19,7 +18,6 @@ import ml_collections
 from crossover_jax import islands
 from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, island_start
-from crossover_jax.trainer.configs.config import is_open
 from crossover_jax.trainer.core.program import place_workers
 from crossover_jax.trainer.core.sent_bytes import described
 from crossover_jax.trainer.core.step import TrainState
@@ -53,10 +51,11 @@ from crossover_jax.trainer.processes import (
 )
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.run import Options, Run
-from crossover_jax.trainer.settings.checks import upgraded
-from crossover_jax.trainer.settings.resolve import kept_settings, open_layout, resolve
+from crossover_jax.trainer.settings.effects import report_settings
+from crossover_jax.trainer.settings.loading import with_arguments
+from crossover_jax.trainer.settings.resolve import resolve, with_plain_rules
+from crossover_jax.trainer.settings.stored import kept_settings, open_layout
 from crossover_jax.trainer.task import Task
-from crossover_jax.trainer.user_code import with_objects
 
 PyTree = Any
 AWAY = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)  # of a roster that may soon have room, or be back
@@ -133,7 +132,7 @@ def train_island(
         wait=wait,
     )
     settings = settings._replace(advertise=advertise, timeout=timeout, weight=weight, local_batch_size=local_batch_size)
-    config = with_objects(upgraded(config), task=task)
+    config = with_arguments(config, task=task)
     enlarge_pool()  # in time unless the program has used JAX before
     return run_island(config, workdir, settings, devices or jax.devices(), Options(resume, profile, wandb, on_step))
 
@@ -151,7 +150,7 @@ def train(
 ) -> TrainState:
     """As `train_island`, with the island's own arguments as `settings`; returns only the last state."""
     options = Options(resume, profile, wandb, on_step)
-    state, _ = run_island(upgraded(config), workdir, settings, devices or jax.devices(), options)
+    state, _ = run_island(with_arguments(config), workdir, settings, devices or jax.devices(), options)
     return state
 
 
@@ -249,17 +248,19 @@ def set_up(
             config = island_joining.config_of_run(
                 config, {} if may_change else record, settings.roster, settings.name, settings.tls, seconds
             )
-        check_island_settings(config)
+        check_island_settings(with_plain_rules(config))
     if record and record.get("local_batch_size") != settings.local_batch_size:
         may_change += open_layout(config)
     recorded = kept_settings(record, may_change=may_change)
     run_batch_size = None
+    local_sizes = {}
     if settings.local_batch_size is not None:  # all sizes are chosen as if every island had this one's batch
-        kept = {key: recorded[key] for key in ("num_workers", "batch_size") if key in recorded and is_open(config, key)}
-        shared = plain_sizes(with_values(config, kept), cluster)
+        shared = plain_sizes(with_plain_rules(config, recorded), cluster)
         run_batch_size = shared.batch_size
-        config = with_values(config, {"batch_size": shared.num_workers * settings.local_batch_size})
-    config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster), recorded=recorded)
+        local_sizes = {"batch_size": shared.num_workers * settings.local_batch_size}
+    config = resolve(
+        config, choose_sizes=lambda unsized: choose_sizes(with_values(unsized, local_sizes), cluster), recorded=recorded
+    )
     with processes.agreement():
         place_workers(of_one_island(config), devices)  # refuses a layout before the data are read
     config, task = admit(config, cluster, devices)
@@ -273,6 +274,7 @@ def set_up(
         )
         fields |= {"data": made.record["data"]} | tasks.device_choices(task)
     run.config = with_values(config, {"batch_size": made.batch_size})
+    report_settings(run.config, task, made.program.shapes.params, num_steps=made.fixed_steps, is_island=True)
     return made
 
 

@@ -13,10 +13,11 @@ import ml_collections
 from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.checkpoints import Checkpoints
 from crossover_jax.trainer.checkpoints.resume import Start
+from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.sent_bytes import Traffic
 from crossover_jax.trainer.core.step import TrainState
-from crossover_jax.trainer.files.workdir import CONFIG, METRICS, Row, rewrite, saying
+from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS, Row, rewrite, saying
 from crossover_jax.trainer.hooks import Step
 from crossover_jax.trainer.reporting import report, tracking
 from crossover_jax.trainer.reporting.profiling import Profile
@@ -24,6 +25,7 @@ from crossover_jax.trainer.reporting.utilization import Utilization
 from crossover_jax.trainer.reporting.window import Metrics, Summary, Window
 from crossover_jax.trainer.run import Run
 from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.origins import origins_text
 from crossover_jax.trainer.task import Task
 
 
@@ -215,6 +217,7 @@ class Loop:
             self._checkpoints.amend(position.step, progress, score=score)
         else:
             record = self._job.record(position) | progress | {"directory": os.getcwd()}  # for relative paths
+            record["given_values"] = given_values(self._run.config)
             self._checkpoints.save(position.step, state, record, score=score)
 
     def _what_is_left(self, position: Position) -> str:
@@ -234,6 +237,7 @@ class Loop:
             return report.Log(None, num_steps=self._job.num_steps)
         with saying(CONFIG):
             rewrite(storage.local / CONFIG, json.dumps(as_json(config), indent=1))
+            rewrite(storage.local / ORIGINS, origins_text(config))
         wandb = None
         if self._run.options.wandb is not None:
             names = {"project": self._run.options.wandb, "name": storage.root.name, "notes": title(config)}

@@ -41,6 +41,7 @@ from crossover_jax.trainer.planning import storage, verdicts
 from crossover_jax.trainer.planning.layout import KEYS, choose_sharding, choose_sizes
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit, exchange, of_compiled, of_evaluation  # noqa: F401  # for callers
 from crossover_jax.trainer.planning.table import as_table
+from crossover_jax.trainer.settings.effects import report_settings
 from crossover_jax.trainer.settings.resolve import resolve
 
 PLATFORM = flags.define(training.PLATFORM)
@@ -90,6 +91,7 @@ def preflight(
     config = choose_sharding(config, task, cluster)
     num_steps = (config.steps or 1000) if is_builtin else steps_of(config, task.train_data)
     run = AbstractRun(config, task, devices, num_steps=num_steps, is_island=island)
+    report_settings(config, task, run.program.shapes.params, num_steps=config.steps, is_island=island)
     findings = _from_shapes(config, run, cluster)
     if not island and not exchange_only and config.num_workers > 1:
         findings["sent"] = _sent_bytes(run, num_steps, has_data=not is_builtin)

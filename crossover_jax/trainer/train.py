@@ -52,15 +52,15 @@ from crossover_jax.trainer.settings.checks import (
     as_json,
     device_counts,
     fingerprint,
-    reset_unread,
     run_identity,
-    upgraded,
     versions,
 )
+from crossover_jax.trainer.settings.effects import report_settings
 from crossover_jax.trainer.settings.link import parse_link, with_exchange
-from crossover_jax.trainer.settings.resolve import kept_settings, open_layout, resolve
+from crossover_jax.trainer.settings.loading import with_arguments
+from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.stored import kept_settings, open_layout
 from crossover_jax.trainer.task import Task
-from crossover_jax.trainer.user_code import with_objects
 
 PyTree = Any
 
@@ -104,9 +104,7 @@ def train(
     """
     enlarge_pool()  # in time unless the program has used JAX before
     devices = jax.devices() if devices is None else devices
-    config = with_objects(upgraded(config), task=task, algorithm=algorithm)
-    if algorithm is not None:
-        reset_unread(config, ["algorithm"])
+    config = with_arguments(config, task=task, algorithm=algorithm)
     with Run(config, Options(resume, profile, wandb, on_step)) as run:
         with run.setting_up(workdir):
             announce(devices)
@@ -240,11 +238,8 @@ def settle_config(
         if processes.is_first():
             require_no_orphaned_rows(run)
         record = newest_record(run)
-    config = resolve(
-        run.config,
-        choose_sizes=partial(choose_sizes, cluster=cluster),
-        recorded=kept_settings(record, may_change=resume.allow, resizes=resume.matrix is not None),
-    )
+    recorded = kept_settings(record, may_change=resume.allow, resizes=resume.matrix is not None)
+    config = resolve(run.config, choose_sizes=partial(choose_sizes, cluster=cluster), recorded=recorded)
     with processes.agreement() as fields:
         fields |= run_identity(config)
         if config.link is not None:
@@ -256,7 +251,7 @@ def settle_config(
         fields |= tasks.device_choices(task)
     if config.link is not None:
         with processes.busy_with("choosing the exchange for the link"):
-            config = with_exchange(config, task, workers, record and record["config"])
+            config = with_exchange(config, task, workers, recorded)
     return config, task, workers
 
 
@@ -265,6 +260,7 @@ def set_up(config: ml_collections.ConfigDict, task: Task, workers: Mesh | int) -
     with processes.busy_with("tracing the optimizer and the exchange"), processes.agreement() as fields:
         num_steps = steps_of(config, task.train_data)
         program = program_of(config, task, workers, num_steps)
+        report_settings(config, task, program.shapes.params, num_steps=num_steps, is_island=False)
         train_batches(config, task.train_data, program.batch_part).close()  # refuses a batch that cannot be made
         fields |= fingerprint(config, program) | {"data": tasks.digests(task)}
     state = cj.abstract_copies(program.shapes, workers, specs=program.specs)

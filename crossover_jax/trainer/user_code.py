@@ -1,9 +1,11 @@
 """A user's task or algorithm: finds it by its name in a config, and says where in the user's code an error arose."""
 
 import contextlib
+import dis
 import functools
 import importlib
-import importlib.util
+import inspect
+import numbers
 import os
 import pathlib
 import sys
@@ -21,6 +23,7 @@ LIBRARIES = (
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
     "<",
 )
+MOST_ITEMS = 16  # of a list or an array in a name; longer ones are data
 
 
 class Unavailable(ValueError):
@@ -30,16 +33,17 @@ class Unavailable(ValueError):
 class ObjectName(str):
     """The name of an object that was passed in Python. It carries the object wherever the config goes.
 
-    Records hold only the name: FILE:FUNCTION if the command can load the object by that, and otherwise `<name>`.
+    Records hold only the name: FILE:FUNCTION if the command can load the object by that, and otherwise `<name>` with
+    the values that are bound to it, so that a resume notices when they change.
 
     >>> ObjectName(os.path.join), ObjectName(lambda: 0), ObjectName(functools.partial(sorted, reverse=True))
-    ('posixpath:join', '<lambda>', '<sorted>')
+    ('posixpath:join', '<lambda>', '<sorted(reverse=True)>')
     """
 
     target: Any
 
-    def __new__(cls, target: Any):
-        name = super().__new__(cls, _name_of(target))
+    def __new__(cls, target: Any, text: str | None = None):
+        name = super().__new__(cls, text or _name_of(target))
         name.target = target
         return name
 
@@ -59,13 +63,24 @@ def with_objects(
         for key, value in {"task": task, "algorithm": algorithm}.items():
             if value is not None:
                 del config[key]  # over a string, an assignment would store a plain one
-                config[key] = name_for(value)
+                config[key] = name_for(value, key)
     return config
 
 
-def name_for(value: Any) -> str:
-    """What a config holds for an object, a path or a name."""
-    return os.fspath(value) if isinstance(value, str | os.PathLike) else ObjectName(value)
+def name_for(value: Any, key: str) -> str:
+    """What a config holds under `key` for an object, a path or a name."""
+    if isinstance(value, str | os.PathLike):
+        return os.fspath(value)
+    return ObjectName(value, _name_of(value, with_variables=key == "algorithm"))  # those of a task are mostly its data
+
+
+def without_arguments(name: str) -> str:
+    """The name of an object without the values that are bound to it.
+
+    >>> without_arguments("<make(every=4)>"), without_arguments("mine.py:make")
+    ('<make>', 'mine.py:make')
+    """
+    return f"{name.partition('(')[0]}>" if is_in_no_file(name) and "(" in name else name
 
 
 def is_user_code(name: str) -> bool:
@@ -99,7 +114,7 @@ def load(name: str, key: str) -> Any:
             f"trainer.export(workdir, out, {key}=...), or trainer.train(config, workdir, {key}=...)."
         )
     source, function_name = split(name, key)
-    module = _import(source, f"--{key}")
+    module = _import(source, key)
     function = getattr(module, function_name, None)
     if not callable(function):
         defined = [entry for entry, value in vars(module).items() if getattr(value, "__module__", 0) == module.__name__]
@@ -137,40 +152,82 @@ def locating(what: str, function: Callable) -> Callable:
     return call
 
 
-def _name_of(target: Any) -> str:
+def _name_of(target: Any, *, with_variables: bool = False) -> str:
     function = target.func if isinstance(target, functools.partial) else target
     name = getattr(function, "__name__", type(function).__name__)
     module = sys.modules.get(getattr(target, "__module__", ""))
     file = getattr(module, "__file__", None)
     # Loading a script could start its training again.
     if module is None or file is None or module.__name__ == "__main__" or getattr(module, name, None) is not target:
-        return f"<{name.strip('<>')}>"
+        texts = {label: _text_of(value) for label, value in _bound_values(target, with_variables).items()}
+        arguments = ", ".join(f"{label}={text}" for label, text in sorted(texts.items()) if text is not None)
+        return f"<{name.strip('<>')}({arguments})>" if arguments else f"<{name.strip('<>')}>"
     if module.__package__ or file.startswith(LIBRARIES):
         return f"{module.__name__}:{name}"
     return f"{os.path.relpath(file)}:{name}"
 
 
-def _import(source: str, flag: str) -> ModuleType:
+def _bound_values(target: Any, with_variables: bool) -> dict[str, Any]:
+    """The arguments of a partial or the fields of a callable object; also a function's defaults and outer variables."""
+    if isinstance(target, functools.partial):
+        positional = {str(index): value for index, value in enumerate(target.args)}
+        return _bound_values(target.func, with_variables) | positional | target.keywords
+    if not with_variables:
+        return {}
+    if not inspect.isfunction(target):
+        return dict(getattr(getattr(target, "__self__", target), "__dict__", {}))
+    if target.__code__.co_filename.startswith(LIBRARIES[:-1]):  # whose defaults may change with its version
+        return {}
+    variables = inspect.getclosurevars(target)
+    parameters = inspect.signature(target).parameters.values()
+    defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
+    # In some versions of Python, `getclosurevars` takes the names of attributes for globals too.
+    loaded = {each.argval for each in dis.get_instructions(target) if each.opname == "LOAD_GLOBAL"}
+    outer = {name: value for name, value in variables.globals.items() if name in loaded} | dict(variables.nonlocals)
+    return {name: value for name, value in outer.items() if isinstance(value, numbers.Number | str | tuple)} | defaults
+
+
+def _text_of(value: Any) -> str | None:
+    """A short text that is the same in every process. None for paths, which may move, and for other objects."""
+    if isinstance(value, str):
+        return None if os.sep in value else repr(value)
+    if value is None or isinstance(value, numbers.Number):
+        return str(value)
+    if callable(value):
+        return _name_of(value) if isinstance(value, functools.partial) else getattr(value, "__name__", None)
+    if isinstance(value, dict):
+        value = list(value.items())
+    elif hasattr(value, "tolist") and value.size <= MOST_ITEMS:
+        return str(value.tolist())
+    if isinstance(value, list | tuple) and len(value) <= MOST_ITEMS:
+        return f"[{', '.join(_text_of(item) or '...' for item in value)}]"
+    return None
+
+
+def _import(source: str, key: str) -> ModuleType:
     """A file imports its neighbours, as a script does; a module is looked for in the current folder too."""
     path = pathlib.Path(os.path.expanduser(source))
     if path.suffix != ".py":
-        _add_to_path(os.getcwd())
-        with located(f"importing {flag}={source}"):
+        add_to_path(os.getcwd())
+        with located(f"importing --{key}={source}"):
             return importlib.import_module(source)
     if not path.is_file():
-        raise ValueError(f"`{flag}` must name a Python file or a module, got {source}, which does not exist.")
-    _add_to_path(str(path.resolve().parent))
-    # Not by its own name, which may be that of a library.
-    spec = importlib.util.spec_from_file_location(f"crossover_jax_task_{path.stem}", path)
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module  # dataclasses look their module up
-    with located(f"importing {flag}={source}"):
-        spec.loader.exec_module(module)
+        raise ValueError(f"`--{key}` must name a Python file or a module, got {source}, which does not exist.")
+    add_to_path(str(path.resolve().parent))
+    return run_file(path, key)
+
+
+def run_file(path: pathlib.Path, key: str) -> ModuleType:
+    """A new module with what the file of the flag `key` defines. Raises `ValueError` with the line that fails."""
+    module = ModuleType(f"crossover_jax_{key}_{path.stem}")
+    module.__file__ = os.path.abspath(path)
+    sys.modules[module.__name__] = module  # dataclasses look it up; the file's own name may be that of a library
+    with located(f"importing --{key}={path}"):
+        # Not from cached bytecode, which misses an edit of the same length within a second.
+        exec(compile(path.read_bytes(), module.__file__, "exec"), vars(module))
     return module
 
 
-def _add_to_path(folder: str) -> None:
+def add_to_path(folder: str) -> None:
     if folder not in sys.path:
         sys.path.append(folder)

@@ -49,7 +49,7 @@ def test_a_run_that_is_preempted_and_killed_in_a_save_ends_as_on_a_disk(config, 
     assert lasting(rows) == lasting(read_rows(bucket)) == lasting(on_a_disk[1])
     assert names(bucket / "checkpoints") == ["2", "4"]
     kept = [name for name in names(bucket) if not name.startswith("events.out.tfevents.")]
-    assert kept == ["checkpoints", "config.json", "curves.png", "logs", "metrics.jsonl", "status.json"]
+    assert kept == ["checkpoints", "config.json", "curves.png", "logs", "metrics.jsonl", "origins.json", "status.json"]
     assert len(kept) < len(names(bucket))
     log = (bucket / "logs/process-0.log").read_text()
     assert log.index("ended at step 3") < log.index("behind step 2") < log.index("accuracy, averaged model")

@@ -13,11 +13,13 @@ from crossover_jax import plan
 from crossover_jax.traced import trace_worker
 from crossover_jax.trainer import load_config, train
 from crossover_jax.trainer.checkpoints.resume import Resume
+from crossover_jax.trainer.configs.keys import keys_with
 from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.stored import Recorded
 from tests.trainer.test_differences import SIZE, configured
 
 PARAMS = jnp.zeros(SIZE)
@@ -49,7 +51,7 @@ def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_p
     names = vars(cj) | {"opt": opt, "outer_opt": optax.sgd(0.7, momentum=0.5, nesterov=True)}
     expected = traced(eval(advice.take, names))
     assert traced(cj.advised(opt, advice)) == expected
-    config = configured()
+    config = load_config(num_workers=4)
     config.update_from_flattened_dict(link.keys_of(advice, config) | {"differences": None})
     assert traced(make_algorithm(config, opt, PARAMS)) == expected
 
@@ -63,6 +65,7 @@ def test_what_is_no_rate_is_refused(text):
 def chosen_for(keys, recorded=None):
     config = load_config(task=configured().task)
     config.update_from_flattened_dict({"num_workers": 4, "link": "2mbit"} | keys)
+    recorded = Recorded(recorded or {})
     config = resolve(config, choose_sizes=lambda config: config, recorded=recorded)
     return as_json(link.with_exchange(config, None, config.num_workers, recorded))
 
@@ -76,6 +79,9 @@ STUDIED = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True,
     [
         ({}, STUDIED | {"optimizer": "gossip_adamw", RATE: 1e-3}),
         ({"num_workers": 2}, STUDIED),
+        ({"crossover.wire": "int8"}, STUDIED | {"crossover.wire": "int8"}),
+        ({"link": "100kbit", "algorithm": "crossover"}, STUDIED | {"algorithm": "crossover"}),
+        ({"algorithm": "sgp"}, {"algorithm": "sgp", "optimizer": "gossip_adamw"}),
         ({"adamw.b1": 0.5}, {"gossip_adamw.b1": 0.5, "gossip_adamw.b2": 0.999}),
         ({"adamw.nesterov": True}, {"optimizer": "adamw", RATE: 2e-3}),
         ({"optimizer": "adamw"}, {"optimizer": "adamw", RATE: 2e-3}),
@@ -112,17 +118,23 @@ def test_simulated_workers_have_no_link_to_measure():
         chosen_for({"link": "auto"})
 
 
+def on_slow_link(**keys):
+    config = configured(link="100kbit", **keys)
+    config.leave_open(*keys_with(is_exchange=True))
+    return config
+
+
 @pytest.mark.slow
 def test_a_resumed_run_keeps_its_choice_whatever_a_step_takes(tmp_path, monkeypatch, capsys):
     measure, seconds = link.measure, 0.01  # 125 bytes at 100 kbit/s: a quarter of the model in int4
     monkeypatch.setattr(link, "measure", lambda *args: (measure(*args)[0], seconds))
-    whole, _ = train.train(configured(link="100kbit"), tmp_path / "whole")
+    whole, _ = train.train(on_slow_link(), tmp_path / "whole")
     assert "gossip of 1/4 of the model in int4" in capsys.readouterr().out
     recorded = json.loads((tmp_path / "whole" / "config.json").read_text())
     assert [recorded[key] for key in ("crossover.wire", "crossover.stream", "differences")] == ["int4", 4, True]
-    train.train(configured(link="100kbit", steps=10), tmp_path / "parts")
+    train.train(on_slow_link(steps=10), tmp_path / "parts")
     seconds = 100.0
-    resumed, _ = train.train(configured(link="100kbit"), tmp_path / "parts", resume=Resume(allow=["steps"]))
+    resumed, _ = train.train(on_slow_link(), tmp_path / "parts", resume=Resume(allow=["steps"]))
     jax.tree.map(np.testing.assert_array_equal, resumed, whole)
-    train.train(configured(link="100kbit"), tmp_path / "new")
+    train.train(on_slow_link(), tmp_path / "new")
     assert "--config.algorithm=allreduce" in capsys.readouterr().out

@@ -24,6 +24,7 @@ from crossover_jax.trainer.configs import default, finetune
 from crossover_jax.trainer.configs.config import is_open
 from crossover_jax.trainer.data.examples import as_split
 from crossover_jax.trainer.settings.checks import as_json, config_of, flat_settings
+from crossover_jax.trainer.settings.resolve import with_plain_rules
 from tests.cases import slow_except
 from tests.trainer import line
 from tests.trainer.helpers import assert_same_bits, lasting, read_rows, sigterm_at
@@ -167,8 +168,7 @@ def test_the_rate_of_adapters_does_not_depend_on_how_the_config_is_named(tmp_pat
 def test_the_rate_follows_a_rank_that_is_set_afterwards(loaded, later, rate):
     config = trainer.load_config("finetune", lora=loaded)
     config.lora.rank = later
-    finetune.suggest_learning_rate(config)
-    assert config.schedule.learning_rate == rate
+    assert with_plain_rules(config).schedule.learning_rate == rate
 
 
 @pytest.mark.parametrize(

@@ -12,12 +12,13 @@ from crossover_jax.trainer import train
 from crossover_jax.trainer.checkpoints import resume
 from crossover_jax.trainer.cli import flags, parsing
 from crossover_jax.trainer.configs import default, lm
+from crossover_jax.trainer.configs.config import begin_layer
 from crossover_jax.trainer.settings import checks as settings
 from crossover_jax.trainer.settings.checks import check_settings
+from crossover_jax.trainer.settings.resolve import with_plain_rules
 from tests.trainer.helpers import changed, read_rows, small_config
 
 ROOT = pathlib.Path(__file__).parents[2]
-LOAD_MODULE = pytest.mark.filterwarnings("ignore:the load_module")  # ml_collections reads configs by it
 
 
 @pytest.fixture
@@ -94,7 +95,6 @@ def parsed(*words):
     return flags.CONFIG.value
 
 
-@LOAD_MODULE
 @pytest.mark.parametrize(
     "name", ["cifar10_resnet", "decoder", "decoder_1b", "fashion_mnist", "imagenet", "lm", "lm_1m"]
 )
@@ -105,7 +105,6 @@ def test_a_shipped_config_has_a_name(name):
         assert parsing.config_name() == name
 
 
-@LOAD_MODULE
 @pytest.mark.parametrize(
     ("words", "expected"),
     [
@@ -129,7 +128,6 @@ def test_values_on_the_command_line(words, expected):
     assert [type(config[key]) for key in expected] == [type(value) for value in expected.values()]
 
 
-@LOAD_MODULE
 @pytest.mark.parametrize(
     ("words", "options"),
     [
@@ -146,14 +144,12 @@ def test_another_model_keeps_the_config_s_options_only_if_it_takes_them_all(word
     assert config.model.options.to_dict() == options
 
 
-@LOAD_MODULE
 def test_a_flagfile_may_hold_the_config_and_its_keys(tmp_path):
     (tmp_path / "flags").write_text("--config=lm\n--config.steps=None\n")
     config = parsed(f"--flagfile={tmp_path / 'flags'}")
     assert (config.dataset.name, config.steps) == ("text", None)
 
 
-@LOAD_MODULE
 def test_none_on_the_command_line_is_what_the_config_calls_none(tmp_path, monkeypatch):
     path = tmp_path / "own.py"
     path.write_text(
@@ -179,8 +175,9 @@ def test_a_choice_on_the_command_line_leaves_the_keys_of_the_old_choice_behind(g
     config = lm.get_config()
     config.checkpoint.every, config.checkpoint.keep = 100, 7
     before = settings.flat_settings(config)
+    begin_layer(config)
     config.update_from_flattened_dict(given)
-    settings.reset_unread(config, given)
+    config = with_plain_rules(config)
     check_settings(config)
     now = settings.flat_settings(config)
     assert {key: now[key] for key in left} == left
@@ -188,7 +185,6 @@ def test_a_choice_on_the_command_line_leaves_the_keys_of_the_old_choice_behind(g
     assert all(now[key] == value for key, value in before.items() if key not in given and not key.startswith(unread))
 
 
-@LOAD_MODULE
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -196,16 +192,11 @@ def test_a_choice_on_the_command_line_leaves_the_keys_of_the_old_choice_behind(g
             ["--config.algorithm=outer", "--config.crossover.in_flight=2"],
             "`config.crossover.in_flight` must stay None where `config.algorithm` is 'outer'",
         ),
-        (
-            ["--config.epochs=3"],
-            "error: `config.epochs` must be left out where `config.steps` is 800, which decides, got 3.0: add "
-            "--config.steps=None.\n",
-        ),
         (["--config.epochs=3", "--config.steps=None"], ""),
         (["--num_workers=4"], "error: Unknown command line flag 'num_workers'; write --config.num_workers\n"),
         (
             ["--config.learning_rate=0.1"],
-            'error: unknown key in --config: "learning_rate"; write --config.noloco.learning_rate or '
+            "error: unknown key in --config: learning_rate; write --config.noloco.learning_rate or "
             "--config.outer.learning_rate or --config.schedule.learning_rate\n",
         ),
         (
@@ -225,7 +216,6 @@ def test_the_command_line_s_own_keys_that_nothing_reads_are_refused(words, messa
     assert (told == "") == (message == "")
 
 
-@LOAD_MODULE
 @pytest.mark.parametrize(
     ("argument", "message"),
     [
@@ -233,7 +223,7 @@ def test_the_command_line_s_own_keys_that_nothing_reads_are_refused(words, messa
         ("--config.seed=None", r"`config\.seed` must have a value, got None\."),
         ("--config.optimizer.b1=0", r"`config\.optimizer` is a name, here sgd; .*, got `config\.optimizer\.b1`\."),
         ("--config.algorithm.rounds=many", r"flag --config\.algorithm\.rounds=many: invalid literal"),
-        ("--config.steps=2.5", r"flag --config\.steps=2\.5: invalid literal"),
+        ("--config.steps=2.5", r"`config\.steps` must be a whole number, got '2\.5'"),
         ("--config.steps", r"--config\.steps must have a value"),
         (
             "--config=fashion",
@@ -265,7 +255,7 @@ def test_as_a_script_and_as_a_module_a_misspelt_key_is_one_line(way, tmp_path):
     assert done.returncode == 1
     assert done.stdout == ""
     assert done.stderr.splitlines() == [
-        'error: unknown key in --config: learnig_rate; Did you mean "learning_rate" instead of "learnig_rate"?'
+        "error: unknown key in --config: schedule.learnig_rate; did you mean schedule.learning_rate?"
     ]
 
 

@@ -411,7 +411,7 @@ def test_an_earlier_run_is_not_written_over(config, tmp_path):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        (dict(simulate="maybe"), "`config.simulate` must be 'auto', 'yes' or 'no', got 'maybe'"),
+        (dict(simulate="maybe"), "`config.simulate` must be one of auto, yes, no, got 'maybe'"),
         (dict(steps=-1), "`config.steps` must be None or at least 1, got -1"),
         (dict(steps=None, epochs=0.0), "`config.epochs` must be positive where `config.steps` is None, got 0.0"),
         (dict(eval_every=0.0), "`config.eval_every` must be positive, got 0.0"),
@@ -419,7 +419,7 @@ def test_an_earlier_run_is_not_written_over(config, tmp_path):
         (dict(num_workers=0), "`config.num_workers` must be at least 1, got 0"),
         (dict(checkpoint__every=0), "`config.checkpoint.every` must be None or at least 1, got 0"),
         (dict(checkpoint__keep=0), "`config.checkpoint.keep` must be at least 1, got 0"),
-        (dict(on_nan="go on"), "`config.on_nan` must be 'stop' or 'rollback', got 'go on'"),
+        (dict(on_nan="go on"), "`config.on_nan` must be one of stop, rollback, got 'go on'"),
         (dict(max_rollbacks=-1), "`config.max_rollbacks` must be at least 0, got -1"),
         (dict(micro_batches=0), "`config.micro_batches` must be at least 1, got 0"),
         (dict(crossover__local_steps=0), "`config.crossover.local_steps` must be at least 1, got 0"),
@@ -537,14 +537,13 @@ def test_the_command_trains_and_ends_with_a_table(config, tmp_path):
 @pytest.mark.parametrize(
     ("source", "message"),
     [
-        (None, r"OSError: \[Errno 2\] No such file or directory: '.*config\.py'"),
+        (None, r"--config must be a Python, .* got '.*config\.py'"),
         ("def get_config(:", r"SyntaxError: invalid syntax \(config\.py, line 1\)"),
         ("import nonexistent", "ModuleNotFoundError: No module named 'nonexistent'"),
-        ("x = 1", "unknown key in --config: module config_config has no attribute get_config"),
+        ("x = 1", "--config must be a file that defines `get_config"),
     ],
 )
-def test_a_config_that_cannot_be_loaded_is_one_line(source, message, tmp_path, monkeypatch):
-    monkeypatch.delitem(sys.modules, "config_config", raising=False)  # an earlier config stays loaded
+def test_a_config_that_cannot_be_loaded_is_one_line(source, message, tmp_path):
     path = tmp_path / "config.py"
     if source is not None:
         path.write_text(source)

@@ -109,7 +109,8 @@ def require_leaves(record: dict[str, Any], like: PyTree, parts: tuple[str, ...] 
         name = wrong[0]
         raise ValueError(
             f"the checkpoint of step {record['step']} must have the leaves of this config's state, but {len(wrong)} "
-            f"differ: {name} is {_described(saved.get(name))} there and {_described(wanted.get(name))} here."
+            f"differ: {name} is {_described(saved.get(name))} there and {_described(wanted.get(name))} here. If "
+            "you have changed the model, the optimizer or the algorithm, export the run and begin a new one from that."
         )
 
 

@@ -14,26 +14,20 @@ import crossover_jax as cj
 from crossover_jax.deprecated.config_keys import todays_keys
 from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, omissions
+from crossover_jax.trainer.checkpoints.conversion import Conversion, can_convert
 from crossover_jax.trainer.checkpoints.errors import common_cause
+from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, KEYS, keys_with
 from crossover_jax.trainer.core.program import Program, first_state
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 from crossover_jax.trainer.processes.log import log_traceback
 from crossover_jax.trainer.settings.checks import as_json, completed
-from crossover_jax.trainer.settings.revisions import REVISIONS
 
 MATRICES = {"overlap": cj.overlap_matrix, "average": cj.average_matrix}
-# No effect on results.
-FREE = (
-    *("dataset.data_dir", "dataset.eval_data", "dataset.num_threads"),  # digests identify the data
-    *("dataset.columns", "dataset.encoding", "dataset.revision", "dataset.date"),
-    *("model.options.attention", "model.options.remat"),  # they only round differently, as other devices do
-    *("checkpoint.every", "checkpoint.keep", "on_nan", "max_rollbacks", "eval_workers"),
-)
 OF_SCHEDULE = ("steps", "epochs", "schedule.")
 # Digests of the traced update, by their names in a record.
 TRACED = {"pool and cut": "the program of optimizer and exchange", "table": "the table of exchanges"}
-OF_WORKERS = ("num_workers", "simulate", "inner.fsdp", "inner.tensor")  # may change with --resume_workers
+OF_WORKERS = keys_with(on_resume="resize")
 
 
 class Resume(NamedTuple):
@@ -74,11 +68,17 @@ def first_or_restored(
     """
     now = as_json(config) | {"data": provenance["data"]}
 
+    def conversion_for(record: dict[str, Any]) -> Conversion | None:
+        was = completed(record["config"])
+        return Conversion(was, config, program, workers) if can_convert(was, now) else None
+
     def like(record: dict[str, Any]) -> TrainState:
         if "clock" in record:
             raise ValueError(f"`workdir` must hold a run of `train`, got {workdir}, an island's: name another one.")
         check_config(record["config"], now, resume)
-        return _like(record["num_workers"], config.num_workers, program, workers)
+        conversion = conversion_for(record)
+        saved_program = program if conversion is None else conversion.earlier_program
+        return _like(record["num_workers"], config.num_workers, saved_program, workers)
 
     pretrained = program.task.pretrained
     found, damaged = read_newest(workdir, like, None if pretrained is None else pretrained.params)
@@ -99,7 +99,8 @@ def first_or_restored(
     if (matrix := _handover(record, config, resume)) is not None:
         target = cj.abstract_copies(program.shapes, workers, specs=program.specs)
         shardings = jax.tree.map(lambda x: x.sharding, target)
-        state = jax.jit(partial(cj.resize, matrix=matrix), out_shardings=shardings)(state)
+        convert = conversion_for(record) or (lambda resized: resized)
+        state = jax.jit(lambda saved: convert(cj.resize(saved, matrix)), out_shardings=shardings)(state)
     return Start(
         state,
         step=record["step"],
@@ -238,13 +239,24 @@ def _warn_of_differences(now: dict[str, Any], provenance: dict[str, Any], record
 
 
 def _changed_keys(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
-    """A commit counts only if both configs have one, of the same repository."""
+    """The keys that differ and matter, without those that only follow from another."""
     was = {key: value for key, value in completed(was).items() if key in now or key in was}
-    changed = [key for key in {**was, **now} if was.get(key) != now.get(key) and key not in FREE]
-    for key, names in REVISIONS.items():
-        if key in changed and (None in (was.get(key), now.get(key)) or any(name in changed for name in names)):
-            changed.remove(key)
-    return changed
+    optimizers = was.get("optimizer"), now.get("optimizer")
+    if set(optimizers) <= set(ADAMS) and len(set(optimizers)) == 2:  # the hyperparameters have moved to another group
+        for old, new in ([f"{name}.{key}" for name in optimizers] for key in ADAM_KEYS):
+            was |= {new: was[old], old: now[old]}
+    changed = [key for key in {**was, **now} if was.get(key) != now.get(key)]
+    changed = [key for key in changed if key not in keys_with(on_resume="free")]
+
+    def follows_another(name: str) -> bool:
+        key = KEYS[name]
+        if key.follows:  # a commit counts only if both configs have one, of the same repository
+            return None in (was.get(name), now.get(name)) or any(cause in changed for cause in key.follows)
+        if name == "optimizer":
+            return optimizers == ("gossip_adamw", "adamw") and now["algorithm"] == "allreduce"
+        return "algorithm" in changed and any(reader.cause == "algorithm" for reader in key.unmet_readers(now))
+
+    return [name for name in changed if name not in KEYS or not follows_another(name)]
 
 
 def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, resizes: bool = True) -> None:

@@ -1,13 +1,14 @@
 """The flags of `train`, shared with `island`, `preflight` and `launch`. `commands.training` declares them."""
 
 import pathlib
-from collections.abc import Sequence
+import sys
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from absl import flags
 
 from crossover_jax.commands import training
-from crossover_jax.commands.declaration import Flag, path
+from crossover_jax.commands.declaration import Command, Flag, path
 from crossover_jax.commands.parser import exit_after_help, respelled
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.cli import parsing
@@ -50,14 +51,29 @@ INITIALIZATION_TIMEOUT = define(training.INITIALIZATION_TIMEOUT)
 HEARTBEAT_TIMEOUT = define(training.HEARTBEAT_TIMEOUT)
 
 
-def parse_flags(argv: Sequence[str]) -> list[str]:
+def parse_flags(argv: Sequence[str], command: Command | None = None) -> list[str]:
     """The parser for `absl.app.run`: takes hyphens for underscores, and reports a mistake in one line."""
     program, *words = argv
-    for command in (training.TRAIN, training.ISLAND, training.PREFLIGHT):
-        if pathlib.Path(program).stem == command.name:  # started as a module or by its path
+    for candidate in (training.TRAIN, training.ISLAND, training.PREFLIGHT):
+        if pathlib.Path(program).stem == candidate.name:  # started as a module or by its path
+            command = candidate
             exit_after_help(command, words)
     names = [f"--{negation}{name}" for name in flags.FLAGS for negation in ("", "no")]
-    return parsing.parse_flags([program, *respelled(words, names)])
+    rest = parsing.parse_flags([program, *respelled(words, names)])
+    for flag, reason in _without_effect(command):
+        print(f"WARNING: {flag} has no effect: {reason}.", file=sys.stderr)
+    return rest
+
+
+def _without_effect(command: Command | None) -> Iterator[tuple[str, str]]:
+    """All commands that take a config accept the flags of `train`, so that one list of flags serves them all."""
+    for flag in training.TRAIN.flags:
+        name = flag.name.removeprefix("--")
+        is_present = name in flags.FLAGS and flags.FLAGS[name].present and name != "verbosity"
+        if is_present and command is not None and flag.name not in [own.name for own in command.flags]:
+            yield flag.name, f"`{command.name}` does not read it"
+    if COORDINATOR.value and DISTRIBUTED.value == "no":
+        yield "--coordinator", "with --distributed=no this process trains alone"
 
 
 def join_processes() -> None:

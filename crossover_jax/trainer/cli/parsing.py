@@ -5,15 +5,15 @@ import re
 import sys
 from collections.abc import Sequence
 
-from absl import flags
+from absl import flags, logging
 from ml_collections import config_flags
 
 from crossover_jax.deprecated import config_flags as old_flags
 from crossover_jax.deprecated import config_keys as old_keys
-from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.configs.keys import DEFAULTS, SHORT
+from crossover_jax.trainer.configs.values import Word, spelled_out
 from crossover_jax.trainer.settings import loading
-from crossover_jax.trainer.settings.checks import flat_settings
-from crossover_jax.trainer.settings.loading import DEFAULT_CONFIG, SHIPPED, SHORT, Override, key_advice, spelled_out
+from crossover_jax.trainer.settings.loading import DEFAULT_CONFIG, SHIPPED, Overrides, key_advice
 
 CONFIG = config_flags.DEFINE_config_file(
     "config", None, f"A Python, YAML, TOML or JSON file, or one of {', '.join(SHIPPED)}; default {DEFAULT_CONFIG.stem}."
@@ -35,6 +35,7 @@ def parse_flags(argv: Sequence[str]) -> list[str]:
         advice = key_advice(getattr(error, "flagname", ""))
         sys.exit(f"error: {str(error).partition('. Did')[0] + advice if advice else error}")
     except ValueError as error:
+        logging.debug("", exc_info=True)
         sys.exit(f"error: {error}")
     flags.FLAGS.config = config.lock()
     _chosen = pathlib.Path(name.partition(":")[0]).stem
@@ -50,13 +51,13 @@ def config_name() -> str:
     return _chosen
 
 
-def _split(words: Sequence[str]) -> tuple[str | None, list[Override], list[str]]:
+def _split(words: Sequence[str]) -> tuple[str | None, Overrides, list[str]]:
     """The value of `--config`, its overrides, and all other words.
 
     >>> _split(["--config", "lm", "--config.seed", "1", "--noconfig.sgd.nesterov", "--profile"])
-    ('lm', [Override(key='seed', word='1'), Override(key='sgd.nesterov', word='false')], ['--profile'])
+    ('lm', [('seed', '1'), ('sgd.nesterov', 'false')], ['--profile'])
     """
-    defaults = {**flat_settings(default.get_config()), **old_keys.DEFAULTS}
+    defaults = {**DEFAULTS, **old_keys.DEFAULTS}
     source = None
     overrides = []
     others = []
@@ -90,5 +91,5 @@ def _split(words: Sequence[str]) -> tuple[str | None, list[Override], list[str]]
         if key is None:
             source = value
         else:
-            overrides.append(Override(key, value))
+            overrides.append((key, Word(value)))
     return source, overrides, others

@@ -1,1 +1,1 @@
-"""The shipped configs. `default.py` has every key."""
+"""The shipped configs. `keys.py` declares every key."""

@@ -5,14 +5,16 @@
 
 For hosts with accelerators; 64 images per worker and step, 200 epochs. The paper compares the speed-up of 16 workers
 over 4: AllReduce 2.4, SGP 3.4, Crossover-SGD 3.3. Its caption says ResNet-50, its program builds a ResNet-18, and it
-gives no accuracy. We have not run it. Everything else: `default.py`.
+gives no accuracy. We have not run it. Everything else: `keys.py`.
 """
 
 import ml_collections
 
 from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.configs.config import preset
 
 
+@preset
 def get_config() -> ml_collections.ConfigDict:
     config = default.get_config()
     config.num_workers = 16

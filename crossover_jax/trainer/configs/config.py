@@ -1,86 +1,260 @@
-"""The class of configs, which knows the values that a user has set from those that are only suggested."""
+"""The class of configs: a `ConfigDict` that knows the origin of each value.
 
-from collections.abc import Iterator
-from typing import Any
+An assignment makes a value the user's. A rule of the trainer calls `choose`, which remembers the setting that it
+replaces. So `as_given` can undo all choices, and they are made anew when their causes change.
+"""
 
-import ml_collections
+import contextlib
+import contextvars
+import functools
+import inspect
+import pathlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Literal, NamedTuple
+
+from ml_collections import ConfigDict, FieldReference
 
 from crossover_jax.deprecated.configs import WithOldKeys
+from crossover_jax.trainer.configs.declaration import ABSENT
+from crossover_jax.trainer.configs.keys import DEFAULTS, OPTION_GROUPS, SHORT, keys_with
+from crossover_jax.trainer.configs.values import spelled_out, typed
+from crossover_jax.trainer.user_code import ObjectName
 
-SIZES = ("num_workers", "batch_size", "micro_batches", "eval_batch_size")  # None leaves these to the trainer
-OPTION_GROUPS = ("model.options", "algorithm_options")  # their keys are not ours, but a model's or an algorithm's
+Origin = Literal["default", "preset", "chosen", "stored", "user"]
+PRECEDENCE = ("default", "preset", "chosen", "stored", "user")
+SIZES = keys_with(if_none="chosen")
+_read_keys: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("read_keys", default=None)
 
 
-class Config(WithOldKeys):
-    """A `ConfigDict` with suggestions: values that the trainer may replace, until somebody sets their keys.
+class Setting(NamedTuple):
+    """A value, and where it comes from."""
+
+    value: Any
+    origin: Origin = "user"
+    is_open: bool = False  # only suggested: a stored run's value or a rule may replace it
+    depth: int = 0  # of a user's value: 0 for flags, arguments and assignments, 1 for the file under them, and so on
+    replaced: "Setting | None" = None  # what was there before a rule wrote this
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """Of two settings that contradict each other, the one of the higher rank holds."""
+        return PRECEDENCE.index(self.origin), -self.depth
+
+
+class Basis(NamedTuple):
+    """What a config was made from."""
+
+    preset: str | None = None  # the shipped config
+    is_automatic: bool = False  # whether --task, --model and --data have chosen it
+    repeated: Mapping[str, Any] | None = None  # the values in the config.json of a run
+
+
+class Group(ConfigDict):
+    """A `ConfigDict` in a config. It converts what is assigned to the key's type, and forgets the earlier origin."""
+
+    _prefix: str | None = None  # of its keys; None while `ConfigDict` fills a copy
+    _settings: dict[str, Setting]  # without their values; a key that is not here has been assigned
+    _basis = Basis()
+
+    def __init__(self, initial_dictionary: Any = None, *args: Any, prefix: str | None = None, **kwargs: Any):
+        vars(self).update(_prefix=prefix or self._prefix, _settings={})
+        super().__init__(initial_dictionary, *args, **kwargs)
+        if isinstance(initial_dictionary, Group):
+            self._take_origins(vars(initial_dictionary) | {"_prefix": self._prefix})
+
+    def __getitem__(self, key: str) -> Any:
+        if (read_keys := _read_keys.get()) is not None:
+            read_keys.add(f"{self._prefix}{key}")
+        return super().__getitem__(key)
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        name = f"{self._prefix}{key}"
+        is_option = (self._prefix or "").startswith(OPTION_GROUPS)
+        if isinstance(value, dict | ConfigDict):
+            if self._prefix is not None and not (isinstance(value, Group) and value._prefix == f"{name}."):
+                value = Group(value, prefix=f"{name}.")
+        elif (name in DEFAULTS or is_option) and not isinstance(value, FieldReference):
+            value = typed(name, value)
+        if isinstance(value, ObjectName) or (is_option and key not in self):
+            with self.unlocked():  # the model or the algorithm checks the names of its options
+                if key in self:
+                    del self[key]  # over a string, an assignment would store a plain one
+                super().__setitem__(key, value)
+        else:
+            super().__setitem__(key, value)
+        self._settings.pop(key, None)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ConfigDict) and self.eq_as_configdict(other)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        self._take_origins(state)
+
+    def copy_and_resolve_references(self, visit_map: Any = None) -> Any:
+        copy = super().copy_and_resolve_references(visit_map)
+        copy._take_origins(vars(self))
+        return copy
+
+    def _take_origins(self, state: Mapping[str, Any]) -> None:
+        self._settings.update(state.get("_settings", {}))
+        vars(self).update({name: state[name] for name in ("_prefix", "_basis") if name in state})
+
+
+class Config(WithOldKeys, Group):
+    """The config of a run.
 
     >>> config = Config({"inner": {"fsdp": 1}})
-    >>> config.suggest("inner.fsdp", 1)
-    >>> is_open(config, "inner.fsdp")
-    True
-    >>> config.inner.fsdp = 1
-    >>> is_open(config, "inner.fsdp")
-    False
+    >>> config.leave_open("inner.fsdp")
+    >>> choose(config, "inner.fsdp", 4)
+    >>> config.origin("inner.fsdp"), as_given(config).inner.fsdp
+    ('chosen', 1)
+    >>> config.inner.fsdp = 4
+    >>> config.origin("inner.fsdp"), as_given(config).inner.fsdp
+    ('user', 4)
     """
 
+    _prefix = ""
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        is_short = SHORT.get(key, key) != key and self.is_locked and not isinstance(value, dict | ConfigDict)
+        if is_short and (key not in self or isinstance(self[key], ConfigDict)):  # else a user's own key has that name
+            self.update_from_flattened_dict(dict(spelled_out(key, value)))
+        else:
+            super().__setitem__(key, value)
+
+    def origin(self, key: str) -> Origin:
+        """Who has set the dotted `key`: "default", "preset", "user", "stored" or "chosen"."""
+        return setting(self, key).origin
+
     def suggest(self, key: str, value: Any) -> None:
-        """Give the dotted `key`, which must exist, a value that leaves it open."""
-        self._put(key, _Suggestion(value, _group(self, key).get_type(key.rpartition(".")[2])))
+        """Give the dotted `key` a value that leaves it open."""
+        put(self, key, Setting(value, "preset", is_open=True))
 
     def leave_open(self, *keys: str) -> None:
         """Turn the present values of the dotted `keys` into suggestions."""
         for key in keys:
             self.suggest(key, self[key])
 
-    def copy_and_resolve_references(self, visit_map: Any = None) -> Any:
-        copy = super().copy_and_resolve_references(visit_map)
-        for key, suggestion in _suggestions(self):
-            copy._put(key, _Suggestion(suggestion.get(), suggestion.get_type()))
-        return copy
 
-    def _put(self, key: str, suggestion: "_Suggestion") -> None:
-        group = _group(self, key)
-        name = key.rpartition(".")[2]
-        with group.unlocked():
-            del group[name]  # an assignment would only set the reference that is there
-            group[name] = suggestion
+def preset(get_config: Callable[..., ConfigDict]) -> Callable[..., ConfigDict]:
+    """Marks the function of a shipped config, whose assignments are not the user's."""
 
+    @functools.wraps(get_config)
+    def marked(*args: Any, **kwargs: Any) -> ConfigDict:
+        config = get_config(*args, **kwargs)
+        for key, value in given_values(config).items():
+            put(config, key, Setting(value, "preset"))
+        set_basis(config, preset=pathlib.Path(inspect.getfile(get_config)).stem)
+        return config
 
-def is_open(config: ml_collections.ConfigDict, key: str) -> bool:
-    """Whether the trainer may choose the value of the dotted `key`."""
-    return key in open_keys(config)
+    return marked
 
 
-def open_keys(config: ml_collections.ConfigDict) -> list[str]:
-    """The keys whose values are suggested, and the sizes that are None."""
-    suggested = [key for key, _ in _suggestions(config)]
-    return suggested + [key for key in SIZES if key in config and config[key] is None]
+@contextlib.contextmanager
+def recording_reads() -> Iterator[set[str]]:
+    """Collects the dotted keys that the block reads from any config."""
+    token = _read_keys.set(read_keys := set())
+    try:
+        yield read_keys
+    finally:
+        _read_keys.reset(token)
 
 
-class _Suggestion(ml_collections.FieldReference):
-    """A field that notices an assignment, even one of the value that it has."""
-
-    def __init__(self, value: Any, field_type: type):
-        super().__init__(value, field_type)
-        self.is_overridden = False
-
-    def set(self, value: Any, type_safe: bool = True) -> None:
-        super().set(value, type_safe)
-        self.is_overridden = True
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        super().__setstate__(state)
-        self.is_overridden = state["is_overridden"]
+def basis(config: ConfigDict) -> Basis:
+    return config._basis if isinstance(config, Group) else Basis()
 
 
-def _suggestions(config: ml_collections.ConfigDict, prefix: str = "") -> Iterator[tuple[str, _Suggestion]]:
-    for name, field in config.items(preserve_field_references=True):
-        if isinstance(field, ml_collections.ConfigDict):
-            yield from _suggestions(field, f"{prefix}{name}.")
-        elif isinstance(field, _Suggestion) and not field.is_overridden:
-            yield f"{prefix}{name}", field
+def set_basis(config: ConfigDict, **fields: Any) -> None:
+    vars(config).update(_basis=basis(config)._replace(**fields))
 
 
-def _group(config: ml_collections.ConfigDict, key: str) -> ml_collections.ConfigDict:
-    group_name = key.rpartition(".")[0]
-    return config[group_name] if group_name else config
+def setting(config: ConfigDict, key: str) -> Setting:
+    """The setting of a dotted key. All values of a plain `ConfigDict` are the user's."""
+    path, _, name = key.rpartition(".")
+    group = functools.reduce(_subgroup, path.split("."), config) if path else config
+    if not isinstance(group, ConfigDict):
+        return Setting(ABSENT)
+    value = group[name] if name in group else ABSENT  # noqa: SIM401  # `get` searches for similar names
+    return vars(group).get("_settings", {}).get(name, Setting(None))._replace(value=value)
+
+
+def _subgroup(group: Any, name: str) -> Any:
+    return group.get(name) if isinstance(group, ConfigDict) else None
+
+
+def settings(config: ConfigDict, prefix: str = "") -> dict[str, Setting]:
+    """All settings by their dotted keys. An option that a rule has dropped has the value `ABSENT`."""
+    dropped = [name for name, entry in vars(config).get("_settings", {}).items() if entry.replaced]
+    by_key = {}
+    for name in dict.fromkeys([*config, *dropped]):
+        entry = setting(config, name) if isinstance(name, str) else Setting(config[name])
+        is_group = isinstance(entry.value, ConfigDict)
+        by_key |= settings(entry.value, f"{prefix}{name}.") if is_group else {f"{prefix}{name}": entry}
+    return by_key
+
+
+def put(config: ConfigDict, key: str, entry: Setting) -> None:
+    """Replace the setting of a dotted key. The value `ABSENT` removes the key."""
+    name, _, rest = key.partition(".")
+    if name not in config and (rest or entry.value is not ABSENT):
+        with config.unlocked():
+            config[name] = {} if rest else entry.value
+    elif name in config and not rest and entry.value is ABSENT:
+        with config.unlocked():
+            del config[name]
+    elif name in config and not rest and config[name] is not entry.value:
+        config[name] = entry.value
+    if rest:
+        put(config[name], rest, entry)
+    elif isinstance(config, Group):
+        config._settings[name] = entry._replace(value=None)
+
+
+def choose(config: ConfigDict, key: str, value: Any, origin: Origin = "chosen") -> None:
+    """Write a rule's value, which closes the key. The rule itself must know whether it may."""
+    present = setting(config, key)
+    if present.is_open or present.value != value:
+        put(config, key, Setting(value, origin, replaced=present.replaced or present))
+
+
+def undo(config: ConfigDict, keys: Iterable[str]) -> None:
+    """Restore what rules have replaced."""
+    for key in keys:
+        if replaced := setting(config, key).replaced:
+            put(config, key, replaced)
+
+
+def as_given(config: ConfigDict) -> ConfigDict:
+    """A copy without the choices of any rule."""
+    config = config.copy_and_resolve_references()
+    undo(config, [key for key, entry in settings(config).items() if entry.replaced])
+    return config
+
+
+def given_values(config: ConfigDict) -> dict[str, Any]:
+    """What the user has set, by dotted keys, before any rule."""
+    originals = {key: entry.replaced or entry for key, entry in settings(config).items()}
+    return {key: entry.value for key, entry in originals.items() if entry.origin == "user"}
+
+
+def begin_layer(config: ConfigDict) -> None:
+    """Let what the user sets from now on outrank what they have set so far, as flags outrank a file."""
+    for name, value in config.items():
+        if isinstance(value, ConfigDict):
+            begin_layer(value)
+        elif isinstance(config, Group) and isinstance(name, str):
+            undo(config, [name])
+            if (entry := setting(config, name)).origin == "user":
+                config._settings[name] = entry._replace(value=None, depth=entry.depth + 1)
+
+
+def is_given(config: ConfigDict, key: str) -> bool:
+    """Whether the user has set the dotted `key`. The plain `ConfigDict` of a checkpoint's record does not tell."""
+    return isinstance(config, Group) and setting(config, key).origin == "user"
+
+
+def is_open(config: ConfigDict, key: str) -> bool:
+    """Whether the trainer has yet to choose the dotted `key`: its value is only suggested, or a size that is None."""
+    entry = setting(config, key)
+    return entry.is_open or (key in SIZES and entry.value is None)

@@ -4,7 +4,7 @@
 
 Nothing is downloaded: the text is the modules next to `os.py`, 4.7 MB in Python 3.11. After 400 steps, 347 s on two
 busy cores, the averaged model's loss is 1.609 (2.32 bits per byte; before training, 8 and more). It predicts 57 % of
-the bytes. Everything else: `default.py`.
+the bytes. Everything else: `keys.py`.
 """
 
 import sysconfig
@@ -12,8 +12,10 @@ import sysconfig
 import ml_collections
 
 from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.configs.config import preset
 
 
+@preset
 def get_config() -> ml_collections.ConfigDict:
     config = default.get_config()
     config.batch_size = 32  # of all workers together

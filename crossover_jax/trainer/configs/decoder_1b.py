@@ -9,8 +9,10 @@ Everything else: `decoder.py`.
 import ml_collections
 
 from crossover_jax.trainer.configs import decoder
+from crossover_jax.trainer.configs.config import preset
 
 
+@preset
 def get_config() -> ml_collections.ConfigDict:
     config = decoder.get_config()
     config.num_workers = 4

@@ -2,19 +2,20 @@
 
     crossover-jax train --model=HuggingFaceTB/SmolLM2-135M-Instruct --data=chat.jsonl --lora=16
 
-With --lora the learning rate is `LORA_RATE`, unless you set one. Everything else: `default.py`.
+With --lora the learning rate is `LORA_RATE`, unless you set one. Everything else: `keys.py`.
 `--config.key=value` changes one key.
 """
 
 import ml_collections
 
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.configs.config import is_open
+from crossover_jax.trainer.configs.config import preset
 
 FULL_RATE = 2e-5
 LORA_RATE = 2e-4
 
 
+@preset
 def get_config(variant: str = "") -> ml_collections.ConfigDict:
     """`variant` is "lora" for the learning rate of adapters, or "task" for a user's task around the model."""
     config = default.get_config()
@@ -43,9 +44,3 @@ def get_config(variant: str = "") -> ml_collections.ConfigDict:
         config.leave_open("epochs", "eval_every", "log_every", "schedule.warmup", "adamw.weight_decay", "clip_norm")
         config.leave_open("dataset.name", "dataset.sequence", "dataset.augment")
     return config
-
-
-def suggest_learning_rate(config: ml_collections.ConfigDict) -> None:
-    """Let the rate follow the rank, in a config that comes from this file, unless the user has set one."""
-    if is_open(config, "schedule.learning_rate") and config.schedule.learning_rate in (FULL_RATE, LORA_RATE):
-        config.suggest("schedule.learning_rate", FULL_RATE if config.lora.rank is None else LORA_RATE)

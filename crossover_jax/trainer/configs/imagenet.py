@@ -2,14 +2,16 @@
 
     crossover-jax preflight --config=imagenet --topology=v5e:16x16
 
-compiles it for a pod, without needing one. We have never trained it. Everything else: `default.py`.
+compiles it for a pod, without needing one. We have never trained it. Everything else: `keys.py`.
 """
 
 import ml_collections
 
 from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.configs.config import preset
 
 
+@preset
 def get_config() -> ml_collections.ConfigDict:
     config = default.get_config()
     config.num_workers = 256
@@ -30,6 +32,7 @@ def get_config() -> ml_collections.ConfigDict:
     return config
 
 
+@preset
 def as_the_paper() -> ml_collections.ConfigDict:
     """What the paper's runs of figures 6 to 8 have in common: a global batch of 86,016 over 8 workers, and LARS.
 

@@ -2,14 +2,16 @@
 
     crossover-jax train --model=microsoft/resnet-50 --data=photos/
 
-Everything else: `default.py`. `--config.key=value` changes one key.
+Everything else: `keys.py`. `--config.key=value` changes one key.
 """
 
 import ml_collections
 
 from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.configs.config import preset
 
 
+@preset
 def get_config() -> ml_collections.ConfigDict:
     config = default.get_config()
     config.num_workers = None  # one for each host

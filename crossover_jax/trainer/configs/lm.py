@@ -4,7 +4,7 @@
 
 The text is Python's standard library, as in `decoder.py`. Evaluation uses ten places of its second-to-last tenth, on
 which learning rates are tuned; the last tenth, "test", is for the end of a study. docs/results.md has what it
-reaches. Everything else: `default.py`.
+reaches. Everything else: `keys.py`.
 """
 
 import sysconfig
@@ -12,8 +12,10 @@ import sysconfig
 import ml_collections
 
 from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.configs.config import preset
 
 
+@preset
 def get_config() -> ml_collections.ConfigDict:
     config = default.get_config()
     config.batch_size = 64  # of all workers together: 4096 bytes

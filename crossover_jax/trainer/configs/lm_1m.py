@@ -8,8 +8,10 @@ Everything else: `lm.py`.
 import ml_collections
 
 from crossover_jax.trainer.configs import lm
+from crossover_jax.trainer.configs.config import preset
 
 
+@preset
 def get_config() -> ml_collections.ConfigDict:
     config = lm.get_config()
     # Per layer: 4 × 128² for attention, 3 × 128 × 448 for the MLP and 2 × 128; 65,664 at both ends. In all: 1,016,960.

@@ -15,7 +15,6 @@ from crossover_jax.trainer import models, user_code
 from crossover_jax.trainer.core import others
 from crossover_jax.trainer.core.recipe import Keys, Recipe, user_recipe
 from crossover_jax.trainer.task import Task
-from crossover_jax.wire import WIRES
 
 PyTree = Any
 CUTS = {"size": cj.by_size, "rows": cj.by_rows}
@@ -53,7 +52,7 @@ def recipe_of(config: ml_collections.ConfigDict) -> Recipe:
 
 def as_recipe(entry: Callable[..., cj.Algorithm]) -> Recipe:
     """A program may have put a bare function into `ALGORITHMS`."""
-    return entry if isinstance(entry, Recipe) else Recipe(entry, cycle=None)
+    return entry if isinstance(entry, Recipe) else Recipe(entry, acts_alone=True, cycle=None)
 
 
 def narrow_wire(config: ml_collections.ConfigDict) -> str | None:
@@ -253,6 +252,10 @@ def _des_loc(
     return others.des_loc(optimizer, mix, **own)
 
 
+def _always(_keys: Keys) -> bool:
+    return True
+
+
 def _crossover_cycle(keys: Keys) -> tuple[int, int]:
     return keys["local_steps"], math.lcm(keys["local_steps"], keys["renew_every"] or 1)
 
@@ -270,45 +273,30 @@ ALGORITHMS: dict[str, Recipe] = {
     ),
     "local_sgd": Recipe(
         lambda optimizer, n, params, specs, **keys: cj.local_sgd(optimizer, specs=specs, **keys),
-        positive=("local_steps",),
         cycle=lambda keys: (keys["local_steps"], keys["local_steps"]),
     ),
-    "d_psgd": Recipe(lambda optimizer, n, params, specs: cj.d_psgd(optimizer, n, specs=specs)),
+    "d_psgd": Recipe(lambda optimizer, n, params, specs: cj.d_psgd(optimizer, n, specs=specs), gossips=_always),
     "sgp": Recipe(
-        lambda optimizer, n, params, specs, **keys: cj.sgp(optimizer, n, specs=specs, **keys),
-        positive=("peers",),
+        lambda optimizer, n, params, specs, **keys: cj.sgp(optimizer, n, specs=specs, **keys), gossips=_always
     ),
     "crossover": Recipe(
         _crossover,
-        positive=(
-            "local_steps",
-            "rounds",
-            "stream",
-            "pool_size",
-            "segments",
-            "in_flight",
-            "momentum_rounds",
-            "renew_every",
-        ),
-        choices={"pool": POOLS, "cut": CUTS, "wire": WIRES},
+        gossips=lambda keys: keys["local_steps"] == 1,
         takes_differences=True,
         sends_momentum=lambda keys: keys["momentum_rounds"] is not None,
         cycle=_crossover_cycle,
     ),
-    "crossover_phases": Recipe(_crossover_phases),
-    "crossover_paper": Recipe(_crossover_paper, positive=("pool_size", "segments")),
+    "crossover_phases": Recipe(_crossover_phases, gossips=_always),
+    "crossover_paper": Recipe(_crossover_paper, gossips=_always),
     "outer": Recipe(
         _outer,
-        positive=("every", "rounds"),
-        choices={"mix": ("crossover", "average"), "wire": WIRES},
+        acts_alone=True,
         takes_differences=True,
         cycle=_outer_cycle,
     ),
-    "noloco": Recipe(_noloco, positive=("every", "pool_size"), cycle=lambda keys: (keys["every"], keys["every"])),
+    "noloco": Recipe(_noloco, acts_alone=True, cycle=lambda keys: (keys["every"], keys["every"])),
     "des_loc": Recipe(
         _des_loc,
-        positive=("every", "first_every", "second_every", "rounds"),
-        choices={"wire": WIRES},
         sends_momentum=lambda keys: True,
         cycle=lambda keys: (keys["every"], keys["every"] * math.lcm(keys["first_every"], keys["second_every"])),
     ),

@@ -2,7 +2,7 @@
 
 import dataclasses
 import inspect
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import optax
@@ -16,12 +16,12 @@ Keys = Mapping[str, Any]  # the values of an algorithm's group in the config
 
 @dataclasses.dataclass(frozen=True)
 class Recipe:
-    """How an algorithm is built, which values its keys may have, and what it sends.
+    """How an algorithm is built, and what it sends. `configs/keys.py` declares its keys.
 
     Attributes:
       build: `build(optimizer, num_workers, params, specs, **keys)`, for the shapes and sharding of one worker.
-      positive: keys that must be at least 1, or None where that is their default.
-      choices: keys that must be one of some names, or None where that is their default.
+      gossips: whether, with these keys, workers step with their own gradients and average the results at once.
+      acts_alone: whether it may change the training of a single worker.
       takes_differences: whether it reads `config.differences`. Then `build` takes `relative` and `reference_dtype`.
       sends_gradients: whether gradients travel instead of parameters.
       sends_momentum: whether, with these keys, the optimizer's state travels too.
@@ -30,8 +30,8 @@ class Recipe:
     """
 
     build: Callable[..., cj.Algorithm]
-    positive: tuple[str, ...] = ()
-    choices: Mapping[str, Collection[str]] = dataclasses.field(default_factory=dict)
+    gossips: Callable[[Keys], bool] = lambda keys: False
+    acts_alone: bool = False
     takes_differences: bool = False
     sends_gradients: bool = False
     sends_momentum: Callable[[Keys], bool] = lambda keys: False
@@ -65,7 +65,7 @@ def user_recipe(name: str) -> Recipe:
             update=user_code.locating(f"`update` of the algorithm {name}", algorithm.update),
         )
 
-    return Recipe(build, sends_gradients=True, sends_momentum=lambda keys: True, cycle=None)
+    return Recipe(build, acts_alone=True, sends_gradients=True, sends_momentum=lambda keys: True, cycle=None)
 
 
 def load_function(name: str, options: Keys) -> Callable[..., Any]:

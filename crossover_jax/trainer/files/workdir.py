@@ -15,6 +15,7 @@ from crossover_jax.trainer.files.paths import RunPath, is_bucket
 Row = dict[str, Any]
 METRICS = "metrics.jsonl"
 CONFIG = "config.json"
+ORIGINS = "origins.json"
 STATUS = "status.json"
 WANDB_ID = "wandb_id"  # a resumed run continues the same run of Weights & Biases
 OF_SEGMENT = "eval/consensus/"  # how the key of a segment's consensus distance begins

@@ -7,6 +7,7 @@ import re
 
 import jax
 
+from crossover_jax.trainer import processes
 from crossover_jax.trainer.hardware import compile_only, memory
 
 DEFAULT_TPUS = "v5e:2x4"
@@ -34,6 +35,10 @@ def select_devices(
         return compile_only.gpu_devices(topology)
     if platform is None:
         platform = "gpu" if topology is None and num_slices == 1 and glob.glob("/dev/nvidia[0-9]*") else "tpu"
+    unread = {"--topology": topology is not None, "--num_slices": num_slices != 1}
+    for flag, is_given in ({"--num_devices": num_devices is not None} if platform == "tpu" else unread).items():
+        if is_given:
+            processes.say(f"WARNING: {flag} has no effect: the platform is {platform}.")
     if platform == "tpu":
         jax.config.update("jax_platforms", "cpu")
         return compile_only.tpu_devices(topology or DEFAULT_TPUS, num_slices)

@@ -13,18 +13,11 @@ from tqdm import tqdm
 from crossover_jax import islands
 from crossover_jax.islands.stream import OtherVersion
 from crossover_jax.trainer import checkpoints, processes, tasks
-from crossover_jax.trainer.configs.config import is_open
+from crossover_jax.trainer.configs.config import Setting, as_given, given_values, is_open, put
+from crossover_jax.trainer.configs.declaration import ABSENT
+from crossover_jax.trainer.configs.keys import ADAMS, KEYS
 from crossover_jax.trainer.files.paths import run_path
-from crossover_jax.trainer.settings.checks import as_json, completed, config_of
-
-# Keys, and groups of keys, that an island never takes from a peer: what it reads or runs, and what its machine decides.
-OWN = (
-    *("task", "model.name", "dataset.name", "dataset.data_dir", "dataset.eval_data", "dataset.num_threads"),
-    *("simulate", "inner", "micro_batches", "eval_batch_size", "log_every", "checkpoint"),
-    *("model.options.remat", "model.options.dtype", "model.options.attention"),
-    *("dataset.columns", "dataset.encoding", "dataset.revision", "dataset.reader_version", "dataset.date"),
-    "model.base",
-)
+from crossover_jax.trainer.settings.checks import as_json, completed
 
 
 def last_record(workdir: str | os.PathLike) -> dict[str, Any]:
@@ -63,21 +56,29 @@ def config_of_run(
         processes.say(f"the run's settings: {', '.join(changed)}")
     if not is_open(own, "batch_size") and taken.get("batch_size") != own.batch_size:
         processes.say("batch_size is that of the whole run; --local_batch_size sets this island's")
-    # A copy keeps what `config_of` would lose: a task that is an object, and which keys this machine may choose.
-    config = own.copy_and_resolve_references()
-    options = config_of({key: value for key, value in mine.items() if _is_own(key, own)} | taken).model.options
-    with config.unlocked(), config.ignore_type():
-        config.update_from_flattened_dict({key: taken[key] for key in taken if not key.startswith("model.options.")})
-        config.model.options = options
+    config = as_given(own)
+    taken |= {
+        key: ABSENT for key in mine if key.startswith("model.options.") and key not in told and not _is_own(key, own)
+    }
+    for key in given_values(own).keys() & taken.keys() & mine.keys():
+        is_shared = key.startswith(ADAMS) and told["optimizer"] in ADAMS
+        runs_key = f"{told['optimizer']}.{key.partition('.')[2]}" if is_shared else key
+        if mine[key] not in (None, told.get(runs_key)):
+            processes.say(f"WARNING: --config.{key}={mine[key]} has no effect: --join takes the run's value.")
+    for key, value in taken.items():
+        if key.startswith("model.options."):
+            put(config, key, Setting(ABSENT))  # the run's may have another type
+        put(config, key, Setting(value, "stored"))
     return config
 
 
 def _is_own(key: str, config: ml_collections.ConfigDict) -> bool:
+    """An island never takes from a peer what it reads or runs, or what its machine decides."""
     if config.task is not None and key.startswith("model.options."):  # a task may take them for paths
         return True
     if config.dataset.name == tasks.FILES and key in ("dataset.train_split", "dataset.eval_split"):
         return True
-    return key in OWN or key.partition(".")[0] in OWN
+    return key in KEYS and KEYS[key].scope in ("host", "site")
 
 
 def _asked(roster: islands.Roster, name: str, tls: islands.Tls | None, seconds: float) -> Any:

@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from crossover_jax.islands.census import Entry
 
-WEIGHTINGS = ("data", "equal", "speed")
 LONGEST_PAUSE = 10.0  # seconds after a step: a signal to end must not wait for longer
 # The range of each figure that a peer tells.
 BOUNDS = {

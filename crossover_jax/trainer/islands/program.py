@@ -1,7 +1,6 @@
 """Turns a config of many workers into the program of one island: its step, data, schedule and exchange."""
 
 import functools
-import operator
 import re
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
@@ -14,20 +13,18 @@ from jax.sharding import Mesh
 
 import crossover_jax as cj
 from crossover_jax.trainer import data, processes, tasks
-from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.configs.keys import DEFAULTS
 from crossover_jax.trainer.core.algorithms import CUTS, ROWS, narrow_wire, sends_differences
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import learning_rate_schedule, optimizer_at
 from crossover_jax.trainer.core.program import Program, abstract_batch, first_state, program_of, steps_of, train_batches
 from crossover_jax.trainer.core.step import TrainState
-from crossover_jax.trainer.islands.objective import WEIGHTINGS
-from crossover_jax.trainer.settings.checks import as_json, check_settings, upgraded
+from crossover_jax.trainer.settings.checks import as_json, check_settings, unread_keys, upgraded
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import by_name
 
 PyTree = Any
 MOST_STEPS = 2**31 - 1  # that a schedule can count
-READ = ("cut", "segments", "wire", "rounds", "local_steps")  # of `config.crossover`
 
 
 class Rows(NamedTuple):
@@ -66,13 +63,14 @@ def check_island_settings(config: ml_collections.ConfigDict) -> None:
     """Raise `ValueError` for a setting that a mesh may have, and islands may not."""
     if config.algorithm != "crossover":
         raise ValueError(f"`config.algorithm` must be 'crossover' for islands, got {config.algorithm!r}.")
-    if config.period != 1:
-        raise ValueError(f"`config.period` must be 1 for islands, got {config.period}.")
     if config.optimizer in ("lars", "oracle_adamw"):  # one needs the schedule, the other the gradients of all workers
         raise ValueError(f"`config.optimizer` must be one that an island can run alone, got {config.optimizer!r}.")
-    if config.weighting not in WEIGHTINGS:
-        raise ValueError(f"`config.weighting` must be one of {', '.join(WEIGHTINGS)}, got {config.weighting!r}.")
-    _check_unread(config)
+    for key, reader in unread_keys(config, is_island=True):
+        if reader.cause == "is_island":
+            raise ValueError(
+                f"`config.{key}` must be {DEFAULTS[key]!r} for islands, got {config[key]!r}: of the two commands only "
+                "`train` reads it."
+            )
 
 
 def make_island_program(
@@ -201,18 +199,6 @@ def of_one_island(config: ml_collections.ConfigDict) -> ml_collections.ConfigDic
     alone.num_workers = 1
     alone.batch_size = config.batch_size // config.num_workers
     return alone
-
-
-def _check_unread(config: ml_collections.ConfigDict) -> None:
-    """Raise `ValueError` for a key that islands do not read and that is not as `default.py` has it."""
-    unchanged = default.get_config()
-    for key in ("on_nan", "link", *(f"crossover.{key}" for key in unchanged.crossover if key not in READ)):
-        value, unread = (operator.attrgetter(key)(each) for each in (unchanged, config))
-        if unread != value:
-            raise ValueError(
-                f"`config.{key}` must be {value!r} for islands, got {unread!r}: of `config.crossover` they read only "
-                f"{', '.join(READ)}."
-            )
 
 
 def label_of(made: IslandProgram) -> str:

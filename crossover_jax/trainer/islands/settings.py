@@ -87,6 +87,8 @@ def check(settings: Settings) -> None:
         processes.require_address("--bind", settings.bind)
     if settings.advertise and settings.bind:
         advertised(settings.advertise, settings.bind)
+    elif settings.advertise:
+        processes.say("WARNING: --advertise has no effect: without --bind this island only dials out.")
     if settings.step_log and processes.is_first():
         pathlib.Path(settings.step_log).parent.mkdir(parents=True, exist_ok=True)
         open(settings.step_log, "a").close()

@@ -6,14 +6,13 @@ from typing import Any
 import ml_collections
 
 from crossover_jax.trainer import tasks
+from crossover_jax.trainer.configs.keys import keys_with
 from crossover_jax.trainer.task import Task, language_model_of
-
-KEYS = ("weighting", "optimizer", "crossover.wire", "lora.rank")
 
 
 def terms_of(config: ml_collections.ConfigDict, task: Task) -> dict[str, str]:
     """The `terms` of an island. Their names stand in a refusal, so they name the flag where there is one."""
-    terms = {f"--config.{key}": str(config[key]) for key in KEYS}
+    terms = {f"--config.{key}": str(config[key]) for key in keys_with(scope="terms")}
     terms |= {f"--config.{key}": str(value) for key, value in data_settings(config, task).items()}
     if config.lora.rank is not None:
         terms["--config.lora.alpha"] = f"{config.lora.alpha or 2 * config.lora.rank:g}"

@@ -8,6 +8,7 @@ import jax
 import ml_collections
 
 from crossover_jax.trainer import processes, tasks
+from crossover_jax.trainer.configs.config import recording_reads
 from crossover_jax.trainer.core.program import steps_of
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import total_bytes
@@ -16,6 +17,7 @@ from crossover_jax.trainer.planning import verdicts
 from crossover_jax.trainer.planning.footprint import Footprint
 from crossover_jax.trainer.planning.layout import choose_sharding, describe_layout, planned_language_task
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit
+from crossover_jax.trainer.settings.effects import warn_of_unread
 from crossover_jax.trainer.task import Task
 
 
@@ -29,7 +31,9 @@ def admit(
     if cluster.pool_bytes is not None:
         _check_before_download(config, cluster, devices)
     with processes.busy_with("reading the data and the model"), processes.agreement():
-        task = tasks.make_task(config)
+        with recording_reads() as read_keys:
+            task = tasks.make_task(config)
+        warn_of_unread(config, task, read_keys)
         config = choose_sharding(config, task, cluster)
         if cluster.pool_bytes is not None:
             _require_room_for_state(Footprint(config, task, cluster), config, task, cluster)

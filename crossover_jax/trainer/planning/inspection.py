@@ -13,6 +13,7 @@ from crossover_jax.trainer.hardware.cluster import survey
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.planning.layout import choose_sizes
 from crossover_jax.trainer.processes import changes, say
+from crossover_jax.trainer.settings.effects import warn_without_effect
 from crossover_jax.trainer.settings.resolve import resolve
 
 
@@ -45,6 +46,7 @@ def inspect_data(
         raise ValueError(f"`examples` must be at least 0, got {examples}.")
     cluster = survey(jax.devices())
     config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster))
+    warn_without_effect(config, dict.fromkeys(("has_text", "has_language_model"), kind.is_language_model))
     with planning(cluster.target):
         num_examples = kind.inspect(config, examples, sheet)
     num_steps = steps_of(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import ml_collections
 
 from crossover_jax.trainer import processes, tasks
-from crossover_jax.trainer.configs.config import is_open
+from crossover_jax.trainer.configs.config import choose, is_open
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.planning.footprint import Footprint, data_devices, is_simulated, rows_per_device
@@ -62,12 +62,13 @@ def best_layout(config: ml_collections.ConfigDict, task: Task, cluster: Cluster)
     leanest = None
     for candidate in _worker_choices(config, cluster):
         footprint = Footprint(candidate, task, cluster)
+        usual_micro_batches = plain_sizes(with_values(candidate, {"micro_batches": None}), cluster).micro_batches
         for fsdp in _fsdp_choices(candidate, footprint, cluster):
             for micro_batches in _micro_batch_choices(config, candidate, cluster):
                 chosen = with_values(candidate, {"inner.fsdp": fsdp, "micro_batches": micro_batches})
-                if config.eval_batch_size is None and micro_batches > candidate.micro_batches:
-                    rows = rows_per_device(chosen, cluster) // micro_batches
-                    chosen.eval_batch_size = chosen.eval_batch_size // rows_at_a_time(chosen) * rows
+                if config.eval_batch_size is None and micro_batches > usual_micro_batches:
+                    rows = max(1, rows_per_device(chosen, cluster) // micro_batches)
+                    choose(chosen, "eval_batch_size", chosen.eval_batch_size // rows_at_a_time(chosen) * rows)
                 layout = Layout(chosen, footprint.estimate(fsdp, micro_batches))
                 if footprint.is_roomy(fsdp, micro_batches):
                     return layout
@@ -138,7 +139,8 @@ def _divisors(number: int) -> list[int]:
 
 
 def with_values(config: ml_collections.ConfigDict, values: dict[str, object]) -> ml_collections.ConfigDict:
-    """A copy with these values, by their dotted keys."""
+    """A copy in which the trainer has chosen these values, by their dotted keys."""
     config = config.copy_and_resolve_references()
-    config.update_from_flattened_dict(values)
+    for key, value in values.items():
+        choose(config, key, value)
     return config

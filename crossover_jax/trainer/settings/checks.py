@@ -4,10 +4,8 @@ import difflib
 import importlib.metadata
 import inspect
 import json
-import operator
-import os
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import reduce
 from typing import Any
 
@@ -17,33 +15,18 @@ import ml_collections
 import numpy as np
 
 from crossover_jax.deprecated import configs as old_configs
-from crossover_jax.deprecated.config_keys import UNRECORDED
 from crossover_jax.traced import trace_worker
 from crossover_jax.trainer import data, models, processes, tasks, user_code
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.configs.config import SIZES
-from crossover_jax.trainer.core.algorithms import ALGORITHMS, WITH_DIFFERENCES, as_recipe
+from crossover_jax.trainer.configs.config import Config, Setting, choose, given_values, put, setting, settings
+from crossover_jax.trainer.configs.declaration import ABSENT, Reader
+from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
+from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.optimizers import DECAYS, OPTIMIZERS
 from crossover_jax.trainer.core.recipe import load_function
 
 CHOICES = {"algorithm": ALGORITHMS, "optimizer": OPTIMIZERS, "schedule.decay": DECAYS}  # keys that choose a group
-# Keys that only some configs read: the key that decides, whether its value reads them, and what would.
-READERS: dict[str, tuple[str, Callable[[Any], bool], str]] = {
-    "dataset.sequence": ("dataset.name", lambda name: name in ("text", tasks.FILES), "the data set 'text'"),
-    "dataset.augment": ("dataset.name", lambda name: name != "text", "data sets of images"),
-    "dataset.eval_data": ("dataset.name", lambda name: name == tasks.FILES, "a run with --data"),
-    "dataset.held_out": ("dataset.name", lambda name: name == tasks.FILES, "a run with --data"),
-    "dataset.columns": ("dataset.name", lambda name: name == tasks.FILES, "a run with --data"),
-    "dataset.encoding": ("dataset.name", lambda name: name == tasks.FILES, "a run with --data"),
-    "dataset.classes": ("dataset.name", lambda name: name == tasks.FILES, "a run with --data"),
-    "dataset.pixel_range": ("dataset.name", lambda name: name == tasks.FILES, "a run with --data"),
-    "lora.rank": ("dataset.name", lambda name: name == tasks.FILES, "a language model with --data"),
-    "lora.alpha": ("lora.rank", lambda rank: rank is not None, "a run with --lora"),
-    "lora.targets": ("lora.rank", lambda rank: rank is not None, "a run with --lora"),
-    "differences": ("algorithm", lambda name: name in WITH_DIFFERENCES, "the algorithms 'crossover' and 'outer'"),
-    "checkpoint.keep": ("checkpoint.every", lambda every: every is not None, "a run with `config.checkpoint.every`"),
-    "max_rollbacks": ("on_nan", lambda on_nan: on_nan == "rollback", "a run with --config.on_nan=rollback"),
-}
+UNRECORDED = {name: key.unrecorded for name, key in KEYS.items() if key.unrecorded is not ABSENT}
 
 
 def flat_settings(config: ml_collections.ConfigDict | dict, prefix: str = "") -> dict[str, Any]:
@@ -75,7 +58,7 @@ def completed(recorded: dict[str, Any]) -> dict[str, Any]:
     >>> completed({"seed": 3})["seed"], completed({"seed": 3})["period"]
     (3, 1)
     """
-    return {**as_json(default.get_config()), **UNRECORDED, **recorded}
+    return {**DEFAULTS, **UNRECORDED, **recorded}
 
 
 def config_of(recorded: dict[str, Any]) -> ml_collections.ConfigDict:
@@ -102,25 +85,98 @@ def upgraded(config: ml_collections.ConfigDict) -> ml_collections.ConfigDict:
     >>> upgraded(config).steps is None
     True
     """
-    return old_configs.upgraded(config, default.get_config())
+    values = flat_settings(config)
+    is_todays = isinstance(config, Config) and DEFAULTS.keys() <= values.keys() and not old_configs.is_old(config)
+    if is_todays and config.epochs != 0:
+        return config
+    config = old_configs.upgraded(with_all_keys(config), default.get_config())
+    disown_defaults(config)
+    return config
+
+
+def with_all_keys(config: ml_collections.ConfigDict) -> Config:
+    """A `Config` with the values of any `ConfigDict`, and the defaults of the keys that this lacks."""
+    defaults = default.get_config()
+    complete: Any = old_configs.with_todays_keys(config, defaults)
+    values = flat_settings(config)
+    for key, entry in settings(defaults).items():
+        if key not in values and complete[key] == entry.value:
+            put(complete, key, entry)
+    if not isinstance(config, Config):
+        disown_defaults(complete)
+    return complete
+
+
+def disown_defaults(config: ml_collections.ConfigDict) -> None:
+    """In a config that spells out every key, a value at its default is no setting, but for those of its optimizer."""
+    for key, value in given_values(config).items():
+        if value == DEFAULTS.get(key, ABSENT) and not key.startswith(f"{config.optimizer}."):
+            put(config, key, Setting(value, "default"))
 
 
 # Invalid settings
 
-OPTIONAL = {"checkpoint.every", *(key for key, value in flat_settings(default.get_config()).items() if value is None)}
-
 
 def check_settings(config: ml_collections.ConfigDict) -> None:
     """Raise `ValueError` for the first setting that is invalid for any data and machine."""
+    check_values(config)
     _check_names(config)
-    for key, (holds, requirement) in _requirements(config).items():
+    for key, (holds, requirement) in _joint_requirements(config).items():
         if not holds:
-            raise ValueError(f"`config.{key}` must be {requirement}, got {operator.attrgetter(key)(config)!r}.")
-    for _, _, message in _unread(config):
-        raise ValueError(message)
+            raise ValueError(f"`config.{key}` must be {requirement}, got {config[key]!r}.")
+    _refuse_unread(config)
     if _is_builtin(config):  # other tasks check their own options
         _check_options(config)
     _check_user_algorithm(config)
+
+
+def check_values(config: ml_collections.ConfigDict) -> None:
+    """Raise `ValueError` for a value that its key cannot have, whatever the other keys are."""
+    for name, value in flat_settings(config).items():
+        key = KEYS.get(name)
+        if value is None and name in DEFAULTS and not KEYS[name].is_optional:
+            raise ValueError(f"`config.{name}` must have a value, got None.")
+        if key is None or key.check is None or value is None or key.check.holds(value):
+            continue
+        if key.check.choices:
+            require_known(f"config.{name}", value, key.check.choices)
+        none = "None or " if key.is_optional and key.if_none != "chosen" else ""
+        raise ValueError(f"`config.{name}` must be {none}{key.check.requirement}, got {value!r}.")
+
+
+def unread_keys(config: ml_collections.ConfigDict, **facts: bool) -> Iterator[tuple[str, Reader]]:
+    """The keys that must have their defaults in this run but do not, each with the reader that is missing."""
+    run = flat_settings(config) | facts
+    for key, unchanged in DEFAULTS.items():
+        if run[key] != unchanged and not (config.task is not None and key.startswith(("dataset.", "lora."))):
+            yield from ((key, reader) for reader in KEYS[key].unmet_readers(run) if reader.is_strict)
+
+
+def drop_unread(config: ml_collections.ConfigDict) -> None:
+    """Reset what was set for a choice, such as an algorithm, that a setting of higher rank or --link has replaced."""
+    for key, reader in unread_keys(config):
+        cause = setting(config, reader.cause)
+        is_of_link = reader.cause == "algorithm" and cause.replaced is not None
+        if is_of_link or cause.rank > setting(config, key).rank:
+            choose(config, key, DEFAULTS[key])
+
+
+def _refuse_unread(config: ml_collections.ConfigDict) -> None:
+    for key, reader in unread_keys(config):
+        start = f"`config.{key}` must stay {DEFAULTS[key]!r}"
+        if reader.cause in CHOICES and "." in key:
+            raise ValueError(
+                f"{start} where `config.{reader.cause}` is {config[reader.cause]!r}, which does not read it, got "
+                f"{config[key]!r}: leave it out, or pass --config.{reader.cause}={key.split('.')[-2]}."
+            )
+        raise ValueError(f"{start} here, got {config[key]!r}: only {reader.description} would read it.")
+
+
+def is_left_to_task(config: ml_collections.ConfigDict, key: str) -> bool:
+    """Whether only the user's task can give `key` a meaning."""
+    if config.task is None or key in ("dataset.augment", "dataset.num_threads") or key.startswith("algorithm_options."):
+        return False
+    return key.startswith(("dataset.", "model.", "lora.", "label_smoothing")) or key not in KEYS
 
 
 def _check_user_algorithm(config: ml_collections.ConfigDict) -> None:
@@ -141,42 +197,6 @@ def _check_user_algorithm(config: ml_collections.ConfigDict) -> None:
 
 def _is_builtin(config: ml_collections.ConfigDict) -> bool:
     return config.task is None and config.dataset.name != tasks.FILES
-
-
-def reset_unread(config: ml_collections.ConfigDict, given: Iterable[str]) -> None:
-    """Reset what the config file sets for a choice, such as an algorithm, that the command line replaced by another.
-
-    `given` are the keys on the command line. Of these, `check_settings` still refuses the ones that nothing reads.
-    """
-    given, unchanged = set(given), flat_settings(default.get_config())
-    left = {key: unchanged[key] for key, choice, _ in _unread(config) if choice in given and key not in given}
-    if "dataset.name" in given:
-        left |= {key: unchanged[key] for key in _keys_of_another_dataset(config) if key not in given}
-    config.update_from_flattened_dict(left)
-    if "model.name" in given and "model.options" not in given:
-        _drop_options_of_another_model(config, given)
-
-
-def _keys_of_another_dataset(config: ml_collections.ConfigDict) -> Iterator[str]:
-    """The keys whose values the chosen data set cannot use."""
-    own = config.dataset
-    if own.name == "text":
-        return
-    if os.path.isfile(own.data_dir) or "*" in own.data_dir:  # images are in a folder
-        yield "dataset.data_dir"
-    if own.name != "imagenet2012":
-        yield from (f"dataset.{key}" for key in ("train_split", "eval_split") if "validation" in own[key])
-
-
-def _drop_options_of_another_model(config: ml_collections.ConfigDict, given: set[str]) -> None:
-    """Options stay within a family of models, such as the small ResNets, whose members all take them."""
-    if config.model.name not in models.MODELS:
-        return
-    inherited = [name for name in config.model.options if f"model.options.{name}" not in given]
-    if not set(inherited) <= set(_options_of(config.model.name)):
-        with config.unlocked():
-            for name in inherited:
-                del config.model.options[name]
 
 
 def require_known(key: str, name: str, names: Iterable[str]) -> None:
@@ -200,89 +220,43 @@ def _check_names(config: ml_collections.ConfigDict) -> None:
     known |= CHOICES
     if user_code.is_user_code(config.algorithm):
         del known["algorithm"]
-    for algorithm, recipe in ALGORITHMS.items():
-        for key, names in as_recipe(recipe).choices.items():
-            if config[algorithm][key] is not None or f"{algorithm}.{key}" not in OPTIONAL:
-                known[f"{algorithm}.{key}"] = names
     for key, names in known.items():
-        require_known(f"config.{key}", operator.attrgetter(key)(config), names)
+        require_known(f"config.{key}", config[key], names)
 
 
-def _requirements(config: ml_collections.ConfigDict) -> dict[str, tuple[bool, str]]:
-    """For each key, whether its value is valid, and what it must be."""
+def _joint_requirements(config: ml_collections.ConfigDict) -> dict[str, tuple[bool, str]]:
+    """For each key whose range depends on others, whether its value is valid, and what it must be."""
     schedule = config.schedule
-    positive = [*SIZES, "period", "log_every", "checkpoint.keep", "inner.fsdp", "inner.tensor"]
-    positive += ["steps", "checkpoint.every", "dataset.num_threads", "lora.rank"]
-    for algorithm, recipe in ALGORITHMS.items():
-        positive += [f"{algorithm}.{key}" for key in as_recipe(recipe).positive]
-    at_least_1 = [key for key in positive if key not in OPTIONAL]
-    none_or_at_least_1 = [key for key in positive if key in OPTIONAL]
-    flat = flat_settings(config)
-    tail = schedule.polynomial.tail
     of_text = config.dataset.name == "text"
     return {
-        **{key: (flat[key] is not None and flat[key] >= 1, "at least 1") for key in at_least_1},
-        **{key: (flat[key] is None or flat[key] >= 1, "None or at least 1") for key in none_or_at_least_1},
         "model.name": (
             (config.model.name == "decoder") == of_text or not _is_builtin(config),
             f"{'' if of_text else 'another than '}'decoder' for the data set {config.dataset.name!r}",
         ),
-        "dataset.held_out": (0 < config.dataset.held_out < 1, "above 0 and below 1"),
-        "dataset.reader_version": (config.dataset.reader_version in (1, 2), "1 or 2"),
-        "simulate": (config.simulate in ("auto", "yes", "no"), "'auto', 'yes' or 'no'"),
+        "dataset.data_dir": (config.dataset.data_dir is not None or config.task is not None, "a path"),
         "epochs": (config.steps is not None or config.epochs > 0, "positive where `config.steps` is None"),
-        "eval_every": (config.eval_every > 0, "positive"),
-        "on_nan": (config.on_nan in ("stop", "rollback"), "'stop' or 'rollback'"),
-        "max_rollbacks": (config.max_rollbacks >= 0, "at least 0"),
-        "schedule.warmup": (0 <= schedule.warmup <= 1, "from 0 to 1"),
-        "schedule.cosine.end": (0 <= schedule.cosine.end <= 1, "from 0 to 1"),
-        "schedule.polynomial.tail": (0 <= tail <= 1 - schedule.warmup, "from 0 to 1 minus the warm-up"),
+        "schedule.polynomial.tail": (
+            0 <= schedule.polynomial.tail <= 1 - schedule.warmup,
+            "from 0 to 1 minus the warm-up",
+        ),
         "optimizer": (
             (config.algorithm, config.optimizer) != ("allreduce", "gossip_adamw"),
             "another, such as 'adamw', with --config.algorithm=allreduce, whose optimizer sees the average gradient",
         ),
-        "clip_norm": (config.clip_norm is None or config.clip_norm > 0, "None or positive"),
-        "label_smoothing": (0 <= config.label_smoothing < 1, "at least 0 and below 1"),
-    } | (
-        {"checkpoint.every": (config.checkpoint.every is not None, "a number with --config.on_nan=rollback")}
-        if config.on_nan == "rollback"
-        else {}
-    )
+        "checkpoint.every": (
+            config.checkpoint.every is not None or config.on_nan != "rollback",
+            "a number with --config.on_nan=rollback",
+        ),
+    }
 
 
-def _unread(config: ml_collections.ConfigDict) -> Iterator[tuple[str, str, str]]:
-    """The changed keys that this config does not read: the key, the one that decides this, and an error's message."""
-    now, unchanged = flat_settings(config), flat_settings(default.get_config())
-    for key, names in CHOICES.items():
-        chosen = now[key]
-        folder = key.rpartition(".")[0]
-        groups = {name: f"{folder}.{name}." if folder else f"{name}." for name in names if name != chosen}
-        for name, group in groups.items():
-            for own in (own for own in unchanged if own.startswith(group)):
-                if now[own] != unchanged[own]:
-                    yield (
-                        own,
-                        key,
-                        f"`config.{own}` must stay {unchanged[own]!r} where `config.{key}` is {chosen!r}, which does "
-                        f"not read it, got {now[own]!r}: leave it out, or pass --config.{key}={name}.",
-                    )
-    for own, (key, reads, reader) in READERS.items():
-        if config.task is not None and own.startswith(("dataset.", "lora.")):  # a user's task may read any of them
-            continue
-        if now[own] != unchanged[own] and not reads(now[key]):
-            message = (
-                f"`config.{own}` must stay {unchanged[own]!r} here, got {now[own]!r}: only {reader} would read it."
-            )
-            yield own, key, message
-
-
-def _options_of(model: str) -> list[str]:
+def options_of(model: str) -> list[str]:
     taken = inspect.signature(models.MODELS[model]).parameters
     return [name for name in taken if name not in ("depth", "num_classes", "image_shape", "rngs")]
 
 
 def _check_options(config: ml_collections.ConfigDict) -> None:
-    options = _options_of(config.model.name)
+    options = options_of(config.model.name)
     if unknown := [name for name in config.model.options if name not in options]:
         raise ValueError(
             f"`config.model.options` must be among {', '.join(options)} for {config.model.name}, got "
@@ -295,9 +269,11 @@ def _check_options(config: ml_collections.ConfigDict) -> None:
 
 def run_identity(config: ml_collections.ConfigDict) -> dict[str, Any]:
     """Config, code and versions by readable names. Data folder and threads are left out: hosts may differ in them."""
-    of_host = ("dataset.data_dir", "dataset.eval_data", "dataset.num_threads")
-    own = {f"config.{key}": value for key, value in flat_settings(config).items() if key not in of_host}
-    return {**own, **versions()}
+    values = flat_settings(config)
+    if config.task is not None:  # its arguments may say which host this is
+        values["task"] = user_code.without_arguments(config.task)
+    of_host = keys_with(scope="host")
+    return {f"config.{key}": value for key, value in values.items() if key not in of_host} | versions()
 
 
 def versions() -> dict[str, str]:

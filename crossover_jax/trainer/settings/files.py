@@ -7,39 +7,40 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import yaml
+from ml_collections import ConfigDict
 
-from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.configs.config import OPTION_GROUPS
-from crossover_jax.trainer.settings.checks import flat_settings
+from crossover_jax.trainer.configs.keys import OPTION_GROUPS
+from crossover_jax.trainer.configs.values import Word
 
 ENDINGS = (".yaml", ".yml", ".toml", ".json")
 OPTIONS = tuple(f"{group}." for group in OPTION_GROUPS)
-DEFAULTS = flat_settings(default.get_config())
-TRUTHS = {"yes": True, "on": True, "no": False, "off": False}
 
 
 def is_config_file(source: str) -> bool:
     return source.lower().endswith(ENDINGS)
 
 
-def read(path: pathlib.Path) -> dict[str, str]:
-    """The file's values by their dotted keys, spelled as on a command line. Raises `ValueError` and `OSError`."""
+def read(path: pathlib.Path) -> dict[str, Any]:
+    """The file's values by their dotted keys. Raises `ValueError` and `OSError`."""
     content = _parsed(path, _text(path))
     if content is None:  # YAML with comments alone
         return {}
     if not isinstance(content, dict):
         raise ValueError(f"{path} must map keys to values, as in `batch_size: 64`, got {type(content).__name__}.")
-    return as_words(content, str(path))
+    values = by_dotted_keys(content, str(path))
+    if path.suffix.lower() == ".toml":  # which has no null
+        return {key: None if value == "None" else value for key, value in values.items()}
+    return values
 
 
-def as_words(content: Mapping[str, Any], origin: str) -> dict[str, str]:
-    """Nested values by their dotted keys, spelled as on a command line. `origin` is for errors."""
-    words: dict[str, str] = {}
+def by_dotted_keys(content: Mapping[str, Any], origin: str) -> dict[str, Any]:
+    """Nested values by their dotted keys. `origin` is for errors."""
+    values: dict[str, Any] = {}
     for key, value in _flat(content):
-        if key in words:
+        if key in values:
             raise ValueError(f"{origin} must set each key once, got `{key}` twice.")
-        words[key] = _word(key, value)
-    return words
+        values[key] = value
+    return values
 
 
 def _text(path: pathlib.Path) -> str:
@@ -62,11 +63,12 @@ class _Loader(yaml.SafeLoader):
             seen.append(key.value)
         return super().construct_mapping(node, deep)
 
-    def truth_or_word(self, node: yaml.ScalarNode) -> bool | str:
-        return {"true": True, "false": False}.get(node.value.lower(), node.value)
+    def text_or_word(self, node: yaml.ScalarNode) -> str:
+        return node.value if node.style else Word(node.value)  # the style is that of its quotes
 
 
-_Loader.add_constructor("tag:yaml.org,2002:bool", _Loader.truth_or_word)
+_Loader.add_constructor("tag:yaml.org,2002:bool", _Loader.text_or_word)
+_Loader.add_constructor("tag:yaml.org,2002:str", _Loader.text_or_word)
 
 
 def _parsed(path: pathlib.Path, text: str) -> Any:
@@ -83,24 +85,10 @@ def _parsed(path: pathlib.Path, text: str) -> Any:
         raise ValueError(f"{path} is not valid {path.suffix[1:].upper()}: {' '.join(str(error).split())}.") from None
 
 
-def _flat(content: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def _flat(content: Mapping[Any, Any] | ConfigDict, prefix: str = "") -> Iterator[tuple[str, Any]]:
     for name, value in content.items():
         key = f"{prefix}{name}"
-        if isinstance(value, dict) and not key.startswith(OPTIONS):
+        if isinstance(value, dict | ConfigDict) and not key.startswith(OPTIONS):
             yield from _flat(value, f"{key}.")
         else:
             yield key, value
-
-
-def _word(key: str, value: Any) -> str:
-    """A value as one would write it after `--config.key=`.
-
-    >>> _word("steps", None), _word("sgd.nesterov", True), _word("model.options.hidden", [32]), _word("seed", 1e3)
-    ('None', 'True', '(32,)', '1000.0')
-    """
-    if isinstance(value, list | tuple):
-        return repr(tuple(value)) if key.startswith(OPTIONS) else ",".join(map(str, value))
-    is_switch = key.startswith(OPTIONS) or isinstance(DEFAULTS.get(key), bool)
-    if is_switch and isinstance(value, str) and value.lower() in TRUTHS:
-        return str(TRUTHS[value.lower()])
-    return str(value)

@@ -14,24 +14,19 @@ from jax.sharding import Mesh
 
 from crossover_jax import plan
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.configs.config import is_open
+from crossover_jax.trainer.configs.config import choose, is_given, setting
+from crossover_jax.trainer.configs.keys import DEFAULTS, keys_with
 from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.program import first_state, program_of, train_batches
-from crossover_jax.trainer.settings.checks import as_json, check_settings, completed, reset_unread
-from crossover_jax.trainer.settings.optimizer import gossips_at_every_step, suggest_optimizer
+from crossover_jax.trainer.settings.checks import check_settings, drop_unread
+from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step
+from crossover_jax.trainer.settings.stored import Recorded, has_same_link
 from crossover_jax.trainer.task import Task
 
 UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 LATENCY = 1e-4  # seconds, as inside a data centre
 TIMED_STEPS = 3
 RATE_FACTOR = 2.0  # plain AdamW did best at this multiple of AllReduce's rate, with four and with eight workers
-# The keys that the choice sets, whatever the config has.
-CHOSEN = (
-    *("algorithm", "differences", "outer.mix", "outer.every", "outer.wire", "outer.stream", "outer.rounds"),
-    *("crossover.wire", "crossover.stream", "crossover.rounds", "crossover.local_steps", "crossover.during"),
-    *("crossover.momentum_rounds", "crossover.segments"),
-)
 
 
 def parse_link(text: str) -> plan.Link | None:
@@ -52,18 +47,19 @@ def parse_link(text: str) -> plan.Link | None:
 
 
 def with_exchange(
-    config: ml_collections.ConfigDict, task: Task, workers: Mesh | int, recorded: Mapping[str, Any] | None
+    config: ml_collections.ConfigDict, task: Task, workers: Mesh | int, recorded: Recorded
 ) -> ml_collections.ConfigDict:
     """The config with the exchange for its link. All processes must call this, and all get the same.
 
-    `recorded` is the config in the run's checkpoint. Its choice is kept: another timing could give another one.
+    The user's values stay, and so does the choice of the `recorded` run, which `resolve` has restored.
     """
     link = parse_link(config.link)
-    if recorded is not None and recorded.get("link") == config.link:
+    if has_same_link(config, recorded):
         processes.say(f"--link={config.link}: keeping the exchange that this run began with")
-        kept = _with_keys(config, {key: completed(dict(recorded))[key] for key in CHOSEN})
-        check_settings(kept)
-        return kept
+        return config
+    if is_given(config, "algorithm") and config.algorithm not in ("crossover", "outer"):
+        processes.say(f"WARNING: --link={config.link} has no effect: it chooses nothing for {config.algorithm}.")
+        return config
     if config.num_workers == 1:
         processes.say(f"--link={config.link}: one worker sends nothing, so there is nothing to choose")
         return config
@@ -81,7 +77,7 @@ def with_exchange(
     overlap = config.crossover.during and can_overlap(platform, config.num_workers)
     advice = plan.recommend(num_params, config.num_workers, seconds, link, in_groups=False, overlap=overlap)
     chosen = _with_keys(config, keys_of(advice, config))
-    _suit_optimizer(chosen)
+    _suit_optimizer(chosen, recorded)
     check_settings(chosen)
     processes.say(
         f"--link={config.link}: a step computes for {seconds:.3g} s on {num_params:,} trained parameters. "
@@ -96,22 +92,27 @@ def can_overlap(platform: str, num_workers: int) -> bool:
 
 
 def keys_of(advice: plan.Advice, config: ml_collections.ConfigDict) -> dict[str, Any]:
-    """The values of `CHOSEN` that spell the advice."""
-    unchanged = as_json(default.get_config())
-    keys = {key: unchanged[key] for key in CHOSEN}
-    needs_own_gradient = config.optimizer == "gossip_adamw" and not is_open(config, "optimizer")
-    if advice.gossiping == 1 and not needs_own_gradient:
-        return keys | {"algorithm": "allreduce"}
-    keys["differences"] = config.differences
-    # int4 is too coarse for whole weights, and beside so small an exchange exact evaluations would send most.
-    if config.differences is None and (advice.stream > 1 or advice.every is not None):
-        keys["differences"] = True
+    """The values that spell the advice, or come closest to it with the user's algorithm. They omit the user's keys."""
+    needs_own_gradient = config.optimizer == "gossip_adamw" and setting(config, "optimizer").origin != "chosen"
+    algorithm = "crossover" if advice.every is None else "outer"
+    if is_given(config, "algorithm"):
+        algorithm = config["algorithm"]
+    elif advice.gossiping == 1 and not needs_own_gradient:
+        algorithm = "allreduce"
+    keys = {key: DEFAULTS[key] for key in keys_with(is_exchange=True)} | {"algorithm": algorithm}
     wire = None if advice.wire == "float32" else advice.wire
-    if advice.every is not None:
-        return keys | {"algorithm": "outer", "outer.every": advice.every, "outer.wire": wire}
-    during = advice.overlaps or config.crossover.during
-    own = {"wire": wire, "stream": advice.stream, "rounds": advice.rounds, "during": during}
-    return keys | {f"crossover.{key}": value for key, value in own.items()}
+    if algorithm == "outer" and advice.every is not None:
+        keys |= {"outer.every": advice.every, "outer.wire": wire if config.outer.mix == "crossover" else None}
+    elif algorithm == "crossover":
+        wire, stream = (wire, advice.stream) if advice.every is None else plan.STREAMS[-1]
+        stream = math.gcd(stream, config.crossover.segments or stream)
+        own = {"wire": wire, "stream": stream, "rounds": advice.rounds, "during": advice.overlaps}
+        keys |= {f"crossover.{key}": value for key, value in own.items()}
+    # int4 is too coarse for whole weights, and beside so small an exchange exact evaluations would send most.
+    sends_momentum = algorithm == "crossover" and config.crossover.momentum_rounds is not None
+    if (advice.stream > 1 or advice.every is not None) and not sends_momentum:
+        keys["differences"] = True
+    return {key: value for key, value in keys.items() if not is_given(config, key)}
 
 
 def measure(config: ml_collections.ConfigDict, task: Task, workers: Mesh | int) -> tuple[int, float]:
@@ -132,23 +133,25 @@ def measure(config: ml_collections.ConfigDict, task: Task, workers: Mesh | int) 
     return sum(leaf.size for leaf in jax.tree.leaves(program.shapes.params)), slowest
 
 
-def _suit_optimizer(config: ml_collections.ConfigDict) -> None:
+def _suit_optimizer(config: ml_collections.ConfigDict, recorded: Recorded) -> None:
     """Gossip gets `gossip_adamw`. If plain AdamW must stay, it gets a higher rate, unless the user has set one."""
-    suggest_optimizer(config, config.num_workers)
+    choose_optimizer(config, config.num_workers, recorded)
     is_too_slow = config.optimizer == "adamw" and gossips_at_every_step(config, config.num_workers)
-    if is_too_slow and is_open(config, "schedule.learning_rate"):
-        config.schedule.learning_rate *= min(math.sqrt(config.num_workers), RATE_FACTOR)
+    rate = setting(config, "schedule.learning_rate")
+    if is_too_slow and (rate.is_open or rate.origin == "chosen"):
+        choose(config, "schedule.learning_rate", rate.value * min(math.sqrt(config.num_workers), RATE_FACTOR))
 
 
 def _as_flags(chosen: ml_collections.ConfigDict, given: ml_collections.ConfigDict) -> str:
-    """The choice, with every key that is not at its default or replaces a given value."""
-    after, before, defaults = map(as_json, (chosen, given, default.get_config()))
-    keys = [key for key in CHOSEN if key == "algorithm" or not after[key] == before[key] == defaults[key]]
-    return " ".join(f"--config.{key}={after[key]}" for key in (*keys, "optimizer", "schedule.learning_rate"))
+    """The choice, with every key that is not at its default or replaces a preset's value."""
+    keys = [key for key in keys_with(is_exchange=True) if not chosen[key] == given[key] == DEFAULTS[key]]
+    shown = dict.fromkeys(["algorithm", *keys, "optimizer", "schedule.learning_rate"])
+    return " ".join(f"--config.{key}={chosen[key]}" for key in shown)
 
 
 def _with_keys(config: ml_collections.ConfigDict, keys: Mapping[str, Any]) -> ml_collections.ConfigDict:
     config = config.copy_and_resolve_references()
-    config.update_from_flattened_dict(dict(keys))
-    reset_unread(config, ["algorithm"])
+    for key, value in keys.items():
+        choose(config, key, value)
+    drop_unread(config)
     return config

@@ -1,49 +1,51 @@
 """Makes a config of a shipped name or a file, and of the keys that change it: for the command and for Python."""
 
+import difflib
+import importlib
 import os
 import pathlib
 import re
-import sys
-import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import ml_collections
-from absl import flags
-from ml_collections import config_flags
 
 from crossover_jax.algorithms import Algorithm
 from crossover_jax.deprecated import config_flags as old_flags
+from crossover_jax.deprecated import config_keys as old_keys
 from crossover_jax.deprecated import configs as old_configs
 from crossover_jax.deprecated import modules as old_modules
-from crossover_jax.trainer import models, tasks, user_code
-from crossover_jax.trainer.configs import default, finetune
-from crossover_jax.trainer.configs.config import OPTION_GROUPS, SIZES
+from crossover_jax.trainer import tasks, user_code
+from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.configs.config import (
+    Setting,
+    as_given,
+    basis,
+    begin_layer,
+    given_values,
+    put,
+    set_basis,
+    setting,
+)
+from crossover_jax.trainer.configs.declaration import ABSENT
+from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
+from crossover_jax.trainer.configs.values import spelled_out, typed
+from crossover_jax.trainer.files.workdir import CONFIG, ORIGINS
 from crossover_jax.trainer.settings import files as config_files
-from crossover_jax.trainer.settings.checks import flat_settings, reset_unread, upgraded
+from crossover_jax.trainer.settings.checks import disown_defaults, flat_settings, upgraded, with_all_keys
+from crossover_jax.trainer.settings.origins import read_origins
+from crossover_jax.trainer.settings.resolve import apply_plain_rules
 from crossover_jax.trainer.task import Task
 
 CONFIGS = pathlib.Path(default.__file__).parent
-SHIPPED = sorted(path.stem for path in CONFIGS.glob("[a-z]*.py") if path.stem != "default")
+SHIPPED = (
+    *("cifar10_resnet", "decoder", "decoder_1b", "fashion_mnist", "finetune"),
+    *("imagenet", "images", "lm", "lm_1m", "task"),
+)
 DEFAULT_CONFIG = CONFIGS / "fashion_mnist.py"
-# Flags that stand for keys. A config file may use these names too.
-SHORT = {
-    "task": "task",
-    "model": "model.name",
-    "data": "dataset.data_dir",
-    "eval_data": "dataset.eval_data",
-    "lora": "lora.rank",
-    "link": "link",
-    "algorithm": "algorithm",
-}
-MAY_BE_NONE = ("checkpoint.every", *SIZES)  # besides defaults
+MAY_BE_NONE = [name for name in DEFAULTS if KEYS[name].is_optional]
 
-
-class Override(NamedTuple):
-    """`--config.KEY=WORD`."""
-
-    key: str
-    word: str
+Overrides = Sequence[tuple[str, Any]]  # dotted keys with their values, in the order in which they are set
 
 
 class Loaded(NamedTuple):
@@ -88,90 +90,106 @@ def load_config(
     (200, 'int4', 3)
     """
     named = {"model": model, "data": data, "eval_data": eval_data, "lora": lora, "link": link}
-    objects = {}
-    for key, value in {"task": task, "algorithm": algorithm}.items():
-        named[key] = None if value is None else user_code.name_for(value)
-        if isinstance(named[key], user_code.ObjectName):
-            objects[key] = value
+    named |= {"task": task, "algorithm": algorithm}
     values = {key: value for key, value in named.items() if value is not None} | keys
-    words = config_files.as_words(values, "`load_config`")
-    overrides = [override for key, word in words.items() for override in spelled_out(key, word)]
-    loaded = load(None if config is None else os.fspath(config), overrides).config
-    return user_code.with_objects(loaded, **objects) if objects else loaded
+    overrides = _spelled_out(config_files.by_dotted_keys(values, "`load_config`"))
+    return load(None if config is None else os.fspath(config), overrides).config
 
 
-def load(source: str | None, overrides: Sequence[Override]) -> Loaded:
+def load(source: str | None, overrides: Overrides) -> Loaded:
     """The locked config of `--config=SOURCE` and its keys. Raises `ValueError`; a misspelt key gets a suggestion."""
-    try:
-        config, is_old, source = _configured(source, overrides)
-    except flags.Error as error:
-        advice = key_advice(getattr(error, "flagname", ""))
-        raise ValueError(str(error).partition(". Did")[0] + advice if advice else str(error)) from None
-    except (AttributeError, KeyError) as error:  # ml_collections puts its hint on a second, sometimes escaped line
-        key, *hint = str(error.args[0]).replace("\\n", "\n").replace("\\'", "").replace("'", "").splitlines()
-        raise ValueError(f"unknown key in --config: {'; '.join([key, *hint])}{key_advice(key)}") from None
-    except Exception as error:  # from the config file, which may run any code
-        raise ValueError(f"--config cannot be loaded: {type(error).__name__}: {_last_line(error)}") from error
-    finetune.suggest_learning_rate(config)
-    return Loaded(config.lock(), is_old, source)
-
-
-def spelled_out(key: str, word: str) -> list[Override]:
-    """The keys that a short name stands for; any other key stays.
-
-    >>> spelled_out("data", "photos")
-    [Override(key='dataset.name', word='files'), Override(key='dataset.data_dir', word='photos')]
-    """
-    if key not in SHORT:
-        return [Override(key, word)]
-    own = Override(SHORT[key], os.path.expanduser(word))
-    return [Override("dataset.name", tasks.FILES), own] if key == "data" else [own]
-
-
-def _configured(source: str | None, overrides: Sequence[Override]) -> tuple[ml_collections.ConfigDict, bool, str]:
-    """The config, whether it was written for version 0.1, and the name or file that it comes from."""
+    was_old = False
     if source is None:
-        source = _suitable(overrides) or DEFAULT_CONFIG.stem
-    if not config_files.is_config_file(source):
-        return *_overridden(_load(source), overrides), source
+        source = _suitable(dict(overrides)) or DEFAULT_CONFIG.stem
+        config = _from_python(source)
+        set_basis(config, is_automatic=True)
+    elif config_files.is_config_file(source):
+        config, was_old = _from_file(pathlib.Path(source).expanduser(), dict(overrides))
+    else:
+        config = _from_python(source)
+    config, is_old = _overridden(config, overrides)
+    apply_plain_rules(config)  # not on a copy, which would cut the references between a user's keys
+    return Loaded(config.lock(), was_old or is_old, source)
+
+
+def with_arguments(config: ml_collections.ConfigDict, **arguments: Any) -> ml_collections.ConfigDict:
+    """A copy of a config of any version, with those arguments of `train` that replace its keys and are not None."""
+    overrides = [(key, value) for key, value in arguments.items() if value is not None]
+    config = as_given(upgraded(config))
+    return _overridden(config, overrides)[0] if overrides else config
+
+
+def _spelled_out(values: Mapping[str, Any]) -> Overrides:
+    return [override for name, value in values.items() for override in spelled_out(name, value)]
+
+
+def _from_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ml_collections.ConfigDict, bool]:
+    """The config of a YAML, TOML or JSON file, and whether it is of version 0.1. `later` may decide its base."""
     try:
-        words = config_files.read(pathlib.Path(source).expanduser())
+        values = config_files.read(path)
     except OSError as error:
-        raise flags.Error(f"--config must be a file that can be read, got {source}: {error.strerror}.") from None
-    except ValueError as error:
-        raise flags.Error(str(error)) from None
-    base = words.pop("base", None)
-    of_file = [override for key, word in words.items() for override in spelled_out(key, word)]
-    base = base or _suitable([*of_file, *overrides])
-    config = default.get_config().lock() if base is None else _load(base)
-    config, was_old = _overridden(config, of_file, is_file=True)
-    config, is_old = _overridden(config.lock(), overrides)
-    return config, was_old or is_old, source
+        raise ValueError(f"--config must be a file that can be read, got {path}: {error.strerror}.") from None
+    base = values.pop("base", None)
+    overrides = _spelled_out(values)
+    is_of_run = base is None and old_keys.SOURCES.keys() <= values.keys()  # it has the groups of all optimizers
+    if is_of_run and path.name == CONFIG and path.with_name(ORIGINS).exists():
+        config, edits = read_origins(path.with_name(ORIGINS), values)
+        overrides = _spelled_out(edits)
+        config = _on_suitable_preset(config, {**dict(overrides), **later})
+        set_basis(config, repeated=values)
+        return _overridden(config, overrides)
+    is_other_model = is_of_run and later.get("model.name", values.get("model.name")) != values.get("model.name")
+    outdated = {"model.revision": None} if is_other_model else {}
+    source = base or _suitable({**dict(overrides), **outdated, **later})
+    config = default.get_config() if source is None else _from_python(str(source))
+    set_basis(config, is_automatic=base is None)
+    if "epochs" in values and "steps" not in values and "steps" in given_values(config):  # those of its base
+        overrides = [*overrides, ("steps", None)]
+    config, is_old = _overridden(config, overrides)
+    if is_of_run:
+        _guess_origins(config)
+    return config, is_old
 
 
-def _suitable(overrides: Sequence[Override]) -> str | None:
+def _guess_origins(config: ml_collections.ConfigDict) -> None:
+    """A run's config without its origins.json counts as the user's, but for defaults, commits and what --link chose."""
+    set_basis(config, repeated=flat_settings(config))
+    disown_defaults(config)
+    for key in DEFAULTS:
+        if KEYS[key].follows:
+            put(config, key, Setting(None, "default", is_open=True))
+        elif KEYS[key].is_exchange and config.link is not None and key != "crossover.during":
+            put(config, key, Setting(config[key], "chosen"))
+
+
+def _on_suitable_preset(config: ml_collections.ConfigDict, later: Mapping[str, Any]) -> ml_collections.ConfigDict:
+    """The user's settings of a run on another shipped config, if its flags and the `later` ones choose another."""
+    source = _suitable({**given_values(config), **later}) if basis(config).is_automatic else None
+    if source is None or source.partition(":")[0] == basis(config).preset:
+        return config
+    other = _from_python(source)
+    set_basis(other, is_automatic=True)
+    for key in given_values(config):
+        put(other, key, setting(config, key))
+    return other
+
+
+def _suitable(values: Mapping[str, Any]) -> str | None:
     """The shipped config for a task, or for a model on a user's files. None for anything else."""
-    words = {key: word for key, word in overrides if word != "None"}
-    if "task" in words:
-        return "finetune:task" if _is_pretrained_language_model(words.get("model.name")) else "task"
-    if words.get("dataset.name") != tasks.FILES:
+    keys = ("task", "model.name", "model.revision", "dataset.data_dir")
+    task, model, revision, source = (typed(key, values.get(key)) for key in keys)
+    if task is not None:
+        return "finetune:task" if _is_pretrained_language_model(model) else "task"
+    if values.get("dataset.name") != tasks.FILES:
         return None
-    model = words.get("model.name")
     if model is None:
-        source = words.get("dataset.data_dir", "")
-        if "://" in source:
-            raise flags.Error(
+        if "://" in (source or ""):
+            raise ValueError(
                 f"--model must be given with data in a bucket or on the Hub, got only {source}: pass --model=resnet18 "
                 "for images, or --model=decoder for text."
             )
-        return "images" if tasks.looks_like_images(source) else "lm"
-    if model == "decoder":
-        return "lm"
-    try:
-        kind = tasks.kind_of_model(model, words.get("model.revision"))
-    except ValueError as error:
-        raise flags.Error(str(error)) from None
-    return kind.preset
+        return "images" if tasks.looks_like_images(source or "") else "lm"
+    return "lm" if model == "decoder" else tasks.kind_of_model(model, revision).preset
 
 
 def _is_pretrained_language_model(name: str | None) -> bool:
@@ -184,112 +202,64 @@ def _is_pretrained_language_model(name: str | None) -> bool:
         return False
 
 
-def _load(source: str) -> ml_collections.ConfigDict:
-    """The config of a shipped name or of a file. What follows a colon goes to its `get_config`."""
-    path, colon, argument = source.partition(":")
-    path = os.path.expanduser(path)
-    if path in SHIPPED and not os.path.isfile(path):
-        path = os.fspath(CONFIGS / f"{path}.py")
-    elif not os.path.isfile(path) and not path.endswith(".py"):
-        raise flags.Error(
+def _from_python(source: str) -> ml_collections.ConfigDict:
+    """The config of a shipped name or of a Python file. What follows a colon goes to its `get_config`."""
+    name, colon, argument = source.partition(":")
+    path = pathlib.Path(name).expanduser()
+    if path.is_file():
+        # It may import from the current folder, as under `python -m`, and the shipped configs by their old paths.
+        old_modules.install()
+        user_code.add_to_path(os.getcwd())
+        module = user_code.run_file(path, "config")
+    elif name in SHIPPED:
+        module = importlib.import_module(f"{default.__package__}.{name}")
+    else:
+        raise ValueError(
             f"--config must be a Python, YAML, TOML or JSON file or one of {', '.join(SHIPPED)}, got {source!r}."
         )
-    else:  # a file may import from the current folder, as under `python -m`, and the shipped configs by their old paths
-        old_modules.install()
-        if os.getcwd() not in sys.path:
-            sys.path.append(os.getcwd())
-    own = flags.FlagValues()
-    holder = config_flags.DEFINE_config_file("config", flag_values=own, sys_argv=[])
-    try:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "the load_module", DeprecationWarning)  # of ml_collections
-            own(["", f"--config={path}{colon}{argument}"])
-    except flags.IllegalFlagValueError as error:  # holds the whole traceback of the file's error
-        raise flags.Error(f"--config cannot be loaded: {_last_line(error)}") from None
-    return holder.value.lock()  # raises if the file cannot be read
+    if not callable(getattr(module, "get_config", None)):
+        raise ValueError(f"--config must be a file that defines `get_config()`, got {path}, which does not.")
+    with user_code.located(f"--config={source}"):
+        config = module.get_config(argument) if colon else module.get_config()
+    if not isinstance(config, ml_collections.ConfigDict):
+        raise ValueError(f"`get_config()` of {path} must return a `ConfigDict`, got {type(config).__name__}.")
+    return with_all_keys(config) if path.is_file() else config
 
 
-def _overridden(
-    config: ml_collections.ConfigDict, overrides: Sequence[Override], *, is_file: bool = False
-) -> tuple[ml_collections.ConfigDict, bool]:
+def _overridden(config: Any, overrides: Overrides) -> tuple[ml_collections.ConfigDict, bool]:
     """`config` with the keys of the command line or of a file, and whether either was written for version 0.1."""
-    config = old_configs.with_todays_keys(config, default.get_config())
-    old = {key: word for key, word in overrides if old_flags.is_old_key(key)}
-    overrides = [override for override in overrides if override.key not in old]
-    model = dict(overrides).get("model.name", config.model.name)
-    if config.model.name in models.MODELS and model not in models.MODELS:  # it takes none of our models' options
-        with config.unlocked():
-            config.model.options = ml_collections.ConfigDict()
-    _set_keys(config, overrides)
+    begin_layer(config)
+    old = {key: str(value) for key, value in overrides if old_flags.is_old_key(key)}
+    for key, value in overrides:
+        if key not in old:
+            _set(config, key, value)
     without_old = flat_settings(config)
     old_flags.set_old_keys(config, old)
     is_old = old_configs.is_old(config)
-    given = {override.key for override in overrides}
-    if is_file and "epochs" in given and "steps" not in given:
-        config.steps = None
-    if "epochs" in given and config.epochs and config.steps is not None and not is_old and not is_file:
-        raise flags.Error(
-            f"`config.epochs` must be left out where `config.steps` is {config.steps}, which decides, got "
-            f"{config.epochs}: add --config.steps=None."
-        )
     config = upgraded(config)
     if old:
         old_flags.tell_todays_flags(without_old, config)
-    reset_unread(config, given)
     return config, is_old
 
 
-def _set_keys(config: ml_collections.ConfigDict, overrides: Sequence[Override]) -> None:
-    """Let ml_collections parse each value by the type of its key. It knows neither None nor `1e3` for an integer."""
-    defaults = default.get_config()
-    values = flat_settings(config)
-    known = flat_settings(defaults)
-    last_words = dict(overrides)
-    words = []
-    for key, word in overrides:
-        group, _, name = key.rpartition(".")
-        if key in known and key in values:
-            kind = _group(defaults, group).get_type(name)
-            if word == "None":
-                if known[key] is not None and key not in MAY_BE_NONE:
-                    raise flags.Error(f"`config.{key}` must have a value, got None.")
-                continue
-            if values[key] is None:  # a copy of a config has lost the types of its placeholders
-                _group(config, group)[name] = ml_collections.config_dict.placeholder(kind)
-        elif group in OPTION_GROUPS and values.get(key) is None and re.fullmatch(r"\w+", name):
-            with config.unlocked():  # `check_settings` knows which options are taken
-                config[group][name] = ml_collections.config_dict.placeholder(object)
-            kind = object
-        else:
-            kind = type(values.get(key))
-        words.append(f"--config.{key}={_integer(word) if kind is int else word}")
-    own = flags.FlagValues()
-    config_flags.DEFINE_config_dict("config", config, flag_values=own, sys_argv=["", *words])
-    own(["", *words])
-    config.update_from_flattened_dict({key: None for key in known if last_words.get(key) == "None"})
-
-
-def _group(config: ml_collections.ConfigDict, name: str) -> ml_collections.ConfigDict:
-    return config[name] if name else config
-
-
-def _integer(word: str) -> str:
-    """A whole number in digits, however it is written. Any other word stays.
-
-    >>> _integer("1e3"), _integer("2.5e3"), _integer("2.5"), _integer("12")
-    ('1000', '2500', '2.5', '12')
-    """
-    if re.fullmatch(r"[+-]?[0-9_]+", word):
-        return word
-    try:
-        number = float(word)
-    except ValueError:
-        return word
-    return str(int(number)) if number.is_integer() else word
-
-
-def _last_line(error: Exception) -> str:
-    return str(error).strip().rpartition("\n")[2].strip()
+def _set(config: ml_collections.ConfigDict, key: str, value: Any) -> None:
+    if (item := re.fullmatch(r"(.+)\[(\d+)\]", key)) and isinstance(items := config.get(item[1]), list | tuple):
+        index = int(item[2])
+        key, value = item[1], [*items[:index], value, *items[index + 1 :]]
+    present = setting(config, key).value
+    if present is ABSENT and not key.startswith(config_files.OPTIONS):
+        name = key.rpartition(".")[2]
+        near = difflib.get_close_matches(key, flat_settings(config), n=1)
+        advice = key_advice(name) or (f"; did you mean {near[0]}?" if near else "")
+        raise ValueError(f"unknown key in --config: {key}{advice}")
+    value = typed(key, value, present)
+    if value is None and key in DEFAULTS and key not in MAY_BE_NONE:
+        raise ValueError(f"`config.{key}` must have a value, got None.")
+    if key.startswith(config_files.OPTIONS) and type(value) is not type(present):
+        put(config, key, Setting(ABSENT))  # the model checks the types of its options
+    elif isinstance(present, ml_collections.ConfigDict) and not isinstance(value, dict):
+        raise ValueError(f"`config.{key}` is a group of keys, got {value!r}: write --config.{key}.KEY=VALUE.")
+    put(config, key, Setting(value))
 
 
 def key_advice(word: str) -> str:
@@ -298,6 +268,6 @@ def key_advice(word: str) -> str:
     >>> key_advice("label_smoothing"), key_advice("data_dir"), key_advice("nonsense")
     ('; write --config.label_smoothing', '; write --config.dataset.data_dir', '')
     """
-    word = word.strip('"').rpartition(".")[2]
-    found = [f"--config.{key}" for key in flat_settings(default.get_config()) if key.rpartition(".")[2] == word]
+    word = word.rpartition(".")[2]
+    found = [f"--config.{key}" for key in sorted(DEFAULTS) if key.rpartition(".")[2] == word]
     return f"; write {' or '.join(found)}" if found else ""

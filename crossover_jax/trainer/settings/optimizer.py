@@ -1,53 +1,73 @@
-"""Chooses the form of AdamW that suits the algorithm, where the user has left the optimizer open.
+"""Chooses the form of AdamW that suits the algorithm, and gives all forms the same hyperparameters.
 
 Under gossip, plain AdamW divides by the noise of one worker's batch, so at AllReduce's rate its steps are too short.
 """
 
-from collections.abc import Mapping
-from typing import Any
+from ml_collections import ConfigDict
 
-import ml_collections
-
-from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.configs.config import is_open
-from crossover_jax.trainer.core.algorithms import own_keys
-
-ADAMS = ("adamw", "gossip_adamw")
-SHARED_KEYS = ("b1", "b2", "weight_decay")
-GOSSIP = ("crossover", "crossover_phases", "crossover_paper", "sgp", "d_psgd")
+from crossover_jax.trainer import tasks
+from crossover_jax.trainer.configs.config import basis, choose, is_given, is_open, setting, undo
+from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS
+from crossover_jax.trainer.core.algorithms import ALGORITHMS, own_keys, recipe_of
+from crossover_jax.trainer.settings.checks import drop_unread
+from crossover_jax.trainer.settings.stored import Recorded, is_repeated
 
 
-def gossips_at_every_step(config: ml_collections.ConfigDict, num_workers: int) -> bool:
+def gossips_at_every_step(config: ConfigDict, num_workers: int) -> bool:
     """Whether workers are known to step with their own gradients, and to average the results at once."""
-    return num_workers > 1 and config.algorithm in GOSSIP and own_keys(config).get("local_steps", 1) == 1
+    return num_workers > 1 and config.algorithm in ALGORITHMS and recipe_of(config).gossips(own_keys(config))
 
 
-def suggest_optimizer(config: ml_collections.ConfigDict, num_workers: int) -> bool:
-    """Give a new run that fine-tunes, or has `--link`, the AdamW for its algorithm. Returns whether `config` changed.
+def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -> None:
+    """Choose anew, for the config's present algorithm. A new run that fine-tunes, or has --link, gets its AdamW."""
+    undo(config, ["optimizer", *(f"{name}.{key}" for name in ADAMS for key in ADAM_KEYS)])
+    if is_open(config, "optimizer") and recorded.has("optimizer"):
+        choose(config, "optimizer", recorded.values["optimizer"], "stored")
+    elif is_open(config, "optimizer") and config.optimizer in ADAMS and _follows_algorithm(config):
+        needs_gossip_adamw = gossips_at_every_step(config, num_workers) and not config.adamw.nesterov
+        choose(config, "optimizer", "gossip_adamw" if needs_gossip_adamw else "adamw")
+    is_outranked = setting(config, "optimizer").rank < setting(config, "algorithm").rank
+    if (config.algorithm, config.optimizer) == ("allreduce", "gossip_adamw") and is_outranked:
+        choose(config, "optimizer", "adamw")
+    share_hyperparameters(config, recorded)
+    drop_unread(config)
 
-    The key stays open, so a later choice of the algorithm may call this again.
-    """
-    if config.link is None and config.dataset.name != "files":
+
+def share_hyperparameters(config: ConfigDict, recorded: Recorded) -> None:
+    """Move each hyperparameter to the group of the AdamW that runs, from the group in which it has the highest rank."""
+    name = config["optimizer"]
+    if name not in ADAMS:
+        return
+    others = [other for other in ADAMS if other != name]
+    if name != "adamw" and all(config.adamw[key] == DEFAULTS[f"adamw.{key}"] for key in ADAM_KEYS):
+        others.remove("adamw")  # a config for version 0.4 had to restore the defaults of the group that it left
+    for key in ADAM_KEYS:
+        target = f"{name}.{key}"
+        source = max([target, *(f"{other}.{key}" for other in others)], key=lambda each: setting(config, each).rank)
+        if _keeps_stored(config, source, target, recorded):
+            choose(config, target, recorded.values[f"{recorded.values['optimizer']}.{key}"], "stored")
+        elif source != target:
+            choose(config, target, config[source], setting(config, source).origin)
+        for other in others:
+            choose(config, f"{other}.{key}", DEFAULTS[f"{other}.{key}"])
+
+
+def _follows_algorithm(config: ConfigDict) -> bool:
+    if config.link is not None:
+        return True
+    if config.task is not None:  # whatever it makes of --data
+        return basis(config).preset == "finetune"
+    return config.dataset.name == tasks.FILES
+
+
+def _keeps_stored(config: ConfigDict, source: str, target: str, recorded: Recorded) -> bool:
+    """Whether a stored run's hyperparameter holds, instead of that in the key `source`."""
+    stored_key = f"{recorded.values.get('optimizer')}.{target.partition('.')[2]}"
+    if recorded.values.get("optimizer") not in ADAMS or not recorded.has(stored_key) or not recorded.has(source):
         return False
-    needs_gossip_adamw = gossips_at_every_step(config, num_workers) and not config.adamw.nesterov
-    return _switch(config, "gossip_adamw" if needs_gossip_adamw else "adamw")
-
-
-def keep_optimizer(config: ml_collections.ConfigDict, recorded: Mapping[str, Any]) -> None:
-    """Repeat in `config` what `suggest_optimizer` did when the run with these `recorded` settings began."""
-    if recorded.get("optimizer") in ADAMS:
-        _switch(config, recorded["optimizer"])
-
-
-def _switch(config: ml_collections.ConfigDict, name: str) -> bool:
-    """The settings move with the choice, because only the group of the chosen optimizer is read."""
-    previous = config.optimizer
-    if not is_open(config, "optimizer") or previous not in ADAMS or previous == name:
-        return False
-    defaults = default.get_config()
-    for key in SHARED_KEYS:
-        if config[name][key] == defaults[name][key]:
-            config[name][key] = config[previous][key]
-        config[previous][key] = defaults[previous][key]
-    config.suggest("optimizer", name)
-    return True
+    if is_given(config, source):  # version 0.4 took a value that equals the default for unset
+        is_default = source.startswith("gossip_adamw.") and config[source] == DEFAULTS[source]
+        return is_default and is_repeated(config, source, recorded)
+    # And it left the defaults to an optimizer that the user named.
+    had_default = source != stored_key and recorded.values[stored_key] == DEFAULTS[stored_key]
+    return is_open(config, source) or (had_default and stored_key not in (recorded.given or {}))

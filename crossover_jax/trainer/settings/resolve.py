@@ -1,29 +1,35 @@
-"""Gives every open key of a config its value, in one order, for a mesh, an island and the preflight alike."""
+"""The rules that fill in what the user has not set, in their order, for every command that takes a config."""
 
 import datetime
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+import itertools
+import os
+from collections.abc import Callable
 
-import ml_collections
 import numpy as np
+from ml_collections import ConfigDict
 
-from crossover_jax.deprecated.config_keys import UNRECORDED, todays_keys
-from crossover_jax.trainer import processes, tasks
+from crossover_jax.trainer import models, processes, tasks
 from crossover_jax.trainer.configs import finetune
-from crossover_jax.trainer.configs.config import open_keys
-from crossover_jax.trainer.settings.checks import check_settings, completed, device_counts, upgraded
-from crossover_jax.trainer.settings.optimizer import keep_optimizer, suggest_optimizer
-from crossover_jax.trainer.settings.revisions import outdated_revisions, pin_revisions
-
-LAYOUT = ("num_workers", "inner.fsdp", "inner.tensor", "micro_batches", "eval_batch_size")  # they follow the devices
+from crossover_jax.trainer.configs.config import as_given, basis, choose, is_given, is_open, setting, settings
+from crossover_jax.trainer.configs.declaration import ABSENT
+from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
+from crossover_jax.trainer.configs.values import require_json
+from crossover_jax.trainer.settings.checks import (
+    check_settings,
+    check_values,
+    drop_unread,
+    flat_settings,
+    options_of,
+    upgraded,
+)
+from crossover_jax.trainer.settings.optimizer import choose_optimizer, share_hyperparameters
+from crossover_jax.trainer.settings.revisions import pin_revisions
+from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded, has_same_causes, is_repeated, keep_recorded
 
 
 def resolve(
-    config: ml_collections.ConfigDict,
-    *,
-    choose_sizes: Callable[[ml_collections.ConfigDict], ml_collections.ConfigDict],
-    recorded: Mapping[str, Any] | None = None,
-) -> ml_collections.ConfigDict:
+    config: ConfigDict, *, choose_sizes: Callable[[ConfigDict], ConfigDict], recorded: Recorded = NEW_RUN
+) -> ConfigDict:
     """A checked copy of `config` in which nothing is left to choose, but for the exchange that `--link` measures.
 
     All processes must call this, outside of any `agreement`.
@@ -36,62 +42,102 @@ def resolve(
     Raises:
       ValueError: for settings that are invalid or do not fit together.
     """
-    config = upgraded(config).copy_and_resolve_references()
-    finetune.suggest_learning_rate(config)
-    if recorded:
-        outdated = outdated_revisions(config, recorded)
-        keep_optimizer(config, recorded)
-        _keep_recorded(config, {key: value for key, value in recorded.items() if key not in outdated})
+    config = with_plain_rules(config, recorded)
+    check_values(config)
+    for key in sorted(set(recorded.may_change) - {*recorded.values, *flat_settings(config), "data"}):
+        processes.say(f"WARNING: --allow_config_change={key} has no effect: neither config has such a key.")
     pin_revisions(config)
     _pin_date(config)
-    resolved = choose_sizes(config)
-    if suggest_optimizer(config, resolved.num_workers):
-        resolved = choose_sizes(config)  # this optimizer's state is larger
-        is_alone = suggest_optimizer(resolved, resolved.num_workers)  # hosts had to become one worker
-        if not is_alone and config.link is None:  # which says what it chooses
-            processes.say(
-                "taking gossip_adamw, with which gossip needs no higher learning rate; --config.optimizer=adamw holds "
-                "one copy of the trained weights less"
-            )
+    # Sizes and optimizer depend on each other: several workers take an optimizer whose state is larger.
+    choose_optimizer(config, 1, recorded)
+    resolved = choose_sizes(config.copy_and_resolve_references())
+    choose_optimizer(config, resolved.num_workers, recorded)
+    if config.optimizer != resolved.optimizer:
+        resolved = choose_sizes(config)
+        choose_optimizer(resolved, resolved.num_workers, recorded)  # hosts may have had to become one worker
     check_settings(resolved)
     return resolved
 
 
-def kept_settings(
-    record: Mapping[str, Any] | None, *, may_change: Iterable[str] = (), resizes: bool = False
-) -> dict[str, Any]:
-    """The values by dotted names with which a stored run goes on, wherever the user leaves their keys open.
-
-    Args:
-      record: that of the newest checkpoint, a mesh's or an island's; None or empty for a new run.
-      may_change: keys to choose anew, as `--allow_config_change` names them.
-      resizes: whether the run goes on with other workers. Then, as on other devices, its layout is chosen anew.
-    """
-    if not record:
-        return {}
-    settings = completed(record["config"].get("given", record["config"]))
-    chosen_anew = set(todays_keys(may_change))
-    if resizes or record["provenance"].get("devices of each process", device_counts()) != device_counts():
-        chosen_anew.update(LAYOUT)
-    return {key: value for key, value in settings.items() if key not in chosen_anew}
+def with_plain_rules(config: ConfigDict, recorded: Recorded = NEW_RUN) -> ConfigDict:
+    """A copy of `config` in which earlier choices are undone, and the plain rules applied anew."""
+    config = as_given(upgraded(config))
+    apply_plain_rules(config, recorded)
+    return config
 
 
-def open_layout(config: ml_collections.ConfigDict) -> list[str]:
-    """The keys that may differ from a stored run's without the user's leave, since only the devices decide them."""
-    return [key for key in open_keys(config) if key in LAYOUT and key != "num_workers"]
+def apply_plain_rules(config: ConfigDict, recorded: Recorded = NEW_RUN) -> None:
+    """The rules that need no devices, data or network, whose results `load_config` already shows."""
+    for key, value in flat_settings(config).items():
+        require_json(key, value)
+    keep_recorded(config, recorded)
+    _keep_pins_of_repeated_run(config)
+    _let_epochs_decide(config, recorded)
+    _leave_other_dataset(config)
+    _leave_other_model(config, recorded)
+    if not is_open(config, "optimizer"):
+        share_hyperparameters(config, recorded)
+    drop_unread(config)
+    _choose_learning_rate(config)
 
 
-def _keep_recorded(config: ml_collections.ConfigDict, recorded: Mapping[str, Any]) -> None:
-    kept = {key: recorded[key] for key in open_keys(config) if key in recorded}
-    shown = [key for key in kept if key not in UNRECORDED]  # most runs read none of those
-    if unusual := [f"{key}={kept[key]}" for key in shown if config[key] not in (None, kept[key])]:
-        processes.say(f"keeping what this run began with: {', '.join(unusual)}")
-    config.update_from_flattened_dict(kept)
+def _keep_pins_of_repeated_run(config: ConfigDict) -> None:
+    """A run's config.json names the same commits and date again, unless the model or the data are others."""
+    values = basis(config).repeated or {}
+    for key in DEFAULTS:
+        if KEYS[key].follows and values.get(key) and is_open(config, key) and has_same_causes(config, key, values):
+            choose(config, key, values[key], "stored")
 
 
-def _pin_date(config: ml_collections.ConfigDict) -> None:
+def _let_epochs_decide(config: ConfigDict, recorded: Recorded) -> None:
+    """The user's epochs replace a preset's steps. Version 0.4 ignored assigned epochs, and its runs go on so."""
+    if is_given(config, "epochs") and setting(config, "steps").origin == "preset":
+        is_same = is_repeated(config, "epochs", recorded) and recorded.values["epochs"] == config.epochs
+        if not (is_same and recorded.values["steps"] == config.steps):
+            choose(config, "steps", None)
+
+
+def _leave_other_dataset(config: ConfigDict) -> None:
+    """Reset the folder and the splits that were meant for another data set."""
+    dataset = config.dataset
+    unusable = []
+    if dataset.name not in ("text", tasks.FILES) and (os.path.isfile(path := dataset.data_dir or "") or "*" in path):
+        unusable.append("dataset.data_dir")  # images are in a folder
+    if dataset.name not in ("text", "imagenet2012"):
+        unusable += [f"dataset.{key}" for key in ("train_split", "eval_split") if "validation" in (dataset[key] or "")]
+    for key in unusable:
+        if is_given(config, "dataset.name") and setting(config, key).rank < setting(config, "dataset.name").rank:
+            choose(config, key, DEFAULTS[key])
+
+
+def _leave_other_model(config: ConfigDict, recorded: Recorded) -> None:
+    """Drop the options that a preset or a file has for another model, unless this one takes them all."""
+    name = setting(config, "model.name")
+    options = {key: option for key, option in settings(config.model.options).items() if option.origin != "stored"}
+    for rank in {option.rank for option in options.values() if option.rank < name.rank and name.origin == "user"}:
+        inherited = {key for key, option in options.items() if option.rank == rank}
+        if name.value in models.MODELS:
+            of_files = ("image_size", "attention") if config.dataset.name == tasks.FILES else ()
+            is_taken = inherited <= {*options_of(name.value), *of_files}
+        else:
+            of_our_models = set(itertools.chain(*map(options_of, models.MODELS))) - {"dtype", "remat"}
+            is_taken = not inherited & of_our_models
+        keys = [f"model.options.{key}" for key in inherited]
+        if recorded.values.get("model.name") == name.value and recorded.given is None:  # by the rule of its version
+            is_taken = all(key in recorded.values or key in recorded.may_change for key in keys)
+        for key in [] if is_taken else keys:
+            choose(config, key, ABSENT)
+
+
+def _choose_learning_rate(config: ConfigDict) -> None:
+    key = "schedule.learning_rate"
+    if basis(config).preset == "finetune" and config.lora.rank is not None and is_open(config, key):
+        choose(config, key, finetune.LORA_RATE)
+
+
+def _pin_date(config: ConfigDict) -> None:
     """Some chat templates print the date. It must be the same on every host, and when the run resumes."""
     dataset = config.dataset
-    if dataset.name == tasks.FILES and dataset.date is None and dataset.reader_version > 1:
+    if dataset.name == tasks.FILES and dataset.date is None and dataset.reader_version != 1:
         days = processes.fetch(np.array([datetime.date.today().toordinal()], np.int32))
-        dataset.date = datetime.date.fromordinal(int(days[0])).isoformat()
+        choose(config, "dataset.date", datetime.date.fromordinal(int(days[0])).isoformat())

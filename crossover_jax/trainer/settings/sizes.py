@@ -4,7 +4,7 @@ import math
 
 import ml_collections
 
-from crossover_jax.trainer.configs.config import SIZES, is_open
+from crossover_jax.trainer.configs.config import SIZES, choose, is_open
 
 ROWS_PER_WORKER = 8
 TOKENS_AT_A_TIME = 2048  # on one device
@@ -27,24 +27,28 @@ def sized(config: ml_collections.ConfigDict, *, num_hosts: int, devices_per_host
         return config
     config = config.copy_and_resolve_references()
     if config.num_workers is None:
-        config.num_workers = num_hosts
-    num_workers = max(1, config.num_workers)
+        choose(config, "num_workers", num_hosts)
+    num_workers = max(1, config["num_workers"])
     devices = 1 if config.simulate == "yes" else num_hosts * devices_per_host
     sharing = max(1, devices // max(1, config.inner.tensor))  # devices that see different examples
     per_worker = max(1, sharing // num_workers)
     at_a_time = rows_at_a_time(config)
     multiple = per_worker * max(1, config.micro_batches or 1)
     if config.batch_size is None:
-        config.batch_size = num_workers * _rounded_up(ROWS_PER_WORKER, multiple)
+        choose(config, "batch_size", num_workers * _rounded_up(ROWS_PER_WORKER, multiple))
     elif is_open(config, "batch_size") and config.batch_size % (num_workers * multiple):
-        config.batch_size = num_workers * _rounded_up(max(ROWS_PER_WORKER, config.batch_size / num_workers), multiple)
+        choose(
+            config,
+            "batch_size",
+            num_workers * _rounded_up(max(ROWS_PER_WORKER, config.batch_size / num_workers), multiple),
+        )
     if config.micro_batches is None:
-        rows = max(1, config.batch_size // num_workers // per_worker)
-        config.micro_batches = next(n for n in range(1, rows + 1) if rows % n == 0 and rows // n <= at_a_time)
+        rows = max(1, config["batch_size"] // num_workers // per_worker)
+        choose(config, "micro_batches", next(n for n in range(1, rows + 1) if rows % n == 0 and rows // n <= at_a_time))
     if config.eval_batch_size is None:
-        config.eval_batch_size = sharing * at_a_time
+        choose(config, "eval_batch_size", sharing * at_a_time)
     elif is_open(config, "eval_batch_size") and config.eval_batch_size % sharing:
-        config.eval_batch_size = _rounded_up(config.eval_batch_size, sharing)
+        choose(config, "eval_batch_size", _rounded_up(config.eval_batch_size, sharing))
     return config
 
 
@@ -62,5 +66,5 @@ def sized_for_islands(config: ml_collections.ConfigDict, *, num_devices: int) ->
     num_islands = config.num_workers or 2
     result = sized(config, num_hosts=num_islands, devices_per_host=num_devices)
     if is_open(config, "eval_batch_size"):
-        result.eval_batch_size = sized(config, num_hosts=1, devices_per_host=num_devices).eval_batch_size
+        choose(result, "eval_batch_size", sized(config, num_hosts=1, devices_per_host=num_devices).eval_batch_size)
     return result

@@ -16,6 +16,7 @@ from crossover_jax.trainer.reporting.utilization import model_flops
 from crossover_jax.trainer.settings.loading import load_config
 from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.sizes import sized
+from crossover_jax.trainer.settings.stored import Recorded
 
 WEIGHTS_8B = 8_030_261_248  # as published for Llama 3.1
 
@@ -24,7 +25,7 @@ def planned(case, folder, given=(), recorded=None, cluster=None):
     cluster = cluster or gpu_cluster(parse_topology(case.topology), is_island=case.island)
     config = config_of(case, folder)
     config.update_from_flattened_dict(dict(given))
-    config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster), recorded=recorded)
+    config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster), recorded=Recorded(recorded or {}))
     return config, planned_language_task(config, cluster), cluster
 
 

@@ -5,6 +5,7 @@ import os
 
 import ml_collections
 
+from crossover_jax.trainer.configs.config import is_given
 from crossover_jax.trainer.data import column_roles
 from crossover_jax.trainer.data.documents import code_pages, layouts, listing, report, store, version1
 from crossover_jax.trainer.data.documents.packed import Packed
@@ -23,6 +24,7 @@ def load(
     *,
     sequence: int,
     held_out: float,
+    is_held_out_given: bool = False,
     columns: str | None = None,
     encoding: str | None = None,
     revision: str | None = None,
@@ -39,6 +41,7 @@ def load(
       tokenizer: the model's.
       sequence: the tokens in a row.
       held_out: the fraction of `data` for evaluation, if there is no other text for it.
+      is_held_out_given: whether the user has set `held_out`, and must learn if it is not used.
       columns: roles for columns, as in "body=text,id=ignore". None: by their names.
       encoding: of files that are not Unicode. None: Windows-1252, where that is plausible.
       revision: the commit of a data set of the Hub.
@@ -68,6 +71,8 @@ def load(
     files = listing.files(str(data), None if eval_data is None else str(eval_data), revision, reader_version)
     for line in files.account.lines():
         say(line)
+    if is_held_out_given and files.held_out and eval_data is None:
+        say(f"WARNING: --config.dataset.held_out={held_out} has no effect: --data has its own part for evaluation.")
     if not files.held_out and not 0 < held_out < 1:
         raise ValueError(
             f"`config.dataset.held_out` must be above 0 and below 1, got {held_out}: set it, or name --eval_data."
@@ -100,6 +105,7 @@ def load_dataset(
         tokenizer,
         sequence=dataset.sequence,
         held_out=dataset.held_out,
+        is_held_out_given=is_given(dataset, "held_out"),
         columns=dataset.columns,
         encoding=dataset.encoding,
         revision=dataset.revision,

@@ -36,6 +36,7 @@ def load(
     eval_data: str | os.PathLike | None = None,
     *,
     held_out: float,
+    is_held_out_given: bool = False,
     train_split: str | None = None,
     eval_split: str | None = None,
     num_threads: int | None = None,
@@ -54,6 +55,7 @@ def load(
       data: class folders, images with a table of labels, Parquet or Arrow with images, or a prepared set of TFDS.
       eval_data: the same, for evaluation. None: the data's own split for it, or else a part that is held out.
       held_out: that part, as a fraction of each class.
+      is_held_out_given: whether the user has set `held_out`, and must learn if it is not used.
       train_split: the split of a table or of TFDS to train on. None chooses by their names.
       eval_split: the same, for evaluation.
       num_threads: that check the images. None: one for each core.
@@ -84,6 +86,10 @@ def load(
     if isinstance(selected.train, Files):
         doubts.question_classes(collections.Counter(entry.label for entry in selected.train.entries), account)
     _say(account)
+    if is_held_out_given and eval_source is not None and eval_root is None:
+        processes.say(
+            f"WARNING: --config.dataset.held_out={held_out} has no effect: --data has its own part for evaluation."
+        )
 
     num_threads = num_threads or available_cores()
     train = readable(selected.train, num_threads, reader_version)

@@ -11,6 +11,7 @@ import ml_collections
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.configs.config import is_given
 from crossover_jax.trainer.data import images
 from crossover_jax.trainer.data.images import loading, pixel_range
 from crossover_jax.trainer.huggingface import hub
@@ -43,6 +44,7 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
         config.dataset.data_dir,
         config.dataset.eval_data,
         held_out=config.dataset.held_out,
+        is_held_out_given=is_given(config, "dataset.held_out"),
         num_threads=config.dataset.num_threads,
         columns=config.dataset.columns,
         classes=() if config.dataset.classes is None else loading.parse_classes(config.dataset.classes),

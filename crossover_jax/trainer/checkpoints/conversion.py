@@ -1,0 +1,75 @@
+"""Turns the state of a run that gossiped into that of AllReduce, with the optimizer's moments and step count."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.sharding import Mesh
+from ml_collections import ConfigDict
+
+from crossover_jax.adam import ScaleByGossipAdamState
+from crossover_jax.trainer.configs.keys import ALGORITHMS, DEFAULTS, OPTIMIZERS
+from crossover_jax.trainer.core.optimizers import make_optimizer
+from crossover_jax.trainer.core.program import Program, program_of
+from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.trainer.user_code import is_user_code
+
+PyTree = Any
+
+
+def can_convert(was: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
+    """Whether a run with the settings `was` goes on as AllReduce, with an optimizer that has the same moments."""
+    optimizer = "adamw" if was["optimizer"] == "gossip_adamw" else was["optimizer"]
+    has_same_chain = now["optimizer"] == optimizer and (was["clip_norm"] is None) == (now["clip_norm"] is None)
+    return now["algorithm"] == "allreduce" != was["algorithm"] and not is_user_code(was["algorithm"]) and has_same_chain
+
+
+class Conversion:
+    """From the state of a run with the settings `was` to that of `program`, which `config` describes."""
+
+    def __init__(self, was: Mapping[str, Any], config: ConfigDict, program: Program, workers: Mesh | int):
+        earlier = config.copy_and_resolve_references()
+        earlier.update_from_flattened_dict(
+            {key.name: was[key.name] for key in (*OPTIMIZERS, *ALGORITHMS) if key.name in DEFAULTS}
+        )
+        self.earlier_program = program_of(earlier, program.task, workers, num_steps=1)
+        self._algorithm = program.algorithm
+        self._num_workers = was["num_workers"]
+        optimizer_state = jax.eval_shape(make_optimizer(earlier, num_steps=1).init, program.shapes.params)
+        self._optimizer_structure = jax.tree.structure(optimizer_state)
+
+    def __call__(self, state: TrainState) -> TrainState:
+        """Convert the state of all workers."""
+        return jax.vmap(self._of_worker, axis_name="worker")(state)
+
+    def _of_worker(self, state: TrainState) -> TrainState:
+        def is_optimizer(node: PyTree) -> bool:
+            return jax.tree.structure(node) == self._optimizer_structure
+
+        params = self.earlier_program.algorithm.model(state.params, state.algorithm)
+        optimizer_state = next(filter(is_optimizer, jax.tree.leaves(state.algorithm, is_leaf=is_optimizer)))
+        optimizer_state = jax.tree.map(self._as_adam, optimizer_state, is_leaf=_is_gossip_adam)
+        structure = jax.tree.structure(jax.eval_shape(self._algorithm.init, params))  # only the optimizer's state
+        return state._replace(params=params, algorithm=structure.unflatten(jax.tree.leaves(optimizer_state)))
+
+    def _as_adam(self, node: PyTree) -> PyTree:
+        """The second moment becomes that of the average gradient, as `scale_by_gossip_adam` estimates it."""
+        if not _is_gossip_adam(node):
+            return node
+        noise_share = 1 / self._num_workers
+
+        def of_average(moment: jax.Array, signal: jax.Array) -> jax.Array:
+            ratio = jnp.where(signal == 0, 1.0, jnp.clip(signal / jnp.sum(moment, dtype=jnp.float32), 0, 1))
+            return moment * (noise_share + (1 - noise_share) * ratio).astype(moment.dtype)
+
+        signals = jax.tree.structure(node.nu, is_leaf=lambda leaf: leaf is None).unflatten(node.signal)
+        nu = jax.tree.map(
+            lambda signal, moment: None if moment is None else of_average(moment, signal), signals, node.nu
+        )
+        return optax.ScaleByAdamState(node.count, node.mu, nu)
+
+
+def _is_gossip_adam(node: PyTree) -> bool:
+    return isinstance(node, ScaleByGossipAdamState)

@@ -1,0 +1,96 @@
+"""The record that declares a config key, and the checks and conditions that it is made of. `keys.py` has the keys."""
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import Any, Literal, NamedTuple
+
+ABSENT: Any = ...  # stands for the value of a key that a config or a record does not have
+
+
+class Check(NamedTuple):
+    """What a value other than None must be."""
+
+    requirement: str
+    holds: Callable[[Any], bool]
+    choices: tuple[str, ...] = ()
+
+
+class Reader(NamedTuple):
+    """The runs in which a key has an effect.
+
+    Attributes:
+      description: of those runs, for a message.
+      cause: the config key that decides, or a fact about the run from `settings.effects.facts_of`.
+      reads: whether a run with this value of `cause` reads the key.
+      is_strict: whether other runs refuse any value but the default. Otherwise they warn. What a release has accepted
+        may not be refused.
+    """
+
+    description: str
+    cause: str
+    reads: Callable[[Any], bool] = bool
+    is_strict: bool = False
+
+
+@dataclasses.dataclass(frozen=True)
+class Key:
+    """All that the trainer knows of a config key.
+
+    Attributes:
+      name: with dots, as after `--config.`.
+      default: its value, or its type if the default is None. `ABSENT` for an option that only some models take.
+      help: its meaning, for the reference.
+      check: what its value must be.
+      read_by: it has an effect in the runs that all of these describe.
+      follows: the keys of which a change makes a recorded value void, so that it is chosen anew.
+      if_none: whether None is refused, turns something off, or leaves the value to the trainer.
+      is_open: whether the default is only a suggestion. A rule may replace it, and a stored run keeps its own value.
+      unrecorded: what runs did before the key existed, if that is not the default. Such a key must be open.
+      on_resume: whether it must be the "same", is "free" to differ, or may differ with a "resize" (--resume_workers).
+      is_layout: whether a resume on other devices chooses it anew.
+      is_exchange: whether --link chooses it.
+      scope: who has a value of their own. Each "host"; each "site"; the "run", whose value an island takes by --join;
+        or the run's "terms", in which islands that differ refuse each other.
+    """
+
+    name: str
+    default: Any
+    help: str
+    check: Check | None = None
+    read_by: tuple[Reader, ...] = ()
+    follows: tuple[str, ...] = ()
+    if_none: Literal["refused", "off", "chosen"] = "refused"
+    is_open: bool = False
+    unrecorded: Any = ABSENT
+    on_resume: Literal["same", "free", "resize"] = "same"
+    is_layout: bool = False
+    is_exchange: bool = False
+    scope: Literal["host", "site", "run", "terms"] = "run"
+
+    @property
+    def value_type(self) -> type:
+        return self.default if isinstance(self.default, type) else type(self.default)
+
+    @property
+    def default_value(self) -> Any:
+        return None if isinstance(self.default, type) else self.default
+
+    @property
+    def is_optional(self) -> bool:
+        return self.default_value is None or self.if_none != "refused"
+
+    def unmet_readers(self, run: Mapping[str, Any]) -> list[Reader]:
+        """The conditions that a run with these values and facts does not meet. An unknown fact counts as met."""
+        return [reader for reader in self.read_by if reader.cause in run and not reader.reads(run[reader.cause])]
+
+
+def one_of(*choices: str) -> Check:
+    return Check(f"one of {', '.join(choices)}", lambda value: value in choices, choices)
+
+
+def group(choice: str, prefix: str, *keys: Key, read_by: tuple[Reader, ...] = ()) -> list[Key]:
+    """The keys below `prefix`, which are read where the key `choice` has the last part of `prefix` as its value."""
+    name = prefix.rpartition(".")[2]
+    reader = Reader(f"a run with --config.{choice}={name}", choice, lambda value: value == name, is_strict=True)
+    readers = (reader, *read_by)
+    return [dataclasses.replace(key, name=f"{prefix}.{key.name}", read_by=readers + key.read_by) for key in keys]

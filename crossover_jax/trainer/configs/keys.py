@@ -1,0 +1,333 @@
+"""Every key of the config. Defaults, checks, the reference, and what a resume or a site may change are made of this.
+
+Each algorithm and each optimizer reads only the group of keys that has its name. A key whose default is written as a
+type is None by default, and takes None on the command line too: `--config.crossover.wire=None`.
+"""
+
+from functools import partial
+
+from crossover_jax.trainer.configs.declaration import ABSENT, Check, Key, Reader, group, one_of
+from crossover_jax.wire import WIRES
+
+COUNT = Check("at least 1", lambda value: value >= 1)
+POSITIVE = Check("positive", lambda value: value > 0)
+NOT_NEGATIVE = Check("at least 0", lambda value: value >= 0)
+FRACTION = Check("from 0 to 1", lambda value: 0 <= value <= 1)
+BELOW_1 = Check("at least 0 and below 1", lambda value: 0 <= value < 1)
+PART = Check("above 0 and below 1", lambda value: 0 < value < 1)
+WIRE = one_of(*WIRES)
+
+_strict = partial(Reader, is_strict=True)
+FILES = _strict("a run with --data", "dataset.name", lambda name: name == "files")
+SEQUENCES = _strict("a run on text", "dataset.name", lambda name: name in ("text", "files"))
+NO_TEXT = _strict("a run on images", "dataset.name", lambda name: name != "text")
+LORA = _strict("a run with --lora", "lora.rank", lambda rank: rank is not None)
+CHECKPOINTS = _strict("a run with `config.checkpoint.every`", "checkpoint.every", lambda every: every is not None)
+ROLLBACKS = _strict("a run with --config.on_nan=rollback", "on_nan", lambda action: action == "rollback")
+RELATIVE = _strict("the algorithm 'crossover' or 'outer'", "algorithm", lambda name: name in ("crossover", "outer"))
+MESH = _strict("a run of `train`, not an island,", "is_island", lambda is_island: not is_island)
+ISLANDS = Reader("an island", "is_island")
+PEERS = Reader("a run of several workers", "has_peers")
+NO_STEPS = Reader("a run with --config.steps=None", "steps", lambda steps: steps is None)
+NO_EVAL_DATA = Reader("a run without --eval_data", "dataset.eval_data", lambda path: path is None)
+IMAGES = Reader("a run on images", "has_text", lambda has_text: not has_text)
+AUGMENTS = Reader("a run on images, or a task with `preprocess`,", "can_augment")
+TEXT = Reader("a run on text", "has_text")
+LANGUAGE_MODEL = Reader("a language model on --data", "has_language_model")
+HUB_MODEL = Reader("a model of the Hub", "has_hub_model")
+HUB_DATA = Reader("a data set of the Hub", "dataset.data_dir", lambda path: str(path).startswith("hf://"))
+ADAPTER = Reader("a run whose --model is an adapter", "has_adapter")
+DIFFERENCES = Reader("full fine-tuning that sends weight deltas", "has_pretrained_reference")
+GOSSIP = Reader("a run with --config.outer.mix=crossover", "outer.mix", lambda mix: mix == "crossover")
+DELTAS = Reader("a run of `train`, or an island with `config.crossover.wire`,", "can_send_differences")
+BATCH_NORM = Reader("a model with BatchNorm", "model.options.norm", lambda norm: norm == "batch")
+MATRICES = Reader("a model with matrices or filters", "has_matrices")
+
+_size = partial(Key, check=COUNT, if_none="chosen", is_layout=True, scope="site")
+_axis = partial(Key, check=COUNT, is_open=True, on_resume="resize", is_layout=True, scope="site")
+_of_site = partial(Key, on_resume="free", scope="site")
+_of_host = partial(Key, on_resume="free", scope="host")  # digests identify the data, wherever they lie
+_exchange = partial(Key, is_exchange=True)
+
+GENERAL = [
+    Key("seed", 0, "for the initial weights, the order of the data and dropout"),
+    Key("task", str, "--task: FILE:FUNCTION, which returns a `Task`, instead of a model and a data set", scope="site"),
+    _size("num_workers", 8, "copies of the model; None: one for each host", on_resume="resize", scope="run"),
+    Key(
+        "simulate",
+        "auto",
+        "yes: all workers on one device; no: a mesh; auto: yes where there is one device",
+        one_of("auto", "yes", "no"),
+        on_resume="resize",
+        scope="site",
+    ),
+    _axis("inner.fsdp", 1, "devices over which each worker's parameters and examples are sharded"),
+    _axis("inner.tensor", 1, "devices of tensor parallelism, for models that define how to split their layers"),
+    Key("batch_size", 256, "of all workers together; None: chosen", COUNT, if_none="chosen"),
+    Key("period", 1, "steps per compiled call; logs, checkpoints and SIGTERM come between calls", COUNT, (MESH,)),
+    _size("micro_batches", 1, "steps of gradient accumulation; None: 2,048 tokens per device"),
+    Key("label_smoothing", 0.0, "probability that is spread evenly over the other classes", BELOW_1),
+    Key("epochs", 10.0, "length of the run, unless you set `steps`", read_by=(NO_STEPS,)),
+    Key("steps", int, "length of the run; None: from `epochs`", COUNT),
+    Key("log_every", 20, "steps", COUNT, scope="site"),
+    Key("eval_every", 1.0, "epochs", POSITIVE),
+    Key(
+        "eval_workers",
+        True,
+        "also score each worker's own model, which costs `num_workers` times as much",
+        read_by=(MESH._replace(is_strict=False),),
+        on_resume="free",
+    ),
+    Key(
+        "sample_eval_workers",
+        True,
+        "before the last evaluation, estimate the workers' own scores from a sample",
+        read_by=(MESH._replace(is_strict=False), Reader("a run with `config.eval_workers`", "eval_workers")),
+        is_open=True,
+        unrecorded=False,
+        on_resume="free",
+    ),
+    _size("eval_batch_size", 1024, "on a mesh, a multiple of the number of devices; None: 2,048 tokens for each"),
+    Key(
+        "on_nan",
+        "stop",
+        "rollback returns to the last checkpoint, with the data in another order",
+        one_of("stop", "rollback"),
+        (MESH,),
+        on_resume="free",
+    ),
+    Key("max_rollbacks", 2, "how often `on_nan` may go back", NOT_NEGATIVE, (ROLLBACKS,), on_resume="free"),
+    _of_site("checkpoint.every", 100, "steps; None: no checkpoints, and nothing to resume from", COUNT, if_none="off"),
+    _of_site("checkpoint.keep", 2, "the newest ones; that of the best model is kept too", COUNT, (CHECKPOINTS,)),
+]
+
+DATA = [
+    Key("dataset.name", "fashion_mnist", "or mnist, cifar10, imagenet2012, text; --data sets files", scope="site"),
+    _of_host("dataset.data_dir", "data", "--data: a folder; for text also a file or a pattern", if_none="off"),
+    Key("dataset.train_split", "train", "in the notation of TFDS, such as train[:90%]"),
+    Key("dataset.eval_split", "test", "the same, for evaluation"),
+    _of_host("dataset.eval_data", str, "--eval_data; None: a validation folder, or a part held out", read_by=(FILES,)),
+    Key("dataset.held_out", 0.05, "the fraction of --data to evaluate on, if no other", PART, (FILES, NO_EVAL_DATA)),
+    _of_site("dataset.columns", str, "the roles of columns in --data; None: by their names", read_by=(FILES,)),
+    _of_site("dataset.encoding", str, "of text files in --data, such as cp1252; None: detected", read_by=(FILES,)),
+    Key("dataset.classes", str, "in order: cat,dog or a JSON list; None: those of the data", read_by=(FILES, IMAGES)),
+    Key("dataset.pixel_range", str, "BLACK,WHITE of images with over 8 bits; None: fitted", read_by=(FILES, IMAGES)),
+    _of_site(
+        "dataset.revision",
+        str,
+        "commit of a data set of the Hub; None: the newest, which is recorded",
+        read_by=(HUB_DATA,),
+        follows=("dataset.data_dir",),
+        is_open=True,
+    ),
+    _of_site(
+        "dataset.date",
+        str,
+        "that a chat template prints, as 2025-01-31; None: the run's first day",
+        read_by=(LANGUAGE_MODEL,),
+        follows=("dataset.name", "dataset.reader_version"),
+        is_open=True,
+    ),
+    Key(
+        "dataset.reader_version",
+        2,
+        "the rules by which --data is read; a stored run keeps its own",
+        Check("1 or 2", lambda version: version in (1, 2)),
+        (FILES._replace(is_strict=False),),
+        is_open=True,
+        unrecorded=1,
+        scope="site",
+    ),
+    Key("dataset.augment", False, "random shifts or crops, and flips, for longer runs", read_by=(NO_TEXT, AUGMENTS)),
+    Key("dataset.sequence", 256, "tokens per example; bytes for the data set text", COUNT, (SEQUENCES, TEXT)),
+    _of_host("dataset.num_threads", int, "that read images or a task's data; None: one for each core", COUNT),
+]
+
+MODEL = [
+    Key("model.name", "resnet8", "--model: mlp, decoder, resnet50, ..., a folder or a name on the Hub", scope="site"),
+    Key(
+        "model.revision",
+        str,
+        "commit of a model of the Hub; None: the newest, which is recorded",
+        read_by=(HUB_MODEL,),
+        follows=("model.name",),
+        is_open=True,
+    ),
+    Key("model.base", str, "of an adapter in --model; None: the one that it names", read_by=(ADAPTER,), scope="site"),
+    Key(
+        "model.base_revision",
+        str,
+        "the commit of that base",
+        read_by=(ADAPTER,),
+        follows=("model.name", "model.base"),
+        is_open=True,
+    ),
+    Key("model.options", {}, "the model's own options, which differ between models: --config.model.options.width=32"),
+    Key("model.options.dtype", ABSENT, "in which the model computes", scope="site"),
+    Key("model.options.bn_groups", ABSENT, "parts of a batch that a ResNet normalizes apart", read_by=(BATCH_NORM,)),
+    # These two only round differently, as other devices do.
+    _of_site("model.options.remat", ABSENT, "activation checkpointing, for language models"),
+    _of_site("model.options.attention", ABSENT, "the attention kernel of a language model"),
+    Key("lora.rank", int, "--lora; None: all weights are trained", COUNT, (FILES,), scope="terms"),
+    Key("lora.alpha", float, "adapters are scaled by alpha / rank; None: twice the rank", POSITIVE, (LORA,)),
+    Key("lora.targets", "all-linear", "or names with commas, such as q_proj,v_proj", read_by=(LORA,)),
+]
+
+SCHEDULE = [
+    Key("schedule.learning_rate", 0.1, "the peak", NOT_NEGATIVE),
+    Key("schedule.warmup", 0.1, "fraction of all steps", FRACTION),
+    Key("schedule.decay", "cosine", "after the warm-up", one_of("cosine", "polynomial")),
+    *group("schedule.decay", "schedule.cosine", Key("end", 0.0, "fraction of the peak", FRACTION)),
+    *group(
+        "schedule.decay",
+        "schedule.polynomial",
+        Key("power", 2.2, "of the fraction of steps that is left", NOT_NEGATIVE),
+        Key("end", 0.0025, "fraction of the peak", NOT_NEGATIVE),
+        Key("tail", 0.0, "fraction of all steps, the last ones, that stay at this end"),
+    ),
+]
+
+ADAMS = ("adamw", "gossip_adamw", "oracle_adamw")
+ADAM_KEYS = ("b1", "b2", "weight_decay")  # set for one of these optimizers, they hold for all
+_MOMENTUM = Key("momentum", 0.9, "decay of the momentum")
+_NESTEROV = Key("nesterov", False, "Nesterov momentum")
+_WEIGHT_DECAY = Key("weight_decay", 5e-4, "of matrices and filters only", read_by=(MATRICES,))
+_B1 = Key("b1", 0.9, "decay of Adam's first moment", BELOW_1)
+_b2 = partial(Key, "b2", help="decay of Adam's second moment", check=BELOW_1)
+
+OPTIMIZERS = [
+    Key("optimizer", "sgd", "or lars, adamw, gossip_adamw, oracle_adamw, muon", scope="terms"),
+    Key("clip_norm", float, "maximum gradient norm of a worker (allreduce: of the average); None: off", POSITIVE),
+    *group("optimizer", "sgd", _MOMENTUM, _NESTEROV, _WEIGHT_DECAY),
+    *group(
+        "optimizer",
+        "lars",
+        *(_MOMENTUM, _NESTEROV, _WEIGHT_DECAY),
+        Key("coefficient", 0.0025, "the trust coefficient", read_by=(MATRICES,)),
+        Key("average_norms", False, "trust ratios from norms averaged over workers", read_by=(PEERS,)),
+    ),
+    *group("optimizer", "adamw", _B1, _b2(0.95), _NESTEROV, _WEIGHT_DECAY),
+    *group("optimizer", "gossip_adamw", _B1, _b2(0.99), _WEIGHT_DECAY),
+    *group("optimizer", "oracle_adamw", _B1, _b2(0.99), _WEIGHT_DECAY),
+    *group("optimizer", "muon", Key("beta", 0.95, "decay of Muon's momentum", BELOW_1), _b2(0.95), _WEIGHT_DECAY),
+]
+
+_algorithm = partial(group, "algorithm", read_by=(PEERS,))
+_seed = partial(Key, "seed", 0, "for the choice of peers")
+_wire = partial(Key, "wire", str, "the dtype of messages; None: that of the parameters", WIRE)
+_rounds = partial(Key, "rounds", 1, "exchanges in a row, each with other peers", COUNT)
+_during = partial(Key, "during", False, "mix while the gradient is computed, not after the update")
+_OUTER_STEP = Key("learning_rate", 0.7, "of the outer step"), Key("momentum", 0.5, "of the outer step")
+
+ALGORITHMS = [
+    _exchange("algorithm", "crossover", "or alone, allreduce, d_psgd, a group below, FILE:FUNCTION", read_by=(PEERS,)),
+    Key("algorithm_options", {}, "keyword arguments of your own algorithm: --config.algorithm_options.strength=0.5"),
+    Key(
+        "weighting",
+        "data",
+        "of islands with different data: every example alike, equal sites, or by their speed",
+        one_of("data", "equal", "speed"),
+        (ISLANDS,),
+        is_open=True,
+        unrecorded="speed",
+        scope="terms",
+    ),
+    Key("link", str, "--link: a worker's bandwidth, 100mbit or auto; it chooses the exchange", read_by=(MESH,)),
+    _exchange(
+        "differences",
+        bool,
+        "send weight deltas; None: if fine-tuning quantizes messages",
+        read_by=(RELATIVE, PEERS, DELTAS),
+    ),
+    Key(
+        "narrow_reference",
+        True,
+        "hold the initial weights for those deltas in the dtype of the model's files; False: float32",
+        read_by=(LANGUAGE_MODEL, DIFFERENCES),
+        is_open=True,
+        unrecorded=False,
+    ),
+    *_algorithm(
+        "crossover",
+        Key("pool", "latin", "the kind of permutations", one_of("latin", "balanced", "derangements"), (MESH,)),
+        Key("pool_size", int, "rounds in the pool; None: depends on the number of workers", COUNT, (MESH,)),
+        Key("cut", "size", "rows cuts every large leaf by rows", one_of("size", "rows")),
+        _exchange("segments", int, "equal parts of the model; None: one per round of the pool (rows: 8)", COUNT),
+        _seed(read_by=(MESH,)),
+        _wire(is_exchange=True, scope="terms"),
+        _exchange("stream", 1, "4: each step sends a quarter of the model", COUNT, (MESH,)),
+        Key("in_flight", int, "messages in flight at once; None: all, on CPU hosts one", COUNT, (MESH,)),
+        _exchange("local_steps", 1, "optimizer steps per exchange", COUNT),
+        _rounds(is_exchange=True),
+        _exchange("momentum_rounds", int, "exchanges of the momentum; None: it stays local", COUNT, (MESH,)),
+        Key("renew_every", int, "steps per reference, from which deltas are sent; None: off", COUNT, (MESH,)),
+        _during(read_by=(MESH,), is_exchange=True),
+    ),
+    *_algorithm("crossover_phases", _during()),
+    *_algorithm(
+        "crossover_paper",
+        Key("pool_size", 16, "rounds in the pool", COUNT),
+        Key("segments", int, "equal parts of the model; None: cut at layers, like the paper", COUNT),
+        Key("load_balanced", True, "False: each worker pulls from independent random peers"),
+        _seed(),
+    ),
+    *_algorithm("local_sgd", Key("local_steps", 1, "steps per average", COUNT)),
+    *_algorithm("sgp", Key("peers", 1, "messages per round", COUNT)),
+    *_algorithm(
+        "outer",
+        _exchange("mix", "crossover", "average makes it DiLoCo", one_of("crossover", "average")),
+        _exchange("every", 16, "inner steps, after which SGD with momentum takes an outer step on their change", COUNT),
+        *_OUTER_STEP,
+        Key("nesterov", True, "Nesterov momentum in the outer step"),
+        Key("overlap", False, "exchange what the inner steps began with, so that the exchange can overlap them"),
+        _exchange("stream", False, "at each step, one of `every` segments takes its outer step"),
+        _wire(is_exchange=True),
+        _rounds(is_exchange=True),
+        _seed(read_by=(GOSSIP,)),
+    ),
+    *_algorithm(
+        "noloco",
+        Key("every", 16, "inner steps", COUNT),
+        *_OUTER_STEP,
+        Key("pool_size", 16, "rounds of random pairs", COUNT),
+        _seed(),
+    ),
+    *_algorithm(
+        "des_loc",
+        Key("every", 1, "steps per exchange of the parameters", COUNT),
+        Key("first_every", 3, "exchanges of the parameters per exchange of Adam's first moment", COUNT),
+        Key("second_every", 6, "and per exchange of its second moment", COUNT),
+        *(_rounds(), _wire(), _seed()),
+    ),
+]
+
+SECTIONS = {
+    "General": GENERAL,
+    "Data": DATA,
+    "Model": MODEL,
+    "Schedule": SCHEDULE,
+    "Optimizers": OPTIMIZERS,
+    "Algorithms": ALGORITHMS,
+}
+KEYS = {key.name: key for section in SECTIONS.values() for key in section}
+OPTION_GROUPS = tuple(name for name, key in KEYS.items() if key.value_type is dict)  # whose keys are not ours
+DEFAULTS = {name: key.default_value for name, key in KEYS.items() if not name.startswith(OPTION_GROUPS)}
+# Flags that stand for keys. Config files and `load_config` take these names too.
+SHORT = {
+    "task": "task",
+    "model": "model.name",
+    "data": "dataset.data_dir",
+    "eval_data": "dataset.eval_data",
+    "lora": "lora.rank",
+    "link": "link",
+    "algorithm": "algorithm",
+}
+
+
+def keys_with(**fields: object) -> list[str]:
+    """The names of the keys whose records have these values.
+
+    >>> keys_with(scope="host")
+    ['dataset.data_dir', 'dataset.eval_data', 'dataset.num_threads']
+    """
+    return [name for name, key in KEYS.items() if all(getattr(key, field) == fields[field] for field in fields)]

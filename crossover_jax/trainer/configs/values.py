@@ -1,0 +1,128 @@
+"""Gives a value the type of its key, whether it comes from a flag, a file, an argument or an assignment."""
+
+import ast
+import datetime
+import json
+import numbers
+import os
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from crossover_jax.trainer import user_code
+from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, SHORT
+
+TRUTHS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+REQUIREMENTS = {bool: "True or False", int: "a whole number", float: "a number", str: "text"}
+
+
+class Word(str):
+    """Text that may spell any value: that of a flag, or a scalar of YAML without quotes."""
+
+
+class WrongType(ValueError, TypeError):
+    """`load_config` promises a `ValueError`, and an assignment to a `ConfigDict` a `TypeError`."""
+
+
+def spelled_out(name: str, value: Any) -> list[tuple[str, Any]]:
+    """The keys and values that a short name stands for; any other key stays.
+
+    >>> spelled_out("data", "photos")
+    [('dataset.name', 'files'), ('dataset.data_dir', 'photos')]
+    """
+    if name in SHORT and isinstance(value, str | os.PathLike):
+        value = os.path.expanduser(value)
+    implied = [("dataset.name", "files")] if name == "data" else []
+    return [*implied, (SHORT.get(name, name), value)]
+
+
+def typed(key: str, value: Any, present: Any = None) -> Any:
+    """`value` as a config holds it. For a key that is not ours, the type is that of its `present` value.
+
+    >>> typed("steps", "1e3"), typed("algorithm_options.mode", "no"), typed("algorithm_options.mode", Word("no"))
+    (1000, 'no', False)
+    """
+    if value is None:
+        return None
+    if key in ("task", "algorithm") and not isinstance(value, str):
+        return user_code.name_for(value, key)
+    if key in DEFAULTS:
+        return _converted(key, value, KEYS[key].value_type)
+    if isinstance(value, str | numbers.Real) and type(present) in REQUIREMENTS:
+        return _converted(key, value, type(present))
+    is_single = isinstance(value, Word) and isinstance(present, tuple)
+    value = _plain(value)
+    if isinstance(value, list | tuple):
+        return tuple(value)
+    return (value,) if is_single and value is not None else value
+
+
+def require_json(key: str, value: Any) -> None:
+    """Raise `ValueError` for a value that a run could not record."""
+    try:
+        json.dumps(value)
+    except TypeError:
+        raise WrongType(
+            f"`config.{key}` must be a number, text, True, False, None, or a list or dict of those, got "
+            f"{_shown(value)}: pass its name or a list, or bind it to your function with `functools.partial`."
+        ) from None
+
+
+def _plain(value: Any) -> Any:
+    """Words parsed, and paths, dates and the scalars of numpy as Python's own types."""
+    if isinstance(value, Word):
+        try:
+            return ast.literal_eval(value)
+        except (SyntaxError, ValueError):
+            return TRUTHS.get(value.lower(), str(value))
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if isinstance(value, datetime.date | np.dtype):
+        return str(value)
+    if type(value) in (list, tuple):
+        return type(value)(_plain(item) for item in value)
+    if isinstance(value, Mapping):
+        return {str(name) if isinstance(name, Word) else name: _plain(item) for name, item in value.items()}
+    if getattr(value, "shape", None) == ():
+        return float(str(value)) if isinstance(value.item(), float) else value.item()  # float32's 0.1 stays 0.1
+    return value
+
+
+def _converted(key: str, value: Any, value_type: type) -> Any:
+    if value_type is str and isinstance(value, list | tuple):
+        return _joined(key, [str(item) for item in value])
+    value = str(value) if isinstance(value, Word) else _plain(value)
+    if isinstance(value, str) and value == "None":
+        return None
+    if value_type is str and isinstance(value, str):
+        return value
+    if isinstance(value, str | numbers.Real):
+        try:
+            return _parsed(str(value), value_type)
+        except (KeyError, ValueError):
+            pass
+    raise WrongType(f"`config.{key}` must be {REQUIREMENTS[value_type]}, got {_shown(value)}.")
+
+
+def _parsed(text: str, value_type: type) -> Any:
+    if value_type is bool:
+        return (TRUTHS | {"t": True, "1": True, "f": False, "0": False})[text.lower()]
+    if value_type is int and text.startswith(("0x", "0o")):
+        return int(text, 0)
+    if value_type is int and not text.lstrip("+-").isdigit() and float(text).is_integer():
+        return int(float(text))
+    return value_type(text)
+
+
+def _joined(key: str, items: list[str]) -> str:
+    if not any("," in item for item in items):
+        return ",".join(items)
+    if key == "dataset.classes":
+        return json.dumps(items, ensure_ascii=False)
+    raise WrongType(f"`config.{key}` must be a list of items without commas, got {items}: pass it as one string.")
+
+
+def _shown(value: Any) -> str:
+    """Other objects may print all their data."""
+    return repr(value) if isinstance(value, str | numbers.Real | type) else f"an object of type {type(value).__name__}"

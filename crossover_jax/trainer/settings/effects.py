@@ -1,0 +1,149 @@
+"""Says at the start of a run what became of its settings: which have no effect, and which the trainer has changed."""
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+import jax
+from ml_collections import ConfigDict
+
+from crossover_jax.trainer import models, processes, tasks
+from crossover_jax.trainer.configs.config import basis, given_values, is_given, settings
+from crossover_jax.trainer.configs.declaration import ABSENT
+from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, KEYS, OPTION_GROUPS
+from crossover_jax.trainer.core.algorithms import own_keys, recipe_of, sends_differences
+from crossover_jax.trainer.core.optimizers import matrices, matrices_of_layers
+from crossover_jax.trainer.huggingface import hub
+from crossover_jax.trainer.settings.checks import as_json, flat_settings, is_left_to_task
+from crossover_jax.trainer.task import Task
+
+PyTree = Any
+
+
+def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps: int | None, is_island: bool) -> None:
+    """Print what the user would not expect of the resolved `config`.
+
+    Args:
+      config: with nothing left to choose.
+      task: the config's.
+      params: the shapes of the trained parameters.
+      num_steps: of the run; None if that is not known yet.
+      is_island: whether the run is one.
+    """
+    for line in _choices(config):
+        processes.say(line)
+    warn_without_effect(config, facts_of(config, task, params, is_island=is_island))
+    for line in _partial_effects(config, params, num_steps):
+        processes.say(line)
+
+
+def facts_of(config: ConfigDict, task: Task, params: PyTree, *, is_island: bool) -> dict[str, bool]:
+    """What the readers in `configs/keys.py` ask about a run, besides the values of its keys."""
+    model = task.language_model
+    has_text = model is not None or config.dataset.name == "text"
+    is_own = tasks.kind_of(config).is_user_code
+    return {
+        "is_island": is_island,
+        "has_peers": config.num_workers > 1 or is_island or recipe_of(config).acts_alone,
+        "has_text": has_text,
+        "can_augment": task.preprocess is not None if is_own else not has_text,
+        "has_language_model": model is not None,
+        # An island with a copy of the model tells its commit to those that take it from the Hub.
+        "has_hub_model": config.model.name not in models.MODELS and (is_island or hub.is_on_hub(config.model.name)),
+        "has_adapter": model is not None and model.source.adapter is not None,
+        "has_pretrained_reference": task.pretrained is not None and sends_differences(config, task),
+        "can_send_differences": not is_island or own_keys(config).get("wire") not in (None, "float32"),
+        "has_matrices": any(jax.tree.leaves(matrices(params))),
+    }
+
+
+def warn_without_effect(config: ConfigDict, facts: Mapping[str, bool]) -> None:
+    for key, reason in without_effect(config, facts).items():
+        processes.say(f"WARNING: --config.{key}={given_values(config)[key]} has no effect: {reason}.")
+
+
+def without_effect(config: ConfigDict, facts: Mapping[str, bool]) -> dict[str, str]:
+    """The user's keys whose values the resolved `config` does not use, each with the reason."""
+    run = flat_settings(config) | dict(facts)
+    present = settings(config)
+    reasons = {}
+    for key, value in given_values(config).items():
+        group, _, name = key.partition(".")
+        read_key = f"{config.optimizer}.{name}" if {group, config.optimizer} <= {*ADAMS} and name in ADAM_KEYS else key
+        if key not in run:
+            reasons[key] = f"it was set for another model than {config.model.name}"
+        elif key not in KEYS:
+            if config.task is None and not key.startswith(OPTION_GROUPS):
+                reasons[key] = "the trainer has no such key"
+        elif value is None:
+            continue
+        elif (readers := KEYS[read_key].unmet_readers(run)) and not is_left_to_task(config, key):
+            reasons[key] = f"only {readers[0].description} would read it"
+        elif run[read_key] != value and not KEYS[key].follows:  # a branch has become its commit
+            cause = "began with" if present[read_key].origin == "stored" else "takes"
+            reasons[key] = f"this run {cause} {read_key}={run[read_key]}"
+    return reasons
+
+
+def warn_of_unread(config: ConfigDict, task: Task, read_keys: Collection[str]) -> None:
+    """Name the settings of model and data that a user's task did not look at while it was made and traced."""
+    if isinstance(getattr(config.task, "target", None), Task) and task.language_model is not None:
+        return  # it was made from the config beforehand
+    has_files = config.dataset.name == tasks.FILES  # launch files set `data_dir` for any task
+    for key, value in given_values(config).items():
+        is_implied = key == "dataset.name" if has_files else key == "dataset.data_dir"
+        if is_left_to_task(config, key) and key not in read_keys and not is_implied:
+            processes.say(f"WARNING: --config.{key}={value} has no effect: the task {config.task} has not read it.")
+
+
+def _choices(config: ConfigDict) -> Iterator[str]:
+    kept, dropped, anew = [], [], []
+    values = as_json(config)
+    repeated = basis(config).repeated or {}
+    for key, entry in settings(config).items():
+        before = entry.replaced
+        if before is None or key not in DEFAULTS:
+            continue
+        if KEYS[key].unmet_readers(values):
+            is_shared = config.optimizer in ADAMS and key.startswith(ADAMS)
+            if before.origin == "preset" and before.value != entry.value and not is_shared:
+                dropped.append(f"{key}={before.value}")
+        elif entry.origin == "stored" and before.value not in (None, entry.value) and KEYS[key].unrecorded is ABSENT:
+            kept.append(f"{key}={entry.value}")
+        elif entry.origin == "chosen" and repeated.get(key, entry.value) != entry.value:
+            anew.append(f"{key}={entry.value} (was {repeated[key]})")
+    lists = {
+        "keeping what this run began with": kept,
+        f"not used of the config {basis(config).preset}": dropped,
+        "chosen anew, unlike in the run's config.json": anew,
+    }
+    yield from (f"{title}: {', '.join(items)}" for title, items in lists.items() if items)
+    if config.optimizer == "gossip_adamw" and settings(config)["optimizer"].origin == "chosen" and config.link is None:
+        yield (
+            "taking gossip_adamw, with which gossip needs no higher learning rate; --config.optimizer=adamw holds one "
+            "copy of the trained weights less"
+        )
+
+
+def _partial_effects(config: ConfigDict, params: PyTree, num_steps: int | None) -> Iterator[str]:
+    leaves, structure = jax.tree.flatten(params)
+    total = sum(leaf.size for leaf in leaves)
+
+    def count(mask: PyTree) -> int:
+        return sum(leaf.size for leaf, is_in in zip(leaves, structure.flatten_up_to(mask), strict=True) if is_in)
+
+    if config.optimizer == "muon":
+        num_weights = count(matrices_of_layers(params))
+        yield (
+            f"{'note' if num_weights else 'WARNING'}: muon updates only the matrices in a decoder's layers, here "
+            f"{num_weights:,} of {total:,} parameters; AdamW with Nesterov momentum updates the others"
+        )
+    decay = f"{config.optimizer}.weight_decay"
+    num_weights = count(matrices(params))
+    if is_given(config, decay) and config.get(decay) and 0 < num_weights < total:
+        yield f"note: {decay} applies to matrices and filters, {num_weights:,} of {total:,} parameters"
+    for key in ("log_every", "checkpoint.every"):
+        if is_given(config, key) and (config[key] or config.period) < config.period:
+            yield f"note: {key} is {config[key]}, but acts only after each period of {config.period} steps"
+    cycle = recipe_of(config).cycle
+    if cycle is not None and num_steps is not None and (every := cycle(own_keys(config))[0]) > num_steps:
+        yield f"WARNING: {config.algorithm} exchanges every {every} steps, so never in this run of {num_steps}."

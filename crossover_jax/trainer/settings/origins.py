@@ -1,0 +1,59 @@
+"""A run's origins.json, with which its config.json stands for the command that began the run."""
+
+import json
+import pathlib
+from collections.abc import Mapping
+from typing import Any
+
+from ml_collections import ConfigDict
+
+from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.configs.config import PRECEDENCE, Setting, basis, put, set_basis, settings
+from crossover_jax.trainer.configs.declaration import ABSENT
+from crossover_jax.trainer.configs.values import typed
+
+
+def origins_text(config: ConfigDict) -> str:
+    """The content of origins.json: each value with its origin, and the setting that a rule has replaced by it."""
+    keys = {key: _as_fields(entry) for key, entry in settings(config).items()}
+    return json.dumps(
+        {"preset": basis(config).preset, "is_automatic": basis(config).is_automatic, "keys": keys}, indent=1
+    )
+
+
+def read_origins(path: pathlib.Path, values: Mapping[str, Any]) -> tuple[ConfigDict, dict[str, Any]]:
+    """The config that a run was given, and those `values` of its config.json that have been edited since.
+
+    Raises `ValueError` for a damaged file.
+    """
+    config = default.get_config()
+    try:
+        content = json.loads(path.read_bytes())
+        recorded = {key: _from_fields(fields) for key, fields in content["keys"].items()}
+        for key, entry in recorded.items():
+            if key in values or entry.value is ABSENT:
+                put(config, key, entry.replaced or entry)
+        set_basis(config, preset=content["preset"], is_automatic=content["is_automatic"])
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        raise ValueError(
+            f"{path} must be as its run wrote it ({type(error).__name__}: {error}): delete it to take all values of "
+            "config.json as yours."
+        ) from error
+    is_edited = {
+        key: key not in recorded or typed(key, recorded[key].value) != typed(key, values[key]) for key in values
+    }
+    return config, {key: value for key, value in values.items() if is_edited[key]}
+
+
+def _as_fields(entry: Setting) -> dict[str, Any]:
+    fields = {name: value for name, value in entry._asdict().items() if name == "value" or value}
+    if entry.value is ABSENT:
+        del fields["value"]
+    return fields | ({"replaced": _as_fields(entry.replaced)} if entry.replaced else {})
+
+
+def _from_fields(fields: Mapping[str, Any]) -> Setting:
+    if fields["origin"] not in PRECEDENCE:
+        raise ValueError(f"unknown origin {fields['origin']!r}")
+    replaced = _from_fields(fields["replaced"]) if "replaced" in fields else None
+    return Setting(fields.get("value", ABSENT), fields["origin"], "is_open" in fields, fields.get("depth", 0), replaced)

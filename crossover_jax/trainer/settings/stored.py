@@ -1,0 +1,88 @@
+"""What a resumed run takes from its checkpoint: it goes on as it began, whatever the trainer would choose today."""
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, NamedTuple
+
+from ml_collections import ConfigDict
+
+from crossover_jax.deprecated.config_keys import todays_keys
+from crossover_jax.trainer.configs.config import Setting, choose, is_given, is_open, put, setting
+from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
+from crossover_jax.trainer.settings.checks import completed, device_counts
+from crossover_jax.trainer.user_code import ObjectName, without_arguments
+
+
+class Recorded(NamedTuple):
+    """The settings of a stored run, by dotted keys."""
+
+    values: Mapping[str, Any] = {}  # empty for a new run
+    given: Mapping[str, Any] | None = None  # what its user had set; None before version 0.5
+    may_change: Collection[str] = ()  # keys to choose anew
+
+    def has(self, key: str) -> bool:
+        return key in self.values and key not in self.may_change
+
+
+NEW_RUN = Recorded()
+
+
+def kept_settings(
+    record: Mapping[str, Any] | None, *, may_change: Iterable[str] = (), resizes: bool = False
+) -> Recorded:
+    """The settings with which a stored run goes on, wherever the user leaves their keys open.
+
+    Args:
+      record: that of the newest checkpoint, a mesh's or an island's; None or empty for a new run.
+      may_change: keys to choose anew, as `--allow_config_change` names them.
+      resizes: whether the run goes on with other workers. Then, as on other devices, its layout is chosen anew.
+    """
+    if not record:
+        return NEW_RUN
+    chosen_anew = set(todays_keys(may_change))
+    if resizes or record["provenance"].get("devices of each process", device_counts()) != device_counts():
+        chosen_anew.update(keys_with(is_layout=True))
+    values = completed(record["config"].get("given", record["config"]))
+    return Recorded(values, record.get("given_values"), chosen_anew)
+
+
+def open_layout(config: ConfigDict) -> list[str]:
+    """The keys that may differ from a stored run's without the user's leave, since only the devices decide them."""
+    return [key for key in keys_with(is_layout=True) if is_open(config, key) and key != "num_workers"]
+
+
+def has_same_causes(config: ConfigDict, key: str, values: Mapping[str, Any]) -> bool:
+    """Whether the value that an earlier run with these `values` had for `key` still applies."""
+    return all(values.get(cause) == config[cause] for cause in KEYS[key].follows)
+
+
+def has_same_link(config: ConfigDict, recorded: Recorded) -> bool:
+    """Whether --link has already chosen the exchange. Another timing could give another one."""
+    return config.link is not None and recorded.values.get("link") == config.link
+
+
+def keep_recorded(config: ConfigDict, recorded: Recorded) -> None:
+    """Give the open keys their stored values."""
+    given_before = recorded.given or {}
+    for key in DEFAULTS:
+        if key not in recorded.values or not has_same_causes(config, key, recorded.values):
+            continue
+        value = recorded.values[key]
+        is_of_link = KEYS[key].is_exchange and has_same_link(config, recorded)
+        if (is_open(config, key) and recorded.has(key)) or (is_of_link and not is_given(config, key)):
+            choose(config, key, value, "stored")
+            if key in given_before:  # it stays the user's, though this command leaves it out
+                put(config, key, Setting(value, "stored", replaced=Setting(given_before[key], depth=1)))
+        elif is_repeated(config, key, recorded):
+            if is_of_link:  # version 0.4 let it replace the user's values
+                choose(config, key, value, "stored")
+            elif KEYS[key].follows and (key in given_before or config[key] == value):  # a branch may have moved since
+                put(config, key, Setting(value, "stored", replaced=setting(config, key)))
+            elif isinstance(config[key], ObjectName) and without_arguments(config[key]) == value:
+                choose(config, key, ObjectName(config[key].target, value), "stored")  # as version 0.4 named it
+
+
+def is_repeated(config: ConfigDict, key: str, recorded: Recorded) -> bool:
+    """Whether the user gives `key` the value that they gave the stored run, or may have if that is not recorded."""
+    if not is_given(config, key) or not recorded.has(key):
+        return False
+    return recorded.given is None or (key in recorded.given and recorded.given[key] == config[key])

@@ -1,0 +1,96 @@
+"""A setting that cannot act is named at the start of the run, and a run of version 0.4 goes on as it began."""
+
+import dataclasses
+from functools import partial
+
+import jax
+import pytest
+from absl.testing import flagsaver
+
+from crossover_jax.commands import training
+from crossover_jax.trainer import load_config
+from crossover_jax.trainer.cli import flags
+from crossover_jax.trainer.configs.config import given_values
+from crossover_jax.trainer.hardware.cluster import survey
+from crossover_jax.trainer.planning.admission import admit
+from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.effects import report_settings
+from crossover_jax.trainer.settings.stored import Recorded
+from crossover_jax.trainer.tasks.variables import first_variables
+from tests.trainer import line
+from tests.trainer.images import photos
+from tests.trainer.settings.resolving import resolved
+
+
+def reads_its_width(config):
+    return dataclasses.replace(line.make_task(), mean_weight=config.model.options.width)
+
+
+TASK = {"task": reads_its_width, "model.options.width": 1}
+IMAGES = {"model": "mlp", "data": "pets"}
+TEXT = {"model": "decoder", "data": "book.txt"}
+
+
+@pytest.mark.parametrize(
+    ("keys", "unread", "is_island"),
+    [
+        (TASK | {"weighting": "equal", "adamw.b1": 0.5}, {"eval_workers": False, "differences": True}, True),
+        (TASK | {"steps": 5}, {"epochs": 2, "weighting": "equal", "sgd.momentum": 0.9, "adamw.weight_decay": 1}, False),
+        (TASK, {"label_smoothing": 0.1, "lora.rank": 2, "model.options.depth": 3, "dataset.augment": True}, False),
+        (TASK | {"num_workers": 1}, {"crossover.wire": "int8", "algorithm": "crossover"}, False),
+        (IMAGES | {"gossip_adamw.b2": 0.5}, {"adamw.b2": 0.9, "dataset.held_out": 0.3, "model.base": "b"}, False),
+        (TEXT, {"dataset.classes": "a,b", "model.revision": "v2", "narrow_reference": False}, False),
+    ],
+)
+def test_exactly_the_settings_without_effect_are_named(keys, unread, is_island, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
+    for split in ("train", "val"):
+        photos.write(tmp_path / "pets" / split, {"cat": 3, "dog": 3})
+    (tmp_path / "book.txt").write_text(" ".join(map(str, range(2000))))
+    config = resolved(load_config(**keys, **unread), is_island=is_island)
+    config, task = admit(config, survey(jax.devices()), jax.devices())
+    params = jax.eval_shape(partial(first_variables, task, 0)).params
+    report_settings(config, task, params, num_steps=5, is_island=is_island)
+    lines = [text for text in capsys.readouterr().out.splitlines() if "has no effect" in text]
+    assert sorted(text.removeprefix("WARNING: --config.").partition("=")[0] for text in lines) == sorted(unread)
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"optimizer": "muon"}, "WARNING: muon updates only the matrices in a decoder's layers, here 0 of 24"),
+        ({"optimizer": "sgd"}, "not used of the config task: adamw.b2=0.999, adamw.weight_decay=0.01"),
+        ({"algorithm": "outer"}, "WARNING: outer exchanges every 16 steps, so never in this run of 5"),
+    ],
+)
+def test_a_setting_that_acts_only_in_part_is_named(keys, message, capsys):
+    task = line.make_task()
+    report_settings(resolved(load_config(task=task, **keys)), task, task.init(None), num_steps=5, is_island=False)
+    assert message in capsys.readouterr().out
+
+
+def test_a_flag_of_another_command_is_named(capsys):
+    with flagsaver.flagsaver():
+        flags.parse_flags(["crossover-jax", "--profile"], training.TRAIN)
+        assert "--profile" not in capsys.readouterr().err
+        flags.parse_flags(["crossover-jax", "--profile"], training.PREFLIGHT)
+        assert "--profile has no effect" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("keys", "stored"),
+    [
+        (IMAGES | {"optimizer": "gossip_adamw"}, {"gossip_adamw.b2": 0.99, "gossip_adamw.weight_decay": 5e-4}),
+        (IMAGES | {"gossip_adamw.b2": 0.99}, {"gossip_adamw.b2": 0.999}),
+        ({"config": "lm", "epochs": 5}, {"steps": 800}),
+        ({"algorithm": partial(line.make_algorithm, local_steps=4)}, {"algorithm": "<make_algorithm>"}),
+        ({"link": "1mbit", "crossover.wire": "int8"}, {"crossover.wire": "int4"}),
+        ({"link": "1mbit", "algorithm": "sgp", "sgp.peers": 2}, {"algorithm": "outer", "sgp.peers": 1}),
+    ],
+    ids=range(6),
+)
+def test_a_command_that_version_0_4_misread_resumes_its_run_again_and_again(keys, stored):
+    values = as_json(resolved(load_config(**keys))) | stored
+    first = resolved(load_config(**keys), recorded=Recorded(values))
+    second = resolved(load_config(**keys), recorded=Recorded(values, given_values(first)))
+    assert as_json(first) == as_json(second) == values

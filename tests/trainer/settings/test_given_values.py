@@ -1,0 +1,149 @@
+"""What a user gives reaches the run as it was given, or is refused or named."""
+
+import json
+import pathlib
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+from crossover_jax import trainer
+from crossover_jax.trainer import load_config
+from crossover_jax.trainer.data.images.loading import parse_classes
+from crossover_jax.trainer.settings.checks import as_json
+from tests.trainer import hub_server, line
+from tests.trainer.helpers import sigterm_at
+from tests.trainer.settings.resolving import parsed, resolved, values_of
+
+hub = hub_server.hub
+FINETUNE = {"model": "llama", "data": "chat.jsonl"}
+SMALL = {"task": line.make_task, "steps": 4, "num_workers": 2, "batch_size": 8, "simulate": "yes", "log_every": 1}
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        (FINETUNE | {"optimizer": "gossip_adamw"}, ("gossip_adamw", 0.999, 0.0)),
+        (FINETUNE | {"optimizer": "oracle_adamw"}, ("oracle_adamw", 0.999, 0.0)),
+        (FINETUNE | {"gossip_adamw.b2": 0.99}, ("gossip_adamw", 0.99, 0.0)),
+        (FINETUNE | {"gossip_adamw.b2": 0.99, "num_workers": 1}, ("adamw", 0.99, 0.0)),
+        ({"data": "photos", "optimizer": "gossip_adamw"}, ("gossip_adamw", 0.999, 0.01)),
+        ({"config": "lm", "optimizer": "gossip_adamw"}, ("gossip_adamw", 0.99, 0.1)),
+        ({"task": "mine.py", "data": "rows.csv"}, ("adamw", 0.999, 0.01)),
+    ],
+)
+def test_adam_has_the_same_hyperparameters_whoever_names_it(keys, expected):
+    config = resolved(load_config(**keys))
+    assert (config.optimizer, config[config.optimizer].b2, config[config.optimizer].weight_decay) == expected
+
+
+def test_a_run_s_commit_holds_only_for_its_model(hub):
+    first = hub.publish("me/base", pathlib.Path("llama"))
+    pathlib.Path("run.json").write_text(json.dumps(as_json(resolved(load_config(model="me/base", data="a.jsonl")))))
+    pathlib.Path("llama/notes.txt").write_text("a change")
+    second = hub.publish("me/base", pathlib.Path("llama"))
+    other = hub.publish("me/other", pathlib.Path("llama"))
+    assert first != second
+    for model, commit in {"me/base": first, f"me/base@{second}": second, "me/other": other}.items():
+        assert resolved(load_config("run.json", model=model)).model.revision == commit
+    with pytest.raises(ValueError, match="leave one of the two revisions out"):
+        resolved(load_config(model=f"me/base@{second}", data="a.jsonl", **{"model.revision": first}))
+
+
+def test_python_s_values_are_not_parsed():
+    options = {"a": "no", "b": "1234", "c": "None", "d": (1, "2"), "e": {"f": "on"}, "g": None, "h": 1e-4}
+    classes = ["tench, Tinca tinca", "goldfish"]
+    config = load_config(data="photos", algorithm_options=options, dataset={"classes": classes})
+    assert config.algorithm_options.to_dict() == options
+    assert list(parse_classes(config.dataset.classes)) == classes
+    pathlib.Path("a.json").write_text(json.dumps(as_json(config)))
+    pathlib.Path("a.yaml").write_text(
+        "algorithm_options: {a: 'no', b: '1234', c: 'None', d: [1, '2'], e: {f: 'on'}, g: null, h: 1e-4}"
+    )
+    for name in ("a.json", "a.yaml"):
+        assert load_config(name).algorithm_options.to_dict() == options
+
+
+@pytest.mark.parametrize("value", [jnp.bfloat16, optax.constant_schedule(1.0), np.ones(2), {1}, [b"a"]], ids=type)
+def test_what_a_run_could_not_record_is_refused_by_name(value):
+    with pytest.raises(ValueError, match=r"^`config\.algorithm_options\.mine` must be a number"):
+        load_config(algorithm_options={"mine": value})
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("steps = 3", "defines `get_config"),
+        ("import os\nos.environ['DATA_X']", r"mine\.py, line 2: KeyError: 'DATA_X'"),
+        ("def get_config():\n    return None.steps", r"mine\.py, line 2: AttributeError"),
+        ("def get_config(): ...", "must return a `ConfigDict`, got NoneType"),
+    ],
+)
+def test_a_config_file_stands_alone_and_its_error_has_a_line(text, message):
+    load_config("imagenet")
+    pathlib.Path("mine.py").write_text(text)
+    with pytest.raises(ValueError, match=message):
+        load_config("mine.py")
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [("epochs", 5), ("algorithm", "sgp"), ("task", line.make_task()), ("data", pathlib.Path("a.txt")), ("steps", 1e3)],
+)
+def test_an_assignment_is_an_argument(key, value):
+    config = load_config("lm")
+    setattr(config, key, value)
+    assert values_of(config) == values_of(load_config("lm", **{key: value})) != values_of(load_config("lm"))
+    assert (values_of(config)["steps"] is None) == (key == "epochs")
+
+
+def test_a_mesh_checks_the_keys_of_islands_too():
+    with pytest.raises(ValueError, match=r"`config\.weighting` must be one of"):
+        resolved(parsed("--config.weighting=nonsense"))
+
+
+def closure(local_steps):
+    return lambda optimizer, num_workers, specs: line.make_algorithm(optimizer, num_workers, specs, local_steps)
+
+
+@pytest.mark.parametrize("bound", [lambda steps: partial(line.make_algorithm, local_steps=steps), closure])
+def test_an_algorithm_with_other_arguments_is_another(bound):
+    config = load_config(**SMALL)
+    trainer.train(config, "run", algorithm=bound(1))
+    with pytest.raises(ValueError, match=r"algorithm is <\w+\(local_steps=1\)>, not <\w+\(local_steps=4\)>"):
+        trainer.train(config, "run", algorithm=bound(4))
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"differences": True, "crossover.wire": "int8"},
+        pytest.param({"algorithm": "sgp", "simulate": "no"}, marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
+def test_a_run_that_gossiped_goes_on_with_allreduce_and_its_moments(keys):
+    train = partial(trainer.train, workdir="run", devices=jax.devices()[:2])
+    before, _ = train(load_config(**SMALL | keys, optimizer="gossip_adamw"))
+    config = load_config("run/config.json", algorithm="allreduce")
+    after, _ = train(config, resume=trainer.Resume(allow=["algorithm"]))
+    mu, nu = (np.mean(optax.tree.get(before.algorithm, name)["slope"], 0) for name in ("mu", "nu"))
+    signal_share = np.clip(np.mean(optax.tree.get(before.algorithm, "signal")) / nu.sum(), 0, 1)
+    for name, expected in {"mu": mu, "nu": nu * (1 + signal_share) / 2}.items():
+        np.testing.assert_allclose(optax.tree.get(after.algorithm, name)["slope"], [expected] * 2, rtol=1e-4)
+    np.testing.assert_allclose(after.params["slope"], [np.mean(before.params["slope"], 0)] * 2, atol=1e-7)
+    config.steps = 6
+    later, rows = train(config, resume=trainer.Resume(allow=["algorithm", "steps"]))
+    np.testing.assert_array_equal(*np.asarray(later.params["slope"]))
+    assert rows[-1]["step"] == 6
+
+
+def test_a_value_stays_the_user_s_when_a_resume_leaves_it_out():
+    with pytest.raises(trainer.Preempted):
+        trainer.train(load_config(**SMALL, schedule={"learning_rate": 0.5}), "run", on_step=sigterm_at(1))
+    trainer.train(load_config(**SMALL), "run")
+    config = load_config("run/config.json")
+    assert (config.schedule.learning_rate, config.origin("schedule.learning_rate")) == (0.5, "user")

@@ -1,0 +1,174 @@
+"""Properties of the way from settings to a run, over all keys. Each way is the oracle of the others."""
+
+import json
+import pathlib
+import random
+import shlex
+
+import pytest
+import yaml
+
+from crossover_jax.trainer import load_config
+from crossover_jax.trainer.configs.config import settings
+from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, KEYS, SHORT
+from crossover_jax.trainer.core.algorithms import ALGORITHMS
+from crossover_jax.trainer.core.optimizers import OPTIMIZERS
+from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.effects import without_effect
+from crossover_jax.trainer.settings.origins import origins_text
+from tests.cases import slow_except
+from tests.trainer.settings.resolving import ROOT, parsed, resolved, values_of
+
+STARTS = [
+    {"config": "fashion_mnist"},
+    {"config": "lm"},
+    {"config": "my_config.py"},
+    {"task": "mine.py"},
+    {"task": "mine.py", "model": "llama"},
+    {"model": "resnet", "data": "photos"},
+    {"model": "llama", "data": "chat.jsonl"},
+    {"model": "llama", "data": "chat.jsonl", "lora": 4},
+]
+TEXTS = {
+    "algorithm": list(ALGORITHMS),
+    "optimizer": list(OPTIMIZERS),
+    "model.name": ["mlp", "resnet20"],
+    "dataset.name": ["mnist", "cifar10"],
+    "link": ["1gbit"],
+}
+CHOOSE_THE_PRESET = ("task", "model.name", "dataset.name")
+REFUSED = "refused"
+
+
+def as_flags(keys):
+    return [f"--{key if key in (*SHORT, 'config') else f'config.{key}'}={value}" for key, value in keys.items()]
+
+
+def draw(key, rng):
+    declared = KEYS[key]
+    texts = TEXTS.get(key) or (declared.check and declared.check.choices) or ["no", "1234", "a b"]
+    values = {str: texts, bool: [False, True], int: [1, 2, 4], float: [0.25, 0.5]}[declared.value_type]
+    return rng.choice([*values, declared.default_value or values[0]])
+
+
+def case_for(key):
+    """A command, which mostly chooses the group of `key`, and a value for that key."""
+    rng = random.Random(key)
+    start = dict(rng.choice(STARTS[:3] if key in CHOOSE_THE_PRESET else STARTS))
+    for reader in KEYS[key].read_by:
+        if reader.cause in ("algorithm", "optimizer", "schedule.decay") and "." in key and rng.random() < 0.8:
+            start[reader.cause] = key.split(".")[-2]
+    other = rng.choice(["seed", "clip_norm", "schedule.learning_rate", "num_workers", "steps", "epochs"])
+    start[other] = draw(other, rng)
+    return {name: value for name, value in start.items() if SHORT.get(name, name) != key}, draw(key, rng)
+
+
+def outcome(make):
+    try:
+        return values_of(make())
+    except (ValueError, SystemExit):
+        return REFUSED
+
+
+def store(config):
+    config = resolved(config)
+    pathlib.Path("config.json").write_text(json.dumps(as_json(config)))
+    pathlib.Path("origins.json").write_text(origins_text(config))
+
+
+@pytest.mark.parametrize("key", slow_except(list(DEFAULTS), *list(DEFAULTS)[::6]))
+def test_all_ways_to_give_a_value_agree_and_it_is_kept_refused_or_named(key):
+    start, value = case_for(key)
+    if key == "dataset.data_dir" and "model" in start:
+        start["dataset.name"] = "files"
+    keys = start | {key: value}
+    expected = outcome(lambda: parsed(*as_flags(keys)))
+
+    def assigned():
+        config = load_config(**start)
+        config.update_from_flattened_dict({key: value})
+        return config
+
+    in_file = {"base" if name == "config" else name: each for name, each in keys.items()}
+    pathlib.Path("keys.yaml").write_text(yaml.safe_dump(in_file))
+    store(load_config(**start))
+    assert outcome(lambda: load_config(**keys)) == expected
+    assert outcome(assigned) == expected
+    assert outcome(lambda: load_config("keys.yaml")) == expected
+    assert outcome(lambda: parsed("--config=config.json", *as_flags({key: value}))) == expected
+    if expected != REFUSED:
+        config = resolved(load_config(**keys))
+        group, _, name = key.partition(".")
+        is_shared = group in ADAMS and config.optimizer in ADAMS and name in ADAM_KEYS
+        assert config[f"{config.optimizer}.{name}" if is_shared else key] == value
+        is_read = is_shared or not KEYS[key].unmet_readers(expected) or config.task is not None
+        assert is_read or key in without_effect(config, {})
+
+
+@pytest.mark.parametrize("hosts", [1, 3])
+@pytest.mark.parametrize("start", STARTS, ids=str)
+def test_giving_a_key_the_value_that_it_would_get_changes_nothing(start, hosts):
+    expected = values_of(load_config(**start), hosts=hosts)
+    read = settings(resolved(load_config(**start), hosts))
+    read = {key: entry for key, entry in read.items() if key not in KEYS or not KEYS[key].unmet_readers(expected)}
+    chosen = [key for key, entry in read.items() if entry.replaced or entry.is_open]
+    for keys in [*([key] for key in chosen), read]:
+        config = load_config(**start)
+        config.update_from_flattened_dict({key: read[key].value for key in keys})
+        assert values_of(config, hosts=hosts) == expected, keys
+
+
+@pytest.mark.parametrize(
+    "start", [STARTS[1], STARTS[5], STARTS[7] | {"gossip_adamw.b1": 0.5, "adamw.weight_decay": 0.25}], ids=str
+)
+def test_another_algorithm_keeps_every_shared_hyperparameter(start):
+    def shared(config):
+        values = values_of(config)
+        of_adam = {name: values[f"{values['optimizer']}.{name}"] for name in ADAM_KEYS}
+        own = ("algorithm", "optimizer", *ALGORITHMS, *ADAMS)
+        return of_adam | {key: value for key, value in values.items() if key.partition(".")[0] not in own}
+
+    expected = shared(load_config(**start))
+    store(load_config(**start))
+    pathlib.Path("without_origins.json").write_text(pathlib.Path("config.json").read_text())
+    for algorithm in ALGORITHMS:
+        assert shared(load_config(**start, algorithm=algorithm)) == expected
+        assert shared(load_config("config.json", algorithm=algorithm)) == expected
+    assert shared(load_config("without_origins.json", algorithm="allreduce")) == expected
+
+
+@pytest.mark.parametrize(
+    ("first", "flag"),
+    [
+        ("--model=llama --data=photos --config.seed=3", "--model=resnet"),
+        ("--config.seed=3", "--task=mine.py"),
+        ("--model=mlp", "--model=resnet20"),
+        ("--model=mlp --config.model.options.hidden=(4,)", "--model=mlp"),
+        ("--data=photos --config.model.options.image_size=8", "--model=resnet20"),
+        ("--config=lm --algorithm=sgp", "--algorithm=crossover"),
+        ("--config=lm --config.num_workers=None", "--config.seed=1"),
+    ],
+)
+def test_a_run_s_config_stands_for_its_command_also_on_other_hosts(first, flag):
+    store(parsed(*first.split()))
+    assert values_of(parsed("--config=config.json", flag), hosts=2) == values_of(parsed(*first.split(), flag), hosts=2)
+
+
+def test_an_edit_of_a_run_s_config_is_the_user_s():
+    store(load_config(**STARTS[6]))
+    path = pathlib.Path("config.json")
+    edits = {"batch_size": 64, "gossip_adamw.b2": 0.9, "algorithm": "allreduce"}
+    path.write_text(json.dumps(json.loads(path.read_text()) | edits))
+    assert values_of(load_config(path)) == values_of(load_config(**STARTS[6], **edits))
+
+
+RELEASED = [json.loads(line) for line in (ROOT / "tests/released/resolved_0.4.jsonl").read_text().splitlines()]
+
+
+@pytest.mark.parametrize("case", RELEASED, ids=lambda case: f"{case['command']} on {case['hosts']}")
+def test_shipped_configs_and_documented_commands_resolve_as_in_version_0_4(case):
+    defaults = json.loads((ROOT / "tests/released/trainer_0.4.json").read_text())["config"]
+    command, *words = shlex.split(case["command"])
+    values = values_of(parsed(*words), hosts=case["hosts"], is_island=command == "island")
+    new_keys = DEFAULTS.keys() - defaults.keys()
+    assert {key: value for key, value in values.items() if key not in new_keys} == defaults | case["changes"]
