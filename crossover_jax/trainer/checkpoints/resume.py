@@ -1,7 +1,8 @@
 """Where a run starts: at its first step, or after its newest undamaged checkpoint, on the same or other workers."""
 
 import contextlib
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -51,6 +52,9 @@ class Start(NamedTuple):
     is_evaluation_due: bool = False  # that of `step`, which SIGTERM cut short
     clock: dict[str, float] | None = None  # of an island that has a checkpoint
     damaged: Sequence[int] = ()  # of an island without a whole checkpoint: to be set aside once it has a state
+    changed: Sequence[str] = ()  # the keys that differ from the checkpoint's, among them "data" and "task"
+    fingerprint: Mapping[str, Any] | None = None  # of a user's task
+    history: Mapping[str, Any] | None = None  # the evaluations that the verdict compares
 
 
 def first_or_restored(
@@ -108,6 +112,9 @@ def first_or_restored(
         best=_best(record, provenance["data"]),
         window=record["log"],
         is_evaluation_due=record.get("evaluation_due", False),
+        changed=_changed_keys(record["config"], now),
+        fingerprint=record.get("fingerprint"),
+        history=record.get("history") if _has_same_held_out(record, provenance["data"]) else None,
     )
 
 
@@ -145,6 +152,9 @@ def island_start(workdir: RunPath, described: dict[str, Any], first: TrainState,
         window=record["log"] if is_evaluation_due else None,
         is_evaluation_due=is_evaluation_due,
         clock=record["clock"],
+        changed=_changed_keys(record["config"]["given"] | {"data": record["config"]["data"]}, now),
+        fingerprint=record.get("fingerprint"),
+        history=record.get("history") if _has_same_held_out(record, described["data"]) else None,
     )
 
 
@@ -169,10 +179,14 @@ def _handover(record: dict[str, Any], config: ml_collections.ConfigDict, resume:
 
 def _best(record: dict[str, Any], digests: str) -> Best | None:
     """The best checkpoint so far, unless it was evaluated on other data."""
-    of_evaluation = digests.rpartition(", ")[2]
-    if record["best"] is None or not record["config"]["data"].endswith(of_evaluation):
+    if record["best"] is None or not _has_same_held_out(record, digests):
         return None
-    return Best(*record["best"])
+    best = Best(*record["best"])
+    return best if math.isfinite(best.score) else None  # version 0.4 kept a first score of NaN
+
+
+def _has_same_held_out(record: dict[str, Any], digests: str) -> bool:
+    return record["config"]["data"].endswith(digests.rpartition(", ")[2])
 
 
 @processes.busy_with("restoring the newest checkpoint")

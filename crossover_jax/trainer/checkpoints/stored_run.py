@@ -12,6 +12,7 @@ from crossover_jax.trainer import models, processes, tasks, user_code
 from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.settings.checks import config_of
 from crossover_jax.trainer.task import Task, language_model_of
+from crossover_jax.trainer.tasks.fingerprint import changed_fields, describe_change, fingerprint_of
 from crossover_jax.trainer.tasks.kinds import without_user_task
 
 Record = dict[str, Any]
@@ -73,6 +74,7 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
     if not kind.is_language_model:
         task = tasks.make_task(config, with_data=False)
         require_same_frozen(record, config, task)
+        _warn_of_other_task(record, config.task, task)
         return task
 
     with target.planning(target.current()):
@@ -118,6 +120,15 @@ def require_same_data(record: Record, config: ml_collections.ConfigDict, task: T
         f"`--data_dir` must hold the data of the run, {record['config']['data']}, got {digests} in "
         f"{config.dataset.data_dir}: name the folder that it was trained from."
     )
+
+
+def _warn_of_other_task(record: Record, name: str, task: Task) -> None:
+    before = record.get("fingerprint")
+    if before is None or task.language_model is not None:  # whose kernels and dtype follow this machine
+        return
+    now = fingerprint_of(task, before["rows"], augments=False)
+    if fields := [field for field in changed_fields(before, now) if field in ("loss", "classes", "eval_data")]:
+        processes.say(f"WARNING: {describe_change(name, fields, before, now)} The export uses the new one.")
 
 
 def _kind_of(config: ml_collections.ConfigDict) -> tasks.Kind:

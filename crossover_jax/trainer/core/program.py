@@ -195,19 +195,21 @@ def train_batches(
 
     After each rollback from a loss that was not finite, the examples come in another order.
     """
-    seed = config.seed
-    if rollbacks:
-        seed = int(np.random.SeedSequence((config.seed, rollbacks)).generate_state(1)[0])
     return data.train_batches(
         dataset,
         batch_size=config.batch_size,
         num_workers=config.num_workers,
-        seed=seed,
+        seed=order_seed(config.seed, rollbacks),
         start_step=start_step,
         augment=config.dataset.augment,
         part=part((config.num_workers, config.batch_size // config.num_workers)),
         num_threads=config.dataset.num_threads,
     )
+
+
+def order_seed(seed: int, rollbacks: int) -> int:
+    """The seed of the examples' order."""
+    return int(np.random.SeedSequence((seed, rollbacks)).generate_state(1)[0]) if rollbacks else seed
 
 
 def place_workers(config: ml_collections.ConfigDict, devices: Sequence[jax.Device]) -> Mesh | int:

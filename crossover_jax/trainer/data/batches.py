@@ -1,6 +1,7 @@
 """Batches for any number of workers and processes, from one stream of examples that they all share."""
 
 import functools
+import math
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -136,6 +137,22 @@ def shuffled(positions: Int[np.ndarray, "rows"], num_examples: int, seed: int) -
             permutation = _permutation(num_examples, seed, int(epoch))
         examples[epochs == epoch] = permutation[within[epochs == epoch]]
     return examples
+
+
+def count_unread(positions: range, num_examples: int, seed: int) -> int:
+    """How many examples are at none of these positions of the stream.
+
+    >>> count_unread(range(5, 8), 5, seed=0), count_unread(range(3, 10), 5, seed=0)
+    (2, 0)
+    """
+    if positions.stop >= end_of_whole_epoch(positions.start, num_examples):
+        return 0
+    return num_examples - len(np.unique(shuffled(np.arange(positions.start, positions.stop), num_examples, seed)))
+
+
+def end_of_whole_epoch(position: int, num_examples: int) -> int:
+    """Where the first epoch ends that begins at `position` or later."""
+    return (math.ceil(position / num_examples) + 1) * num_examples
 
 
 @functools.lru_cache(maxsize=2)  # a batch can span two epochs; drawing a permutation again takes 20 ms for 1.28 million

@@ -54,6 +54,10 @@ class Columns:
     def __getitem__(self, place: int) -> PyTree:
         return self._treedef.unflatten(column[place] for column in self._columns)
 
+    @property
+    def arrays(self) -> list[Any]:
+        return self._columns
+
     def take(self, places: np.ndarray) -> list[np.ndarray] | None:
         """These rows of each column at once; None unless all are plain arrays."""
         if all(type(column) in (np.ndarray, np.memmap) and column.dtype != object for column in self._columns):
@@ -78,6 +82,16 @@ class Examples:
     @property
     def is_encoded(self) -> bool:
         return self._preprocess is not None or not isinstance(self._source, Columns | np.ndarray | list)
+
+    @property
+    def has_preprocess(self) -> bool:
+        return self._preprocess is not None
+
+    @property
+    def columns(self) -> list[np.ndarray]:
+        """The source's numpy arrays, if it consists of arrays."""
+        columns = self._source.arrays if isinstance(self._source, Columns) else [self._source]
+        return [column for column in columns if isinstance(column, np.ndarray)]
 
     @functools.cached_property
     def digest(self) -> str:

@@ -1,0 +1,93 @@
+"""Digests of what a user's task computes, by which a resume or an export notices that its code has changed.
+
+Functions are traced instead of read, so a change counts wherever it is: in a helper, a closure or a notebook's cell.
+"""
+
+import importlib.metadata
+import re
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import Any
+
+import jax
+import numpy as np
+
+from crossover_jax.trainer.data.examples import Examples
+from crossover_jax.trainer.data.split import Draw, stacked
+from crossover_jax.trainer.processes.identity import digest
+from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.tasks.loss import loss_terms
+from crossover_jax.trainer.tasks.variables import first_variables, shape_of
+
+PyTree = Any
+Fingerprint = Mapping[str, Any]
+AUGMENTED = 8  # examples that show what augmentation does
+MOST_BYTES = 2**26  # that are read of one array; of a larger one, evenly spaced rows
+
+
+def fingerprint_of(task: Task, rows: int, *, augments: bool) -> Fingerprint:
+    """JSON values with a digest for each field of a checked task. Its loss is traced for `rows` examples."""
+    init = jax.jit(partial(first_variables, task, 0))
+    variables = jax.eval_shape(init)._replace(frozen=jax.tree.map(shape_of, task.frozen))
+
+    def terms(variables: PyTree, batch: PyTree) -> PyTree:
+        return loss_terms(task.loss, variables, batch, key=jax.random.key(0), train=True)
+
+    fields = {
+        "init": _of_function(init),
+        "loss": _of_function(terms, variables, task.train_data.shapes(rows)),
+        "pretrained": _of_arrays(task.pretrained),
+        "best": task.best,
+        "classes": digest(repr(list(task.classes)).encode()),
+    }
+    for name, split in {"train_data": task.train_data, "eval_data": task.eval_data}.items():
+        if isinstance(split, Examples):  # its own digest has only a sample, and misses a few corrected labels
+            fields[name] = _of_arrays(split.columns)
+    if augments and isinstance(task.train_data, Examples) and task.train_data.has_preprocess:
+        draw = Draw(seed=0, step=0, rows=np.arange(AUGMENTED), batch_size=AUGMENTED)
+        fields["preprocess"] = _of_arrays(stacked(task.train_data.read(np.zeros(AUGMENTED, np.int64), draw)))
+    tracer = f"JAX {jax.__version__} and flax {importlib.metadata.version('flax')} on a {jax.default_backend()}"
+    return {"rows": rows, "tracer": tracer, "fields": fields}
+
+
+def changed_fields(before: Fingerprint, now: Fingerprint) -> list[str]:
+    return [name for name, value in now["fields"].items() if before["fields"].get(name, value) != value]
+
+
+def describe_change(name: str, fields: list[str], before: Fingerprint, now: Fingerprint) -> str:
+    """A sentence about the changed `fields` of the task `name`."""
+    listed = ", ".join(f"`{field}`" for field in fields)
+    sentence = f"the task {name} differs in {listed} from the one that this run was trained with."
+    if before["tracer"] != now["tracer"] and {"init", "loss"} & set(fields):
+        sentence += f" The cause may be only that the run had {before['tracer']}, and this is {now['tracer']}."
+    return sentence
+
+
+def _of_function(function: Callable, *arguments: PyTree) -> str:
+    traced = jax.make_jaxpr(function)(*arguments)
+    # Addresses and places in the source differ between two starts of one program.
+    text = re.sub(r"0x[0-9a-f]+| at \S+:\d+", "", str(traced))
+    return digest(text.encode(), _of_arrays(list(_constants(traced))).encode())
+
+
+def _constants(traced: Any) -> Iterator[Any]:
+    """The arrays that a jaxpr and those inside it close over. Its text has only their shapes."""
+    for constant in getattr(traced, "consts", ()):
+        yield constant if isinstance(constant, jax.Array) else np.asarray(constant)
+    for equation in getattr(traced, "eqns", ()):
+        yield from (np.asarray(operand.val) for operand in equation.invars if np.ndim(getattr(operand, "val", 0)))
+        for parameter in equation.params.values():
+            for inner in parameter if isinstance(parameter, tuple) else [parameter]:
+                yield from _constants(inner)
+
+
+def _of_arrays(tree: PyTree) -> str:
+    """Only of numbers in this process's memory: lazy leaves and memory maps are not read for this."""
+    digests = []
+    for leaf in jax.tree.leaves(tree):
+        if isinstance(leaf, jax.Array) and leaf.is_fully_addressable:
+            is_key = jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+            leaf = np.asarray(jax.random.key_data(leaf) if is_key else leaf)
+        if type(leaf) is np.ndarray and not leaf.dtype.hasobject:
+            digests.append(digest(np.atleast_1d(leaf)[:: 1 + leaf.nbytes // MOST_BYTES].tobytes()))
+    return digest(*map(str.encode, digests))
