@@ -29,6 +29,8 @@ import numpy as np
 import orbax.checkpoint as ocp
 from absl import logging
 
+from crossover_jax.trainer.reporting.verdict import History
+
 if not __package__:  # as a script
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[2])
 
@@ -49,7 +51,7 @@ from crossover_jax.trainer.files.paths import RunPath, run_path
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.reporting import card, report
 from crossover_jax.trainer.reporting.figures import HeldOut, in_dtypes, make_figures, mean_metrics, row_at, workers_row
-from crossover_jax.trainer.reporting.summary import Figures, summary_of, task_card
+from crossover_jax.trainer.reporting.summary import Figures, summary_of, task_card, verdict_text
 from crossover_jax.trainer.task import Task, Trained, Variables, language_model_of
 from crossover_jax.trainer.tasks import batch_norm as task_statistics
 from crossover_jax.trainer.tasks.loss import loss_terms
@@ -211,7 +213,12 @@ def _export(
     if caveat := _caveat(request, evaluates, bool(metrics)):
         how = "--evaluate=yes" if stored_run.is_available(config.task) else "Passing `task=`"
         processes.say(caveat if evaluates else f"{caveat} {how} evaluates it here.")
-    _publish(out, record, task, model, figures, f"{statistics} {caveat}".strip(), request)
+    history = History.from_json(record.get("history"))
+    warnings = history.warnings_for(record["step"], figures.loss) if request.worker is None else []
+    for warning in warnings:
+        processes.say(f"WARNING: {warning}")
+    remarks = f"{statistics} {caveat}".strip() + verdict_text(history.before, figures.metrics, warnings)
+    _publish(out, record, task, model, figures, remarks, request)
     return figures
 
 
@@ -393,9 +400,10 @@ def main(argv: Sequence[str]) -> None:
     lines = {"exported": f"step {figures.step} to {args.out}"}
     lines |= {name: f"{value:.4f}" for name, value in figures.metrics.items()}
     name = "loss" if figures.accuracy is None else "accuracy"
-    if f"eval/workers/{name}" in row:
-        lines[f"{name}, workers"] = report.of_workers(row, name)
-    lines["consensus distance"] = f"{row['consensus_distance']:.4f}"
+    if row["consensus_distance"]:  # else there is one worker, or all are equal
+        if f"eval/workers/{name}" in row:
+            lines[f"{name}, workers"] = report.of_workers(row, name)
+        lines["consensus distance"] = f"{row['consensus_distance']:.4f}"
     processes.say(report.table(lines))
 
 

@@ -17,6 +17,7 @@ import ml_collections
 
 from crossover_jax import islands
 from crossover_jax.trainer import checkpoints, processes, tasks
+from crossover_jax.trainer.checkpoints import continuation
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, island_start
 from crossover_jax.trainer.core.program import place_workers
 from crossover_jax.trainer.core.sent_bytes import described
@@ -49,7 +50,8 @@ from crossover_jax.trainer.processes import (
     Preempted,  # noqa: F401  # what `train` raises, for its callers
     changes,
 )
-from crossover_jax.trainer.reporting import report
+from crossover_jax.trainer.reporting.baseline import with_baseline
+from crossover_jax.trainer.reporting.closing import held_out_lines, say_verdict
 from crossover_jax.trainer.run import Options, Run
 from crossover_jax.trainer.settings.effects import report_settings
 from crossover_jax.trainer.settings.loading import with_arguments
@@ -173,6 +175,7 @@ def run_island(
                 known = islands.through(*settings.roster.addresses, *record.get("members", ()))
                 settings = settings._replace(roster=known)
             start, reference = starting_point(run, made, resume)
+            start = continuation.with_fingerprint(start, made.config, made.program.task)
             island = make_island(made, settings, start.state, reference)
             del reference  # the island has a copy
             run.at_end(island.leave)
@@ -187,11 +190,13 @@ def run_island(
             )
             if has_nothing_left(run.storage.root, int(sites.turn.total), settings, start):
                 warn_if_missed_the_mean(record, settings.name)
+                continuation.warn_of_unused_changes(start, run.storage.root, tasks.kind_of(made.config))
                 return start.state, []
             check_step(
                 made.compile(), made.config, made.program.task, cluster
             )  # once it has joined, others count on it
             island.compile()
+            start = with_baseline(start, made.evaluate, made.program.task)
             start = start._replace(state=join(island, start, settings))
             checkpoints.set_aside(run.storage.root, start.damaged)
         processes.say(f"{island.life} begins from {island.status()['origin']}, at {island.clock:.0f} examples")
@@ -199,13 +204,13 @@ def run_island(
         if record.get("examples", 0) >= sites.turn.total:
             job.mean_of = record.get("mean_of")
         if job.mean_of is None:
+            continuation.warn_of_new_site_data(start)
             sites.begin()
         else:  # it does not look for the others again
+            continuation.warn_of_unused_changes(start, run.storage.root, tasks.kind_of(made.config))
             warn_if_missed_the_mean(record, settings.name)
         state = train_from(run, job, start)
         say_ended(settings.roster, int(sites.turn.total))
-        if job.rows and (sent := described(job.rows[-1])):
-            processes.say(report.table(sent))
         return state, job.rows
 
 
@@ -232,6 +237,9 @@ def train_from(run: Run, job: IslandJob, start: Start) -> TrainState:
                 loop.after_step(position, state)
         loop.end()
     job.rows = loop.log.rows
+    if job.rows:
+        row = job.rows[-1]
+        say_verdict(held_out_lines(row, loop.history, has_peers=False) | described(row), loop.history, row["step"])
     return state
 
 

@@ -22,6 +22,7 @@ from crossover_jax.trainer.hooks import Step
 from crossover_jax.trainer.reporting import report, tracking
 from crossover_jax.trainer.reporting.profiling import Profile
 from crossover_jax.trainer.reporting.utilization import Utilization
+from crossover_jax.trainer.reporting.verdict import Criteria, Evaluation, History, figures_in
 from crossover_jax.trainer.reporting.window import Metrics, Summary, Window
 from crossover_jax.trainer.run import Run
 from crossover_jax.trainer.settings.checks import as_json
@@ -57,6 +58,9 @@ class Job(Protocol):
     @property
     def evaluator(self) -> Evaluator: ...
 
+    @property
+    def criteria(self) -> Criteria: ...
+
     def row(self, position: Position, summary: Summary) -> Row:
         """The metrics of training for a row."""
 
@@ -84,6 +88,9 @@ class Loop:
         self._before = position  # after the previous step
         self._is_evaluation_due = start.is_evaluation_due
         self._is_stopping = False
+        self._fingerprint = start.fingerprint
+        self._shown_progress = int(position.progress)
+        self.history = History.from_json(start.history)
         self._has_evaluated = False
         self.window = Window(start.step, job.leaves, start.window)
         self._utilization = Utilization(job.task, config.batch_size // config.num_workers, config.micro_batches)
@@ -135,12 +142,14 @@ class Loop:
 
         Raises `Diverged`, `NotSaved` and, after SIGTERM, `Preempted`.
         """
-        self.log.tick(int(position.progress) - int(self._before.progress))
+        self._show_progress(self._before)  # the devices may still be computing this step
         self._look_for_sigterm()
         scores = self._maybe_evaluate(position, state)
         self._count_bytes(position, has_evaluated=scores is not None)
         self._maybe_log(position, state, scores)
         self._maybe_save(position, state, scores)
+        if position.is_last:
+            self._show_progress(position)
         self._before = position
         if self._is_stopping and (self._is_evaluation_due or not position.is_last):
             raise self._run.preemption.error(self._what_is_left(position))
@@ -152,6 +161,10 @@ class Loop:
         if self._checkpoints is not None:
             with processes.busy_with("writing the last checkpoint"):
                 self._checkpoints.end()
+
+    def _show_progress(self, position: Position) -> None:
+        self.log.tick(int(position.progress) - self._shown_progress)
+        self._shown_progress = int(position.progress)
 
     def _look_for_sigterm(self) -> bool:
         self._is_stopping = self._run.preemption.reached()
@@ -195,7 +208,16 @@ class Loop:
             row = self._job.row(position, summary) | self._utilization.row(summary.steps_per_second, state.params)
             if self._traffic is not None:
                 row |= self._traffic.row(self._sent)
+            if scores is not None:
+                self._judge(position, scores, row["train/loss"])
             self.log.write(row | (scores or {}))
+
+    def _judge(self, position: Position, scores: Row, train_loss: float) -> None:
+        criteria = self._job.criteria
+        workers_loss = scores.get("eval/workers/loss")
+        figures = figures_in(scores, criteria.metric)
+        self.history.add(Evaluation(position.step, figures, train_loss, workers_loss), criteria)
+        self.log.set_history(self.history.as_json())
 
     def _maybe_save(self, position: Position, state: TrainState, scores: Row | None) -> None:
         if self._checkpoints is None:
@@ -209,7 +231,7 @@ class Loop:
     def _save(self, position: Position, state: TrainState, score: float | None = None) -> None:
         assert self._checkpoints is not None
         log = self.window.state() | {"sent_bytes": dict(self._sent)}
-        progress = {"log": log, "evaluation_due": self._is_evaluation_due}
+        progress = {"log": log, "evaluation_due": self._is_evaluation_due, "history": self.history.as_json()}
         with saying(METRICS):  # no checkpoint may be newer than its rows
             self.log.retry()
         self._run.storage.sync()
@@ -218,6 +240,7 @@ class Loop:
         else:
             record = self._job.record(position) | progress | {"directory": os.getcwd()}  # for relative paths
             record["given_values"] = given_values(self._run.config)
+            record["fingerprint"] = self._fingerprint
             self._checkpoints.save(position.step, state, record, score=score)
 
     def _what_is_left(self, position: Position) -> str:
@@ -250,12 +273,15 @@ class Loop:
             last_row=start.step - 1 if start.is_evaluation_due else start.step,
             rewinds=rewinds,
             wandb=wandb,
+            history=self.history.as_json(),
+            has_peers=config.num_workers > 1,
         )
 
 
 def title(config: ml_collections.ConfigDict) -> str:
     """The run in a few words."""
-    return f"{config.algorithm}, {config.num_workers} workers, {tasks.subject(as_json(config))}"
+    subject = tasks.subject(as_json(config))
+    return subject if config.num_workers == 1 else f"{config.algorithm}, {config.num_workers} workers, {subject}"
 
 
 def goodness(scores: Row, best: str | None = None) -> float:

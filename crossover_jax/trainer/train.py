@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import gc
 import itertools
 import os
@@ -17,6 +18,7 @@ from jax.sharding import Mesh
 
 import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, processes, tasks
+from crossover_jax.trainer.checkpoints import continuation
 from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, first_or_restored
 from crossover_jax.trainer.core.evaluate import Evaluator, evaluator_for_training
@@ -31,9 +33,9 @@ from crossover_jax.trainer.core.program import (
     train_batches,
 )
 from crossover_jax.trainer.core.rounding import RoundingWatch
-from crossover_jax.trainer.core.sent_bytes import Traffic, described, traffic_of
+from crossover_jax.trainer.core.sent_bytes import Traffic, traffic_of
 from crossover_jax.trainer.core.step import Diverged, TrainState
-from crossover_jax.trainer.files.workdir import METRICS, Row, saying
+from crossover_jax.trainer.files.workdir import METRICS, Row, read_rows, saying
 from crossover_jax.trainer.hardware.announcement import announce
 from crossover_jax.trainer.hardware.cluster import Cluster, survey
 from crossover_jax.trainer.hardware.memory import enlarge_pool
@@ -45,7 +47,9 @@ from crossover_jax.trainer.processes import (
     Preempted,  # noqa: F401  # what `train` raises, for its callers
     changes,
 )
-from crossover_jax.trainer.reporting import report
+from crossover_jax.trainer.reporting.baseline import criteria_of, with_baseline
+from crossover_jax.trainer.reporting.closing import results, say_verdict
+from crossover_jax.trainer.reporting.verdict import Criteria
 from crossover_jax.trainer.reporting.window import Summary
 from crossover_jax.trainer.run import Options, Run
 from crossover_jax.trainer.settings.checks import (
@@ -117,8 +121,21 @@ def train(
             resume = resume._replace(allow=[*resume.allow, *open_layout(config)])
             start = starting_point(run, job, resume)
         many = f"{jax.process_count()} processes, {jax.device_count()} devices, " if jax.process_count() > 1 else ""
-        behind = f" behind step {start.step}" if start.step else ""
-        processes.say(f"{many}set up in {run.setup_seconds:.0f} s; training {job.num_steps - start.step} steps{behind}")
+        is_complete = start.step == job.num_steps and not start.is_evaluation_due
+        work = f"{job.num_steps - start.step} steps" + (f" behind step {start.step}" if start.step else "")
+        if is_complete:
+            work = f"is already complete at step {start.step}"
+        processes.say(f"{many}set up in {run.setup_seconds:.0f} s; training {work}")
+        if is_complete and continuation.warn_of_unused_changes(start, run.storage.root, tasks.kind_of(run.config)):
+            return start.state, read_rows(run.storage.local, start.step) if processes.is_first() else []
+        continuation.warn_of_unread_examples(
+            start,
+            num_steps=job.num_steps,
+            num_examples=len(task.train_data),
+            batch_size=run.config.batch_size,
+            period=run.config.period,
+            seed=run.config.seed,
+        )
         while True:
             job.rollbacks = max(job.rollbacks, start.rollbacks)
             try:
@@ -156,7 +173,8 @@ def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list
     rows = loop.log.rows
     if rows and "eval/mean/loss" in rows[-1]:
         seconds = {"set-up": run.setup_seconds, **loop.window.seconds}
-        processes.say(report.table(results(run.config, rows[-1], seconds)))
+        row_length = None if job.task.language_model is None else run.config.dataset.sequence
+        say_verdict(results(run.config, rows[-1], seconds, loop.history, row_length), loop.history, rows[-1]["step"])
     return state, rows
 
 
@@ -188,6 +206,10 @@ class MeshJob:
     @property
     def leaves(self) -> list[str]:
         return self.program.leaves
+
+    @functools.cached_property
+    def criteria(self) -> Criteria:
+        return criteria_of(self.config, self.task, self.program.shapes.model_state)
 
     def position(self, step: int) -> Position:
         return Position(step, progress=step, is_last=step == self.num_steps)
@@ -313,7 +335,8 @@ def starting_point(run: Run, job: MeshJob, resume: Resume) -> Start:
         raise ValueError(f"`config.steps` must be at least the {start.step} {behind}, got {job.num_steps}.")
     if start.step % config.period:
         raise ValueError(f"`config.period` must divide the {start.step} steps {behind}, got {config.period}.")
-    return start
+    start = continuation.with_fingerprint(start, config, job.task)
+    return with_baseline(start, job.evaluator, job.task)
 
 
 def may_roll_back(run: Run, job: MeshJob) -> bool:
@@ -334,31 +357,6 @@ def drawing_curves(run: Run, rows: list[Row]) -> Iterator[None]:
 
             with saying("curves.png"):
                 curves.draw_curves(rows, run.storage.local / "curves.png", title(run.config))
-
-
-def results(config: ml_collections.ConfigDict, row: Row, seconds: dict[str, float]) -> dict[str, str]:
-    """The table at the end of a run."""
-    of_text = {}
-    if "bits_per_byte" in row:
-        of_text["bits per byte, averaged model"] = f"{row['bits_per_byte']:.4f}"
-    if "wire_bytes_per_token" in row:
-        of_text["sent per worker and token"] = f"{row['wire_bytes_per_token']:.1f} bytes"
-        of_text["tokens per second"] = f"{row['tokens_per_second']:.0f}"
-    held_out = {}
-    for name in report.evaluated(row):
-        held_out[f"{name}, averaged model"] = f"{row[f'eval/mean/{name}']:.4f}"
-        if f"eval/workers/{name}" in row:
-            held_out[f"{name}, workers"] = report.of_workers(row, name)
-    return {
-        "algorithm": f"{config.algorithm}, {config.num_workers} worker{'' if config.num_workers == 1 else 's'}",
-        "steps": f"{row['step']} of {config.batch_size} examples, {row['epoch']:.2f} epochs",
-        **held_out,
-        "consensus distance": f"{row['consensus_distance']:.4f}",
-        "sent per worker and step": f"{row['wire_bytes_per_step'] / 1e6:.3f} MB",
-        **described(row),
-        **of_text,
-        "time": ", ".join(f"{what} {spent:.0f} s" for what, spent in seconds.items()),
-    }
 
 
 if __name__ == "__main__":

@@ -118,7 +118,7 @@ def test_a_run_that_has_ended_is_not_run_again(undisturbed, config, tmp_path, ca
     again, again_rows = train.train(changed(config), workdir)
     assert_same_bits(state, again)
     assert again_rows == rows
-    assert f"training 0 steps behind step {STEPS}" in capsys.readouterr().out
+    assert f"training is already complete at step {STEPS}" in capsys.readouterr().out
 
 
 def test_metrics_behind_the_checkpoint_and_half_a_line_are_dropped(undisturbed, config, tmp_path):

@@ -1,5 +1,6 @@
 """The model in a run's checkpoint."""
 
+import math
 import os
 from collections.abc import Callable
 from functools import partial
@@ -124,9 +125,10 @@ def at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
         record, damaged = checkpoints.newest_whole(workdir, lambda number: checkpoints.read_record(workdir, number))
         if record is None:
             raise Damaged(none_whole + common_cause(damaged.values())) from damaged[max(damaged)]
-        if record["best"] is None:
+        if record["best"] is None or not math.isfinite(record["best"][1]):  # version 0.4 kept a first score of NaN
             raise ValueError(
-                f"`--step` must not be 'best' where {workdir} has no evaluation up to step {record['step']}: name one."
+                f"`--step` must not be 'best' where {workdir} has no evaluation up to step {record['step']}: name one. "
+                "A score that is not finite does not count."
             )
         step = str(record["best"][0])
     if step not in map(str, found):

@@ -114,7 +114,7 @@ class Evaluator:
         return evaluate(partial(self._batches, between_batches, None))
 
     def at_start(self, state: TrainState, between_batches: Callable[[], object] = lambda: None) -> Row:
-        """The metrics "eval/mean/..." and the scores of workers that are still equal, so that no mean is sent."""
+        """The metrics "eval/mean/..." of workers that are still equal, so that no mean is sent."""
         models = _models_of(self.stages, state)
         if self.sharding is None and _count(models) > 1:
             models = _first_worker(models)
@@ -122,7 +122,7 @@ class Evaluator:
         sums = _summed({"of_mean": partial(self.stages.of_mean, models, self.frozen)}, batches)
         of_mean = jax.tree.map(np.sum, sums["of_mean"])
         _check_finite(0, of_mean, None)
-        return _mean_row(of_mean, self.scores)
+        return _mean_row(of_mean, None)
 
     def compile(self, state: TrainState) -> Stages:
         """Compile for a state of these shapes and shardings, as `abstract_copies` gives them. Reads no example.

@@ -23,6 +23,8 @@ from crossover_jax.trainer.islands.program import (
 from crossover_jax.trainer.islands.settings import Settings
 from crossover_jax.trainer.islands.sites import Sites
 from crossover_jax.trainer.loop import Position
+from crossover_jax.trainer.reporting.baseline import criteria_of
+from crossover_jax.trainer.reporting.verdict import Criteria
 from crossover_jax.trainer.reporting.window import Metrics, Summary
 from crossover_jax.trainer.settings.checks import device_counts, versions
 
@@ -46,6 +48,7 @@ class IslandJob:
         self.leaves = made.program.leaves
         self.evaluator = made.evaluate
         self.mean_of: list[str] | None = None  # the islands that have ended with the same model as this one
+        self._criteria = criteria_of(made.config, self.task, made.program.shapes.model_state, is_island=True)
         self._sent_before = record.get("sent_bytes", {})
         self._state_bytes = sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(made.program.shapes))
         self._last: Step | None = None
@@ -58,6 +61,10 @@ class IslandJob:
     @property
     def steps_per_epoch(self) -> float:
         return self.sites.turn.epoch / self.made.batch_size
+
+    @property
+    def criteria(self) -> Criteria:
+        return self._criteria._replace(ends_with_mean=len(self.mean_of or ()) > 1)
 
     def position(self, step: int) -> Position:
         clock = self.island.clock  # read once: it advances in the background

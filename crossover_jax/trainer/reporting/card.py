@@ -19,12 +19,7 @@ crossover_jax by `crossover-jax export`.
 | on the {evaluated} examples of `{dataset.split}` | accuracy | loss |
 |---|---|---|
 | **this model** | {figures.accuracy:.4f} | {figures.loss:.4f} |
-| the workers, mean | {figures.workers[eval/workers/accuracy]:.4f} | |
-| the workers, min | {figures.workers[eval/workers/accuracy_min]:.4f} | |
-| the workers, max | {figures.workers[eval/workers/accuracy_max]:.4f} | |
-
-The workers' accuracies are {figures.source}. Their consensus distance, the root mean square of their distances to
-their average, is {figures.workers[consensus_distance]:.4g}. {statistics}
+{of_workers}{statistics}
 
 ## Load
 
@@ -62,6 +57,13 @@ The data were {record[config][data]}.
 |---|---|---|
 {versions}
 """
+OF_WORKERS = """\
+| the workers, mean | {figures.workers[eval/workers/accuracy]:.4f} | |
+| the workers, min | {figures.workers[eval/workers/accuracy_min]:.4f} | |
+| the workers, max | {figures.workers[eval/workers/accuracy_max]:.4f} | |
+
+The workers' accuracies are {figures.source}. Their consensus distance, the root mean square of their distances to
+their average, is {figures.workers[consensus_distance]:.4g}. """
 
 
 def fill(record: Record, dataset: data.Dataset, **fields: Any) -> str:
@@ -73,6 +75,7 @@ def fill(record: Record, dataset: data.Dataset, **fields: Any) -> str:
         settings=config_text(record),
         dataset=dataset,
         evaluated=len(dataset),
+        of_workers=OF_WORKERS.format(figures=fields["figures"]) if record["num_workers"] > 1 else "\n",
         call=call,
         inputs=inputs,
         versions=versions_table(record["provenance"]),

@@ -2,7 +2,7 @@
 
 workdir/metrics.jsonl   one row of metrics per line
 workdir/events.*        the same for TensorBoard, in groups
-workdir/status.json     the state of the run: the step from which it resumed, and the step of its last row
+workdir/status.json     the state of the run: the step from which it resumed, that of its last row, and its verdict
 """
 
 import json
@@ -90,12 +90,16 @@ class Log:
         last_row: int = 0,
         rewinds: bool = True,
         wandb: Wandb | None = None,
+        history: Row | None = None,
+        has_peers: bool = True,
     ):
         self.rows: list[Row] = []
         self._workdir = workdir
         self._wandb = wandb
         self._unwritten = ""
-        self._status = {"began": time.time(), "start": first_step, "step": first_step, "num_steps": num_steps}
+        self._has_peers = has_peers
+        self._status: Row = {"began": time.time(), "start": first_step, "step": first_step, "num_steps": num_steps}
+        self.set_history(history)
         if workdir is not None:
             try:
                 if rewinds:
@@ -111,6 +115,10 @@ class Log:
         """Count steps."""
         self._progress.tick(steps)
 
+    def set_history(self, history: Row | None) -> None:
+        """Set the evaluations and warnings of the verdict, which the next row writes to the status."""
+        self._status["history"] = history
+
     def write(self, row: Row) -> None:
         """Add a row everywhere."""
         self.rows.append(row)
@@ -118,7 +126,7 @@ class Log:
             return
         self._progress.show(_beside_the_bar(row))
         if "eval/mean/loss" in row:
-            self._progress.write(_summary(row))
+            self._progress.write(_summary(row, self._has_peers))
         numbers = {TAGS.get(name, name): value for name, value in row.items() if isinstance(value, int | float)}
         with saying(EVENTS):  # first, so that a process that dies in between leaves no row that TensorBoard lacks
             self._events.add(numbers)
@@ -166,7 +174,7 @@ def _beside_the_bar(row: Row) -> dict[str, str]:
     return shown
 
 
-def _summary(row: Row) -> str:
+def _summary(row: Row, has_peers: bool) -> str:
     """One line about an evaluation."""
     parts = [f"epoch {row['epoch']:5.2f}", f"step {row['step']:6d}", f"loss {row['train/loss']:.3f}"]
     if "bits_per_byte" in row:
@@ -177,6 +185,8 @@ def _summary(row: Row) -> str:
     label = "held-out loss" if name == "loss" else name
     if "life" in row:
         parts.append(f"{label} of {row['life'].rpartition('@')[0]} {row[f'eval/mean/{name}']:.4f}")
+    elif not has_peers:
+        parts.append(f"{label} {row[f'eval/mean/{name}']:.4f}")
     else:
         parts.append(f"{label}: averaged model {row[f'eval/mean/{name}']:.4f}")
         if f"eval/workers/{name}" in row:

@@ -35,6 +35,7 @@ from crossover_jax.trainer.files.workdir import CONFIG, METRICS, OF_SEGMENT, STA
 from crossover_jax.trainer.reporting import report, svg
 from crossover_jax.trainer.reporting.mixing_pattern import STEPS, exchanges
 from crossover_jax.trainer.reporting.svg import Line
+from crossover_jax.trainer.reporting.verdict import History
 from crossover_jax.trainer.settings.checks import as_json, config_of
 
 COLOURS = 8  # defined in report_page.css
@@ -62,6 +63,16 @@ class Run(NamedTuple):
     rows: list[Row]
     config: dict[str, Any]  # by dotted names; empty if it was not recorded
     num_steps: int | None  # planned steps; None: unknown
+    history: History | None = None
+
+    @property
+    def has_peers(self) -> bool:
+        return self.config.get("num_workers") != 1
+
+    @property
+    def before(self) -> dict[str, float]:
+        """The held-out figures of the starting model."""
+        return dict(self.history.before or {}) if self.history else {}
 
 
 def read_runs(folders: Sequence[RunPath]) -> list[Run]:
@@ -83,10 +94,11 @@ def read_run(workdir: RunPath, name: str, copy: pathlib.Path | None = None) -> R
     if not (files / METRICS).is_file() or not (rows := read_rows(files, sys.maxsize)):
         raise ValueError(f"`WORKDIR` must hold the {METRICS} of a run with at least one row, got {workdir}.")
     config = recorded_config(workdir, files)
-    if "clock" in rows[-1]:  # an island that restarts counts some of its steps again
-        return Run(name, list(all_rows(files)), config.get("given", config), None)
     status = json.loads((files / STATUS).read_text()) if (files / STATUS).is_file() else {}
-    return Run(name, migrated_rows(rows, config), config, status.get("num_steps"))
+    history = History.from_json(status.get("history"))
+    if "clock" in rows[-1]:  # an island that restarts counts some of its steps again
+        return Run(name, list(all_rows(files)), config.get("given", config), None, history)
+    return Run(name, migrated_rows(rows, config), config, status.get("num_steps"), history)
 
 
 def recorded_config(workdir: RunPath, files: pathlib.Path) -> dict[str, Any]:
@@ -121,9 +133,11 @@ def page(runs: Sequence[Run]) -> str:
         raise ValueError("`WORKDIR` must name runs of text or runs of images, got both: they share no axis.")
     title = runs[0].name if len(runs) == 1 else f"{len(runs)} {'runs' if meshes else 'islands'}"
     head = '<meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">'
-    body = [f"<h1>crossover_jax: {html.escape(title)}</h1>"]
+    body = [f"<h1>crossover_jax: {html.escape(title)}</h1>", *map(warnings_of, runs)]
     if meshes:
-        body += [legend(meshes), results(meshes), charts(meshes, *of_text), segments(meshes), *patterns(meshes)]
+        body += [legend(meshes), results(meshes), charts(meshes, *of_text)]
+    if any(run.has_peers for run in meshes):
+        body += [segments(meshes), *patterns(meshes)]
     if islands:
         body += ["<h2>Islands</h2>", legend(islands), island_results(islands), island_charts(islands), errors(islands)]
     body += [settings(runs), *map(details, runs)]
@@ -131,6 +145,11 @@ def page(runs: Sequence[Run]) -> str:
         f'<!doctype html><html lang="en"><head>{head}<title>{html.escape(title)}</title>'
         f"<style>{STYLE.read_text()}</style></head><body>{''.join(body)}</body></html>\n"
     )
+
+
+def warnings_of(run: Run) -> str:
+    warnings = run.history.warnings_for(run.rows[-1]["step"]) if run.history else []
+    return "".join(f"<p><b>Warning about {html.escape(run.name)}:</b> {html.escape(text)}</p>" for text in warnings)
 
 
 def is_of_text(run: Run) -> bool:
@@ -146,6 +165,8 @@ def legend(runs: Sequence[Run]) -> str:
     for i, run in enumerate(runs):
         c, step = run.config, run.rows[-1]["step"]
         what = f"{c['algorithm']}, {c['num_workers']} workers, {tasks.subject(c)}" if c else ""
+        if not run.has_peers:
+            what = tasks.subject(c)
         far = f"step {step}" if run.num_steps in (None, step) else f"step {step} of {run.num_steps}, not at its end"
         told = html.escape(f"{what}: {far}" if what else far)
         items.append(f'<li class="c{i % COLOURS}"><span><b>{html.escape(run.name)}</b> {told}</span></li>')
@@ -157,30 +178,37 @@ def legend(runs: Sequence[Run]) -> str:
 
 def results(runs: Sequence[Run]) -> str:
     """The last row that has an evaluation, with one column per run."""
-    columns = [results_of(run) for run in runs]
+    has_peers = any(run.has_peers for run in runs)
+    columns = [results_of(run, has_peers) for run in runs]
     names = list(dict.fromkeys(name for column in columns for name in column))
     rows = [(name, *(column.get(name, "") for column in columns)) for name in names]
     return f"<h2>Results</h2>{table(('', *(run.name for run in runs)), rows)}"
 
 
-def results_of(run: Run) -> dict[str, str]:
+def results_of(run: Run, has_peers: bool = True) -> dict[str, str]:
+    model = "averaged model" if has_peers else "after training"
     last, ends = run.rows[-1], [row for row in run.rows if "eval/mean/loss" in row]
     found = {"step": f"{last['step']}", "epoch": f"{last['epoch']:.2f}"}
     if ends:
         row = ends[-1]
         if "bits_per_byte" in row:
-            found["bits per byte, averaged model"] = f"{row['bits_per_byte']:.4f}"
+            found[f"bits per byte, {model}"] = f"{row['bits_per_byte']:.4f}"
             found["lowest of the run"] = f"{min(row['bits_per_byte'] for row in ends):.4f}"
         for name in report.evaluated(row):
-            found[f"{name}, averaged model"] = f"{row[f'eval/mean/{name}']:.4f}"
+            if name in run.before:
+                found[f"{name}, before training"] = f"{run.before[name]:.4f}"
+            found[f"{name}, {model}"] = f"{row[f'eval/mean/{name}']:.4f}"
             if name == "accuracy":
                 found["highest of the run"] = f"{max(row['eval/mean/accuracy'] for row in ends):.4f}"
             workers = [row.get(f"eval/workers/{name}{end}") for end in ("_min", "_max")]
-            if None not in workers:
+            if has_peers and None not in workers:
                 found[f"{name}, workers"] = "{:.4f} to {:.4f}".format(*workers)
-        found["consensus distance"] = f"{row['consensus_distance']:.4f}"
+        if has_peers:
+            found["consensus distance"] = f"{row['consensus_distance']:.4f}"
     rate = "tokens_per_second" if is_of_text(run) else "examples_per_second"
     found[f"{rate.replace('_', ' ')}, median"] = f"{np.median([row[rate] for row in run.rows]):.0f}"
+    if not has_peers:
+        return found
     found["MB sent by a worker per step"] = f"{last['wire_bytes_per_step'] / 1e6:.4g}"
     found["MB sent by a worker in all"] = f"{megabytes(run.rows)[-1]:.4g}"
     for purpose, label in PURPOSES.items():
@@ -245,6 +273,13 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
         (rate.replace("_", " "), "of all workers, without evaluations", lines(rate, is_thin=True), x, from_zero),
         (f"{score} by what was sent", "averaged model", sent, "MB sent by a worker", {}),
     ]
+    if not any(run.has_peers for run in runs):
+        captions = {loss: "thick: held-out data; thin: training", rate.replace("_", " "): "without evaluations"}
+        figures = [
+            (name, captions.get(name, "held-out data"), curves, unit, scales)
+            for name, _, curves, unit, scales in figures
+            if name != "consensus distance" and unit == x
+        ]
     if "learning_rate" in keys:
         figures.append(("learning rate", "of the optimizer", lines("learning_rate", is_thin=True), x, from_zero))
     drawn = (figure(name, told, lines, unit, **scales) for name, told, lines, unit, scales in figures)
@@ -292,6 +327,9 @@ def island_results(runs: Sequence[Run]) -> str:
     known |= {"share": "share of the objective", "own_epochs": "epochs of its own data"}
     known |= {"sent_bytes/total": "bytes sent", "checkpoint_bytes": "bytes of a checkpoint"}
     latest = {run.name: {key: value for row in run.rows for key, value in row.items()} for run in runs}
+    for run in runs:
+        latest[run.name] |= {f"before/{name}": value for name, value in run.before.items()}
+    known |= {"before/accuracy": "accuracy before training", "before/loss": "held-out loss before training"}
     names = {key: name for key, name in known.items() if any(key in values for values in latest.values())}
     rows = [
         (run.name, str(len(lives(run))), *(told_number(latest[run.name].get(key)) for key in names)) for run in runs

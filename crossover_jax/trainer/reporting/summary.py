@@ -1,5 +1,6 @@
 """What the model card of any task says: how the model was trained, and how good it is."""
 
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from crossover_jax.trainer import tasks
@@ -8,14 +9,11 @@ from crossover_jax.trainer.reporting import card, report
 
 Record = dict[str, Any]
 SUMMARY = """\
-{what} after step {step} ({examples} examples), trained by {algorithm} with crossover_jax.
+{what} after step {step} ({examples} examples), trained {how}with crossover_jax.
 
-| on held-out data | this model | its workers |
-|---|---|---|
 {table}
 
-The workers' figures are {source}. Their consensus distance, the root mean square of their distances to their average,
-is {distance:.4g}. {statistics}
+{workers}{statistics}
 
 <details><summary>Config and versions</summary>
 
@@ -30,6 +28,9 @@ The data were {data}.
 
 </details>
 """
+OF_WORKERS = """\
+The workers' figures are {source}. Their consensus distance, the root mean square of their distances to their average,
+is {distance:.4g}. """
 TASK_CARD = """\
 # {subject}
 
@@ -67,23 +68,35 @@ class Figures(NamedTuple):
 
 def summary_of(record: Record, what: str, figures: Figures, statistics: str) -> str:
     """Markdown for `Trained.summary`. `what` says whose model it is, `statistics` where its state comes from."""
-    lines = []
+    config = card.given_config(record)
+    has_peers = record["num_workers"] > 1
+    cells = [["on held-out data", "this model", "its workers"], ["---"] * 3]
     for name, value in figures.metrics.items():
         workers = report.of_workers(figures.workers, name) if f"eval/workers/{name}" in figures.workers else ""
-        lines.append(f"| {name} | {value:.4f} | {workers} |")
+        cells.append([name, f"{value:.4f}", workers])
+    if not figures.metrics:
+        cells.append(["loss", "not evaluated", ""])
+    of_workers = OF_WORKERS.format(source=figures.source, distance=figures.workers["consensus_distance"])
     return SUMMARY.format(
         what=what,
         step=record["step"],
         examples=record["examples"],
-        algorithm=card.given_config(record)["algorithm"],
-        table="\n".join(lines) or "| loss | not evaluated | |",
-        source=figures.source,
-        distance=figures.workers["consensus_distance"],
+        how=f"by {config['algorithm']} " if config["num_workers"] > 1 else "",
+        table="\n".join(f"| {' | '.join(line if has_peers else line[:2])} |" for line in cells),
+        workers=of_workers if has_peers else "",
         statistics=statistics,
         settings=card.config_text(record),
         data=record["config"]["data"],
         versions=card.versions_table(record["provenance"]),
     )
+
+
+def verdict_text(before: Mapping[str, float] | None, metrics: Row, warnings: Sequence[str]) -> str:
+    """Paragraphs to append to a card's remarks: what training has changed, and the run's warnings."""
+    changes = [f"{name} from {before[name]:.4f} to {x:.4f}" for name, x in metrics.items() if before and name in before]
+    paragraphs = [f"From before training to this model: held-out {', '.join(changes)}."] if changes else []
+    paragraphs += [f"**Warning:** {warning}" for warning in warnings]
+    return "".join(f"\n\n{paragraph}" for paragraph in paragraphs)
 
 
 def task_card(record: Record, summary: str, leaves: str, *, is_partial: bool) -> str:

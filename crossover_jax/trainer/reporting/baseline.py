@@ -1,0 +1,76 @@
+"""What a verdict compares a run with: the starting model's figures, and the criteria of its task."""
+
+import math
+from typing import Any
+
+import ml_collections
+
+from crossover_jax.trainer import data, processes, tasks
+from crossover_jax.trainer.checkpoints.resume import Start
+from crossover_jax.trainer.core.evaluate import Evaluator
+from crossover_jax.trainer.core.step import Diverged
+from crossover_jax.trainer.processes.log import log_traceback
+from crossover_jax.trainer.reporting.verdict import Criteria, History, figures_in
+from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.tasks import batch_norm, builtin
+
+PyTree = Any
+
+
+def with_baseline(start: Start, evaluator: Evaluator, task: Task) -> Start:
+    """A new run's start, with the held-out figures of its model. All processes must call this.
+
+    An untrained model may have no finite loss or no score, which is no reason to stop.
+    """
+    if start.step or start.history is not None:
+        return start
+    metric = task.best.removeprefix("-")
+    try:
+        with processes.busy_with("evaluating the starting model"):
+            row = evaluator.at_start(start.state)
+    except Diverged as error:
+        processes.say(f"the starting model has no figures: {error}", shown=False)
+        return start
+    figures = figures_in(row, metric)
+    if task.scores is not None and metric not in figures:
+        try:
+            figures = figures_in(row | {metric: float(task.scores(figures)[metric])}, metric)
+        except (ValueError, KeyError) as error:  # such as a precision without any positives
+            log_traceback(error)
+            processes.say(f"the starting model has no {metric}", shown=False)
+    processes.say(f"before training, held out: {', '.join(f'{name} {x:.4f}' for name, x in figures.items())}")
+    return start._replace(history=History(before=figures).as_json())
+
+
+def criteria_of(
+    config: ml_collections.ConfigDict, task: Task, model_state: PyTree, *, is_island: bool = False
+) -> Criteria:
+    """`model_state` need only have shapes."""
+    has_batch_norm = bool(batch_norm.find_layers(model_state))
+    advice = f"Exchange more often ({_exchange_flag(config)})"
+    if is_island and has_batch_norm:
+        advice = f"BatchNorm's statistics may differ between the sites, which GroupNorm avoids. {advice}"
+    return Criteria(
+        best=task.best,
+        num_held_out=len(task.eval_data),
+        exchange_advice=advice,
+        chance_loss=_chance_loss(task),
+        has_batch_norm=has_batch_norm and tasks.kind_of(config).is_user_code and not is_island,
+    )
+
+
+def _exchange_flag(config: ml_collections.ConfigDict) -> str:
+    if config.link is not None:
+        return "a higher --link"
+    group = config.to_dict().get(config.algorithm, {})
+    for key in ("local_steps", "every", "stream"):
+        if (group.get(key) or 1) > 1:
+            return f"a lower --config.{config.algorithm}.{key}"
+    return f"a higher --config.{config.algorithm}.rounds" if "rounds" in group else "--algorithm=crossover"
+
+
+def _chance_loss(task: Task) -> float:
+    if not isinstance(task.loss, builtin.Classification):
+        return math.inf
+    num_classes = task.eval_data.num_classes if isinstance(task.eval_data, data.Dataset) else len(task.classes)
+    return math.log(num_classes)

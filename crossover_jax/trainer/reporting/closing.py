@@ -1,0 +1,59 @@
+"""The table and the warnings with which a run ends."""
+
+import ml_collections
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.core.sent_bytes import described
+from crossover_jax.trainer.files.workdir import Row
+from crossover_jax.trainer.reporting import report
+from crossover_jax.trainer.reporting.verdict import History, figures_in
+
+
+def results(
+    config: ml_collections.ConfigDict,
+    row: Row,
+    seconds: dict[str, float],
+    history: History | None = None,
+    row_length: int | None = None,
+) -> dict[str, str]:
+    """The table of a run on a mesh. `row_length` is the tokens of an example, if only some of them are trained."""
+    has_peers = config.num_workers > 1
+    lines = {"algorithm": f"{config.algorithm}, {config.num_workers} workers"} if has_peers else {}
+    lines["steps"] = f"{row['step']} of {config.batch_size} examples, {row['epoch']:.2f} epochs"
+    lines |= held_out_lines(row, history or History(), has_peers=has_peers)
+    if has_peers:
+        lines["consensus distance"] = f"{row['consensus_distance']:.4f}"
+        lines["sent per worker and step"] = f"{row['wire_bytes_per_step'] / 1e6:.3f} MB"
+        lines |= described(row)
+    if "wire_bytes_per_token" in row:
+        if has_peers:
+            lines["sent per worker and token"] = f"{row['wire_bytes_per_token']:.1f} bytes"
+        lines["tokens per second"] = f"{row['tokens_per_second']:.0f}"
+        if row_length is not None:
+            lines["tokens per second"] += f" trained, of {row['examples_per_second'] * row_length:.0f} read"
+    lines["time"] = ", ".join(f"{what} {spent:.0f} s" for what, spent in seconds.items())
+    return lines
+
+
+def held_out_lines(row: Row, history: History, *, has_peers: bool) -> dict[str, str]:
+    """Each figure of an evaluation's row, after that of the starting model."""
+    figures = figures_in(row, "bits_per_byte")
+    if history.last is not None and history.last.step == row["step"]:
+        figures |= history.last.figures
+    lines = {}
+    for name, value in figures.items():
+        label = "bits per byte" if name == "bits_per_byte" else name
+        if history.before is not None and name in history.before:
+            lines[f"{label}, before training"] = f"{history.before[name]:.4f}"
+        lines[f"{label}, {'averaged model' if has_peers else 'after training'}"] = f"{value:.4f}"
+        if has_peers and f"eval/workers/{name}" in row:
+            lines[f"{label}, workers"] = report.of_workers(row, name)
+    return lines
+
+
+def say_verdict(lines: dict[str, str], history: History, step: int) -> None:
+    """Print the table and, last so that they are seen, the warnings about the model after `step`."""
+    if lines:
+        processes.say(report.table(lines))
+    for warning in history.warnings_for(step):
+        processes.say(f"WARNING: {warning}")

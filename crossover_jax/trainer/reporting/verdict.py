@@ -1,0 +1,182 @@
+"""Whether a run has given a good model: its evaluations compared with each other, and with the starting model's."""
+
+import dataclasses
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+Figures = Mapping[str, float]  # the held-out loss, metrics and scores of one model, by name
+LEAST_GAIN = 0.005  # of the starting model's loss
+WORSE = 0.05  # of the best loss
+MUCH_WORSE = 0.25  # of the workers' own loss
+NEGLIGIBLE = 0.02  # of what training has gained: a loss near zero may double without any harm
+SETTLING_STEPS = 300  # after which a running average with flax's momentum of 0.99 has forgotten its start
+LEARNING_RATE = "--config.schedule.learning_rate"
+
+
+class Evaluation(NamedTuple):
+    step: int
+    figures: Figures
+    train_loss: float
+    workers_loss: float | None = None  # the mean of the workers' own models
+
+
+class Criteria(NamedTuple):
+    """What a verdict must know of a run."""
+
+    best: str  # `Task.best`
+    num_held_out: int  # examples
+    exchange_advice: str  # how this run's workers come to agree more
+    chance_loss: float = math.inf  # of a classifier that guesses
+    has_batch_norm: bool = False  # of a user's, whose momentum may be too high for a short run
+    ends_with_mean: bool = False  # this evaluation of an island is of the mean of several
+
+    @property
+    def metric(self) -> str:
+        return self.best.removeprefix("-")
+
+    def goodness(self, figures: Figures) -> float:
+        """Higher is better. A score that was not finite is missing, and worse than any."""
+        if self.metric not in figures:
+            return -math.inf
+        return figures[self.metric] if self.metric == self.best else -figures[self.metric]
+
+    def is_clearly_better(self, figures: Figures, other: Figures) -> bool:
+        """By a metric that is no loss, and by more than two standard errors of an accuracy on so many examples."""
+        scale = abs(other.get(self.metric, 0.0))
+        if self.metric == self.best:
+            scale = max(scale, 1.0)
+        return self.goodness(figures) > self.goodness(other) + scale * max(0.02, self.num_held_out**-0.5)
+
+
+@dataclasses.dataclass
+class History:
+    """The evaluations that a verdict compares. Checkpoints keep it, so a resumed run comes to the same verdict."""
+
+    before: Figures | None = None  # of the starting model
+    best: Evaluation | None = None
+    last: Evaluation | None = None
+    num_stale: int = 0  # evaluations since the best one
+    warnings: list[str] = dataclasses.field(default_factory=list)  # about the last one
+
+    @classmethod
+    def from_json(cls, values: Mapping[str, Any] | None) -> "History":
+        history = cls(**(values or {}))
+        history.best = history.best and Evaluation(*history.best)
+        history.last = history.last and Evaluation(*history.last)
+        return history
+
+    def as_json(self) -> dict[str, Any]:
+        return dataclasses.asdict(self)
+
+    def add(self, evaluation: Evaluation, criteria: Criteria) -> None:
+        comparable = evaluation  # with the best one
+        if criteria.ends_with_mean and self.last is not None:  # until now, an island has evaluated its own model
+            comparable = self.last
+            evaluation = evaluation._replace(workers_loss=self.last.figures["loss"])
+        self.last = evaluation
+        best_goodness = -math.inf if self.best is None else criteria.goodness(self.best.figures)
+        if criteria.goodness(evaluation.figures) > best_goodness:
+            self.best = evaluation
+            self.num_stale = 0
+        elif self.best is not None:
+            self.num_stale += 1
+        # Each would also cause the later ones, whose advice would then mislead.
+        warning = (
+            _of_average(self.before, evaluation, criteria)
+            or _of_overfitting(self.before, self.best, comparable, criteria)
+            or _of_statistics(evaluation, criteria)
+            or _of_no_gain(self.before, evaluation, criteria)
+        )
+        self.warnings = [warning] if warning else []
+
+    def warnings_for(self, step: int, loss: float = math.nan) -> list[str]:
+        """Those about the model after `step`. Empty if recalibration has since given it a much lower `loss`."""
+        if self.last is None or self.last.step != step or _is_higher(self.last.figures["loss"], loss, MUCH_WORSE, None):
+            return []
+        return self.warnings
+
+
+def figures_in(row: Mapping[str, Any], metric: str) -> dict[str, float]:
+    """The finite figures of the averaged model in a row, with the score `metric` if that is no mean.
+
+    >>> figures_in({"eval/mean/loss": 2.0, "eval/workers/loss": 3.0, "f1": 0.5}, "f1")
+    {'loss': 2.0, 'f1': 0.5}
+    """
+    names = {key.removeprefix("eval/mean/"): key for key in row if key.startswith("eval/mean/") or key == metric}
+    return {name: row[key] for name, key in names.items() if math.isfinite(row[key])}
+
+
+def _is_higher(loss: float, reference: float, fraction: float, before: Figures | None) -> bool:
+    gain = 0.0 if before is None else before["loss"] - reference
+    return loss - reference > max(fraction * abs(reference), NEGLIGIBLE * gain)
+
+
+def _of_average(before: Figures | None, last: Evaluation, criteria: Criteria) -> str | None:
+    loss = last.figures["loss"]
+    if last.workers_loss is None or not _is_higher(loss, last.workers_loss, MUCH_WORSE, before):
+        return None
+    return (
+        f"the averaged model is much worse than the workers' own models: its held-out loss is {loss:.4g}, against "
+        f"{last.workers_loss:.4g}. {criteria.exchange_advice}, or lower {LEARNING_RATE}."
+    )
+
+
+def _of_overfitting(
+    before: Figures | None, best: Evaluation | None, last: Evaluation, criteria: Criteria
+) -> str | None:
+    if best is None or best.step >= last.step:
+        return None
+    if criteria.metric == "loss":
+        is_worse = _is_higher(last.figures["loss"], best.figures["loss"], WORSE, before)
+    else:
+        is_worse = criteria.is_clearly_better(best.figures, last.figures)
+    if not is_worse:
+        return None
+    name = criteria.metric
+    facts = (
+        f"its held-out {name} was {best.figures[name]:.4g} at step {best.step}, and is "
+        f"{last.figures.get(name, math.nan):.4g} at step {last.step}. `export --step=best` takes the better model."
+    )
+    if before is not None and criteria.goodness(before) >= criteria.goodness(best.figures):
+        facts += " Even that one did not improve on the starting model."
+    if last.train_loss < best.train_loss:
+        return f"the model has overfitted: {facts} For a new run, lower --config.epochs or --config.steps, or add data."
+    if criteria.ends_with_mean:  # a site's own model suits its own data best, before it has come close to the others
+        return None
+    return f"the model has become worse, on its training data too: {facts} For a new run, lower {LEARNING_RATE}."
+
+
+def _of_statistics(last: Evaluation, criteria: Criteria) -> str | None:
+    loss = last.figures["loss"]
+    if not criteria.has_batch_norm or last.step >= SETTLING_STEPS or not _is_higher(loss, last.train_loss, 1.0, None):
+        return None
+    return (
+        f"the held-out loss is {loss:.4g}, and the training loss {last.train_loss:.4g}. After {last.step} steps, "
+        "BatchNorm's running statistics may lag behind: `export --batch_norm=recalibrate` computes them anew."
+    )
+
+
+def _of_no_gain(before: Figures | None, last: Evaluation, criteria: Criteria) -> str | None:
+    if before is None:
+        return None
+    loss = last.figures["loss"]
+    reference = min(before["loss"], criteria.chance_loss)  # random weights are often worse than guessing
+    if reference - loss > LEAST_GAIN * abs(reference):
+        return None
+    if criteria.metric != "loss" and criteria.is_clearly_better(last.figures, before):
+        return None
+    if _is_higher(reference, last.train_loss, MUCH_WORSE, None):
+        advice = (
+            f"The training loss is {last.train_loss:.4g}, so the model has overfitted, or the held-out data are of "
+            "another kind: add data, or lower --config.eval_every and `export --step=best`."
+        )
+    elif _is_higher(loss, before["loss"], WORSE, None) or _is_higher(before["loss"], loss, WORSE, None):
+        advice = f"Lower {LEARNING_RATE}, and check the labels."
+    else:
+        advice = f"Raise {LEARNING_RATE}, or take more steps by --config.epochs or a smaller --config.batch_size."
+    guessing = f" Guessing gives {reference:.4g}." if reference < before["loss"] else ""
+    return (
+        f"the model did not improve: its held-out loss was {before['loss']:.4g} before training, and is {loss:.4g} at "
+        f"step {last.step}.{guessing} {advice}"
+    )

@@ -1,0 +1,109 @@
+"""A run notices that its task or its data have changed, and says what follows from that."""
+
+import re
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+from crossover_jax import trainer
+from crossover_jax.trainer.tasks.checks import completed
+from crossover_jax.trainer.tasks.fingerprint import changed_fields, fingerprint_of
+from tests.trainer.run.small import task_with, train, warnings_in
+
+
+def task_of(activation=jax.nn.relu, scale=1.0, table=1.0, first=0.1, noise=0.1, label=0.0, given=0.0, **fields):
+    """New functions at each call, as when a notebook's cell is run again."""
+    weights = np.full(24, table, np.float32)
+    inner = jax.jit(lambda slope: slope * weights)
+    labels = np.ones(2048, np.float32)
+    labels[1] = label  # not in the sample of the data's digest
+
+    def loss(variables, batch, **_):
+        return scale * (activation(batch["x"] @ inner(variables.params["slope"])) - batch["y"]) ** 2
+
+    return task_with(
+        init=lambda key: {"slope": first * jax.random.normal(key, (24,))},
+        loss=loss,
+        train_data={"x": np.ones((2048, 24), np.float32), "y": labels},
+        preprocess=lambda example, rng: example | {"y": example["y"] + (noise * rng.normal() if rng else 0.0)},
+        pretrained=trainer.Variables({"slope": np.full(24, given, np.float32)}),
+        **fields,
+    )
+
+
+@pytest.mark.parametrize(
+    ("change", "fields"),
+    [
+        ({}, []),
+        ({"activation": jnp.tanh}, ["loss"]),
+        ({"scale": 2.0}, ["loss"]),
+        ({"table": 2.0}, ["loss"]),
+        ({"first": 0.2}, ["init"]),
+        ({"noise": 0.2}, ["preprocess"]),
+        ({"label": 1.0}, ["train_data"]),
+        ({"given": 1.0}, ["pretrained"]),
+        ({"best": "loss"}, ["best"]),
+        ({"classes": ["b", "a"]}, ["classes"]),
+    ],
+)
+def test_each_change_of_a_task_is_found(change, fields):
+    before, now = (fingerprint_of(completed(task, 4), 4, augments=True) for task in (task_of(), task_of(**change)))
+    assert changed_fields(before, now) == fields
+
+
+def test_a_changed_loss_is_named_by_a_resume_and_by_an_export(tmp_path, capsys):
+    run = tmp_path / "run"
+    train(run, task_of())
+    train(run, task_of())
+    assert not [warning for warning in warnings_in(capsys) if "differs" in warning]
+    train(run, task_of(jnp.tanh))
+    changed, complete = warnings_in(capsys)
+    assert "the task <Task> differs in `loss`" in changed
+    assert "nothing is trained or evaluated with the new task" in complete
+    trainer.export(run, tmp_path / "model", task=task_of(jnp.tanh))
+    assert "differs in `loss`" in warnings_in(capsys)[0]
+
+
+def counting_task(num_examples, value=0):
+    """Its state counts how often each example was trained."""
+
+    def loss(variables, batch, **_):
+        counts = variables.state.at[batch["number"]].add(1)
+        return trainer.Loss((variables.params.sum() - batch["y"]) ** 2, state=counts)
+
+    def examples(count):
+        return {"number": np.arange(count), "y": np.full(count, value, np.float32)}
+
+    variables = trainer.Variables(np.ones(8, np.float32), np.zeros(256, np.float32))
+    return trainer.Task(init=lambda _: variables, loss=loss, train_data=examples(num_examples), eval_data=examples(8))
+
+
+def test_appended_examples_that_are_not_trained_are_counted_and_the_advice_trains_them(tmp_path, capsys):
+    before, _ = train(tmp_path, counting_task(96))
+    after, _ = train(tmp_path, counting_task(256), allow=["data"])
+    (warning,) = warnings_in(capsys)
+    assert f"leave out {np.sum(after.model_state == before.model_state)} of the 256" in warning
+    steps, allowed = re.search(r"steps=(\d+) .*change=(\S+),", warning).groups()
+    config = trainer.load_config(
+        task=counting_task(256), num_workers=1, batch_size=32, steps=int(steps), schedule={"learning_rate": 0.1}
+    )
+    last, _ = trainer.train(
+        config, tmp_path, devices=jax.devices()[:1], resume=trainer.Resume(allow=allowed.split(","))
+    )
+    assert np.all(last.model_state > 0)
+
+
+@pytest.mark.parametrize(("value", "rate", "key"), [(1, 0.1, "data"), (0, 0.2, "schedule.learning_rate")])
+def test_a_complete_run_does_not_pass_its_results_off_as_new_ones(value, rate, key, tmp_path, capsys):
+    _, rows = train(tmp_path, counting_task(96))
+    old_loss = f"{rows[-1]['eval/mean/loss']:.4f}"
+    assert old_loss in capsys.readouterr().out
+    config = (tmp_path / "config.json").read_text()
+    train(tmp_path, counting_task(96, value), rate=rate, allow=[key])
+    output = capsys.readouterr().out
+    assert f"already complete, so nothing is trained or evaluated with the new {key}" in output
+    assert f"crossover-jax export {tmp_path} MODEL" in output
+    assert old_loss not in output
+    assert (tmp_path / "config.json").read_text() == config
