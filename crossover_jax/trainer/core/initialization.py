@@ -5,6 +5,8 @@ from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
+import numpy as np
+from jax import lax
 from jax.extend import core
 from jax.interpreters import partial_eval
 
@@ -32,5 +34,19 @@ def _operation_by_operation(init: Callable[[], Variables]) -> Variables:
     """Layers of one shape share their programs. What `jit` would drop, such as Linen's forward pass, does not run."""
     trace, shapes = jax.make_jaxpr(init, return_shape=True)()
     jaxpr, is_used, _ = partial_eval.dce_jaxpr_consts(trace.jaxpr, [True] * len(trace.jaxpr.outvars))
+    jaxpr = jaxpr.replace(eqns=[_with_dynamic_start(equation) for equation in jaxpr.eqns])
     leaves = core.jaxpr_as_fun(core.ClosedJaxpr(jaxpr, list(itertools.compress(trace.consts, is_used))))()
     return jax.tree.unflatten(jax.tree.structure(shapes), map(jnp.asarray, leaves))  # a constant may be a number
+
+
+def _with_dynamic_start(equation: core.JaxprEqn) -> core.JaxprEqn:
+    """A static slice is compiled for each place, so `keys[i]` would be for each layer."""
+    if equation.primitive is not lax.slice_p or set(equation.params["strides"] or ()) - {1}:
+        return equation
+    starts = np.array(equation.params["start_indices"], np.int32)
+    sizes = (equation.params["limit_indices"] - starts).tolist()
+    (operand,) = equation.invars
+    (dynamic,) = jax.make_jaxpr(lambda x: lax.dynamic_slice_p.bind(x, *starts, slice_sizes=tuple(sizes)))(
+        operand.aval
+    ).eqns
+    return dynamic.replace(invars=[operand, *dynamic.invars[1:]], outvars=equation.outvars)

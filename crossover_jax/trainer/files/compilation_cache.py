@@ -28,7 +28,7 @@ DIRECTORY = "jax_compilation_cache_dir"
 IS_ENABLED = "jax_enable_compilation_cache"
 DEFAULTS = {  # JAX's value of an option, and ours
     "jax_compilation_cache_max_size": (-1, MAX_BYTES),
-    "jax_persistent_cache_min_compile_time_secs": (1.0, 0.0),
+    "jax_persistent_cache_min_compile_time_secs": (1.0, 0.04),  # a single operation compiles faster than it is stored
     # XLA's own caches have neither a bound nor checksums.
     "jax_persistent_cache_enable_xla_caches": ("xla_gpu_per_fusion_autotune_cache_dir", "none"),
 }

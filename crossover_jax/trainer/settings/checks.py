@@ -10,18 +10,17 @@ from functools import reduce
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import ml_collections
 import numpy as np
 
 from crossover_jax.deprecated import configs as old_configs
-from crossover_jax.traced import trace_worker
 from crossover_jax.trainer import data, models, processes, tasks, user_code
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.config import Config, Setting, choose, given_values, put, setting, settings
 from crossover_jax.trainer.configs.declaration import ABSENT, Reader
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
+from crossover_jax.trainer.core.exchange_bytes import traced_update
 from crossover_jax.trainer.core.optimizers import DECAYS, OPTIMIZERS
 from crossover_jax.trainer.core.recipe import load_function
 
@@ -306,11 +305,6 @@ def fingerprint(config: ml_collections.ConfigDict, program: Any, *datasets: data
 
 def exchange_digests(program: Any, num_workers: int) -> tuple[str, str]:
     """Digests of the traced exchange (permutations, shares, segments) and of the arrays that it reads (the table)."""
-    state, step = program.shapes, jax.ShapeDtypeStruct((), jnp.int32)
-
-    def update(state, step):
-        return program.algorithm.update(state.params, state.algorithm, state.params, step)
-
-    traced = trace_worker(update, state, step, axes={"worker": num_workers})
+    traced = traced_update(program.algorithm, program.shapes.params, num_workers)
     text = re.sub(r"0x[0-9a-f]+", "", str(traced.jaxpr))  # addresses of functions
     return processes.digest(text.encode()), processes.digest(*(np.asarray(x) for x in traced.consts))

@@ -20,6 +20,7 @@ X = np.linspace(0, 1, 64, dtype=np.float32)
 def home(tmp_path, monkeypatch):
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "home"))
     monkeypatch.setattr(jax, "device_count", lambda: 1)
+    monkeypatch.setitem(module.DEFAULTS, "jax_persistent_cache_min_compile_time_secs", (1.0, 0.0))
     options = {
         name: value for name, value in jax.config.values.items() if name in (module.DIRECTORY, module.IS_ENABLED)
     }
