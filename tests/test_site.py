@@ -69,7 +69,7 @@ def test_the_reference_has_every_config_key_with_its_default(sources):
     }
     assert shown == flat_settings(default.get_config())
     assert "| `log_every` | `20` | steps |" in page
-    assert re.search(r"`model.options`.* \| The model's own options", page)
+    assert re.search(r"`model.options`.* \| the model's own options", page)
 
 
 def test_the_reference_has_every_flag_of_every_command(sources):

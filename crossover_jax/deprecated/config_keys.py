@@ -173,7 +173,7 @@ def changed_meanings(new: Values, defaults: Values) -> dict[str, Any]:
     else:
         unread.append("dataset.sequence")
     changes |= {key: defaults[key] for key in unread}
-    if new["algorithm"] == "crossover" and new["crossover.pool_size"] is None:
+    if new["algorithm"] == "crossover" and new["crossover.pool_size"] is None and new["num_workers"] is not None:
         changes |= _pool(new["num_workers"], new["crossover.cut"], new["crossover.segments"])
     return {key: value for key, value in changes.items() if value != new[key]}
 

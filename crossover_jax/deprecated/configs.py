@@ -74,6 +74,24 @@ class WithOldKeys(ml_collections.ConfigDict):
 Config = WithOldKeys  # the name in pickles of version 0.3
 
 
+class Suggestion(ml_collections.FieldReference):
+    """A value that was left open, in pickles of version 0.4."""
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        self.is_open = not state.get("is_overridden", True)
+
+
+def suggested_keys(config: ml_collections.ConfigDict) -> list[str]:
+    keys = []
+    for name, field in config.items(preserve_field_references=True):
+        if isinstance(field, ml_collections.ConfigDict):
+            keys += [f"{name}.{key}" for key in suggested_keys(field)]
+        elif isinstance(field, Suggestion) and field.is_open:
+            keys.append(name)
+    return keys
+
+
 class _Name(str):
     """The name of a config's algorithm or optimizer, which also acts as the group that version 0.1 had there."""
 

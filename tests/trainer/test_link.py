@@ -20,6 +20,7 @@ from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.stored import Recorded
+from tests.trainer import line
 from tests.trainer.test_differences import SIZE, configured
 
 PARAMS = jnp.zeros(SIZE)
@@ -64,10 +65,10 @@ def test_what_is_no_rate_is_refused(text):
 
 def chosen_for(keys, recorded=None):
     config = load_config(task=configured().task)
-    config.update_from_flattened_dict({"num_workers": 4, "link": "2mbit"} | keys)
+    config.update_from_flattened_dict({"num_workers": 4, "link": "2mbit", "steps": 10_000} | keys)
     recorded = Recorded(recorded or {})
     config = resolve(config, choose_sizes=lambda config: config, recorded=recorded)
-    return as_json(link.with_exchange(config, None, config.num_workers, recorded))
+    return as_json(link.with_exchange(config, line.make_task(), config.num_workers, recorded))
 
 
 RATE = "schedule.learning_rate"
@@ -81,6 +82,7 @@ STUDIED = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True,
         ({"num_workers": 2}, STUDIED),
         ({"crossover.wire": "int8"}, STUDIED | {"crossover.wire": "int8"}),
         ({"link": "100kbit", "algorithm": "crossover"}, STUDIED | {"algorithm": "crossover"}),
+        ({"link": "10kbit", "steps": 320}, {"algorithm": "outer", "outer.every": 16}),
         ({"algorithm": "sgp"}, {"algorithm": "sgp", "optimizer": "gossip_adamw"}),
         ({"adamw.b1": 0.5}, {"gossip_adamw.b1": 0.5, "gossip_adamw.b2": 0.999}),
         ({"adamw.nesterov": True}, {"optimizer": "adamw", RATE: 2e-3}),

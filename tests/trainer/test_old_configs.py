@@ -169,6 +169,11 @@ def test_another_optimizer_takes_over_the_values_of_a_shipped_config():
     assert differences(config, imagenet) == {"optimizer": "lars", "lars.weight_decay": 1e-4, "sgd.weight_decay": 5e-4}
 
 
+def test_an_old_value_beside_a_choice_of_the_default_optimizer():
+    config = parsed("--config=lm", "--config.steps=0", "--config.optimizer=sgd")
+    assert config.adamw.to_dict() == default.get_config().adamw.to_dict()
+
+
 def test_an_old_key_of_an_algorithm_that_came_later_is_refused():
     with pytest.raises(SystemExit, match=r"as in `config\.outer\.wire`, got `config\.algorithm\.wire`"):
         parsed("--config.algorithm=outer", "--config.algorithm.wire=int8")

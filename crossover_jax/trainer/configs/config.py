@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple
 
 from ml_collections import ConfigDict, FieldReference
 
-from crossover_jax.deprecated.configs import WithOldKeys
+from crossover_jax.deprecated.configs import Suggestion, WithOldKeys, suggested_keys
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import DEFAULTS, OPTION_GROUPS, SHORT, keys_with
 from crossover_jax.trainer.configs.values import spelled_out, typed
@@ -23,6 +23,7 @@ from crossover_jax.trainer.user_code import ObjectName
 Origin = Literal["default", "preset", "chosen", "stored", "user"]
 PRECEDENCE = ("default", "preset", "chosen", "stored", "user")
 SIZES = keys_with(if_none="chosen")
+_Suggestion = Suggestion  # the name in pickles of version 0.4
 _read_keys: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("read_keys", default=None)
 
 
@@ -122,6 +123,13 @@ class Config(WithOldKeys, Group):
             self.update_from_flattened_dict(dict(spelled_out(key, value)))
         else:
             super().__setitem__(key, value)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        if "_settings" not in state:  # pickled by version 0.4
+            for key, value in given_values(self).items():
+                origin = "default" if value == DEFAULTS.get(key) else "preset"
+                put(self, key, Setting(value, origin, is_open=key in suggested_keys(self)))
 
     def origin(self, key: str) -> Origin:
         """Who has set the dotted `key`: "default", "preset", "user", "stored" or "chosen"."""

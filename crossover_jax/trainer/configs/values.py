@@ -37,8 +37,8 @@ def spelled_out(name: str, value: Any) -> list[tuple[str, Any]]:
     return [*implied, (SHORT.get(name, name), value)]
 
 
-def typed(key: str, value: Any, present: Any = None) -> Any:
-    """`value` as a config holds it. For a key that is not ours, the type is that of its `present` value.
+def typed(key: str, value: Any, own_type: type = object) -> Any:
+    """`value` as a config holds it. `own_type` is the type that a key which is not ours has had so far.
 
     >>> typed("steps", "1e3"), typed("algorithm_options.mode", "no"), typed("algorithm_options.mode", Word("no"))
     (1000, 'no', False)
@@ -49,9 +49,9 @@ def typed(key: str, value: Any, present: Any = None) -> Any:
         return user_code.name_for(value, key)
     if key in DEFAULTS:
         return _converted(key, value, KEYS[key].value_type)
-    if isinstance(value, str | numbers.Real) and type(present) in REQUIREMENTS:
-        return _converted(key, value, type(present))
-    is_single = isinstance(value, Word) and isinstance(present, tuple)
+    if isinstance(value, str | numbers.Real) and own_type in REQUIREMENTS:
+        return _converted(key, value, own_type)
+    is_single = isinstance(value, Word) and own_type is tuple
     value = _plain(value)
     if isinstance(value, list | tuple):
         return tuple(value)

@@ -16,7 +16,7 @@ import numpy as np
 from crossover_jax.deprecated import configs as old_configs
 from crossover_jax.trainer import data, models, processes, tasks, user_code
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.configs.config import Config, Setting, choose, given_values, put, setting, settings
+from crossover_jax.trainer.configs.config import Config, Setting, choose, given_values, is_given, put, setting, settings
 from crossover_jax.trainer.configs.declaration import ABSENT, Reader
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
@@ -102,14 +102,18 @@ def with_all_keys(config: ml_collections.ConfigDict) -> Config:
         if key not in values and complete[key] == entry.value:
             put(complete, key, entry)
     if not isinstance(config, Config):
+        for key, entry in settings(complete).items():  # its groups may be those of a `Config`
+            if entry.replaced:
+                put(complete, key, Setting(entry.value))
         disown_defaults(complete)
     return complete
 
 
 def disown_defaults(config: ml_collections.ConfigDict) -> None:
-    """In a config that spells out every key, a value at its default is no setting, but for those of its optimizer."""
+    """In a config that spells out every key, the default of a key that only some runs read is no setting."""
     for key, value in given_values(config).items():
-        if value == DEFAULTS.get(key, ABSENT) and not key.startswith(f"{config.optimizer}."):
+        is_default = key in DEFAULTS and value == DEFAULTS[key]
+        if is_default and KEYS[key].read_by and not key.startswith(f"{config.optimizer}."):
             put(config, key, Setting(value, "default"))
 
 
@@ -156,7 +160,7 @@ def drop_unread(config: ml_collections.ConfigDict) -> None:
     for key, reader in unread_keys(config):
         cause = setting(config, reader.cause)
         is_of_link = reader.cause == "algorithm" and cause.replaced is not None
-        if is_of_link or cause.rank > setting(config, key).rank:
+        if is_of_link or not is_given(config, key) or cause.rank > setting(config, key).rank:
             choose(config, key, DEFAULTS[key])
 
 

@@ -74,7 +74,7 @@ def without_effect(config: ConfigDict, facts: Mapping[str, bool]) -> dict[str, s
         elif key not in KEYS:
             if config.task is None and not key.startswith(OPTION_GROUPS):
                 reasons[key] = "the trainer has no such key"
-        elif value is None:
+        elif value is None or (name == "weight_decay" and value == run[read_key] == 0):
             continue
         elif (readers := KEYS[read_key].unmet_readers(run)) and not is_left_to_task(config, key):
             reasons[key] = f"only {readers[0].description} would read it"

@@ -17,7 +17,7 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import choose, is_given, setting
 from crossover_jax.trainer.configs.keys import DEFAULTS, keys_with
 from crossover_jax.trainer.core import probe
-from crossover_jax.trainer.core.program import first_state, program_of, train_batches
+from crossover_jax.trainer.core.program import first_state, program_of, steps_of, train_batches
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
 from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step
 from crossover_jax.trainer.settings.stored import Recorded, has_same_link
@@ -26,6 +26,7 @@ from crossover_jax.trainer.task import Task
 UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 LATENCY = 1e-4  # seconds, as inside a data centre
 TIMED_STEPS = 3
+MIN_EXCHANGES = 20  # outer steps in a run: the outer momentum and the gossip both need several to take effect
 RATE_FACTOR = 2.0  # plain AdamW did best at this multiple of AllReduce's rate, with four and with eight workers
 
 
@@ -76,12 +77,19 @@ def with_exchange(
     platform = workers.devices.flat[0].platform if isinstance(workers, Mesh) else jax.default_backend()
     overlap = config.crossover.during and can_overlap(platform, config.num_workers)
     advice = plan.recommend(num_params, config.num_workers, seconds, link, in_groups=False, overlap=overlap)
-    chosen = _with_keys(config, keys_of(advice, config))
+    keys = keys_of(advice, config)
+    reason = advice.reason
+    if keys.get("algorithm", config.algorithm) == "outer" and "outer.every" in keys:
+        num_steps = steps_of(config, task.train_data)
+        if keys["outer.every"] > (longest := max(1, num_steps // MIN_EXCHANGES)):
+            keys["outer.every"] = longest
+            reason += f" But a run of {num_steps} steps needs an exchange every {longest}, and will wait for the link."
+    chosen = _with_keys(config, keys)
     _suit_optimizer(chosen, recorded)
     check_settings(chosen)
     processes.say(
         f"--link={config.link}: a step computes for {seconds:.3g} s on {num_params:,} trained parameters. "
-        f"{advice.reason} Taking {_as_flags(chosen, config)}"
+        f"{reason} Taking {_as_flags(chosen, config)}"
     )
     return chosen
 

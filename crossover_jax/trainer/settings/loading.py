@@ -247,19 +247,26 @@ def _set(config: ml_collections.ConfigDict, key: str, value: Any) -> None:
         index = int(item[2])
         key, value = item[1], [*items[:index], value, *items[index + 1 :]]
     present = setting(config, key).value
-    if present is ABSENT and not key.startswith(config_files.OPTIONS):
-        name = key.rpartition(".")[2]
+    path, _, name = key.rpartition(".")
+    group = setting(config, path).value if path else config
+    is_option = key.startswith(config_files.OPTIONS) and (
+        group is ABSENT or isinstance(group, ml_collections.ConfigDict)
+    )
+    if present is ABSENT and not is_option:
         near = difflib.get_close_matches(key, flat_settings(config), n=1)
         advice = key_advice(name) or (f"; did you mean {near[0]}?" if near else "")
         raise ValueError(f"unknown key in --config: {key}{advice}")
-    value = typed(key, value, present)
+    value = typed(key, value, object if present is ABSENT else group.get_type(name))
     if value is None and key in DEFAULTS and key not in MAY_BE_NONE:
         raise ValueError(f"`config.{key}` must have a value, got None.")
-    if key.startswith(config_files.OPTIONS) and type(value) is not type(present):
+    if is_option and type(value) is not type(present):
         put(config, key, Setting(ABSENT))  # the model checks the types of its options
     elif isinstance(present, ml_collections.ConfigDict) and not isinstance(value, dict):
         raise ValueError(f"`config.{key}` is a group of keys, got {value!r}: write --config.{key}.KEY=VALUE.")
-    put(config, key, Setting(value))
+    try:
+        put(config, key, Setting(value))
+    except TypeError as error:  # of a key that the user's file has added
+        raise ValueError(f"`config.{key}` must keep its type, got {value!r}: {error}") from None
 
 
 def key_advice(word: str) -> str:

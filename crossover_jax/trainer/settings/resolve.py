@@ -101,7 +101,9 @@ def _leave_other_dataset(config: ConfigDict) -> None:
     """Reset the folder and the splits that were meant for another data set."""
     dataset = config.dataset
     unusable = []
-    if dataset.name not in ("text", tasks.FILES) and (os.path.isfile(path := dataset.data_dir or "") or "*" in path):
+    is_own_path = dataset.name == tasks.FILES and is_given(config, "dataset.data_dir")
+    path = dataset.data_dir or ""
+    if dataset.name != "text" and not is_own_path and (os.path.isfile(path) or "*" in path):
         unusable.append("dataset.data_dir")  # images are in a folder
     if dataset.name not in ("text", "imagenet2012"):
         unusable += [f"dataset.{key}" for key in ("train_split", "eval_split") if "validation" in (dataset[key] or "")]
@@ -116,17 +118,26 @@ def _leave_other_model(config: ConfigDict, recorded: Recorded) -> None:
     options = {key: option for key, option in settings(config.model.options).items() if option.origin != "stored"}
     for rank in {option.rank for option in options.values() if option.rank < name.rank and name.origin == "user"}:
         inherited = {key for key, option in options.items() if option.rank == rank}
-        if name.value in models.MODELS:
-            of_files = ("image_size", "attention") if config.dataset.name == tasks.FILES else ()
-            is_taken = inherited <= {*options_of(name.value), *of_files}
-        else:
-            of_our_models = set(itertools.chain(*map(options_of, models.MODELS))) - {"dtype", "remat"}
-            is_taken = not inherited & of_our_models
         keys = [f"model.options.{key}" for key in inherited]
-        if recorded.values.get("model.name") == name.value and recorded.given is None:  # by the rule of its version
-            is_taken = all(key in recorded.values or key in recorded.may_change for key in keys)
-        for key in [] if is_taken else keys:
-            choose(config, key, ABSENT)
+        is_new = any(is_given(config, key) and key not in (recorded.given or keys) for key in keys)
+        if recorded.values.get("model.name") == name.value and not is_new:  # the rule of the run's version holds
+            is_taken = any(key in recorded.values or key in recorded.may_change for key in keys)
+        else:
+            is_taken = _takes_options(config, inherited)
+        if not is_taken:
+            for key in keys:
+                choose(config, key, ABSENT)
+
+
+def _takes_options(config: ConfigDict, options: set[str]) -> bool:
+    name = config.model.name
+    if name in models.MODELS:
+        of_files = ("image_size", "attention") if config.dataset.name == tasks.FILES else ()
+        return options <= {*options_of(name), *of_files}
+    if config.task is not None and "/" not in name and not os.path.isdir(name):  # a model that only the task knows
+        return True
+    of_our_models = set(itertools.chain(*map(options_of, models.MODELS))) - {"dtype", "remat"}
+    return not options & of_our_models
 
 
 def _choose_learning_rate(config: ConfigDict) -> None:
