@@ -200,8 +200,7 @@ def is_key(leaf: Any, leading: int = 0) -> bool:
     if jax.dtypes.issubdtype(dtype, jax.dtypes.prng_key):
         return True
     # Only its shape tells an older key from integers: uint32[2] for threefry, uint32[4] for rbg.
-    older = jax.eval_shape(jax.random.PRNGKey, 0)
-    return dtype == older.dtype and np.shape(leaf)[leading:] == older.shape
+    return dtype == np.uint32 and np.shape(leaf)[leading:] == jax.eval_shape(jax.random.PRNGKey, 0).shape
 
 
 def fold_in(keys: jax.Array, worker: Any, purpose: int = 0x776F726B) -> jax.Array:

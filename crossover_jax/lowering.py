@@ -221,19 +221,24 @@ def exchange_by_index(
 ) -> list[Array]:
     """The same exchange if one device holds all workers: each worker reads what it would have received.
 
-    A batched `ppermute` would read element by element on a CPU (benchmarks/simulated_exchange.py).
+    A batched `ppermute` would read element by element on a CPU.
     """
-    parts = [_take(arrays, pieces, [(s, 1)]) for s in range(len(row))]
-    round_, me = jnp.maximum(row, 0), lax.axis_index(axis)
-    share = jnp.asarray(pool.share, widened(parts[0].dtype))[round_, :, me]
-    sources = jnp.asarray(pool.receive_from)[round_, :, me]
-    mixed = []
-    for s, part in enumerate(parts):
-        sent = wire_of([(s, 1)]).quantize(part)
+    me = lax.axis_index(axis)
+
+    def mix_segment(segment: Any, part: Array) -> Array:
+        round_ = jnp.maximum(row[segment], 0)
+        share = jnp.asarray(pool.share, widened(part.dtype))[round_, :, me]
+        sources = jnp.asarray(pool.receive_from)[round_, :, me]
+        sent = wire_of([(segment, 1)]).quantize_unsent(part)
         everyone = lax.all_gather(sent, axis)
-        received = [jnp.take(everyone, j, axis=0, mode="clip") for j in sources[s]]
-        mixed.append(jnp.where(row[s] < 0, part, _average(part, sent, received, share[s])))
-    return _join(arrays, pieces, mixed)
+        received = [jnp.take(everyone, j, axis=0, mode="clip") for j in sources]
+        return jnp.where(row[segment] < 0, part, _average(part, sent, received, share))
+
+    _, bounds = pieces[0]
+    if len(arrays) == 1 and arrays[0].ndim == 1 and len(set(np.diff(bounds))) == 1:  # one kernel for all segments
+        mixed = jax.vmap(mix_segment)(jnp.arange(len(row)), arrays[0].reshape(len(row), bounds[1]))
+        return [mixed.reshape(-1)]
+    return _join(arrays, pieces, [mix_segment(s, _take(arrays, pieces, [(s, 1)])) for s in range(len(row))])
 
 
 def _join(arrays: list[Array], pieces: Pieces, vectors: list[Array]) -> list[Array]:

@@ -8,16 +8,18 @@ import numpy as np
 from jax import lax
 from jaxtyping import Array
 
+from crossover_jax._cpu_forms import concatenate, split
 from crossover_jax.axes import is_simulated, vary
 from crossover_jax.leaves import widened
 from crossover_jax.wire import Wire, seams_of
 
 BUCKET_BYTES = 1 << 22  # of the leaves that travel together
+SIMULATED_BUCKET_BYTES = 1 << 16  # larger leaves take longer to pack than to average one by one
 
 
 def means(parts: list[Array], axis: str) -> list[Array]:
     """The mean of each part, several of a dtype together: on CPU hosts an all-reduce is 2 (n − 1) serial messages."""
-    limit = -1 if is_simulated(axis) else BUCKET_BYTES
+    limit = SIMULATED_BUCKET_BYTES if is_simulated(axis) else BUCKET_BYTES
     return [mean for (mean,) in _map_buckets(lambda x, _: (_mean(x, axis),), parts, limit)]
 
 
@@ -36,8 +38,8 @@ def _map_buckets(function: Callable[[Array, list[int]], tuple], parts: list[Arra
             found[at[0]] = function(parts[at[0]], [])
             continue
         ends = np.cumsum([parts[i].size for i in at])[:-1]
-        bucket = jnp.concatenate([parts[i].reshape(-1) for i in at])
-        pieces = [jnp.split(y, ends) for y in function(bucket, ends.tolist())]
+        bucket = concatenate([parts[i].reshape(-1) for i in at])
+        pieces = [split(y, [parts[i].size for i in at]) for y in function(bucket, ends.tolist())]
         found |= {i: tuple(each[k].reshape(parts[i].shape) for each in pieces) for k, i in enumerate(at)}
     return [found[i] for i in range(len(parts))]
 
@@ -45,9 +47,10 @@ def _map_buckets(function: Callable[[Array, list[int]], tuple], parts: list[Arra
 def _buckets(parts: list[Array], limit: int) -> list[list[int]]:
     """Small buckets: in a single one the first part would wait for the last and could not overlap with the gradient."""
     found: list[list[int]] = []
+    sizes = [part.nbytes for part in parts]
     for i, part in enumerate(parts):
         for at in reversed(found):
-            if parts[at[0]].dtype == part.dtype and sum(parts[j].nbytes for j in at) + part.nbytes <= limit:
+            if parts[at[0]].dtype == part.dtype and sum(sizes[j] for j in at) + sizes[i] <= limit:
                 at.append(i)
                 break
         else:

@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from crossover_jax._cpu_forms import all_finite
 from crossover_jax.guard import depends_on_arguments
 from crossover_jax.leaves import PyTree, flatten, holds, is_masked, travels, widened
 
@@ -122,10 +123,7 @@ def apply_if_finite(
     # Do not check `onto`: the check would wait for the exchange, which could then not overlap with the gradient.
     looked_at = [_step_of(x, u) for x, u in zip(jax.tree.leaves(params), jax.tree.leaves(updates), strict=True)]
     looked_at = [x for x in (*looked_at, *jax.tree.leaves(sent)) if travels(x)]
-    # One answer for the whole worker: no optimizer means to update only some of the layers. The test is on the largest
-    # magnitude (NaN if there is one), because XLA:CPU takes twice as long to reduce booleans.
-    finite = [jnp.isfinite(jnp.max(jnp.abs(x), initial=0)) for x in looked_at]
-    ok = jnp.stack(finite).all() if finite else jnp.bool_(True)
+    ok = all_finite(looked_at)  # for the whole worker: no optimizer means to update only some of the layers
     return _choose(ok, optax.apply_updates(onto, updates), onto), _choose(ok, new, old)
 
 

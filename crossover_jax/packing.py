@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array
 
+from crossover_jax._cpu_forms import concatenate, unpack
 from crossover_jax.axes import AROUND, vary
 from crossover_jax.cuts import Cut
 from crossover_jax.devices import OnParts, has_inner_axes, on_parts
@@ -43,11 +44,9 @@ def map_packed_leaves(
             arrays = packed + [parts[i][None] for i in as_they_are]
             starts = tuple(itertools.accumulate(parts[i].size for i in packing.leaves))[:-1]
             arrays = function(arrays, packing.pieces(), starts, *replicated)
-            flat, start = arrays[0], 0
-            for i in packing.leaves:
-                size, shape = parts[i].size, parts[i].shape
-                parts[i] = flat[start : start + size].reshape(shape)
-                start += size
+            unpacked = unpack(arrays[0], [parts[i].shape for i in packing.leaves])
+            for i, leaf in zip(packing.leaves, unpacked, strict=True):
+                parts[i] = leaf
             for i, array in zip(as_they_are, arrays[len(packed) :], strict=True):
                 parts[i] = array[0]
         return parts
@@ -58,7 +57,7 @@ def map_packed_leaves(
 def _pack(leaves: list[Array], length: int) -> Array:
     pieces = [x.reshape(-1) for x in leaves]
     pieces.append(jnp.zeros(length - sum(x.size for x in pieces), pieces[0].dtype))
-    return jnp.concatenate([x for x in pieces if x.size] or pieces[:1])  # XLA:CPU may end the process at an empty one
+    return concatenate([x for x in pieces if x.size] or pieces[:1])  # XLA:CPU may end the process at an empty one
 
 
 def map_parts(
