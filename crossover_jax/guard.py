@@ -27,7 +27,12 @@ def check_collectives(jaxpr: Any, differs: Sequence[Differs], axes: Iterable[str
 
 def depends_on_arguments(jaxpr: Any, first: int = 0) -> list[bool]:
     """For each result of a traced program, whether it depends on the values of its arguments from `first` on."""
-    differs = [frozenset({"argument"}) if i >= first else SHARED for i in range(len(jaxpr.invars))]
+    return depends_on(jaxpr, [i >= first for i in range(len(jaxpr.invars))])
+
+
+def depends_on(jaxpr: Any, is_chosen: Sequence[bool]) -> list[bool]:
+    """For each result of a traced program, whether it depends on the values of the chosen arguments."""
+    differs = [frozenset({"argument"}) if chosen else SHARED for chosen in is_chosen]
     outs, _ = _flow(jaxpr, differs, SHARED)
     return [bool(out) for out in outs]
 

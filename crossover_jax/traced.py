@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 
 Equation = Any  # `jax.extend.core.JaxprEqn`, whose declared types do not know shapes
 _FREE = ("axis_index", "pvary")  # primitives that name an axis but send nothing
+_WITH_BODIES = ("jit", "remat2", "checkpoint", "scan", "while", "cond", "custom_jvp_call", "custom_vjp_call")
 
 
 def trace_worker(function: Callable[..., Any], *args: Any, axes: dict[str, int]) -> core.ClosedJaxpr:
@@ -112,6 +113,27 @@ def inner_jaxprs(params: dict[str, Any]) -> Iterator[core.Jaxpr]:
         for inner in value if isinstance(value, list | tuple) else [value]:
             if isinstance(inner, core.ClosedJaxpr | core.Jaxpr):
                 yield inner.jaxpr if isinstance(inner, core.ClosedJaxpr) else inner
+
+
+def contains(equation: Equation, matches: Callable[[Equation], bool]) -> bool:
+    """Whether the equation matches, or any inside it."""
+    inside = (inner for jaxpr in inner_jaxprs(equation.params) for inner in jaxpr.eqns)
+    return matches(equation) or any(contains(inner, matches) for inner in inside)
+
+
+def map_bodies(rewrite: Callable[[core.Jaxpr], core.Jaxpr], equation: Equation) -> Equation:
+    """A call, loop or conditional with its jaxprs rewritten. Kernels and a `shard_map` stay as they are."""
+    if equation.primitive.name not in _WITH_BODIES:
+        return equation
+
+    def rewritten(value: Any) -> Any:
+        if isinstance(value, core.Jaxpr):
+            return rewrite(value)
+        if isinstance(value, core.ClosedJaxpr):
+            return core.ClosedJaxpr(rewrite(value.jaxpr), value.consts)
+        return tuple(map(rewritten, value)) if type(value) is tuple else value
+
+    return equation.replace(params={name: rewritten(value) for name, value in equation.params.items()})
 
 
 def sent_bytes(axis: str, n: int, eqn: Equation) -> float:

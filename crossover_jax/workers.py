@@ -14,6 +14,7 @@ from jax.extend.core import jaxpr_as_fun
 from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from crossover_jax._chunks import in_chunks
 from crossover_jax.arguments import BY_NAME, Arguments, Place, Role, Roles, parameters_of, takes
 from crossover_jax.axes import AROUND, Around, Axis, all_axes, holding, is_simulated
 from crossover_jax.copies import deal_out
@@ -59,6 +60,9 @@ def per_worker(
 
     Collectives in `step` behave as under `jax.vmap` with a named axis, on a mesh too: a gradient taken through a `psum`
     or `pmean` is that of the worker's own value, summed over all workers that the value reaches.
+
+    Simulated workers compute their gradients a few at a time if the activations of all would take too much memory, and
+    on CPUs one at a time if the step has convolutions.
 
     On GPUs, a step with an overlapped exchange gets the compiler options that it needs. JAX takes options only from the
     outermost `jit`: if that is your own, give it `compiler_options=crossover_jax.gpus.compiler_options(mesh)`.
@@ -217,6 +221,8 @@ def _one_worker(call: Callable[..., PyTree], own: PyTree, shared: PyTree, *, aro
         )
     if jax.debug_nans.value:  # then JAX runs the step again, one operation at a time, which this program would hide
         return flat(*leaves)[0]
+    if is_simulated(around.axes[0]):
+        program = in_chunks(program, around.axes)
     leaves = with_late_batch(program.jaxpr, leaves, own_leaves)
     return jax.tree.unflatten(jax.tree.structure(shape), jaxpr_as_fun(program)(*leaves))[0]
 

@@ -10,7 +10,7 @@ import pytest
 from jax import lax
 
 import crossover_jax as cj
-from crossover_jax.trainer.core.convolutions import with_channels_last
+from crossover_jax._convolutions import with_channels_last
 from crossover_jax.trainer.core.step import init_state, make_train_step
 
 

@@ -13,9 +13,10 @@ from jax.sharding import Mesh
 
 from crossover_jax import Algorithm, per_worker
 from crossover_jax import period as period_of
+from crossover_jax._convolutions import with_channels_last
+from crossover_jax._cpu_forms import concatenate
 from crossover_jax.optimizers import is_tracker
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.core.convolutions import with_channels_last
 from crossover_jax.trainer.models.language import sharding
 
 PyTree = Any
@@ -67,13 +68,19 @@ def train_step(
         model_state, (grads, metrics) = one(state.model_state, batch, 0)
     else:
         model_state, (grads, metrics) = _accumulate(one, state.model_state, batch, micro_batches, is_cpu)
-    bad = jnp.stack([~jnp.isfinite(optax.tree.norm(leaf)) for leaf in jax.tree.leaves(grads)])
-    metrics = {**metrics, "grad_norm": optax.tree.norm(grads), "bad_leaves": bad.sum(), "first_bad": bad.argmax()}
+    squares = concatenate([_squared_norm(leaf) for leaf in jax.tree.leaves(grads)])
+    bad = ~jnp.isfinite(squares)
+    metrics = {**metrics, "grad_norm": jnp.sqrt(squares.sum()), "bad_leaves": bad.sum(), "first_bad": bad.argmax()}
     params, own = algorithm.update(grads, state.algorithm, state.params, step)
     applied = [node.last_finite for node in jax.tree.leaves(own, is_leaf=is_tracker) if is_tracker(node)]
     if applied:  # no other metric shows a skipped update, so report NaN, which `fetch` detects
         metrics["update"] = jnp.where(jnp.stack(applied).all(), 0.0, jnp.nan)
     return TrainState(params, model_state, own), metrics
+
+
+@partial(jax.jit, inline=True)  # traced once for each shape
+def _squared_norm(leaf: jax.Array) -> jax.Array:
+    return optax.tree.norm(leaf, squared=True).astype(jnp.result_type(float))[None]
 
 
 def _accumulate(

@@ -21,15 +21,15 @@ def with_channels_last(function: Callable) -> Callable:
 
     def rewritten(*args: Any) -> Any:
         trace, shapes = jax.make_jaxpr(function, return_shape=True)(*args)
-        if not traced.total(trace.jaxpr, _is_convolution):
+        if not traced.total(trace.jaxpr, is_convolution):
             return function(*args)
-        outputs = core.jaxpr_as_fun(_rewritten_jaxpr(trace))(*jax.tree.leaves(args))
+        outputs = core.jaxpr_as_fun(core.ClosedJaxpr(channels_last(trace.jaxpr), trace.consts))(*jax.tree.leaves(args))
         return jax.tree.unflatten(jax.tree.structure(shapes), outputs)
 
     return rewritten
 
 
-def _is_convolution(equation: core.JaxprEqn) -> bool:
+def is_convolution(equation: core.JaxprEqn) -> bool:
     return equation.primitive is lax.conv_general_dilated_p
 
 
@@ -37,20 +37,17 @@ def _is_sharded_explicitly(equation: Any) -> bool:
     return any(any(variable.aval.sharding.spec) for variable in (*equation.invars, *equation.outvars))
 
 
-def _rewritten_jaxpr(jaxpr: Any) -> Any:
-    if isinstance(jaxpr, core.Jaxpr):
-        return jaxpr.replace(eqns=[_rewritten_equation(equation) for equation in jaxpr.eqns])
-    return core.ClosedJaxpr(_rewritten_jaxpr(jaxpr.jaxpr), jaxpr.consts)
+def channels_last(jaxpr: core.Jaxpr) -> core.Jaxpr:
+    """The same program, with transposes around its convolutions."""
+    return jaxpr.replace(eqns=[_rewritten_equation(equation) for equation in jaxpr.eqns])
 
 
 def _rewritten_equation(equation: core.JaxprEqn) -> core.JaxprEqn:
-    if _is_convolution(equation) and not _is_sharded_explicitly(equation):
+    if is_convolution(equation) and not _is_sharded_explicitly(equation):
         convolution = jax.jit(partial(_convolution, **equation.params))
         (call,) = jax.make_jaxpr(convolution)(*(operand.aval for operand in equation.invars)).eqns
         return equation.replace(primitive=call.primitive, params=call.params)
-    if equation.primitive.name in ("jit", "remat2", "checkpoint", "scan"):
-        return equation.replace(params={**equation.params, "jaxpr": _rewritten_jaxpr(equation.params["jaxpr"])})
-    return equation
+    return traced.map_bodies(channels_last, equation) if traced.contains(equation, is_convolution) else equation
 
 
 def _convolution(
