@@ -82,15 +82,18 @@ def _is_costly(equation: Equation) -> bool:
 
 def _chunk_size(part: core.Jaxpr, device: Device, num_workers: int) -> int:
     """How many workers may compute this part at once."""
+    activation_bytes = _activation_bytes(part)
     if device.platform == "cpu":
         if any(contains(equation, is_convolution) for equation in part.eqns):
             return 1  # `vmap` would make grouped convolutions, which take up to three times as long
+        if activation_bytes <= 2 * sum(map(_num_bytes, part.outvars)):
+            return num_workers  # a loop copies weights and gradients, which would cost more than it saves
         budget = CPU_ACTIVATION_BYTES
     elif device.memory_bytes is None:
         return num_workers
     else:
         budget = int(ACTIVATION_SHARE * device.memory_bytes)
-    return max(1, budget // max(1, _activation_bytes(part)))
+    return max(1, budget // max(1, activation_bytes))
 
 
 def _activation_bytes(jaxpr: core.Jaxpr) -> int:
@@ -101,13 +104,17 @@ def _activation_bytes(jaxpr: core.Jaxpr) -> int:
     for position, equation in enumerate(jaxpr.eqns):
         for variable in equation.outvars:
             last_use = last_uses.get(variable, position)
-            if last_use < len(jaxpr.eqns) and isinstance(variable.aval, jax.core.ShapedArray):
-                size = variable.aval.size * variable.aval.dtype.itemsize
-                live += size
-                freed[last_use] += size
+            if last_use < len(jaxpr.eqns):
+                live += _num_bytes(variable)
+                freed[last_use] += _num_bytes(variable)
         peak = max(peak, live + max(map(_activation_bytes, inner_jaxprs(equation.params)), default=0))
         live -= freed[position]
     return peak
+
+
+def _num_bytes(variable: Any) -> int:
+    is_array = isinstance(variable.aval, jax.core.ShapedArray)
+    return variable.aval.size * variable.aval.dtype.itemsize if is_array else 0
 
 
 def _last_uses(jaxpr: core.Jaxpr) -> dict[core.Var, int]:

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.extend import core
 
-from crossover_jax import traced
+from crossover_jax.traced import contains, map_bodies
 
 
 def with_channels_last(function: Callable) -> Callable:
@@ -21,7 +21,7 @@ def with_channels_last(function: Callable) -> Callable:
 
     def rewritten(*args: Any) -> Any:
         trace, shapes = jax.make_jaxpr(function, return_shape=True)(*args)
-        if not traced.total(trace.jaxpr, is_convolution):
+        if not any(contains(equation, is_convolution) for equation in trace.eqns):
             return function(*args)
         outputs = core.jaxpr_as_fun(core.ClosedJaxpr(channels_last(trace.jaxpr), trace.consts))(*jax.tree.leaves(args))
         return jax.tree.unflatten(jax.tree.structure(shapes), outputs)
@@ -47,7 +47,7 @@ def _rewritten_equation(equation: core.JaxprEqn) -> core.JaxprEqn:
         convolution = jax.jit(partial(_convolution, **equation.params))
         (call,) = jax.make_jaxpr(convolution)(*(operand.aval for operand in equation.invars)).eqns
         return equation.replace(primitive=call.primitive, params=call.params)
-    return traced.map_bodies(channels_last, equation) if traced.contains(equation, is_convolution) else equation
+    return map_bodies(channels_last, equation) if contains(equation, is_convolution) else equation
 
 
 def _convolution(

@@ -229,7 +229,7 @@ def exchange_by_index(
         round_ = jnp.maximum(row[segment], 0)
         share = jnp.asarray(pool.share, widened(part.dtype))[round_, :, me]
         sources = jnp.asarray(pool.receive_from)[round_, :, me]
-        sent = wire_of([(segment, 1)]).quantize_unsent(part)
+        sent = wire_of([(segment, 1)]).quantize(part)
         everyone = lax.all_gather(sent, axis)
         received = [jnp.take(everyone, j, axis=0, mode="clip") for j in sources]
         return jnp.where(row[segment] < 0, part, _average(part, sent, received, share))

@@ -121,7 +121,10 @@ class Wire(NamedTuple):
         return bits
 
     def _encode_blocks(self, x: Array, most: int) -> Array:
-        blocks = _blocks(x)
+        wide = widened(x.dtype)
+        blocks = jnp.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK).astype(wide)
+        # One number that is not finite must not spoil the scale of the 255 around it.
+        blocks = jnp.where(jnp.isfinite(blocks), blocks, 0)
         if self.seams is None:
             whole, scale = self._round(blocks, most)
         else:
@@ -173,28 +176,6 @@ class Wire(NamedTuple):
     def quantize(self, x: Array) -> Array:
         """Q(x), the vector that a message of `x` decodes to: `x` itself if nothing is lost."""
         return self.decode(self.encode(x), x) if self.is_narrower(x) else x
-
-    def quantize_unsent(self, x: Array) -> Array:
-        """`quantize` for simulated workers, in fewer passes over `x`, because no message is made."""
-        if self.name not in LARGEST or not self.is_narrower(x):
-            return self.quantize(x)
-
-        def rounded(blocks: Array) -> Array:
-            whole, scale = self._round(blocks, LARGEST[self.name])
-            return whole.astype(blocks.dtype) * scale[:, None].astype(blocks.dtype)
-
-        blocks = _blocks(x)
-        if self.seams is None:
-            return rounded(blocks).reshape(-1)[: x.size]
-        values = rounded(jnp.where(_before_seams(self.seams, len(blocks)), blocks, 0))
-        rest = rounded(jnp.where(_after_seams(self.seams), blocks[self.seams.block], 0))
-        return values.at[self.seams.block].add(rest).reshape(-1)[: x.size]
-
-
-def _blocks(x: Array) -> Array:
-    blocks = jnp.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK).astype(widened(x.dtype))
-    # One number that is not finite must not spoil the scale of the 255 around it.
-    return jnp.where(jnp.isfinite(blocks), blocks, 0)
 
 
 def _halved(whole: Array) -> Array:

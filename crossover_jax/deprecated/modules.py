@@ -75,6 +75,7 @@ MOVED = {
     "crossover_jax.trainer.huggingface.architecture": "crossover_jax.trainer.models.language.architecture",
     "crossover_jax.trainer.huggingface.fields": "crossover_jax.trainer.models.language.fields",
     "crossover_jax.trainer.core.settings": "crossover_jax.trainer.settings.checks",
+    "crossover_jax.trainer.core.convolutions": "crossover_jax._convolutions",
     "crossover_jax.trainer.core.sizes": "crossover_jax.trainer.settings.sizes",
     "crossover_jax.trainer.core.link": "crossover_jax.trainer.settings.link",
     "crossover_jax.trainer.config_files": "crossover_jax.trainer.settings.files",

@@ -1,0 +1,90 @@
+"""The speed of the default run, of simulated updates and of start-up, each beside its peer.
+
+    sudo python -m benchmarks.speed --out runs/speed    # half an hour; resumes where it ended
+
+It needs idle cores, a clone with its history, and the extras `trainer` and `peers`. Only the part `network` needs root.
+"""
+
+import argparse
+import pathlib
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+from benchmarks.network.defaults.results import medians
+from benchmarks.speed import command, in_torch, updates
+from benchmarks.tables import markdown_table
+from crossover_jax.trainer.files import csv_rows
+
+# A line of the table: what is timed, its figure, the peer, and the peer's figure.
+LINES = [
+    ("a step of the default run", "run/step", "PyTorch, eight models", "torch/step"),
+    ("`crossover-jax train`, from start to end", "run/total", "version 0.4", "released_run/total"),
+    ("a resumed run, until its first step", "resume/first_step", "version 0.4", "released_resume/first_step"),
+    ("an update of 64 workers with `crossover_sgd`", "updates/crossover", "optax alone", "updates/optax"),
+    ("the same with three exchanges in int8", "updates/int8", "optax alone", "updates/optax"),
+    ("compiling the update with `crossover_sgd`", "updates/crossover_compile", "optax alone", "updates/optax_compile"),
+    ("the same for 1,000 leaves", "leaves/crossover_compile", "optax alone", "leaves/optax_compile"),
+    ("a step of `crossover(8)` between hosts, 20 MB", "network/crossover", "Decent-DP", "network/decent"),
+]
+
+
+def parts(out: pathlib.Path) -> dict[str, Callable[[], dict[str, float]]]:
+    """Peers follow each other, because the speed of a shared machine drifts."""
+    return {
+        "updates": updates.of_resnet,
+        "leaves": updates.of_many_leaves,
+        "torch": in_torch.step,
+        "run": command.whole_run,
+        "released_run": partial(command.whole_run, command.RELEASE),
+        "resume": command.resumed_run,
+        "released_resume": partial(command.resumed_run, command.RELEASE),
+        "network": partial(network_steps, out),
+    }
+
+
+def network_steps(out: pathlib.Path) -> dict[str, float]:
+    subprocess.run([sys.executable, "-m", "benchmarks.network.defaults", f"--out={out}"], check=True)
+    return medians(csv_rows.read(out / "defaults.csv"), megabytes=20)
+
+
+def read_figures(path: pathlib.Path) -> dict[str, float]:
+    return {f"{row['part']}/{row['figure']}": row["value"] for row in csv_rows.read(path)}
+
+
+def table(figures: Mapping[str, float]) -> str:
+    lines = [
+        [label, _time(figures[ours]), peer, _time(figures[theirs]), f"{figures[ours] / figures[theirs]:.2f}"]
+        for label, ours, peer, theirs in LINES
+        if ours in figures and theirs in figures
+    ]
+    return markdown_table(["what is timed", "time", "peer", "the peer's time", "ratio"], lines)
+
+
+def _time(seconds: float) -> str:
+    return f"{1e3 * seconds:.3g} ms" if seconds < 0.5 else f"{seconds:.3g} s"
+
+
+def main(argv: Sequence[str]) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--out", type=pathlib.Path, required=True, help="folder of speed.csv; its rows are kept")
+    parser.add_argument("--parts", nargs="+", choices=parts(pathlib.Path()), help="measure only these")
+    args = parser.parse_args(argv)
+    args.out.mkdir(parents=True, exist_ok=True)
+    path = args.out / "speed.csv"
+    finished = {row["part"] for row in csv_rows.read(path)}
+    for part, measure in parts(args.out).items():
+        if part not in finished and (args.parts is None or part in args.parts):
+            print(f"measuring {part}", flush=True)
+            rows = [{"part": part, "figure": name, "value": round(value, 5)} for name, value in measure().items()]
+            csv_rows.append(path, rows, list(rows[0]))
+    figures = read_figures(path)
+    print(table(figures))
+    for name, value in figures.items():
+        if name.endswith("accuracy"):
+            print(f"{name}: {value:.2%}")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
