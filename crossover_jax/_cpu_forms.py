@@ -93,7 +93,7 @@ def _unpack_on_cpu(shapes: Sequence[tuple[int, ...]], vector: jax.Array) -> list
     # but not through a loop, and it does not copy a remainder into the kernels that read it.
     start = lax.fori_loop(0, 2, lambda _, x: x >> 1, np.uint32(2))  # 0
     limit = start + np.uint32(LARGEST_INDEX)
-    leaves = []
+    leaves: list[jax.Array] = []
     for shape in shapes:
         leaf, start = _next_leaf(vector, start, limit, shape)
         leaves.append(leaf)
@@ -138,7 +138,7 @@ def _is_finite_on_cpu(leaf: jax.Array) -> jax.Array:
     mesh = jax.typeof(leaf).sharding.mesh
     may_be_sharded = any(size > 1 for name, size in mesh.shape.items() if name not in mesh.manual_axes)
     if may_be_sharded or jnp.iscomplexobj(leaf):
-        return _has_finite_maximum(leaf)[None]
+        return jnp.isfinite(leaf).all()[None]  # XLA:CPU's maximum of a large array may skip a NaN
     # XLA:CPU stores the operand of a plain reduction first. A reduction of two values computes them as it goes.
     values = leaf.reshape(-1)
     largest = jnp.finfo(leaf.dtype).max

@@ -57,7 +57,9 @@ def test_no_kernel_of_an_update_reads_or_numbers_all_leaves(is_simulated):
     workers = 4 if is_simulated else cj.make_mesh(4, devices=jax.devices()[:4])
     algorithm = cj.crossover_sgd(optax.sgd(0.1), 4)
     leaves = [np.ones((4, 8, 8), np.float32)] * 40
-    update = cj.per_worker(lambda x, g, step: algorithm.update(g, algorithm.init(x), x, step), workers, "step")
-    text = update.lower(leaves, leaves, 0).compile().as_text()
+    update = cj.per_worker(
+        lambda step, x, g: algorithm.update(g, algorithm.init(x), x, step), workers, "step", donate=False
+    )
+    text = update.lower(0, leaves, leaves).compile().as_text()
     assert max(operands.count("%") for operands in re.findall(r" fusion\((.*?)\)", text)) < 20
     assert len(set(re.findall(r"slice=\{.*?\}", text))) < 20

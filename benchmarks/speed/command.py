@@ -16,6 +16,7 @@ from crossover_jax.trainer.files import cache
 
 ROOT = pathlib.Path(__file__).parents[2]
 RELEASE = "9c21214"  # version 0.4
+BATCH_SIZE = 256
 
 
 def whole_run(commit: str = "HEAD") -> dict[str, float]:
@@ -26,8 +27,8 @@ def whole_run(commit: str = "HEAD") -> dict[str, float]:
                 raise RuntimeError(f"the run of {commit} ended with exit code {process.returncode}.")
         seconds = time.perf_counter() - began
         records = _records(folder)
-    speed = statistics.median(record["steps_per_second"] for record in records if "steps_per_second" in record)
-    return {"total": seconds, "step": 1 / speed, "accuracy": records[-1]["eval/mean/accuracy"]}
+    speed = statistics.median(record["examples_per_second"] for record in records if "examples_per_second" in record)
+    return {"total": seconds, "step": BATCH_SIZE / speed, "accuracy": records[-1]["eval/mean/accuracy"]}
 
 
 def resumed_run(commit: str = "HEAD") -> dict[str, float]:

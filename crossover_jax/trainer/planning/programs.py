@@ -14,6 +14,8 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
+from crossover_jax._chunks import PLANNED_DEVICE, Device
+from crossover_jax.axes import holding
 from crossover_jax.compiled import collectives, in_flight, traffic
 from crossover_jax.schedules import overlap
 from crossover_jax.traced import operations
@@ -29,7 +31,7 @@ from crossover_jax.trainer.core.program import (
     state_loader,
 )
 from crossover_jax.trainer.core.step import TrainState
-from crossover_jax.trainer.hardware.memory import bytes_per_chip, num_bytes, total_bytes
+from crossover_jax.trainer.hardware.memory import available_memory, bytes_per_chip, num_bytes, total_bytes
 from crossover_jax.trainer.islands.program import of_one_island
 from crossover_jax.trainer.planning.footprint import island_buffers
 from crossover_jax.trainer.task import Task, Variables
@@ -85,12 +87,18 @@ class AbstractRun:
         """The figures of loading, step and evaluation. Each total has all that a device holds meanwhile."""
         phases = {
             "loading": self._compile_loading(),
-            "step": of_compiled(self.program.step, (self.state, self.batch, self._step_number, self.frozen), self.mesh),
+            "step": self._compile_step(),
             "evaluation": of_evaluation(self.evaluator, self.state),
         }
         for figures in phases.values():
             figures["total_bytes_per_chip"] += self.island_bytes
         return phases
+
+    def _compile_step(self) -> dict[str, Any]:
+        device = self.mesh.devices.flat[0]
+        simulator = None if isinstance(self.workers, Mesh) else Device(device.platform, available_memory(device))
+        with holding(PLANNED_DEVICE, simulator):
+            return of_compiled(self.program.step, (self.state, self.batch, self._step_number, self.frozen), self.mesh)
 
     def _compile_loading(self) -> dict[str, Any]:
         size = bytes_per_chip(self.state)

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import jax
+import ml_collections
 import pytest
 from jax import lax
 from jax.sharding import Mesh, NamedSharding
@@ -49,6 +50,14 @@ def test_the_compiler_accepts_each_card(card):
     sharding = NamedSharding(Mesh(gpu_devices(card), "x"), P())
     matrix = jax.ShapeDtypeStruct((512, 1024), "bfloat16", sharding=sharding)
     assert jax.jit(lambda x: x @ x.T).lower(matrix).compile().memory_analysis().argument_size_in_bytes == MIB
+
+
+def test_simulated_workers_take_turns_where_a_card_is_too_small(monkeypatch):
+    config = load_config("fashion_mnist", model="mlp", batch_size=2**16)
+    config.model.options = ml_collections.ConfigDict({"hidden": (2048, 64, 2048)})
+    together = preflight.preflight(config, gpu_devices("h100"))["needed_bytes_per_chip"]
+    monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", str(0.8 * together / GPUS["h100"].memory_bytes))
+    assert preflight.preflight(config, gpu_devices("h100"))["fits"]
 
 
 def test_a_fit_needs_a_tenth_of_the_pool_to_spare(monkeypatch):
