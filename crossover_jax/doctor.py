@@ -124,7 +124,7 @@ class Trial(NamedTuple):
     def examine(self, kind: Kind, megabytes: float, link: plan.Link) -> Report:
         small, large = self.size(kind, 0.0), self.size(kind, megabytes)
         x, off = np.random.default_rng(0).random((self.n, small), np.float32), np.zeros(self.n)
-        distance = jax.jit(lambda a, b: jnp.abs(a - b).max(1), out_shardings=NamedSharding(self.mesh, P()))
+        distance = jax.jit(_largest_errors, out_shardings=NamedSharding(self.mesh, P()))
         run, _ = self.compiled(kind.mix(), (small,))
         for step in (0, 1):
             wanted = kind.expected(x, step, self.mesh.size // self.n).astype(np.float32)
@@ -257,3 +257,8 @@ beside products {100 * report["beside"]["hidden"]:.0f} % of an exchange hides{pr
 {chr(10).join(f"* {text}." for text in findings(report)) or "All is well."}
 
 What to take: python -m crossover_jax plan {flags} --params P --compute-ms T"""
+
+
+def _largest_errors(actual: jax.Array, expected: jax.Array) -> jax.Array:
+    """Of each worker. XLA:CPU's maximum of a large array may skip a NaN."""
+    return jnp.where(jnp.isnan(actual).any(1), jnp.nan, jnp.abs(actual - expected).max(1))

@@ -217,22 +217,28 @@ def exchange_by_switch(
 
 
 def exchange_by_index(
-    arrays: list[Array], pieces: Pieces, row: Array, pool: Pool, axis: str, wire_of: WireOf
+    arrays: list[Array], pieces: Pieces, row: Array, pool: Pool, axis: str, wire_of: WireOf, may_skip: bool = True
 ) -> list[Array]:
     """The same exchange if one device holds all workers: each worker reads what it would have received.
 
-    A batched `ppermute` would read element by element on a CPU.
+    A batched `ppermute` would read element by element on a CPU. `may_skip` says whether `row` can hold −1.
     """
     me = lax.axis_index(axis)
+    # XLA copies the average into each leaf's kernel, so what is constant here shortens the compilation of all.
+    is_uniform = (pool.share == pool.share[:1, :, :1]).all()
 
     def mix_segment(segment: Any, part: Array) -> Array:
         round_ = jnp.maximum(row[segment], 0)
-        share = jnp.asarray(pool.share, widened(part.dtype))[round_, :, me]
+        if is_uniform:
+            share = pool.share[0, :, 0].tolist()
+        else:
+            share = jnp.asarray(pool.share, widened(part.dtype))[round_, :, me]
         sources = jnp.asarray(pool.receive_from)[round_, :, me]
         sent = wire_of([(segment, 1)]).quantize(part)
         everyone = lax.all_gather(sent, axis)
         received = [jnp.take(everyone, j, axis=0, mode="clip") for j in sources]
-        return jnp.where(row[segment] < 0, part, _average(part, sent, received, share))
+        mixed = _average(part, sent, received, share)
+        return jnp.where(row[segment] < 0, part, mixed) if may_skip else mixed
 
     _, bounds = pieces[0]
     if len(arrays) == 1 and arrays[0].ndim == 1 and len(set(np.diff(bounds))) == 1:  # one kernel for all segments

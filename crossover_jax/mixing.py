@@ -157,7 +157,7 @@ def exchange(
             wire_of = partial(wire_of_message, coding, arrays, pieces, starts)
             if is_simulated(along):
                 row = row_at(table, *traced) if fixed is None else jnp.asarray(fixed)
-                return exchange_by_index(arrays, pieces, row, pool, along, wire_of)
+                return exchange_by_index(arrays, pieces, row, pool, along, wire_of, may_skip=bool(table.min() < 0))
             if fixed is not None or is_channels(table, cut):
                 channels = traced_channels(table, *traced) if fixed is None else static_channels(fixed)
                 return exchange_by_channels(arrays, pieces, channels, pool, along, wire_of, in_flight, token)

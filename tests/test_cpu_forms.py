@@ -10,6 +10,8 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax._cpu_forms import all_finite, concatenate, unpack
+from crossover_jax.doctor import _largest_errors
+from crossover_jax.islands.reference import largest_of
 
 SHAPES = [(2, 3), (), (0, 4), (5,)]
 
@@ -41,6 +43,27 @@ def test_one_bad_value_is_found_in_its_worker_alone(dtype):
         values[:, position] = [0, np.nan, largest, np.inf, -largest, -np.inf]
         verdicts = jax.jit(jax.vmap(all_finite))([np.ones((6, 0)), values, np.ones(6)])
         np.testing.assert_array_equal(verdicts, np.isfinite(values).all(1))
+
+
+@pytest.mark.full_compilation
+@pytest.mark.parametrize("num_devices", [1, 4, 8], ids=["simulated", "mesh", "two devices each"])
+def test_a_nan_in_a_large_leaf_reaches_no_worker(num_devices):
+    workers = (
+        4 if num_devices == 1 else cj.make_mesh(4, {"data": num_devices // 4}, devices=jax.devices()[:num_devices])
+    )
+    algorithm = cj.crossover_sgd(optax.sgd(1.0), 4)
+    grads = np.ones((4, 30_000), np.float32)
+    grads[2, 777] = np.nan
+    update = cj.per_worker(lambda x, g: algorithm.update(g, algorithm.init(x), x, 0)[0], workers, donate=False)
+    np.testing.assert_array_equal(np.asarray(update(np.zeros_like(grads), grads)).sum(0), -3)
+
+
+@pytest.mark.full_compilation
+def test_islands_and_the_doctor_see_a_nan_in_a_large_leaf():
+    values = np.ones((2, 30_000), np.float32)
+    values[1, 777] = np.nan
+    assert np.isnan(largest_of([values]))
+    np.testing.assert_array_equal(jax.jit(_largest_errors)(values, np.zeros_like(values)), values.max(1))
 
 
 def test_tpus_get_the_text_of_the_plain_forms():

@@ -60,7 +60,8 @@ def _is_weight(leaf: Any) -> bool:
 
 @jax.jit
 def _largest(leaf: jax.Array) -> jax.Array:
-    return jnp.max(jnp.abs(leaf), initial=0)
+    # XLA:CPU's maximum of a large array may skip a NaN.
+    return jnp.where(jnp.isnan(leaf).any(), jnp.nan, jnp.max(jnp.abs(leaf), initial=0))
 
 
 @jax.jit
