@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from crossover_jax.leafwise import stacked_results
+from crossover_jax._leafwise import stacked_results
 from crossover_jax.leaves import PyTree, flatten, is_key, on_automatic_axes, stacked, travels, widened
 
 

@@ -92,6 +92,7 @@ def _put(x: Any, everywhere: NamedSharding | None) -> jax.Array:
 
 
 def _stack(tree: PyTree, num_workers: int) -> PyTree:
+    @partial(jax.jit, inline=True)  # leaves of one shape are traced once
     def stack(x):
         # Python numbers, and arrays made from them, have weak types: the first step would strip them and compile again.
         x = jnp.asarray(x)

@@ -3,7 +3,7 @@ import numpy as np
 import pytest
 
 import crossover_jax as cj
-from crossover_jax.leafwise import OPERANDS
+from crossover_jax._leafwise import OPERANDS
 
 
 @pytest.mark.parametrize("num_devices", [1, 4])

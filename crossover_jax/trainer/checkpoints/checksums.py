@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from crossover_jax.leafwise import stacked_results
+from crossover_jax._leafwise import stacked_results
 from crossover_jax.leaves import travels
 
 PyTree = Any

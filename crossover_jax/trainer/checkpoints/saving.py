@@ -10,7 +10,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import orbax.checkpoint as ocp
 
@@ -298,9 +297,8 @@ def _gathered(state: PyTree) -> PyTree:
     return jax.tree.map(lambda x: next(copies) if x.nbytes < SMALL else x, state)
 
 
-@jax.jit
 def _copied(state: PyTree) -> PyTree:
-    return jax.tree.map(jnp.copy, state)
+    return jax.device_put(state, may_alias=False)
 
 
 def _described_leaves(step: int, state: PyTree, inspected: tuple[jax.Array, ...]) -> dict[str, Any]:

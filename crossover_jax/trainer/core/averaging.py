@@ -10,8 +10,8 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
+from crossover_jax._leafwise import stacked_results
 from crossover_jax.algorithms import RelativeState
-from crossover_jax.leafwise import stacked_results
 from crossover_jax.leaves import flatten, travels
 from crossover_jax.optimizers import difference
 from crossover_jax.outer_steps import RelativeOuterState
