@@ -140,6 +140,10 @@ def _trained(params: PyTree, grads: PyTree) -> PyTree:
 def mix_after(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
     """Step, then mix: x <- W(x + u). "Adapt then combine", the order of Crossover-SGD and SGP.
 
+    Args:
+      optimizer: any optimizer of optax.
+      mix: the exchange, as `crossover(8)`, or any function `(params, step) -> params`.
+
     `init` raises `ValueError` for an optimizer that moves parameters of its own (`optax.contrib.schedule_free`): only x
     is sent, so the workers' own parameters would drift apart. Use `mix_with_momentum` there.
 
@@ -342,6 +346,9 @@ def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
 
     Put wrappers that skip updates on a condition (`optax.apply_if_finite`) around the optimizer inside the algorithm. A
     worker that skips `as_optax` sends nothing, and all others would wait forever; `per_worker` refuses such a step.
+
+    Args:
+      algorithm: an optimizer with its exchange, as `crossover_sgd(optax.adam(1e-3), 8)`.
 
     Raises `ValueError` for push-sum, whose loop needs `algorithm.model`, and for an `update` without parameters.
 

@@ -14,8 +14,10 @@ from crossover_jax.leaves import PyTree, flatten, is_key, on_automatic_axes, sta
 def consensus_distance(tree: PyTree) -> jax.Array:
     """Ξ = sqrt((1/n) Σ_i |x_i − x̄|²), the root mean square distance of the workers to their average.
 
-    `tree` has a leading axis of workers. Pass only parameters: all floating-point leaves count. Reference: Kong et
-    al., Consensus Control for Decentralized Deep Learning, arXiv:2102.04828.
+    Reference: Kong et al., Consensus Control for Decentralized Deep Learning, arXiv:2102.04828.
+
+    Args:
+      tree: the parameters, with a leading axis of workers. All floating-point leaves count, so pass no optimizer state.
 
     >>> consensus_distance({"w": jnp.array([[0.0, 0.0], [6.0, 8.0]])}).item()
     5.0

@@ -33,9 +33,12 @@ def copies(
 ) -> PyTree:
     """One copy of the tree per worker: each leaf gets a leading axis of workers, placed where `per_worker` wants it.
 
-    `tree` may also be a function that makes the tree. It is compiled so that its result is made in place: no device
-    ever holds more than its part, and processes send nothing. `specs` shards the copies inside their workers:
-    PartitionSpecs over the inner axes (None: not sharded), or a prefix of such a tree.
+    Args:
+      tree: the state of one worker, or a function that makes it. A function is compiled so that its result is made in
+        place: no device ever holds more than its part, and processes send nothing.
+      workers: a mesh, or the number of workers to simulate.
+      specs: PartitionSpecs that shard a copy inside its worker, or a prefix of such a tree. None: not sharded.
+      axis: the mesh axis of the workers, or both axes of two levels.
 
     Random keys are the exception: every worker except the first gets a different key, so that workers draw different
     noise. This holds for typed keys and for arrays that look like `jax.random.PRNGKey(0)`.
@@ -60,8 +63,13 @@ def abstract_copies(
 ) -> PyTree:
     """Shapes `[workers, ...]`, dtypes and shardings of what `copies` would return, for restoring it in place.
 
-    Nothing is computed. `tree` may hold arrays or their shapes, or be a function that makes the tree. Simulated workers
-    lie on the default device.
+    Nothing is computed. Simulated workers lie on the default device.
+
+    Args:
+      tree: the arrays or shapes of one worker, or a function that makes them.
+      workers: a mesh, or the number of workers to simulate.
+      specs: PartitionSpecs that shard a copy inside its worker, or a prefix of such a tree. None: not sharded.
+      axis: the mesh axis of the workers, or both axes of two levels.
 
     >>> abstract_copies({"w": jax.ShapeDtypeStruct((3,), jnp.bfloat16)}, 4)["w"].shape
     (4, 3)
@@ -217,6 +225,9 @@ def mean_over_workers(tree: PyTree) -> PyTree:
     Counts in metrics of flax.nnx are averaged too, because workers may have seen different numbers of examples.
     Raises `ValueError` for leaves without a common leading axis of workers, such as those of an averaged model.
 
+    Args:
+      tree: a state or a part of it, whose leaves have a leading axis of workers.
+
     >>> mean_over_workers({"w": jnp.arange(4.0)})["w"].item()
     1.5
     """
@@ -226,6 +237,10 @@ def mean_over_workers(tree: PyTree) -> PyTree:
 
 def one_worker(tree: PyTree, i: int) -> PyTree:
     """The values of worker `i`, without the leading axis. Raises `ValueError` if there is no such worker.
+
+    Args:
+      tree: a state or a part of it, whose leaves have a leading axis of workers.
+      i: the worker's index.
 
     >>> one_worker({"w": jnp.arange(4.0)}, 2)["w"].item()
     2.0

@@ -25,9 +25,14 @@ def make_mesh(
 ) -> Mesh:
     """A mesh of `num_workers` workers, each of `inner` devices: axes (`axis`, *inner), all automatic.
 
-    `inner` maps axis names to sizes, {"device": 4}; without it a worker is one device. Devices are ordered by slice and
-    then by host, so that the devices of one worker are neighbours and slow links carry gossip. A worker is a
-    part of a host, or whole hosts of one slice, or whole slices.
+    Devices are ordered by slice and then by host, so that the devices of one worker are neighbours and slow links carry
+    gossip. A worker is a part of a host, or whole hosts of one slice, or whole slices.
+
+    Args:
+      num_workers: how many copies of the model train.
+      inner: names and sizes of the axes inside a worker, as {"fsdp": 4}. None: a worker is one device.
+      devices: the devices to use; by default all.
+      axis: the name of the workers' axis.
 
     Raises `ValueError` if workers × inner devices is not the number of `devices` (default: all of them), or if a worker
     would combine parts of two hosts or slices; the message names the worker counts that work.

@@ -3,7 +3,6 @@
 `axis` and `specs` mean the same as in `gossip`: the axis of the workers, and how leaves lie inside a worker.
 """
 
-from typing import Any
 
 import jax
 import optax
@@ -45,12 +44,23 @@ def crossover(
 
     The default is a pool of P = `advised_pool_size` distinct shifts (`latin`) and P equal segments (`by_size`). Each
     step assigns the shifts to the segments at random (`shuffle`). Each worker sends and receives 1/P of the model per
-    shift, one model in all. `stream=4` sends a quarter of the model at each step: each segment is sent at every fourth.
-    `seed` draws the pool and the table, unless you pass them. It must be the same on all processes. The other
-    arguments are those of `gossip`.
+    shift, one model in all.
 
     With many workers, use `repeat(3, crossover(n, wire="int8"))`: three exchanges for 0.76 of the bytes. With 64 it is
     as accurate as AllReduce, while one exchange in float32 was 0.4 points less accurate (docs/paper.md).
+
+    Args:
+      num_workers: how many workers exchange.
+      pool: who receives from whom; by default `topology.latin`, random shifts.
+      cut: which elements are sent together; by default `by_size`, with one segment for each round of the pool.
+      table: which round of the pool each segment takes at each step; by default a random one.
+      wire: quantizes messages to "bfloat16", "float16", "int8" or "int4". None sends the parameters' own dtype.
+      stream: 4 sends a quarter of the model at each step, so each segment at every fourth step.
+      in_flight: how many messages travel at once; fewer take less memory. None: all, but one between CPU hosts.
+      seed: draws the default pool and table. It must be the same on all processes.
+      axis: the mesh axis along which to exchange; by default that of the workers.
+      leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
+      specs: PartitionSpecs of the leaves, if they are sharded inside a worker.
 
     Raises `ValueError` if `pool` is for another number of workers, for `stream` beside a `cut` or `table`, or if no
     good pool size divides the number of segments; the message names the nearest numbers that work.
@@ -90,8 +100,22 @@ def crossover_sgd(
 ) -> Algorithm:
     """Crossover-SGD: x <- W_s(x + u), `mix_after(optimizer, crossover(num_workers, ...))`, arXiv:2012.15198.
 
-    With `relative` it is `mix_relative`: workers send differences to their first parameters, which they keep in
-    `reference_dtype`. Use it to fine-tune on a narrow `wire`, which rounds weights by more than training moves them.
+    Args:
+      optimizer: any optimizer of optax, with its schedule and clipping.
+      num_workers: how many workers exchange.
+      relative: send deltas from the initial weights (`mix_relative`). Use it to fine-tune with a `wire`, which would
+        round whole weights by more than training moves them.
+      reference_dtype: with `relative`, the dtype in which the initial weights are kept; by default their own.
+      pool: who receives from whom; by default `topology.latin`, random shifts.
+      cut: which elements are sent together; by default `by_size`, with one segment for each round of the pool.
+      table: which round of the pool each segment takes at each step; by default a random one.
+      wire: quantizes messages to "bfloat16", "float16", "int8" or "int4". None sends the parameters' own dtype.
+      stream: 4 sends a quarter of the model at each step, so each segment at every fourth step.
+      in_flight: how many messages travel at once; fewer take less memory. None: all, but one between CPU hosts.
+      seed: draws the default pool and table. It must be the same on all processes.
+      axis: the mesh axis along which to exchange; by default that of the workers.
+      leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
+      specs: PartitionSpecs of the leaves, if they are sharded inside a worker.
 
     >>> import jax.numpy as jnp, optax
     >>> algorithm = crossover_sgd(optax.sgd(0.1, momentum=0.9), num_workers=8)

@@ -49,6 +49,10 @@ def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
     weights `[n, segments, n]` are resized like the values that they divide: the model is (R x)/(R w). In the state of
     `track_finite` a new worker gets the worst record among the workers that it is made from.
 
+    Args:
+      tree: a state or a part of it, whose leaves have a leading axis of workers.
+      matrix: each new worker's shares of the old ones, as `overlap_matrix(n, m)` gives them.
+
     Raises `ValueError` for any other matrix, and for a leaf without the leading axis of n workers. Resize a sharded
     state in place by `jax.jit(partial(resize, matrix=matrix), out_shardings=...)(state)`. If the state is sharded by
     workers, a device may need memory for n models. It needs memory for 1-3 if each device holds a part of the elements

@@ -143,6 +143,9 @@ def in_place(step: Callable[..., Any]) -> Callable[..., tuple[PyTree, Any]]:
     `state` is a tuple of the first arguments, or a dict of any arguments by name: nnx modules, optimizers, metrics.
     Without `in_place` their new values would be lost, because every worker updates copies.
 
+    Args:
+      step: the step of one worker, as `train_step(model, optimizer, batch)`.
+
     >>> def count(counter, more): counter["n"] += more
     >>> (counter,), _ = per_worker(in_place(count), 4)(({"n": jnp.zeros(4)},), jnp.arange(4.0))
     >>> counter["n"].tolist()

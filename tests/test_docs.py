@@ -163,13 +163,23 @@ def test_the_programs_of_a_page_run(page, tmp_path, monkeypatch):
             exec(program, namespace)
 
 
-@pytest.mark.parametrize(("name", "row"), [("README.md", 0), ("docs/start.md", 0), ("docs/start.md", 1)])
-def test_the_first_program_ends_where_the_start_page_says(name, row):
+def test_the_readmes_workers_learn_and_agree_only_with_gossip():
+    (program,) = blocks(ROOT / "README.md", "python")
+    exec(program, gossiping := {})
+    exec(re.sub(r"crossover_sgd\((.*), num_workers=8", r"mix_after(\1, cj.chain()", program), isolated := {})
+    x, distance = gossiping["x"], gossiping["cj"].consensus_distance
+    targets = np.sin(2 * x[:, :1])
+    assert np.square(gossiping["model"].apply(gossiping["params"], x) - targets).mean() < 0.1 * targets.var()
+    assert distance(gossiping["state"].params) < 0.1 * distance(isolated["state"].params)
+
+
+@pytest.mark.parametrize("row", [0, 1])
+def test_the_first_program_ends_where_the_start_page_says(row):
     """With gossip, and with isolated workers: the second is what a broken exchange would give."""
     start = (ROOT / "docs" / "start.md").read_text()
     rows = re.findall(r"^\| `(cj\.\w+\(.*\))`.* \| ([\d.]+) \| ([\d.]+) \|$", start, re.MULTILINE)
     algorithm, loss, distance = rows[row]
-    program = "".join(list(blocks(ROOT / name, "python"))[: 1 if name == "README.md" else 2])
+    program = "".join(list(blocks(ROOT / "docs" / "start.md", "python"))[:2])
     first = {}
     exec(re.sub(r"as_optax\(.*?\)\)", f"as_optax({algorithm})", program, count=1), first)
     assert first["loss"].mean() == pytest.approx(float(loss), rel=0.05)
