@@ -664,7 +664,7 @@ def test_sigterm_ends_an_evaluation_and_the_next_start_makes_up_for_it(step, con
     def batches(*args, **kwargs):
         for batch in read(*args, **kwargs):
             seen.append(batch)
-            if len(seen) == 5 * (step // 3 - 1) + 2:  # the second of five
+            if len(seen) == 5 * (step // 3) + 2:  # the second of five; the starting model's come first
                 os.kill(os.getpid(), signal.SIGTERM)
             yield batch
 

@@ -1,6 +1,7 @@
 """`crossover-jax train`."""
 
 import pathlib
+import shlex
 import signal
 import time
 
@@ -8,6 +9,7 @@ import numpy as np
 from absl import app
 
 from crossover_jax.trainer import processes, tasks
+from crossover_jax.trainer.checkpoints import NotSaved
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.cli import flags, parsing
 from crossover_jax.trainer.hooks import StepHook
@@ -45,14 +47,20 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
         if workdir is None:
             tasks.require_outside_data(config, "runs")
             workdir = new_workdir(parsing.config_name())
-        train(
-            config,
-            workdir,
-            resume=Resume(flags.RESUME_WORKERS.value, flags.ALLOW_CONFIG_CHANGE.value),
-            profile=flags.PROFILE.value,
-            wandb=flags.WANDB.value,
-            on_step=on_step,
-        )
+        try:
+            train(
+                config,
+                workdir,
+                resume=Resume(flags.RESUME_WORKERS.value, flags.ALLOW_CONFIG_CHANGE.value),
+                profile=flags.PROFILE.value,
+                wandb=flags.WANDB.value,
+                on_step=on_step,
+            )
+        except (processes.Preempted, NotSaved) as error:
+            if flags.WORKDIR.value is None:  # the same command alone would name a new folder
+                command = f"the same command with --workdir={shlex.quote(str(workdir))}"
+                error.args = (str(error).replace("the same command", command),)
+            raise
 
 
 if __name__ == "__main__":

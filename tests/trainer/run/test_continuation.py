@@ -8,8 +8,12 @@ import numpy as np
 import pytest
 
 from crossover_jax import trainer
+from crossover_jax.trainer.cli import flags
+from crossover_jax.trainer.cli.train import main
 from crossover_jax.trainer.tasks.checks import completed
 from crossover_jax.trainer.tasks.fingerprint import changed_fields, fingerprint_of
+from tests.trainer import line
+from tests.trainer.helpers import sigterm_at
 from tests.trainer.run.small import task_with, train, warnings_in
 
 
@@ -107,3 +111,11 @@ def test_a_complete_run_does_not_pass_its_results_off_as_new_ones(value, rate, k
     assert f"crossover-jax export {tmp_path} MODEL" in output
     assert old_loss not in output
     assert (tmp_path / "config.json").read_text() == config
+
+
+def test_a_stopped_run_names_the_folder_that_it_has_chosen(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(SystemExit):
+        main(flags.parse_flags(["train", f"--task={line.__file__}", "--config.simulate=yes"]), on_step=sigterm_at(1))
+    (workdir,) = (tmp_path / "runs").iterdir()
+    assert f"the same command with --workdir=runs/{workdir.name} goes on" in capsys.readouterr().out
