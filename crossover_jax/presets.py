@@ -4,6 +4,8 @@
 """
 
 
+from typing import Any
+
 import jax
 import optax
 from jax.typing import DTypeLike
