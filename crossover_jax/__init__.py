@@ -31,6 +31,6 @@ from crossover_jax.resize import average_matrix, overlap_matrix, resize
 from crossover_jax.specs import fsdp_specs, on_mesh, state_specs
 from crossover_jax.workers import in_place, per_worker
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 _old_names.install()  # last, because it builds on all of the above

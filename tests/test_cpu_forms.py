@@ -84,5 +84,6 @@ def test_no_kernel_of_an_update_reads_or_numbers_all_leaves(is_simulated):
         lambda step, x, g: algorithm.update(g, algorithm.init(x), x, step), workers, "step", donate=False
     )
     text = update.lower(0, leaves, leaves).compile().as_text()
-    assert max(operands.count("%") for operands in re.findall(r" fusion\((.*?)\)", text)) < 20
+    kernels = re.findall(r"%(?!wrapped_concatenate)\S+ = .* fusion\((.*?)\)", text)  # that one only copies
+    assert max(operands.count("%") for operands in kernels) < 20
     assert len(set(re.findall(r"slice=\{.*?\}", text))) < 20

@@ -101,7 +101,7 @@ def test_workers_exchange(name, monkeypatch):
     """Compared with the same program in which every exchange returns its input."""
     together = apart(ran(name)[1])
     for form in ("channels", "index", "switch"):
-        monkeypatch.setattr(mixing, f"exchange_by_{form}", lambda arrays, *args: arrays)
+        monkeypatch.setattr(mixing, f"exchange_by_{form}", lambda arrays, *args, **kwargs: arrays)
     exchange = islands.Island.exchange
     monkeypatch.setattr(
         islands.Island, "exchange", lambda self, params, state: exchange(self, params, state) and params
