@@ -38,7 +38,9 @@ from crossover_jax.trainer.hardware.selection import select_devices
 from crossover_jax.trainer.islands.program import check_island_settings
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.planning import storage, verdicts
-from crossover_jax.trainer.planning.layout import KEYS, choose_sharding, choose_sizes
+from crossover_jax.trainer.planning.admission import make_fitted_task
+from crossover_jax.trainer.planning.fitting import fit_to_text
+from crossover_jax.trainer.planning.layout import KEYS, choose_sizes
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit, exchange, of_compiled, of_evaluation  # noqa: F401  # for callers
 from crossover_jax.trainer.planning.table import as_table
 from crossover_jax.trainer.settings.effects import report_settings
@@ -86,9 +88,9 @@ def preflight(
         raise ValueError(f"--step_time must be left out with --task or --data, got {step_time}: it times our own sets.")
     if step_time is not None and not 0 < step_time < math.inf:
         raise ValueError(f"--step_time must be a positive number of seconds, got {step_time}.")
-    with planning(cluster.target):
-        task = tasks.make_task(config, with_data=not is_builtin)  # the shapes of other examples are found by reading
-    config = choose_sharding(config, task, cluster)
+    config = fit_to_text(config, cluster)
+    with planning(cluster.target):  # the shapes of a user's examples are found by reading them
+        config, task = make_fitted_task(config, cluster, with_data=not is_builtin)
     num_steps = (config.steps or 1000) if is_builtin else steps_of(config, task.train_data)
     run = AbstractRun(config, task, devices, num_steps=num_steps, is_island=island)
     report_settings(config, task, run.program.shapes.params, num_steps=config.steps, is_island=island)

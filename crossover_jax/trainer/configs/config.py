@@ -150,9 +150,10 @@ def preset(get_config: Callable[..., ConfigDict]) -> Callable[..., ConfigDict]:
 
     @functools.wraps(get_config)
     def marked(*args: Any, **kwargs: Any) -> ConfigDict:
-        config = get_config(*args, **kwargs)
-        for key, value in given_values(config).items():
-            put(config, key, Setting(value, "preset"))
+        with recording_reads():  # these are no reads of a run's config
+            config = get_config(*args, **kwargs)
+            for key, value in given_values(config).items():
+                put(config, key, Setting(value, "preset"))
         set_basis(config, preset=pathlib.Path(inspect.getfile(get_config)).stem)
         return config
 

@@ -20,7 +20,7 @@ def get_config(variant: str = "") -> ml_collections.ConfigDict:
     """`variant` is "lora" for the learning rate of adapters, or "task" for a user's task around the model."""
     config = default.get_config()
     config.num_workers = None  # one for each host
-    config.batch_size = None  # eight rows for each worker
+    config.batch_size = None  # eight rows for each worker, if that suits the data
     config.micro_batches = None  # so that a device holds 2,048 tokens at a time
     config.eval_batch_size = None
     config.epochs = 1.0
@@ -37,10 +37,10 @@ def get_config(variant: str = "") -> ml_collections.ConfigDict:
     config.adamw.b2 = 0.999
     config.adamw.weight_decay = 0.0
     config.clip_norm = 1.0
-    config.leave_open("schedule.learning_rate", "optimizer")
+    config.leave_open("schedule.learning_rate", "optimizer", "epochs", "schedule.warmup", "dataset.sequence")
     if variant == "lora":
         config.schedule.learning_rate = LORA_RATE
     if variant == "task":  # a stored run may have begun with the values of `task.py`
-        config.leave_open("epochs", "eval_every", "log_every", "schedule.warmup", "adamw.weight_decay", "clip_norm")
-        config.leave_open("dataset.name", "dataset.sequence", "dataset.augment")
+        config.leave_open("eval_every", "log_every", "adamw.weight_decay", "clip_norm")
+        config.leave_open("dataset.name", "dataset.augment")
     return config

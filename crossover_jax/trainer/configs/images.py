@@ -24,6 +24,6 @@ def get_config() -> ml_collections.ConfigDict:
     config.optimizer = "adamw"
     config.adamw.b2 = 0.999
     config.adamw.weight_decay = 0.01
-    config.leave_open("batch_size", "eval_batch_size")  # to be rounded up to what the devices can share
+    config.leave_open("batch_size", "eval_batch_size", "epochs")  # to be fitted to the data and the devices
     config.leave_open("optimizer", "schedule.learning_rate")
     return config

@@ -69,6 +69,13 @@ GENERAL = [
     Key("label_smoothing", 0.0, "probability that is spread evenly over the other classes", BELOW_1),
     Key("epochs", 10.0, "length of the run, unless you set `steps`", read_by=(NO_STEPS,)),
     Key("steps", int, "length of the run; None: from `epochs`", COUNT),
+    Key(
+        "round_up_steps",
+        False,
+        "fill up the last partial batch of `epochs`, and train it; chosen for your own data",
+        read_by=(NO_STEPS,),
+        is_open=True,
+    ),
     Key("log_every", 20, "steps", COUNT, scope="site"),
     Key("eval_every", 1.0, "epochs", POSITIVE),
     Key(

@@ -178,10 +178,21 @@ def steps_of(config: ml_collections.ConfigDict, dataset: data.Split) -> int:
     Raises `ValueError` if `config.steps` is not a multiple of the period.
     """
     if config.steps is None:
-        return config.period * max(1, round(config.epochs * (len(dataset) / config.batch_size) / config.period))
+        return config.period * whole_steps(
+            config.epochs * (len(dataset) / config.batch_size) / config.period, config.get("round_up_steps")
+        )
     if config.steps % config.period:
         raise ValueError(f"`config.steps` must be a multiple of `config.period` = {config.period}, got {config.steps}.")
     return config.steps
+
+
+def whole_steps(steps: float, round_up: bool) -> int:
+    """At least one step.
+
+    >>> whole_steps(2.4, False), whole_steps(2.4, True), whole_steps(1.1 * 50, True)
+    (2, 3, 55)
+    """
+    return max(1, math.ceil(round(steps, 9)) if round_up else round(steps))
 
 
 def train_batches(

@@ -17,7 +17,15 @@ from crossover_jax.trainer.configs.keys import DEFAULTS
 from crossover_jax.trainer.core.algorithms import CUTS, ROWS, narrow_wire, sends_differences
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import learning_rate_schedule, optimizer_at
-from crossover_jax.trainer.core.program import Program, abstract_batch, first_state, program_of, steps_of, train_batches
+from crossover_jax.trainer.core.program import (
+    Program,
+    abstract_batch,
+    first_state,
+    program_of,
+    steps_of,
+    train_batches,
+    whole_steps,
+)
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.settings.checks import as_json, check_settings, unread_keys, upgraded
 from crossover_jax.trainer.task import Task
@@ -55,7 +63,9 @@ class IslandProgram(NamedTuple):
 
     def total_for(self, examples: float) -> int:
         """The clock at which the run ends, if an epoch has so many examples."""
-        steps = self.fixed_steps or max(1, round(self.config.epochs * (examples / self.batch_size)))
+        steps = self.fixed_steps or whole_steps(
+            self.config.epochs * (examples / self.batch_size), self.config.round_up_steps
+        )
         return steps * self.batch_size
 
 

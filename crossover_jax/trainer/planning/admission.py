@@ -14,6 +14,7 @@ from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import total_bytes
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.planning import verdicts
+from crossover_jax.trainer.planning.fitting import fit_to_examples, fit_to_text
 from crossover_jax.trainer.planning.footprint import Footprint
 from crossover_jax.trainer.planning.layout import choose_sharding, describe_layout, planned_language_task
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit
@@ -24,21 +25,32 @@ from crossover_jax.trainer.task import Task
 def admit(
     config: ml_collections.ConfigDict, cluster: Cluster, devices: Sequence[jax.Device]
 ) -> tuple[ml_collections.ConfigDict, Task]:
-    """The resolved config with its sharding, which it prints, and its task. Raises `DoesNotFit`.
+    """The resolved config with its recipe and sharding, which it prints, and its task. Raises `DoesNotFit`.
 
     All processes must call this, outside of any `agreement`.
     """
+    with processes.busy_with("reading the data"), processes.agreement():
+        config = fit_to_text(config, cluster)
     if cluster.pool_bytes is not None:
         _check_before_download(config, cluster, devices)
     with processes.busy_with("reading the data and the model"), processes.agreement():
-        with recording_reads() as read_keys:
-            task = tasks.make_task(config)
-        warn_of_unread(config, task, read_keys)
-        config = choose_sharding(config, task, cluster)
+        config, task = make_fitted_task(config, cluster)
         if cluster.pool_bytes is not None:
             _require_room_for_state(Footprint(config, task, cluster), config, task, cluster)
     processes.say(f"layout: {describe_layout(config, cluster)}")
     return config, task
+
+
+def make_fitted_task(
+    config: ml_collections.ConfigDict, cluster: Cluster, *, with_data: bool = True
+) -> tuple[ml_collections.ConfigDict, Task]:
+    """The config with the choices that need its task, and that task."""
+    with recording_reads() as read_keys:
+        task = tasks.make_task(config, with_data=with_data)
+    warn_of_unread(config, task, read_keys)
+    if with_data:
+        config = fit_to_examples(config, len(task.train_data), cluster, read_keys)
+    return choose_sharding(config, task, cluster), task
 
 
 def check_step(step: jax.stages.Compiled, config: ml_collections.ConfigDict, task: Task, cluster: Cluster) -> None:

@@ -11,6 +11,7 @@ from crossover_jax.trainer import tasks
 from crossover_jax.trainer.core.program import steps_of
 from crossover_jax.trainer.hardware.cluster import survey
 from crossover_jax.trainer.models.language.target import planning
+from crossover_jax.trainer.planning.fitting import fit_to_examples, fit_to_text
 from crossover_jax.trainer.planning.layout import choose_sizes
 from crossover_jax.trainer.processes import changes, say
 from crossover_jax.trainer.settings.effects import warn_without_effect
@@ -47,8 +48,10 @@ def inspect_data(
     cluster = survey(jax.devices())
     config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster))
     warn_without_effect(config, dict.fromkeys(("has_text", "has_language_model"), kind.is_language_model))
+    config = fit_to_text(config, cluster)
     with planning(cluster.target):
         num_examples = kind.inspect(config, examples, sheet)
+    config = fit_to_examples(config, num_examples, cluster)
     num_steps = steps_of(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length
     say(
         f"steps on this machine: {num_steps:,} of {config.batch_size:,} {kind.example_unit} each, which is "

@@ -1,17 +1,20 @@
 """The output of a process: its own log file and, for the first process, the terminal."""
 
 import contextlib
+import contextvars
 import logging
 import os
 import pathlib
 import socket
 import sys
+from collections.abc import Iterator
 from typing import TextIO
 
 import jax
 
 from crossover_jax.trainer.processes import changes
 
+_is_silent = contextvars.ContextVar("is_silent", default=False)
 LOG = logging.getLogger("crossover_jax.trainer")
 LOG.setLevel(logging.INFO)
 LOG.addHandler(logging.NullHandler())  # without any, logging would print errors by itself
@@ -87,9 +90,21 @@ def close_log() -> None:
 
 def say(message: str, *, shown: bool = True) -> None:
     """Write to the log of each process; the first process also prints to the terminal."""
+    if _is_silent.get():
+        return
     LOG.info(message)
     if shown:
         show(message)
+
+
+@contextlib.contextmanager
+def silence() -> Iterator[None]:
+    """`say` nothing in a block that only tries something out. Progress bars stay."""
+    token = _is_silent.set(True)
+    try:
+        yield
+    finally:
+        _is_silent.reset(token)
 
 
 def show(message: str) -> None:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer import models, processes
+from crossover_jax.trainer.configs.config import recording_reads
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.task import Task
@@ -78,7 +79,9 @@ def without_user_task(config: ConfigDict) -> ConfigDict:
 
 
 def _checked(task: Task, config: ConfigDict) -> Task:
-    return completed(task, rows=max(1, config.batch_size // config.num_workers // config.micro_batches))
+    with recording_reads():  # apart from those of the task itself
+        rows = max(1, config.batch_size // config.num_workers // config.micro_batches)
+    return completed(task, rows=rows)
 
 
 # A user's task

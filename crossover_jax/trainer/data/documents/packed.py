@@ -34,6 +34,7 @@ class Packed:
         self._tokens = _Mapped(entry.folder / "tokens", TOKEN)
         self._pieces = _Mapped(entry.folder / f"{part.name}.pieces", PIECE)
         self._rows = _Mapped(entry.folder / f"{part.name}.rows", OFFSET)
+        self._longest_left_out = entry.counts.longest
         self.part = part
         self.digest = f"text:{part.rows}:{part.hash}"
         self.mean_weight = part.trained / part.rows
@@ -67,6 +68,10 @@ class Packed:
             counts += np.bincount(self._pieces.array[start : start + WINDOW][field], minlength=len(counts))
             self._pieces.release()
         return counts
+
+    def longest_document(self) -> int:
+        """Its tokens, also if it was left out for its length. A plain text counts for at most one row."""
+        return max(self._longest_left_out, int(np.flatnonzero(self.histogram("length"))[-1]))
 
     def pieces(self, row: int) -> list[tuple[int, int]]:
         """Start and length of each piece in a row."""

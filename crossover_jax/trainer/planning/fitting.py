@@ -1,0 +1,174 @@
+"""The rules that need the data: sequence length, batch, epochs and warm-up of a run on a user's files or task.
+
+Enough optimizer steps come first, and then enough work for each device. Islands keep the preset's values: they must
+agree, and none sees the data of the others.
+"""
+
+import contextlib
+import math
+from collections.abc import Collection
+from typing import NamedTuple
+
+from ml_collections import ConfigDict
+
+from crossover_jax.trainer import processes, tasks
+from crossover_jax.trainer.configs.config import basis, choose, is_open, setting, undo
+from crossover_jax.trainer.configs.keys import keys_with
+from crossover_jax.trainer.core.program import steps_of
+from crossover_jax.trainer.hardware.cluster import Cluster
+from crossover_jax.trainer.planning.footprint import data_devices, is_simulated
+from crossover_jax.trainer.planning.layout import best_layout, plain_sizes, planned_language_task, with_values
+from crossover_jax.trainer.processes.log import silence
+from crossover_jax.trainer.task import Task
+
+MIN_STEPS = 64
+MAX_EPOCH_FACTOR = 4  # times the preset's epochs; more would only memorize
+SPARE_FACTOR = 4  # a batch grows beyond the preset's only while so many times the wanted steps are left
+WARMUP_STEPS = 10
+MAX_WARMUP = 0.1
+SHORTEST_SEQUENCE = 64
+LONGEST_SEQUENCE = 8192
+LONGEST_ON_CPU = 4096  # whose memory is not estimated
+TOKENS_PER_DEVICE = 4096  # with fewer, FSDP waits for its gathers
+FITTED = ("dataset.sequence", "batch_size", "epochs", "schedule.warmup")
+
+
+class Goal(NamedTuple):
+    """What the batch of a preset aims at."""
+
+    steps_per_epoch: int
+    min_per_worker: int  # examples; BatchNorm needs eight
+    max_per_device: int | None  # examples; None: `TOKENS_PER_DEVICE`
+
+
+GOALS = {"finetune": Goal(MIN_STEPS, 1, None), "images": Goal(8, 8, 32), "task": Goal(8, 8, 128)}
+
+
+def fit_to_text(config: ConfigDict, cluster: Cluster) -> ConfigDict:
+    """The resolved config of a language model, fitted to its text before any weight is read. Other configs stay."""
+    if not _has_choices(config, cluster) or not tasks.kind_of(config).is_language_model:
+        return config
+    with silence():  # the run's own task gives the account of the data, and any error
+        task = planned_language_task(config, cluster)
+        assert task is not None
+        if is_open(config, "dataset.sequence"):
+            config = _with_sizes(config, {"dataset.sequence": _sequence(config, task, cluster)}, task, cluster)
+        text = _measure(config, task, config.dataset.sequence)
+    return config if text is None else _fitted(config, text.num_rows, task, cluster, ())
+
+
+def fit_to_examples(config: ConfigDict, num_examples: int, cluster: Cluster, fixed: Collection[str] = ()) -> ConfigDict:
+    """The resolved config of images or a user's task, fitted to their number. Other configs stay.
+
+    `fixed` are the keys that the task has read, and may rely on.
+    """
+    if not _has_choices(config, cluster) or tasks.kind_of(config).is_language_model:
+        return config
+    task = None if cluster.pool_bytes is None else planned_language_task(config, cluster)
+    return _fitted(config, num_examples, task, cluster, fixed)
+
+
+def _has_choices(config: ConfigDict, cluster: Cluster) -> bool:
+    """A length in steps counts the preset's batches, so those stay."""
+    is_fitted = basis(config).preset in GOALS and not cluster.is_island and config.steps is None
+    is_new = setting(config, "round_up_steps").origin != "stored"
+    return is_fitted and is_new and not tasks.kind_of(config).has_named_data
+
+
+def _fitted(
+    config: ConfigDict, num_examples: int, task: Task | None, cluster: Cluster, fixed: Collection[str]
+) -> ConfigDict:
+    def is_free(key: str) -> bool:
+        return key not in fixed and (is_open(config, key) or setting(config, key).origin == "chosen")
+
+    config = config.copy_and_resolve_references()
+    if is_free("batch_size"):
+        config = _with_sizes(config, {"batch_size": _batch_size(config, num_examples, cluster)}, task, cluster)
+    if is_free("round_up_steps"):
+        choose(config, "round_up_steps", True)
+    if is_free("epochs"):
+        needed = math.ceil(MIN_STEPS * config.batch_size / num_examples)
+        choose(config, "epochs", min(max(config.epochs, needed), MAX_EPOCH_FACTOR * config.epochs))
+    num_steps = steps_of(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length
+    if is_free("schedule.warmup"):
+        warmup = min(round(WARMUP_STEPS / num_steps, 3), MAX_WARMUP, 1 - config.schedule.polynomial.tail)
+        choose(config, "schedule.warmup", max(config.schedule.warmup, warmup))
+    if chosen := [f"{key}={config[key]:g}" for key in FITTED if setting(config, key).origin == "chosen"]:
+        processes.say(
+            f"recipe: {', '.join(chosen)}: {num_examples:,} {tasks.kind_of(config).example_unit} make {num_steps:,} "
+            f"steps; the aim is {MIN_STEPS} or more, and then a full batch on each device"
+        )
+    return config
+
+
+def _batch_size(config: ConfigDict, num_examples: int, cluster: Cluster) -> int:
+    """The smallest batch that the devices can share, doubled as long as an epoch keeps its steps."""
+    goal = GOALS[str(basis(config).preset)]
+    num_devices = config.num_workers * data_devices(config, cluster)
+    is_accumulation_open = setting(config, "micro_batches").origin == "chosen"
+    multiple = num_devices * (1 if is_accumulation_open else config.micro_batches)
+    batch_size = multiple * math.ceil(goal.min_per_worker * config.num_workers / multiple)
+    per_device = goal.max_per_device or TOKENS_PER_DEVICE // config.dataset.sequence
+    largest = max(config.batch_size, per_device * (1 if is_simulated(config, cluster) else num_devices))
+    while (doubled := 2 * batch_size) <= largest:
+        if num_examples / doubled < goal.steps_per_epoch * (1 if doubled <= config.batch_size else SPARE_FACTOR):
+            break
+        batch_size = doubled
+    return batch_size
+
+
+class Text(NamedTuple):
+    num_rows: int
+    longest: int  # tokens of a document, for training or evaluation, also of one that is left out
+
+
+def _sequence(config: ConfigDict, task: Task, cluster: Cluster) -> int:
+    """Doubled until the longest chat fits, or else halved until there are enough rows."""
+    sequence = config.dataset.sequence
+    text = _measure(config, task, sequence)
+    if text is None or text.longest > sequence:
+        limit = LONGEST_ON_CPU if cluster.pool_bytes is None else LONGEST_SEQUENCE
+        limit = min(limit, task.language_model.source.architecture.max_position_embeddings)
+        text = text or _measure(config, task, limit)  # all chats may have been too long
+        while text and sequence < text.longest and 2 * sequence <= limit and _fits(config, 2 * sequence, task, cluster):
+            sequence *= 2
+        return sequence
+    num_rows = text.num_rows
+    wanted_rows = MIN_STEPS * config.num_workers * data_devices(config, cluster)
+    while num_rows < wanted_rows and sequence // 2 >= max(text.longest, SHORTEST_SEQUENCE):
+        sequence //= 2
+        num_rows *= 2
+    return sequence
+
+
+def _measure(config: ConfigDict, task: Task, sequence: int) -> Text | None:
+    """None if the text cannot be trained in rows of this length. Its tokens stay in the cache."""
+    from crossover_jax.trainer.data.documents import load_dataset  # which needs an extra
+
+    source = task.language_model.source
+    dataset = with_values(config, {"dataset.sequence": sequence}).dataset
+    with contextlib.suppress(ValueError):
+        train, held_out = load_dataset(dataset, source.tokenizer, vocab_size=source.architecture.vocab_size)
+        return Text(len(train), max(train.longest_document(), held_out.longest_document()))
+    return None
+
+
+def _fits(config: ConfigDict, sequence: int, task: Task, cluster: Cluster) -> bool:
+    if cluster.pool_bytes is None:
+        return True
+    layout = best_layout(_reopened(config, {"dataset.sequence": sequence}), task, cluster)
+    return layout.estimated_bytes <= cluster.usable_bytes
+
+
+def _with_sizes(config: ConfigDict, values: dict[str, object], task: Task | None, cluster: Cluster) -> ConfigDict:
+    """A copy with these values, and the layout that they need inside the same workers."""
+    reopened = _reopened(config, values)
+    if task is None or cluster.pool_bytes is None:
+        return plain_sizes(reopened, cluster)
+    return best_layout(reopened, task, cluster).config
+
+
+def _reopened(config: ConfigDict, values: dict[str, object]) -> ConfigDict:
+    config = with_values(config, values)
+    undo(config, [key for key in keys_with(is_layout=True) if key != "num_workers"])
+    return config

@@ -1,0 +1,106 @@
+"""Sequence, batch, epochs and warm-up follow the data and the devices. The oracle is the rule in the docs."""
+
+import json
+from functools import partial
+
+import jax
+import pytest
+
+from crossover_jax import trainer
+from crossover_jax.trainer.hardware.cluster import Cluster
+from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.planning import fitting
+from crossover_jax.trainer.planning.admission import admit
+from crossover_jax.trainer.planning.layout import best_layout, choose_sizes, planned_language_task
+from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.stored import Recorded
+from tests.trainer import line
+from tests.trainer.language import tiny
+
+ONE_DEVICE = Cluster(Target("cpu"), "cpu", 1, 1, None)
+
+
+def resolved(cluster, stored=None, **keys):
+    sizes = partial(choose_sizes, cluster=cluster)
+    return resolve(trainer.load_config(**keys), choose_sizes=sizes, recorded=Recorded(stored or {}))
+
+
+@pytest.mark.parametrize(
+    ("num_images", "hosts", "devices", "keys", "expected"),
+    [
+        (300, 1, 1, {}, (32, 10)),
+        (40, 1, 1, {}, (8, 13)),
+        (300, 8, 1, {}, (64, 14)),
+        (10**4, 4, 8, {}, (256, 10)),
+        (10**6, 4, 8, {}, (1024, 10)),
+        (40, 1, 1, {"batch_size": 20}, (20, 32)),
+        (40, 1, 1, {"epochs": 2}, (8, 2)),
+        (40, 1, 1, {"steps": 5}, (32, 10)),
+    ],
+)
+def test_images_get_steps_first_and_then_full_devices(num_images, hosts, devices, keys, expected):
+    cluster = ONE_DEVICE._replace(num_hosts=hosts, devices_per_host=devices)
+    config = fitting.fit_to_examples(resolved(cluster, config="images", **keys), num_images, cluster)
+    assert (config.batch_size, config.epochs) == expected
+
+
+def test_a_stored_run_keeps_its_recipe():
+    stored = as_json(resolved(ONE_DEVICE, config="images"))
+    assert as_json(fitting.fit_to_examples(resolved(ONE_DEVICE, stored, config="images"), 40, ONE_DEVICE)) == stored
+
+
+def test_a_task_keeps_the_batch_that_it_has_read():
+    for task, expected in [(line.make_task, 32), (lambda config: config.batch_size and line.make_task(), 128)]:
+        config, _ = admit(resolved(ONE_DEVICE, task=task), ONE_DEVICE, jax.devices()[:1])
+        assert config.batch_size == expected
+
+
+def test_the_last_partial_batch_is_trained(tmp_path):
+    config = trainer.load_config(task=line.make_task, batch_size=120, epochs=1, simulate="yes")
+    assert trainer.train(config, tmp_path)[1][-1]["step"] == 3  # of 256 examples
+
+
+@pytest.fixture
+def with_documents(tmp_path, monkeypatch):
+    """The keys for a model that reads bytes, and documents of these lengths."""
+    monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
+    fields = json.loads((tiny.write("llama", tmp_path / "base") / "config.json").read_text())
+    (tmp_path / "config.json").write_text(json.dumps(fields | {"max_position_embeddings": 4096}))
+
+    def keys(lengths):
+        rows = [{"prompt": f"{number:05}", "completion": "x" * (length - 6)} for number, length in enumerate(lengths)]
+        (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
+        return {"model": tmp_path / "config.json", "data": tmp_path / "rows.jsonl", "simulate": "yes"}
+
+    return keys
+
+
+@pytest.mark.parametrize(
+    ("lengths", "expected"),
+    [
+        ([50] * 400, (256, 1, 1)),
+        ([50] * 50, (64, 1, 2)),
+        ([1000] * 300, (1024, 4, 1)),
+        ([1500] * 20, (2048, 1, 4)),
+        ([1000] * 40 + [5000], (4096, 1, 4)),
+    ],
+    ids=range(5),
+)
+def test_text_gets_enough_steps_and_room_for_its_longest_document(lengths, expected, with_documents):
+    keys = with_documents(lengths)
+    config = fitting.fit_to_text(resolved(ONE_DEVICE, **keys), ONE_DEVICE)
+    assert (config.dataset.sequence, config.batch_size, config.epochs, config.schedule.warmup) == (*expected, 0.1)
+    assert trainer.inspect_data(trainer.load_config(**keys)).batch_size == config.batch_size
+    for key in (*fitting.FITTED, "micro_batches"):
+        again = fitting.fit_to_text(resolved(ONE_DEVICE, **keys, **{key: config[key]}), ONE_DEVICE)
+        assert as_json(again) == as_json(config), key
+
+
+def test_rows_grow_only_as_far_as_memory_allows(with_documents):
+    keys = with_documents([1000] * 40 + [4000])
+    full = ONE_DEVICE._replace(pool_bytes=1)
+    config = resolved(full, **keys, dataset={"sequence": 2048})
+    needed = best_layout(config, planned_language_task(config, full), full).estimated_bytes
+    cluster = full._replace(pool_bytes=int(1.01 * needed / full.usable_bytes))
+    assert fitting.fit_to_text(resolved(cluster, **keys), cluster).dataset.sequence == 2048
