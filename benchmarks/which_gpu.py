@@ -92,7 +92,10 @@ def config_of(case: Case, folder: pathlib.Path) -> ml_collections.ConfigDict:
     model = write_model(folder / case.model, case.model)
     text = folder / "text.jsonl"
     text.write_text("".join(json.dumps({"text": f"{number:09} " * 50}) + "\n" for number in range(1000)))
-    return load_config(model=model, data=text, **METHODS[case.method], **{"dataset.sequence": case.sequence})
+    # With `steps`, the batch is not fitted to this made-up text.
+    return load_config(
+        model=model, data=text, steps=1000, **METHODS[case.method], **{"dataset.sequence": case.sequence}
+    )
 
 
 def measure(case: Case, folder: pathlib.Path) -> dict[str, Any]:

@@ -131,8 +131,8 @@ def _partial_effects(config: ConfigDict, params: PyTree, num_steps: int | None) 
     def count(mask: PyTree) -> int:
         return sum(leaf.size for leaf, is_in in zip(leaves, structure.flatten_up_to(mask), strict=True) if is_in)
 
-    if config.optimizer == "muon":
-        num_weights = count(matrices_of_layers(params))
+    num_weights = count(matrices_of_layers(params)) if config.optimizer == "muon" else total
+    if num_weights < total:
         yield (
             f"{'note' if num_weights else 'WARNING'}: muon updates only the matrices in a decoder's layers, here "
             f"{num_weights:,} of {total:,} parameters; AdamW with Nesterov momentum updates the others"

@@ -155,6 +155,8 @@ def _guess_origins(config: ml_collections.ConfigDict) -> None:
     """A run's config without its origins.json counts as the user's, but for defaults, commits and what --link chose."""
     set_basis(config, repeated=flat_settings(config))
     disown_defaults(config)
+    if config.steps is not None:
+        put(config, "epochs", Setting(config.epochs, "preset"))
     for key in DEFAULTS:
         if KEYS[key].follows:
             put(config, key, Setting(None, "default", is_open=True))
