@@ -179,7 +179,7 @@ def steps_of(config: ml_collections.ConfigDict, dataset: data.Split) -> int:
     """
     if config.steps is None:
         return config.period * whole_steps(
-            config.epochs * (len(dataset) / config.batch_size) / config.period, config.get("round_up_steps")
+            config.epochs * (len(dataset) / config.batch_size) / config.period, bool(config.get("round_up_steps"))
         )
     if config.steps % config.period:
         raise ValueError(f"`config.steps` must be a multiple of `config.period` = {config.period}, got {config.steps}.")
