@@ -5,7 +5,7 @@ BIN := .venv/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 PARTS := test-library test-islands test-trainer test-tools
 
-.PHONY: train lm finetune oracles gpu-compiler storm test test-rest test-all $(PARTS) lint format docs linkcheck .venv
+.PHONY: train lm finetune paper oracles gpu-compiler storm test test-rest test-all $(PARTS) lint format docs linkcheck .venv
 
 .NOTPARALLEL:  # two pips must not write into .venv at once
 
@@ -72,6 +72,10 @@ lm: .venv/for-training
 finetune: RUN := finetune
 finetune: .venv/for-finetuning
 	JAX_NUM_CPU_DEVICES=2 $(BIN)/python -m benchmarks.finetune_dictionary --workdir=$(WORKDIR)
+
+# The paper's experiments on a ResNet, for hours; it resumes, and ends with a page. FLAGS=--quick is a short trial.
+paper: .venv/for-training
+	$(BIN)/python -m experiments.paper $(FLAGS)
 
 # Islands under every fault, about 9 minutes; WORKDIR/storm.png shows the run. As root, links fail too.
 storm: RUN := storm

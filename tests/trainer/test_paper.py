@@ -1,0 +1,141 @@
+"""`make paper`: its plan on a stand-in for the trainer whose scores are known, and a tiny form on the trainer."""
+
+import html
+import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+from crossover_jax.trainer.files import csv_rows
+from crossover_jax.trainer.settings.checks import check_settings
+from experiments.paper import arms, claims, plots, training
+from experiments.paper.__main__ import main
+from experiments.studies.study import FINAL, TUNING, Run, run_config
+from tests.trainer.helpers import read_rows
+
+TINY = arms.PROBLEMS["fashion_mnist"]._replace(
+    model_options={"stem_stride": 2, "width": 2},
+    epochs=1.0,
+    batch_sizes=(16, 32),
+    micro_batch_size=16,
+    learning_rates=(1.0, 2.0),
+    workers=(2, 4),
+    final_splits=("train[:64]", "test[:50]"),
+    seeds=2,
+)
+STAND_IN = """
+import json, os, sys
+keys = dict(word.removeprefix("--").removeprefix("config.").split("=", 1) for word in sys.argv[1:])
+if os.environ.get("FAILING") == keys["algorithm"]:
+    sys.exit("error: the disk is full")
+rate = float(keys["schedule.learning_rate"])
+if rate > 2:
+    sys.exit("error: loss is nan: lower `config.schedule.learning_rate`, or look at the data.")
+cost = {"allreduce": 0, "crossover_paper": 1, "sgp": 3}[keys["algorithm"]] * int(keys["num_workers"])
+accuracy = (80 + rate - cost + int(keys["seed"]) % 10) / 100
+os.makedirs(keys["workdir"], exist_ok=True)
+with open(keys["workdir"] + "/metrics.jsonl", "w") as file:
+    print(json.dumps({"step": 1, "eval/mean/accuracy": accuracy, "eval/workers/accuracy": accuracy / 2}), file=file)
+"""
+
+
+@pytest.fixture
+def study(tmp_path, data_dir, monkeypatch):
+    """Runs the command with the stand-in, and returns its exit code and all rows."""
+    (tmp_path / "train.py").write_text(STAND_IN)
+    monkeypatch.setitem(arms.PROBLEMS, "fashion_mnist", TINY)
+    monkeypatch.setattr(training, "TRAIN", str(tmp_path / "train.py"))
+    monkeypatch.setattr(training, "POLL_SECONDS", 0.02)
+    monkeypatch.setattr(training, "slots_of_machine", lambda: [(), ()])
+
+    def run(*flags):
+        code = main([f"--out={tmp_path}", f"--results={tmp_path / 'rows.csv'}", f"--data_dir={data_dir}", *flags])
+        return code, csv_rows.read(tmp_path / "rows.csv")
+
+    return run
+
+
+@pytest.mark.parametrize("dataset", arms.PROBLEMS)
+def test_all_arms_have_the_paper_s_optimizer_and_one_batch_for_batch_norm(dataset):
+    study = arms.make_study(arms.PROBLEMS[dataset])
+    for arm in study.arms:
+        config = run_config(study, Run(arm, FINAL, 1.0, 0))
+        check_settings(config)
+        assert (config.optimizer, config.lars.momentum, config.schedule.warmup) == ("lars", 0.96, 0.4)
+        parts = config.num_workers * config.micro_batches * config.model.options.bn_groups
+        assert config.batch_size / parts == (16 if dataset == "fashion_mnist" else 32)
+
+
+def test_a_study_resumes_after_a_failure_tunes_without_the_test_set_and_judges(study, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("FAILING", "sgp")
+    code, first_rows = study()
+    assert code == 1
+    assert "the disk is full" in capsys.readouterr().err
+    monkeypatch.delenv("FAILING")
+    code, rows = study()
+    assert code == 0
+    assert rows[: len(first_rows)] == first_rows != []
+    assert len({row["flags"] for row in rows}) == len(rows) == 8 * 3 + 12 * 2
+    for row in rows:
+        assert ("=test" in row["flags"]) == (row["stage"] == FINAL) == (row["seed"] < 2)
+        assert (row["accuracy"] == "") == (row["learning_rate"] == 4)
+        assert row["stage"] == TUNING or row["learning_rate"] == 2
+    page = (tmp_path / "index.html").read_text()
+    assert "4 workers, Crossover-SGD beats SGP</td><td>holds: +4.00 ± 0.00</td><td>holds: +8.00 ± 0.00" in page
+    assert "beats AllReduce</td><td>fails: -1.00" in page
+    assert "Segments help</td><td>undecided" in page
+    _, of_mean, of_paper = plots.draw_workers(TINY, rows).axes
+    assert [list(bars[0].get_ydata()) for bars in of_mean.containers] == [
+        [82.5] * 2,
+        [80.5, 78.5],
+        [76.5, 70.5],
+        [80.5] * 2,
+    ]
+    assert of_paper.lines[1].get_ydata()[-1] == 74.0555
+
+    monkeypatch.setattr(training, "slots_of_machine", pytest.fail)
+    assert study() == (0, rows)
+    monkeypatch.setitem(arms.PROBLEMS, "fashion_mnist", TINY._replace(epochs=3.0))
+    assert study() == (1, rows)
+    assert "--config.epochs=3.0" in capsys.readouterr().err
+
+
+def test_a_study_without_rows_is_drawn_as_not_run(study, capsys):
+    assert study("--draw", "--quick") == (0, [])
+    assert capsys.readouterr().out.count("not run") == 2 * len(claims.claims_of(TINY))
+
+
+def train_one_arm(tmp_path, data_dir, rate):
+    problem = TINY._replace(learning_rates=(rate,), seeds=1)
+    study = arms.make_study(problem)
+    name = problem.arm("crossover", batch_size=32)
+    results = tmp_path / "rows.csv"
+    one_arm = study._replace(arms={name: study.arms[name]})
+    training.train_missing(
+        problem, one_arm, training.slots_of_machine(), results=results, folder=tmp_path, data_dir=data_dir
+    )
+    (row,) = csv_rows.read(results)
+    return row
+
+
+@pytest.mark.parametrize("repeats", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_row_is_the_trainer_s_and_the_page_s_command_repeats_it(repeats, tmp_path, data_dir, request):
+    row = train_one_arm(tmp_path, data_dir, 1.0)
+    (workdir,) = (path.parent for path in tmp_path.glob("*/metrics.jsonl"))
+    if repeats:
+        request.getfixturevalue("study")("--draw")
+        (command,) = re.findall("<code>python (.*?)</code>", (tmp_path / "index.html").read_text())
+        workdir = tmp_path / "again"
+        folders = [f"--workdir={workdir}", f"--config.dataset.data_dir={data_dir}"]
+        subprocess.run([sys.executable, *shlex.split(html.unescape(command)), *folders], cwd=arms.ROOT, check=True)
+    last = read_rows(workdir)[-1]
+    assert last["step"] == 2
+    assert row["loss"] == pytest.approx(last["eval/mean/loss"], rel=1e-4)
+    assert row["workers_accuracy"] == pytest.approx(100 * last["eval/workers/accuracy"])
+
+
+@pytest.mark.slow
+def test_a_run_that_the_trainer_ends_as_diverged_is_a_result(tmp_path, data_dir):
+    assert train_one_arm(tmp_path, data_dir, 1e30)["accuracy"] == ""
