@@ -13,7 +13,9 @@ import ml_collections
 from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.checkpoints import Checkpoints
 from crossover_jax.trainer.checkpoints.resume import Start
+from crossover_jax.trainer.checkpoints.timing import SaveTimer
 from crossover_jax.trainer.configs.config import given_values
+from crossover_jax.trainer.configs.keys import BY_TIME
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.sent_bytes import Traffic
 from crossover_jax.trainer.core.step import TrainState
@@ -94,6 +96,7 @@ class Loop:
         self._has_evaluated = False
         self.window = Window(start.step, job.leaves, start.window)
         self._utilization = Utilization(job.task, config.batch_size // config.num_workers, config.micro_batches)
+        self._save_timer = SaveTimer(60 * config.checkpoint.minutes)
         self._traffic = traffic
         self._sent = collections.Counter((start.window or {}).get("sent_bytes", {}))
         if traffic is not None and not self._sent:  # older checkpoints have no count
@@ -114,6 +117,10 @@ class Loop:
 
     def __exit__(self, *_: object) -> None:
         self._resources.close()
+
+    @property
+    def stops_early(self) -> bool:
+        return self.history.is_exhausted(self._run.config.early_stopping)
 
     def begin(self, state: TrainState) -> None:
         """Save the first state of a new run, or catch up on the evaluation that SIGTERM cut short."""
@@ -224,12 +231,17 @@ class Loop:
             return
         score = None if scores is None else goodness(scores, self._job.task.best)
         is_best = score is not None and self._checkpoints.is_best(score)
-        is_regular = is_due(position.step, self._run.config.checkpoint.every, self._before.step)
-        if is_best or is_regular or position.is_last or self._is_stopping:
+        every = self._run.config.checkpoint.every
+        if every == BY_TIME:
+            is_regular = self._save_timer.is_due(self._checkpoints.save_seconds)
+        else:
+            is_regular = is_due(position.step, every, self._before.step)
+        if is_best or is_regular or position.is_last or self._is_stopping or self.stops_early:
             self._save(position, state, score)
 
     def _save(self, position: Position, state: TrainState, score: float | None = None) -> None:
         assert self._checkpoints is not None
+        self._save_timer.restart()
         log = self.window.state() | {"sent_bytes": dict(self._sent)}
         progress = {"log": log, "evaluation_due": self._is_evaluation_due, "history": self.history.as_json()}
         with saying(METRICS):  # no checkpoint may be newer than its rows

@@ -49,7 +49,7 @@ from crossover_jax.trainer.processes import (
 )
 from crossover_jax.trainer.reporting.baseline import criteria_of, with_baseline
 from crossover_jax.trainer.reporting.closing import results, say_verdict
-from crossover_jax.trainer.reporting.verdict import Criteria
+from crossover_jax.trainer.reporting.verdict import Criteria, History
 from crossover_jax.trainer.reporting.window import Summary
 from crossover_jax.trainer.run import Options, Run
 from crossover_jax.trainer.settings.checks import (
@@ -121,7 +121,8 @@ def train(
             resume = resume._replace(allow=[*resume.allow, *open_layout(config)])
             start = starting_point(run, job, resume)
         many = f"{jax.process_count()} processes, {jax.device_count()} devices, " if jax.process_count() > 1 else ""
-        is_complete = start.step == job.num_steps and not start.is_evaluation_due
+        has_stopped = History.from_json(start.history).is_exhausted(run.config.early_stopping)
+        is_complete = (start.step == job.num_steps or has_stopped) and not start.is_evaluation_due
         work = f"{job.num_steps - start.step} steps" + (f" behind step {start.step}" if start.step else "")
         if is_complete:
             work = f"is already complete at step {start.step}"
@@ -162,6 +163,12 @@ def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list
     ):
         loop.begin(state)
         for step in range(start.step + period, job.num_steps + 1, period):
+            if loop.stops_early:
+                processes.say(
+                    f"stopped early at step {step - period} of {job.num_steps}, after {loop.history.num_stale} "
+                    "evaluations without a new best score: `export --step=best` takes the best model"
+                )
+                break
             steps_before = job.program.place_step(step - period)
             state = loop.step(step, job.step, state, next(batches), steps_before, job.frozen)
             scores = loop.after_step(job.position(step), state)

@@ -48,6 +48,7 @@ class _Save(NamedTuple):
     step: int
     best: Best | None  # once it has succeeded
     done: Future  # of a `_Written`
+    began: float
 
 
 class _Begun(NamedTuple):
@@ -78,11 +79,22 @@ class Checkpoints:
         self._last_record, _ = newest_whole(workdir, lambda step: read_record(workdir, step))
         self._notice = costs.notice()
         self._has_reported = False
+        self._last_seconds = 0.0
         if not is_bucket(workdir):
             _make_shared_folder(pathlib.Path(workdir))
         if processes.is_first():
             self._delete_unfinished()
         self._thread = ThreadPoolExecutor(1)
+
+    @property
+    def save_seconds(self) -> float:
+        """What the last save took on this process, or has taken so far."""
+        saving = self._saving
+        if saving is not None and not saving.done.done():
+            return time.monotonic() - saving.began
+        if saving is not None and saving.done.exception() is None:
+            return saving.done.result().seconds
+        return self._last_seconds
 
     def is_best(self, score: float) -> bool:
         """Whether a model with this score would be the best. One that could not be saved does not count."""
@@ -104,7 +116,7 @@ class Checkpoints:
         # otherwise when orbax has its own copy on the host.
         is_copied = jax.process_count() == 1 and all(leaf.nbytes < SMALL for leaf in jax.tree.leaves(state))
         begun = self._thread.submit(self._begin, _copied(state) if is_copied else state, record, inspected)
-        self._saving = _Save(step, best, self._thread.submit(self._finish, begun, best))
+        self._saving = _Save(step, best, self._thread.submit(self._finish, begun, best), time.monotonic())
         if not is_copied:
             begun.exception()
 
@@ -159,6 +171,7 @@ class Checkpoints:
 
     def _note(self, written: _Written) -> None:
         self._last_record = written.record
+        self._last_seconds = written.seconds
         if omissions.has_state(written.record) and not self._has_reported:
             costs.report_save(written.num_bytes, written.seconds, self._notice)
             self._has_reported = True

@@ -23,6 +23,8 @@ SEQUENCES = _strict("a run on text", "dataset.name", lambda name: name in ("text
 NO_TEXT = _strict("a run on images", "dataset.name", lambda name: name != "text")
 LORA = _strict("a run with --lora", "lora.rank", lambda rank: rank is not None)
 CHECKPOINTS = _strict("a run with `config.checkpoint.every`", "checkpoint.every", lambda every: every is not None)
+BY_TIME = -1  # as `checkpoint.every`
+TIMED = Reader("a run with --config.checkpoint.every=-1", "checkpoint.every", lambda every: every == BY_TIME)
 ROLLBACKS = _strict("a run with --config.on_nan=rollback", "on_nan", lambda action: action == "rollback")
 RELATIVE = _strict("the algorithm 'crossover' or 'outer'", "algorithm", lambda name: name in ("crossover", "outer"))
 MESH = _strict("a run of `train`, not an island,", "is_island", lambda is_island: not is_island)
@@ -104,7 +106,23 @@ GENERAL = [
         on_resume="free",
     ),
     Key("max_rollbacks", 2, "how often `on_nan` may go back", NOT_NEGATIVE, (ROLLBACKS,), on_resume="free"),
-    _of_site("checkpoint.every", 100, "steps; None: no checkpoints, and nothing to resume from", COUNT, if_none="off"),
+    Key(
+        "early_stopping",
+        int,
+        "end after so many evaluations in a row without a new best score; None: never",
+        COUNT,
+        (MESH,),
+        on_resume="free",
+    ),
+    _of_site(
+        "checkpoint.every",
+        100,
+        "steps; -1, which new runs take: by `checkpoint.minutes`; None: no checkpoints, and nothing to resume from",
+        Check(COUNT.requirement, lambda every: every == BY_TIME or COUNT.holds(every)),
+        if_none="off",
+        is_open=True,
+    ),
+    _of_site("checkpoint.minutes", 10.0, "between saves; at least ten times as long as a save", POSITIVE, (TIMED,)),
     _of_site("checkpoint.keep", 2, "the newest ones; that of the best model is kept too", COUNT, (CHECKPOINTS,)),
 ]
 
@@ -178,6 +196,22 @@ MODEL = [
     Key("lora.rank", int, "--lora; None: all weights are trained", COUNT, (FILES,), scope="terms"),
     Key("lora.alpha", float, "adapters are scaled by alpha / rank; None: twice the rank", POSITIVE, (LORA,)),
     Key("lora.targets", "all-linear", "or names with commas, such as q_proj,v_proj", read_by=(LORA,)),
+    Key(
+        "lora.check_end_of_turn",
+        True,
+        "if the base has never learned its end-of-turn token, end turns with a stop token that it has",
+        read_by=(LORA._replace(is_strict=False),),
+        is_open=True,
+        unrecorded=False,
+    ),
+    Key(
+        "master_weights",
+        True,
+        "train a task's bfloat16 and float16 parameters in float32; its loss still gets its own dtypes",
+        read_by=(Reader("a run with --task", "task"),),
+        is_open=True,
+        unrecorded=False,
+    ),
 ]
 
 SCHEDULE = [

@@ -90,6 +90,10 @@ class History:
         )
         self.warnings = [warning] if warning else []
 
+    def is_exhausted(self, patience: int | None) -> bool:
+        """Whether early stopping ends the run."""
+        return patience is not None and self.num_stale >= patience
+
     def warnings_for(self, step: int, loss: float = math.nan) -> list[str]:
         """Those about the model after `step`. Empty if recalibration has since given it a much lower `loss`."""
         if self.last is None or self.last.step != step or _is_higher(self.last.figures["loss"], loss, MUCH_WORSE, None):

@@ -12,7 +12,7 @@ from crossover_jax.trainer import models, processes, tasks
 from crossover_jax.trainer.configs import finetune
 from crossover_jax.trainer.configs.config import as_given, basis, choose, is_given, is_open, setting, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
+from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS
 from crossover_jax.trainer.configs.values import require_json
 from crossover_jax.trainer.settings.checks import (
     check_settings,
@@ -48,6 +48,7 @@ def resolve(
         processes.say(f"WARNING: --allow_config_change={key} has no effect: neither config has such a key.")
     pin_revisions(config)
     _pin_date(config)
+    _save_by_time(config)
     # Sizes and optimizer depend on each other: several workers take an optimizer whose state is larger.
     choose_optimizer(config, 1, recorded)
     resolved = choose_sizes(config.copy_and_resolve_references())
@@ -144,6 +145,13 @@ def _choose_learning_rate(config: ConfigDict) -> None:
     key = "schedule.learning_rate"
     if basis(config).preset == "finetune" and config.lora.rank is not None and is_open(config, key):
         choose(config, key, finetune.LORA_RATE)
+
+
+def _save_by_time(config: ConfigDict) -> None:
+    """Unless the user, a preset or a stored run has a number of steps: 100 take hours on a CPU, or seconds on GPUs."""
+    has_minutes = is_given(config, "checkpoint.minutes") and not is_given(config, "checkpoint.every")
+    if has_minutes or is_open(config, "checkpoint.every"):
+        choose(config, "checkpoint.every", BY_TIME)
 
 
 def _pin_date(config: ConfigDict) -> None:

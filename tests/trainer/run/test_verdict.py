@@ -75,6 +75,14 @@ def test_overfitting_is_named_after_a_resume_and_by_the_export_of_that_model(tmp
     assert warnings_in(capsys) == []
 
 
+def test_early_stopping_ends_a_run_until_it_is_turned_off(tmp_path):
+    _, stopped = train(tmp_path, overshooting_task(), epochs=12.0, early_stopping=2)
+    assert train(tmp_path, overshooting_task(), epochs=12.0, early_stopping=2)[1] == stopped
+    _, rows = train(tmp_path, overshooting_task(), epochs=12.0)
+    assert len(rows) == 12
+    assert stopped == rows[: np.argmin([row["eval/mean/loss"] for row in rows]) + 3] != rows
+
+
 def test_an_average_between_two_valleys_is_named(tmp_path, capsys):
     def loss(variables, batch, *, key, train):
         noise = 0.1 * train * jax.random.normal(key, (64,))

@@ -1,0 +1,41 @@
+"""When a checkpoint is due by the clock. All processes come to the same answer, with few messages."""
+
+import time
+from collections.abc import Callable
+
+import numpy as np
+
+from crossover_jax.trainer import processes
+
+SAVING_SHARE = 0.1  # of a run's time, at most
+MOST_CALLS = 100  # between two looks at the clock, in case the steps become slower
+
+
+class SaveTimer:
+    """Counts from the beginning of one save to the next. All processes call its methods after the same steps."""
+
+    def __init__(self, seconds: float, now: Callable[[], float] = time.monotonic):
+        self._seconds = seconds
+        self._now = now
+        self.restart()
+
+    def restart(self) -> None:
+        """A save begins."""
+        self._began = self._now()
+        self._num_calls = 0
+        self._next_look = 1
+
+    def is_due(self, save_seconds: float) -> bool:
+        """Whether to save after this step. `save_seconds` is what the last save took, or has taken so far."""
+        self._num_calls += 1
+        if self._num_calls < self._next_look:
+            return False
+        elapsed = self._now() - self._began
+        remaining = max(self._seconds, save_seconds / SAVING_SHARE) - elapsed
+        # Asking all processes makes them wait for each other, so the next look is after half of the remaining steps.
+        # The first calls return before their steps are computed: the pace counts only for as long as it was watched.
+        half = remaining / 2 * self._num_calls / max(elapsed, 1e-9)
+        calls = max(1, min(half, self._num_calls, MOST_CALLS)) if remaining > 0 else 0
+        calls_of_first_process = int(processes.fetch(np.array([calls], np.int32))[0])
+        self._next_look = self._num_calls + calls_of_first_process
+        return calls_of_first_process == 0
