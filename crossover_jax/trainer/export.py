@@ -30,6 +30,7 @@ import orbax.checkpoint as ocp
 from absl import logging
 
 from crossover_jax.trainer.reporting.verdict import History
+from crossover_jax.trainer.tasks.master_weights import in_task_dtypes
 
 if not __package__:  # as a script
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[2])
@@ -213,6 +214,8 @@ def _export(
     if caveat := _caveat(request, evaluates, bool(metrics)):
         how = "--evaluate=yes" if stored_run.is_available(config.task) else "Passing `task=`"
         processes.say(caveat if evaluates else f"{caveat} {how} evaluates it here.")
+    if task is not None and request.dtype is None:
+        model = model._replace(params=in_task_dtypes(task, model.params))
     history = History.from_json(record.get("history"))
     warnings = history.warnings_for(record["step"], figures.loss) if request.worker is None else []
     for warning in warnings:

@@ -17,6 +17,7 @@ from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks import builtin, own
 from crossover_jax.trainer.tasks.checks import completed
+from crossover_jax.trainer.tasks.master_weights import with_master_weights
 
 FILES = "files"  # `config.dataset.name` for --data
 
@@ -89,7 +90,11 @@ def _checked(task: Task, config: ConfigDict) -> Task:
 
 def _make_own(config: ConfigDict, *, with_data: bool) -> Task:
     del with_data  # the user's function decides what it reads
-    return _checked(own.make_task(config), config)
+    task = _checked(own.make_task(config), config)
+    widened = with_master_weights(task) if config.master_weights else task
+    if widened is not task:
+        processes.say("note: the task's 16-bit parameters have float32 master weights, which are trained and sent")
+    return widened
 
 
 def _plan_own(config: ConfigDict) -> Task | None:

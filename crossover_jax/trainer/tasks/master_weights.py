@@ -1,0 +1,53 @@
+"""Trains parameters of 16 bits in float32. In bfloat16, an update below 0.2 % of its weight is rounded away."""
+
+import dataclasses
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from crossover_jax.trainer.task import Loss, LossFunction, Task, Variables
+from crossover_jax.trainer.tasks.variables import first_variables
+
+PyTree = Any
+
+
+class _NarrowLoss(NamedTuple):
+    """A user's loss, which is given parameters in the dtypes that the user's `init` has made."""
+
+    loss: LossFunction
+    shapes: PyTree
+
+    def narrowed(self, params: PyTree) -> PyTree:
+        return jax.tree.map(lambda leaf, like: leaf.astype(like.dtype), params, self.shapes)
+
+    def __call__(self, variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
+        return self.loss(variables._replace(params=self.narrowed(variables.params)), batch, key=key, train=train)
+
+
+def with_master_weights(task: Task) -> Task:
+    """The checked task with float32 parameters for the optimizer; the task itself if it has no narrower ones."""
+    shapes = jax.eval_shape(partial(first_variables, task, 0)).params
+    if not any(map(_is_narrow, jax.tree.leaves(shapes))):
+        return task
+
+    def init(key: jax.Array) -> Variables:
+        made = task.init(key)
+        variables = made if isinstance(made, Variables) else Variables(made)
+        return variables._replace(params=jax.tree.map(_widened, variables.params))
+
+    return dataclasses.replace(task, init=init, loss=_NarrowLoss(task.loss, shapes))
+
+
+def in_task_dtypes(task: Task, params: PyTree) -> PyTree:
+    """Trained parameters as the user's model takes them."""
+    return task.loss.narrowed(params) if isinstance(task.loss, _NarrowLoss) else params
+
+
+def _is_narrow(leaf: Any) -> bool:
+    return jnp.result_type(leaf).itemsize < 4
+
+
+def _widened(leaf: Any) -> Any:
+    return leaf.astype(jnp.float32) if _is_narrow(leaf) else leaf
