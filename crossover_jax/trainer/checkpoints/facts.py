@@ -15,6 +15,7 @@ def model_facts(task: Task, algorithm: cj.Algorithm) -> dict[str, Any]:
     }
     if (model := language_model_of(task)) is not None:
         facts["language"] = {"has_chats": getattr(task, "has_chats", True), "tokenizer": model.source.tokenizer.meaning}
+        facts["language"]["end_of_turn"] = model.source.tokenizer.end_of_turn_id
         facts["starts_from_files"] = starts_from_files(task)
     return facts
 

@@ -85,11 +85,18 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
     if facts is None:
         return task
     language_model = language_model_of(task)
+    tokenizer = language_model.source.tokenizer
+    end_of_turn = facts.get("end_of_turn")
+    if end_of_turn in tokenizer.eos_ids and tokenizer.end_of_turn_id not in (None, end_of_turn):  # the run replaced it
+        language_model = language_model.with_tokenizer(tokenizer.with_end_of_turn(end_of_turn))
     if language_model.source.tokenizer.meaning != facts["tokenizer"]:
         processes.say(f"WARNING: {config.model.name} has another tokenizer or chat template than the run trained with.")
-    from crossover_jax.trainer.tasks.language import export_files  # needs the extra
+    from crossover_jax.trainer.tasks.language import LanguageTask, export_files  # needs the extra
 
-    return dataclasses.replace(task, export=partial(export_files, language_model, has_chats=facts["has_chats"]))
+    assert isinstance(task, LanguageTask)
+    return dataclasses.replace(
+        task, model=language_model, export=partial(export_files, language_model, has_chats=facts["has_chats"])
+    )
 
 
 def require_same_frozen(record: Record, config: ml_collections.ConfigDict, task: Task) -> None:

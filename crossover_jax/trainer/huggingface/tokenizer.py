@@ -116,15 +116,38 @@ class Tokenizer:
 
     def stop_ids(self, *, is_chat: bool) -> tuple[int, ...]:
         """`eos_ids`, and in a chat the token that ends a turn. The configs of Qwen's base models do not name it."""
-        if not is_chat:
+        if not is_chat or self.end_of_turn_id is None:
             return self.eos_ids
+        return tuple(dict.fromkeys([*self.eos_ids, self.end_of_turn_id]))
+
+    @functools.cached_property
+    def end_of_turn_id(self) -> int | None:
+        """The special token that follows an assistant's answer, if one does."""
         try:
             token = self.template({}).end_of_turn()
         except TemplateError:  # it wants more than a question and an answer
-            token = None
-        if token is None:
-            return self.eos_ids
-        return tuple(dict.fromkeys([*self.eos_ids, self._backend.token_to_id(token)]))
+            return None
+        return None if token is None else self._backend.token_to_id(token)
+
+    @property
+    def added_ids(self) -> list[int]:
+        return list(self._added_tokens)
+
+    def with_end_of_turn(self, token: int) -> "Tokenizer":
+        """A tokenizer with the same ids, whose templates write `token` wherever they wrote `end_of_turn_id`."""
+        old, new = map(self._backend.id_to_token, (self.end_of_turn_id, token))
+        aliases = [name for name, text in self._named.items() if text == old]  # such as `eos_token`
+        assignments = "".join(f"{{% set {name} = {json.dumps(new)} %}}" for name in aliases)
+        sources = {name: assignments + source.replace(old, new) for name, source in self._sources.items()}
+        files = {name: content for name, content in self._files.items() if "chat_template" not in name}
+        for name, source in sources.items():
+            path = "chat_template.jinja" if name == "default" else f"additional_chat_templates/{name}.jinja"
+            files[path] = source.encode()
+        config = json.loads(files.get("tokenizer_config.json", "{}"))
+        if "chat_template" in config:  # some programs look only there
+            files["tokenizer_config.json"] = json.dumps(config | {"chat_template": sources["default"]}).encode()
+        _, model_config, stop_ids = self._arguments
+        return Tokenizer(files, model_config, stop_ids)
 
     def save(self, folder: pathlib.Path) -> None:
         """Write tokenizer and templates, so that tokenizer.json alone gives the ids of training to whoever reads it."""

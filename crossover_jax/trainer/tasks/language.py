@@ -15,11 +15,13 @@ import numpy as np
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.data import documents
+from crossover_jax.trainer.data.documents.packed import Packed
 from crossover_jax.trainer.huggingface import saving, tensors, weights
 from crossover_jax.trainer.huggingface.pretrained import Pretrained
 from crossover_jax.trainer.models.language import kernel_choice, sharding, target
 from crossover_jax.trainer.models.language.causal_lm import CausalLM
 from crossover_jax.trainer.task import Loss, Task, Trained, Variables
+from crossover_jax.trainer.tasks import untrained_tokens
 from crossover_jax.trainer.tasks.language_model import LanguageModel, as_dtype, bind, model_of
 from crossover_jax.trainer.tasks.language_model import default_dtype as default_dtype
 
@@ -103,12 +105,10 @@ def language_task(
         return task
     if train_data is not None:
         return dataclasses.replace(task, train_data=train_data, eval_data=eval_data)
-    source = model.source
-    train, held_out = documents.load_dataset(
-        config.dataset, source.tokenizer, vocab_size=source.architecture.vocab_size
-    )
+    model, train, held_out = _with_text(model, config.dataset, checks_end_of_turn=config.lora.check_end_of_turn)
     return dataclasses.replace(
         task,
+        model=model,
         train_data=train,
         eval_data=held_out,
         has_chats=train.has_chats,
@@ -156,6 +156,26 @@ def _require_data(dataset: ml_collections.ConfigDict, train_data: Any, eval_data
         raise ValueError("`train_data` and `eval_data` must be given together, got one of them: hold a part out.")
     if train_data is None and dataset.data_dir is None:
         raise ValueError("A language model needs text to train on, got none: pass --data=FILE.")
+
+
+def _with_text(
+    model: LanguageModel, dataset: ml_collections.ConfigDict, *, checks_end_of_turn: bool
+) -> tuple[LanguageModel, Packed, Packed]:
+    """The model with the chat template that it is trained with, and its training and held-out sequences."""
+    source = model.source
+    load = partial(documents.load_dataset, dataset, vocab_size=source.architecture.vocab_size)
+    if model.lora is None or not source.stored:  # the head is trained, or has not been downloaded
+        return model, *load(source.tokenizer)
+    head = untrained_tokens.FrozenHead(source)
+    tokenizer = source.tokenizer
+    if checks_end_of_turn:
+        tokenizer = untrained_tokens.with_trained_end_of_turn(tokenizer, head)
+    train, held_out = load(tokenizer)
+    if checks_end_of_turn and train.has_chats:
+        untrained_tokens.report_end_of_turn(source.tokenizer, tokenizer, head)
+        model = model.with_tokenizer(tokenizer)
+    untrained_tokens.warn_of_untrained_targets(tokenizer, head, train)
+    return model, train, held_out
 
 
 def _specs(model: LanguageModel, fsdp: int, tensor: int) -> Variables:

@@ -50,6 +50,11 @@ class LanguageModel:
         )
         return causal_lm.split(model)
 
+    def with_tokenizer(self, tokenizer: Any) -> "LanguageModel":
+        if tokenizer is self.source.tokenizer:
+            return self
+        return dataclasses.replace(self, source=dataclasses.replace(self.source, tokenizer=tokenizer))
+
     def abstract(self) -> tuple[nnx.GraphDef, PyTree, PyTree]:
         """What `build` gives, as shapes."""
         return self._abstract

@@ -1,0 +1,73 @@
+"""Finds tokens that LoRA cannot learn to produce, and ends a chat's turns with one that it can.
+
+Pretraining treats all tokens that it never sees alike, so their rows in the head end up nearly equal. A frozen head
+then cannot prefer one of them. Base models often have such a token at the end of their chat template's turns.
+"""
+
+import numpy as np
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.data.split import Split
+from crossover_jax.trainer.huggingface import weights
+from crossover_jax.trainer.huggingface.pretrained import Pretrained
+from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
+
+COLUMNS = 64  # of the head, which tell rows apart as well as all of them do
+NEAR = (
+    0.03  # of a typical row's distance from the mean. SmolLM2's unseen tokens are below 0.001, its end of turn at 0.2
+)
+SAMPLE = 256  # sequences in which targets are looked for
+
+
+class FrozenHead:
+    """The output layer of a model whose weights have been downloaded."""
+
+    def __init__(self, source: Pretrained):
+        assert source.stored is not None
+        head = source.stored.get(weights.HEAD) or source.stored[weights.EMBEDDING]
+        self._rows = head[:, :COLUMNS].astype(np.float32)
+        self._least_distance = NEAR * np.median(np.linalg.norm(self._rows - self._rows.mean(0), axis=1))
+        self._stop_ids = set(source.tokenizer.stop_ids(is_chat=True))
+
+    def is_untrained(self, token: int) -> bool:
+        """Whether its row is nearly that of another token. Stop tokens may stand in for each other."""
+        if token >= len(self._rows):  # text that uses such a token is refused
+            return False
+        twins = np.flatnonzero(np.linalg.norm(self._rows - self._rows[token], axis=1) < self._least_distance)
+        return bool(set(twins.tolist()) - (self._stop_ids if token in self._stop_ids else {token}))
+
+
+def with_trained_end_of_turn(tokenizer: Tokenizer, head: FrozenHead) -> Tokenizer:
+    """The tokenizer itself, unless its turns end with an untrained token and a trained one can stop generation."""
+    if tokenizer.end_of_turn_id is not None and head.is_untrained(tokenizer.end_of_turn_id):
+        for token in tokenizer.eos_ids:
+            if not head.is_untrained(token):
+                return tokenizer.with_end_of_turn(token)
+    return tokenizer
+
+
+def report_end_of_turn(original: Tokenizer, tokenizer: Tokenizer, head: FrozenHead) -> None:
+    """For a run on chats, say if the token was replaced. Raises `ValueError` if its answers could never end."""
+    if original.end_of_turn_id is None or not head.is_untrained(original.end_of_turn_id):
+        return
+    cause = f"the base has never learned {original.decode([original.end_of_turn_id])}, which ends its chat's turns"
+    if tokenizer.end_of_turn_id is None or head.is_untrained(tokenizer.end_of_turn_id):
+        raise ValueError(
+            f"`--lora` needs a model that can end its answers, but {cause}, or any other stop token: take its "
+            "instruction-tuned version, or leave out --lora. --config.lora.check_end_of_turn=False trains it anyway."
+        )
+    processes.say(
+        f"note: {cause}, and LoRA does not train the head. Turns end with "
+        f"{tokenizer.decode([tokenizer.end_of_turn_id])} instead, also in the export's chat template"
+    )
+
+
+def warn_of_untrained_targets(tokenizer: Tokenizer, head: FrozenHead, train_data: Split) -> None:
+    """Name the added tokens, such as <tool_call>, that the packed sequences teach in vain."""
+    batch = train_data.read(np.unique(np.linspace(0, len(train_data) - 1, SAMPLE).astype(np.int64)), None)
+    targets = np.intersect1d(batch["tokens"][batch["trained"]], tokenizer.added_ids).tolist()
+    if untrained := [tokenizer.decode([token]) for token in targets if head.is_untrained(token)]:
+        processes.say(
+            f"WARNING: the base has never learned {', '.join(untrained)}, and LoRA does not train the head, so the "
+            "model will not learn to produce that: take its instruction-tuned version, or leave out --lora."
+        )
