@@ -3,7 +3,6 @@
 `axis` and `specs` mean the same as in `gossip`: the axis of the workers, and how leaves lie inside a worker.
 """
 
-
 from typing import Any
 
 import jax

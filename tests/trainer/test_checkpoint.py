@@ -627,7 +627,7 @@ def test_sigterm_ends_at_a_step_that_is_saved_and_the_run_goes_on(undisturbed, c
 
 
 def test_sigterm_ends_a_set_up_at_once(config, tmp_path, monkeypatch):
-    def load_for_ever(config):
+    def load_for_ever(config, with_data):
         os.kill(os.getpid(), signal.SIGTERM)
         with contextlib.suppress(Exception):  # as libraries do
             signal.pause()

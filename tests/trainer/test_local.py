@@ -161,6 +161,13 @@ def test_a_job_shrinks_to_the_most_processes_whose_workers_share_the_batch(shape
     assert (smaller and smaller[:2]) == (processes and (processes, workers))
 
 
+def test_a_job_shrinks_to_workers_that_share_the_batch_that_its_run_has_chosen(folder, monkeypatch):
+    monkeypatch.setattr(local, "read_shape", lambda job: shrinking.Shape(3, 3, 1, batch_size=24, eval_batch_size=24))
+    (folder / "config.json").write_text('{"batch_size": 3}')
+    main(arguments(folder, [{"2": "SIGKILL"}, {"0": 1}], "--restarts=1", "--shrink", processes=3))
+    assert [len(start) for start in starts(folder)] == [3, 1]
+
+
 def test_a_shrunk_job_has_fewer_processes_and_workers_each_time(folder, capsys, monkeypatch):
     monkeypatch.setattr(local, "read_shape", lambda job: WIDE)
     flags = ["--config.num_workers=8", "--config.seed=1", "--resume_workers=average"]

@@ -20,6 +20,7 @@ def run_with_restarts(job: Job, *, restarts: int, grace: float, shape: shrinking
             restart += 1
             note = f"{failures.described(blamed)}; restart {restart} of {restarts}"
             if shape is not None and failures.was_killed(code):
+                shape = shrinking.with_batch_of_run(shape, job)
                 smaller = shrinking.shrunk(shape, dead=len(blamed))
                 if smaller is None:
                     say(f"{failures.described(blamed)}; nothing is left that could train")

@@ -1,8 +1,9 @@
 """The largest job that the remaining processes can run, after some were lost."""
 
+import json
 from typing import NamedTuple
 
-from crossover_jax.trainer.launch.flags import replaced
+from crossover_jax.trainer.launch.flags import replaced, value_of
 from crossover_jax.trainer.launch.job import Job
 
 
@@ -34,6 +35,18 @@ def read_shape(job: Job) -> Shape:
         micro_batches=config.micro_batches,
         tensor=config.inner.tensor,
     )
+
+
+def with_batch_of_run(shape: Shape, job: Job) -> Shape:
+    """The shape with the batch that the run has fitted to its data, if it has come so far."""
+    from crossover_jax.trainer.files.paths import run_path
+    from crossover_jax.trainer.files.workdir import CONFIG
+
+    try:
+        path = run_path("workdir", value_of(job.flags, "workdir") or "") / CONFIG
+        return shape._replace(batch_size=json.loads(path.read_text())["batch_size"])
+    except (OSError, ValueError, KeyError):
+        return shape
 
 
 def resized(job: Job, shape: Shape) -> Job:
