@@ -117,6 +117,13 @@ def _choices(config: ConfigDict) -> Iterator[str]:
         "chosen anew, unlike in the run's config.json": anew,
     }
     yield from (f"{title}: {', '.join(items)}" for title, items in lists.items() if items)
+    # Taking another preset now would change the programs and stored runs that rely on this one.
+    is_default_preset = basis(config).is_automatic and basis(config).preset == "fashion_mnist"
+    if is_default_preset and (config.task is not None or config.dataset.name == tasks.FILES):
+        yield (
+            "note: this run has the hyperparameters of the config fashion_mnist; pass the task, or the model and the "
+            "data, to `load_config` for a config that suits them"
+        )
     if config.optimizer == "gossip_adamw" and settings(config)["optimizer"].origin == "chosen" and config.link is None:
         yield (
             "taking gossip_adamw, with which gossip needs no higher learning rate; --config.optimizer=adamw holds one "

@@ -14,7 +14,7 @@ from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.hardware.cluster import survey
 from crossover_jax.trainer.planning.admission import admit
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.effects import report_settings
+from crossover_jax.trainer.settings.effects import _choices, report_settings
 from crossover_jax.trainer.settings.stored import Recorded
 from crossover_jax.trainer.tasks.variables import first_variables
 from tests.trainer import line
@@ -94,3 +94,11 @@ def test_a_command_that_version_0_4_misread_resumes_its_run_again_and_again(keys
     first = resolved(load_config(**keys), recorded=Recorded(values))
     second = resolved(load_config(**keys), recorded=Recorded(values, given_values(first)))
     assert as_json(first) == as_json(second) == values
+
+
+def test_a_task_that_came_too_late_to_choose_the_config_is_named():
+    assigned = load_config()
+    assigned.task = line.__file__
+    assert "hyperparameters of the config fashion_mnist" in "".join(_choices(assigned))
+    assert list(_choices(load_config(task=line.__file__))) == []
+    assert list(_choices(load_config("fashion_mnist", task=line.__file__))) == []
