@@ -227,8 +227,8 @@ def test_every_program_is_in_the_table():
     assert {path.stem for path in FOLDER.glob("*.py")} - {"common", "conftest"} == set(SHAPES)
 
 
-def test_the_start_page_says_how_many_lines_each_needs():
-    page = (FOLDER.parents[1] / "docs" / "start.md").read_text()
+def test_the_reference_says_how_many_lines_each_needs():
+    page = (FOLDER.parents[1] / "docs" / "loop_reference.md").read_text()
     said = dict(re.findall(r"^\| \[`(\w+)`\]\(\.\./tests/trainers/.*\| (\d+) \|$", page, re.MULTILINE))
     assert said == {name: str(shape.lines) for name, shape in SHAPES.items()}
 
