@@ -250,7 +250,7 @@ def recommend(
             step = groups(params, workers, compute, link, inside, BYTES[wire], rounds)[i].step
             if step <= longest:
                 mix = _mix_code(gossiping, wire, rounds)
-                why = f"{wire} the widest wire" if rounds == 1 else "three in int8 are more accurate than one"
+                why = f"with {wire} messages" if rounds == 1 else "three in int8 are more accurate than one"
                 who = f"{gossiping} workers are the fewest whose exchange hides" if in_groups else "gossip hides"
                 reason += f"; {who}, {why}."
                 return Advice(f"mix_during(opt, {mix})", gossiping, members, wire, step, reason)

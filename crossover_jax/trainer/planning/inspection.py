@@ -54,7 +54,7 @@ def inspect_data(
     config = fit_to_examples(config, num_examples, cluster)
     num_steps = steps_of(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length
     say(
-        f"steps on this machine: {num_steps:,} of {config.batch_size:,} {kind.example_unit} each, which is "
+        f"steps on this machine: {num_steps:,} at batch size {config.batch_size:,}, which is "
         f"{num_steps * config.batch_size / num_examples:,.2f} epochs (config.num_workers={config.num_workers})"
     )
     return Inspection(num_examples, config.batch_size, num_steps)

@@ -29,7 +29,7 @@ def with_baseline(start: Start, evaluator: Evaluator, task: Task) -> Start:
         with processes.busy_with("evaluating the starting model"):
             row = evaluator.at_start(start.state)
     except Diverged as error:
-        processes.say(f"the starting model has no figures: {error}", shown=False)
+        processes.say(f"the starting model has no metrics: {error}", shown=False)
         return start
     figures = figures_in(row, metric)
     if task.scores is not None and metric not in figures:

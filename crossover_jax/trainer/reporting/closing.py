@@ -19,7 +19,7 @@ def results(
     """The table of a run on a mesh. `row_length` is the tokens of an example, if only some of them are trained."""
     has_peers = config.num_workers > 1
     lines = {"algorithm": f"{config.algorithm}, {config.num_workers} workers"} if has_peers else {}
-    lines["steps"] = f"{row['step']} of {config.batch_size} examples, {row['epoch']:.2f} epochs"
+    lines["steps"] = f"{row['step']} at batch size {config.batch_size}, {row['epoch']:.2f} epochs"
     lines |= held_out_lines(row, history or History(), has_peers=has_peers)
     if has_peers:
         lines["consensus distance"] = f"{row['consensus_distance']:.4f}"

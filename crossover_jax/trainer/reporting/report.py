@@ -166,9 +166,9 @@ class Log:
 def _beside_the_bar(row: Row) -> dict[str, str]:
     shown = {name: f"{row[f'train/{name}']:.3f}" for name in ("loss", "accuracy") if f"train/{name}" in row}
     if "tokens_per_second" in row:
-        shown["tokens_s"] = f"{row['tokens_per_second']:.0f}"
+        shown["tokens/s"] = f"{row['tokens_per_second']:.0f}"
     elif "examples_per_second" in row:
-        shown["examples_s"] = f"{row['examples_per_second']:.0f}"
+        shown["examples/s"] = f"{row['examples_per_second']:.0f}"
     if "islands" in row:
         shown["islands"] = str(row["islands"])
     return shown

@@ -29,7 +29,7 @@ The data were {data}.
 </details>
 """
 OF_WORKERS = """\
-The workers' figures are {source}. Their consensus distance, the root mean square of their distances to their average,
+The workers' metrics are {source}. Their consensus distance, the root mean square of their distances to their average,
 is {distance:.4g}. """
 TASK_CARD = """\
 # {subject}

@@ -177,6 +177,6 @@ LANGUAGE = Kind(
     _make_language,
     planned=_plan_language,
     inspect=_inspect_text,
-    example_unit="rows",
+    example_unit="sequences",
     is_language_model=True,
 )

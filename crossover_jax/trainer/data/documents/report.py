@@ -47,7 +47,7 @@ def lengths(rows: Packed) -> Iterator[str]:
 def summary(title: str, origin: str, part: Part, sequence: int) -> str:
     filled = part.tokens / (part.rows * sequence)
     return (
-        f"{title}: {origin}: {part.tokens:,} tokens, {part.trained:,} of them trained, in {part.rows:,} rows of "
+        f"{title}: {origin}: {part.tokens:,} tokens, {part.trained:,} of them trained, in {part.rows:,} sequences of "
         f"{sequence:,} ({filled:.0%} full)"
     )
 
