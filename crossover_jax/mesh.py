@@ -2,7 +2,7 @@
 
 import collections
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import jax
 import numpy as np
@@ -26,7 +26,8 @@ def make_mesh(
     """A mesh of `num_workers` workers, each of `inner` devices: axes (`axis`, *inner), all automatic.
 
     Devices are ordered by slice and then by host, so that the devices of one worker are neighbours and slow links carry
-    gossip. A worker is a part of a host, or whole hosts of one slice, or whole slices.
+    gossip. A worker is a part of a host, or whole hosts of one slice, or whole slices. Where it is one TPU slice of
+    up to 16 chips, they are ordered as a ring of direct links.
 
     Args:
       num_workers: how many copies of the model train.
@@ -49,12 +50,34 @@ def make_mesh(
     _check_count(num_workers, each, len(devices))
     devices = sorted(devices, key=lambda d: (_slice(d), d.process_index, d.id))
     _check_cuts(num_workers, each, devices)
+    # The shapes that `jax.experimental.mesh_utils` orders as rings.
+    is_ring = each <= 8 or each == max(inner.values()) == 16
+    if is_ring and devices[0].platform == "tpu" and len(set(map(_slice, devices))) == num_workers:
+        slices = [devices[start : start + each] for start in range(0, len(devices), each)]
+        devices = [device for chips in slices for device in next(_rings([], chips), chips)]
     shape = (num_workers, *inner.values())
     return Mesh(np.asarray(devices).reshape(shape), (axis, *inner), axis_types=(AxisType.Auto,) * len(shape))
 
 
 def _slice(device: jax.Device) -> int:
     return getattr(device, "slice_index", 0) or 0  # the devices of a single slice have none
+
+
+def _rings(path: list[jax.Device], remaining: list[jax.Device]) -> Iterator[list[jax.Device]]:
+    """The rings of direct links that continue `path`, and pass through each host once.
+
+    JAX's own ring returns to hosts, so that a process would hold no single block of a batch.
+    """
+    if not remaining and _hops(path[-1], path[0]) <= 1:
+        yield path
+    on_same_host = [chip for chip in remaining if path and chip.process_index == path[-1].process_index]
+    for chip in on_same_host or remaining:
+        if not path or _hops(path[-1], chip) <= 1:
+            yield from _rings([*path, chip], [other for other in remaining if other is not chip])
+
+
+def _hops(first: jax.Device, second: jax.Device) -> int:
+    return sum(abs(a - b) for a, b in zip(first.coords, second.coords, strict=True))
 
 
 def _check_count(num_workers: int, each: int, found: int) -> None:

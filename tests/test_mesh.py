@@ -1,3 +1,6 @@
+import dataclasses
+import itertools
+
 import jax
 import numpy as np
 import pytest
@@ -44,3 +47,28 @@ def test_inner_axes_may_be_several():
     mesh = cj.make_mesh(16, {"data": 2, "model": 2})
     assert mesh.shape == {"worker": 16, "data": 2, "model": 2}
     assert mesh.devices[3].tolist() == np.array(jax.devices()).reshape(16, 2, 2)[3].tolist()
+
+
+@dataclasses.dataclass(frozen=True)
+class Chip:
+    id: int
+    process_index: int
+    slice_index: int
+    coords: tuple
+    platform = "tpu"
+
+
+@pytest.mark.parametrize("shape", [(2, 2, 1), (2, 4, 1), (4, 4, 1), (2, 2, 2), (2, 2, 4)])
+def test_a_slice_is_a_ring_of_direct_links_in_which_each_host_is_one_block(shape, monkeypatch):
+    monkeypatch.setattr(cj.mesh, "Mesh", lambda devices, *_, **__: devices)
+    chips = []
+    for number, x, y, z in np.ndindex(2, *shape):
+        chips.append(Chip(len(chips), 100 * number + 4 * z + 2 * (y // 2) + x // 2, number, (x, y, z)))
+    size = len(chips) // 2
+    for number, worker in enumerate(cj.make_mesh(2, {"fsdp": size}, devices=chips[::-1])):
+        assert set(worker) == {chip for chip in chips if chip.slice_index == number}
+        hosts = [host for host, _ in itertools.groupby(chip.process_index for chip in worker)]
+        assert (hosts[0], len(hosts)) == (100 * number, size // 4)
+        coords = np.array([chip.coords for chip in worker])
+        hops = np.abs(coords - np.roll(coords, 1, 0)).sum(1)
+        assert hops.max() == 1 or shape == (2, 2, 4)  # whose hosts lie in a line, so that there is no such ring

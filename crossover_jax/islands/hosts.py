@@ -50,8 +50,11 @@ class Hosts:
             self.along, whole = NamedSharding(mesh, P(mesh.axis_names)), NamedSharding(mesh, P())
             places = self.along.devices_indices_map((self.rows,))
             starts = {device: row.start or 0 for device, (row,) in places.items()}
-            self.own = sorted(row for device, row in starts.items() if device.process_index == self.index)
+            self.own = sorted(row for device, row in starts.items() if device.process_index == jax.process_index())
             self._firsts = min(row for device, row in starts.items() if device.process_index == 0)
+            # Hosts are numbered by their rows: two TPU slices may number the processes along their rings differently.
+            self._processes = list(dict.fromkeys([0, *(device.process_index for device in mesh.devices.flat)]))
+            self.index = self._processes.index(jax.process_index())
             self._replicated = jax.jit(lambda x: x, out_shardings=whole)
             self._told = jax.jit(lambda words: words[self._firsts], out_shardings=whole)
             self._any = jax.jit(lambda marks: marks.max(0), out_shardings=whole)
@@ -136,7 +139,7 @@ class Hosts:
         if self.count == 1:
             return [said]
         own = _padded(json.dumps(said).encode() + b"\0", HEAD_BYTES)
-        return [_head(each) for each in np.asarray(multihost_utils.process_allgather(own))]
+        return [_head(each) for each in np.asarray(multihost_utils.process_allgather(own))[self._processes]]
 
 
 def _is_spread(array: Any) -> bool:

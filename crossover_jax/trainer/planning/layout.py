@@ -93,16 +93,24 @@ def plain_sizes(config: ml_collections.ConfigDict, cluster: Cluster) -> ml_colle
     """The sizes that the number of devices gives, whatever their memory."""
     if cluster.is_island:
         return sized_for_islands(config, num_devices=cluster.num_devices)
+    if config.num_workers is None and _has_slices_as_workers(config, cluster):
+        config = with_values(config, {"num_workers": cluster.num_slices})
     return sized(config, num_hosts=cluster.num_hosts, devices_per_host=cluster.devices_per_host)
+
+
+def _has_slices_as_workers(config: ml_collections.ConfigDict, cluster: Cluster) -> bool:
+    """The hosts of a TPU slice share one fast interconnect, unless `--link` can only mean the links between them."""
+    return cluster.target.platform == "tpu" and (config.link is None or cluster.num_slices > 1)
 
 
 def _worker_choices(config: ml_collections.ConfigDict, cluster: Cluster) -> Iterator[ml_collections.ConfigDict]:
     """Sized configs with ever fewer workers. A worker never spans slices of TPUs, or the slow links of `--link`."""
-    if config.num_workers is not None or cluster.is_island or config.link is not None or is_simulated(config, cluster):
+    is_settled = config.num_workers is not None or cluster.is_island or _has_slices_as_workers(config, cluster)
+    if is_settled or config.link is not None or is_simulated(config, cluster):
         yield plain_sizes(config, cluster)
         return
     inner = config.inner.fsdp * config.inner.tensor
-    spans = _divisors(cluster.num_hosts // cluster.num_slices)
+    spans = _divisors(cluster.num_hosts)
     spans = [hosts for hosts in spans if hosts * cluster.devices_per_host % inner == 0] or [1]
     for hosts in spans if is_open(config, "inner.fsdp") else spans[:1]:
         yield plain_sizes(with_values(config, {"num_workers": cluster.num_hosts // hosts}), cluster)

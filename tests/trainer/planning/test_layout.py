@@ -70,6 +70,16 @@ def test_a_stored_run_keeps_its_layout(tmp_path):
     assert layout(planned(Case("8B", "LoRA", "h100:2"), tmp_path, recorded=recorded)[0]) == (1, 2, 4)
 
 
+@pytest.mark.parametrize(
+    ("num_slices", "given", "recorded", "num_workers"),
+    [(1, {}, {}, 1), (2, {"link": "1gbit"}, {}, 2), (1, {"num_workers": 2}, {}, 2), (1, {}, {"num_workers": 4}, 4)],
+)
+def test_a_new_run_has_one_worker_for_each_slice(num_slices, given, recorded, num_workers, tmp_path):
+    pod = Cluster(Target("tpu"), "TPU v5 lite", 4 * num_slices, 4, int(15.75 * GIB), num_slices=num_slices)
+    assert planned(Case("1B", "LoRA", ""), tmp_path, given, recorded, pod)[0].num_workers == num_workers
+    assert choose_sizes(load_config(task=lambda: None), pod).num_workers == num_slices
+
+
 def test_a_worker_of_tpus_grows_within_its_slice(tmp_path):
     pod = Cluster(Target("tpu"), "TPU v5 lite", 8, 4, int(15.75 * GIB), num_slices=2)
     config, _, _ = planned(Case("70B", "full", ""), tmp_path, cluster=pod)
