@@ -7,6 +7,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import ml_collections
+from jax.sharding import NamedSharding, Sharding
+from jax.sharding import PartitionSpec as P
 
 from crossover_jax.leaves import travels
 from crossover_jax.trainer import processes
@@ -15,7 +17,7 @@ from crossover_jax.trainer.task import Task
 from crossover_jax.wire import Wire
 
 PyTree = Any
-SAMPLE = 1 << 14  # values of each leaf from which its rounding error is estimated
+SAMPLE = 1 << 14  # values of each shard from which its rounding error is estimated
 
 
 class RoundingWatch:
@@ -28,12 +30,20 @@ class RoundingWatch:
         can_send_differences = recipe.takes_differences and not recipe.sends_momentum(own_keys(config))
         self._remedy = "--config.differences=True or a wider wire" if can_send_differences else "a wider wire"
 
+    def temporary_bytes(self, params: PyTree) -> int:
+        """What `look` needs on a device beside the state. `params` may be shapes."""
+        if self._wire is None:
+            return 0
+        memory = _squared_errors.lower(params, self._wire, _shardings(params)).compile().memory_analysis()
+        assert memory is not None
+        return memory.temp_size_in_bytes
+
     def look(self, params: PyTree, distance: float) -> None:
         """`params` are those of all workers, and `distance` is their consensus distance."""
         if self._wire is None:
             return
         with jax.transfer_guard("allow"):
-            error = processes.fetch(_rounding_errors(params, self._wire))[0]
+            error = _rounding_error(params, self._wire)
         # Rounding adds about its own square to the squared distance. Below twice that, it is the larger part.
         if 0 < distance < math.sqrt(2) * error:
             processes.say(
@@ -43,18 +53,35 @@ class RoundingWatch:
             self._wire = None
 
 
-@partial(jax.jit, static_argnums=1)
-def _rounding_errors(params: PyTree, wire: str) -> jax.Array:
-    """Each worker computes its own, so that no parameters are sent."""
-    return jax.vmap(partial(_rounding_error, wire=wire))(params)
+def _rounding_error(params: PyTree, wire: str) -> float:
+    """The norm of what rounding takes from the first worker's parameters."""
+    return math.sqrt(processes.fetch(_squared_errors(params, wire, _shardings(params)))[0].mean())
 
 
-def _rounding_error(params: PyTree, wire: str) -> jax.Array:
-    """The norm of what rounding takes from one worker's parameters."""
-    squared = jnp.zeros(())
-    for leaf in jax.tree.leaves(params):
-        if travels(leaf) and leaf.size:
-            values = leaf.reshape(-1)
-            sample = values[:SAMPLE]
-            squared += values.size / sample.size * jnp.sum(jnp.abs(Wire(wire).quantize(sample) - sample) ** 2)
-    return jnp.sqrt(squared)
+def _shardings(params: PyTree) -> tuple[Sharding, ...]:
+    return tuple(leaf.sharding for leaf in jax.tree.leaves(params))
+
+
+@partial(jax.jit, static_argnums=(1, 2))
+def _squared_errors(params: PyTree, wire: str, shardings: tuple[Sharding, ...]) -> jax.Array:
+    """`[workers, devices of one]`. Each device samples its own shards: to flatten a whole leaf, XLA would gather it."""
+    leaves = jax.tree.leaves(params)
+    sizes = [math.prod(leaf.shape[1:]) for leaf in leaves]
+
+    @jax.vmap
+    def estimate(*shards: jax.Array) -> jax.Array:
+        squared = jnp.zeros(1)
+        for shard, size in zip(shards, sizes, strict=True):
+            if travels(shard) and size:
+                sample = shard.reshape(-1)[:SAMPLE]
+                squared += size / sample.size * jnp.sum(jnp.abs(Wire(wire).quantize(sample) - sample) ** 2)
+        return squared
+
+    named = [sharding for sharding in shardings if isinstance(sharding, NamedSharding)]
+    if not named or named[0].mesh.size == 1:  # simulated workers
+        return estimate(*leaves)
+    mesh = named[0].mesh
+    worker_axis, *inner_axes = mesh.axis_names
+    in_specs = tuple(sharding.spec for sharding in named)
+    out_specs = P(worker_axis, tuple(inner_axes))
+    return jax.shard_map(estimate, mesh=mesh, in_specs=in_specs, out_specs=out_specs, check_vma=False)(*leaves)

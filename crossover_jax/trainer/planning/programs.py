@@ -30,6 +30,7 @@ from crossover_jax.trainer.core.program import (
     program_of,
     state_loader,
 )
+from crossover_jax.trainer.core.rounding import RoundingWatch
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.hardware.memory import available_memory, bytes_per_chip, num_bytes, total_bytes
 from crossover_jax.trainer.islands.program import of_one_island
@@ -88,7 +89,7 @@ class AbstractRun:
         phases = {
             "loading": self._compile_loading(),
             "step": self._compile_step(),
-            "evaluation": of_evaluation(self.evaluator, self.state),
+            "evaluation": self._compile_evaluation(),
         }
         for figures in phases.values():
             figures["total_bytes_per_chip"] += self.island_bytes
@@ -99,6 +100,14 @@ class AbstractRun:
         simulator = None if isinstance(self.workers, Mesh) else Device(device.platform, available_memory(device))
         with holding(PLANNED_DEVICE, simulator):
             return of_compiled(self.program.step, (self.state, self.batch, self._step_number, self.frozen), self.mesh)
+
+    def _compile_evaluation(self) -> dict[str, Any]:
+        """With the check of the wire's rounding, which follows it."""
+        figures = of_evaluation(self.evaluator, self.state)
+        with _fitting():
+            temporary = RoundingWatch(self.config, self.program.task).temporary_bytes(self.state.params)
+        total = bytes_per_chip((self.state, self.frozen)) + temporary
+        return figures | {"total_bytes_per_chip": max(figures["total_bytes_per_chip"], total)}
 
     def _compile_loading(self) -> dict[str, Any]:
         size = bytes_per_chip(self.state)
