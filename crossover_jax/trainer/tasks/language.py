@@ -199,7 +199,7 @@ def _with_kernel(model: LanguageModel, sequence: int) -> LanguageModel:
     )
     if is_present:
         _describe(model, choice, sequence)
-    return dataclasses.replace(model, kernel=choice.kernel)
+    return dataclasses.replace(model, kernel=choice.kernel, is_for_gpu=target.current().platform == "gpu")
 
 
 def _perplexity(means: Mapping[str, float]) -> dict[str, float]:
@@ -256,6 +256,10 @@ def _describe(model: LanguageModel, choice: kernel_choice.Choice, sequence: int)
         processes.say(f"attention: {choice.kernel}, because {choice.reason}")
     elif choice.kernel != "blockwise":
         processes.say(f"attention: {choice.kernel}, which gave the blockwise results on this device")
+    if choice.kernel == "cudnn":
+        ratio = kernel_choice.cudnn_time_ratio(source.architecture, model.dtype, sequence)
+        advice = ": try --config.model.options.attention=blockwise" if ratio > 1 else ""
+        processes.say(f"attention: in a trial, cudnn took {ratio:.2f} times as long as blockwise{advice}")
     device = target.current()
     if model.dtype == "bfloat16" and device.emulates_bfloat16:
         processes.say(

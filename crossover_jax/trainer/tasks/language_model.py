@@ -36,6 +36,7 @@ class LanguageModel:
     quantize: str | None = None  # the format of the frozen base
     attention: str = "auto"  # the option; `kernel` is what came of it
     kernel: str = "blockwise"
+    is_for_gpu: bool = False
 
     def build(self, key: jax.Array) -> tuple[nnx.GraphDef, PyTree, PyTree]:
         """The structure, random weights and new adapters."""
@@ -46,7 +47,7 @@ class LanguageModel:
             remat=self.remat,
             rngs=nnx.Rngs(key),
             quantize=self.quantize,
-            kernel=self.kernel,
+            kernel="blockwise_gpu" if self.kernel == "blockwise" and self.is_for_gpu else self.kernel,
         )
         return causal_lm.split(model)
 

@@ -75,6 +75,9 @@ def on_cpu(monkeypatch):
     [
         ("blockwise", "simulated", 301, None),
         ("blockwise", "sharded", 512, 130),
+        ("blockwise_gpu", "simulated", 301, 100),
+        slow("blockwise_gpu", "sharded", 512, 130),
+        slow("blockwise_gpu", "simulated", 301, None),
         ("splash", "sharded", 301, 50),
         ("cudnn", "simulated", 101, 20),
         slow("blockwise", "simulated", 1, None),
@@ -104,6 +107,17 @@ def test_hidden_blocks_are_never_read(window, second_document):
     segments = 1 + (np.arange(512)[None] >= second_document)
     outputs = jax.jit(partial(blockwise.attend, scale=1.0, window=window))(ones, ones, values, segments)
     np.testing.assert_allclose(outputs[:, :, 256:384], 1, rtol=1e-5)
+
+
+@pytest.mark.slow
+def test_gpus_get_the_same_results_in_turns_of_several_blocks(monkeypatch):
+    monkeypatch.setattr(blockwise, "MIN_BLOCK", 8)
+    monkeypatch.setattr(blockwise, "MAX_BLOCK", 8)
+    results, expected = (
+        with_gradients(partial(function, scale=0.3, window=None), 2, inputs(301))
+        for function in (attention.KERNELS["blockwise_gpu"], plain)
+    )
+    jax.tree.map(partial(np.testing.assert_allclose, atol=2e-5, rtol=0), results, expected)
 
 
 def test_memory_is_linear_in_the_length():
@@ -228,6 +242,17 @@ def test_a_kernel_is_taken_only_if_its_results_are_right(fault, on_cpu, monkeypa
     chosen, printed = started_on(H100, monkeypatch, capsys)
     assert chosen == ("blockwise" if fault else "cudnn")
     assert (f"its {fault} is off" if fault else "gave the blockwise results") in printed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ratio", [0.5, 2])
+def test_a_slow_cudnn_is_named_and_kept(ratio, on_cpu, monkeypatch, capsys):
+    seconds = iter([ratio, 1])
+    monkeypatch.setattr("timeit.repeat", lambda *_, **__: [next(seconds)])
+    kernel, printed = started_on(H100, monkeypatch, capsys)
+    assert kernel == "cudnn"
+    assert f"cudnn took {ratio:.2f} times as long" in printed
+    assert ("attention=blockwise" in printed) == (ratio > 1)
 
 
 def test_a_t4_is_told_that_it_has_no_bfloat16(monkeypatch, capsys):

@@ -86,3 +86,11 @@ def test_gpus_hold_no_second_copy_of_a_frozen_base(model_type, gpus, quantize, t
     lowered, _ = lowered_step(tmp_path, fields, devices, sequence=128, rank=2, quantize=quantize)
     memory = lowered.compile({"xla_gpu_enable_triton_gemm": False}).memory_analysis()
     assert memory.temp_size_in_bytes < memory.argument_size_in_bytes / 5
+
+
+@pytest.mark.slow
+@pytest.mark.full_compilation
+def test_no_loop_of_a_step_makes_a_t4_wait_for_the_host(tmp_path):
+    lowered, _ = lowered_step(tmp_path, tiny.COMMON | tiny.CONFIGS["plain"], gpu_devices("t4"), sequence=1024, rank=2)
+    loops = re.findall(r" while\(.*", lowered.compile().as_text())
+    assert {"known_trip_count" in loop for loop in loops} == {True}

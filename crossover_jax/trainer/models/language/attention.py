@@ -12,6 +12,7 @@ from crossover_jax.trainer.models.language import blockwise, fused, sharding
 
 KERNELS: dict[str, Callable[..., jax.Array]] = {
     "blockwise": blockwise.attend,
+    "blockwise_gpu": partial(blockwise.attend, is_for_gpu=True),
     "cudnn": fused.cudnn,
     "splash": fused.splash,
 }
@@ -56,7 +57,7 @@ def attend(
     specs = (by_heads, by_heads, by_heads, by_rows)
     if dropout and key is not None:
         # A key for each row and head, so that sharding does not change which weights are dropped.
-        function = partial(blockwise.attend, dropout=dropout)
+        function = partial(blockwise.attend, dropout=dropout, is_for_gpu=kernel == "blockwise_gpu")
         arguments = (*arguments, jax.random.key_data(jax.random.split(key, (rows, key_heads))))
         specs = (*specs, by_heads)
     return sharding.per_device(partial(function, scale=scale, window=visible.window), specs, by_heads)(*arguments)

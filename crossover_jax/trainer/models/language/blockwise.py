@@ -3,10 +3,15 @@
 The forward pass keeps a running softmax, and the backward pass computes each block's weights again. Both skip the
 blocks after a query, before its window and before its document.
 
+A GPU waits for the host in each turn of a loop whose length depends on the data. So there the loops of a short row have
+fixed lengths, whatever its documents, and those of a long one take several blocks in a turn.
+
 Reference: Dao, FlashAttention-2, arXiv:2307.08691, algorithms 1 and 2.
 """
 
 import math
+import operator
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -22,6 +27,8 @@ from crossover_jax.trainer.models.language.products import float32_einsum
 MIN_BLOCK = 128
 MAX_BLOCK = 512
 BLOCKS_PER_ROW = 4  # between these two sizes
+FEW_BLOCKS = 4  # of a short row
+BLOCKS_PER_TURN = 8
 MASKED = -1e30  # finite, because a block may hide all of its keys from a query
 RESIDUAL = "attention"  # names what a policy of `jax.checkpoint` stores to save the forward pass
 
@@ -30,6 +37,7 @@ class Settings(NamedTuple):
     scale: float
     window: int | None
     dropout: float
+    is_for_gpu: bool
 
 
 class Blocks(NamedTuple):
@@ -52,6 +60,7 @@ def attend(
     scale: float,
     window: int | None,
     dropout: float = 0.0,
+    is_for_gpu: bool = False,
 ) -> jax.Array:
     """`attention.attend` on one device."""
     rows, heads, length, head_dim = queries.shape
@@ -66,7 +75,7 @@ def attend(
 
     segments = jnp.pad(segments, ((0, 0), padding)).reshape(rows, count, size).swapaxes(0, 1)
     blocks = Blocks(in_blocks(queries), in_blocks(keys), in_blocks(values), segments, dropout_keys)
-    outputs = _attend(Settings(scale, window, dropout), blocks).reshape(count, rows, heads, size, head_dim)
+    outputs = _attend(Settings(scale, window, dropout, is_for_gpu), blocks).reshape(count, rows, heads, size, head_dim)
     return jnp.moveaxis(outputs, 0, 2).reshape(rows, heads, -1, head_dim)[:, :, :length]
 
 
@@ -76,9 +85,7 @@ def _attend(settings: Settings, blocks: Blocks) -> jax.Array:
 
 
 def _forward(settings: Settings, blocks: Blocks) -> tuple[jax.Array, tuple]:
-    def query_block(arguments: tuple) -> tuple[jax.Array, jax.Array]:
-        i, first, queries = arguments
-
+    def query_block(_: None, i: Any, first: Any, queries: jax.Array) -> tuple[None, tuple]:
         def add_key_block(j: jax.Array, running: tuple) -> tuple:
             old_peak, total, output = running
             scores = _scores(settings, blocks, queries, i, j)
@@ -90,12 +97,12 @@ def _forward(settings: Settings, blocks: Blocks) -> tuple[jax.Array, tuple]:
 
         zeros = jnp.zeros(queries.shape[:-1], jnp.float32)
         empty = (zeros + MASKED, zeros, jnp.zeros(queries.shape, jnp.float32))
-        peak, total, output = lax.fori_loop(first, i + 1, add_key_block, empty)
+        peak, total, output = _over_key_blocks(settings, blocks, first, i + 1, add_key_block, empty)
         # Each query sees itself, also in padding, so no total is zero.
-        return (output / total[..., None]).astype(queries.dtype), peak + jnp.log(total)
+        return None, ((output / total[..., None]).astype(queries.dtype), peak + jnp.log(total))
 
     firsts = first_key_blocks(blocks.segments, settings.window)
-    results = lax.map(query_block, (jnp.arange(len(firsts)), firsts, blocks.queries))
+    _, results = _over_query_blocks(settings, blocks, firsts, query_block, None, blocks.queries)
     outputs, log_totals = (checkpoint_name(result, RESIDUAL) for result in results)
     return outputs, (blocks, firsts, outputs, log_totals)
 
@@ -104,8 +111,8 @@ def _backward(settings: Settings, residuals: tuple, output_grads: jax.Array) -> 
     blocks, firsts, outputs, log_totals = residuals
     dtype = outputs.dtype
 
-    def query_block(sums: tuple, arguments: tuple) -> tuple[tuple, jax.Array]:
-        i, first, queries, output, log_total, output_grad = arguments
+    def query_block(sums: tuple, i: Any, first: Any, arguments: tuple) -> tuple[tuple, jax.Array]:
+        queries, output, log_total, output_grad = arguments
         mean_weight_grad = (output.astype(jnp.float32) * output_grad).sum(-1, keepdims=True)
         # The gradients of keys and values are summed transposed: CPUs are slow to transpose a left factor.
         query_columns = queries.mT
@@ -123,17 +130,56 @@ def _backward(settings: Settings, residuals: tuple, output_grads: jax.Array) -> 
                 _added(value_grads, j, _product("dq,qs->ds", output_grad_columns, dropped(weights).astype(dtype))),
             )
 
-        grads = lax.fori_loop(first, i + 1, add_key_block, (jnp.zeros(queries.shape, jnp.float32), *sums))
+        grads = (jnp.zeros(queries.shape, jnp.float32), *sums)
+        grads = _over_key_blocks(settings, blocks, first, i + 1, add_key_block, grads)
         return grads[1:], grads[0].astype(dtype)
 
     zeros = jnp.zeros(blocks.keys.mT.shape, jnp.float32)
-    arguments = (jnp.arange(len(firsts)), firsts, blocks.queries, outputs, log_totals, output_grads)
-    (key_grads, value_grads), query_grads = lax.scan(query_block, (zeros, zeros), arguments)
+    arguments = (blocks.queries, outputs, log_totals, output_grads)
+    sums, query_grads = _over_query_blocks(settings, blocks, firsts, query_block, (zeros, zeros), arguments)
+    key_grads, value_grads = sums
     no_grad: Any = np.zeros(blocks.segments.shape, jax.dtypes.float0)
     return (Blocks(query_grads, key_grads.mT.astype(dtype), value_grads.mT.astype(dtype), no_grad, None),)
 
 
 _attend.defvjp(_forward, _backward)
+
+
+def _over_query_blocks(
+    settings: Settings, blocks: Blocks, firsts: jax.Array, body: Callable[..., tuple], carry: Any, arrays: Any
+) -> tuple[Any, Any]:
+    """A scan of `body(carry, the block's number, its first block of keys, its part of arrays)`."""
+    count = len(firsts)
+    if not settings.is_for_gpu or count > FEW_BLOCKS:
+        return lax.scan(lambda carry, parts: body(carry, *parts), carry, (jnp.arange(count), firsts, arrays))
+    results = []
+    for i in range(count):
+        first = max(0, i + 1 - _most_key_blocks(settings, blocks))
+        carry, result = body(carry, i, first, jax.tree.map(operator.itemgetter(i), arrays))
+        results.append(result)
+    return carry, jax.tree.map(lambda *parts: jnp.stack(parts), *results)
+
+
+def _over_key_blocks(
+    settings: Settings, blocks: Blocks, start: Any, stop: Any, body: Callable[..., tuple], carry: tuple
+) -> tuple:
+    """`lax.fori_loop(start, stop, body, carry)`."""
+    if not settings.is_for_gpu or _most_key_blocks(settings, blocks) <= BLOCKS_PER_TURN:
+        return lax.fori_loop(start, stop, body, carry)
+
+    def turn(number: jax.Array, carry: tuple) -> tuple:
+        first = start + number * BLOCKS_PER_TURN
+        return lax.fori_loop(0, BLOCKS_PER_TURN, lambda j, carry: body(first + j, carry), carry)
+
+    num_turns = (stop - start) // BLOCKS_PER_TURN
+    carry = lax.fori_loop(0, num_turns, turn, carry)
+    return lax.fori_loop(start + num_turns * BLOCKS_PER_TURN, stop, body, carry)
+
+
+def _most_key_blocks(settings: Settings, blocks: Blocks) -> int:
+    """That one block of queries sees."""
+    count, _, size = blocks.segments.shape
+    return count if settings.window is None else min(count, 1 + math.ceil((settings.window - 1) / size))
 
 
 def first_key_blocks(segments: jax.Array, window: int | None) -> jax.Array:

@@ -1,6 +1,8 @@
 """Which attention kernel a run takes. A fused one must first give the blockwise results on the run's own device."""
 
 import functools
+import timeit
+from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
@@ -11,7 +13,7 @@ from crossover_jax.trainer.models.language.architecture import Architecture
 from crossover_jax.trainer.models.language.attention import KERNELS
 from crossover_jax.trainer.models.language.target import Target
 
-OPTIONS = ("auto", *KERNELS)
+OPTIONS = ("auto", "blockwise", "cudnn", "splash")
 FUSED = {"gpu": "cudnn", "tpu": "splash"}
 CUDNN_MAX_LENGTH = 8192  # its mask then takes 128 MiB for each row
 CHECKED_MAX_LENGTH = 8192
@@ -69,16 +71,7 @@ def obstacle(kernel: str, architecture: Architecture, dtype: str, length: int, t
 @functools.cache
 def failure(kernel: str, architecture: Architecture, dtype: str, length: int) -> str | None:
     """How a kernel's output or gradients differ from the blockwise ones on this process's device, if they do."""
-    rng = np.random.default_rng(0)
-    key_heads = min(architecture.num_key_value_heads, 2)
-    heads = key_heads * architecture.num_attention_heads // architecture.num_key_value_heads
-    arrays = [
-        rng.standard_normal((2, count, length, architecture.head_dim), np.float32).astype(jnp.dtype(dtype))
-        for count in (heads, key_heads, key_heads, heads)
-    ]
-    segments = np.ones((2, length), np.int32)  # one long document; and two short ones with padding
-    segments[1, length // 3 :] = 2
-    segments[1, length - length // 5 :] = 0
+    arrays, segments = _trial_inputs(architecture, dtype, length)
     names = ("output", "gradient by queries", "gradient by keys", "gradient by values")
     for window in dict.fromkeys(architecture.windows):
         expected = _results("blockwise", architecture.attention_scale, window, arrays, segments)
@@ -94,15 +87,48 @@ def failure(kernel: str, architecture: Architecture, dtype: str, length: int) ->
     return None
 
 
+def cudnn_time_ratio(architecture: Architecture, dtype: str, length: int) -> float:
+    """The time of cuDNN's output and gradients on this process's device, over that of the blockwise kernel.
+
+    No choice depends on it: all processes, and a resumed run, must take the same kernel.
+    """
+    inputs = jax.device_put(_trial_inputs(architecture, dtype, length))
+
+    def seconds(kernel: str) -> float:
+        function = _with_gradients(KERNELS[kernel], architecture.attention_scale, architecture.windows[0])
+        return min(timeit.repeat(lambda: jax.block_until_ready(function(*inputs)), number=1, repeat=4))
+
+    return seconds("cudnn") / seconds("blockwise_gpu")
+
+
+def _trial_inputs(architecture: Architecture, dtype: str, length: int) -> tuple[list[np.ndarray], np.ndarray]:
+    """Queries, keys, values and the output's gradient; and the segments."""
+    rng = np.random.default_rng(0)
+    key_heads = min(architecture.num_key_value_heads, 2)
+    heads = key_heads * architecture.num_attention_heads // architecture.num_key_value_heads
+    arrays = [
+        rng.standard_normal((2, count, length, architecture.head_dim), np.float32).astype(jnp.dtype(dtype))
+        for count in (heads, key_heads, key_heads, heads)
+    ]
+    segments = np.ones((2, length), np.int32)  # one long document; and two short ones with padding
+    segments[1, length // 3 :] = 2
+    segments[1, length - length // 5 :] = 0
+    return arrays, segments
+
+
 def _results(
     kernel: str, scale: float, window: int | None, arrays: list[np.ndarray], segments: np.ndarray
 ) -> list[np.ndarray]:
+    function = _with_gradients(KERNELS[kernel], scale, window)
+    with jax.transfer_guard("allow"):
+        return [np.asarray(result, np.float32) for result in function(arrays, segments)]
+
+
+def _with_gradients(kernel: Callable[..., jax.Array], scale: float, window: int | None) -> Callable[..., tuple]:
     @jax.jit
-    def with_gradients(arrays: list[jax.Array], segments: jax.Array) -> tuple[jax.Array, ...]:
+    def function(arrays: list[jax.Array], segments: jax.Array) -> tuple[jax.Array, ...]:
         *inputs, output_grads = arrays
-        function = functools.partial(KERNELS[kernel], segments=segments, scale=scale, window=window)
-        outputs, pullback = jax.vjp(function, *inputs)
+        outputs, pullback = jax.vjp(functools.partial(kernel, segments=segments, scale=scale, window=window), *inputs)
         return outputs, *pullback(output_grads)
 
-    with jax.transfer_guard("allow"):
-        return [np.asarray(result, np.float32) for result in with_gradients(arrays, segments)]
+    return function
