@@ -6,6 +6,7 @@ allows one collective in flight, and queues all collectives on one stream (tests
 
 import contextvars
 import os
+import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -28,6 +29,8 @@ OPTIONS = {
 }
 STREAM_ATTRIBUTE = "_xla_stream_annotation"
 STREAM = "1"  # stream 0 has the gathers of FSDP, which must not queue behind a slow link
+# NCCL may hang unless all GPUs launch the collectives of two streams in one order. From 2.26 on, this sees to it.
+LAUNCH_ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
 # Longer than any packing, for both of XLA's cost models. That of H100s reads a stated time, the other counts kernels.
 DELAY_NANOSECONDS = 10**10
 DELAY_KERNELS = 32  # an even number
@@ -65,6 +68,10 @@ class JitWithOverlap:
             return self._plain(*args, **kwargs)
         if self._chosen is None:
             self._chosen = self._choose(*args, **kwargs)
+            if self._chosen is self._with_options and LAUNCH_ORDER not in os.environ:
+                warnings.warn(
+                    f"an overlapped exchange can make NCCL hang: set {LAUNCH_ORDER}=1 before JAX starts.", stacklevel=3
+                )
         return self._chosen(*args, **kwargs)
 
     def trace(self, *args: Any, **kwargs: Any) -> jax.stages.Traced:

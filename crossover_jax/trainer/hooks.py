@@ -1,10 +1,13 @@
-"""The one hook of both training loops: a function that is called after each step."""
+"""The hooks of both training loops: functions that are told of each step, record of metrics and checkpoint."""
 
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
+
+from crossover_jax.trainer.files.paths import RunPath
+from crossover_jax.trainer.files.workdir import Row
 
 
 class Step(NamedTuple):
@@ -16,6 +19,8 @@ class Step(NamedTuple):
 
 
 StepHook = Callable[[Step], None]
+MetricsHook = Callable[[Row], object]
+CheckpointHook = Callable[[int, RunPath], object]  # of the step and the folder
 
 
 def pace(step: Step, seconds: float) -> None:

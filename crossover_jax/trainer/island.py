@@ -25,8 +25,8 @@ from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.workdir import Row
 from crossover_jax.trainer.hardware.announcement import announce
 from crossover_jax.trainer.hardware.cluster import Cluster, survey
-from crossover_jax.trainer.hardware.memory import enlarge_pool
-from crossover_jax.trainer.hooks import StepHook
+from crossover_jax.trainer.hardware.environment import prepare_gpus
+from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.islands import joining as island_joining
 from crossover_jax.trainer.islands.ended import has_nothing_left, say_ended, warn_if_missed_the_mean
 from crossover_jax.trainer.islands.job import IslandJob
@@ -87,6 +87,9 @@ def train_island(
     profile: bool = False,
     wandb: str | None = None,
     on_step: StepHook | None = None,
+    on_metrics: MetricsHook | None = None,
+    on_checkpoint: CheckpointHook | None = None,
+    should_stop: Callable[[], bool] | None = None,
 ) -> tuple[TrainState, list[Row]]:
     """Train as `crossover-jax island` does. It needs one of `roster`, `join` and `found`, and `keys` or `plain_text`.
 
@@ -112,6 +115,9 @@ def train_island(
       profile: whether to record steps 10 to 15 in `workdir/profile`.
       wandb: a project of Weights & Biases that gets the metrics too.
       on_step: called after each step.
+      on_metrics: called with each new record of `metrics.jsonl`.
+      on_checkpoint: called with the step and the folder of each new checkpoint, once it is complete.
+      should_stop: asked after each step. If it returns True on any process, all save and raise `Preempted`.
 
     Returns:
       The last state, whose leaves have a leading axis of one worker, and the rows of `metrics.jsonl`. If the roster's
@@ -135,8 +141,9 @@ def train_island(
     )
     settings = settings._replace(advertise=advertise, timeout=timeout, weight=weight, local_batch_size=local_batch_size)
     config = with_arguments(config, task=task)
-    enlarge_pool()  # in time unless the program has used JAX before
-    return run_island(config, workdir, settings, devices or jax.devices(), Options(resume, profile, wandb, on_step))
+    prepare_gpus()  # in time unless the program has used JAX before
+    options = Options(resume, profile, wandb, on_step, on_metrics, on_checkpoint, should_stop)
+    return run_island(config, workdir, settings, devices or jax.devices(), options)
 
 
 def train(
@@ -217,7 +224,7 @@ def run_island(
 def train_from(run: Run, job: IslandJob, start: Start) -> TrainState:
     """Train until the clock is at its end. Raises `Diverged` and, after SIGTERM or Ctrl-C, `Preempted`."""
     with job.island.working():  # the first exchange of several hosts compiles, and newcomers must not give up meanwhile
-        state = job.wait(start.state, run.preemption.reached)  # before the loop: the run's length depends on who comes
+        state = job.wait(start.state, run.preemption.poll)  # before the loop: the run's length depends on who comes
     if job.sites.turn.is_waiting:
         raise run.preemption.error(f"ended by {run.preemption.cause} before its first step: the same command goes on.")
     position = job.position(start.step)
@@ -227,7 +234,7 @@ def train_from(run: Run, job: IslandJob, start: Start) -> TrainState:
         with job.island.working():
             loop.begin(state)
         while not position.is_last:
-            state = job.wait(state, run.preemption.reached)
+            state = job.wait(state, run.preemption.poll)
             state = loop.step(position.step + 1, job.step, state, next(batches), position.step)
             state = job.exchange(state)
             position = job.position(position.step + 1)

@@ -2,12 +2,14 @@
 
 import collections
 import contextlib
+import copy
 import json
 import os
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
+import jax
 import ml_collections
 
 from crossover_jax.trainer import processes, tasks
@@ -97,6 +99,7 @@ class Loop:
         self.window = Window(start.step, job.leaves, start.window)
         self._utilization = Utilization(job.task, config.batch_size // config.num_workers, config.micro_batches)
         self._save_timer = SaveTimer(60 * config.checkpoint.minutes)
+        self._reports_checkpoints = processes.any_process(run.options.on_checkpoint is not None)
         self._traffic = traffic
         self._sent = collections.Counter((start.window or {}).get("sent_bytes", {}))
         if traffic is not None and not self._sent:  # older checkpoints have no count
@@ -108,7 +111,9 @@ class Loop:
             resources.callback(self._profile.close)
             self._checkpoints = None
             if config.checkpoint.every is not None:
-                self._checkpoints = Checkpoints(run.storage.root, config.checkpoint.keep, start.best)
+                self._checkpoints = Checkpoints(
+                    run.storage.root, config.checkpoint.keep, start.best, run.options.on_checkpoint
+                )
                 resources.callback(self._checkpoints.close)
             self._resources = resources.pop_all()
 
@@ -150,7 +155,9 @@ class Loop:
         Raises `Diverged`, `NotSaved` and, after SIGTERM, `Preempted`.
         """
         self._show_progress(self._before)  # the devices may still be computing this step
-        self._look_for_sigterm()
+        if self._checkpoints is not None and self._reports_checkpoints:
+            self._checkpoints.poll(state)
+        self._is_stopping = self._run.preemption.poll(state)
         scores = self._maybe_evaluate(position, state)
         self._count_bytes(position, has_evaluated=scores is not None)
         self._maybe_log(position, state, scores)
@@ -173,10 +180,6 @@ class Loop:
         self.log.tick(int(position.progress) - self._shown_progress)
         self._shown_progress = int(position.progress)
 
-    def _look_for_sigterm(self) -> bool:
-        self._is_stopping = self._run.preemption.reached()
-        return self._is_stopping
-
     def _maybe_evaluate(self, position: Position, state: TrainState) -> Row | None:
         """The scores, if an evaluation is due. It may take longer than a scheduler's notice, so SIGTERM puts it off."""
         every = self._run.config.eval_every * self._job.steps_per_epoch
@@ -186,7 +189,10 @@ class Loop:
             return None
 
         def stop_if_asked() -> None:
-            if self._look_for_sigterm():
+            preemption = self._run.preemption
+            # Several processes agree on `should_stop` by a collective, which must not meet those of the evaluation.
+            self._is_stopping = preemption.poll() if jax.process_count() == 1 else preemption.reached()
+            if self._is_stopping:
                 raise _Stopping
 
         self.window.read()  # an error of training names an earlier step than one of evaluation would
@@ -217,7 +223,10 @@ class Loop:
                 row |= self._traffic.row(self._sent)
             if scores is not None:
                 self._judge(position, scores, row["train/loss"])
-            self.log.write(row | (scores or {}))
+            row |= scores or {}
+            self.log.write(row)
+            if self._run.options.on_metrics is not None:
+                self._run.options.on_metrics(copy.deepcopy(row))
 
     def _judge(self, position: Position, scores: Row, train_loss: float) -> None:
         criteria = self._job.criteria

@@ -130,6 +130,7 @@ def _from_shapes(config: ml_collections.ConfigDict, run: AbstractRun, cluster: C
         "optimizer_bytes_per_chip": bytes_per_chip(run.state.algorithm),
         "batch_bytes_per_chip": bytes_per_chip(run.batch),
         "host_bytes": storage.host_bytes(run, cluster),
+        "save_bytes": storage.save_bytes(run, cluster),
         "checkpoint_bytes": storage.checkpoint_bytes(run),
     }
     if run.frozen is not None:

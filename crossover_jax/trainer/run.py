@@ -18,8 +18,8 @@ from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.compilation_cache import add_checksums, use_compilation_cache
 from crossover_jax.trainer.files.storage import Storage, open_storage
-from crossover_jax.trainer.hardware.memory import enlarge_pool
-from crossover_jax.trainer.hooks import StepHook
+from crossover_jax.trainer.hardware.environment import prepare_gpus
+from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.processes.log import LOG, close_log, log_traceback
 from crossover_jax.trainer.reporting import report, tracking
@@ -46,6 +46,9 @@ class Options(NamedTuple):
     profile: bool = False
     wandb: str | None = None  # the project
     on_step: StepHook | None = None
+    on_metrics: MetricsHook | None = None
+    on_checkpoint: CheckpointHook | None = None
+    should_stop: Callable[[], bool] | None = None
 
 
 class Run:
@@ -56,7 +59,7 @@ class Run:
     def __init__(self, config: ml_collections.ConfigDict, options: Options):
         self.config = config
         self.options = options
-        self.preemption = processes.Preemption()
+        self.preemption = processes.Preemption(options.should_stop)
         self.setup_seconds = 0.0
         self._resources = contextlib.ExitStack()
 
@@ -90,6 +93,9 @@ class Run:
         All processes must agree on config, code, versions and `identity`: now, not after minutes of reading data.
         """
         began = time.perf_counter()
+        is_saved = self.config.checkpoint.every is not None
+        if is_saved:
+            processes.require_joined()
         with self.preemption.setting_up():
             with processes.agreement() as fields:
                 tasks.require_outside_data(self.config, workdir)
@@ -104,6 +110,11 @@ class Run:
             self._require_same_checkpoints()
             self.storage.start()
             yield
+        if is_saved and not self.preemption.can_be_asked:
+            processes.say(
+                "WARNING: outside the main thread, SIGTERM and Ctrl-C end this run without a save: pass "
+                "`should_stop=event.is_set`, and set that event in your handler of the signal."
+            )
         add_checksums(self._cache_folder)
         self.setup_seconds = time.perf_counter() - began
 
@@ -132,7 +143,7 @@ def as_command(
     the `passing` errors, the same command may be started again; they end the process with `passing_code`.
     """
     processes.choose_platform()
-    enlarge_pool()
+    prepare_gpus()
     if not flags.FLAGS["verbosity"].present:
         logging.set_verbosity(logging.WARNING)  # TFDS logs each file that it reads
     try:

@@ -38,8 +38,8 @@ from crossover_jax.trainer.core.step import Diverged, TrainState
 from crossover_jax.trainer.files.workdir import METRICS, Row, read_rows, saying
 from crossover_jax.trainer.hardware.announcement import announce
 from crossover_jax.trainer.hardware.cluster import Cluster, survey
-from crossover_jax.trainer.hardware.memory import enlarge_pool
-from crossover_jax.trainer.hooks import StepHook
+from crossover_jax.trainer.hardware.environment import prepare_gpus
+from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.loop import Loop, Position, title
 from crossover_jax.trainer.planning.admission import admit, check_step
 from crossover_jax.trainer.planning.layout import choose_sizes
@@ -81,6 +81,9 @@ def train(
     profile: bool = False,
     wandb: str | None = None,
     on_step: StepHook | None = None,
+    on_metrics: MetricsHook | None = None,
+    on_checkpoint: CheckpointHook | None = None,
+    should_stop: Callable[[], bool] | None = None,
 ) -> tuple[TrainState, list[Row]]:
     """Train as `crossover-jax train` does. With many hosts, call `jax.distributed.initialize` first, then this on all.
 
@@ -95,6 +98,9 @@ def train(
       profile: whether to record steps 10 to 15 in `workdir/profile`.
       wandb: a project of Weights & Biases that gets the metrics too.
       on_step: called after each step, or each `config.period` of them.
+      on_metrics: called with each new record of `metrics.jsonl`.
+      on_checkpoint: called with the step and the folder of each new checkpoint, once it is complete.
+      should_stop: asked after each step. If it returns True on any process, all save and raise `Preempted`.
 
     Returns:
       The last state, whose leaves have a leading axis of workers, and the rows of `metrics.jsonl`.
@@ -103,13 +109,14 @@ def train(
       ValueError: for settings that do not fit together, or differ from the checkpoints'.
       data.DataMissing: if the data cannot be found.
       Diverged: if the loss is not finite.
-      Preempted: after a signal to end, once the state is saved.
+      Preempted: after a signal to end or `should_stop`, once the state is saved.
       NotSaved, report.Unwritten, BucketError: if the results would be lost.
     """
-    enlarge_pool()  # in time unless the program has used JAX before
+    prepare_gpus()  # in time unless the program has used JAX before
     devices = jax.devices() if devices is None else devices
     config = with_arguments(config, task=task, algorithm=algorithm)
-    with Run(config, Options(resume, profile, wandb, on_step)) as run:
+    options = Options(resume, profile, wandb, on_step, on_metrics, on_checkpoint, should_stop)
+    with Run(config, options) as run:
         with run.setting_up(workdir):
             announce(devices)
             resumes = "" if config.checkpoint.every is None else f"; --workdir={workdir} resumes it"

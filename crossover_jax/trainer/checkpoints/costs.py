@@ -3,13 +3,18 @@
 import math
 import os
 import shutil
+from typing import Any
 
+import jax
 from tqdm import tqdm
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints import omissions
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.hardware import memory
 
+PyTree = Any
+GB = 10**9
 TIMEOUT = 1200  # seconds for any save, as in orbax
 SLOWEST = 20e6  # bytes per second that storage must take from all processes together
 NOTICE = "CROSSOVER_JAX_NOTICE"  # seconds between SIGTERM and the kill; the launch files set it
@@ -23,6 +28,16 @@ def timeout(num_bytes: int) -> int:
     11
     """
     return TIMEOUT + math.floor(num_bytes / SLOWEST)
+
+
+def gigabytes_in_writing(state: PyTree) -> int:
+    """How much of a state orbax may compress and write at once. It refuses a limit that one shard reaches."""
+    return max(map(memory.bytes_per_chip, jax.tree.leaves(state)), default=0) // GB + 1
+
+
+def gigabytes_in_reading(state: PyTree) -> int:
+    """The same for a restore. A shard counts with all chunks that it touches, which may be its whole leaf."""
+    return max(map(memory.num_bytes, jax.tree.leaves(state)), default=0) // GB + 1
 
 
 def notice() -> float:

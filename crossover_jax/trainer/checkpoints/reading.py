@@ -19,6 +19,7 @@ from crossover_jax.optimizers import is_tracker
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints import omissions
 from crossover_jax.trainer.checkpoints.checksums import inspect
+from crossover_jax.trainer.checkpoints.costs import gigabytes_in_reading
 from crossover_jax.trainer.checkpoints.errors import Damaged, reading, without_locals
 from crossover_jax.trainer.checkpoints.folders import FOLDER, steps
 from crossover_jax.trainer.files import buckets
@@ -121,7 +122,7 @@ def _read_state(workdir: RunPath, record: dict[str, Any], like: PyTree) -> PyTre
     args = ocp.args.PyTreeRestore(like, restore_args=ocp.checkpoint_utils.construct_restore_args(like))
     with (
         reading(path.parent),
-        contextlib.closing(ocp.PyTreeCheckpointHandler()) as handler,
+        contextlib.closing(ocp.PyTreeCheckpointHandler(restore_concurrent_gb=gigabytes_in_reading(like))) as handler,
         jax.transfer_guard("allow"),
     ):
         return handler.restore(epath.Path(path if is_bucket(path) else os.path.abspath(path)), args=args)

@@ -6,6 +6,7 @@ import math
 import os
 import pathlib
 import time
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, NamedTuple
 
@@ -65,10 +66,20 @@ class _Written(NamedTuple):
 
 
 class Checkpoints:
-    """Saves in the background; all processes call every method. Keeps the last `keep` checkpoints and the best one."""
+    """Saves in the background; all processes call every method. Keeps the last `keep` checkpoints and the best one.
 
-    def __init__(self, workdir: RunPath, keep: int, best: Best | None = None):
+    `wait` calls `on_saved` with the step and the folder of each checkpoint that it finds complete.
+    """
+
+    def __init__(
+        self,
+        workdir: RunPath,
+        keep: int,
+        best: Best | None = None,
+        on_saved: Callable[[int, RunPath], object] | None = None,
+    ):
         quieten()
+        self._on_saved = on_saved
         self._workdir = workdir
         self._keep = keep
         self._saving: _Save | None = None
@@ -148,9 +159,16 @@ class Checkpoints:
                 self.last = saving.step
                 self.best = saving.best
                 self._note(saving.done.result())
+                if self._on_saved is not None:
+                    self._on_saved(saving.step, self._workdir / folders.FOLDER / str(saving.step))
             else:
                 self._report_failure(saving.step, error)
         return self._has_succeeded
+
+    def poll(self, state: PyTree) -> None:
+        """Take note of a save that has ended on all processes. `state` is what the devices are computing."""
+        if self._saving is not None and not processes.any_process(not self._saving.done.done(), after=state):
+            self.wait()
 
     def end(self) -> None:
         """Wait as `wait` does at the end of a run. Raises `NotSaved` if its last state could not be saved."""
@@ -190,7 +208,7 @@ class Checkpoints:
             else:
                 costs.warn_of_small_disk(self._workdir, _bytes_of(state), self._keep)
             checkpointer = ocp.AsyncCheckpointer(
-                ocp.CompositeCheckpointHandler(),
+                _handler(saved),
                 async_options=ocp.options.AsyncOptions(
                     timeout_secs=costs.timeout(_bytes_of(saved)),
                     # If a thread fails to make the folders, the writers wait five minutes for it, and Python for them.
@@ -249,6 +267,16 @@ class Checkpoints:
             )
         kept = f"the last whole one is of step {self.last}"
         processes.say(f"WARNING: the checkpoint of step {step} could not be saved, the run goes on; {kept}: {reason}")
+
+
+def _handler(state: PyTree) -> ocp.CompositeCheckpointHandler:
+    """By default, orbax holds up to 96 GB a second time while it writes them."""
+    of_state = ocp.PyTreeCheckpointHandler(
+        save_concurrent_gb=costs.gigabytes_in_writing(state),
+        enable_pinned_host_transfer=False,  # XLA's pool of pinned memory ends at 64 GB
+    )
+    registry = ocp.handlers.create_default_handler_registry(state=of_state, record=ocp.JsonCheckpointHandler())
+    return ocp.CompositeCheckpointHandler(handler_registry=registry)
 
 
 def in_chunks(tree: PyTree) -> PyTree:

@@ -72,7 +72,10 @@ class Disk:
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise ValueError(f"`workdir` must be of one run at a time, got {self.root} where another runs.") from None
+            raise ValueError(
+                f"`workdir` must be of one run at a time, got {self.root} where another runs. Processes that are to "
+                "train together must first be joined, as by --distributed=yes or `trainer.ray_trainer`."
+            ) from None
         except OSError as error:  # a file system without locks
             processes.say(f"WARNING: two runs on {self.root} would not notice each other: {error.strerror}")
         with self._writing():

@@ -1,6 +1,7 @@
 """The first lines of a run: its devices, and a warning if it leaves better ones idle."""
 
 import collections
+import importlib.util
 import os
 from collections.abc import Sequence
 
@@ -16,6 +17,11 @@ def announce(devices: Sequence[jax.Device]) -> None:
     processes.say(f"devices: {describe(devices)}")
     if devices[0].platform == "cpu" and has_accelerator():
         processes.say(f"WARNING: this run computes on the CPU, and the machine's GPU or TPU stays idle: {_way_out()}.")
+    if all(map(importlib.util.find_spec, ("jax_cuda12_plugin", "jax_cuda13_plugin"))):
+        processes.say(
+            "WARNING: JAX's plugins for CUDA 12 and 13 are both installed, and it mixes their libraries. Keep one: "
+            "`pip uninstall jax-cuda12-plugin jax-cuda12-pjrt` keeps that of 13, with which Colab comes."
+        )
 
 
 def describe(devices: Sequence[jax.Device]) -> str:

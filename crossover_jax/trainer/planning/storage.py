@@ -2,7 +2,7 @@
 
 import jax
 
-from crossover_jax.trainer.checkpoints import facts, omissions
+from crossover_jax.trainer.checkpoints import costs, facts, omissions
 from crossover_jax.trainer.core.algorithms import own_keys
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.gpus import GIB
@@ -25,9 +25,14 @@ def checkpoint_bytes(run: AbstractRun) -> int:
     return size
 
 
+def save_bytes(run: AbstractRun, cluster: Cluster) -> int:
+    """What a save adds on a host with one process: its part of the state, and what is being written of that."""
+    part = checkpoint_bytes(run) // cluster.num_hosts
+    return part + min(part, costs.gigabytes_in_writing(run.state) * costs.GB)
+
+
 def host_bytes(run: AbstractRun, cluster: Cluster) -> int:
-    """The peak of a host with one process: while it loads the largest leaf, or holds its part of a checkpoint."""
+    """The peak of a host with one process: while it loads the largest leaf, or saves."""
     largest_leaf = max(map(num_bytes, jax.tree.leaves((run.pretrained, run.frozen))), default=0)
     loading = 2 * largest_leaf  # as it is read, and as it is staged for the devices
-    saving = checkpoint_bytes(run) // cluster.num_hosts
-    return PROCESS_BYTES + max(loading, saving)
+    return PROCESS_BYTES + max(loading, save_bytes(run, cluster))

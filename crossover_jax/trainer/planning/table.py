@@ -27,7 +27,7 @@ def as_table(findings: dict[str, Any]) -> str:
     if sent := findings.get("sent"):
         rows["sent per worker"] = f"{as_size(sent['per_step'])} a step, {as_size(sent['per_evaluation'])} an evaluation"
         rows |= described(sent)
-    rows["a host's memory"] = f"about {as_size(findings['host_bytes'])}"
+    rows["a host's memory"] = f"about {as_size(findings['host_bytes'])}; a save takes {as_size(findings['save_bytes'])}"
     rows["a checkpoint"] = as_size(findings["checkpoint_bytes"])
     return report.table(rows)
 

@@ -20,6 +20,9 @@ from crossover_jax.trainer.processes.join import (
     join,
     leave,
     require_address,
+    require_joined,
+    share_accelerator,
+    take_cpu,
 )
 from crossover_jax.trainer.processes.log import is_first, log_name, log_to, say, show
 from crossover_jax.trainer.processes.preemption import PREEMPTED, Preempted, Preemption

@@ -47,10 +47,14 @@ def failures(error: Exception | None) -> str:
     )
 
 
-def any_process(flag: bool) -> bool:
-    """Whether `flag` is true on any process. All processes must call this."""
+def any_process(flag: bool, *, after: Any = None) -> bool:
+    """Whether `flag` is true on any process. All processes must call this.
+
+    Several first wait for the arrays `after`: on CPUs, the collectives of two programs could get mixed up.
+    """
     if jax.process_count() == 1:
         return flag
+    jax.block_until_ready(after)
     return bool(fetch(np.array([flag])).any())
 
 

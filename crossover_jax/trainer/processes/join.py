@@ -28,6 +28,32 @@ def choose_platform() -> None:
         jax.config.update("jax_platforms", "cpu")
 
 
+def take_cpu() -> None:
+    """Leave the accelerators to a run that may be using them. Call it before JAX starts."""
+    jax.config.update("jax_platforms", "cpu")
+
+
+def share_accelerator() -> None:
+    """Start JAX for a command beside which a run may be training: without a pool on GPUs, or else on the CPU."""
+    choose_platform()
+    os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
+    try:
+        jax.devices()
+    except RuntimeError as error:  # a TPU serves one process
+        cause = str(error).partition("\n")[0]
+        print(f"WARNING: computing on the CPU, because the accelerator cannot be used: {cause}", file=sys.stderr)
+        take_cpu()
+
+
+def require_joined() -> None:
+    """Raise `ValueError` if only the runtime of TPUs has joined the hosts. orbax needs JAX's coordinator to save."""
+    if jax.process_count() > 1 and not jax.distributed.is_initialized():
+        raise ValueError(
+            f"the {jax.process_count()} processes of this run must be joined by `jax.distributed` to save checkpoints: "
+            "pass --distributed=yes on every host, or in Python first call `jax.distributed.initialize()`."
+        )
+
+
 def join(
     coordinator: str | None = None,
     num_processes: int | None = None,

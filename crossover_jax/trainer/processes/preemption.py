@@ -6,13 +6,14 @@ import os
 import signal
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
-from crossover_jax.trainer.processes.agreement import barrier
+from crossover_jax.trainer.processes.agreement import any_process, barrier
 from crossover_jax.trainer.processes.arrays import fetch
 from crossover_jax.trainer.processes.log import is_first, say
 
@@ -42,12 +43,17 @@ class Preemption:
     process may come after those of the others.
 
     Ctrl-C does what SIGTERM does. During set-up, and the second time, it raises a plain `KeyboardInterrupt`.
+    After set-up, so does the caller's `should_stop`, if it returns True on any process.
     """
 
     _calls = 0  # that have asked JAX, in all runs of this process
 
-    def __init__(self) -> None:
+    def __init__(self, should_stop: Callable[[], bool] | None = None) -> None:
+        self._should_stop = should_stop
+        self._polls = should_stop is not None  # after set-up: whether any process has one
+        self._is_stopped_by_caller = False
         self._asked = False
+        self._handles = False
         self._interrupts = False
         self._is_ctrl_c = False
 
@@ -71,7 +77,14 @@ class Preemption:
     @property
     def cause(self) -> str:
         """What has asked this process to end."""
+        if self._is_stopped_by_caller:
+            return "`should_stop`"
         return "Ctrl-C" if self._is_ctrl_c else "SIGTERM"
+
+    @property
+    def can_be_asked(self) -> bool:
+        """Whether anything can tell the run to save and end. Python gives signals only to the main thread."""
+        return self._handles or self._polls or jax.distributed.is_initialized()
 
     def error(self, message: str) -> Preempted:
         """What to raise once the state is saved."""
@@ -79,10 +92,19 @@ class Preemption:
 
     def reached(self) -> bool:
         """Whether the run must end here. All processes must call this equally often, and get True at the same call."""
-        if jax.process_count() > 1 and not self._asked:
+        has_service = jax.distributed.is_initialized() and jax.config.values["jax_enable_preemption_service"]
+        if has_service and not self._handles and not self._asked:
             # JAX agrees on the number after the highest that a process has named, and waits for exactly this one.
             Preemption._calls += 1
             self._asked = multihost_utils.reached_preemption_sync_point(Preemption._calls)
+        return self._asked
+
+    def poll(self, state: Any = None) -> bool:
+        """As `reached`, but it also asks `should_stop`. `state` is what the devices are computing."""
+        if not self.reached() and self._polls:
+            wants_to_stop = self._should_stop is not None and bool(self._should_stop())
+            if any_process(wants_to_stop, after=state):
+                self._asked = self._is_stopped_by_caller = True
         return self._asked
 
     @contextlib.contextmanager
@@ -109,6 +131,7 @@ class Preemption:
         self._catch_up()
         if self._asked:
             raise Preempted(IN_SET_UP)
+        self._polls = any_process(self._polls)
 
     def _on_ctrl_c(self, *_: object) -> None:
         if self._interrupts or self._is_ctrl_c:
