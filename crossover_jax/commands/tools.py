@@ -97,6 +97,12 @@ GENERATE = Command(
         Flag("--step", "N|best|last", "which checkpoint of a run (default: last)"),
         Flag("--base", "MODEL", "the base of an adapter or a run (default: the one that it names)", path),
         Flag("--dtype", "TYPE", "float32 or bfloat16 (default: float32 on CPUs)", choices=("float32", "bfloat16")),
+        Flag(
+            "--quantize",
+            "FORMAT",
+            "nf4, int8 or none (default: as an adapter was trained)",
+            choices=("nf4", "int8", "none"),
+        ),
         Flag("--ignore", "NAME,...", "unknown fields of config.json that change nothing", default=""),
     ),
     ('models/first --prompt="What is gossip?"', 'runs/first --prompt="Gossip is" --raw --temperature=0.8 --seed=1'),

@@ -49,6 +49,7 @@ from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.outputs import check_vacant, publish
 from crossover_jax.trainer.files.paths import RunPath, run_path
+from crossover_jax.trainer.hardware.memory import enlarge_pool
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.reporting import card, report
 from crossover_jax.trainer.reporting.figures import HeldOut, in_dtypes, make_figures, mean_metrics, row_at, workers_row
@@ -387,13 +388,31 @@ def write(out: RunPath, tree: PyTree, readme: str, config: str) -> None:
     publish(out, fill)
 
 
+def _needs_accelerator(workdir: RunPath, evaluate: str, batch_norm: str) -> bool:
+    """Whether the export may run a model that a CPU is too slow for. It must not start JAX, so it reads a record."""
+    if evaluate == "yes":
+        return True
+    for step in checkpoints.steps(workdir):
+        with contextlib.suppress(Damaged):
+            record = checkpoints.read_record(workdir, step)
+            if "language" in record.get("model", {}):  # by default, only small ones are evaluated
+                return False
+            has_statistics = any(name.startswith("model_state") for name in record["leaves"])
+            return evaluate == "auto" or (batch_norm == "recalibrate" and has_statistics)
+    return False
+
+
 @changes.scope(undo=False)
 def main(argv: Sequence[str]) -> None:
     """Reports a user's mistake in one sentence, and anything else as a traceback."""
     args = parse(EXPORT, argv, fail=sys.exit)
-    processes.choose_platform()
     logging.set_verbosity(logging.WARNING)  # TFDS logs each file that it reads
     try:
+        if _needs_accelerator(run_path("WORKDIR", args.workdir), args.evaluate, args.batch_norm):
+            enlarge_pool()
+            processes.share_accelerator()
+        else:
+            processes.take_cpu()
         figures = export(**vars(args))
     except (ValueError, OSError, data.DataMissing, Damaged, Diverged, BucketError, islands.LinkError) as error:
         sys.exit(f"error: {error}")

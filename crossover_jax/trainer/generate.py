@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
-import numpy as np
+from jax.sharding import Mesh, NamedSharding
 
 from crossover_jax.commands.parser import parse, require
 from crossover_jax.commands.tools import GENERATE
@@ -18,14 +18,20 @@ from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.checkpoints.model import read_model
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.paths import run_path
+from crossover_jax.trainer.hardware import memory
 from crossover_jax.trainer.huggingface import pretrained
 from crossover_jax.trainer.huggingface.pretrained import Pretrained
 from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
-from crossover_jax.trainer.models.language import sampling
+from crossover_jax.trainer.models.language import sampling, sharding
 from crossover_jax.trainer.models.language.causal_lm import CausalLM
 from crossover_jax.trainer.models.language.fields import Fields
 from crossover_jax.trainer.models.language.sampling import Sampling
+from crossover_jax.trainer.task import Variables
 from crossover_jax.trainer.tasks import language
+from crossover_jax.trainer.tasks.variables import place, shape_of
+
+WEIGHTS_SHARE = 0.8  # of a device's pool; the rest is for the cache of keys and values
+LESS_MEMORY = "--quantize=nf4 needs about a third of bfloat16's memory, and JAX_PLATFORMS=cpu takes the host's"
 
 # Fields of generation_config.json that do not change which tokens are chosen, or that a flag replaces.
 PASSIVE = (
@@ -56,8 +62,12 @@ def load(
     dtype: str | None = None,
     ignore: Collection[str] = (),
     base: str | None = None,
+    quantize: str | None = None,
 ) -> Loaded:
-    """The model of a run, a folder or the Hub, on one device. Raises `ValueError`."""
+    """The model of a run, a folder or the Hub, on as few devices as hold it. Raises `ValueError`.
+
+    `quantize` is a format of the weights, or "none". By default an adapter's base has the one that it was trained on.
+    """
     dtype = dtype or language.default_dtype()
     if checkpoints.steps(run_path("MODEL", name)):
         with contextlib.redirect_stdout(sys.stderr):  # a user's task may print, and stdout is for the answer
@@ -65,6 +75,11 @@ def load(
         if not isinstance(task, language.LanguageTask):
             raise ValueError(f"`MODEL` must be a run of a language model on --data, got {name}, which is another run.")
         model = dataclasses.replace(task.model, dtype=dtype, remat=False, kernel="blockwise")
+        if _format(quantize, model.quantize) != model.quantize:
+            if model.lora is None:
+                raise ValueError(f"`--quantize` needs an export or a run with --lora, got {name}: export it first.")
+            model = dataclasses.replace(model, quantize=_format(quantize, model.quantize))
+            variables = variables._replace(frozen=model.stored_variables().frozen)
     else:
         if step is not None:
             raise ValueError(f"`--step` must be left out for {name}, which is no run, got {step}.")
@@ -73,16 +88,47 @@ def load(
         if source.stored is None:
             raise ValueError(f"`MODEL` must have weights, got the file {name}: name the model's folder.")
         lora = source.adapter.lora if source.adapter else None
-        model = language.LanguageModel(source, lora, dtype, remat=False, quantize=source.adapted_format)
+        model = language.LanguageModel(
+            source, lora, dtype, remat=False, quantize=_format(quantize, source.adapted_format)
+        )
         variables = model.stored_variables()
     graphdef, _, _ = model.abstract()
-
-    def placed(path: tuple, leaf: Any) -> jax.Array:
-        return jax.block_until_ready(jax.device_put(np.asarray(leaf, model.storage_dtype(path, leaf))))
-
+    shapes = jax.tree.map_with_path(
+        lambda path, leaf: jax.ShapeDtypeStruct(leaf.shape, model.storage_dtype(path, leaf)), variables
+    )
+    shapes = sharded_to_fit(shapes, jax.local_devices())
+    variables = jax.tree.map(lambda leaf, like: jax.block_until_ready(place(leaf, like)), variables, shapes)
     # A run from random weights has the template of its tokenizer, but has most likely seen no chat.
     is_chat = model.source.tokenizer.has_template and model.source.stored is not None
-    return Loaded(language.bind(graphdef, jax.tree.map_with_path(placed, variables)), model.source, is_chat)
+    return Loaded(language.bind(graphdef, variables), model.source, is_chat)
+
+
+def _format(option: str | None, as_trained: str | None) -> str | None:
+    return None if option == "none" else option or as_trained
+
+
+def sharded_to_fit(shapes: Variables, devices: Sequence[jax.Device]) -> Variables:
+    """The shapes on the fewest devices that have room to spare, or else where they need least. Raises `ValueError`."""
+    pool_bytes = memory.available_memory(devices[0]) or math.inf
+    candidates = []
+    for count in range(1, len(devices) + 1):
+        candidates.append(_sharded(shapes, devices[:count]))
+        if memory.bytes_per_chip(candidates[-1]) <= WEIGHTS_SHARE * pool_bytes:
+            break
+    leanest = min(candidates, key=memory.bytes_per_chip)
+    if (needed := memory.bytes_per_chip(leanest)) > pool_bytes:
+        raise ValueError(
+            f"the model needs {memory.as_size(needed)} per device on this machine's {len(devices)}, and their pool has "
+            f"{memory.as_size(pool_bytes)}: {LESS_MEMORY}."
+        )
+    return leanest
+
+
+def _sharded(shapes: Variables, devices: Sequence[jax.Device]) -> Variables:
+    """Matrices are split by their outputs, so the devices exchange only activations."""
+    mesh = Mesh([devices], ("tensor", "fsdp"))
+    specs = Variables(*(sharding.frozen_specs(tree, fsdp=len(devices), tensor=1) for tree in shapes))
+    return jax.tree.map(lambda leaf, spec: shape_of(leaf, NamedSharding(mesh, spec)), shapes, specs)
 
 
 def prompt_ids(tokenizer: Tokenizer, prompt: str, *, system: str | None, is_chat: bool) -> list[int]:
@@ -158,7 +204,12 @@ def _check(args: argparse.Namespace) -> None:
 def _print_answer(args: argparse.Namespace) -> None:
     _check(args)
     model, source, is_chat = load(
-        args.model, step=args.step, dtype=args.dtype, ignore=args.ignore.split(","), base=args.base
+        args.model,
+        step=args.step,
+        dtype=args.dtype,
+        ignore=args.ignore.split(","),
+        base=args.base,
+        quantize=args.quantize,
     )
     tokenizer = source.tokenizer
     is_chat = args.chat or (is_chat and not args.raw)
@@ -182,7 +233,8 @@ def _print_answer(args: argparse.Namespace) -> None:
 def main(argv: Sequence[str]) -> None:
     """Reports a user's mistake in one sentence, and anything else as a traceback."""
     args = parse(GENERATE, argv, fail=sys.exit)
-    processes.choose_platform()
+    memory.enlarge_pool()
+    processes.share_accelerator()
     try:
         _print_answer(args)
     except BrokenPipeError:  # the reader has seen enough, as `head` does
@@ -192,6 +244,10 @@ def main(argv: Sequence[str]) -> None:
         sys.exit(130)
     except (ValueError, OSError, checkpoints.Damaged, BucketError) as error:
         sys.exit(f"error: {error}")
+    except jax.errors.JaxRuntimeError as error:
+        if "RESOURCE_EXHAUSTED" not in str(error):
+            raise
+        sys.exit(f"error: {str(error).splitlines()[0].rstrip('.')}. Is a run using the device? {LESS_MEMORY}.")
 
 
 if __name__ == "__main__":

@@ -451,7 +451,7 @@ def details(run: Run) -> str:
 
 def run(args: argparse.Namespace) -> str:
     """Write the page and return its path. Raises `ValueError` and `OSError` for a problem with a folder or bucket."""
-    processes.choose_platform()
+    processes.take_cpu()
     folders = [run_path("WORKDIR", name) for name in args.workdirs]
     out = run_path("--out", args.out or folders[0] / "report.html")
     try:
