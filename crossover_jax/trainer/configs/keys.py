@@ -205,6 +205,16 @@ MODEL = [
         unrecorded=False,
     ),
     Key(
+        "task_version",
+        2,
+        "a stored run keeps its own; 1 ignores a task's sharding annotations, and reads its data only by index",
+        Check("1 or 2", lambda version: version in (1, 2)),
+        (Reader("a run with --task", "task"),),
+        is_open=True,
+        unrecorded=1,
+        scope="site",
+    ),
+    Key(
         "master_weights",
         True,
         "train a task's bfloat16 and float16 parameters in float32; its loss still gets its own dtypes",
