@@ -232,7 +232,20 @@ def evaluator_for_training(
     if isinstance(workers, int) and jax.default_backend() == "cpu" and isinstance(task.loss, builtin.Classification):
         num_images = CPU_BATCH_ELEMENTS // task.eval_data.shapes(1)["image"].size
         evaluator.batch_size = min(evaluator.batch_size, max(num_images, MIN_CPU_BATCH))
+    if task.language_model is not None and config.task is None:
+        num_shards = 1 if isinstance(workers, int) else workers.size // workers.shape.get("tensor", 1)
+        evaluator.batch_size = _even_batch_size(len(task.eval_data), evaluator.batch_size, num_shards)
     return evaluator
+
+
+def _even_batch_size(num_examples: int, limit: int, multiple: int) -> int:
+    """The smallest batch that needs no more steps than `limit` does. Padding costs as much as examples do.
+
+    >>> _even_batch_size(2, 32, 1), _even_batch_size(33, 32, 1), _even_batch_size(33, 32, 8)
+    (2, 17, 24)
+    """
+    num_batches = math.ceil(num_examples / limit)
+    return multiple * math.ceil(num_examples / (num_batches * multiple))
 
 
 def make_evaluate(
