@@ -160,7 +160,7 @@ def test_private_names_of_jax_and_versions_are_in_no_room_but_axes():
 # The trainer, and what lies above it
 
 TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
-    {"__init__", "task", "user_code"},
+    {"__init__", "limits", "quoting", "task", "user_code"},
     {"processes", "models", "configs"},
     {"hardware", "files"},
     {"huggingface"},

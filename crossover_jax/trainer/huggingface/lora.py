@@ -84,7 +84,7 @@ def read_adapter(name: str) -> tuple[Lora, dict[str, tensors.Stored]]:
     config.require("bias", "none")
     if config.get("init_lora_weights", True) not in INITIALIZATIONS:
         config.refuse("init_lora_weights", "one that leaves the base model as it is", "merge the adapter with peft")
-    rank = config.integer("r", 8)
+    rank = config.size("r", 8)
     alpha = config.positive("lora_alpha", 8)
     if config.switch("use_rslora", False):
         alpha *= math.sqrt(rank)

@@ -13,6 +13,7 @@ from flax import nnx
 from jax.typing import DTypeLike
 
 from crossover_jax.trainer.huggingface import hub, tensors
+from crossover_jax.trainer.limits import MAX_LAYERS
 from crossover_jax.trainer.models.resnet import BasicBlock, Bottleneck, OriginalBottleneck, ResNet, Stem
 
 PyTree = Any
@@ -77,7 +78,10 @@ def architecture_of(name: str, config: Mapping[str, Any]) -> Architecture:
     requirements = {
         "num_channels": (found.num_channels in (1, 3), "1 or 3"),
         "embedding_size": (_are_sizes([found.embedding_size]), "a positive integer"),
-        "depths": (num_stages > 0, "a list of positive integers"),
+        "depths": (
+            num_stages > 0 and sum(found.depths) <= MAX_LAYERS,
+            f"a list of positive integers with a sum of at most {MAX_LAYERS:,}",
+        ),
         "layer_type": (found.layer_type in ("basic", "bottleneck"), "'basic' or 'bottleneck'"),
         "hidden_sizes": (
             _are_sizes(found.hidden_sizes, multiple) and len(found.hidden_sizes) == num_stages,

@@ -10,6 +10,7 @@ from typing import Any
 
 import jax
 
+from crossover_jax.trainer.limits import MAX_LAYERS
 from crossover_jax.trainer.models.language.families import FAMILIES, Family
 from crossover_jax.trainer.models.language.fields import Fields
 from crossover_jax.trainer.models.language.rope import Rope
@@ -97,14 +98,14 @@ def read(values: Mapping[str, Any], source: str) -> Architecture:
     config.skip(("model_type",))
     _refuse_other_models(config, family)
 
-    vocab_size = config.integer("vocab_size")
-    hidden_size = config.integer("hidden_size")
+    vocab_size = config.size("vocab_size")
+    hidden_size = config.size("hidden_size")
     heads, key_value_heads, head_dim = _heads(config, hidden_size)
     shared: dict[str, Any] = {
         "vocab_size": vocab_size,
         "hidden_size": hidden_size,
-        "intermediate_size": config.integer("intermediate_size"),
-        "num_hidden_layers": config.integer("num_hidden_layers"),
+        "intermediate_size": config.size("intermediate_size"),
+        "num_hidden_layers": config.size("num_hidden_layers", most=MAX_LAYERS),
         "num_attention_heads": heads,
         "num_key_value_heads": key_value_heads,
         "head_dim": head_dim,
@@ -160,11 +161,11 @@ def _refuse_other_models(config: Fields, family: Family) -> None:
 
 
 def _heads(config: Fields, hidden_size: int) -> tuple[int, int, int]:
-    heads = config.integer("num_attention_heads")
+    heads = config.size("num_attention_heads")
     key_value_heads = config.integer("num_key_value_heads", heads)
     if heads % key_value_heads:
         config.refuse("num_key_value_heads", f"a divisor of num_attention_heads = {heads}")
-    head_dim = config.integer("head_dim", hidden_size // heads)
+    head_dim = config.size("head_dim", hidden_size // heads)
     if head_dim % 2:
         raise ValueError(f"`head_dim` in {config.source} must be even, for rotary positions, got {head_dim}.")
     return heads, key_value_heads, head_dim

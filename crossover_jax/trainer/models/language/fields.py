@@ -5,6 +5,8 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Any, NoReturn
 
+from crossover_jax.trainer.limits import MAX_WIDTH
+
 
 class Fields:
     """The fields of the object that messages call `source`. A field that is null counts as absent."""
@@ -23,6 +25,12 @@ class Fields:
         value = self.get(name, default)
         if type(value) is not int or value < least:
             self.refuse(name, f"an integer of at least {least}")
+        return value
+
+    def size(self, name: str, default: int | None = None, *, most: int = MAX_WIDTH) -> int:
+        value = self.integer(name, default)
+        if value > most:
+            self.refuse(name, f"at most {most:,}", "correct the file")
         return value
 
     def positive(self, name: str, default: float | None = None) -> float:

@@ -1,0 +1,44 @@
+"""Keeps the names of users' files, columns and classes from acting on a terminal, a shell or a page of Markdown."""
+
+import re
+import shlex
+
+# Control characters, those that break or reverse a line, and what Python makes of a name's undecodable bytes.
+ACTIVE = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+MARKUP = re.compile(r"[\\`*\[\]<>|$#&~]|(?<![^\W_])_|_(?![^\W_])")  # an underscore inside a word is none
+
+
+def one_line(name: str) -> str:
+    r"""With Python's escapes for control characters.
+
+    >>> print(one_line("café\x1b[2J\nbar"))
+    café\x1b[2J\nbar
+    """
+    return ACTIVE.sub(lambda character: ascii(character[0])[1:-1], name)
+
+
+def for_terminal(message: str) -> str:
+    """The same for a message, which keeps its lines."""
+    return "\n".join(map(one_line, message.split("\n")))
+
+
+def for_markdown(name: str) -> str:
+    r"""For a heading, a sentence or the cell of a table.
+
+    >>> print(for_markdown("top_5 | <b>"))
+    top_5 \| \<b\>
+    """
+    return MARKUP.sub(r"\\\g<0>", one_line(name))
+
+
+def for_shell(value: object) -> str:
+    r"""One word of a command that the user may paste.
+
+    >>> print(for_shell("my run"), for_shell("a\nb"))
+    'my run' $'a\x0ab'
+    """
+    word = str(value)
+    if not ACTIVE.search(word):
+        return shlex.quote(word)
+    data = re.sub(r"[\ud800-\udc7f\udd00-\udfff]", "?", word).encode(errors="surrogateescape")
+    return "$'" + re.sub(rb"[^\w ./=,-]", lambda byte: rb"\x%02x" % ord(byte[0]), data).decode() + "'"
