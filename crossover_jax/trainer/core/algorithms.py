@@ -93,6 +93,18 @@ def own_keys(config: ml_collections.ConfigDict) -> Mapping[str, Any]:
     return config.get(config.algorithm) or {}
 
 
+def _num_parameters(params: PyTree) -> int:
+    return sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(params))
+
+
+def _require_enough_parameters(params: PyTree, key: str, num_segments: int) -> None:
+    if 0 < (num_parameters := _num_parameters(params)) < num_segments:
+        raise ValueError(
+            f"`config.{key}` must make at most as many segments as the model has parameters, {num_parameters}, got "
+            f"{num_segments}: lower it."
+        )
+
+
 def _crossover(
     optimizer: optax.GradientTransformation,
     num_workers: int,
@@ -115,7 +127,6 @@ def _crossover(
     **messages: Any,
 ) -> cj.Algorithm:
     """The recommended form: `latin`, `shuffle`, `by_size`. The number of workers decides whatever is None."""
-    del params
     if momentum_rounds and (during or renew_every):
         raise ValueError(
             f"`config.crossover.momentum_rounds` must be None beside `{'during' if during else 'renew_every'}`, got "
@@ -133,7 +144,11 @@ def _crossover(
         segments_per_step = ROWS
     size = pool_size or topology.advised_pool_size(num_workers, segments_per_step)
     chosen = POOLS[pool](num_workers, size, seed)
-    pieces = CUTS[cut](segments or stream * (segments_per_step or size))
+    _require_enough_parameters(params, "crossover.segments" if segments else "crossover.stream", segments or stream)
+    segments_per_step = segments_per_step or size
+    if num_parameters := _num_parameters(params):
+        segments_per_step = min(segments_per_step, num_parameters // stream)
+    pieces = CUTS[cut](segments or stream * segments_per_step)
     table = topology.stream(pieces.num_segments, chosen.num_rounds, stream, seed=seed)  # for 1 the same as `shuffle`
     once = cj.crossover(num_workers, pool=chosen, cut=pieces, table=table, specs=specs, **messages)
     if num_workers == 1 and messages["wire"] is None and not (relative or renew_every or momentum_rounds):
@@ -152,8 +167,8 @@ def _crossover_phases(
     optimizer: optax.GradientTransformation, num_workers: int, params: PyTree, specs: PyTree, *, during: bool
 ) -> cj.Algorithm:
     """`crossover_sgd_phases`; with `during`, its exchange runs while the gradient is computed."""
-    del params
     pool = topology.exponential(num_workers)
+    _require_enough_parameters(params, "num_workers", pool.num_rounds)
     mix = cj.crossover(num_workers, pool=pool, table=topology.rotate, specs=specs)
     return (cj.mix_during if during else cj.mix_after)(optimizer, mix)
 
@@ -170,6 +185,7 @@ def _crossover_paper(
     if segments is None:
         cut = cj.by_module(params, models.fine)
     else:
+        _require_enough_parameters(params, "crossover_paper.segments", segments)
         cut = cj.by_size(segments) if segments > 1 else cj.whole()  # a single segment needs no packing
     return cj.crossover_sgd_paper(optimizer, num_workers, cut, specs=specs, **own)
 
@@ -192,7 +208,6 @@ def _outer(
     seed: int,
     **of_reference: Any,
 ) -> cj.Algorithm:
-    del params
     outer_optimizer = optax.sgd(learning_rate, momentum=momentum or None, nesterov=nesterov)
     if mix == "average":
         if changed := [name for name, on in (("stream", stream), ("wire", wire), ("rounds", rounds > 1)) if on]:
@@ -204,6 +219,7 @@ def _outer(
     elif stream:
         if rounds > 1:
             raise ValueError(f"`config.outer.rounds` must be 1 with `config.outer.stream`, got {rounds}.")
+        _require_enough_parameters(params, "outer.every", every)
         pool = topology.latin(num_workers, topology.advised_pool_size(num_workers), seed)
         exchange = cj.crossover(
             num_workers,
@@ -214,6 +230,7 @@ def _outer(
             specs=specs,
         )
     else:
+        _require_enough_parameters(params, "num_workers", topology.advised_pool_size(num_workers))
         exchange = cj.repeat(rounds, cj.crossover(num_workers, wire=wire, seed=seed, specs=specs))
     return cj.outer(optimizer, outer_optimizer, exchange, 1 if stream else every, overlap=overlap, **of_reference)
 
