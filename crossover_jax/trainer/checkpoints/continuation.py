@@ -1,7 +1,6 @@
 """Tells the user what a changed task or changed data mean for the run that is resumed."""
 
 import math
-import shlex
 
 import ml_collections
 
@@ -10,6 +9,7 @@ from crossover_jax.trainer.checkpoints.resume import Start
 from crossover_jax.trainer.core.program import order_seed
 from crossover_jax.trainer.data.batches import count_unread, end_of_whole_epoch
 from crossover_jax.trainer.files.paths import RunPath
+from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.fingerprint import changed_fields, describe_change, fingerprint_of
 
@@ -54,7 +54,7 @@ def warn_of_unused_changes(start: Start, workdir: RunPath, kind: tasks.Kind) -> 
         processes.say(
             f"WARNING: this run is already complete, so nothing is trained or evaluated with the new "
             f"{', '.join(changed)}: its metrics are the old ones. To begin a new run from its weights, run "
-            f"`crossover-jax export {shlex.quote(str(workdir))} MODEL`, and train with {weights} in another `workdir`."
+            f"`crossover-jax export {for_shell(workdir)} MODEL`, and train with {weights} in another `workdir`."
         )
     return bool(changed)
 

@@ -1,7 +1,6 @@
 """`crossover-jax train`."""
 
 import pathlib
-import shlex
 import signal
 import time
 
@@ -13,6 +12,7 @@ from crossover_jax.trainer.checkpoints import NotSaved
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.cli import flags, parsing
 from crossover_jax.trainer.hooks import StepHook
+from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.run import as_command
 from crossover_jax.trainer.train import train
 
@@ -58,7 +58,7 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
             )
         except (processes.Preempted, NotSaved) as error:
             if flags.WORKDIR.value is None:  # the same command alone would name a new folder
-                command = f"the same command with --workdir={shlex.quote(str(workdir))}"
+                command = f"the same command with --workdir={for_shell(workdir)}"
                 error.args = (str(error).replace("the same command", command),)
             raise
 

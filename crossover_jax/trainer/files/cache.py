@@ -22,6 +22,7 @@ import tqdm
 
 from crossover_jax.trainer.files.buckets import BucketError, patiently
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
+from crossover_jax.trainer.quoting import one_line
 
 VARIABLE = "CROSSOVER_JAX_CACHE"
 THREADS = 8  # objects that are copied at once
@@ -166,7 +167,7 @@ def locked(path: pathlib.Path, activity: str) -> Iterator[None]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # released when the process ends, even if it is killed
         except BlockingIOError:
-            print(f"waiting for another process that {activity}", file=sys.stderr, flush=True)
+            print(f"waiting for another process that {one_line(activity)}", file=sys.stderr, flush=True)
             fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
@@ -234,7 +235,7 @@ def _on_threads(work: Callable[[Any], None], items: Sequence[Any], on_end: Calla
 @contextlib.contextmanager
 def progress(title: str, num_bytes: int) -> Iterator[Callable[[int], None]]:
     """A bar, and a function that advances it from any thread. In a log, the bar is drawn twice a minute."""
-    print(title, file=sys.stderr, flush=True)
+    print(one_line(title), file=sys.stderr, flush=True)
     interval = 0.1 if sys.stderr.isatty() else 30.0
     lock = threading.Lock()
     with tqdm.tqdm(total=num_bytes, unit="B", unit_scale=True, mininterval=interval, maxinterval=30.0) as bar:

@@ -17,6 +17,7 @@ from crossover_jax.trainer.huggingface.base_record import BaseRecord
 from crossover_jax.trainer.huggingface.pretrained import Pretrained
 from crossover_jax.trainer.models.language import architecture
 from crossover_jax.trainer.models.language.families import FULL, SLIDING
+from crossover_jax.trainer.quoting import for_markdown
 
 LOAD_MODEL = """import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
@@ -132,13 +133,17 @@ def _write_card(
         origin = ""
     else:
         kind = "A LoRA adapter for" if library == "peft" else "A fine-tuning of"
-        title = f"{kind} {source.name}"
+        title = f"{kind} {for_markdown(source.name)}"
         origin = " The licence of the base model applies."
         if source.revision is not None:  # the Hub refuses a card whose base is a path
             metadata.insert(0, f"base_model: {source.name}")
     flags = "" if has_chats else " --raw"
     prompt = CHAT_PROMPT if has_chats and source.tokenizer.has_template else TEXT_PROMPT
-    copy = f" `BASE` is that of a copy of {source.name}." if library == "peft" and is_bucket(source.name) else ""
+    copy = (
+        f" `BASE` is that of a copy of {for_markdown(source.name)}."
+        if library == "peft" and is_bucket(source.name)
+        else ""
+    )
     parts = [
         "\n".join(["---", *metadata, "---"]),
         f"# {title}",

@@ -23,6 +23,7 @@ from crossover_jax.trainer.launch.islands import run_islands
 from crossover_jax.trainer.launch.job import PROGRAM, Job, command, free_port  # noqa: F401  # for callers
 from crossover_jax.trainer.launch.restarts import run_with_restarts
 from crossover_jax.trainer.launch.shrinking import read_shape
+from crossover_jax.trainer.quoting import for_shell
 
 
 def main(argv: Sequence[str], *, program: Sequence[str] = PROGRAM) -> int:
@@ -76,7 +77,7 @@ def _with_workdir(job: Job, islands: int) -> Iterator[Job]:
         workdir = _new_folder()
     except OSError as error:
         sys.exit(f"error: `--workdir` must be given behind --, as no folder can be made in runs/: {error.strerror}.")
-    say(f"the run's folder is {workdir}; to resume the run later, add --workdir={workdir} behind --")
+    say(f"the run's folder is {workdir}; to resume the run later, add --workdir={for_shell(workdir)} behind --")
     try:
         yield job._replace(flags=[*job.flags, f"--workdir={workdir}"])
     finally:

@@ -13,6 +13,7 @@ from typing import TextIO
 import jax
 
 from crossover_jax.trainer.processes import changes
+from crossover_jax.trainer.quoting import for_terminal
 
 _is_silent = contextvars.ContextVar("is_silent", default=False)
 LOG = logging.getLogger("crossover_jax.trainer")
@@ -92,7 +93,7 @@ def say(message: str, *, shown: bool = True) -> None:
     """Write to the log of each process; the first process also prints to the terminal."""
     if _is_silent.get():
         return
-    LOG.info(message)
+    LOG.info(for_terminal(message))
     if shown:
         show(message)
 
@@ -111,4 +112,4 @@ def show(message: str) -> None:
     """Print to the terminal, if this is the first process."""
     if is_first():
         with contextlib.suppress(OSError):  # the output may be a file on a full disk
-            print(message, flush=True)
+            print(for_terminal(message), flush=True)

@@ -5,13 +5,14 @@ from typing import Any
 
 from crossover_jax.leaves import flatten
 from crossover_jax.trainer import data
+from crossover_jax.trainer.quoting import for_markdown
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.settings.checks import versions
 
 PyTree = Any
 Record = dict[str, Any]
 CARD = """\
-# {config[model.name]} on {config[dataset.name]}, trained by {config[algorithm]}
+# {config[model.name]} on {config[dataset.name]}, trained by {algorithm}
 
 {what} after step {record[step]} ({record[examples]} examples, {epochs:.2f} epochs), taken from a run of
 crossover_jax by `crossover-jax export`.
@@ -72,6 +73,7 @@ def fill(record: Record, dataset: data.Dataset, **fields: Any) -> str:
     return CARD.format(
         record=record,
         config=given_config(record),
+        algorithm=for_markdown(given_config(record)["algorithm"]),
         settings=config_text(record),
         dataset=dataset,
         evaluated=len(dataset),

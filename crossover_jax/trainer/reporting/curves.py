@@ -2,13 +2,16 @@
 
 import math
 import pathlib
+import warnings
 from typing import Any
 
+import matplotlib
 import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator, NullLocator
 
 from crossover_jax.trainer.files.workdir import Row
+from crossover_jax.trainer.quoting import one_line
 from crossover_jax.trainer.reporting.report import evaluated
 
 MOST_METRICS = 2  # `crossover-jax report` draws all
@@ -17,7 +20,10 @@ MOST_METRICS = 2  # `crossover-jax report` draws all
 def draw_curves(rows: list[Row], path: str | pathlib.Path, title: str) -> None:
     """The task's metrics, loss and consensus distance against epochs, as a PNG. For bytes, draws `text_curves`."""
     of_bytes = any("bits_per_byte" in row for row in rows)
-    (text_curves if of_bytes else image_curves)(rows, title).savefig(path, dpi=110)
+    # A user's matplotlibrc may ask for TeX, to which an underscore in a name is an error.
+    with matplotlib.rc_context({"text.usetex": False}), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Glyph .* missing from")
+        (text_curves if of_bytes else image_curves)(rows, title).savefig(path, dpi=110)
 
 
 def image_curves(rows: list[Row], title: str) -> Figure:
@@ -36,7 +42,7 @@ def image_curves(rows: list[Row], title: str) -> Figure:
     for axes in figure.axes:
         axes.grid(alpha=0.3)
     loss.legend(loc="upper right")
-    figure.suptitle(title)
+    figure.suptitle(one_line(title), parse_math=False)
     return figure
 
 
@@ -48,7 +54,8 @@ def _plot_metric(axes: Any, rows: list[Row], name: str) -> None:
         axes.fill_between(epoch, scale * low, scale * high, color="tab:orange", alpha=0.3, label="workers, min to max")
         _plot(axes, rows, f"eval/workers/{name}", "workers, mean", scale=scale, color="tab:orange")
     _plot(axes, rows, f"eval/mean/{name}", "averaged model", scale=scale, color="tab:blue", marker="o")
-    axes.set(title=f"held-out {name}{unit}", xlabel="epoch")
+    axes.set_title(f"held-out {one_line(name)}{unit}", parse_math=False)
+    axes.set_xlabel("epoch")
     axes.legend(loc="best")
 
 
@@ -76,7 +83,7 @@ def text_curves(rows: list[Row], title: str) -> Figure:
     for axes in (bits, distance):
         axes.grid(alpha=0.3)
     bits.legend(loc="upper right")
-    figure.suptitle(f"{title}: {rows[-1]['wire_bytes_per_token']:.1f} bytes sent per token")
+    figure.suptitle(f"{one_line(title)}: {rows[-1]['wire_bytes_per_token']:.1f} bytes sent per token", parse_math=False)
     return figure
 
 

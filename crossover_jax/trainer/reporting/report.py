@@ -13,6 +13,7 @@ from etils import epy
 
 from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE
 from crossover_jax.trainer.files.workdir import METRICS, STATUS, Row, append, read_rows, rewrite, saying
+from crossover_jax.trainer.quoting import one_line
 from crossover_jax.trainer.reporting.progress import Progress
 from crossover_jax.trainer.reporting.tracking import Wandb
 
@@ -226,5 +227,6 @@ def table(rows: dict[str, str]) -> str:
     workers   8
     accuracy  0.91
     """
+    rows = {one_line(name): value for name, value in rows.items()}
     width = max(map(len, rows))
     return "\n".join(f"{name:<{width}}  {value}" for name, value in rows.items())

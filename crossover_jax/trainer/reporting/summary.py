@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.files.workdir import Row
+from crossover_jax.trainer.quoting import for_markdown, one_line
 from crossover_jax.trainer.reporting import card, report
 
 Record = dict[str, Any]
@@ -73,7 +74,7 @@ def summary_of(record: Record, what: str, figures: Figures, statistics: str) -> 
     cells = [["on held-out data", "this model", "its workers"], ["---"] * 3]
     for name, value in figures.metrics.items():
         workers = report.of_workers(figures.workers, name) if f"eval/workers/{name}" in figures.workers else ""
-        cells.append([name, f"{value:.4f}", workers])
+        cells.append([for_markdown(name), f"{value:.4f}", workers])
     if not figures.metrics:
         cells.append(["loss", "not evaluated", ""])
     of_workers = OF_WORKERS.format(source=figures.source, distance=figures.workers["consensus_distance"])
@@ -81,7 +82,7 @@ def summary_of(record: Record, what: str, figures: Figures, statistics: str) -> 
         what=what,
         step=record["step"],
         examples=record["examples"],
-        how=f"by {config['algorithm']} " if config["num_workers"] > 1 else "",
+        how=f"by {for_markdown(config['algorithm'])} " if config["num_workers"] > 1 else "",
         table="\n".join(f"| {' | '.join(line if has_peers else line[:2])} |" for line in cells),
         workers=of_workers if has_peers else "",
         statistics=statistics,
@@ -93,16 +94,20 @@ def summary_of(record: Record, what: str, figures: Figures, statistics: str) -> 
 
 def verdict_text(before: Mapping[str, float] | None, metrics: Row, warnings: Sequence[str]) -> str:
     """Paragraphs to append to a card's remarks: what training has changed, and the run's warnings."""
-    changes = [f"{name} from {before[name]:.4f} to {x:.4f}" for name, x in metrics.items() if before and name in before]
+    changes = [
+        f"{for_markdown(name)} from {before[name]:.4f} to {x:.4f}"
+        for name, x in metrics.items()
+        if before and name in before
+    ]
     paragraphs = [f"From before training to this model: held-out {', '.join(changes)}."] if changes else []
-    paragraphs += [f"**Warning:** {warning}" for warning in warnings]
+    paragraphs += [f"**Warning:** {one_line(warning)}" for warning in warnings]
     return "".join(f"\n\n{paragraph}" for paragraph in paragraphs)
 
 
 def task_card(record: Record, summary: str, leaves: str, *, is_partial: bool) -> str:
     """The card of a task without an `export` of its own. `is_partial`: it has frozen variables."""
     return TASK_CARD.format(
-        subject=tasks.subject(card.given_config(record)),
+        subject=for_markdown(tasks.subject(card.given_config(record))),
         summary=summary,
         frozen=" The task's frozen variables are not among them." if is_partial else "",
         leaves=leaves,

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from crossover_jax.trainer.quoting import for_markdown, one_line
 from crossover_jax.trainer.tasks.images.classifier import Classifier
 
 CARD = """\
@@ -90,12 +91,12 @@ def text(name: str, classifier: Classifier, classes: Sequence[str], summary: str
         without_us = WITH_TRANSFORMERS.format(scaling=scaling, mode="L" if preprocessing.channels == 1 else "RGB")
     return CARD.format(
         metadata=metadata,
-        name=name,
+        name=for_markdown(name),
         num_classes=len(classes),
         summary=summary.strip(),
         without_us=without_us,
         geometry=preprocessing.describe(),
         mean=list(preprocessing.mean),
         std=list(preprocessing.std),
-        classes="\n".join(f"{label} {each}" for label, each in enumerate(classes)),
+        classes="\n".join(f"{label} {one_line(each)}" for label, each in enumerate(classes)),
     )

@@ -15,6 +15,7 @@ from crossover_jax.trainer.data.images import decoding
 from crossover_jax.trainer.data.images.examples import Examples
 from crossover_jax.trainer.data.split import Draw
 from crossover_jax.trainer.models.preprocessing import Preprocessing
+from crossover_jax.trainer.quoting import one_line
 from crossover_jax.trainer.tasks.images.training import classifier_and_data
 
 LISTED = 100  # classes in the table
@@ -61,7 +62,7 @@ def _table(data: images.Labelled) -> str:
     train = collections.Counter(data.train.classes)
     evaluation = collections.Counter(data.evaluation.classes)
     lines = ["", "training  evaluation  class"]
-    lines += [f"{train[name]:8,}  {evaluation[name]:10,}  {name}" for name in data.classes[:LISTED]]
+    lines += [f"{train[name]:8,}  {evaluation[name]:10,}  {one_line(name)}" for name in data.classes[:LISTED]]
     if rest := [train[name] for name in data.classes[LISTED:]]:
         lines.append(f"and {len(rest):,} more, with {min(rest):,} to {max(rest):,} images for training")
     return "\n".join([*lines, ""])
@@ -97,7 +98,7 @@ def _sheet(
         for row, name in enumerate(classes):
             top = 2 * CAPTION + row * (CAPTION + TILE)
             places = np.flatnonzero(examples.classes == name)
-            pen.text((left, top - 19), f"{name[:70]} ({len(places):,})", "black", font)
+            pen.text((left, top - 19), f"{one_line(name)[:70]} ({len(places):,})", "black", font)
             places = places[_spread(len(places), columns)]
             draw = Draw(seed or 0, row, np.arange(len(places)), columns) if is_augmented else None
             for column, pixels in enumerate(split.read(places, draw)["image"]):
