@@ -86,7 +86,10 @@ project = "crossover_jax"
 html_title = "crossover_jax"
 extensions = ["myst_parser"]
 html_theme = "furo"
+html_static_path = ["site.css"]
+html_css_files = ["site.css"]
 myst_heading_anchors = 4
+smartquotes = False  # they would turn the hyphens of --data into a dash
 """
 
 
@@ -145,7 +148,7 @@ def config() -> str:
         "of these defaults. An algorithm or optimizer reads only the group that has its name.",
     ]
     for title, keys in SECTIONS.items():
-        header = ["| key | default | meaning | must be | read by | on resume |", "|---|---|---|---|---|---|"]
+        header = ["| key | default | meaning | rules |", "|---|---|---|---|"]
         parts += [f"## {title}", "\n".join([*header, *map(row_of, keys)])]
     return "\n\n".join(parts) + "\n"
 
@@ -153,8 +156,12 @@ def config() -> str:
 def row_of(key: Key) -> str:
     default = "" if key.default in (ABSENT, {}) else f"`{key.default_value!r}`"
     readers = "; ".join(reader.description.rstrip(",") for reader in key.read_by)
-    on_resume = {"same": "", "free": "may differ", "resize": "may differ with `--resume_workers`"}[key.on_resume]
-    cells = [f"`{key.name}`", default, key.help, key.check.requirement if key.check else "", readers, on_resume]
+    rules = [
+        f"Must be {key.check.requirement}." if key.check else "",
+        f"Read only by {readers}." if readers else "",
+        {"same": "", "free": "May change on resume.", "resize": "May change with `--resume_workers`."}[key.on_resume],
+    ]
+    cells = [f"`{key.name}`", default, key.help, " ".join(filter(None, rules))]
     return f"| {' | '.join(cells)} |"
 
 
@@ -243,6 +250,7 @@ def assemble(folder: pathlib.Path) -> None:
         (folder / name).write_text(rewritten((ROOT / page).read_text(), page))
     for picture in (ROOT / "docs").glob("*.svg"):
         shutil.copy(picture, folder)
+    shutil.copy(ROOT / "docs" / "site.css", folder)
     (folder / "examples.md").write_text(examples())
     (folder / "commands.md").write_text(commands())
     (folder / "config.md").write_text(config())

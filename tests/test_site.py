@@ -130,6 +130,7 @@ def test_the_site_is_built_without_a_warning_and_a_dead_link_is_one(site, source
     done = subprocess.run([sys.executable, BUILD, tmp_path / "site"], capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
     assert len(list((tmp_path / "site").glob("*.html"))) > 15
+    assert "--task: FILE" in (tmp_path / "site" / "config.html").read_text()  # flags can be copied
     with open(sources / "start.md", "a") as page:
         page.write("\n[nowhere](algorithms.md#nowhere)\n")
     build = [sys.executable, "-m", "sphinx", "-W", "-q", "-b", "html", sources, tmp_path / "dead"]

@@ -130,7 +130,7 @@ def train(
         many = f"{jax.process_count()} processes, {jax.device_count()} devices, " if jax.process_count() > 1 else ""
         has_stopped = History.from_json(start.history).is_exhausted(run.config.early_stopping)
         is_complete = (start.step == job.num_steps or has_stopped) and not start.is_evaluation_due
-        work = f"{job.num_steps - start.step} steps" + (f" behind step {start.step}" if start.step else "")
+        work = f"{job.num_steps - start.step} steps" + (f" after step {start.step}" if start.step else "")
         if is_complete:
             work = f"is already complete at step {start.step}"
         processes.say(f"{many}set up in {run.setup_seconds:.0f} s; training {work}")

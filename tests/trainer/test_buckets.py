@@ -52,7 +52,7 @@ def test_a_run_that_is_preempted_and_killed_in_a_save_ends_as_on_a_disk(config, 
     assert kept == ["checkpoints", "config.json", "curves.png", "logs", "metrics.jsonl", "origins.json", "status.json"]
     assert len(kept) < len(names(bucket))
     log = (bucket / "logs/process-0.log").read_text()
-    assert log.index("ended at step 3") < log.index("behind step 2") < log.index("accuracy, averaged model")
+    assert log.index("ended at step 3") < log.index("after step 2") < log.index("accuracy, averaged model")
     with readable(bucket) as copy:
         assert read_rows(copy) == rows
 

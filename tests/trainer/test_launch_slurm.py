@@ -133,7 +133,7 @@ def test_a_preempted_job_requeues_and_ends_with_the_bits_of_an_undisturbed_one(s
     assert slurm.show(job)["Restarts"] == "1"
     output = (tmp_path / f"crossover-{job}.out").read_text()
     [stopped] = re.findall(r"ended at step (\d+).* by SIGTERM", output)
-    assert f"behind step {stopped}\n" in output
+    assert f"after step {stopped}\n" in output
 
     other = slurm.submit(*small, "slurm.sbatch", *flags)
     slurm.wait_for(lambda: slurm.show(other)["JobState"] == "COMPLETED", other)

@@ -28,7 +28,9 @@ class RoundingWatch:
         self._wire = None if has_reference else narrow_wire(config)
         recipe = recipe_of(config)
         can_send_differences = recipe.takes_differences and not recipe.sends_momentum(own_keys(config))
-        self._remedy = "--config.differences=True or a wider wire" if can_send_differences else "a wider wire"
+        self._remedy = (
+            "--config.differences=True or more bits per value" if can_send_differences else "more bits per value"
+        )
 
     def temporary_bytes(self, params: PyTree) -> int:
         """What `look` needs on a device beside the state. `params` may be shapes."""
@@ -48,7 +50,7 @@ class RoundingWatch:
         if 0 < distance < math.sqrt(2) * error:
             processes.say(
                 f"WARNING: rounding to {self._wire}, more than training, keeps the workers apart: their distance is "
-                f"{distance:.3g}, and a message errs by {error:.3g}. A new run can avoid that with {self._remedy}."
+                f"{distance:.3g}, and the rounding error is {error:.3g}. A new run can avoid that with {self._remedy}."
             )
             self._wire = None
 

@@ -271,7 +271,7 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
     figures += [
         ("consensus distance", "of the workers from their average", lines("consensus_distance"), x, from_zero),
         (rate.replace("_", " "), "of all workers, without evaluations", lines(rate, is_thin=True), x, from_zero),
-        (f"{score} by what was sent", "averaged model", sent, "MB sent by a worker", {}),
+        (f"{score}, by network traffic", "averaged model", sent, "MB sent by a worker", {}),
     ]
     if not any(run.has_peers for run in runs):
         captions = {loss: "thick: held-out data; thin: training", rate.replace("_", " "): "without evaluations"}
@@ -297,7 +297,7 @@ def segments(runs: Sequence[Run]) -> str:
     for key in dict.fromkeys(key for run in runs for row in run.rows for key in row if key.startswith(OF_SEGMENT)):
         lines = [line(i, run, key, "step") for i, run in enumerate(runs)]
         drawn.append(figure(key.removeprefix(OF_SEGMENT), "", lines, "step", from_zero=True))
-    about = "Segments as in the paper, one per block, whatever the run's cut. Their squares add up to the model's."
+    about = "One plot per block of the model. The blocks' squared distances add up to that of the whole model."
     head = f'<h2>Consensus distance by segment</h2><p class="quiet">{about}</p>'
     return f'{head}<div class="charts">{"".join(drawn)}</div>' if drawn else ""
 
@@ -322,7 +322,7 @@ def lives(run: Run) -> list[list[Row]]:
 
 def island_results(runs: Sequence[Run]) -> str:
     """Each island's latest values. An island evaluates its own model."""
-    known = {"clock": "examples of all", "train/loss": "training loss", "participation": "participation"}
+    known = {"clock": "global sample count", "train/loss": "training loss", "participation": "participation"}
     known |= {"eval/mean/accuracy": "accuracy", "eval/mean/loss": "held-out loss", "bits_per_byte": "bits per byte"}
     known |= {"share": "share of the objective", "own_epochs": "epochs of its own data"}
     known |= {"sent_bytes/total": "bytes sent", "checkpoint_bytes": "bytes of a checkpoint"}

@@ -43,7 +43,7 @@ def held_out_loss(model):
 def test_a_run_that_0_3_misread_goes_on_as_it_began_and_exports(config, tmp_path, capsys):
     uninterrupted = read_rows(tmp_path / "run")[-1]
     train.train(config, "run")
-    assert "behind step 3" in capsys.readouterr().out
+    assert "after step 3" in capsys.readouterr().out
     assert read_rows(tmp_path / "run")[-1]["train/loss"] == pytest.approx(uninterrupted["train/loss"], rel=1e-5)
     assert export.export("run", "out").loss == pytest.approx(0.7352, abs=1e-4)
     assert pretrained.find("out", {}).weights.classes == ["TestSet", "TrainSet"]
