@@ -231,6 +231,8 @@ def _recalibrates(
 ) -> bool:
     if request.batch_norm != "recalibrate" or not task_statistics.find_layers(stored.shapes.model_state):
         return False
+    if _has_frozen_statistics(config):  # the weights were trained with them
+        return False
     if _is_mean_of_islands(record):  # they have averaged their statistics; each one's own data would give other ones
         return False
     if tasks.kind_of(config).is_user_code and (task is None or tasks.digests(task) != record["config"]["data"]):
@@ -276,6 +278,10 @@ def _read(stored: StoredModels, record: Record, request: _Request) -> Model:
     return model._replace(params=jax.tree.map(lambda leaf: np.asarray(leaf, dtype)[0, ...], mean))
 
 
+def _has_frozen_statistics(config: ml_collections.ConfigDict) -> bool:
+    return config.task is None and config.model.options.get("norm") == "frozen"
+
+
 def _is_mean_of_islands(record: Record) -> bool:
     return len(record.get("mean_of") or ()) > 1
 
@@ -284,6 +290,8 @@ def _kept_statistics(model: Model, config: ml_collections.ConfigDict, task: Task
     """A sentence about where the model's state comes from."""
     if not jax.tree.leaves(model.state):
         return "" if task is None or task.export else "The model has no BatchNorm."
+    if _has_frozen_statistics(config):
+        return "BatchNorm has the statistics of the starting model, which were frozen in training."
     averaged = ", averaged over the workers" if worker is None else ""
     if tasks.kind_of(config).is_user_code:
         return f"The model's state is that of training{averaged}."

@@ -19,6 +19,8 @@ from crossover_jax import islands
 from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints import continuation
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, island_start
+from crossover_jax.trainer.configs.config import Setting, is_open, put, setting
+from crossover_jax.trainer.configs.keys import NOTHING_FITTED
 from crossover_jax.trainer.core.program import place_workers
 from crossover_jax.trainer.core.sent_bytes import described
 from crossover_jax.trainer.core.step import TrainState
@@ -40,6 +42,7 @@ from crossover_jax.trainer.islands.program import (
     of_one_island,
     reference_of,
 )
+from crossover_jax.trainer.islands.recipe import has_begun_unfitted, mark_roster
 from crossover_jax.trainer.islands.settings import Settings, check, expected_names, settings_from
 from crossover_jax.trainer.islands.sites import Sites
 from crossover_jax.trainer.islands.terms import data_settings, terms_of
@@ -205,6 +208,7 @@ def run_island(
             island.compile()
             start = with_baseline(start, made.evaluate, made.program.task)
             start = start._replace(state=join(island, start, settings))
+            mark_roster(made.config, settings.roster)
             checkpoints.set_aside(run.storage.root, start.damaged)
         processes.say(f"{island.life} begins from {island.status()['origin']}, at {island.clock:.0f} examples")
         job = IslandJob(made, settings, island, sites, record)
@@ -264,6 +268,9 @@ def set_up(
                 config, {} if may_change else record, settings.roster, settings.name, settings.tls, seconds
             )
         check_island_settings(with_plain_rules(config))
+    if not record and is_open(config, "fitted") and processes.any_process(has_begun_unfitted(settings.roster)):
+        config = config.copy_and_resolve_references()
+        put(config, "fitted", Setting(NOTHING_FITTED, "stored"))
     if record and record.get("local_batch_size") != settings.local_batch_size:
         may_change += open_layout(config)
     recorded = kept_settings(record, may_change=may_change)
@@ -276,6 +283,8 @@ def set_up(
     config = resolve(
         config, choose_sizes=lambda unsized: choose_sizes(with_values(unsized, local_sizes), cluster), recorded=recorded
     )
+    if settings.local_batch_size is not None:  # so that the recipe leaves it
+        put(config, "batch_size", setting(config, "batch_size")._replace(origin="user"))
     with processes.agreement():
         place_workers(of_one_island(config), devices)  # refuses a layout before the data are read
     config, task = admit(config, cluster, devices)

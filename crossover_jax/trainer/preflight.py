@@ -39,7 +39,7 @@ from crossover_jax.trainer.islands.program import check_island_settings
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.planning import storage, verdicts
 from crossover_jax.trainer.planning.admission import make_fitted_task
-from crossover_jax.trainer.planning.fitting import fit_to_text
+from crossover_jax.trainer.planning.fitting import fit_to_sites, fit_to_text
 from crossover_jax.trainer.planning.layout import KEYS, choose_sizes
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit, exchange, of_compiled, of_evaluation  # noqa: F401  # for callers
 from crossover_jax.trainer.planning.table import as_table
@@ -88,7 +88,7 @@ def preflight(
         raise ValueError(f"--step_time must be left out with --task or --data, got {step_time}: it times our own sets.")
     if step_time is not None and not 0 < step_time < math.inf:
         raise ValueError(f"--step_time must be a positive number of seconds, got {step_time}.")
-    config = fit_to_text(config, cluster)
+    config = fit_to_text(fit_to_sites(config, cluster), cluster)
     with planning(cluster.target):  # the shapes of a user's examples are found by reading them
         config, task = make_fitted_task(config, cluster, with_data=not is_builtin)
     num_steps = (config.steps or 1000) if is_builtin else steps_of(config, task.train_data)

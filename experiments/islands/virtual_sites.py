@@ -66,7 +66,7 @@ def train(
                     if turn.is_waiting:
                         await asyncio.sleep(POLL)
                     else:
-                        rate = made.rate(island.clock, turn.total) * getattr(view, "rate_factor", 1.0)
+                        rate = view.rate(island.clock) * getattr(view, "rate_factor", 1.0)
                         state, metrics = made.step(state, next(batches), steps, rate, island.life)
                         steps += 1
                         await asyncio.sleep(site.step_seconds * rng.lognormal(sigma=JITTER) + turn.pause)

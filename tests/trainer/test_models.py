@@ -303,7 +303,7 @@ def test_recalibrate_leaves_a_model_without_statistics():
     [
         (lambda: build("resnet9", num_classes=3, image_shape=IMAGE, seed=0), "`name` must be one of mlp, .*'resnet9'"),
         (lambda: small_resnet(depth=10, num_classes=3, image_shape=IMAGE, rngs=nnx.Rngs(0)), "6n \\+ 2.* got 10"),
-        (lambda: small(norm="layer"), "`norm` must be 'batch' or 'group', got 'layer'"),
+        (lambda: small(norm="layer"), "`norm` must be 'batch', 'frozen' or 'group', got 'layer'"),
         (lambda: small(norm="group", bn_groups=2), "`bn_groups` must be .* got 2 for 'group'"),
         (lambda: recalibrate(lambda state, x: state, small()[2], []), "`batches` must hold at least one batch"),
         (lambda: BatchNorm(4, groups=4)(jnp.ones((6, 4)), True), "must divide the worker's batch of 6, got 4"),

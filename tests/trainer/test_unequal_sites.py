@@ -7,7 +7,7 @@ import pytest
 
 from crossover_jax import trainer, whole
 from crossover_jax.islands.census import Entry
-from crossover_jax.islands.simulated import Network
+from crossover_jax.islands.simulated import Network, SimulatedIsland
 from crossover_jax.trainer.islands import objective
 from crossover_jax.trainer.islands.program import make_island_program
 from experiments.islands.virtual_sites import Site, train
@@ -73,6 +73,22 @@ def test_each_island_trains_at_most_one_step_beyond_the_end(seconds):
     """Each trains on until it hears of the other's last steps. In real time that would depend on the machine's load."""
     _, results = slope_of({name: Site(program(60 * 64, 1), step) for name, step in zip("ab", seconds, strict=True)})
     assert 60 <= results["a"].steps + results["b"].steps <= 62
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "seconds"), [("sgd", 4.0), slow("adamw", 4.0), slow("sgd", 3.0), slow("adamw", 0.4)]
+)
+def test_a_slow_site_with_a_hundredth_of_the_data_has_a_hundredth_of_the_last_mean(optimizer, seconds, monkeypatch):
+    weights, finished = {}, SimulatedIsland.finished
+
+    def watched(island, params):
+        weights[island.name] = island.weight
+        return finished(island, params)
+
+    monkeypatch.setattr(SimulatedIsland, "finished", watched)
+    sites = {"a": Site(program(20_000, 1, optimizer), 0.05), "b": Site(program(200, -1, optimizer), seconds)}
+    assert slope_of(sites)[0] == pytest.approx(99 / 101, abs=0.02)
+    assert weights["b"] / weights["a"] == pytest.approx(0.01, rel=0.1)
 
 
 def test_a_small_site_waits_for_a_large_one_that_comes_late_and_goes_away():

@@ -17,6 +17,16 @@ BELOW_1 = Check("at least 0 and below 1", lambda value: 0 <= value < 1)
 PART = Check("above 0 and below 1", lambda value: 0 < value < 1)
 WIRE = one_of(*WIRES)
 
+# What `fitted` may list.
+SITE_RECIPE = ("dataset.sequence", "batch_size")  # each island has values of its own
+RUN_RECIPE = ("epochs", "round_up_steps", "schedule.warmup")
+NORM = "model.options.norm"
+NOTHING_FITTED = "none"
+FITTED_KEYS = Check(
+    f"{NOTHING_FITTED}, or some of {','.join((*SITE_RECIPE, *RUN_RECIPE, NORM))}",
+    lambda text: text == NOTHING_FITTED or set(text.split(",")) <= {*SITE_RECIPE, *RUN_RECIPE, NORM},
+)
+
 _strict = partial(Reader, is_strict=True)
 FILES = _strict("a run with --data", "dataset.name", lambda name: name == "files")
 SEQUENCES = _strict("a run on text", "dataset.name", lambda name: name in ("text", "files"))
@@ -77,6 +87,15 @@ GENERAL = [
         "fill up the last partial batch of `epochs`, and train it; chosen for your own data",
         read_by=(NO_STEPS,),
         is_open=True,
+    ),
+    Key(
+        "fitted",
+        NOTHING_FITTED,
+        "the keys that islands fit to their sites, with commas; a new run takes those that you have not set",
+        FITTED_KEYS,
+        (ISLANDS,),
+        is_open=True,
+        on_resume="free",
     ),
     Key("log_every", 20, "steps", COUNT, scope="site"),
     Key("eval_every", 1.0, "epochs", POSITIVE),

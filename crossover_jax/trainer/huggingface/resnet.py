@@ -42,7 +42,9 @@ class Architecture:
     downsample_in_first_stage: bool = False
     downsample_in_bottleneck: bool = False
 
-    def build(self, *, num_classes: int, rngs: nnx.Rngs, bn_groups: int = 1, dtype: DTypeLike = "float32") -> ResNet:
+    def build(
+        self, *, num_classes: int, rngs: nnx.Rngs, norm: str = "batch", bn_groups: int = 1, dtype: DTypeLike = "float32"
+    ) -> ResNet:
         block: type[BasicBlock] | type[Bottleneck] = BasicBlock
         if self.layer_type == "bottleneck":
             block = OriginalBottleneck if self.downsample_in_bottleneck else Bottleneck
@@ -55,7 +57,7 @@ class Architecture:
             first_stride=2 if self.downsample_in_first_stage else 1,
             num_classes=num_classes,
             channels=self.num_channels,
-            norm="batch",
+            norm=norm,
             bn_groups=bn_groups,
             zero_init=False,
             dtype=dtype,

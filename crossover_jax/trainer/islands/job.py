@@ -112,7 +112,7 @@ class IslandJob:
     def step(self, state: TrainState, batch: PyTree, steps_before: int) -> tuple[TrainState, Metrics]:
         """One step at the learning rate of the run's clock."""
         began = time.perf_counter()
-        rate = self.made.rate(self.island.clock, self.sites.turn.total)
+        rate = self.sites.rate(self.island.clock)
         state, metrics = self.made.step(state, batch, steps_before, rate, self.island.life)
         self._last = Step(steps_before + 1, metrics, began)
         if self.settings.pace:
@@ -158,7 +158,7 @@ class IslandJob:
             "clock": status["total"],
             "epoch": position.progress / self.steps_per_epoch,
             **summary.row(np.float32),
-            "learning_rate": self.made.rate(status["total"], self.sites.turn.total),
+            "learning_rate": self.sites.rate(status["total"]),
             "participation": status["exchanged"] / max(status["due"], 1),
             "islands": 1 + len(status["members"]),
             "distance": status["distance"],

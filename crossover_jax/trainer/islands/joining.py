@@ -15,7 +15,7 @@ from crossover_jax.islands.stream import OtherVersion
 from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.configs.config import Setting, as_given, given_values, is_open, put
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import ADAMS, KEYS
+from crossover_jax.trainer.configs.keys import ADAMS, KEYS, SITE_RECIPE
 from crossover_jax.trainer.files.paths import run_path
 from crossover_jax.trainer.settings.checks import as_json, completed
 
@@ -49,12 +49,14 @@ def config_of_run(
     if told.get("algorithm") != "crossover":  # any other may name a file to run
         raise ValueError("`--join` must name an island whose algorithm is 'crossover', got one with another.")
     mine = as_json(own)
-    taken = {key: value for key, value in told.items() if not _is_own(key, own)}
+    told = completed(told)
+    site_keys = set(SITE_RECIPE).intersection(str(told["fitted"]).split(","))  # fitted to the peer's data
+    taken = {key: value for key, value in told.items() if not _is_own(key, own) and key not in site_keys}
     if told.get("model.name") != own.model.name:  # such as a local copy, which has no commits
         taken.pop("model.revision", None)
     if changed := [f"{key}={value}" for key, value in taken.items() if mine.get(key) != value]:
         processes.say(f"the run's settings: {', '.join(changed)}")
-    if not is_open(own, "batch_size") and taken.get("batch_size") != own.batch_size:
+    if not is_open(own, "batch_size") and taken.get("batch_size", own.batch_size) != own.batch_size:
         processes.say("batch_size is that of the whole run; --local_batch_size sets this island's")
     config = as_given(own)
     taken |= {

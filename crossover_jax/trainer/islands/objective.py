@@ -110,6 +110,18 @@ def share_of(member: Member, present: Collection[Member], weighting: str) -> flo
     return influence(member) / sum(map(influence, present))
 
 
+def weight_limit(share: float, weight_per_share: float, steps_left: float) -> float:
+    """The largest weight of an island before its last steps, where `weight_per_share` is the least of its peers'.
+
+    One that steps seldom, or has large gradients, weighs more than its share. Its parameters lag behind, and each
+    exchange pulls the others back by that weight. Later steps undo that, but nothing undoes the last ones and the mean.
+
+    >>> [weight_limit(0.01, 100.0, steps_left) for steps_left in (10, 2, 1, 0)]
+    [512.0, 2.0, 1.0, 1.0]
+    """
+    return share * weight_per_share * 2 ** min(max(steps_left - 1, 0), 100)
+
+
 def _usual_seconds(members: Collection[Member]) -> float:
     """What stands for a time that is not measured yet."""
     return max(member.step_seconds for member in members) or 1.0

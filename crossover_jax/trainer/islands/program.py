@@ -16,7 +16,7 @@ from crossover_jax.trainer import data, processes, tasks
 from crossover_jax.trainer.configs.keys import DEFAULTS
 from crossover_jax.trainer.core.algorithms import CUTS, ROWS, narrow_wire, sends_differences
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
-from crossover_jax.trainer.core.optimizers import learning_rate_schedule, optimizer_at
+from crossover_jax.trainer.core.optimizers import make_schedule, optimizer_at
 from crossover_jax.trainer.core.program import (
     Program,
     abstract_batch,
@@ -27,7 +27,9 @@ from crossover_jax.trainer.core.program import (
     whole_steps,
 )
 from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.trainer.islands.recipe import fitted_keys
 from crossover_jax.trainer.settings.checks import as_json, check_settings, unread_keys, upgraded
+from crossover_jax.trainer.settings.length import fitted_epochs, fitted_warmup
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import by_name
 
@@ -49,7 +51,7 @@ class IslandProgram(NamedTuple):
     program: Program  # of one worker
     init: Callable[[], TrainState]  # a state `[1, ...]`
     step: Callable[[TrainState, PyTree, int, float, str], tuple[TrainState, PyTree]]  # (…, own step, rate, life)
-    rate: Callable[..., float]  # (clock, total=total): the learning rate
+    rate: Callable[..., float]  # (clock, total=total, batch_size=batch_size): the learning rate
     batches: Callable[..., grain.DatasetIterator]  # (life, examples, rows=None), after so many of its site's examples
     evaluate: Evaluator
     examples: int  # per step of one island
@@ -61,12 +63,19 @@ class IslandProgram(NamedTuple):
     fixed_steps: int | None  # the run's length, unless it follows the data of all sites
     compile: Callable[[], jax.stages.Compiled]  # step and evaluation, ahead of their first call; returns the step
 
-    def total_for(self, examples: float) -> int:
+    def batch_size_for(self, local_batch_sizes: Collection[float]) -> int:
+        """The examples in one step of the schedule. It is the same on all islands, also if each chose its own batch."""
+        if "batch_size" in fitted_keys(self.config):
+            return self.config.num_workers * int(max(local_batch_sizes))
+        return self.batch_size
+
+    def total_for(self, examples: float, batch_size: int) -> int:
         """The clock at which the run ends, if an epoch has so many examples."""
-        steps = self.fixed_steps or whole_steps(
-            self.config.epochs * (examples / self.batch_size), self.config.round_up_steps
-        )
-        return steps * self.batch_size
+        epochs = self.config.epochs
+        if "epochs" in fitted_keys(self.config):  # not whole ones, with which a newcomer could shorten the run
+            epochs = fitted_epochs(epochs, examples, batch_size)
+        steps = self.fixed_steps or whole_steps(epochs * (examples / batch_size), self.config.round_up_steps)
+        return steps * batch_size
 
 
 def check_island_settings(config: ml_collections.ConfigDict) -> None:
@@ -113,7 +122,7 @@ def make_island_program(
     given = config.copy_and_resolve_references()
     given.batch_size = batch_size = run_batch_size or config.batch_size
     num_steps = steps_of(given, train_set)
-    schedule_for = functools.lru_cache(8)(lambda steps: jax.jit(learning_rate_schedule(config, steps)))
+    schedule_for = functools.lru_cache(8)(lambda steps: jax.jit(_schedule(config, steps)))
     alone = of_one_island(config)
 
     # The optimizer knows how many islands share the batch, which `gossip_adamw` reads. Its learning rate is an argument
@@ -166,7 +175,7 @@ def make_island_program(
         shuffled.seed = seed_of(life)
         return train_batches(shuffled, train_set, program.batch_part)
 
-    def rate(clock: float, total: float = num_steps * batch_size) -> float:
+    def rate(clock: float, total: float = num_steps * batch_size, batch_size: float = batch_size) -> float:
         steps = min(max(1, round(total / batch_size)), MOST_STEPS)
         return np.asarray(schedule_for(steps)(np.int32(min(clock / batch_size, steps)))).item()
 
@@ -192,6 +201,18 @@ def make_island_program(
         fixed_steps=config.steps if is_pooled_length else num_steps,
         compile=compile_ahead,
     )
+
+
+def warmup_of(config: ml_collections.ConfigDict, num_steps: int) -> float:
+    if "schedule.warmup" in fitted_keys(config):
+        return fitted_warmup(config.schedule, num_steps)
+    return config.schedule.warmup
+
+
+def _schedule(config: ml_collections.ConfigDict, num_steps: int) -> Callable:
+    schedule = config.schedule.copy_and_resolve_references()
+    schedule.warmup = warmup_of(config, num_steps)
+    return make_schedule(schedule, num_steps, schedule.learning_rate)
 
 
 def of_one_island(config: ml_collections.ConfigDict) -> ml_collections.ConfigDict:

@@ -16,7 +16,8 @@ from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.islands import objective
 from crossover_jax.trainer.islands.normalization import Normalization
 from crossover_jax.trainer.islands.objective import Member, Pace
-from crossover_jax.trainer.islands.program import IslandProgram, Rows, in_order, label_of
+from crossover_jax.trainer.islands.program import IslandProgram, Rows, in_order, label_of, warmup_of
+from crossover_jax.trainer.islands.recipe import fitted_keys
 from crossover_jax.trainer.reporting.window import Metrics
 
 # An island joins again if it has missed this share of the run in one stall, and at least so many global batches.
@@ -32,8 +33,10 @@ class Turn(NamedTuple):
 
     total: float  # the clock at which the run ends
     epoch: float  # examples of all sites
+    batch_size: float  # examples in one step of the schedule
     delivered: float
     weight: float
+    weight_limit: float
     pause: float
     first_row: float  # of this island, in each batch of its site
     site_batch: float
@@ -90,6 +93,8 @@ class Sites:
         self._is_from_checkpoint = False
         self._stepped_at: float | None = None
         self._untimed_since: dict[str, float] = {}  # peers that have not told a speed while this island steps
+        self._stepped_clock = 0.0
+        self._clock_per_step = 0.0  # by how much all islands advanced it during this one's last step
         self._timed_steps = 0.0
         self._timed_seconds = 0.0
         self._said: dict[str, str] = {}  # the last line on each topic
@@ -107,6 +112,10 @@ class Sites:
         """How often this site's data have really been read."""
         return self.turn.site_trained / self._member.examples
 
+    def rate(self, clock: float) -> float:
+        """The learning rate, which is the same function of the clock on all islands."""
+        return self._made.rate(clock, self.turn.total, self.turn.batch_size)
+
     def record(self) -> dict[str, Any]:
         """For a checkpoint."""
         return {"sites": self._island.census.table(), "trained": self._member.trained}
@@ -114,6 +123,7 @@ class Sites:
     def begin(self) -> None:
         """The island has joined. All processes must call this, as they must `refresh` and `after_step`."""
         self._gathers_until = self._now() + self._wait
+        self._stepped_clock = self._island.clock
         self._is_from_checkpoint = self._island.status()["origin"] == CHECKPOINT
         # Peers remember steps that came after the checkpoint.
         self._member = self._member._replace(trained=max(self._member.trained, self._delivered([self._island.name])))
@@ -132,6 +142,9 @@ class Sites:
             member = member._replace(step_seconds=min(self._timed_seconds / self._timed_steps, longest))
         self._member = member
         self._stepped_at = now
+        clock = self._island.clock
+        self._clock_per_step = clock - self._stepped_clock
+        self._stepped_clock = clock
         peers = self._island.census.entries()
         untimed = [name for name, peer in peers.items() if not peer.absence and not peer.figures.get("step_seconds")]
         self._untimed_since = {name: self._untimed_since.get(name, now) for name in untimed}
@@ -149,7 +162,7 @@ class Sites:
         dropped = self._missing(members, self._wait)
         is_waiting = self._is_gathering(members) or self._has_done_its_part(members, dropped)
         self.turn = _of_first_host(self._turn(members, dropped, is_waiting))
-        self._island.max_lag = max(LARGEST_LAG * self.turn.total, FEWEST_MISSED * self._made.batch_size)
+        self._island.max_lag = max(LARGEST_LAG * self.turn.total, FEWEST_MISSED * self.turn.batch_size)
         self._set_weight()
         self._tell(members)
         if self.turn.is_waiting:
@@ -190,11 +203,14 @@ class Sites:
         is_one_site = len(alike) == len(members)
         pace = self.pace(self._member, present)
         self.share = objective.share_of(self._member, present, self._made.config.weighting)
+        total = self._total(members, dropped)
         return Turn(
-            total=self._total(members, dropped),
+            total=total,
             epoch=objective.pooled_examples(members.values()),
+            batch_size=self._batch_size(members),
             delivered=pace.delivered,
             weight=pace.weight,
+            weight_limit=self._weight_limit(total),
             pause=pace.pause,
             first_row=sum(batch_sizes[: readers.index(self._island.name)]),
             site_batch=sum(batch_sizes),
@@ -203,10 +219,13 @@ class Sites:
             is_waiting=is_waiting,
         )
 
+    def _batch_size(self, members: Mapping[str, Member]) -> int:
+        return self._made.batch_size_for([member.batch_size for member in members.values()])
+
     def _total(self, members: Mapping[str, Member], missing: Collection[str]) -> float:
         """The run's length. Others do not take over the part of `missing` sites: their own data would count more."""
         pooled = objective.pooled_examples(members.values())
-        total = self._made.total_for(pooled)
+        total = self._made.total_for(pooled, self._batch_size(members))
         if not missing:
             return total
         absent = objective.pooled_examples([members[name] for name in missing])
@@ -222,12 +241,23 @@ class Sites:
         served = {member.site for member in members.values() if member.absence <= seconds}
         return [name for name, member in members.items() if member.site not in served]
 
+    def _weight_limit(self, total: float) -> float:
+        peers = [peer.figures for peer in self._island.census.entries().values() if not peer.absence]
+        weights_per_share = [figures["weight_per_share"] for figures in peers if figures.get("weight_per_share")]
+        if not weights_per_share or self._clock_per_step <= 0:
+            return math.inf
+        steps_left = (total - self._island.clock) / self._clock_per_step
+        return objective.weight_limit(self.share, min(weights_per_share), steps_left)
+
     def _set_weight(self) -> None:
-        self._island.weight = min(max(self.turn.weight * self._normalization.factor, LIGHTEST), HEAVIEST)
+        weight = min(self.turn.weight * self._normalization.factor, self.turn.weight_limit)
+        self._island.weight = min(max(weight, LIGHTEST), HEAVIEST)
 
     def _tell(self, members: Mapping[str, Member]) -> None:
         figures = {key: getattr(self._member, key) for key in objective.BOUNDS}
         figures |= {"share": round(self.share, 6), "epochs": round(self.epochs, 4), "islands": len(members)}
+        if self._member.step_seconds:  # until then, its weight is a guess
+            figures["weight_per_share"] = min(self.turn.weight * self._normalization.factor / self.share, HEAVIEST)
         self._island.census.tell(figures)
 
     # Waiting
@@ -276,6 +306,14 @@ class Sites:
             sizes = ", ".join(f"{name} {member.examples:,.0f}" for name, member in members.items())
             weighting = self._made.config.weighting
             self._say_once("sites", f"examples: {sizes}; an epoch has {self.turn.epoch:,.0f}; weighting={weighting}")
+        if fitted_keys(self._made.config) and not dropped:
+            num_steps = round(self.turn.total / self.turn.batch_size)
+            self._say_once(
+                "recipe",
+                f"recipe of all sites: epochs={self.turn.total / self.turn.epoch:.3g}, "
+                f"schedule.warmup={warmup_of(self._made.config, num_steps):g}: {self.turn.epoch:,.0f} examples make "
+                f"{num_steps:,} steps of {self.turn.batch_size:,.0f}",
+            )
         if dropped and self.turn.total < self._total(members, ()):
             self._say_once(
                 "dropped",

@@ -7,6 +7,7 @@ import ml_collections
 
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.configs.keys import keys_with
+from crossover_jax.trainer.islands.recipe import fitted_keys
 from crossover_jax.trainer.task import Task, language_model_of
 
 
@@ -14,6 +15,8 @@ def terms_of(config: ml_collections.ConfigDict, task: Task) -> dict[str, str]:
     """The `terms` of an island. Their names stand in a refusal, so they name the flag where there is one."""
     terms = {f"--config.{key}": str(config[key]) for key in keys_with(scope="terms")}
     terms |= {f"--config.{key}": str(value) for key, value in data_settings(config, task).items()}
+    if fitted_keys(config):  # else the terms stay those of version 0.4
+        terms["--config.fitted"] = config.fitted
     if config.lora.rank is not None:
         terms["--config.lora.alpha"] = f"{config.lora.alpha or 2 * config.lora.rank:g}"
     if tasks.kind_of(config).has_named_data:  # MNIST and Fashion-MNIST have the same shapes

@@ -1,4 +1,4 @@
-"""Normalisation layers: BatchNorm with unsynchronised groups, and GroupNorm."""
+"""Normalisation layers: BatchNorm with unsynchronised groups or frozen statistics, and GroupNorm."""
 
 from collections.abc import Callable
 from functools import partial
@@ -57,6 +57,17 @@ class BatchNorm(nnx.Module):
         return (x - mean) * (jax.lax.rsqrt(var + EPSILON) * scale) + bias
 
 
+class FrozenBatchNorm(BatchNorm):
+    """Normalises by its stored statistics in training too, and never changes them. Scale and bias are trained.
+
+    Reference: Wu and Johnson, Rethinking "Batch" in BatchNorm, arXiv:2105.07576.
+    """
+
+    def __call__(self, x: jax.Array, train: bool) -> jax.Array:
+        del train
+        return super().__call__(x, train=False)
+
+
 def _expand(v: jax.Array, ndim: int) -> jax.Array:
     """Reshape `[features]` to `[1, ..., features]`."""
     return v.reshape((1,) * (ndim - 1) + v.shape)
@@ -94,14 +105,15 @@ class GroupNorm(nnx.Module):
 
 
 def normalization(norm: str, *, bn_groups: int) -> Callable[..., nnx.Module]:
-    """The constructor `(features, scale=1.0) -> layer` of the normalisation called "batch" or "group".
+    """The constructor `(features, scale=1.0) -> layer` of the normalisation called "batch", "frozen" or "group".
 
     Raises `ValueError` for another name, and if `bn_groups` is not 1 without BatchNorm.
     """
-    if norm not in ("batch", "group"):
-        raise ValueError(f"`norm` must be 'batch' or 'group', got {norm!r}.")
-    if bn_groups < 1 or (norm == "group" and bn_groups != 1):
+    layers = {"batch": partial(BatchNorm, groups=bn_groups), "frozen": FrozenBatchNorm, "group": GroupNorm}
+    if norm not in layers:
+        raise ValueError(f"`norm` must be 'batch', 'frozen' or 'group', got {norm!r}.")
+    if bn_groups < 1 or (norm != "batch" and bn_groups != 1):
         raise ValueError(
             f"`bn_groups` must be at least 1, and 1 unless `norm` is 'batch', got {bn_groups} for {norm!r}."
         )
-    return partial(BatchNorm, groups=bn_groups) if norm == "batch" else GroupNorm
+    return layers[norm]

@@ -14,7 +14,7 @@ from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import total_bytes
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.planning import verdicts
-from crossover_jax.trainer.planning.fitting import fit_to_examples, fit_to_text
+from crossover_jax.trainer.planning.fitting import fit_to_examples, fit_to_sites, fit_to_text
 from crossover_jax.trainer.planning.footprint import Footprint
 from crossover_jax.trainer.planning.layout import choose_sharding, describe_layout, planned_language_task
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit
@@ -30,7 +30,7 @@ def admit(
     All processes must call this, outside of any `agreement`.
     """
     with processes.busy_with("reading the data"), processes.agreement():
-        config = fit_to_text(config, cluster)
+        config = fit_to_text(fit_to_sites(config, cluster), cluster)
     if cluster.pool_bytes is not None:
         _check_before_download(config, cluster, devices)
     with processes.busy_with("reading the data and the model"), processes.agreement():

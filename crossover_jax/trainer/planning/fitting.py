@@ -1,7 +1,7 @@
 """The rules that need the data: sequence length, batch, epochs and warm-up of a run on a user's files or task.
 
-Enough optimizer steps come first, and then enough work for each device. Islands keep the preset's values: they must
-agree, and none sees the data of the others.
+Enough optimizer steps come first, and then enough work for each device. An island fits only sequence length and batch
+here: see `islands/recipe.py`.
 """
 
 import contextlib
@@ -13,19 +13,17 @@ from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.configs.config import basis, choose, is_open, setting, undo
-from crossover_jax.trainer.configs.keys import keys_with
+from crossover_jax.trainer.configs.keys import RUN_RECIPE, keys_with
 from crossover_jax.trainer.core.program import steps_of
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.planning.footprint import data_devices, is_simulated
+from crossover_jax.trainer.islands.recipe import fitted_keys, stop_fitting, with_fitted_keys
+from crossover_jax.trainer.planning.footprint import data_devices, workers_per_device
 from crossover_jax.trainer.planning.layout import best_layout, plain_sizes, planned_language_task, with_values
 from crossover_jax.trainer.processes.log import silence
+from crossover_jax.trainer.settings.length import MIN_STEPS, fitted_epochs, fitted_warmup
 from crossover_jax.trainer.task import Task
 
-MIN_STEPS = 64
-MAX_EPOCH_FACTOR = 4  # times the preset's epochs; more would only memorize
 SPARE_FACTOR = 4  # a batch grows beyond the preset's only while so many times the wanted steps are left
-WARMUP_STEPS = 10
-MAX_WARMUP = 0.1
 SHORTEST_SEQUENCE = 64
 LONGEST_SEQUENCE = 8192
 LONGEST_ON_CPU = 4096  # whose memory is not estimated
@@ -44,6 +42,11 @@ class Goal(NamedTuple):
 GOALS = {"finetune": Goal(MIN_STEPS, 1, None), "images": Goal(8, 8, 32), "task": Goal(8, 8, 128)}
 
 
+def fit_to_sites(config: ConfigDict, cluster: Cluster) -> ConfigDict:
+    """The resolved config of an island, with what it chooses before any data are read. Other configs stay."""
+    return with_fitted_keys(config) if cluster.is_island and _has_recipe(config) else config
+
+
 def fit_to_text(config: ConfigDict, cluster: Cluster) -> ConfigDict:
     """The resolved config of a language model, fitted to its text before any weight is read. Other configs stay."""
     if not _has_choices(config, cluster) or not tasks.kind_of(config).is_language_model:
@@ -51,7 +54,7 @@ def fit_to_text(config: ConfigDict, cluster: Cluster) -> ConfigDict:
     with silence():  # the run's own task gives the account of the data, and any error
         task = planned_language_task(config, cluster)
         assert task is not None
-        if is_open(config, "dataset.sequence"):
+        if _is_free(config, "dataset.sequence", cluster):
             config = _with_sizes(config, {"dataset.sequence": _sequence(config, task, cluster)}, task, cluster)
         text = _measure(config, task, config.dataset.sequence)
     return config if text is None else _fitted(config, text.num_rows, task, cluster, ())
@@ -70,35 +73,57 @@ def fit_to_examples(config: ConfigDict, num_examples: int, cluster: Cluster, fix
 
 def _has_choices(config: ConfigDict, cluster: Cluster) -> bool:
     """A length in steps counts the preset's batches, so those stay."""
-    is_fitted = basis(config).preset in GOALS and not cluster.is_island and config.steps is None
-    is_new = setting(config, "round_up_steps").origin != "stored"
-    return is_fitted and is_new and not tasks.kind_of(config).has_named_data
+    if not _has_recipe(config) or config.steps is not None:
+        return False
+    if cluster.is_island:  # a newcomer has choices in a run that has begun
+        return bool(fitted_keys(config))
+    return setting(config, "round_up_steps").origin != "stored"
+
+
+def _has_recipe(config: ConfigDict) -> bool:
+    return basis(config).preset in GOALS and not tasks.kind_of(config).has_named_data
+
+
+def _is_free(config: ConfigDict, key: str, cluster: Cluster) -> bool:
+    if cluster.is_island and key not in fitted_keys(config):
+        return False
+    return is_open(config, key) or setting(config, key).origin == "chosen"
 
 
 def _fitted(
     config: ConfigDict, num_examples: int, task: Task | None, cluster: Cluster, fixed: Collection[str]
 ) -> ConfigDict:
     def is_free(key: str) -> bool:
-        return key not in fixed and (is_open(config, key) or setting(config, key).origin == "chosen")
+        return key not in fixed and _is_free(config, key, cluster)
 
     config = config.copy_and_resolve_references()
     if is_free("batch_size"):
         config = _with_sizes(config, {"batch_size": _batch_size(config, num_examples, cluster)}, task, cluster)
     if is_free("round_up_steps"):
         choose(config, "round_up_steps", True)
+    if cluster.is_island:
+        stop_fitting(config, [key for key in RUN_RECIPE if key in fixed and is_open(config, key)])
+        if chosen := _chosen(config):
+            processes.say(
+                f"recipe: {chosen} for this site's {num_examples:,} {tasks.kind_of(config).example_unit}; this island "
+                f"takes {config.batch_size // config.num_workers} per step"
+            )
+        return config
     if is_free("epochs"):
-        needed = math.ceil(MIN_STEPS * config.batch_size / num_examples)
-        choose(config, "epochs", min(max(config.epochs, needed), MAX_EPOCH_FACTOR * config.epochs))
+        choose(config, "epochs", math.ceil(fitted_epochs(config.epochs, num_examples, config.batch_size)))
     num_steps = steps_of(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length
     if is_free("schedule.warmup"):
-        warmup = min(round(WARMUP_STEPS / num_steps, 3), MAX_WARMUP, 1 - config.schedule.polynomial.tail)
-        choose(config, "schedule.warmup", max(config.schedule.warmup, warmup))
-    if chosen := [f"{key}={config[key]:g}" for key in FITTED if setting(config, key).origin == "chosen"]:
+        choose(config, "schedule.warmup", fitted_warmup(config.schedule, num_steps))
+    if chosen := _chosen(config):
         processes.say(
-            f"recipe: {', '.join(chosen)}: {num_examples:,} {tasks.kind_of(config).example_unit} make {num_steps:,} "
+            f"recipe: {chosen}: {num_examples:,} {tasks.kind_of(config).example_unit} make {num_steps:,} "
             f"steps; the aim is {MIN_STEPS} or more, and then a full batch on each device"
         )
     return config
+
+
+def _chosen(config: ConfigDict) -> str:
+    return ", ".join(f"{key}={config[key]:g}" for key in FITTED if setting(config, key).origin == "chosen")
 
 
 def _batch_size(config: ConfigDict, num_examples: int, cluster: Cluster) -> int:
@@ -109,7 +134,7 @@ def _batch_size(config: ConfigDict, num_examples: int, cluster: Cluster) -> int:
     multiple = num_devices * (1 if is_accumulation_open else config.micro_batches)
     batch_size = multiple * math.ceil(goal.min_per_worker * config.num_workers / multiple)
     per_device = goal.max_per_device or TOKENS_PER_DEVICE // config.dataset.sequence
-    largest = max(config.batch_size, per_device * (1 if is_simulated(config, cluster) else num_devices))
+    largest = max(config.batch_size, per_device * num_devices // workers_per_device(config, cluster))
     while (doubled := 2 * batch_size) <= largest:
         if num_examples / doubled < goal.steps_per_epoch * (1 if doubled <= config.batch_size else SPARE_FACTOR):
             break
@@ -134,7 +159,8 @@ def _sequence(config: ConfigDict, task: Task, cluster: Cluster) -> int:
             sequence *= 2
         return sequence
     num_rows = text.num_rows
-    wanted_rows = MIN_STEPS * config.num_workers * data_devices(config, cluster)
+    # Islands with the same text must pack the same rows, whatever their devices, or they would count as two sites.
+    wanted_rows = MIN_STEPS * config.num_workers * (1 if cluster.is_island else data_devices(config, cluster))
     while num_rows < wanted_rows and sequence // 2 >= max(text.longest, SHORTEST_SEQUENCE):
         sequence //= 2
         num_rows *= 2

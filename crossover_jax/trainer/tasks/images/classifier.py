@@ -35,6 +35,10 @@ class Classifier:
     preprocessing: Preprocessing
     weights: Weights | None = None
 
+    @property
+    def has_batch_norm(self) -> bool:
+        return self.architecture != "mlp" and self.options.get("norm") != "group"
+
     def build(self, num_classes: int, key: jax.Array) -> tuple[nnx.GraphDef, PyTree, PyTree]:
         """`(graphdef, params, state)` with random parameters, for `apply`."""
         arguments: dict[str, Any] = {"num_classes": num_classes, "rngs": nnx.Rngs(key), **self.options}
@@ -63,6 +67,12 @@ class Classifier:
             raise ValueError(
                 f"`config.model.options` must be among {', '.join(allowed)} for {name}, got {', '.join(refused)}; "
                 "--config.model.options={} leaves all at their defaults."
+            )
+        norms = ("batch", "frozen") if self.has_batch_norm else ("group",)
+        if self.weights is not None and "norm" in options and options["norm"] not in norms:
+            raise ValueError(
+                f"`config.model.options.norm` must be {' or '.join(norms)} for the weights of {name}, got "
+                f"{options['norm']!r}: leave it out."
             )
         options = {**self.options, **options}
         size = options.pop(SIZE, None)

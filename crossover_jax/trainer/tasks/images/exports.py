@@ -65,6 +65,8 @@ def read(folder: pathlib.Path, config: Mapping[str, Any]) -> Classifier:
         name = description["architecture"]
         classes = [str(each) for each in description["classes"]]
         options = {option: value for option, value in description["options"].items() if option not in OF_THE_RUN}
+        if options.get("norm") == "frozen":  # which suited that run's sites
+            del options["norm"]
         fields = description["preprocessing"]
         preprocessing = Preprocessing(**fields | {"mean": tuple(fields["mean"]), "std": tuple(fields["std"])})
         if name not in NAMES or not set(options) <= set(options_of(name)):

@@ -16,7 +16,7 @@ from crossover_jax.trainer.tasks.images import exports
 from crossover_jax.trainer.tasks.images.classifier import NAMES, SIZE, Classifier, Weights, options_of
 
 PyTree = Any
-WITHOUT_WEIGHTS = ("dtype", "bn_groups", "dropout")  # the options that leave the meaning of the weights as it is
+WITHOUT_WEIGHTS = ("dtype", "bn_groups", "norm", "dropout")  # the options that can keep the meaning of the weights
 
 
 def find(name: str, options: Mapping[str, Any]) -> Classifier:
@@ -29,7 +29,7 @@ def find(name: str, options: Mapping[str, Any]) -> Classifier:
         raise ValueError(f"`--model` must be an export, got the run {name}: run `crossover-jax export` on it first.")
     config = {} if path is None else hub.read_json(path)
     if not exports.is_export(config):
-        return _of_hub(name, config).with_options(name, options, [SIZE, "dtype", "bn_groups"])
+        return _of_hub(name, config).with_options(name, options, [SIZE, "dtype", "bn_groups", "norm"])
     classifier = exports.read(hub.model_folder(name, weights=False), config)
     allowed = [option for option in options_of(str(classifier.architecture)) if option in WITHOUT_WEIGHTS]
     if classifier.architecture != "mlp":  # whose first layer has a weight for each pixel

@@ -15,6 +15,7 @@ from crossover_jax.trainer.configs.config import is_given
 from crossover_jax.trainer.data import images
 from crossover_jax.trainer.data.images import loading, pixel_range
 from crossover_jax.trainer.huggingface import hub
+from crossover_jax.trainer.processes.log import silence
 from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.tasks.builtin import Classification
 from crossover_jax.trainer.tasks.images import exports, pretrained
@@ -101,6 +102,18 @@ def shared_settings(task: Task) -> dict[str, str | None]:
         "dataset.classes": json.dumps(list(task.classes), ensure_ascii=False),
         "dataset.pixel_range": None if ends is None else ",".join(f"{end:.17g}" for end in ends),
     }
+
+
+def site_norm(config: ml_collections.ConfigDict) -> str | None:
+    """A normalization that computes the same function at every site, unless the model or the user has decided."""
+    name = config.model.name
+    if "norm" in config.model.options or "bn_groups" in config.model.options:
+        return None
+    if name in NAMES:
+        return "group" if untrained(name, {}).has_batch_norm else None
+    with silence():  # the task says the same
+        classifier = pretrained.find(hub.at_revision(name, config.model.revision), {})
+    return "frozen" if classifier.has_batch_norm else None
 
 
 def _init(classifier: Classifier, classes: Sequence[str], key: jax.Array) -> Variables:
