@@ -11,6 +11,8 @@ from ml_collections import ConfigDict
 
 from crossover_jax.trainer.configs.keys import OPTION_GROUPS
 from crossover_jax.trainer.configs.values import Word
+from crossover_jax.trainer.files.bounded_yaml import TOO_DEEP, BoundedLoader
+from crossover_jax.trainer.limits import MAX_CONFIG_BYTES, MAX_DEPTH
 
 ENDINGS = (".yaml", ".yml", ".toml", ".json")
 OPTIONS = tuple(f"{group}." for group in OPTION_GROUPS)
@@ -44,7 +46,10 @@ def by_dotted_keys(content: Mapping[str, Any], origin: str) -> dict[str, Any]:
 
 
 def _text(path: pathlib.Path) -> str:
-    content = path.read_bytes()
+    with open(path, "rb") as file:
+        content = file.read(MAX_CONFIG_BYTES + 1)
+    if len(content) > MAX_CONFIG_BYTES:
+        raise ValueError(f"{path} must have at most {MAX_CONFIG_BYTES:,} bytes, as a config, got more: is it --data?")
     try:
         return content.decode(json.detect_encoding(content))  # by its byte order mark, or by its zeros
     except UnicodeDecodeError as error:
@@ -52,15 +57,15 @@ def _text(path: pathlib.Path) -> str:
         raise ValueError(f"{path}, line {line}, must be UTF-8, got the byte {content[error.start]:#x}.") from None
 
 
-class _Loader(yaml.SafeLoader):
+class _Loader(BoundedLoader):
     """Leaves words as they are: to YAML, `simulate: no` would be False. A key's type decides what a word means."""
 
     def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
-        seen = []
+        seen = set()
         for key, _ in node.value:
-            if key.value in seen:
+            if str(key.value) in seen:
                 raise yaml.MarkedYAMLError(problem=f"`{key.value}` is set twice", problem_mark=key.start_mark)
-            seen.append(key.value)
+            seen.add(str(key.value))
         return super().construct_mapping(node, deep)
 
     def text_or_word(self, node: yaml.ScalarNode) -> str:
@@ -74,15 +79,38 @@ _Loader.add_constructor("tag:yaml.org,2002:str", _Loader.text_or_word)
 def _parsed(path: pathlib.Path, text: str) -> Any:
     try:
         if path.suffix.lower() == ".json":
-            return json.loads(text)
+            return _shallow(json.loads(text, object_pairs_hook=_without_repeats))
         if path.suffix.lower() == ".toml":
-            return tomllib.loads(text)
+            return _shallow(tomllib.loads(text))
         return yaml.load(text, _Loader)
+    except json.JSONDecodeError as error:
+        near = f"near {text[max(error.pos - 20, 0) : error.pos + 20]!r}" if text.strip() else "and is empty"
+        raise ValueError(f"{path} is not valid JSON: {error}, {near}.") from None
+    except RecursionError:
+        raise ValueError(f"{path} is no config: {TOO_DEEP}.") from None
     except yaml.MarkedYAMLError as error:
         line = "" if error.problem_mark is None else f", line {error.problem_mark.line + 1},"
         raise ValueError(f"{path}{line} is not valid YAML: {error.problem}.") from None
     except (ValueError, yaml.YAMLError) as error:  # these name the line
         raise ValueError(f"{path} is not valid {path.suffix[1:].upper()}: {' '.join(str(error).split())}.") from None
+
+
+def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    members = {}
+    for key, value in pairs:
+        if key in members:
+            raise ValueError(f"`{key}` is set twice")
+        members[key] = value
+    return members
+
+
+def _shallow(value: Any, depth: int = 0) -> Any:
+    if depth > MAX_DEPTH:
+        raise RecursionError
+    if isinstance(value, dict | list):
+        for part in value.values() if isinstance(value, dict) else value:
+            _shallow(part, depth + 1)
+    return value
 
 
 def _flat(content: Mapping[Any, Any] | ConfigDict, prefix: str = "") -> Iterator[tuple[str, Any]]:
