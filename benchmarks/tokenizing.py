@@ -42,6 +42,12 @@ from crossover_jax.trainer.huggingface import hub, tokenizer
 DOCUMENT = 2000  # characters
 BATCH = 1000  # documents, as `datasets.map` has it
 SEQUENCE = 2048
+MESSAGE = 100  # characters
+THINKING = (  # the last answer looks different from the others
+    "{% for m in messages %}<|im_start|>{{ m.role + '\\n' }}"
+    "{% if loop.last and m.role == 'assistant' %}<think></think>{% endif %}{{ m.content + '<|im_end|>\\n' }}"
+    "{% endfor %}{% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}"
+)
 FILES = ("plain.txt", "rows.jsonl", "rows.json", "rows.csv", "rows.parquet", "chats.jsonl")
 
 
@@ -74,12 +80,12 @@ def write(path: pathlib.Path, texts: Sequence[str]) -> pathlib.Path:
     return path
 
 
-def ours(path: pathlib.Path, loaded: tokenizer.Tokenizer) -> Packed:
+def ours(path: pathlib.Path, loaded: tokenizer.Tokenizer, sequence: int = SEQUENCE) -> Packed:
     """With a cache that is empty."""
     with tempfile.TemporaryDirectory(dir=path.parent) as folder:
         os.environ[cache.VARIABLE] = folder
         with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-            train, _ = documents.load(path, None, loaded, sequence=SEQUENCE, held_out=0.05)
+            train, _ = documents.load(path, None, loaded, sequence=sequence, held_out=0.05)
     return train
 
 
@@ -120,6 +126,27 @@ def speeds(model: pathlib.Path, folder: pathlib.Path, megabytes: float, rounds: 
     for name, taken in seconds.items():
         median = statistics.median(taken)
         print(f"{name:18}{megabytes / median:8.1f}{statistics.median(seconds['tokenizers']) / median:8.2f}")
+
+
+def turns(model: pathlib.Path, folder: pathlib.Path, megabytes: float, rounds: int, counts: Sequence[int]) -> None:
+    """The same messages in chats of each length, with the model's template and with one like Qwen3's."""
+    text = "".join(corpus(megabytes))
+    parts = [text[start : start + MESSAGE] for start in range(0, len(text), MESSAGE)]
+    messages = [{"role": role, "content": part} for role, part in zip(itertools.cycle(("user", "assistant")), parts)]
+    tokenizer.load(model).save(folder / "thinking")
+    (folder / "thinking" / "chat_template.jinja").write_text(THINKING)
+    print(f"seconds for {megabytes:g} MB in chats of {', '.join(map(str, counts))} messages")
+    for name, loaded in (("own", tokenizer.load(model)), ("thinking", tokenizer.load(folder / "thinking"))):
+        seconds: dict[int, list[float]] = {count: [] for count in counts}
+        for _, count in itertools.product(range(rounds), counts):
+            chats = ({"messages": messages[first : first + count]} for first in range(0, len(messages), count))
+            path = folder / "turns.jsonl"
+            path.write_text("".join(json.dumps(chat) + "\n" for chat in chats))
+            start = time.process_time()
+            with unittest.mock.patch.object(parallel, "MAX_PROCESSES", 0):
+                ours(path, loaded, sequence=2 * MESSAGE * max(counts))
+            seconds[count].append(time.process_time() - start)
+        print(f"{name + ' template':18}", *(f"{statistics.median(taken):8.2f}" for taken in seconds.values()))
 
 
 def peaks(model: pathlib.Path, path: pathlib.Path) -> tuple[float, float]:
@@ -171,9 +198,13 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--memory", nargs="*", choices=FILES, default=FILES, help="the files to measure it for")
     parser.add_argument("--cores", nargs="*", type=int, default=[1, 2, 4, 8], help="on how many chats are timed")
+    parser.add_argument("--turns", nargs="+", type=int, help="only time the same text in chats of so many messages")
     args = parser.parse_args(argv)
     model = hub.model_folder(args.model, weights=False)
     with tempfile.TemporaryDirectory() as folder:
+        if args.turns:
+            turns(model, pathlib.Path(folder), args.megabytes, args.rounds, args.turns)
+            return
         speeds(model, pathlib.Path(folder), args.megabytes, args.rounds)
         memory(model, pathlib.Path(folder), args.megabytes, args.memory)
         scaling(model, pathlib.Path(folder), 10 * args.megabytes, args.cores)

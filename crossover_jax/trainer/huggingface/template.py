@@ -3,19 +3,20 @@
 Templates are programs of strangers, so they run in Jinja's sandbox.
 """
 
+import bisect
 import datetime
 import json
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple, NoReturn
 
 import jinja2
 import jinja2.ext
 import jinja2.parser
-import jinja2.runtime
-import jinja2.sandbox
-import jinja2.utils
 from jinja2 import nodes
+
+from crossover_jax.trainer.huggingface.sandbox import OverBudget, Sandbox
+from crossover_jax.trainer.limits import MAX_ENTANGLED_MESSAGES
 
 Message = Mapping[str, Any]
 # Unicode reserves these noncharacters for a program's own use.
@@ -23,7 +24,8 @@ OPEN = "\ufdd0"
 CLOSE = "\ufdd1"
 PLACEHOLDER = "\ufdd2"
 REASONING = ("reasoning_content", "thinking", "reasoning")  # names of one field of a message
-DICT_ATTRIBUTES = frozenset(dir(dict))
+EXCERPT_TURNS = 4  # that are found in one excerpt of a long chat
+SPACES = re.compile(r"\s*")
 
 
 class Span(NamedTuple):
@@ -46,6 +48,7 @@ class Template:
       eos_tokens: the tokens at which generation stops.
       special_tokens: all that may end a turn.
       date: the day that it is told. None: the present moment.
+      origin: the file that has it.
     """
 
     def __init__(
@@ -55,15 +58,16 @@ class Template:
         eos_tokens: Collection[str],
         special_tokens: Collection[str],
         date: datetime.date | None = None,
+        origin: str = "chat_template.jinja",
     ):
-        environment = _Sandbox(
-            trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationTags, jinja2.ext.loopcontrols]
-        )
+        self._sandbox = environment = Sandbox(origin, [_GenerationTags, jinja2.ext.loopcontrols])
         environment.filters["tojson"] = _tojson
         try:
-            self._compiled = environment.from_string(source)
+            self._compiled = environment.compile_with_budget(source)
         except jinja2.TemplateSyntaxError as error:
             raise TemplateError(f"the chat template is not valid Jinja (line {error.lineno}: {error})") from None
+        except (RecursionError, SyntaxError):
+            raise TemplateError("the chat template is nested too deeply for Python") from None
         self._variables = {
             **environment.globals,
             "raise_exception": _raise_exception,
@@ -91,10 +95,10 @@ class Template:
         variables = {**self._variables, **options}
         variables["messages"] = [_as_templates_expect(message) for message in messages]
         variables["add_generation_prompt"] = add_generation_prompt
-        # `Template.render` would merge the globals again for each call, which takes longer than a short chat does.
-        context = self._compiled.new_context(variables, shared=True)
         try:
-            return "".join(self._compiled.root_render_func(context))
+            return self._sandbox.render(self._compiled, variables)
+        except OverBudget:
+            raise
         except Exception as error:  # a template can raise anything
             cause = " ".join(str(error).split()).rstrip(".")
             raise TemplateError(f"the model's chat template refuses the messages ({cause})") from None
@@ -106,13 +110,62 @@ class Template:
         return next((token for token in self._special_tokens if following.startswith(token)), None)
 
     def spans(
-        self, text: str, messages: Sequence[Message], turns: Sequence[int], options: Mapping[str, Any]
+        self,
+        text: str,
+        messages: Sequence[Message],
+        turns: Sequence[int],
+        options: Mapping[str, Any],
+        *,
+        by_excerpts: bool = True,
     ) -> list[Span]:
         """Where in `text`, the rendered `messages`, the assistant's `turns` are, each with its end-of-turn token."""
         tagged = self._tagged(text, messages, options)
         if tagged:
             return [self._with_end_of_turn(text, tagged[turn]) for turn in turns]
-        return [self._span(text, messages, turn, options) for turn in turns]
+        if not by_excerpts or len(turns) <= 2 * EXCERPT_TURNS:
+            return [self._span(text, messages, turn, options) for turn in turns]
+        spans: list[Span] = []
+        num_misses = 0
+        for first, numbers in _excerpts(messages, turns):
+            wanted = turns[first : first + EXCERPT_TURNS]
+            places = [numbers.index(turn) for turn in turns[max(first - 1, 0) : first + EXCERPT_TURNS]]
+            excerpt = [messages[number] for number in numbers]
+            if in_excerpt := self._spans_by_excerpt(text, excerpt, places, options, spans[-1] if spans else None):
+                spans += in_excerpt
+                continue
+            num_misses += 1
+            if num_misses > 2 and len(messages) > MAX_ENTANGLED_MESSAGES:  # the first and the last may be special
+                raise TemplateError(
+                    f"a chat must have at most {MAX_ENTANGLED_MESSAGES:,} messages where the chat template makes each "
+                    f"turn depend on distant ones, got {len(messages):,}: split it, or add generation tags"
+                )
+            spans += [self._span(text, messages, turn, options) for turn in wanted]
+        return spans
+
+    def _spans_by_excerpt(
+        self,
+        text: str,
+        excerpt: Sequence[Message],
+        turns: Sequence[int],
+        options: Mapping[str, Any],
+        anchor: Span | None,
+    ) -> list[Span]:
+        """The spans in `text` of an excerpt's turns; empty unless these, and all between them, read the same in both.
+
+        `anchor` is the known span of the first turn, which is not returned. Without it, both texts begin alike.
+        """
+        try:
+            short_text = self.render(excerpt, False, options)
+            spans = [self._span(short_text, excerpt, turn, options) for turn in turns]
+        except TemplateError:
+            return []
+        start = shift = 0
+        if anchor is not None:
+            start = spans.pop(0).stop
+            shift = anchor.stop - start
+        if not text.startswith(short_text[start : spans[-1].stop], start + shift):
+            return []
+        return [Span(span.start + shift, span.stop + shift) for span in spans]
 
     def _tagged(self, text: str, messages: Sequence[Message], options: Mapping[str, Any]) -> dict[int, Span]:
         """The spans in `generation` tags by the numbers of their messages; empty unless each turn has one."""
@@ -162,18 +215,19 @@ class Template:
         before, placeholder, after = self.render(other, False, options).partition(PLACEHOLDER)
         if not placeholder or not text.endswith(after):
             raise TemplateError(f"the model's chat template does not show where message {turn + 1} begins and ends")
-        differences = (place for place, pair in enumerate(zip(before, text, strict=False)) if pair[0] != pair[1])
-        return Span(next(differences, len(before)), len(text) - len(after))
+        shared = bisect.bisect(range(1, len(before) + 1), False, key=lambda size: not text.startswith(before[:size]))
+        return Span(shared, len(text) - len(after))
 
     def _with_end_of_turn(self, text: str, span: Span) -> Span:
         """A model that is not trained on the token after its answer never learns to stop."""
         if text[span.start : span.stop].rstrip().endswith(self._eos_tokens):
             return span
-        following = text[span.stop :].lstrip()
+        following = next(SPACES.finditer(text, span.stop)).end()
         for token in self._special_tokens:
-            is_next_header = token not in self._eos_tokens and self._ends_with_special(text, span)
-            if following.startswith(token) and not is_next_header:
-                return Span(span.start, len(text) - len(following) + len(token))
+            if text.startswith(token, following):
+                is_next_header = token not in self._eos_tokens and self._ends_with_special(text, span)
+                if not is_next_header:
+                    return Span(span.start, following + len(token))
         return span
 
     def _up_to_end_of_turn(self, text: str, span: Span) -> Span:
@@ -190,22 +244,6 @@ class Template:
         return text[span.start : span.stop].rstrip().endswith(self._special_tokens)
 
 
-class _Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
-    """With short cuts for `message.role`, `loop.first` and the like, whose checks take most of a rendering's time."""
-
-    def getattr(self, obj: Any, attribute: str) -> Any:
-        if type(obj) is dict and attribute not in DICT_ATTRIBUTES:
-            return obj[attribute] if attribute in obj else self.undefined(obj=obj, name=attribute)
-        if type(obj) is jinja2.runtime.LoopContext and attribute in ("first", "last", "index", "index0"):
-            return getattr(obj, attribute)
-        return super().getattr(obj, attribute)
-
-    def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:
-        if type(obj) in (str, jinja2.utils.Namespace):  # no other check applies to these
-            return not attr.startswith("_")
-        return super().is_safe_attribute(obj, attr, value)
-
-
 class _GenerationTags(jinja2.ext.Extension):
     """`{% generation %}…{% endgeneration %}` prints its body between two variables, which are usually undefined."""
 
@@ -217,6 +255,24 @@ class _GenerationTags(jinja2.ext.Extension):
         opening = nodes.Output([nodes.Name("generation_open", "load")])
         closing = nodes.Output([nodes.Name("generation_close", "load")])
         return nodes.Scope([opening, *body, closing]).set_lineno(line)
+
+
+def _excerpts(messages: Sequence[Message], turns: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
+    """For every few `turns`, the place of the first among them, and the numbers of the messages of a short chat.
+
+    That has these turns and the one before, and what templates treat specially: the start, the last question and the
+    end. It is cut only before answers, so that roles still alternate and calls keep their results.
+    """
+    cuts = [0, *(number for number, message in enumerate(messages) if message["role"] == "assistant"), len(messages)]
+
+    def around(first: int, last: int) -> range:
+        return range(cuts[bisect.bisect(cuts, first) - 1], cuts[bisect.bisect(cuts, last)])
+
+    question = max((number for number, message in enumerate(messages) if message["role"] == "user"), default=0)
+    frame = {number for special in (0, question, len(messages) - 1) for number in around(special, special)}
+    for first in range(0, len(turns), EXCERPT_TURNS):
+        last_turn = turns[min(first + EXCERPT_TURNS, len(turns)) - 1]
+        yield first, sorted(frame.union(around(turns[first - 1] if first else 0, last_turn)))
 
 
 def _as_templates_expect(message: Message) -> dict[str, Any]:

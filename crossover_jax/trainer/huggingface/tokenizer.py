@@ -19,6 +19,7 @@ from crossover_jax.trainer.processes.identity import digest
 
 Ids = Int[np.ndarray, "tokens"]
 JOINED = 32  # documents per string in `encode_documents`
+FEW_PLACES = 7  # in a text, up to which tokenizing all before each is the quickest way to their tokens
 TOKEN_FLAGS = ("single_word", "lstrip", "rstrip", "normalized", "special")
 BYTES_EOS = "<|endoftext|>"
 BYTES_TEMPLATE = (
@@ -111,7 +112,11 @@ class Tokenizer:
         if (name, date) not in self._templates:
             eos_tokens = [self._backend.id_to_token(token) for token in self.eos_ids]
             special_tokens = [token.content for token in self._added_tokens.values() if token.special]
-            self._templates[name, date] = Template(self._sources[name], self._named, eos_tokens, special_tokens, date)
+            files = [f"additional_chat_templates/{name}.jinja", "chat_template.jinja", "chat_template.json"]
+            origin = next((file for file in files if file in self._files), "tokenizer_config.json")
+            self._templates[name, date] = Template(
+                self._sources[name], self._named, eos_tokens, special_tokens, date, origin
+            )
         return self._templates[name, date]
 
     def stop_ids(self, *, is_chat: bool) -> tuple[int, ...]:
@@ -207,18 +212,32 @@ class Tokenizer:
         stops = self._widths.take(ids).cumsum()
         keeps_bytes = self._is_byte_level or self._class_name == "GemmaTokenizer"
         is_verbatim = keeps_bytes and len(ids) > 0 and stops[-1] == len(text.encode())
+        places = sorted({0, *itertools.chain(*spans)})
+        if is_verbatim:
+            parts = (len(text[start:stop].encode()) for start, stop in itertools.pairwise(places))
+            widths = list(itertools.accumulate(parts, initial=0))
+        else:
+            widths = self._normalized_widths(text, places, self._widths.take(ids).sum())
+        width = dict(zip(places, widths, strict=True))
+        return [
+            slice(stops.searchsorted(width[start], side="right"), stops.searchsorted(width[stop], side="left") + 1)
+            for start, stop in spans
+        ]
 
-        def width(prefix: str) -> int:
-            if is_verbatim:
-                return len(prefix.encode())
-            return self._widths[self.encode(prefix, add_special_tokens=False)].sum()  # normalized, as the tokens are
+    def _normalized_widths(self, text: str, places: list[int], total: int) -> list[int]:
+        """The bytes that the tokens of `text[:place]` stand for. Those of all of `text` stand for `total`."""
 
-        found = []
-        for start, stop in spans:
-            first = stops.searchsorted(width(text[:start]), side="right")
-            last = stops.searchsorted(width(text[:stop]), side="left")
-            found.append(slice(first, last + 1))
-        return found
+        def width(start: int, stop: int) -> int:
+            return int(self._widths[self.encode(text[start:stop], add_special_tokens=False)].sum())
+
+        if len(places) > FEW_PLACES:
+            # What a part adds to the part before it. A space that the tokenizer puts before a text cancels out.
+            parts = zip([0, *places], places, [*places[1:], len(text)], strict=False)
+            added = (width(before, stop) - width(before, start) for before, start, stop in parts)
+            *widths, whole = itertools.accumulate(added, initial=0)
+            if whole == total:
+                return widths
+        return [width(0, place) for place in places]
 
     @functools.cached_property
     def _added_tokens(self) -> dict[int, tokenizers.AddedToken]:

@@ -1,0 +1,109 @@
+"""Jinja's sandbox with a budget of time and text for each rendering."""
+
+import time
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import jinja2
+import jinja2.runtime
+import jinja2.sandbox
+import jinja2.utils
+from jinja2 import nodes
+
+from crossover_jax.trainer.limits import MAX_RENDER_SECONDS, MAX_RENDERED
+
+DICT_ATTRIBUTES = frozenset(dir(dict))
+STEPS = 64  # between two looks at the clock
+SEQUENCES = (str, list, tuple)
+MAX_BITS = 2**14  # of a number; Python prints none that is longer
+
+
+class OverBudget(ValueError):
+    """Unlike a template's own errors, this one is no reason to try it with other messages."""
+
+
+class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
+    """For one template, which is in the file `origin`.
+
+    It has short cuts for `message.role`, `loop.first` and the like, whose checks take most of a rendering's time.
+    """
+
+    intercepted_binops = frozenset(("*", "**"))
+
+    def __init__(self, origin: str, extensions: Sequence[Any]):
+        super().__init__(trim_blocks=True, lstrip_blocks=True, extensions=extensions, optimized=False)
+        self._origin = origin
+        self._num_steps = 0
+        self._deadline = 0.0
+        self.filters["budgeted"] = self._budgeted
+
+    def compile_with_budget(self, source: str) -> jinja2.Template:
+        """Each pass of a loop, each call of a macro and each assignment is a step, at which the budget is checked."""
+
+        def budgeted(value: nodes.Node) -> nodes.Filter:
+            return nodes.Filter(value, "budgeted", [], [], None, None, lineno=value.lineno)
+
+        tree = self.parse(source)
+        for block in [*tree.find_all(nodes.For), *tree.find_all(nodes.Macro)]:
+            block.body.insert(0, nodes.ExprStmt(budgeted(nodes.Const(None)), lineno=block.lineno))
+        for assignment in list(tree.find_all(nodes.Assign)):
+            assignment.node = budgeted(assignment.node)
+        tree.set_environment(self)
+        return self.from_string(tree)
+
+    def render(self, template: jinja2.Template, variables: dict[str, Any]) -> str:
+        """Raises `OverBudget`, and whatever the template does."""
+        self._num_steps = 0
+        # `Template.render` would merge the globals again for each call, which takes longer than a short chat does.
+        return self.concat(template.root_render_func(template.new_context(variables, shared=True)))
+
+    def concat(self, parts: Iterable[str]) -> str:  # pyrefly: ignore  # Jinja's is "".join
+        kept = []
+        size = 0
+        for part in parts:
+            size += len(part)
+            if size > MAX_RENDERED:
+                raise self._too_long()
+            kept.append(part)
+        return "".join(kept)
+
+    def call_binop(self, context: jinja2.runtime.Context, operator: str, left: Any, right: Any) -> Any:
+        if isinstance(left, int) and isinstance(right, int):
+            bits = left.bit_length() * right if operator == "**" else left.bit_length() + right.bit_length()
+            if bits > MAX_BITS:
+                raise OverflowError("a number is too large")
+        for repeated, times in ((left, right), (right, left)):
+            if isinstance(repeated, SEQUENCES) and isinstance(times, int) and len(repeated) * times > MAX_RENDERED:
+                raise self._too_long()
+        return super().call_binop(context, operator, left, right)
+
+    def getattr(self, obj: Any, attribute: str) -> Any:
+        if type(obj) is dict and attribute not in DICT_ATTRIBUTES:
+            return obj[attribute] if attribute in obj else self.undefined(obj=obj, name=attribute)
+        if type(obj) is jinja2.runtime.LoopContext and attribute in ("first", "last", "index", "index0"):
+            return getattr(obj, attribute)
+        return super().getattr(obj, attribute)
+
+    def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:
+        if type(obj) in (str, jinja2.utils.Namespace):  # no other check applies to these
+            return not attr.startswith("_")
+        return super().is_safe_attribute(obj, attr, value)
+
+    def _budgeted(self, value: Any) -> Any:
+        if type(value) in SEQUENCES and len(value) > MAX_RENDERED:
+            raise self._too_long()
+        self._num_steps += 1
+        if self._num_steps == STEPS:  # most renderings end before, and never ask the clock
+            self._deadline = time.thread_time() + MAX_RENDER_SECONDS
+        elif self._num_steps % STEPS == 0 and time.thread_time() > self._deadline:
+            raise self._over_budget(f"{MAX_RENDER_SECONDS} seconds")
+        return value
+
+    def _too_long(self) -> OverBudget:
+        return self._over_budget(f"{MAX_RENDERED:,} characters")
+
+    def _over_budget(self, limit: str) -> OverBudget:
+        return OverBudget(
+            f"the chat template in the model's {self._origin} must render a chat within {limit}, and takes more: "
+            "correct its loops, or split the chat"
+        )
