@@ -83,6 +83,8 @@ MOVED = {
     "crossover_jax.trainer.island_flags": "crossover_jax.trainer.cli.island_flags",
     "crossover_jax.trainer.parsing": "crossover_jax.trainer.cli.parsing",
     "crossover_jax.trainer.core.island_program": "crossover_jax.trainer.islands.program",
+    "crossover_jax.trainer.data.documents.split_names": "crossover_jax.trainer.data.split_names",
+    "crossover_jax.trainer.data.images.split_names": "crossover_jax.trainer.data.split_names",
     "crossover_jax.trainer.island_joining": "crossover_jax.trainer.islands.joining",
 }
 

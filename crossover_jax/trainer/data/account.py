@@ -4,6 +4,8 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from crossover_jax.trainer.quoting import one_line
+
 MAX_ENTRIES = 200  # rows whose keys are all different must not fill the memory or the screen
 FURTHER = "with further parts that are not used"
 
@@ -64,7 +66,7 @@ class Account:
     def lines(self, totals: Mapping[str, int] | None = None, describe: Callable[[Any], str] = str) -> list[str]:
         """One line per entry, the warnings last. `totals` are by unit, and `describe` words a place."""
         entries = sorted(self, key=lambda entry: entry.is_warning)
-        return [_line(entry, (totals or {}).get(entry.unit), describe) for entry in entries]
+        return [one_line(_line(entry, (totals or {}).get(entry.unit), describe)) for entry in entries]
 
     def to_json(self) -> list[dict[str, Any]]:
         """For a cache, so that every start gives the same account."""

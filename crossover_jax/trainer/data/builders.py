@@ -24,6 +24,7 @@ from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.sources import DataMissing
 from crossover_jax.trainer.files.paths import is_bucket, run_path
 from crossover_jax.trainer.files.workdir import METRICS
+from crossover_jax.trainer.quoting import for_shell
 
 FEATURES = "features.json"  # TFDS takes a folder with this file for a prepared data set
 IMAGE_ENDINGS = (".jpg", ".jpeg", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff")
@@ -101,7 +102,7 @@ def find(name: str, data_dir: str | pathlib.Path) -> tfds.core.DatasetBuilder | 
         raise DataMissing(
             f"{name} in {data_dir} is prepared as {builder.info.file_format.value}; training reads array_record.\n"
             "Convert it into another folder and pass that as data_dir:\n"
-            f"  crossover-jax prepare {name} --data_dir NEW --from_tfrecord {data_dir}"
+            f"  crossover-jax prepare {name} --data_dir NEW --from_tfrecord {for_shell(data_dir)}"
         )
     return builder
 
@@ -127,7 +128,7 @@ def require_own_folder(name: str, data_dir: str | pathlib.Path) -> None:
         raise ValueError(
             f"`config.dataset.data_dir` must be a new folder or one of prepared data sets, for {name} to be written "
             f"there, got {data_dir}, which holds {others[0]}: name another or, to train on these files, pass "
-            f"--data={data_dir} in its place."
+            f"--data={for_shell(data_dir)} in its place."
         )
 
 
@@ -143,7 +144,7 @@ def warn_of_own_images(name: str, data_dir: str | pathlib.Path) -> None:
     if len(classes) > 1:
         processes.say(
             f"WARNING: this run trains on {name}, not on the images in {data_dir}, such as those of {classes[0]}: to "
-            f"train on them, pass --data={data_dir} in place of `config.dataset.data_dir`."
+            f"train on them, pass --data={for_shell(data_dir)} in place of `config.dataset.data_dir`."
         )
 
 

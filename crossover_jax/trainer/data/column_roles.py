@@ -2,7 +2,9 @@
 
 import json
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+
+from crossover_jax.trainer.quoting import for_shell
 
 IGNORE = "ignore"  # a role in every kind of data
 OTHERS = "*"  # stands for all columns that would be unused
@@ -33,6 +35,18 @@ def parse(setting: str | None, roles: Collection[str]) -> dict[str, str]:
             raise ValueError(f"`config.dataset.columns` can only ignore `*`, got *={role}: name those columns.")
         mapping[column] = role
     return mapping
+
+
+def as_flag(mapping: Mapping[str, str]) -> str:
+    """The flag that gives columns these roles, ready for a shell.
+
+    >>> print(as_flag({"id": "ignore"}), as_flag({"a, b": "text"}))
+    --config.dataset.columns=id=ignore --config.dataset.columns='{"a, b": "text"}'
+    """
+    setting = ",".join(f"{column}={role}" for column, role in mapping.items())
+    if any(re.search("[,{]", column) or not column.isprintable() for column in mapping):
+        setting = json.dumps(mapping)
+    return f"--config.dataset.columns={for_shell(setting)}"
 
 
 def normalized(column: str) -> str:

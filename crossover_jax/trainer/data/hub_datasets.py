@@ -12,10 +12,15 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from crossover_jax.trainer.data.documents import split_names
+from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
+from crossover_jax.trainer.data.split_names import HELD_OUT, Vocabulary
+from crossover_jax.trainer.files.bounded_yaml import BoundedLoader
 from crossover_jax.trainer.huggingface import hub, repository
 
-URL = re.compile(r"hf://datasets/(?P<repository>[^/@]+/[^/@]+)(@(?P<revision>[^/]+))?/?(?P<part>.*)")
+URL = re.compile(
+    r"hf://datasets/(?P<repository>[^/@]+/[^/@]+)(@(?P<revision>refs/(convert|pr)/[^/]+|[^/]+))?/?(?P<part>.*)"
+)
+SHARD = re.compile(r"data/(?P<split>[^/]+)-\d{5}-of-\d{5}[^/]*\.[^/]*")  # as `push_to_hub` names them
 CARD = "README.md"
 WILDCARDS = {"**/": "(.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
 
@@ -26,7 +31,7 @@ class Selection(NamedTuple):
     source: repository.Snapshot
     part: str  # the folder or file in the repository; empty for a subset or a pattern
     names: list[str]
-    splits: dict[str, list[str]]  # "train", "validation" and "test", if the card declares splits
+    splits: dict[str, list[str]]  # "train", "validation" and "test", if the card or shards declare splits
     others: list[str]  # files that the card gives to another subset or split, or to none
 
     def url(self, name: str) -> str:
@@ -54,32 +59,43 @@ def revision_for(eval_data: str, data: str, revision: str | None) -> str | None:
     return revision if evaluation["revision"] in (None, training["revision"]) else None
 
 
-def select(location: str, revision: str | None = None) -> Selection:
-    """`revision` comes before one in the URL. Raises `ValueError`."""
+def parse(location: str) -> tuple[str, str, str]:
+    """The repository, the revision and the part in a URL; the last two may be empty. Raises `ValueError`.
+
+    >>> parse("hf://datasets/me/set@refs%2Fpr%2F1/en"), parse("hf://datasets/me/set@refs/convert/parquet/en")
+    (('me/set', 'refs/pr/1', 'en'), ('me/set', 'refs/convert/parquet', 'en'))
+    """
     url = URL.fullmatch(location)
     if url is None:
         raise ValueError(f"A data set of the Hub must be named hf://datasets/OWNER/NAME, got {location}.")
+    return url["repository"], urllib.parse.unquote(url["revision"] or ""), url["part"].strip("/")
+
+
+def select(location: str, revision: str | None = None, rules: Rules = LATEST_RULES) -> Selection:
+    """`revision` comes before one in the URL. Raises `ValueError`."""
+    repository_name, revision_in_url, part = parse(location)
     hub.require_extra()
-    revision = revision or urllib.parse.unquote(url["revision"] or "") or None
-    source = repository.snapshot(url["repository"], revision, kind="dataset")
+    source = repository.snapshot(repository_name, revision or revision_in_url or None, kind="dataset")
     names = [name for name in source.files if "/." not in f"/{name}"]
-    part = url["part"].strip("/")
     subsets = _subsets(source)
     if subsets and (not part or part in subsets):
         subset = subsets[part or _default_subset(location, subsets)]
-        if splits := _splits(subset, names):
-            declared = {name for split in splits.values() for name in split}
-            return Selection(source, "", sorted(declared), splits, [name for name in names if name not in declared])
+        if declared := _declared(subset, names):
+            return _by_splits(source, declared, names, rules.text_names)
         part = str(subset.get("data_dir") or "").strip("/")
+    if rules.follows_datasets and (shards := _shards(part, names)):
+        return _by_splits(source, shards, names, rules.text_names)
     if matches := _matches(part, names):
         return Selection(source, "" if glob.has_magic(part) else part, matches, {}, [])
     parts = list(dict.fromkeys([*subsets, *(name.partition("/")[0] for name in names)]))
     raise ValueError(f"{location} must name a subset, folder or file of the data set: it has {_some(parts)}.")
 
 
-def snapshot(location: str, revision: str | None = None, wanted: Callable[[str], bool] = bool) -> Snapshot:
+def snapshot(
+    location: str, revision: str | None = None, wanted: Callable[[str], bool] = bool, rules: Rules = LATEST_RULES
+) -> Snapshot:
     """Download the `wanted` files that a URL names. Raises `ValueError`."""
-    selection = select(location, revision)
+    selection = select(location, revision, rules)
     folder = selection.source.folder
     files = selection.source.download(filter(wanted, selection.names))
     splits = {split: [folder / name for name in filter(wanted, names)] for split, names in selection.splits.items()}
@@ -93,10 +109,11 @@ def _subsets(source: repository.Snapshot) -> dict[str, Mapping[str, Any]]:
     (card,) = source.download([CARD])
     header = re.match(r"\s*---\s*\n(.*?)\n---", card.read_text("utf-8-sig", errors="replace"), re.DOTALL)
     try:
-        fields = yaml.safe_load(header[1]) if header else None
-    except yaml.YAMLError:
+        fields = yaml.load(header[1], BoundedLoader) if header else None
+    except yaml.YAMLError as error:
+        cause = getattr(error, "problem", "an invalid character")
         raise ValueError(
-            f"The card of {source.repository} must begin with valid YAML: download its files, and name them."
+            f"The card of {source.repository} must begin with valid YAML ({cause}): download its files, and name them."
         ) from None
     configs = _as_list(fields.get("configs")) if isinstance(fields, dict) else []
     return {str(config.get("config_name", "default")): config for config in configs if isinstance(config, dict)}
@@ -112,23 +129,39 @@ def _default_subset(location: str, subsets: Mapping[str, Mapping[str, Any]]) -> 
     )
 
 
-def _splits(subset: Mapping[str, Any], names: Sequence[str]) -> dict[str, list[str]]:
-    """Of several splits for one purpose, such as `train_sft` and `train_gen`, the first is taken."""
+def _declared(subset: Mapping[str, Any], names: Sequence[str]) -> dict[str, list[str]]:
     declared: dict[str, list[str]] = {}
     for entry in _as_list(subset.get("data_files")):
         entry = entry if isinstance(entry, dict) else {"path": entry}
         for pattern in _as_list(entry.get("path")):
             path = pathlib.PurePosixPath(subset.get("data_dir") or "", pattern)
             declared.setdefault(str(entry.get("split", "train")), []).extend(_matches(str(path), names))
-    if not declared:
-        return {}
+    return declared
+
+
+def _shards(part: str, names: Sequence[str]) -> dict[str, list[str]]:
+    shards: dict[str, list[str]] = {}
+    prefix = f"{part}/" if part else ""
+    for name in sorted(names):
+        if name.startswith(prefix) and (shard := SHARD.fullmatch(name.removeprefix(prefix))):
+            shards.setdefault(shard["split"], []).append(name)
+    return shards
+
+
+def _by_splits(
+    source: repository.Snapshot, declared: Mapping[str, list[str]], names: Sequence[str], vocabulary: Vocabulary
+) -> Selection:
+    """Of several splits for one purpose, such as `train_sft` and `train_gen`, the first is taken."""
     splits = {}
-    for purpose in ("train", "validation", "test"):
-        candidates = [files for split, files in declared.items() if split_names.within(split) == purpose]
-        splits[purpose] = declared.get(purpose) or next(iter(candidates), [])
+    for purpose in ("train", *HELD_OUT):
+        candidates = [files for split, files in declared.items() if vocabulary.splits_in(split)[:1] == [purpose]]
+        splits[purpose] = sorted(set(declared.get(purpose) or next(iter(candidates), [])))
     if not splits["train"]:
-        splits["train"] = [name for split in declared if split_names.within(split) is None for name in declared[split]]
-    return {purpose: sorted(set(files)) for purpose, files in splits.items()}
+        splits["train"] = sorted(
+            {name for split in declared if not vocabulary.splits_in(split) for name in declared[split]}
+        )
+    chosen = {name for files in splits.values() for name in files}
+    return Selection(source, "", sorted(chosen), splits, [name for name in names if name not in chosen])
 
 
 def _matches(pattern: str, names: Sequence[str]) -> list[str]:

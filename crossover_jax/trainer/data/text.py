@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 from jaxtyping import Int, Int32, UInt8
 
-from crossover_jax.trainer.data import cache
+from crossover_jax.trainer.data import cache, links
 from crossover_jax.trainer.data.sources import DataMissing
 from crossover_jax.trainer.files.paths import is_bucket, run_path
 from crossover_jax.trainer.processes import say
@@ -226,6 +226,7 @@ def files(data_dir: str | pathlib.Path, argument: str = "config.dataset.data_dir
         return [pathlib.Path(pattern)]  # its name may have brackets
     if os.path.isdir(pattern):
         pattern = os.path.join(glob.escape(pattern), "**")
+    links.require_bounded(pattern)
     return sorted(path for path in map(pathlib.Path, glob.glob(pattern, recursive=True)) if path.is_file())
 
 

@@ -14,6 +14,7 @@ from crossover_jax.trainer.configs.config import as_given, basis, choose, is_giv
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS
 from crossover_jax.trainer.configs.values import require_json
+from crossover_jax.trainer.data.rules import LATEST, rules_of
 from crossover_jax.trainer.settings.checks import (
     check_settings,
     check_values,
@@ -72,6 +73,7 @@ def apply_plain_rules(config: ConfigDict, recorded: Recorded = NEW_RUN) -> None:
     for key, value in flat_settings(config).items():
         require_json(key, value)
     keep_recorded(config, recorded)
+    _take_latest_reader(config)
     _keep_pins_of_repeated_run(config)
     _let_epochs_decide(config, recorded)
     _leave_other_dataset(config)
@@ -154,9 +156,14 @@ def _save_by_time(config: ConfigDict) -> None:
         choose(config, "checkpoint.every", BY_TIME)
 
 
+def _take_latest_reader(config: ConfigDict) -> None:
+    if config.dataset.name == tasks.FILES and is_open(config, "dataset.reader_version"):
+        choose(config, "dataset.reader_version", LATEST)
+
+
 def _pin_date(config: ConfigDict) -> None:
     """Some chat templates print the date. It must be the same on every host, and when the run resumes."""
     dataset = config.dataset
-    if dataset.name == tasks.FILES and dataset.date is None and dataset.reader_version != 1:
+    if dataset.name == tasks.FILES and dataset.date is None and rules_of(dataset.reader_version).records_date:
         days = processes.fetch(np.array([datetime.date.today().toordinal()], np.int32))
         choose(config, "dataset.date", datetime.date.fromordinal(int(days[0])).isoformat())

@@ -1,25 +1,23 @@
 """Pins what a config takes from the Hub to commits, so that all processes, a resume and an export read the same."""
 
 import contextlib
-import re
-import urllib.parse
 
 import ml_collections
 
 from crossover_jax.trainer import models, processes, tasks
 from crossover_jax.trainer.configs.config import choose, setting
+from crossover_jax.trainer.data import hub_datasets
 from crossover_jax.trainer.huggingface import hub, lora, repository
-
-DATASET = re.compile(r"hf://datasets/(?P<repository>[^/@]+/[^/@]+)(@(?P<revision>[^/]+))?")
 
 
 def pin_revisions(config: ml_collections.ConfigDict) -> None:
     """Set the revisions of model and data to commits, where they are of the Hub. All processes must call this."""
     if config.dataset.name != tasks.FILES:
         return
-    if url := DATASET.match(config.dataset.data_dir or ""):
+    if hub_datasets.URL.fullmatch(config.dataset.data_dir or ""):
+        name, revision, _ = hub_datasets.parse(config.dataset.data_dir)
         hub.require_extra()
-        _pin(config, "dataset.revision", url["repository"], urllib.parse.unquote(url["revision"] or ""), "dataset")
+        _pin(config, "dataset.revision", name, revision, "dataset")
     if config.model.name in models.MODELS:
         return
     if config.task is None:

@@ -85,7 +85,7 @@ def test_a_folder_of_save_to_disk_is_read_by_its_splits(tmp_path):
         ("b.pq", stored.parquet(stored.structs([{"text": "a", "vector": [0.5]}])), "with the column `vector`"),
         ("b.pdf", "%PDF-", r"warning: 1 file not read \(suffix .pdf\): .*b.pdf"),
         ("train.xlsx", "", r"1 file not read \(also in another format\)"),
-        ("my_test.txt", "a", "warning: 1 file trained on despite the name"),
+        ("my test.txt", "a", "warning: 1 file trained on despite the name"),
         ("b.jsonl", jsonl({"text": "a", f"x{number}": 1} for number in range(300)), "101 places with further parts"),
     ],
     ids=lambda value: value if len(value) < 12 else "",
@@ -115,7 +115,7 @@ def test_a_mapping_holds_in_every_format(name, tmp_path):
         ({"columns": "answer=reply"}, "write reply=answer"),
         ({"columns": "id"}, "pairs COLUMN=ROLE"),
         ({"encoding": "hex"}, "must be an encoding of text"),
-        ({"reader_version": 3}, "must be 2"),
+        ({"reader_version": 4}, "must be from 1 to 3"),
     ],
 )
 def test_a_wrong_setting_is_named(setting, cause, tmp_path):

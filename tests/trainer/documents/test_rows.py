@@ -66,7 +66,7 @@ def test_a_pattern_may_name_any_suffix(tmp_path):
         (["d/train-00000-of-00002-a9f.txt", "d/train-00001-of-00002-3bc.txt"], ["d/test-00000-of-00001-d4e.txt"], []),
         (["train.jsonl"], ["test_data.jsonl"], []),
         (["TrainSet/a.txt"], ["TestSet/a.txt"], []),
-        (["a.txt", "tests.txt"], ["held-out.txt"], []),
+        (["a.txt", "contest.txt"], ["held-out.txt"], []),
         (["chat_train.jsonl"], ["chat_dev.jsonl"], []),
         (["a.txt", "b.txt"], ["valid.txt"], []),
     ],

@@ -10,9 +10,9 @@ import pyarrow
 import pyarrow.ipc
 import pyarrow.parquet
 
-from crossover_jax.trainer.data.documents.sources import BLOCK, BadInput, Rows, Schema
+from crossover_jax.trainer.data.documents import arrow_batches
+from crossover_jax.trainer.data.documents.sources import BadInput, Rows, Schema
 
-BATCH_ROWS = 256  # that are converted at a time
 UNREAD = ...  # stands for the cells of a column that has no role and no strings, such as embeddings
 Restore = Callable[[Any], Any]
 
@@ -20,10 +20,10 @@ Restore = Callable[[Any], Any]
 def read_parquet(path: pathlib.Path, advance: Callable[[int], None], schema: Schema) -> Rows:
     """The rows with their numbers. Raises `BadInput`."""
     size = path.stat().st_size
-    with _explained("Parquet"), pyarrow.parquet.ParquetFile(path, buffer_size=BLOCK, pre_buffer=False) as file:
+    with _explained("Parquet"), pyarrow.parquet.ParquetFile(path) as file:
         wanted = _wanted(file.schema_arrow, schema)
         number = 1
-        for batch in file.iter_batches(BATCH_ROWS, columns=wanted, use_threads=False):
+        for batch in arrow_batches.of_parquet(path, wanted):
             advance(size * len(batch) // file.metadata.num_rows)
             yield from enumerate(_rows(batch, file.schema_arrow.names, schema), number)
             number += len(batch)
@@ -32,20 +32,14 @@ def read_parquet(path: pathlib.Path, advance: Callable[[int], None], schema: Sch
 def read_arrow(path: pathlib.Path, advance: Callable[[int], None], schema: Schema) -> Rows:
     """The same for a stream, as `datasets` saves it, and for a Feather file."""
     with _explained("Arrow"), open(path, "rb") as file:
-        if file.peek(6).startswith(b"ARROW1"):
-            reader = pyarrow.ipc.open_file(file)
-            batches = map(reader.get_batch, range(reader.num_record_batches))
-        else:
-            reader = batches = pyarrow.ipc.open_stream(file)
+        reader = (pyarrow.ipc.open_file if file.peek(6).startswith(b"ARROW1") else pyarrow.ipc.open_stream)(file)
         wanted = _wanted(reader.schema, schema)
         number = 1
         position = 0
-        for batch in batches:
+        for batch in arrow_batches.of_arrow(reader, wanted):
             advance(file.tell() - position)
             position = file.tell()
-            for start in range(0, len(batch), BATCH_ROWS):
-                part = batch.slice(start, BATCH_ROWS).select(wanted)
-                yield from enumerate(_rows(part, reader.schema.names, schema), number + start)
+            yield from enumerate(_rows(batch, reader.schema.names, schema), number)
             number += len(batch)
 
 

@@ -1,12 +1,14 @@
 """Looks for every part of a chat in what the template made of it, and names those that are missing or escaped."""
 
+import itertools
 import json
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from crossover_jax.trainer.data.column_roles import as_flag
 from crossover_jax.trainer.data.documents import cells, layouts
-from crossover_jax.trainer.data.documents.kinds import MAPPING, Chat, Message, Remark
+from crossover_jax.trainer.data.documents.kinds import Chat, Message, Remark
 from crossover_jax.trainer.huggingface.template import REASONING, Span, Template
 
 THOUGHT_TAGS = re.compile(r"</?think>")  # templates write these anew, with other spaces around them
@@ -22,12 +24,27 @@ NO_STOP = Remark(
 def check(chat: Chat, text: str, spans: Mapping[int, Span], template: Template) -> Iterator[Remark]:
     """`text` is the rendered chat, and `spans` are its trained turns by the numbers of their messages."""
     stops = False
+    edges = [0, *itertools.chain(*spans.values()), len(text)]
+    gaps = (text[start:stop] for start, stop in zip(edges[::2], edges[1::2], strict=True))
+    gap = next(gaps)
+    remarks: dict[Remark, None] = {}
     for number, message in enumerate(chat.messages):
         span = spans.get(number)
-        shown = text if span is None else text[span.start : span.stop]
-        stops = stops or (span is not None and template.has_stop_token(shown))
+        shown = gap
+        if span is not None:
+            shown = text[span.start : span.stop]
+            stops = stops or template.has_stop_token(shown)
+            gap = next(gaps)
         if len(message) != 2 or "content" not in message or message["content"] not in shown:
-            yield from _check_message(message, shown, template, is_trained=span is not None)
+            new = [
+                each
+                for each in _check_message(message, shown, template, is_trained=span is not None)
+                if each not in remarks
+            ]
+            if new and span is None:  # a template may move a message, as Mistral's does the system's
+                new = _check_message(message, text, template, is_trained=False)
+            remarks |= dict.fromkeys(new)
+    yield from remarks
     if not stops:
         yield NO_STOP
     for name, value in chat.options.items():
@@ -56,7 +73,7 @@ def _check_message(message: Message, shown: str, template: Template, *, is_train
         elif not template.reads(field) or any(_missing(field, value, shown)):
             name = cells.shortened(field, 60)
             matters = cells.is_prose(value) or layouts.is_telling(field)
-            advice = f"put it into the content, or pass {MAPPING}={name}=ignore" if matters else ""
+            advice = f"put it into the content, or pass {as_flag({name: 'ignore'})}" if matters else ""
             yield Remark(f"with the field `{name}` of a message, which is not used", advice)
 
 

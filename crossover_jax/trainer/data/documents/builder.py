@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from crossover_jax.trainer.data.column_roles import normalized
-from crossover_jax.trainer.data.documents import calls, cells, layouts, messages
+from crossover_jax.trainer.data.documents import calls, cells, choices, layouts, messages
 from crossover_jax.trainer.data.documents.kinds import Chat, Completion, Document, Message, Remark
 from crossover_jax.trainer.data.documents.layouts import Layout, name_of
 
@@ -23,12 +23,14 @@ class Builder:
         mapping: Mapping[str, str],
         has_template: bool,
         remarks: list[Remark],
+        labels_choices: bool,
     ):
         self._row = row
         self._layout = layout
         self._mapping = mapping
         self._has_template = has_template
         self._remarks = remarks
+        self._labels_choices = labels_choices
         self._answering = "chosen" if "chosen" in layout else "answer"
         self.used: dict[str, str] = {}
 
@@ -115,7 +117,7 @@ class Builder:
         for column in columns if questions else ():
             self.used[column] = "context"
             question = turns[questions[-1]]
-            if paragraph := _paragraph(column, self._row[column]):
+            if paragraph := _paragraph(column, self._labelled(column) or self._row[column]):
                 turns[questions[-1]] = {**question, "content": f"{question['content']}\n\n{paragraph}"}
         return turns
 
@@ -183,8 +185,15 @@ class Builder:
             is_sure = name in ("input", "context") or normalized(column) in self._mapping
             if is_sure or not (paragraph.strip() in question or question.strip() in paragraph):
                 self.used[column] = "context"
+                if labelled := self._labelled(column):
+                    paragraph = "\n".join(labelled)
                 paragraphs.insert(0 if name == "instruction" else len(paragraphs), paragraph)
         return "\n\n".join(paragraph for paragraph in paragraphs if not cells.is_empty(paragraph))
+
+    def _labelled(self, column: str) -> list[str] | None:
+        if not self._labels_choices or name_of(column) not in choices.NAMES:
+            return None
+        return choices.labelled(column, self._row[column], self._cell(self._answering), self._remarks)
 
     def _text(self, role: str) -> str:
         """The columns of a role, with an empty line between them. An answer may be a JSON object."""

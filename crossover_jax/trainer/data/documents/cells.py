@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from crossover_jax.trainer.data.column_roles import as_flag
 from crossover_jax.trainer.data.documents.sources import MAX_ROW, BadInput, too_large
 
 YES = ("true", "yes", "good", "desirable", "chosen", "accepted", "correct", "wahr", "vrai", "verdadero")
@@ -51,9 +52,10 @@ def text(column: str, cell: Any) -> str:
         return ""
     if isinstance(cell, list | dict):
         part = 0 if isinstance(cell, list) else next(iter(cell), "KEY")
+        flag = as_flag({f"{column}.{part}": "ROLE"})
         raise BadInput(
             f"`{column}` must be a string, got {shown(cell)}: save one row per document (in pandas, with "
-            f"orient='records'), or give a part of it a role, as in --config.dataset.columns={column}.{part}=ROLE"
+            f"orient='records'), or give a part of it a role, as in {flag}"
         )
     return str(cell)
 

@@ -9,12 +9,14 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from crossover_jax.trainer.data.column_roles import IGNORE, OTHERS, normalized
+from crossover_jax.trainer.data.column_roles import IGNORE, OTHERS, as_flag, normalized
 from crossover_jax.trainer.data.documents import cells, layouts, messages
 from crossover_jax.trainer.data.documents.builder import Builder, is_repeated, read_as
 from crossover_jax.trainer.data.documents.kinds import EMPTY, MAPPING, Document, Remark, Tally
 from crossover_jax.trainer.data.documents.layouts import Layout, name_of
 from crossover_jax.trainer.data.documents.sources import BadInput
+from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
+from crossover_jax.trainer.quoting import for_shell
 
 
 class Reader:
@@ -32,9 +34,10 @@ class Reader:
       dropping: those for whose 0 or "no" a row was left out.
     """
 
-    def __init__(self, mapping: Mapping[str, str], *, has_template: bool):
+    def __init__(self, mapping: Mapping[str, str], *, has_template: bool, labels_choices: bool = True):
         self._mapping = mapping
         self._has_template = has_template
+        self._labels_choices = labels_choices
         self._parents = {column[: dot.start()] for column in mapping for dot in re.finditer(r"\.", column)}
         self._layout = functools.lru_cache(maxsize=256)(self._checked_layout)
         self._unused = functools.lru_cache(maxsize=1024)(self._unused_remark)
@@ -52,7 +55,7 @@ class Reader:
         if flags := self._flags(row, layout):
             filled = tuple(column for column in filled if column not in flags)
             layout = self._layout(tuple(column for column in row if column not in flags), filled) or {}
-        builder = Builder(row, layout, self._mapping, self._has_template, remarks)
+        builder = Builder(row, layout, self._mapping, self._has_template, remarks, self._labels_choices)
         if self._is_marked_bad(row, layout.get("label", ()) + flags, builder.used, remarks):
             return None
         document = builder.document() if layout else ""
@@ -85,7 +88,8 @@ class Reader:
             return None
         concerned = [(read_as(str, ((column, "text"),)), is_filled), (EMPTY, list(map(operator.not_, is_filled)))]
         for other, values in table.items():
-            concerned.append((self._unused(other, cells.has_prose(values)), cells.are_filled(values)))
+            matters = cells.has_prose(values) or _names_held_out(values)
+            concerned.append((self._unused(other, matters), cells.are_filled(values)))
         tallies = [Tally(remark, sum(flags), flags.index(True)) for remark, flags in concerned if any(flags)]
         return [text if flag else "" for text, flag in zip(texts, is_filled, strict=True)], tallies
 
@@ -134,8 +138,8 @@ class Reader:
                 is_decided = not self._mapping.keys().isdisjoint((normalized(answer), normalized(column), OTHERS))
                 if name_of(column) in layouts.REVISIONS and not is_decided:
                     raise BadInput(
-                        f"beside `{column}`, `{answer}` may be a draft: choose by {MAPPING}={answer}=answer "
-                        f"or {MAPPING}={column}=answer"
+                        f"beside `{column}`, `{answer}` may be a draft: choose by {as_flag({answer: 'answer'})} "
+                        f"or {as_flag({column: 'answer'})}"
                     )
         return layout
 
@@ -162,7 +166,7 @@ class Reader:
             if value is not None and (value > 0) == is_negated:
                 if str(row[column]).strip().lower() in ("0", "0.0", "no"):
                     self.dropping.add(normalized(column))
-                advice = "" if is_asked else f"if it means something else, pass {MAPPING}={column}=ignore"
+                advice = "" if is_asked else f"if it means something else, pass {as_flag({column: IGNORE})}"
                 remarks.append(Remark(f"left out, since `{column}` marks them as not to be learnt", advice))
                 return True
             if value in (0, 1) or is_asked:
@@ -172,27 +176,33 @@ class Reader:
         return False
 
     def _remark(self, column: str, cell: Any, document: Document | None) -> Remark:
-        remark = self._unused(column, cells.is_prose(cell))
+        remark = self._unused(column, cells.is_prose(cell) or _names_held_out([cell]))
         if not remark.advice or document is None or isinstance(document, str):
             return remark
         if messages.is_media(name_of(column)) and cell != "[]":
             raise BadInput(
                 f"a row must hold only text, got `{column}`, which the model would not see: remove such rows, or pass "
-                f"{MAPPING}={column}=ignore"
+                f"{as_flag({column: IGNORE})}"
             )
         if is_repeated(cell, document) and (cells.is_prose(cell) or name_of(column) in layouts.NAMES["question"]):
             return Remark(f"with the column `{column}`, which repeats what is used")
         return remark
 
-    def _unused_remark(self, column: str, is_prose: bool) -> Remark:
+    def _unused_remark(self, column: str, matters: bool) -> Remark:
         name = cells.shortened(column, 60)
         role = self._mapping.get(normalized(column))
         if role == IGNORE or (role is None and OTHERS in self._mapping):
             return Remark(f"with the column `{name}`, which is ignored as asked")
         advice = ""
-        if role is not None or is_prose or layouts.is_telling(column):
-            advice = f"give it a role with {MAPPING}, or pass {name}=ignore there"
+        if role is not None or matters or layouts.is_telling(column):
+            advice = f"give it a role with {MAPPING}, or pass {for_shell(name)}=ignore there"
         return Remark(f"with the column `{name}`, which is not used", advice)
+
+
+def _names_held_out(values: Sequence[Any]) -> bool:
+    """Whether a cell says "test" or the like, as in a column of splits with any name."""
+    words = {value for value in values if type(value) is str and len(value) < 16}
+    return any(VOCABULARY.splits.get(word.strip().lower()) in HELD_OUT for word in words)
 
 
 def _described(row: Mapping[str, Any]) -> Iterable[str]:

@@ -15,6 +15,7 @@ from crossover_jax.trainer.data.documents.dialect import Dialect
 from crossover_jax.trainer.data.documents.kinds import Chat, Completion, Message, Remark, Tally
 from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.documents.sources import BadInput
+from crossover_jax.trainer.huggingface.sandbox import OverBudget
 from crossover_jax.trainer.huggingface.template import Template, TemplateError
 from crossover_jax.trainer.huggingface.tokenizer import Ids, Tokenizer
 
@@ -98,6 +99,7 @@ class Encoder:
     def __init__(self, tokenizer: Tokenizer, reading: Reading):
         self._tokenizer = tokenizer
         self._reading = reading
+        self._rules = reading.rules
         self._reader = reading.reader(has_template=tokenizer.has_template)
         self._dialect = functools.cache(Dialect)
 
@@ -136,7 +138,7 @@ class Encoder:
                     documents.append(self._masked(draft, next(ids), remarks[number], counts))
                 else:
                     documents.append(draft)
-        except (BadInput, TemplateError) as error:
+        except (BadInput, TemplateError, OverBudget) as error:
             raise BadRow(str(error), batch.places[number]) from None
         except RecursionError:
             raise BadRow("the row is nested too deeply: remove it", batch.places[number]) from None
@@ -167,7 +169,7 @@ class Encoder:
             remarks.append(NO_TOOLS)
             messages = [{**each, "content": each.get("content") or "", "tool_calls": None} for each in chat.messages]
             chat = Chat(messages, {**chat.options, "tools": None}, chat.first_trained)
-        return chat if self._reading.version == 1 else self._dialect(template).adapted(chat, remarks)
+        return self._dialect(template).adapted(chat, remarks) if self._rules.adapts_chats else chat
 
     def _masked(self, draft: _Rendered, bare: Ids, remarks: list[Remark], counts: Counts) -> Masked | None:
         tokenizer = self._tokenizer
@@ -181,8 +183,10 @@ class Encoder:
         require_embedded(ids, tokenizer, self._reading.vocab_size)
         if isinstance(source, Chat):
             template = self._template(source)
-            spans = template.spans(text, source.messages, turns, source.options)
-            if self._reading.version > 1:
+            spans = template.spans(
+                text, source.messages, turns, source.options, by_excerpts=self._rules.renders_excerpts
+            )
+            if self._rules.adapts_chats:
                 remarks.extend(audit.check(source, text, dict(zip(turns, spans, strict=True)), template))
             trained = tokenizer.tokens_within(text, ids, spans)
             key = key_of("".join(message.get("content") or "" for message in source.messages))

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents import cells, code_pages, json_rows, spreadsheets, tables
 from crossover_jax.trainer.data.documents.sources import BadInput, Rows, Schema, Source, read_bytes, read_text
+from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
 
 FORMATS = {
     ".txt": "plain",
@@ -60,6 +61,7 @@ def table_rows(
     is_header: Callable[[tuple[str, ...]], bool],
     encoding: str | None = None,
     account: Account | None = None,
+    rules: Rules = LATEST_RULES,
 ) -> Iterator[tuple[int, dict[str, Any]]]:
     """The numbered rows of a table that is not about text, with all columns. Raises `ValueError` with the place."""
 
@@ -69,7 +71,9 @@ def table_rows(
             f"the columns must be known, got {names}: give them roles with --config.dataset.columns", number
         )
 
-    schema = Schema(is_header, bool, lambda _, first: isinstance(first, dict) and is_header(tuple(first)), unknown)
+    schema = Schema(
+        is_header, bool, lambda _, first: isinstance(first, dict) and is_header(tuple(first)), unknown, rules=rules
+    )
     source = Source(path, name)
     by_line = Account()
     try:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from crossover_jax.trainer.data.column_roles import normalized
+from crossover_jax.trainer.data.column_roles import as_flag, normalized
 from crossover_jax.trainer.data.documents import cells, messages
 from crossover_jax.trainer.data.documents.kinds import MAPPING
 from crossover_jax.trainer.data.documents.sources import BadInput, Schema
@@ -69,7 +69,9 @@ REVISIONS = ("corrected", "critiques")  # beside them, the answer is a draft
 TELLING = re.compile(
     r"(^|_)(answer|response|output|completion|solution|target|summary|explanation|rationale|translation|hint|label|"
     r"score|rating|reward|rank|feedback|split|role|speaker|mask|skip|bad|chosen|rejected|prompt|instruction|question)s?(_\w|\d)?$"
+    r"|^(op|(option|choice|ending)_?)[a-e\d]$|^[a-e]$|^is_(val|valid|test|train)$"
 )
+BOOKKEEPING = re.compile(r"(^|_)(u?u?id|idx|index|nr|no|url|date|time|timestamp|lang|language)$|^(#|unnamed|$)")
 UNREADABLE = {
     "input_ids": "token ids, which only their own tokenizer can read: give the text",
     "completions": "several completions or steps, as a reward model learns them: keep the good one as `completion`",
@@ -162,14 +164,30 @@ def unknown_columns(columns: Iterable[str], number: int | None = None) -> BadInp
     columns = list(columns)
     listed = cells.shortened(", ".join(f"`{column}`" for column in columns), 200)
     names = [name_of(column.partition("[")[0]) for column in columns]
-    advice = f"give the columns roles, as in {MAPPING}=NAME=text or {MAPPING}=NAME=question,NAME=answer"
+    advice = f"give the columns roles, as in {' or '.join(map(as_flag, _likely_roles(columns)))}"
     if unreadable := [UNREADABLE[name] for name in names if name in UNREADABLE]:
         advice = f"it has {unreadable[0]}"
     elif not set(names).isdisjoint(NAMES["question"]):
-        advice = f"it has a question without an answer; name one, as in {MAPPING}=NAME=answer"
+        advice = f"it has a question without an answer; name one, as in {as_flag(_likely_roles(columns)[0])}"
     return BadInput(
         f"a row must have the column `text`, `messages`, or a question and an answer, got {listed}: {advice}", number
     )
+
+
+def _likely_roles(columns: list[str]) -> list[dict[str, str]]:
+    """Mappings by which such rows can be read, for the user to choose from. `log[who, says]` is a list of objects."""
+    names = [column for column in columns if len(column) <= 60 and not BOOKKEEPING.search(name_of(column))]
+    for name in names:
+        if chat := re.fullmatch(r"(.+)\[([^,]+), ([^,]+)\]", name):
+            return [{chat[1]: "messages", chat[2]: "role", chat[3]: "content"}]
+    others = [name for name in names if name_of(name) not in NAMES["question"] + NAMES["answer"]] or ["NAME"]
+    if any(name_of(name) in NAMES["question"] for name in names):
+        return [{others[-1]: "answer"}]
+    if any(name_of(name) in NAMES["answer"] for name in names) and len(names) > 1:
+        return [{others[0]: "question"}]
+    if len(names) < 2:
+        return [{(names or others)[0]: "text"}]
+    return [{names[0]: "question", names[1]: "answer"}, dict.fromkeys(names[:2], "text")]
 
 
 def _given(columns: tuple[str, ...], mapping: Mapping[str, str]) -> Layout:

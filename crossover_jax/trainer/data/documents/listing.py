@@ -9,18 +9,22 @@ from typing import NamedTuple
 
 from crossover_jax.trainer.data import cache, hub_datasets, text
 from crossover_jax.trainer.data.account import Account
-from crossover_jax.trainer.data.documents import split_names, version1
+from crossover_jax.trainer.data.documents import version1
 from crossover_jax.trainer.data.documents.formats import FORMATS
 from crossover_jax.trainer.data.documents.sources import Source
-from crossover_jax.trainer.data.documents.split_names import SPLITS
+from crossover_jax.trainer.data.documents.splits import Splits, in_folder, on_hub, path_names
+from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
+from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
 from crossover_jax.trainer.files.paths import is_bucket
+from crossover_jax.trainer.quoting import one_line
 
-Splits = dict[str | None, list[Source]]
 ABOUT_THE_DATA = re.compile(
     r"(readme|licen[cs]e|copying|changelog|citation)(\.\w+)?|(dataset_infos?|dataset_dict|metadata|state)\.json|~\$.*"
     r"|cache-[0-9a-f]{16}.*\.arrow"  # what `map` of the library `datasets` leaves beside a saved data set
 )
+OF_PROGRAMS = ("config.json", "requirements.txt")
 MAY_HOLD_TEXT = (".pdf", ".doc", ".docx", ".odt", ".rtf", ".epub", ".html", ".htm", ".xml", ".tex", ".zip", ".tar")
+LINKED = "a second path to the same folder"
 NAMED_FILES = 10  # for each reason not to read them
 
 
@@ -41,25 +45,27 @@ class _Location(NamedTuple):
     selection: hub_datasets.Selection | None
 
 
-def files(data: str, eval_data: str | None, revision: str | None = None, version: int = 2) -> Listing:
+def files(data: str, eval_data: str | None, revision: str | None = None, rules: Rules = LATEST_RULES) -> Listing:
     """The files of --data and --eval_data, on this host. Raises `ValueError` if either has none that can be read."""
-    locations = [_find("--data", data, revision, version)]
-    readable, splits, _, _ = locations[0]
+    locations = [_find("--data", data, revision, rules)]
+    readable, splits, _, selection = locations[0]
     train = readable
     held_out = []
-    if splits["validation"] or splits["test"]:
+    if splits["validation"] or splits["test"] or (selection is not None and rules.follows_datasets):
         train = splits["train"] or splits[None]  # an all.jsonl beside train.jsonl would have the held-out rows too
         held_out = splits["validation"] or splits["test"]
     if not train:
         train = readable
         held_out = []
     if eval_data is not None:
-        locations.append(_find("--eval_data", eval_data, hub_datasets.revision_for(eval_data, data, revision), version))
+        locations.append(_find("--eval_data", eval_data, hub_datasets.revision_for(eval_data, data, revision), rules))
         readable, splits, _, _ = locations[1]
         held_out = splits["validation"] or splits["test"] or readable
         seen = set(map(_identity, held_out))
         train = [source for source in train if _identity(source) not in seen] or train
     account = _account(locations, train, held_out)
+    if len(locations[0].readable) > 1 or pathlib.PurePath(data).name != train[0].path.name:
+        _warn_of_names(locations[0].readable, set(train), account)
     used = {source.path for source in [*train, *held_out]}
     for selection in filter(None, (location.selection for location in locations)):
         snapshot = selection.source
@@ -68,15 +74,17 @@ def files(data: str, eval_data: str | None, revision: str | None = None, version
     return Listing(train, held_out, account)
 
 
-def _find(flag: str, location: str, revision: str | None, version: int) -> _Location:
+def _find(flag: str, location: str, revision: str | None, rules: Rules) -> _Location:
     selection = None
     if hub_datasets.is_hub(location):
-        selection = hub_datasets.select(location, revision)
+        selection = hub_datasets.select(location, revision, rules)
         sources = _on_hub(selection, selection.names)
         stray = dict.fromkeys(_on_hub(selection, selection.others), "not in this subset and these splits")
     else:
         sources = [Source(path, _name(location, path)) for path in text.files(location, flag)]
         stray = dict.fromkeys(_hidden(location), "hidden")
+        if rules.skips_linked_copies:
+            stray |= dict.fromkeys(_linked_copies(sources), LINKED)
     if not sources:
         raise ValueError(
             f"`{flag}` must be a file, a folder with files, or a pattern such as 'texts/**/*.txt', got {location}, "
@@ -85,9 +93,10 @@ def _find(flag: str, location: str, revision: str | None, version: int) -> _Loca
     last = pathlib.PurePath(location)
     names_a_file = len(sources) == 1 and sources[0].path.name == last.name and not os.path.isdir(location)
     names_a_suffix = glob.has_magic(location) and last.suffix and not glob.has_magic(last.suffix)
-    suffixes = version1.SUFFIXES if version == 1 else FORMATS
+    suffixes = FORMATS if rules.has_column_roles else version1.SUFFIXES
     for source in () if names_a_file else sources:
-        if ABOUT_THE_DATA.fullmatch(source.plain_name) or "__MACOSX" in source.path.parts:
+        is_of_program = rules.follows_datasets and source.plain_name in OF_PROGRAMS
+        if is_of_program or ABOUT_THE_DATA.fullmatch(source.plain_name) or "__MACOSX" in source.path.parts:
             stray[source] = "about the data"
         elif not names_a_suffix and source.suffix not in suffixes:
             stray[source] = f"suffix {source.suffix}" if source.suffix else "no suffix"
@@ -98,8 +107,10 @@ def _find(flag: str, location: str, revision: str | None, version: int) -> _Loca
             f"`{flag}` must hold files that end in {', '.join(suffixes)}, got only {listed(sources)}: name a file, or "
             "a pattern such as 'texts/**/*.tex', to read others as plain text."
         )
+    if selection is not None and not selection.splits and rules.follows_datasets:
+        return _Location(readable, on_hub(readable, rules.text_names), stray, selection)
     if selection is None or not selection.splits:
-        return _Location(readable, _splits(readable, version), stray, selection)
+        return _Location(readable, in_folder(readable, rules), stray, selection)
     splits: Splits = {None: []}
     for split, names in selection.splits.items():
         splits[split] = [source for source in _on_hub(selection, names) if source not in stray]
@@ -112,7 +123,7 @@ def _account(locations: Sequence[_Location], train: Sequence[Source], held_out: 
     for location in locations:
         splits = {source: f"{split or 'no'} split" for split, sources in location.splits.items() for source in sources}
         for source, reason in (splits | location.stray).items():
-            if _identity(source) not in accounted:
+            if _identity(source) not in accounted or reason == LINKED:
                 accounted.add(_identity(source))
                 unread.setdefault(reason, []).append(source)
     account = Account()
@@ -124,10 +135,33 @@ def _account(locations: Sequence[_Location], train: Sequence[Source], held_out: 
             account.warn("file", fate, None, count=len(sources), advice="to train on them, save their text as .txt")
         else:
             account.note("file", fate, None, count=len(sources))
-    for source in train if len(train) > 1 and locations[0].splits["train"] else ():
-        if split_names.within(source.plain_name) in ("validation", "test"):
-            account.warn("file", "trained on despite the name", source.name, advice="to hold it out, pass --eval_data")
     return account
+
+
+def _warn_of_names(readable: Sequence[Source], train: set[Source], account: Account) -> None:
+    """Name the files for training that may be meant for evaluation, by today's words whatever the run's version."""
+    named = {
+        source: {split for name in names for split in VOCABULARY.splits_in(name)}
+        for source, names in zip(readable, path_names(readable), strict=True)
+        if source in train
+    }
+    has_train = any("train" in splits for splits in named.values())
+    advice = "to hold it out, pass --eval_data"
+    for source, splits in named.items():
+        if not splits.isdisjoint(HELD_OUT):
+            account.warn("file", "trained on despite the name", source.name, advice=advice)
+        elif has_train and not splits:
+            account.warn("file", "of no split trained on, beside files named train", source.name, advice=advice)
+
+
+def _linked_copies(sources: Sequence[Source]) -> list[Source]:
+    """Of several paths to a folder, the real one is kept, or else the shortest."""
+    kept: dict[pathlib.Path, pathlib.Path] = {}
+    folders = {source.path.parent for source in sources}
+    for folder in sorted(folders, key=lambda path: (path.resolve() != path.absolute(), len(path.parts), path)):
+        kept.setdefault(folder.resolve(), folder)
+    originals = set(kept.values())
+    return [source for source in sources if source.path.parent not in originals]
 
 
 def _identity(source: Source) -> pathlib.Path:
@@ -156,7 +190,7 @@ def _exported(sources: Sequence[Source]) -> list[Source]:
 
 def listed(sources: Sequence[Source], limit: int = 3) -> str:
     """The first few names, for a sentence."""
-    names = ", ".join(source.name for source in sources[:limit])
+    names = ", ".join(one_line(source.name) for source in sources[:limit])
     if len(sources) > limit:
         return f"{names} and {len(sources) - limit:,} more"
     return names
@@ -166,34 +200,3 @@ def _name(location: str, path: pathlib.Path) -> str:
     if is_bucket(location):
         return f"gs://{path.relative_to(cache.folder() / 'objects')}"
     return str(path)
-
-
-def _splits(sources: Sequence[Source], version: int) -> Splits:
-    """The files by the split that their paths name.
-
-    A folder or file that is called "test", "test_data" or "test-00001" names one. "chat_test.csv" does only
-    beside a "chat_train.csv", so that "driving test.txt" is a text like any other.
-    """
-    root = os.path.commonpath([source.path.absolute().parent for source in sources])
-    labels = [_label(source, root, version) for source in sources]
-    others = {(split == "train", rest) for split, rest in labels if split}
-    splits: Splits = {"train": [], "validation": [], "test": [], None: []}
-    for source, (split, rest) in zip(sources, labels, strict=True):
-        has_sibling = (split != "train", rest) in others
-        splits[split if not rest or has_sibling else None].append(source)
-    return splits
-
-
-def _label(source: Source, root: str, version: int) -> tuple[str | None, tuple[str, ...]]:
-    """The split in the name of a file or of a folder above it, and the other words of that name."""
-    folders = source.path.absolute().parent.relative_to(root).parts
-    found: tuple[str | None, tuple[str, ...]] = (None, ())
-    for name in [*folders, pathlib.PurePath(source.plain_name).stem]:
-        words = split_names.words(name, version)
-        rest = tuple(word for word in words if word not in SPLITS)
-        if len(rest) == len(words) - 1:
-            (split,) = (SPLITS[word] for word in words if word in SPLITS)
-            if not rest:
-                return split, rest
-            found = (split, rest)
-    return found

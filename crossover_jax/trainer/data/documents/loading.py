@@ -11,6 +11,7 @@ from crossover_jax.trainer.data.documents import code_pages, layouts, listing, r
 from crossover_jax.trainer.data.documents.packed import Packed
 from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.documents.sources import Source
+from crossover_jax.trainer.data.rules import LATEST, rules_of
 from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
 from crossover_jax.trainer.processes import say
 
@@ -29,7 +30,7 @@ def load(
     encoding: str | None = None,
     revision: str | None = None,
     date: str | None = None,
-    reader_version: int = 2,
+    reader_version: int = LATEST,
     vocab_size: int | None = None,
     num_examples: int = 1,
 ) -> tuple[Packed, Packed]:
@@ -55,9 +56,9 @@ def load(
     """
     if sequence < 2:
         raise ValueError(f"`config.dataset.sequence` must be at least 2, got {sequence}.")
-    if reader_version != 2 and (reader_version != 1 or columns):
+    if not rules_of(reader_version).has_column_roles and columns:
         raise ValueError(
-            f"`config.dataset.reader_version` must be 2, or 1 without `config.dataset.columns`, got {reader_version}: "
+            f"`config.dataset.reader_version` must be 2 or more beside `config.dataset.columns`, got {reader_version}: "
             "leave it out, in a new run."
         )
     reading = Reading(
@@ -68,7 +69,7 @@ def load(
         vocab_size=vocab_size if vocab_size is not None and vocab_size < tokenizer.vocab_size else None,
         date=_day(date) if tokenizer.prints_date else None,
     )
-    files = listing.files(str(data), None if eval_data is None else str(eval_data), revision, reader_version)
+    files = listing.files(str(data), None if eval_data is None else str(eval_data), revision, reading.rules)
     for line in files.account.lines():
         say(line)
     if is_held_out_given and files.held_out and eval_data is None:
@@ -118,7 +119,7 @@ def load_dataset(
 
 def _entry(sources: list[Source], tokenizer: Tokenizer, reading: Reading, *, held_out: float) -> store.Entry:
     entry = store.entry(sources, tokenizer, reading, held_out=held_out)
-    if reading.version == 1 and reading.date == datetime.date.today():
+    if not reading.rules.records_date and reading.date == datetime.date.today():
         for day, tokens_hash in version1.cached_days(entry.folder.parent, entry.counts.rows):
             dated = store.entry(sources, tokenizer, reading._replace(date=day), held_out=held_out)
             if dated.train.hash == tokens_hash:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from crossover_jax.trainer.data.column_roles import IGNORE, normalized
+from crossover_jax.trainer.data.column_roles import IGNORE, as_flag, normalized
 from crossover_jax.trainer.data.documents import calls, cells
 from crossover_jax.trainer.data.documents.kinds import MAPPING, Message, Remark
 from crossover_jax.trainer.data.documents.sources import BadInput
@@ -117,7 +117,7 @@ def _renamed(fields: dict[str, Any], mapping: Mapping[str, str], remarks: list[R
                 fields[f"{role} (replaced)"] = fields[role]
             fields[role] = fields.pop(key)
         elif is_media(key) and not cells.is_empty(value):
-            raise BadInput(f"must hold only text, got `{key}`: remove the row, or pass {MAPPING}={key}=ignore")
+            raise BadInput(f"must hold only text, got `{key}`: remove the row, or pass {as_flag({key: 'ignore'})}")
     return fields
 
 
@@ -169,7 +169,7 @@ def _role(speaker: Any, mapping: Mapping[str, str]) -> str:
     if role not in ROLES + CALLS:
         raise BadInput(
             f"must have one of the roles {', '.join(ROLES)}, got {cells.shown(name)}: say who speaks, as in "
-            f"{MAPPING}={cells.shortened(name, 30)}=assistant"
+            f"{as_flag({cells.shortened(name, 30): 'assistant'})}"
         )
     return role
 

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from crossover_jax.trainer.data.documents import columns, layouts, version1
 from crossover_jax.trainer.data.documents.sources import Schema
+from crossover_jax.trainer.data.rules import LATEST, Rules, rules_of
 
 
 class Reading(NamedTuple):
@@ -13,13 +14,18 @@ class Reading(NamedTuple):
     sequence: int
     mapping: tuple[tuple[str, str], ...] = ()  # of columns to roles
     encoding: str | None = None
-    version: int = 2
+    version: int = LATEST
     vocab_size: int | None = None
     date: datetime.date | None = None
 
+    @property
+    def rules(self) -> Rules:
+        return rules_of(self.version)
+
     def schema(self) -> Schema:
-        return version1.SCHEMA if self.version == 1 else layouts.schema(dict(self.mapping))
+        schema = layouts.schema(dict(self.mapping)) if self.rules.has_column_roles else version1.SCHEMA
+        return schema._replace(rules=self.rules)
 
     def reader(self, *, has_template: bool) -> columns.Reader:
-        kind = version1.Reader if self.version == 1 else columns.Reader
-        return kind(dict(self.mapping), has_template=has_template)
+        kind = columns.Reader if self.rules.has_column_roles else version1.Reader
+        return kind(dict(self.mapping), has_template=has_template, labels_choices=self.rules.labels_choices)

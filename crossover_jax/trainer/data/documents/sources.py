@@ -16,10 +16,11 @@ from typing import Any, NamedTuple
 
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents import code_pages
+from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
+from crossover_jax.trainer.limits import MAX_ROW
 
 Rows = Iterator[tuple[int, Any]]  # each with its number, or with the line in which it begins
 BLOCK = 2**18  # bytes that are read at a time
-MAX_ROW = 2**25  # characters in one row of JSON, CSV or Parquet; ten times "War and Peace"
 COMPRESSED = (".gz", ".bz2", ".xz", ".zst", ".zstd")
 
 
@@ -63,6 +64,7 @@ class Schema(NamedTuple):
     holds_rows: Callable[[str, Any], bool]  # by the key of a JSON list and its first element
     unknown: Callable[[Iterable[str], int | None], BadInput]  # the error for other columns in some line
     restore: Callable[[Any], Any] | None = None  # a cell of Parquet, if not by its type
+    rules: Rules = LATEST_RULES
 
 
 def too_large(number: int | None = None) -> BadInput:

@@ -1,13 +1,18 @@
 """Rows of the workbooks of Excel and LibreOffice."""
 
 import datetime
+import itertools
 import pathlib
 from collections.abc import Iterator
 from typing import Any
 
 from crossover_jax.trainer.data.account import Account
-from crossover_jax.trainer.data.documents import split_names, tables
+from crossover_jax.trainer.data.documents import sheet_sizes, tables
 from crossover_jax.trainer.data.documents.sources import BadInput, Rows, Schema
+from crossover_jax.trainer.data.rules import Rules
+from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
+
+NEAR = 64  # columns that are kept even if empty: a table without a header is read by their positions
 
 
 class NoTable(BadInput):
@@ -18,7 +23,7 @@ def read(path: pathlib.Path, schema: Schema, account: Account) -> Rows:
     """The rows of every visible sheet that has a header, as strings, with their numbers. Raises `BadInput`."""
     errors = []
     has_rows = False
-    for name, grid in _sheets(path, account):
+    for name, grid in _sheets(path, schema.rules, account):
         top = enumerate(grid[: tables.TITLE_LINES + 1], 1)
         candidates = [tables.Header(number, list(map(_text, cells)), "") for number, cells in top if any(cells)]
         try:
@@ -28,10 +33,16 @@ def read(path: pathlib.Path, schema: Schema, account: Account) -> Rows:
             account.warn("sheet", f"`{name}` not read, for lack of known columns", None, advice="name them in a header")
             continue
         has_rows = True
-        keys = tables.distinct(header.names)
-        for number, values in enumerate(grid[header.line :], header.line + 1):
+        filled = [(number, values) for number, values in enumerate(grid, 1) if values.count("") < len(values)]
+        # Up to a stray cell far to the right, there are thousands of columns with nothing in them.
+        columns = zip(*(values for _, values in filled), strict=True)
+        is_kept = [place < NEAR or column.count("") < len(column) for place, column in enumerate(columns)]
+        keys = list(itertools.compress(tables.distinct(header.names), is_kept))
+        names = list(itertools.compress(header.names, is_kept))
+        for number, whole_row in filled:
+            values = list(itertools.compress(whole_row, is_kept))
             cells = list(map(_text, values))
-            if any(map(str.strip, cells)) and cells != header.names:
+            if number > header.line and any(map(str.strip, cells)) and cells != names:
                 if any(_has_format(value) and schema.is_known(key) for key, value in zip(keys, values, strict=True)):
                     account.note("row", "with a date or fraction, read as its value and not as it is displayed", number)
                 yield number, dict(zip(keys, cells, strict=True))
@@ -39,15 +50,16 @@ def read(path: pathlib.Path, schema: Schema, account: Account) -> Rows:
         raise NoTable(str(errors[0]), errors[0].number)
 
 
-def _sheets(path: pathlib.Path, account: Account) -> Iterator[tuple[str, list[list[Any]]]]:
+def _sheets(path: pathlib.Path, rules: Rules, account: Account) -> Iterator[tuple[str, list[list[Any]]]]:
     try:
         import python_calamine
     except ImportError:
         raise BadInput("a workbook needs a further package: run `pip install python-calamine`") from None
+    sheet_sizes.require_bounded(path)
     try:
         with open(path, "rb") as file:
             workbook = python_calamine.CalamineWorkbook.from_filelike(file)
-        held_out = [name for name in workbook.sheet_names if split_names.of_name(name) in ("validation", "test")]
+        held_out = _held_out(workbook.sheet_names, rules)
         for sheet in workbook.sheets_metadata:
             if sheet.visible != python_calamine.SheetVisibleEnum.Visible:
                 account.note("sheet", f"`{sheet.name}` not read, as it is hidden", None)
@@ -55,9 +67,25 @@ def _sheets(path: pathlib.Path, account: Account) -> Iterator[tuple[str, list[li
                 advice = "save it as a file for --eval_data, or rename it"
                 account.warn("sheet", f"`{sheet.name}` not read, as it is for evaluation", None, advice=advice)
             elif grid := workbook.get_sheet_by_name(sheet.name).to_python(skip_empty_area=False):
+                if (
+                    len(workbook.sheet_names) > 1
+                    and sheet.name not in held_out
+                    and VOCABULARY.split_of(sheet.name) in HELD_OUT
+                ):
+                    account.warn(
+                        "sheet", f"`{sheet.name}` read despite its name", None, advice="to leave it out, hide it"
+                    )
                 yield sheet.name, grid
     except python_calamine.CalamineError as error:
         raise BadInput(f"the workbook is damaged or has a password ({error}): save it again") from None
+
+
+def _held_out(sheets: list[str], rules: Rules) -> list[str]:
+    """A name with other words, such as "Blood test", counts only beside a sheet for training."""
+    vocabulary = rules.text_names
+    has_train = rules.follows_datasets and "train" in map(vocabulary.split_of, sheets)
+    candidates = [name for name in sheets if has_train or len(vocabulary.words(name)) == 1]
+    return [name for name in candidates if vocabulary.split_of(name) in HELD_OUT]
 
 
 def _text(value: Any) -> str:

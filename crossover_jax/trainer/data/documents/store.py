@@ -33,6 +33,9 @@ CODE = (  # what decides on the tokens and their account
     "data/account.py",
     "data/column_roles.py",
     "data/documents/*.py",
+    "data/rules.py",
+    "data/split_names.py",
+    "huggingface/sandbox.py",
     "huggingface/template.py",
     "huggingface/tokenizer*.py",
 )

@@ -77,8 +77,9 @@ def distinct(names: list[str]) -> list[str]:
     >>> distinct(["", "text", "note", "note"])
     ['#1', 'text', 'note', 'note#4']
     """
+    first_places = {name: place for place, name in reversed(list(enumerate(names)))}
     return [
-        name if name.strip() and name not in names[:place] else f"{name.strip()}#{place + 1}"
+        name if name.strip() and first_places[name] == place else f"{name.strip()}#{place + 1}"
         for place, name in enumerate(names)
     ]
 

@@ -79,8 +79,19 @@ def _rows(
 def _size(row: Any) -> int:
     size = PER_ELEMENT
     for cell in row.values() if type(row) is dict else (row,):
-        if type(cell) is str:
+        if type(cell) in (str, bytes):
             size += len(cell)
-        elif type(cell) is list:
-            size += PER_ELEMENT * len(cell)
+        elif type(cell) in (list, dict):
+            size += max(PER_ELEMENT * len(cell), _nested_size(cell))
     return size
+
+
+def _nested_size(cell: list | dict) -> int:
+    size = 0
+    parts: list[Any] = [cell]
+    for part in parts:  # which grow meanwhile
+        if type(part) in (str, bytes):
+            size += len(part)
+        elif type(part) in (list, dict):
+            parts.extend(part.values() if type(part) is dict else part)
+    return size + len(parts)

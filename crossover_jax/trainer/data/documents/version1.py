@@ -64,7 +64,7 @@ class Reader(columns.Reader):
                 try:
                     return _document(layout, row, self._has_template)
                 except (KeyError, TypeError, AttributeError):
-                    raise BadInput("the messages need --config.dataset.reader_version=2: start a new run") from None
+                    raise BadInput("the messages need a later config.dataset.reader_version: start a new run") from None
         remarks.append(EMPTY)
         return None
 

@@ -12,10 +12,10 @@ from PIL import ExifTags, Image, ImageOps
 
 from crossover_jax.trainer.data.images import deep
 from crossover_jax.trainer.data.images.pixel_range import FULL, Extent, PixelRange, extent_of
+from crossover_jax.trainer.limits import MAX_PIXELS
 from crossover_jax.trainer.processes import changes
 
-MAX_PIXELS = 250_000_000  # the largest sensors of cameras and phones have 200 million
-LARGE = 50_000_000  # pixels; such images are decoded one at a time, because each takes up to a gigabyte
+LARGE = 50_000_000  # pixels; such images are decoded one at a time, because each takes gigabytes
 # Not all that Pillow knows: for some it starts other programs, and some have no signature and would match any file.
 FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF", "AVIF", "JPEG2000", "PPM")
 ENDINGS = (
@@ -149,6 +149,15 @@ def _as_shown(image: Image.Image, mode: str) -> Image.Image:
         ImageOps.exif_transpose(image, in_place=True)
     if image.mode.startswith(("I", "F")):
         image = _in_8_bits(image)
+    if image.width * image.height <= deep.STRIP or (image.mode == mode and not image.has_transparency_data):
+        return _converted(image, mode)
+    shown = Image.new(mode, image.size)
+    for top, bottom in deep.strips(*image.size):
+        shown.paste(_converted(image.crop((0, top, image.width, bottom)), mode), (0, top))
+    return shown
+
+
+def _converted(image: Image.Image, mode: str) -> Image.Image:
     if image.has_transparency_data:
         white = Image.new("RGBA", image.size, "white")
         image = Image.alpha_composite(white, image.convert("RGBA"))

@@ -4,12 +4,14 @@ Pillow reads most grey ones, but keeps only the upper 8 bits of colours. imageco
 """
 
 import contextlib
+import itertools
 from typing import BinaryIO
 
 import numpy as np
 from PIL import Image, ImageOps
 from PIL.ExifTags import Base as Tag
 
+STRIP = 2**20  # pixels that are converted at a time, since each step of that makes a copy
 TIFF_SIGNATURES = (b"II*\0", b"MM\0*")
 GREY_OR_RGB = (1, 2)  # of TIFF's photometric interpretations
 JPEG2000_SIZES = b"\xff\x4f\xff\x51"  # the marker after which a code stream states its depth
@@ -73,15 +75,26 @@ def colours(values: np.ndarray) -> np.ndarray:
     return values[..., :1] if values.shape[-1] < 3 else values[..., :3]
 
 
+def strips(width: int, height: int) -> list[tuple[int, int]]:
+    """The top and bottom of each part in which a large image is converted."""
+    return list(itertools.pairwise([*range(0, height, max(1, STRIP // width)), height]))
+
+
 def in_8_bits(values: np.ndarray, pixel_range: tuple[float, float]) -> Image.Image:
     """The image in which the ends of `pixel_range` are black and white. What is not a number is black."""
+    pixels = np.empty(values.shape, np.uint8)
+    for top, bottom in strips(values.shape[1], len(values)):
+        pixels[top:bottom] = _scaled(values[top:bottom], pixel_range)
+    return Image.fromarray(pixels[..., 0] if pixels.shape[-1] == 1 else pixels)
+
+
+def _scaled(values: np.ndarray, pixel_range: tuple[float, float]) -> np.ndarray:
     black, white = pixel_range
     scaled = (colours(values).astype(np.float32) - black) * (255 / (white - black))
     if values.shape[-1] in (2, 4):
         opaque = 1 if values.dtype.kind == "f" else np.iinfo(values.dtype).max
         scaled = np.dstack([scaled, values[..., -1] * (255 / opaque)])
-    pixels = np.rint(np.nan_to_num(scaled).clip(0, 255)).astype(np.uint8)
-    return Image.fromarray(pixels[..., 0] if pixels.shape[-1] == 1 else pixels)
+    return np.rint(np.nan_to_num(scaled).clip(0, 255))
 
 
 def _is_deep(image: Image.Image, file: BinaryIO) -> bool:

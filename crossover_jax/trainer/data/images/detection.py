@@ -15,7 +15,8 @@ def looks_like_images(path: str) -> bool:
     """Whether `path` is a prepared set of TFDS, a folder of images, or a table that holds or names images."""
     if os.path.isfile(path):
         return _holds_images(pathlib.Path(path)) or _names_images(pathlib.Path(path))
-    below = (pathlib.Path(folder, name) for folder, _, names in os.walk(path, followlinks=True) for name in names)
+    folders = itertools.islice(os.walk(path, followlinks=True), 10 * FILES)  # links may lead on without end
+    below = (pathlib.Path(folder, name) for folder, _, names in folders for name in names)
     files = list(itertools.islice((file for file in below if not file.name.startswith(".")), FILES))
     if {"features.json", "dataset_info.json"} <= {file.name for file in files}:
         return True

@@ -2,13 +2,14 @@
 
 import collections
 import re
+import unicodedata
 from collections.abc import Mapping
 
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.images.examples import some
 from crossover_jax.trainer.data.images.listing import Folder, printable
 from crossover_jax.trainer.data.images.path_columns import prefix_of
-from crossover_jax.trainer.data.images.split_names import TEST, TRAINING, VALIDATION, split_of, words_in
+from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY, Vocabulary
 
 # Words for parts of a collection, and for the inputs and targets of other tasks than classification.
 PORTIONS = {"batch", "part", "fold", "split", "shard", "chunk", "set", "site", "session", "dataset", "archive"}
@@ -49,10 +50,12 @@ def question_folders(parent: Folder, account: Account) -> None:
     inner_names = some(sorted({name for below in nested for name in below}))
     way_out = f"if the classes are {inner_names}, pass --config.dataset.columns=folder{inner_depth}=label"
     are_shared = 2 * sum(count > 1 for count in counts.values()) >= len(counts)
-    are_portions = all(map(is_portion, names))
-    if are_shared and (are_portions or (len(names) <= 3 and any(map(split_of, set(names) - {"train"})))):
+    are_portions = all(is_portion(name, parent.vocabulary) for name in names)
+    if are_shared and (
+        are_portions or (len(names) <= 3 and any(map(parent.vocabulary.split_of, set(names) - {"train"})))
+    ):
         raise refusal("which have the same sub-folders", way_out)
-    is_suspect = are_portions or (are_shared and not all(map(is_portion, counts)))
+    is_suspect = are_portions or (are_shared and not all(is_portion(name, parent.vocabulary) for name in counts))
     tell = account.warn if is_suspect else account.note
     fate = f"taken for classes, although they have {'the same ' if are_shared else ''}sub-folders"
     tell("folder", fate, some(names), count=len(nested), advice=f"{way_out}; {confirmation} confirms this reading")
@@ -60,9 +63,11 @@ def question_folders(parent: Folder, account: Account) -> None:
 
 def question_file_names(parent: Folder, account: Account) -> None:
     """Warn if the images for training have names such as train_1.jpg and test_1.jpg, as `datasets` allows."""
-    counts = collections.Counter(prefix_of(file) for folder in parent.walk() for file in folder.files)
-    held = sum(counts[name] for name in VALIDATION | TEST)
-    if held and any(counts[name] for name in TRAINING):
+    counts = collections.Counter(
+        VOCABULARY.splits.get(prefix_of(file).lower()) for folder in parent.walk() for file in folder.files
+    )
+    held = sum(counts[name] for name in HELD_OUT)
+    if held and counts["train"]:
         advice = f"to hold them out, pass --config.dataset.columns=folder{len(parent.parts) + 1}=label,prefix=split"
         account.warn("image", "named as for evaluation, among those for training", None, count=held, advice=advice)
 
@@ -72,9 +77,9 @@ def question_classes(counts: Mapping[str, int], account: Account) -> None:
     spellings: dict[str, str] = {}
     largest = max(counts.values())
     for name, count in counts.items():
-        first = spellings.setdefault(re.sub(r"[\s_]+", "", name.casefold()), name)
+        first = spellings.setdefault(re.sub(r"[\s_]+|\.$", "", unicodedata.normalize("NFKC", name).casefold()), name)
         parts = re.split(r"\s*[,;| ]\s*", name)
-        if NO_CLASS.fullmatch(name):
+        if NO_CLASS.fullmatch(name) or VOCABULARY.splits.get(name.lower()) in HELD_OUT:
             account.warn("image", f"in a class called `{name}`", None, count=count, advice="if it is none, remove them")
         elif first != name and len(name) > 1:  # letters may well be classes in both cases
             fate = f"in the class `{name}`, beside `{first}`"
@@ -90,14 +95,15 @@ def _inner_folders(folder: Folder) -> dict[str, Folder]:
     """The sub-folders by name, looking through splits and through a folder that only wraps others."""
     inner = {}
     for name, below in folder.folders.items():
-        if split_of(name) or (len(folder.folders) == 1 and below.folders):
+        if folder.vocabulary.split_of(name) or (len(folder.folders) == 1 and below.folders):
             inner |= _inner_folders(below)
         else:
             inner[printable(name)] = below
     return inner
 
 
-def is_portion(name: str) -> bool:
+def is_portion(name: str, vocabulary: Vocabulary) -> bool:
     """Whether a name tells when or in which lot images were collected, not what they show."""
     is_date = re.fullmatch(r"(19|20)\d\d([-_.]?\d\d){0,2}", name)
-    return bool(is_date or split_of(name) or words_in(name) & PORTIONS)
+    words = {*vocabulary.words(name), *re.findall("[a-z]+", name.lower())}
+    return bool(is_date or vocabulary.split_of(name) or words & PORTIONS)

@@ -20,6 +20,8 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.data.images.decoding import Unreadable, decode, deep_extent
 from crossover_jax.trainer.data.images.pixel_range import Extent
+from crossover_jax.trainer.data.rules import LATEST, rules_of
+from crossover_jax.trainer.quoting import one_line
 
 NAMED = 5  # so many names of a list are shown; the log has all
 CHUNK = 256  # images that are given to the threads at a time, so that Ctrl-C is not kept waiting
@@ -64,7 +66,7 @@ class Examples:
         return Examples(self.source, self.indices[which], self.classes[which], self.hashes[which], self.extents)
 
 
-def readable(source: Source, num_threads: int, reader_version: int = 2) -> Examples:
+def readable(source: Source, num_threads: int, reader_version: int = LATEST) -> Examples:
     """The images of `source` that can be decoded. The others are counted and named.
 
     Raises `ValueError` if none remains. What was readable is noted in the cache folder, and is not decoded again while
@@ -109,7 +111,7 @@ def some(names: Sequence[str], separator: str = ", ") -> str:
     >>> some("abcdefg")
     'a, b, c, d, e and 2 more'
     """
-    shown = separator.join(names[:NAMED])
+    shown = one_line(separator.join(names[:NAMED]))
     if len(names) > NAMED:
         return f"{shown} and {len(names) - NAMED} more"
     return shown
@@ -126,7 +128,7 @@ def _check_new(
         try:
             file, name = source.open(index)
             with file:
-                extent = deep_extent(file) if reader_version > 1 else None
+                extent = deep_extent(file) if rules_of(reader_version).measures_deep_pixels else None
                 if extent is None:
                     decode(file, channels=3, min_side=1)
                 file.seek(0)
@@ -138,7 +140,7 @@ def _check_new(
 
     interval = 0.1 if sys.stderr.isatty() else 30.0
     bar = tqdm.tqdm(
-        desc=f"checking {source.name}",
+        desc=f"checking {one_line(source.name)}",
         total=len(new),
         unit=" images",
         delay=2.0,

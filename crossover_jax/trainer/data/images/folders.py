@@ -7,17 +7,20 @@ from collections.abc import Collection
 from crossover_jax.trainer.data.images.entries import Entry, Files
 from crossover_jax.trainer.data.images.examples import some
 from crossover_jax.trainer.data.images.listing import Folder, printable
-from crossover_jax.trainer.data.images.split_names import TEST, TRAINING, VALIDATION, split_of, words_in
+from crossover_jax.trainer.data.split_names import HELD_OUT
+from crossover_jax.trainer.quoting import for_shell
 
 
-def training_and_evaluation(root: Folder, known: Collection[str], version: int) -> tuple[Folder, Folder | None]:
+def training_and_evaluation(root: Folder, known: Collection[str]) -> tuple[Folder, Folder | None]:
     """The folder with the classes for training, and that for evaluation if there is one. Raises `ValueError`.
 
-    Where the classes are `known`, one of them is enough. `version` is that of the reader.
+    Where the classes are `known`, one of them is enough.
     """
-    top = _unwrapped(root, set(known) - TRAINING)
-    train = _training_folder(top, version)
-    candidates = _evaluation_folders(top, known or _classes(train or top), version)
+    top = _unwrapped(root, set(known) - {"train", "training"})
+    train = _training_folder(top)
+    candidates = _evaluation_folders(top, known or _classes(train or top))
+    if root.rules.follows_datasets:  # train_val is not its own validation split
+        candidates = [folder for folder in candidates if folder is not train]
     if train is None:
         rest = {name: folder for name, folder in top.folders.items() if folder not in candidates}
         train = dataclasses.replace(top, folders=rest)
@@ -35,10 +38,10 @@ def training_and_evaluation(root: Folder, known: Collection[str], version: int) 
     return train, _unwrapped(candidates[0], known or classes)
 
 
-def evaluation(root: Folder, classes: Collection[str], version: int) -> Folder:
+def evaluation(root: Folder, classes: Collection[str]) -> Folder:
     """The folder of --eval_data that has some of the `classes` of training. Raises `ValueError`."""
     held = _unwrapped(root, classes)
-    if candidates := _evaluation_folders(held, classes, version):
+    if candidates := _evaluation_folders(held, classes):
         held = _unwrapped(candidates[0], classes)
     if not held.folders:
         raise ValueError(
@@ -54,6 +57,7 @@ def beside_splits(root: Folder, known: Collection[str]) -> Folder | None:
     if len(declared) > 1 and len({folder.parts[:-1] for folder in declared}) == 1:
         return next(folder for folder in root.walk() if declared[-1] in folder.folders.values())
     top = _unwrapped(root, known)
+    split_of = root.vocabulary.split_of
     splits = {split_of(name) for folder in top.folders.values() for name in folder.folders}
     if "train" in splits and len(splits) > 1 and None not in splits and not all(map(split_of, top.folders)):
         return top
@@ -84,18 +88,18 @@ def _classes(folder: Folder) -> list[str]:
     return sorted(set(map(printable, _unwrapped(folder).folders)))
 
 
-def _named(root: Folder, words: set[str], version: int) -> list[Folder]:
-    """The sub-folders with one of these words in their names, the shortest name first."""
-    names = [name for name in root.folders if words & words_in(name, version)]
+def _named(root: Folder, *splits: str) -> list[Folder]:
+    """The sub-folders with one of these splits in their names, the shortest name first."""
+    names = [name for name in root.folders if set(splits).intersection(root.vocabulary.splits_in(name))]
     return [root.folders[name] for name in sorted(names, key=len)]
 
 
-def _training_folder(root: Folder, version: int) -> Folder | None:
+def _training_folder(root: Folder) -> Folder | None:
     """The sub-folder for training. None if the sub-folders are classes, of which one may well be "train"."""
-    named = _named(root, TRAINING, version)
+    named = _named(root, "train")
     if not named:
         return None
-    others = _named(root, VALIDATION | TEST, version)
+    others = _named(root, *HELD_OUT)
     if others and len(named) + len(others) == len(root.folders):
         return named[0]
     if len(_classes(named[0])) < 2:
@@ -106,16 +110,16 @@ def _training_folder(root: Folder, version: int) -> Folder | None:
         return None
     raise ValueError(
         f"`--data` must show whether {named[0].name} is a class or has the classes, got both sub-folders in it and "
-        f"others beside it: pass --data={named[0].name} or, if it is a class, "
+        f"others beside it: pass --data={for_shell(named[0].name)} or, if it is a class, "
         f"--config.dataset.columns=folder{len(named[0].parts)}=label."
     )
 
 
-def _evaluation_folders(root: Folder, classes: Collection[str], version: int) -> list[Folder]:
+def _evaluation_folders(root: Folder, classes: Collection[str]) -> list[Folder]:
     """The sub-folders for validation, then those for tests. Those of competitions have no classes, and are left out."""
     known = {name.casefold() for name in classes}  # a class in other letters is refused later, not passed over here
     found = []
-    for folder in _named(root, VALIDATION, version) + _named(root, TEST, version):
+    for folder in _named(root, "validation") + _named(root, "test"):
         if any(printable(name).casefold() in known for name in _unwrapped(folder, classes).folders):
             found.append(folder)
     return found

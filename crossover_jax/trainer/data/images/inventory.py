@@ -10,7 +10,6 @@ from crossover_jax.trainer.data.images.entries import Entry
 from crossover_jax.trainer.data.images.examples import NAMED, some
 from crossover_jax.trainer.data.images.listing import Folder
 from crossover_jax.trainer.data.images.references import File
-from crossover_jax.trainer.data.images.split_names import innermost_split
 
 ARCHIVES = (".zip", ".tar", ".tgz", ".tar.gz", ".tar.xz", ".tar.bz2", ".7z", ".rar")
 ARRAYS = ("-ubyte", "-ubyte.gz", "data_batch_1", ".npy", ".npz", ".mat", ".h5", ".pt", ".pkl", ".lance")
@@ -53,7 +52,7 @@ class Inventory:
         for name in others:
             if name.lower().endswith(ARCHIVES):
                 account.warn("archive", "not read", name, advice="unpack what should be trained on")
-        missed = [folder.name_of(file) for folder, file in images if innermost_split(folder.parts) in (None, "train")]
+        missed = [folder.name_of(file) for folder, file in images if folder.split in (None, "train")]
         if len(missed) > NOTABLE * len(entries) and self.root.table is None:
             account.warn("image", "neither trained nor evaluated on", missed[0], count=len(missed))
 

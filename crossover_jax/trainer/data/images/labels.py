@@ -4,8 +4,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from crossover_jax.trainer.data.column_roles import normalized
-from crossover_jax.trainer.data.images.split_names import innermost_split, split_of
+from crossover_jax.trainer.data.column_roles import as_flag, normalized
 from crossover_jax.trainer.data.images.tables import Table, given, is_index, usual
 
 SHARD = re.compile(r"(.+?)-\d{5}-of-\d{5}.*")  # as `datasets` names the files of a split
@@ -37,9 +36,12 @@ def labels_of(table: Table, taken: Collection[str | None], roles: Mapping[str, s
         if not candidates and len(free) == 1 and normalized(free[0]) not in CAPTIONS:
             candidates = free
     if not candidates:
+        # Of the columns that vary at all, that with the fewest values is the likeliest.
+        counts = {name: len(set(table.cells(name))) for name in free if normalized(name) not in CAPTIONS}
+        flag = as_flag({min(counts, key=lambda name: (counts[name] < 2, counts[name]), default="COLUMN"): "label"})
         raise NoLabels(
             f"{table.name} must have a column with the class of each image, got {', '.join(table.columns)}: name it, "
-            "as in --config.dataset.columns=COLUMN=label. Captions, boxes and several labels need a task of your own."
+            f"as in {flag}. Captions, boxes and several labels need a task of your own."
         )
     column = candidates[0]
     cells = table.cells(column)
@@ -53,6 +55,7 @@ def labels_of(table: Table, taken: Collection[str | None], roles: Mapping[str, s
 
 def splits_of(table: Table, roles: Mapping[str, str]) -> tuple[str | None, list[str | None]]:
     """The column that names splits, if any, and the split of each row where that or the table's path tells it."""
+    split_of = table.folder.vocabulary.split_of
     of_table = split_of_table(table)
     named = given("split", table.columns, roles)
     for column in named or usual("split", [column for column in table.columns if normalized(column) not in roles]):
@@ -70,7 +73,7 @@ def split_of_table(table: Table) -> str | None:
     """By the data set's card, else by the names of the file and its folders."""
     if split := table.folder.splits.get(table.file):
         return split
-    if split := innermost_split([*table.folder.parts, table.file.rpartition(".")[0]]):
+    if split := table.folder.vocabulary.innermost_split([*table.folder.parts, table.file.rpartition(".")[0]]):
         return split
     shard = SHARD.fullmatch(table.file)
     if shard and shard[1] != "data":
@@ -117,5 +120,5 @@ def _require_classes(table: Table, column: str, *, is_confirmed: bool) -> None:
         raise NoLabels(
             f"{table.name}: `{column}` must have classes, got {len(values)} different values such as "
             f"{max(values)[:60]!r}: captions and measurements need a task of your own. If these are classes, pass "
-            f"--config.dataset.columns={column}=label."
+            f"{as_flag({column: 'label'})}."
         )

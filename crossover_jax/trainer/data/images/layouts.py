@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from crossover_jax.trainer.data.account import Account
-from crossover_jax.trainer.data.column_roles import IGNORE, normalized
+from crossover_jax.trainer.data.column_roles import IGNORE, as_flag, normalized
 from crossover_jax.trainer.data.images import doubts, folders, path_columns, tables
 from crossover_jax.trainer.data.images.entries import Entry, Files
 from crossover_jax.trainer.data.images.examples import some
@@ -25,7 +25,6 @@ class Reading:
     roles: Mapping[str, str]  # by column
     classes: Sequence[str]  # if they are known already
     encoding: str | None
-    version: int  # 1 knows only class folders, and questions none
 
 
 class Layout(NamedTuple):
@@ -39,7 +38,7 @@ def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
     """The labelled images by split. Raises `ValueError` if there are none, or if two readings contradict each other."""
     root = inventory.root
     columns = [column for column, role in reading.roles.items() if role == "label"]
-    if reading.version == 1:
+    if not root.rules.has_column_roles:
         return _by_folders(inventory, reading, account)
     if columns and path_columns.is_path_column(columns[0]) and root.table is None:
         inventory.require_images(reading.flag)
@@ -56,7 +55,9 @@ def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
     except ValueError as error:
         if tabulated.used or tabulated.faults:
             return _by_tables(root, tabulated, reading, account)
-        raise ValueError(" Or: ".join(map(str, [error, *(tabulated.remarks + tabulated.asides)[:1]]))) from None
+        # A table that was probably meant to have the labels is the likelier cause.
+        causes = [tabulated.remarks[0], error] if tabulated.remarks else [error, *tabulated.asides[:1]]
+        raise ValueError(" Or: ".join(map(str, causes))) from None
     if _tables_prevail(tabulated, layout, account):
         return _by_tables(root, tabulated, reading, account)
     if has_roles and (errors := tabulated.faults + tabulated.remarks):
@@ -71,20 +72,20 @@ def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
 def _by_folders(inventory: Inventory, reading: Reading, account: Account) -> Layout:
     root = inventory.root
     inventory.require_images(reading.flag)
-    if reading.version > 1 and (parent := folders.beside_splits(root, reading.classes)) is not None:
+    if root.rules.has_column_roles and (parent := folders.beside_splits(root, reading.classes)) is not None:
         depth = len(parent.parts) + 1
         layout = _by_paths(root, dataclasses.replace(reading, roles={f"folder{depth}": "label"}))
     elif reading.flag == "--eval_data":
-        parent = folders.evaluation(root, reading.classes, reading.version)
+        parent = folders.evaluation(root, reading.classes)
         layout = Layout({"validation": folders.files_of(parent)})
     else:
-        parent, held = folders.training_and_evaluation(root, reading.classes, reading.version)
+        parent, held = folders.training_and_evaluation(root, reading.classes)
         layout = Layout({"train": folders.files_of(parent)})
         if held is not None:
             layout.splits["validation"] = folders.files_of(held)
         else:
             doubts.question_file_names(parent, account)
-    if reading.version > 1 and not reading.classes:
+    if root.rules.has_column_roles and not reading.classes:
         doubts.question_folders(parent, account)
     return layout._replace(depth=len(parent.parts) + 1)
 
@@ -141,18 +142,22 @@ def _tables_prevail(tabulated: Tabulated, of_folders: Layout, account: Account) 
         return True
     if is_renaming or all(name == label for name, label in pairs):
         return "train" in splits and len(splits) > 1 and len(of_folders.splits) == 1
-    is_one_folder = len(names) == 1 and len(rows) > 0.8 * len(class_of)  # beside another with a few samples
-    if (is_metadata and is_plain_label) or is_one_folder or all(map(doubts.is_portion, names)):
-        return True
     folder, file = tabulated.used[0]
+    is_one_folder = len(names) == 1 and len(rows) > 0.8 * len(class_of)  # beside another with a few samples
+    if (
+        (is_metadata and is_plain_label)
+        or is_one_folder
+        or all(doubts.is_portion(name, folder.vocabulary) for name in names)
+    ):
+        return True
     if not is_plain_label:
-        advice = f"for the classes of this table, pass --config.dataset.columns={tabulated.label_column}=label"
+        advice = f"for the classes of this table, pass {as_flag({tabulated.label_column: 'label'})}"
         account.warn("table", FOLDERS_PREVAIL, folder.name_of(file), advice=advice)
         return False
     name, label = min(pair for pair in pairs if pair[0] != pair[1])
     raise ValueError(
         f"the folders and {folder.name_of(file)} must agree on the classes, got the label {label} in the folder "
-        f"{name}: pass --config.dataset.columns={tabulated.label_column}=label for the table, or "
+        f"{name}: pass {as_flag({tabulated.label_column: 'label'})} for the table, or "
         f"--config.dataset.columns=folder{of_folders.depth}=label for the folders."
     )
 

@@ -9,6 +9,9 @@ from typing import BinaryIO
 
 from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.data.images import decoding
+from crossover_jax.trainer.data.links import Visits
+from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
+from crossover_jax.trainer.data.split_names import Vocabulary
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 
 # Besides these, all names that begin with a dot are passed over. In lower case.
@@ -39,6 +42,16 @@ class Folder:
     splits: dict[str, str] = dataclasses.field(default_factory=dict)  # of `files`, where a card declares them
     table: str | None = None  # the file that the user has named in place of this root
     is_remote: bool = False  # whether this root is a copy from a bucket or the Hub
+    rules: Rules = LATEST_RULES
+
+    @property
+    def vocabulary(self) -> Vocabulary:
+        return self.rules.image_names
+
+    @property
+    def split(self) -> str | None:
+        """The split that its path names."""
+        return self.vocabulary.innermost_split(self.parts)
 
     def below(self, name: str) -> "Folder":
         """The sub-folder of this name, which is added if it is new."""
@@ -98,7 +111,7 @@ def listed(flag: str, path: str | os.PathLike) -> Folder:
         if not os.path.exists(root.path):
             got = "nothing"
         raise ValueError(f"`{flag}` must be a folder of images, got {name}, where there is {got}.")
-    _scan(root, [root.path.resolve()])
+    _scan(root, [root.path.resolve()], Visits(root.path))
     return root
 
 
@@ -115,8 +128,9 @@ def _is_passed_over(name: str) -> bool:
     return name.startswith(".") or name.lower() in OF_SYSTEMS
 
 
-def _scan(folder: Folder, inside: list[pathlib.Path]) -> None:
+def _scan(folder: Folder, inside: list[pathlib.Path], visits: Visits) -> None:
     """Fill `folder`. Links are followed, unless they lead back to one of the real folders `inside` or above it."""
+    visits.enter(folder.path)
     try:
         with os.scandir(folder.path) as found:
             entries = sorted(found, key=lambda entry: entry.name)
@@ -132,7 +146,7 @@ def _scan(folder: Folder, inside: list[pathlib.Path]) -> None:
             continue
         real = pathlib.Path(entry.path).resolve()
         if not any(outer.is_relative_to(real) for outer in inside):
-            _scan(folder.below(entry.name), [*inside, real])
+            _scan(folder.below(entry.name), [*inside, real], visits)
 
 
 def _of_bucket(flag: str, name: str, url: RunPath) -> Folder:

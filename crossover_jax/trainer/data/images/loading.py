@@ -20,6 +20,7 @@ from crossover_jax.trainer.data.images.layouts import Reading
 from crossover_jax.trainer.data.images.listing import printable
 from crossover_jax.trainer.data.images.locations import open_location
 from crossover_jax.trainer.data.images.pixel_range import PixelRange, fit, note_losses
+from crossover_jax.trainer.data.rules import LATEST, rules_of
 
 
 class Labelled(NamedTuple):
@@ -44,7 +45,7 @@ def load(
     classes: Sequence[str] = (),
     encoding: str | None = None,
     revision: str | None = None,
-    reader_version: int = 2,
+    reader_version: int = LATEST,
 ) -> Labelled:
     """The readable images of a data set, with their classes.
 
@@ -63,17 +64,18 @@ def load(
       classes: all classes in their order, of which the data may lack some. By default those of the data.
       encoding: of tables, where it is in doubt.
       revision: of a data set of the Hub.
-      reader_version: 1 reads as for the runs that recorded none: only class folders and TFDS.
+      reader_version: the rules by which files are read; a stored run keeps its own.
     """
     decoding.configure_pillow()
     account = Account()
-    reading = Reading("--data", _roles(columns), classes, encoding, reader_version)
-    root = open_location("--data", data, revision, account)
+    reading = Reading("--data", _roles(columns), classes, encoding)
+    rules = rules_of(reader_version)
+    root = open_location("--data", data, revision, account, rules)
     eval_root = None
     eval_path = None
     if eval_data is not None:
         eval_revision = hub_datasets.revision_for(os.fspath(eval_data), os.fspath(data), revision)
-        eval_root = open_location("--eval_data", eval_data, eval_revision, account)
+        eval_root = open_location("--eval_data", eval_data, eval_revision, account, rules)
         eval_path = eval_root.path / (eval_root.table or "")
     selected = selection.of_data(
         root, reading, account, train_split=train_split, eval_split=eval_split, eval_data=eval_path

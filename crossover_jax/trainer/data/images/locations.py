@@ -9,13 +9,24 @@ from crossover_jax.trainer.data.images import decoding, packed, tables
 from crossover_jax.trainer.data.images.examples import some
 from crossover_jax.trainer.data.images.inventory import ARCHIVES
 from crossover_jax.trainer.data.images.listing import Folder, listed, printable
+from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
 from crossover_jax.trainer.files.paths import is_bucket, run_path
 
 
-def open_location(flag: str, location: str | os.PathLike, revision: str | None, account: Account) -> Folder:
+def open_location(
+    flag: str, location: str | os.PathLike, revision: str | None, account: Account, rules: Rules = LATEST_RULES
+) -> Folder:
     """The files that the value of `flag` stands for. Raises `ValueError`."""
     if hub_datasets.is_hub(location):
-        return _of_hub(flag, os.fspath(location), revision, account)
+        root = _of_hub(flag, os.fspath(location), revision, account, rules)
+    else:
+        root = _of_path(flag, location)
+    for folder in root.walk():
+        folder.rules = rules
+    return root
+
+
+def _of_path(flag: str, location: str | os.PathLike) -> Folder:
     place = run_path(flag, location)
     if not place.name.lower().endswith(tables.ENDINGS):
         return listed(flag, place)
@@ -52,9 +63,11 @@ def _keep_images_and(root: Folder, table: str) -> None:
         folder.folders = {name: below for name, below in folder.folders.items() if below.files or below.folders}
 
 
-def _of_hub(flag: str, url: str, revision: str | None, account: Account) -> Folder:
+def _of_hub(flag: str, url: str, revision: str | None, account: Account, rules: Rules) -> Folder:
     """From the commit's list of files, not from the Hub's cache, which also has those of other subsets."""
-    snapshot = hub_datasets.snapshot(url, revision, wanted=lambda name: not name.lower().endswith(ARCHIVES))
+    snapshot = hub_datasets.snapshot(
+        url, revision, wanted=lambda name: not name.lower().endswith(ARCHIVES), rules=rules
+    )
     archives = [name for name in snapshot.skipped if name.lower().endswith(ARCHIVES)]
     advice = "download the data set, unpack it, and name its folder"
     if archives and not any(path.name.lower().endswith(decoding.ENDINGS + packed.ENDINGS) for path in snapshot.files):

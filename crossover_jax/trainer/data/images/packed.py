@@ -12,12 +12,12 @@ from typing import Any, BinaryIO
 import numpy as np
 
 from crossover_jax.trainer.data import cache
+from crossover_jax.trainer.data.documents.sources import BadInput, Source
 from crossover_jax.trainer.data.images.decoding import Unreadable
 from crossover_jax.trainer.data.images.examples import locked
 from crossover_jax.trainer.data.images.listing import Folder
 
 ENDINGS = (".parquet", ".pq", ".arrow", ".feather")
-ROWS = 64  # that are held at a time
 
 
 class ArrowFile:
@@ -49,11 +49,13 @@ class ArrowFile:
         return {column: feature["names"] for column, feature in self._features.items() if feature.get("names")}
 
     def rows(self, columns: Sequence[str]) -> Iterator[dict[str, Any]]:
+        from crossover_jax.trainer.data.documents import arrow_batches  # it needs pyarrow
+
         with self._reader() as reader:
             if hasattr(reader, "iter_batches"):
-                batches = reader.iter_batches(ROWS, columns=columns, use_threads=False)
+                batches = arrow_batches.of_parquet(self._path, columns)
             else:
-                batches = reader.read_all().select(columns).to_batches(ROWS)  # mapped, not copied
+                batches = arrow_batches.of_arrow(reader, columns)
             for batch in batches:
                 yield from batch.to_pylist()
 
@@ -72,6 +74,8 @@ class ArrowFile:
                     yield pyarrow.ipc.open_file(file)
                 else:
                     yield pyarrow.ipc.open_stream(file)
+        except BadInput as error:
+            raise error.located(Source(self._path, self.name), "row") from None
         except (pyarrow.ArrowException, OSError) as error:
             cause = str(error).strip().partition("\n")[0].rstrip(".")
             raise ValueError(

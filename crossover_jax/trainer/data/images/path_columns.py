@@ -10,7 +10,6 @@ from collections.abc import Collection, Mapping
 
 from crossover_jax.trainer.data.images.entries import Entry
 from crossover_jax.trainer.data.images.listing import Folder, printable
-from crossover_jax.trainer.data.images.split_names import innermost_split, split_of
 
 
 def is_path_column(column: str) -> bool:
@@ -34,9 +33,11 @@ def read(root: Folder, roles: Mapping[str, str], classes: Collection[str] = ()) 
             if not (label := cells.pop(column, None)):
                 continue
             if named := cells.get(column_of.get("split", "")):
-                split = split_of(named) or named
+                split = root.vocabulary.split_of(named) or named
             else:
-                split = innermost_split(cell for name, cell in cells.items() if name not in (*roles, "prefix"))
+                split = root.vocabulary.innermost_split(
+                    cell for name, cell in cells.items() if name not in (*roles, "prefix")
+                )
             splits[folder.splits.get(file) or split or "train"].append(Entry(folder, file, label))
     return dict(splits)
 

@@ -26,7 +26,7 @@ class Extent(NamedTuple):
 
 
 def extent_of(values: np.ndarray) -> Extent:
-    finite = values[np.isfinite(values)]
+    finite = values[np.isfinite(values)] if values.dtype.kind == "f" else values.ravel()
     if not finite.size:
         return Extent(values.dtype.name, 0, 0, 0)
     dark, bright = np.percentile(finite[:: 1 + finite.size // SAMPLE].astype(float), [1, 99])

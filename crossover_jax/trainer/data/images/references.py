@@ -8,7 +8,6 @@ import posixpath
 
 from crossover_jax.trainer.data.images.decoding import ENDINGS
 from crossover_jax.trainer.data.images.listing import Folder, printable
-from crossover_jax.trainer.data.images.split_names import innermost_split
 
 File = tuple[Folder, str]
 
@@ -37,7 +36,7 @@ class FileIndex:
         if beside.files or beside.folders:
             files = [(folder, file) for folder, file in files if folder.parts[: len(beside.parts)] == beside.parts]
         if split in self._splits:
-            files = [(folder, file) for folder, file in files if innermost_split(folder.parts) in (split, None)]
+            files = [(folder, file) for folder, file in files if folder.split in (split, None)]
         return files
 
     def _moved(self, path: str, beside: Folder) -> list[File]:
@@ -56,7 +55,9 @@ class FileIndex:
             return None
         if path.suffix.lower() not in ENDINGS or not os.path.isfile(path):
             return None
-        return self._outside.setdefault(path.parent, Folder(os.fspath(path.parent), path.parent)), path.name
+        return self._outside.setdefault(
+            path.parent, Folder(os.fspath(path.parent), path.parent, rules=self._root.rules)
+        ), path.name
 
     @functools.cached_property
     def _by_path(self) -> dict[str, File]:
@@ -76,7 +77,7 @@ class FileIndex:
     @functools.cached_property
     def _splits(self) -> set[str]:
         """Those that have folders of their own."""
-        return {split for folder in self._root.walk() if (split := innermost_split(folder.parts))}
+        return {split for folder in self._root.walk() if (split := folder.split)}
 
 
 def _folded(path: str) -> str:

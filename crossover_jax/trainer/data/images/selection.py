@@ -11,7 +11,7 @@ from crossover_jax.trainer.data.images.examples import Source
 from crossover_jax.trainer.data.images.inventory import Inventory
 from crossover_jax.trainer.data.images.layouts import Layout, Reading
 from crossover_jax.trainer.data.images.listing import Folder
-from crossover_jax.trainer.data.images.split_names import split_of
+from crossover_jax.trainer.data.split_names import VOCABULARY
 
 if TYPE_CHECKING:
     from crossover_jax.trainer.data.images.prepared import Prepared
@@ -111,7 +111,7 @@ def _named(layout: Layout, key: str, split: str, root: Folder) -> Files:
         )
     name = split.removesuffix("[:]")
     if name not in layout.splits and name.isalpha():
-        name = split_of(name) or name
+        name = root.vocabulary.split_of(name) or name
     if name not in layout.splits:
         raise ValueError(
             f"`config.dataset.{key}` must be one of the labelled splits of {root.name}, {', '.join(layout.splits)}, "
@@ -123,7 +123,7 @@ def _named(layout: Layout, key: str, split: str, root: Folder) -> Files:
 def _note_unused(inventory: Inventory, layout: Layout, used: list[Files], account: Account) -> None:
     for name, files in layout.splits.items():
         if not any(files is chosen for chosen in used):
-            tell = account.note if split_of(name) else account.warn
+            tell = account.note if VOCABULARY.split_of(name) else account.warn
             tell("image", f"of the unused split `{name}`", files.name_of(0), count=len(files))
     labelled = [entry for files in layout.splits.values() for entry in files.entries]
     inventory.say_unused(labelled, layout.tables, account)

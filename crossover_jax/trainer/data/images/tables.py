@@ -9,11 +9,12 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from crossover_jax.trainer.data.account import Account
-from crossover_jax.trainer.data.column_roles import IGNORE, OTHERS, normalized
+from crossover_jax.trainer.data.column_roles import IGNORE, OTHERS, as_flag, normalized
 from crossover_jax.trainer.data.documents import formats
 from crossover_jax.trainer.data.images import decoding, packed
 from crossover_jax.trainer.data.images.listing import Folder
 from crossover_jax.trainer.data.images.references import FileIndex
+from crossover_jax.trainer.quoting import for_shell
 
 NumberedRows = list[tuple[int, dict[str, Any]]]
 ENDINGS = (".csv", ".tsv", ".csv.gz", ".txt", ".json", ".jsonl", ".xlsx", ".xls", ".ods", *packed.ENDINGS)
@@ -31,6 +32,7 @@ NAMES = {
 }
 ROLES = tuple(NAMES)
 SAMPLE = 200  # rows by which the column of the images is recognized
+LONGEST_LINE = 8192  # with a path and a label; `LISTED` takes quadratic time
 NUMBERED = re.compile(r"#\d+$")  # how `table_rows` tells apart columns without a name, or with the same
 LISTED = re.compile(r"(.+?\.[a-z]\w{2,3})[ \t,;]+([^\t,;]+)", re.IGNORECASE)  # a line as for Caffe: "a/1.jpg 7"
 
@@ -146,7 +148,7 @@ def note_unused(table: Table, used: Collection[str | None], roles: Mapping[str, 
             account.note("row", f"with the ignored column `{column}`", table.name, count=count)
         elif column in rivals and not given("image" if column in encoded else "label", table.columns, roles):
             role = "image" if column in encoded else "label"
-            advice = f"pass --config.dataset.columns={column}={role} or {column}={IGNORE}"
+            advice = f"pass {as_flag({column: role})} or {for_shell(column)}={IGNORE}"
             account.warn("row", f"with the unused column `{column}`", table.name, count=count, advice=advice)
         else:
             account.note("row", f"with the unused column `{column}`", table.name, count=count)
@@ -161,7 +163,7 @@ def _listed_rows(folder: Folder, file: str) -> NumberedRows:
             for number, line in enumerate(lines, 1):
                 if not line.strip():
                     continue
-                listed = LISTED.fullmatch(line.strip())
+                listed = LISTED.fullmatch(line.strip()) if len(line) < LONGEST_LINE else None
                 if listed is None or not has_image_ending(listed[1]):
                     return []
                 rows.append((number, {"image": listed[1], "column2": listed[2]}))
@@ -182,7 +184,9 @@ def _rows_below_header(
         has_role = any(usual(role, names) or given(role, names, roles) for role in ("image", "label"))
         return has_role and has_two_cells(names) and not any(map(has_image_ending, names))
 
-    rows = functools.partial(formats.table_rows, folder.path / file, folder.name_of(file), encoding=encoding)
+    rows = functools.partial(
+        formats.table_rows, folder.path / file, folder.name_of(file), encoding=encoding, rules=folder.rules
+    )
     top_lines: list[Sequence[str]] = []
 
     def note_line(names: Sequence[str]) -> bool:

@@ -10,9 +10,9 @@ from crossover_jax.trainer.data.images.entries import Container, Entry
 from crossover_jax.trainer.data.images.examples import some
 from crossover_jax.trainer.data.images.listing import Folder
 from crossover_jax.trainer.data.images.references import File, FileIndex
-from crossover_jax.trainer.data.images.split_names import TEST, VALIDATION, innermost_split
 
 SELDOM_TABLES = (".txt", ".json")
+NO_CLASSES = ("val", "valid", "validation", "dev", "eval", "evaluation", "test", "testing")
 DESCRIPTIONS = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")  # of `datasets`
 
 
@@ -32,6 +32,8 @@ class Tabulated:
         self.label_column = ""
         self.classes: list[str] = []  # in their order, if the tables declare them
         self._roles = roles
+        self._vocabulary = root.vocabulary
+        self._of_no_split: list[str] = []  # the names of such tables
         self._index = FileIndex(root)
         self._rows: dict[tuple[Container, str | int], tuple[str, str | None]] = {}  # label and split of each image
         for folder, file in _candidates(root, files):
@@ -47,6 +49,10 @@ class Tabulated:
                 (self.asides if labels.split_of_table(table) == "test" else self.remarks).append(error)
             except ValueError as error:
                 self.faults.append(error)
+        if {"train", None} <= {split for _, split in self._rows.values()}:
+            for name in self._of_no_split:
+                advice = "to hold it out, pass --eval_data"
+                self.account.warn("table", "of no split used, beside one for training", name, advice=advice)
 
     def splits(self) -> dict[str, list[Entry]]:
         """Images of no split are for training."""
@@ -55,7 +61,7 @@ class Tabulated:
         for (container, key), (label, split) in self._rows.items():
             if split is None and isinstance(container, Folder):
                 folders = [name for name in container.parts if name != label and name not in class_folders]
-                split = container.splits.get(str(key)) or innermost_split(folders)
+                split = container.splits.get(str(key)) or self._vocabulary.innermost_split(folders)
             splits[split or "train"].append(Entry(container, key, label))
         return dict(splits)
 
@@ -66,12 +72,16 @@ class Tabulated:
             if isinstance(container, Folder):
                 for name in container.parts:
                     classes[name].add(label)
-        return {name for name in classes if len(classes[name]) == 1 and name.lower() not in VALIDATION | TEST}
+        return {name for name in classes if len(classes[name]) == 1 and name.lower() not in NO_CLASSES}
 
     def _note_unreadable(self, file: str, error: ValueError) -> None:
         if file.lower().endswith(SELDOM_TABLES):
             self.asides.append(error)
-        elif file.lower().endswith(packed.ENDINGS) or file.startswith("metadata.") or innermost_split([file]):
+        elif (
+            file.lower().endswith(packed.ENDINGS)
+            or file.startswith("metadata.")
+            or self._vocabulary.innermost_split([file])
+        ):
             self.faults.append(error)
         else:
             self.remarks.append(error)
@@ -90,6 +100,8 @@ class Tabulated:
         self._require_one_data_set(table)
         self.account.merge(of_file)
         self.used.append((table.folder, table.file))
+        if not any(splits):
+            self._of_no_split.append(table.name)
         self.columns.update(table.columns)
         self.label_column = label_columns[0]
         self.classes = list(dict.fromkeys([*self.classes, *classes]))

@@ -1,0 +1,111 @@
+"""Parquet and Arrow files in batches of a bounded size. Both store a value once, however many rows repeat it."""
+
+import pathlib
+from collections.abc import Iterator, Sequence
+from typing import Any, BinaryIO
+
+import pyarrow
+import pyarrow.compute
+import pyarrow.ipc
+import pyarrow.parquet
+
+from crossover_jax.trainer.data.documents.sources import BLOCK, BadInput, too_large
+from crossover_jax.trainer.limits import MAX_ROW, MAX_UNPACKED, expands_too_far
+
+BATCH_ROWS = 256
+BATCH_BYTES = 2**27
+PAGE_ROWS = 1024  # that a writer may put into one page of Parquet, whatever their size
+
+
+def of_parquet(path: pathlib.Path, columns: Sequence[str]) -> Iterator[pyarrow.RecordBatch]:
+    """Raises `BadInput`, and pyarrow's errors."""
+    metadata = pyarrow.parquet.read_metadata(path)
+    prefixes = tuple(f"{column}." for column in columns)
+    number = 1
+    for index in range(metadata.num_row_groups):
+        group = metadata.row_group(index)
+        if not group.num_rows:
+            continue
+        chunks = [
+            each
+            for each in map(group.column, range(group.num_columns))
+            if f"{each.path_in_schema}.".startswith(prefixes)
+        ]
+        with open(path, "rb") as file:
+            sizes = {chunk.path_in_schema: _row_bytes(file, chunk, group.num_rows, number) for chunk in chunks}
+        # Where even one row may be too large, repeated values stay indices until `_bounded` has measured it.
+        indexed = [name for name, size in sizes.items() if size > MAX_UNPACKED]
+        num_rows = min(BATCH_ROWS, max(1, BATCH_BYTES // (1 + sum(sizes.values()))))
+        with pyarrow.parquet.ParquetFile(
+            path, metadata=metadata, read_dictionary=indexed, buffer_size=BLOCK, pre_buffer=False
+        ) as reader:
+            for batch in reader.iter_batches(num_rows, [index], columns, use_threads=False):
+                yield from _bounded(batch, number)
+                number += len(batch)
+
+
+def of_arrow(reader: Any, columns: Sequence[str]) -> Iterator[pyarrow.RecordBatch]:
+    """The same for the reader of a stream or of a Feather file."""
+    is_feather = isinstance(reader, pyarrow.ipc.RecordBatchFileReader)
+    number = 1
+    for batch in map(reader.get_batch, range(reader.num_record_batches)) if is_feather else reader:
+        for start in range(0, len(batch), BATCH_ROWS):
+            yield from _bounded(batch.slice(start, BATCH_ROWS).select(columns), number + start)
+        number += len(batch)
+
+
+def _row_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> int:
+    """What a row of a column may take: the mean, or for each value the first page, which has the repeated ones."""
+    num_values = -(-chunk.num_values // num_rows)
+    if num_values > MAX_ROW:
+        raise too_large(number)
+    mean = chunk.total_uncompressed_size // num_rows
+    file.seek(chunk.dictionary_page_offset or chunk.data_page_offset)
+    page = _page_bytes(file.read(8))
+    expansion = chunk.total_uncompressed_size / max(chunk.total_compressed_size, 1)
+    if cause := expands_too_far(max(page, mean * min(num_rows, PAGE_ROWS)), expansion):
+        raise BadInput(
+            f"a page of `{chunk.path_in_schema}` {cause}: split its cells, or write smaller row groups", number
+        )
+    if chunk.physical_type != "BYTE_ARRAY":
+        return max(mean, 8 * num_values)
+    is_repetitive = (
+        2 * page > chunk.total_uncompressed_size
+    )  # otherwise most values are written out, and count in `mean`
+    return max(mean, page * num_values if is_repetitive else page)
+
+
+def _page_bytes(header: bytes) -> int:
+    """The unpacked size, which pyarrow does not tell. In Thrift's encoding it is a zigzag varint from byte 3 on."""
+    size = 0
+    for place, byte in enumerate(header[3:]):
+        size |= (byte & 0x7F) << (7 * place)
+        if byte < 0x80:
+            break
+    return size // 2
+
+
+def _bounded(batch: pyarrow.RecordBatch, number: int) -> Iterator[pyarrow.RecordBatch]:
+    size = sum(map(_decoded_bytes, batch.columns))
+    if size > BATCH_BYTES and len(batch) > 1:
+        half = len(batch) // 2
+        yield from _bounded(batch.slice(0, half), number)
+        yield from _bounded(batch.slice(half), number + half)
+    elif size > MAX_UNPACKED:
+        raise BadInput(f"a row must unpack to at most {MAX_UNPACKED:,} bytes, got {size:,}: split it", number)
+    else:
+        yield batch
+
+
+def _decoded_bytes(array: Any) -> int:
+    kind = array.type
+    if pyarrow.types.is_struct(kind):
+        return sum(map(_decoded_bytes, array.flatten()))
+    if pyarrow.types.is_list(kind) or pyarrow.types.is_large_list(kind):
+        return _decoded_bytes(array.flatten())
+    if pyarrow.types.is_dictionary(kind) and str(kind.value_type).endswith(("string", "binary")):
+        lengths = pyarrow.compute.call_function("binary_length", [array.dictionary])
+        return lengths.take(array.indices).sum().as_py() or 0
+    if "_view" in str(kind):  # as polars writes strings; `nbytes` would count those of all other rows too
+        return len(array)
+    return array.nbytes

@@ -1,0 +1,53 @@
+"""Multiple choice: an answer that is a number or a letter can be learnt only if the prompt shows what it stands for."""
+
+import re
+import string
+from typing import Any
+
+from crossover_jax.trainer.data.documents import cells
+from crossover_jax.trainer.data.documents.kinds import Remark
+from crossover_jax.trainer.data.documents.sources import BadInput
+
+NAMES = ("choices", "options", "endings", "candidates", "answer_choices")
+KEY = re.compile(r"\(?(?P<key>-?[0-9]{1,3}|[A-Za-z])(\.0|[.)])?")  # pandas makes 1.0 of a 1
+HAS_LABEL = re.compile(r"\s*\(?([0-9]{1,3}|[A-Za-z]) ?(\)|[.:](?!\d))")
+UNAMBIGUOUS = "save the answer as the letter of its choice"
+
+
+def labelled(column: str, cell: Any, answer: Any, remarks: list[Remark]) -> list[str] | None:
+    """The choices with labels like the answer; None if they need none. Raises `BadInput` if no choice has that label.
+
+    >>> [labelled("choices", ["stone", "apple"], answer, []) for answer in (1, "B", "apple")]
+    [['0. stone', '1. apple'], ['A. stone', 'B. apple'], None]
+    """
+    choices = cells.structure(cell)
+    if not isinstance(choices, list) or not choices or any(isinstance(each, list | dict) for each in choices):
+        return None
+    texts = [cells.text(column, choice) for choice in choices]
+    spelled = KEY.fullmatch(str(answer).strip())
+    if spelled is None:
+        is_told = any(text.strip().lower() in str(answer).lower() for text in texts) or all(map(HAS_LABEL.match, texts))
+        if not is_told and not cells.is_empty(answer):
+            remarks.append(Remark(f"whose answer is neither one of the `{column}` nor a label", UNAMBIGUOUS))
+        return None
+    key = spelled["key"]
+    own_labels = [label[1].lower() for label in map(HAS_LABEL.match, texts) if label]
+    if len(own_labels) == len(texts) and key.lower() in own_labels:
+        return None
+    labels = [str(number) for number in range(len(texts))]
+    if key.isalpha():
+        labels = list(string.ascii_uppercase if key.isupper() else string.ascii_lowercase)[: len(texts)]
+    if spelled[0] in texts:
+        is_text = answer in choices or key not in labels  # the number 1 is not the string "1"
+        if key in labels and texts[labels.index(key)] != spelled[0]:
+            fate = f"whose answer is a choice and also the label of one, read as the {'choice' if is_text else 'label'}"
+            remarks.append(Remark(fate, f"if that is wrong, begin the choices with A., B., ... and {UNAMBIGUOUS}"))
+        if is_text:
+            return None
+    if key not in labels or len(labels) < len(texts):
+        raise BadInput(
+            f"the answer must be one of the {len(texts)} `{column}`, or its label from {labels[0]} to {labels[-1]}, "
+            f"got {cells.shown(answer)}: count from 0, or {UNAMBIGUOUS}"
+        )
+    remarks.append(Remark(f"with `{column}` labelled from {labels[0]} on, as the answer is such a label"))
+    return [f"{label}. {text}" for label, text in zip(labels, texts, strict=True)]

@@ -1,0 +1,91 @@
+"""Sorts files of text into splits by their paths."""
+
+import collections
+import os
+import pathlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from crossover_jax.trainer.data.documents.formats import FORMATS
+from crossover_jax.trainer.data.documents.sources import Source
+from crossover_jax.trainer.data.rules import Rules
+from crossover_jax.trainer.data.split_names import Vocabulary
+
+Splits = dict[str | None, list[Source]]
+PREFERRED = ("parquet", "arrow", "json", "csv")  # by `datasets`, among formats with equally many files
+
+
+class _Label(NamedTuple):
+    split: str | None
+    other_words: tuple[str, ...]  # of the name that has the split
+
+
+def in_folder(sources: Sequence[Source], rules: Rules) -> Splits:
+    """A folder or file that is called "test", "test_data" or "test-00001" names a split.
+
+    "chat_test.csv" does only beside a file for training, and "driving test.txt" among others is a title.
+    """
+    labels = [_label(names, rules) for names in path_names(sources)]
+    siblings = {(split == "train", words) for split, words in labels if split}
+    sides = {is_train for is_train, _ in siblings}
+    unlabelled = [words for split, words in labels if split is None]
+    if rules.follows_datasets:
+        siblings |= {(True, words) for words in unlabelled}  # chat.csv beside chat_test.csv
+    splits = _no_splits()
+    for source, (split, words) in zip(sources, labels, strict=True):
+        is_prose = FORMATS.get(source.suffix, "plain") == "plain"
+        is_title = is_prose and (" " in source.path.name or 2 * len(unlabelled) > len(sources))
+        has_counterpart = rules.follows_datasets and len(sides) == 2 and not is_title
+        splits[split if not words or (split != "train", words) in siblings or has_counterpart else None].append(source)
+    return splits
+
+
+def on_hub(sources: Sequence[Source], vocabulary: Vocabulary) -> Splits:
+    """As `datasets` reads a repository: by folders if any names a split, or else by files, and in one format."""
+    paths = path_names(sources)
+    labels = [vocabulary.innermost_split(names[:-1]) for names in paths]
+    if not any(labels):
+        labels = [_split_of(names[-1], vocabulary) for names in paths]
+    if "train" not in labels:
+        labels = [label or "train" for label in labels]
+    formats = [FORMATS.get(source.suffix) for source in sources]
+    counts = collections.Counter(name for name, label in zip(formats, labels, strict=True) if label == "train")
+    commonest = max([*PREFERRED, *counts], key=counts.__getitem__)
+    splits = _no_splits()
+    for source, label, name in zip(sources, labels, formats, strict=True):
+        splits[None if label == "train" and name != commonest else label].append(source)
+    return splits
+
+
+def path_names(sources: Sequence[Source]) -> list[list[str]]:
+    """For each file, the folders below the one that has all files, and then its name without suffixes."""
+    root = os.path.commonpath([source.path.absolute().parent for source in sources])
+    paths = []
+    for source in sources:
+        name = source.path.name if source.path.name.lower() == source.plain_name else source.path.stem
+        paths.append([*source.path.absolute().parent.relative_to(root).parts, pathlib.PurePath(name).stem])
+    return paths
+
+
+def _no_splits() -> Splits:
+    return {"train": [], "validation": [], "test": [], None: []}
+
+
+def _split_of(name: str, vocabulary: Vocabulary) -> str | None:
+    """trainval.txt beside train.txt and val.txt repeats them both."""
+    return None if "trainval" in vocabulary.words(name) else vocabulary.split_of(name)
+
+
+def _label(names: Sequence[str], rules: Rules) -> _Label:
+    vocabulary = rules.text_names
+    label = _Label(None, vocabulary.other_words(names[-1]))
+    for name in names:
+        if rules.follows_datasets:
+            split = _split_of(name, vocabulary)
+        else:
+            split = vocabulary.split_of(name) if len(vocabulary.splits_in(name)) == 1 else None
+        if split:
+            label = _Label(split, vocabulary.other_words(name))
+            if not label.other_words:
+                break
+    return label

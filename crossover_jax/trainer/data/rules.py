@@ -1,0 +1,86 @@
+"""The rules of each `config.dataset.reader_version`. A stored run keeps its own, so those of a release never change."""
+
+import re
+from typing import NamedTuple
+
+from crossover_jax.trainer.data.split_names import VOCABULARY, Vocabulary
+
+LATEST = 3
+
+
+class Rules(NamedTuple):
+    """All in which the versions differ. The defaults are those of the latest."""
+
+    text_names: Vocabulary = VOCABULARY
+    image_names: Vocabulary = VOCABULARY
+    # From version 3 on:
+    follows_datasets: bool = True  # as in that library, a split's word counts anywhere in a name, and shards come first
+    skips_linked_copies: bool = True  # a folder of text is read once, however many links lead to it
+    labels_choices: bool = True  # where the answer is the number or the letter of one
+    renders_excerpts: bool = True  # to find the turns of a long chat
+    # From version 2 on:
+    has_column_roles: bool = True  # otherwise text is read by `documents.version1`, and images by their folders alone
+    adapts_chats: bool = True  # to the template, and checks what it shows of them
+    drops_space_at_cuts: bool = True  # of a long text, where the tokenizer adds one
+    records_date: bool = True  # that a template prints
+    measures_deep_pixels: bool = True
+
+
+def rules_of(version: int) -> Rules:
+    """Raises `ValueError`."""
+    if version not in RULES:
+        raise ValueError(f"`config.dataset.reader_version` must be from 1 to {LATEST}, got {version}: leave it out.")
+    return RULES[version]
+
+
+def _text_words_1(name: str) -> list[str]:
+    return re.findall(r"[^\W\d_]+", re.sub(r"\d+-of-\d+.*", "", name.lower()))
+
+
+def _text_words_2(name: str) -> list[str]:
+    words = []
+    for word in _text_words_1(re.sub(r"(h[eo]ld)[ _-]out", r"\1out", name.lower())):
+        stem = re.sub(r"(data)?(set)?s?$|^(split|part|shard|examples|samples)$", "", word)
+        if stem in _VERSION_1.text_names.splits and word != f"{stem}s":
+            words.append(stem)
+        elif stem:
+            words.append("validation" if word in ("evaluation", "holdout", "heldout") else word)
+    return words
+
+
+def _image_words_1(name: str) -> list[str]:
+    return re.findall("[a-z]+", name.lower())
+
+
+def _image_words_2(name: str) -> list[str]:
+    fillers = "(?:data|sets?|images?|imgs?|photos|pics|pictures|samples|files|split|dir|folder|labels?)*"
+    words = _image_words_1(name) + [word.lower() for word in re.findall(f"[A-Z][a-z]+(?=(?i:{fillers})$)", name)]
+    return words + [re.sub(f"^{fillers}|{fillers}$", "", word) for word in words]
+
+
+_TEXT_SPELLINGS = {"train": "train training", "validation": "validation valid val dev eval", "test": "test testing"}
+_IMAGE_SPELLINGS_1 = _TEXT_SPELLINGS | {"validation": "validation valid val dev eval evaluation"}
+_IMAGE_SPELLINGS_2 = {
+    "train": "train training trainval trn",
+    "validation": "validation valid val dev eval evaluation validate",
+    "test": "test testing holdout heldout tst",
+}
+_VERSION_2 = Rules(
+    text_names=Vocabulary(_TEXT_SPELLINGS, _text_words_2),
+    image_names=Vocabulary(_IMAGE_SPELLINGS_2, _image_words_2),
+    follows_datasets=False,
+    skips_linked_copies=False,
+    labels_choices=False,
+    renders_excerpts=False,
+)
+_VERSION_1 = _VERSION_2._replace(
+    text_names=Vocabulary(_TEXT_SPELLINGS, _text_words_1),
+    image_names=Vocabulary(_IMAGE_SPELLINGS_1, _image_words_1),
+    has_column_roles=False,
+    adapts_chats=False,
+    drops_space_at_cuts=False,
+    records_date=False,
+    measures_deep_pixels=False,
+)
+LATEST_RULES = Rules()
+RULES = {1: _VERSION_1, 2: _VERSION_2, LATEST: LATEST_RULES}

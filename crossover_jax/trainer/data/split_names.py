@@ -1,0 +1,56 @@
+"""Which split the name of a file, a folder, a sheet or a cell stands for, in text, in images and on the Hub."""
+
+import functools
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+HELD_OUT = ("validation", "test")  # evaluation takes the first of these that the data have
+FILLERS = (
+    "(?:data|sets?|split|part|shard|examples|samples|files|images?|imgs?|photos|pics|pictures|dir|folder|labels?)*"
+)
+
+
+class Vocabulary:
+    """`spellings` has the words for each split, with spaces between them. `words` cuts a name into words."""
+
+    def __init__(self, spellings: Mapping[str, str], words: Callable[[str], Sequence[str]]):
+        self.splits = {word: split for split, listed in spellings.items() for word in listed.split()}
+        self.words = functools.lru_cache(maxsize=4096)(words)  # asked for each image
+
+    def splits_in(self, name: str) -> list[str]:
+        return [self.splits[word] for word in self.words(name) if word in self.splits]
+
+    def other_words(self, name: str) -> tuple[str, ...]:
+        return tuple(word for word in self.words(name) if word not in self.splits)
+
+    def split_of(self, name: str) -> str | None:
+        """A name with two splits, such as train_test_split, stands for neither.
+
+        >>> [VOCABULARY.split_of(name) for name in ("ChatTest2", "trainimages", "sft_val-00000-of-00002", "contest")]
+        ['test', 'train', 'validation', None]
+        """
+        splits = set(self.splits_in(name))
+        return splits.pop() if len(splits) == 1 else None
+
+    def innermost_split(self, path: Iterable[str]) -> str | None:
+        """The split of the last part of a path that names one."""
+        return next(filter(None, map(self.split_of, reversed(list(path)))), None)
+
+
+def _words(name: str) -> list[str]:
+    """In lower case, without numbers and without words that say nothing, such as "data"."""
+    name = re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", " ", name).lower()
+    name = re.sub(r"(h[eo]ld)[ _-]out", r"\1out", re.sub(r"\d+-of-\d+(-[0-9a-f]+\b)?", "", name))
+    stems = (re.sub(f"^{FILLERS}|{FILLERS}$", "", word) for word in re.findall(r"[^\W\d_]+", name))
+    return list(dict.fromkeys(filter(None, stems)))
+
+
+# All words of the library `datasets`, and more. It takes "eval" for the test split, and so would join the two.
+VOCABULARY = Vocabulary(
+    {
+        "train": "train training trn trainval",
+        "validation": "validation validations validate validating valid val dev devel eval evals evaluate evaluation",
+        "test": "test tests testing tst devtest holdout heldout",
+    },
+    _words,
+)

@@ -1,0 +1,184 @@
+"""Small files that stand for much are read, or refused by the name of a limit, in little memory and time."""
+
+import itertools
+import pathlib
+import re
+import sys
+import zipfile
+
+import numpy as np
+import openpyxl
+import pyarrow
+import pyarrow.parquet
+import pytest
+from PIL import Image
+
+from crossover_jax.trainer import limits
+from crossover_jax.trainer.data.images import detection
+from crossover_jax.trainer.models.language import architecture
+from crossover_jax.trainer.settings import files
+from tests.trainer.data import capped
+from tests.trainer.documents import tokenizer_cases
+from tests.trainer.documents.reading import jsonl, saved
+from tests.trainer.images import photos
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux caps a process's memory")
+
+
+def test_the_table_in_the_docs_has_every_limit():
+    page = (pathlib.Path(__file__).parents[3] / "docs/limits.md").read_text()
+    stated = {
+        name: int(value.replace(",", "")) for value, name in re.findall(r"\| ([\d,]+)[^|]*\| `(MAX_\w+)` \|", page)
+    }
+    assert stated == {name: value for name, value in vars(limits).items() if name.startswith("MAX_")}
+
+
+def workbook(path, *stray):
+    book = openpyxl.Workbook()
+    for value in ("text", "one", "two"):
+        book.active.append([value])
+    for address in stray:
+        book.active[address] = "x"
+    book.active["XFC900000"].number_format = "0.0"  # an empty cell is no matter
+    book.save(path)
+    return path
+
+
+@pytest.mark.parametrize("stray", [["XFD5000"], ["XFD1048576"], ["A1000000", "ZZ2"]])
+def test_a_far_cell_is_named(stray, tmp_path):
+    with pytest.raises(ValueError, match=f"at most 16,777,216 cells.* reaches to {' and '.join(stray)}"):
+        capped.run(capped.texts, workbook(tmp_path / "a.xlsx", *stray))
+
+
+def test_a_stray_cell_within_the_limit_does_no_harm(tmp_path):
+    assert capped.run(capped.texts, workbook(tmp_path / "a.xlsx", "XFD300")) == ["one", "two"]
+
+
+def test_a_far_cell_of_libreoffice_is_named(tmp_path):
+    cell = '<table:table-cell office:value-type="string"><text:p>text</text:p></table:table-cell>'
+    content = (
+        f'<table:table table:name="FAQ"><table:table-row>{cell}</table:table-row>'
+        '<table:table-row table:number-rows-repeated="4998"><table:table-cell/></table:table-row>'
+        f'<table:table-row><table:table-cell table:number-columns-repeated="16383"/>{cell}</table:table-row>'
+        "</table:table>"
+    )
+    with zipfile.ZipFile(tmp_path / "a.ods", "w") as archive:
+        archive.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
+        archive.writestr("META-INF/manifest.xml", "<manifest/>")
+        archive.writestr("content.xml", content)
+    with pytest.raises(ValueError, match="`FAQ` reaches to XFD5000"):
+        capped.run(capped.texts, tmp_path / "a.ods")
+
+
+def repeated(count, size):
+    return pyarrow.DictionaryArray.from_arrays(np.zeros(count, np.int32), ["a" * size])
+
+
+def parquet(path, column):
+    pyarrow.parquet.write_table(
+        pyarrow.table({"text": column}),
+        path,
+        compression="zstd",
+        store_schema=False,
+        write_statistics=False,
+        dictionary_pagesize_limit=2**30,
+    )
+    return path
+
+
+@pytest.mark.parametrize(("name", "read"), [("a.pq", capped.cell_sizes), ("a.arrow", capped.image_cell_sizes)])
+def test_batches_are_bounded_in_bytes(name, read, tmp_path):
+    column = repeated(64, 14_000_000)
+    if name == "a.pq":
+        parquet(tmp_path / name, column)
+    else:
+        table = pyarrow.table({"text": column})
+        with pyarrow.ipc.new_stream(str(tmp_path / name), table.schema) as writer:
+            writer.write_table(table)
+    assert capped.run(read, tmp_path / name) == [14_000_000] * 64
+
+
+def test_a_row_that_repeats_a_long_string_is_measured_before_it_is_unpacked(tmp_path):
+    column = pyarrow.ListArray.from_arrays([0, 1, 2001], repeated(2001, 10**6))
+    with pytest.raises(ValueError, match="row 2: a row must unpack to at most 268,435,456 bytes, got 2,000,000,000"):
+        capped.run(capped.cell_sizes, parquet(tmp_path / "a.pq", column))
+
+
+@pytest.mark.slow
+def test_what_unpacks_too_far_is_refused_unread(tmp_path):
+    parquet(tmp_path / "a.pq", ["a" * 270_000_000])
+    with zipfile.ZipFile(workbook(tmp_path / "a.xlsx"), "a", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
+        archive.writestr("xl/more.xml", b" " * 270_000_000)
+    for name in ("a.pq", "a.xlsx"):
+        with pytest.raises(ValueError, match="must unpack to at most 268,435,456 bytes or 100 times"):
+            capped.run(capped.cell_sizes, tmp_path / name, megabytes=256)
+
+
+@pytest.mark.parametrize("field", ["num_hidden_layers", "head_dim", "vocab_size"])
+def test_an_absurd_size_of_a_model_is_named(field):
+    with pytest.raises(ValueError, match=f"`{field}` in config.json must be at most .* got 1000000000"):
+        capped.run(architecture.read, {"model_type": "llama", field: 10**9}, "config.json")
+
+
+LOOPS = "{% for i in range(100000) %}" * 3 + "BODY" + "{% endfor %}" * 3
+FORKS = "{% macro f(n) %}{% if n %}{{ f(n - 1) }}{{ f(n - 1) }}{% endif %}{% endmacro %}{{ f(60) }}"
+
+
+@pytest.mark.parametrize(
+    ("template", "limit"),
+    [
+        pytest.param(LOOPS.replace("BODY", ""), "5 seconds", marks=pytest.mark.slow),
+        pytest.param(FORKS, "5 seconds", marks=pytest.mark.slow),
+        (LOOPS.replace("BODY", "{{ 'a' * i }}"), "67,108,864 characters"),
+        ("{% set n = namespace(s='a') %}" + LOOPS.replace("BODY", "{% set n.s = n.s ~ n.s %}"), "67,108,864"),
+        ("{{ 'a' * 10**10 }}", "67,108,864 characters"),
+    ],
+    ids=["loops", "macros", "output", "doubling", "product"],
+)
+def test_a_template_has_a_budget(template, limit, tmp_path):
+    model = tokenizer_cases.write("smol", tmp_path / "model")
+    saved(model / "chat_template.jinja", template)
+    path = saved(tmp_path / "a.jsonl", jsonl([{"messages": tokenizer_cases.CHATS[1]}]))
+    with pytest.raises(ValueError, match=f"line 1: .*chat_template.jinja must render a chat within {limit}"):
+        capped.run(capped.texts, path, model)
+
+
+def test_folders_that_link_to_each_other_are_refused_by_a_link(tmp_path):
+    names = [f"c{number}" for number in range(12)]
+    for name, other in itertools.permutations(names, 2):
+        (tmp_path / name).mkdir(exist_ok=True)
+        (tmp_path / name / f"to_{other}").symlink_to(f"../{other}")
+    assert not capped.run(detection.looks_like_images, tmp_path)
+    photos.write(tmp_path, dict.fromkeys(names, 2))
+    for read, path in ((capped.classes, tmp_path), (capped.texts, tmp_path), (capped.texts, f"{tmp_path}/**/*.txt")):
+        with pytest.raises(ValueError, match=rf"at most 64 paths .* remove links such as {tmp_path}/c\d+/to_c\d+\.$"):
+            capped.run(read, path)
+
+
+@pytest.mark.parametrize(
+    ("mode", "value", "pixel_range", "shown"),
+    [("RGBA", (0, 0, 255, 51), None, (204, 204, 255)), ("I;16", 200, (0, 1000), (51, 51, 51))],
+)
+def test_a_large_image_is_converted_without_many_copies(mode, value, pixel_range, shown, tmp_path):
+    Image.new(mode, (5000, 5000), value).save(tmp_path / "a.png", compress_level=1)
+    assert capped.run(capped.colours, tmp_path / "a.png", pixel_range, megabytes=270) == [(5000**2, shown)]
+
+
+ALIASES = "k0: &k0 {a: 1}\n" + "".join(f"k{n + 1}: &k{n + 1} {{a: *k{n}, b: *k{n}}}\n" for n in range(40))
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "cause"),
+    [
+        ("a.yaml", ALIASES, "at most 262,144 keys and values"),
+        ("a.yaml", "a: &a {b: *a}", "at most 100 deep"),
+        ("a.json", "[" * 10**5, "at most 100 deep"),
+        ("a.toml", "a." * 1500 + "a = 1", "at most 100 deep"),
+        ("a.json", " " * 2**22 + "{}", "at most 4,194,304 bytes"),
+        ("a.json", '{"seed": 1, "seed": 2}', "`seed` is set twice"),
+    ],
+    ids=["aliases", "circle", "deep JSON", "deep TOML", "large", "repeated"],
+)
+def test_a_config_file_has_limits(name, content, cause, tmp_path):
+    with pytest.raises(ValueError, match=f"{name}.*{cause}"):
+        capped.run(files.read, saved(tmp_path / name, content))

@@ -1,0 +1,42 @@
+"""An answer that names a choice is trained only with a prompt that shows the names."""
+
+import pytest
+
+from tests.trainer.documents import stored
+from tests.trainer.documents.chats import encode
+from tests.trainer.documents.reading import jsonl, saved, texts, whole
+
+ROW = {"question": "Q", "choices": ["stone", "apple"], "answer": 1}
+
+
+@pytest.mark.parametrize(
+    ("choices", "answer", "shown", "warns"),
+    [
+        (["stone", "apple"], 0, "0. stone\n1. apple", False),
+        (["stone", "apple"], "B", "A. stone\nB. apple", False),
+        (["stone", "apple"], "(b)", "a. stone\nb. apple", False),
+        (["stone", "apple"], "apple", "stone\napple", False),
+        (["A) stone", "B) apple"], "B", "A) stone\nB) apple", False),
+        (["0.5", "1.5"], 1, "0. 0.5\n1. 1.5", False),
+        (["stone", "apple"], "Option 2", "stone\napple", True),
+        (["7", "9"], 9, "7\n9", False),
+        (["1", "2"], 1, "0. 1\n1. 2", True),
+        (["1", "2"], "1", "1\n2", True),
+    ],
+)
+def test_choices_are_labelled_like_the_answer(choices, answer, shown, warns):
+    text, account = encode({"question": "Q", "options": choices, "answer": answer})
+    assert (text, "warning" in account) == (f"u:Q\n\n{shown}$a:«{answer}$»", warns)
+
+
+@pytest.mark.parametrize("name", ["lines.jsonl", "pandas.csv", "structs.parquet"])
+def test_they_are_in_every_format_but_not_in_a_stored_run(name, tmp_path):
+    path = saved(tmp_path / name, stored.WAYS[name]([ROW]))
+    assert "Q\n\n0. stone\n1. apple" in texts(whole(path))[0]
+    assert "Q\n\nstone\napple" in texts(whole(path, reader_version=2))[0]
+
+
+@pytest.mark.parametrize("answer", [2, -1, "C"])
+def test_an_answer_that_names_no_choice_is_refused(answer, tmp_path):
+    with pytest.raises(ValueError, match="line 2: the answer must be one of the 2 `choices`"):
+        whole(saved(tmp_path / "a.jsonl", jsonl([ROW, ROW | {"answer": answer}])))
