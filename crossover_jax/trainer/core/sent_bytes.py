@@ -17,7 +17,7 @@ from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.exchange_bytes import bytes_by_step
 from crossover_jax.trainer.core.probe import probe_bytes
 from crossover_jax.trainer.core.program import Program
-from crossover_jax.trainer.processes.agreement import REPORT_BYTES
+from crossover_jax.trainer.processes.agreement import SUMMARY_BYTES
 
 PURPOSES = {  # the keys of rows, after "sent_bytes/", and what tables call them
     "exchange": "exchange",
@@ -81,7 +81,7 @@ def traffic_of(config: ml_collections.ConfigDict, program: Program, evaluator: E
         exchange=bytes_by_step(program.algorithm, state.params, num_workers, num_steps),
         evaluation=rounded,
         end=exact,
-        set_up=AGREEMENTS * REPORT_BYTES * (num_workers - 1) + probe,
+        set_up=AGREEMENTS * SUMMARY_BYTES * (num_workers - 1) + probe,
         logging=METRIC_BYTES * (num_workers - 1),
         checkpoint=checkpoint,
     )

@@ -1,6 +1,7 @@
 """Before the first step, compares what must be equal on all processes. Either all of them continue, or none does."""
 
 import contextlib
+import hashlib
 import json
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -11,7 +12,7 @@ import numpy as np
 from crossover_jax.trainer.processes.arrays import fetch
 from crossover_jax.trainer.processes.identity import digest
 
-REPORT_BYTES = 16384  # per process, gathered once: all must send the same number of bytes
+SUMMARY_BYTES = 16  # per process: the length of its report, and a digest
 
 
 class Disagreement(Exception):
@@ -92,16 +93,22 @@ def _listed(indices: list[int]) -> str:
 
 
 def _gather(fields: dict[str, Any]) -> list[dict[str, str]]:
-    """The fields of all processes, with digests in place of long values."""
+    """The fields of all processes, with digests in place of long values. They are sent only if any differ."""
     if jax.process_count() == 1:
         return [fields]
     short = {name: _shortened(str(value), name) for name, value in fields.items()}
     encoded = json.dumps(short).encode()
-    if len(encoded) > REPORT_BYTES:
-        raise ValueError(f"the report of a process must fit {REPORT_BYTES} bytes, got {len(encoded)}.")
-    report = np.zeros(REPORT_BYTES, np.uint8)
-    report[: len(encoded)] = np.frombuffer(encoded, np.uint8)
-    return [json.loads(bytes(row).rstrip(b"\0")) for row in fetch(report).reshape(-1, REPORT_BYTES)]
+    summary = (len(encoded).to_bytes(4) + hashlib.sha256(encoded).digest())[:SUMMARY_BYTES]
+    summaries = set(_from_all(summary))
+    if len(summaries) == 1:
+        return [short] * jax.process_count()
+    longest = max(int.from_bytes(each[:4]) for each in summaries)
+    return [json.loads(report) for report in _from_all(encoded.ljust(longest))]
+
+
+def _from_all(data: bytes) -> list[bytes]:
+    """All processes must send the same number of bytes."""
+    return [bytes(row) for row in fetch(np.frombuffer(data, np.uint8)).reshape(-1, len(data))]
 
 
 def _shortened(value: str, name: str) -> str:
