@@ -41,12 +41,14 @@ LAUNCH_FILES = Command(
 BATCH_NORM = ("recalibrate", "average")
 EVALUATE = ("auto", "yes", "no")
 EXPORT_DTYPES = ("float32", "bfloat16", "float16")
+NO_USER_CODE = switch("--no_user_code", "import no Python code that a run names as its task or algorithm")
 EXPORT = Command(
     "export",
     "write one model of a run, for transformers and peft, or for flax and orbax",
     """Export one model from a run's checkpoint, with a model card, README.md, that has the lines that load it. A model
     of Hugging Face becomes such a folder again; any other an orbax checkpoint. No worker ever ran the averaged model,
-    so its BatchNorm statistics are recomputed unless --batch_norm=average.""",
+    so its BatchNorm statistics are recomputed unless --batch_norm=average. A run's own --task or --algorithm is Python
+    code, which is named and then imported, unless --no_user_code.""",
     (
         Flag("workdir", "WORKDIR", "the folder or gs:// URL of a run", path),
         Flag("out", "OUT", "a new or empty folder, or such a gs:// URL", path),
@@ -69,6 +71,7 @@ EXPORT = Command(
         Flag("--base", "MODEL", "where the model that the run began from is (default: as in the run)", path),
         Flag("--task", "FILE:FUNCTION", "where a task of your own is (default: as in the run)"),
         Flag("--algorithm", "FILE:FUNCTION", "the same for an algorithm of your own"),
+        NO_USER_CODE,
         Flag("--roster", "ROSTER", "export the mean of these running islands; WORKDIR is that of one", path),
         Flag("--keys", "DIR", "with --roster: the keys that `crossover-jax islands keys` made", path),
         switch("--plain_text", "with --roster: the islands use no TLS"),
@@ -81,7 +84,8 @@ GENERATE = Command(
     "print a language model's answer to a prompt",
     """Print a language model's answer to a prompt, as it is made. If the model has a chat template, the prompt is a
     user's turn; otherwise the model continues it. Sampling follows the model's generation_config.json, and is greedy
-    without one; flags come first.""",
+    without one; flags come first. A run's own --task or --algorithm is Python code, which is named and then imported,
+    unless --no_user_code.""",
     (
         Flag("model", "MODEL", "an export or another model's folder, a name on the Hub, or the WORKDIR of a run", path),
         Flag("--prompt", "TEXT", "what the model answers or continues", required=True),
@@ -104,6 +108,7 @@ GENERATE = Command(
             choices=("nf4", "int8", "none"),
         ),
         Flag("--ignore", "NAME,...", "unknown fields of config.json that change nothing", default=""),
+        NO_USER_CODE,
     ),
     ('models/first --prompt="What is gossip?"', 'runs/first --prompt="Gossip is" --raw --temperature=0.8 --seed=1'),
 )

@@ -29,6 +29,7 @@ import numpy as np
 import orbax.checkpoint as ocp
 from absl import logging
 
+from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.reporting.verdict import History
 from crossover_jax.trainer.tasks.master_weights import in_task_dtypes
 
@@ -101,6 +102,7 @@ def export(
     roster: str | None = None,
     keys: str | None = None,
     plain_text: bool = False,
+    no_user_code: bool = False,
 ) -> Figures:
     """Write one model of a run, as `crossover-jax export` does: completely or not at all.
 
@@ -122,6 +124,7 @@ def export(
       roster: of running islands, whose mean is exported. `workdir` is then that of one of them.
       keys: the folder of these islands' keys.
       plain_text: whether they have none.
+      no_user_code: import no Python code that the run names as its task or algorithm.
 
     Returns:
       The held-out figures. `loss` is NaN if neither the run nor the export has evaluated this model.
@@ -150,7 +153,7 @@ def export(
 
     def export_step(number: int) -> Figures:
         record = checkpoints.read_record(root, number)
-        config = stored_run.config_from(record, base=base, data_dir=data_dir)
+        config = stored_run.config_from(record, base=base, data_dir=data_dir, no_user_code=no_user_code)
         if worker is not None and worker >= record["num_workers"]:
             raise ValueError(f"`--workers` must be 'mean' or from 0 to {record['num_workers'] - 1}, got {workers}.")
         if merge and config.lora.rank is None:
@@ -423,7 +426,7 @@ def main(argv: Sequence[str]) -> None:
             processes.take_cpu()
         figures = export(**vars(args))
     except (ValueError, OSError, data.DataMissing, Damaged, Diverged, BucketError, islands.LinkError) as error:
-        sys.exit(f"error: {error}")
+        sys.exit(for_terminal(f"error: {error}"))
     except MemoryError as error:
         sys.exit(f"error: this machine's memory must hold one model ({error}): --dtype=bfloat16 halves it.")
     row = figures.workers

@@ -17,7 +17,7 @@ from crossover_jax.commands.tools import GENERATE
 from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.checkpoints.model import read_model
 from crossover_jax.trainer.files.buckets import BucketError
-from crossover_jax.trainer.files.paths import run_path
+from crossover_jax.trainer.files.paths import RunPath, run_path
 from crossover_jax.trainer.hardware import memory
 from crossover_jax.trainer.huggingface import pretrained
 from crossover_jax.trainer.huggingface.pretrained import Pretrained
@@ -26,6 +26,7 @@ from crossover_jax.trainer.models.language import sampling, sharding
 from crossover_jax.trainer.models.language.causal_lm import CausalLM
 from crossover_jax.trainer.models.language.fields import Fields
 from crossover_jax.trainer.models.language.sampling import Sampling
+from crossover_jax.trainer.quoting import for_terminal, one_line
 from crossover_jax.trainer.task import Variables
 from crossover_jax.trainer.tasks import language
 from crossover_jax.trainer.tasks.variables import place, shape_of
@@ -63,17 +64,24 @@ def load(
     ignore: Collection[str] = (),
     base: str | None = None,
     quantize: str | None = None,
+    no_user_code: bool = False,
 ) -> Loaded:
     """The model of a run, a folder or the Hub, on as few devices as hold it. Raises `ValueError`.
 
     `quantize` is a format of the weights, or "none". By default an adapter's base has the one that it was trained on.
     """
     dtype = dtype or language.default_dtype()
-    if checkpoints.steps(run_path("MODEL", name)):
+    root = run_path("MODEL", name)
+    if checkpoints.steps(root):
+        another_run = ValueError(
+            f"`MODEL` must be a run of a language model on --data, got {name}, which is another run."
+        )
+        if not _may_be_language_model(root):
+            raise another_run
         with contextlib.redirect_stdout(sys.stderr):  # a user's task may print, and stdout is for the answer
-            _, task, variables = read_model(name, step or "last", base=base)
+            _, task, variables = read_model(name, step or "last", base=base, no_user_code=no_user_code)
         if not isinstance(task, language.LanguageTask):
-            raise ValueError(f"`MODEL` must be a run of a language model on --data, got {name}, which is another run.")
+            raise another_run
         model = dataclasses.replace(task.model, dtype=dtype, remat=False, kernel="blockwise")
         if _format(quantize, model.quantize) != model.quantize:
             if model.lora is None:
@@ -101,6 +109,12 @@ def load(
     # A run from random weights has the template of its tokenizer, but has most likely seen no chat.
     is_chat = model.source.tokenizer.has_template and model.source.stored is not None
     return Loaded(language.bind(graphdef, variables), model.source, is_chat)
+
+
+def _may_be_language_model(workdir: RunPath) -> bool:
+    """By a record alone, so that no task is imported only to be refused. Records before format 4 do not tell."""
+    record, _ = checkpoints.newest_whole(workdir, lambda step: checkpoints.read_record(workdir, step))
+    return record is None or "model" not in record or "language" in record["model"]
 
 
 def _format(option: str | None, as_trained: str | None) -> str | None:
@@ -175,7 +189,7 @@ def sampling_of(generation: Mapping[str, Any], args: argparse.Namespace) -> Samp
     }
     config.skip((*PASSIVE, "temperature"))
     if config.unread:
-        print(f"note: {', '.join(config.unread)} of generation_config.json is not applied", file=sys.stderr)
+        print(f"note: {one_line(', '.join(config.unread))} of generation_config.json is not applied", file=sys.stderr)
     return Sampling(**(values | {name: value for name, value in flags.items() if value is not None}))
 
 
@@ -206,6 +220,7 @@ def _print_answer(args: argparse.Namespace) -> None:
     model, source, is_chat = load(
         args.model,
         step=args.step,
+        no_user_code=args.no_user_code,
         dtype=args.dtype,
         ignore=args.ignore.split(","),
         base=args.base,
@@ -243,7 +258,7 @@ def main(argv: Sequence[str]) -> None:
         print()
         sys.exit(130)
     except (ValueError, OSError, checkpoints.Damaged, BucketError) as error:
-        sys.exit(f"error: {error}")
+        sys.exit(for_terminal(f"error: {error}"))
     except jax.errors.JaxRuntimeError as error:
         if "RESOURCE_EXHAUSTED" not in str(error):
             raise

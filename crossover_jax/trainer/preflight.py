@@ -17,6 +17,8 @@ from collections import Counter
 from functools import partial
 from typing import Any
 
+from crossover_jax.trainer.quoting import for_terminal
+
 os.environ.setdefault("ALLOW_MULTIPLE_LIBTPU_LOAD", "1")
 if not __package__:  # as a script
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[2])
@@ -193,7 +195,7 @@ def main(argv: list[str]) -> None:
     except DoesNotFit as error:
         findings = error.findings
     except (ValueError, RuntimeError, OSError, BucketError, data.DataMissing) as error:
-        sys.exit(f"error: {error}")
+        sys.exit(for_terminal(f"error: {error}"))
     print(json.dumps(findings) if JSON.value else as_table(findings), flush=True)
     verdict = verdicts.Verdict(**{key: findings[key] for key in verdicts.Verdict._fields})
     if verdict.fits is False:

@@ -22,6 +22,7 @@ from crossover_jax.trainer.hardware.environment import prepare_gpus
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.processes.log import LOG, close_log, log_traceback
+from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.reporting import report, tracking
 from crossover_jax.trainer.settings.checks import run_identity
 
@@ -79,7 +80,7 @@ class Run:
         if isinstance(error, Exception) and not isinstance(error, processes.Preempted):
             log_traceback(error)  # also of `MISTAKES`: JAX's errors and our bugs may be `ValueError`s too
         if isinstance(error, Exception):
-            LOG.error(error)
+            LOG.error(for_terminal(str(error)))
         self._resources.close()
 
     def at_end(self, callback: Callable[[], object]) -> None:

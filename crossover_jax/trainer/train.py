@@ -47,6 +47,7 @@ from crossover_jax.trainer.processes import (
     Preempted,  # noqa: F401  # what `train` raises, for its callers
     changes,
 )
+from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.reporting.baseline import criteria_of, with_baseline
 from crossover_jax.trainer.reporting.closing import results, say_verdict
 from crossover_jax.trainer.reporting.verdict import Criteria, History
@@ -119,7 +120,7 @@ def train(
     with Run(config, options) as run:
         with run.setting_up(workdir):
             announce(devices)
-            resumes = "" if config.checkpoint.every is None else f"; --workdir={workdir} resumes it"
+            resumes = "" if config.checkpoint.every is None else f"; --workdir={for_shell(workdir)} resumes it"
             processes.say(f"this run is in {workdir}{resumes}")
             cluster = survey(devices)
             run.config, task, workers = settle_config(run, cluster, devices)
@@ -367,10 +368,13 @@ def drawing_curves(run: Run, rows: list[Row]) -> Iterator[None]:
         yield
     finally:
         if rows and processes.is_first():
-            from crossover_jax.trainer.reporting import curves  # matplotlib is slow to import
+            try:
+                from crossover_jax.trainer.reporting import curves  # matplotlib is slow to import
 
-            with saying("curves.png"):
-                curves.draw_curves(rows, run.storage.local / "curves.png", title(run.config))
+                with saying("curves.png"):
+                    curves.draw_curves(rows, run.storage.local / "curves.png", title(run.config))
+            except Exception as error:  # no picture is worth a run's results
+                processes.say(f"WARNING: curves.png could not be drawn: {error!r}")
 
 
 if __name__ == "__main__":

@@ -23,6 +23,7 @@ LIBRARIES = (
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
     "<",
 )
+FORBIDDEN = "<forbidden "  # begins the name of code that must not be imported, which is then as if no file had it
 MOST_ITEMS = 16  # of a list or an array in a name; longer ones are data
 
 
@@ -92,6 +93,11 @@ def is_in_no_file(name: str) -> bool:
     return name.startswith("<")
 
 
+def needs_import(name: str | None) -> bool:
+    """Whether `load` would run a file or a module."""
+    return name is not None and is_user_code(name) and not is_in_no_file(name) and not isinstance(name, ObjectName)
+
+
 def split(name: str, key: str = "task") -> tuple[str, str]:
     """The file or module, and the function, which is by default `make_task` or `make_algorithm`.
 
@@ -108,6 +114,11 @@ def load(name: str, key: str) -> Any:
     """What `name`, the value of `key` in a config, stands for. Raises `ValueError`, such as `Unavailable`."""
     if isinstance(name, ObjectName):
         return name.target
+    if name.startswith(FORBIDDEN):
+        raise Unavailable(
+            f"`--no_user_code` must be left out, since this needs the run's {key}, {name[len(FORBIDDEN) : -1]}: read "
+            "that code first."
+        )
     if is_in_no_file(name):
         raise Unavailable(
             f"`{key}` must be passed again, since this run got {name} in Python and no file has it: write "

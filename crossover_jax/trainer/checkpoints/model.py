@@ -16,7 +16,7 @@ from crossover_jax.trainer.checkpoints.averaging import StoredModels
 from crossover_jax.trainer.checkpoints.errors import common_cause
 from crossover_jax.trainer.checkpoints.pieces import StoredLeaves
 from crossover_jax.trainer.checkpoints.reading import require_leaves, require_state
-from crossover_jax.trainer.checkpoints.stored_run import config_from, task_with_data, task_without_data
+from crossover_jax.trainer.checkpoints.stored_run import announce_import, config_from, task_with_data, task_without_data
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import Program, program_of
@@ -40,14 +40,14 @@ class Restored(NamedTuple):
 
 
 def read_model(
-    workdir: str | os.PathLike, step: str = "last", *, base: str | None = None
+    workdir: str | os.PathLike, step: str = "last", *, base: str | None = None, no_user_code: bool = False
 ) -> tuple[ml_collections.ConfigDict, Task | None, Variables]:
     """A run's config, its `task_without_data`, and its averaged model. Raises `ValueError` and `Damaged`."""
     root = run_path("WORKDIR", workdir)
 
     def read(number: int) -> tuple[ml_collections.ConfigDict, Task | None, Variables]:
         record = checkpoints.read_record(root, number)
-        config = config_from(record, base=base)
+        config = config_from(record, base=base, no_user_code=no_user_code)
         task = task_without_data(record, config, with_frozen=True)
         model = stored_models(root, record, config, task).read()
         return config, task, Variables(model.params, model.state, None if task is None else task.frozen)
@@ -73,6 +73,7 @@ def stored_models(
         require_leaves(record, cj.abstract_copies(shapes, num_workers), ("params", "model_state"))
     if record.get("model", {}).get("is_params") or "clock" in record:
         return StoredModels(leaves, num_workers, shapes)
+    announce_import(config.algorithm, "algorithm")
     algorithm = make_algorithm(config, make_optimizer(config, 1), shapes.params, task=task)
     shapes = shapes._replace(algorithm=jax.eval_shape(algorithm.init, shapes.params))
     is_built_in = not user_code.is_user_code(config.algorithm)

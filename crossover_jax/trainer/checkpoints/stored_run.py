@@ -10,6 +10,7 @@ import ml_collections
 
 from crossover_jax.trainer import models, processes, tasks, user_code
 from crossover_jax.trainer.models.language import target
+from crossover_jax.trainer.quoting import one_line
 from crossover_jax.trainer.settings.checks import config_of
 from crossover_jax.trainer.task import Task, language_model_of
 from crossover_jax.trainer.tasks.fingerprint import changed_fields, describe_change, fingerprint_of
@@ -20,10 +21,13 @@ NOT_SETTINGS = ("data", "given")
 OF_DEVICES = ("model.options.attention",)  # this machine may lack the kernel
 
 
-def config_from(record: Record, *, base: str | None = None, data_dir: str | None = None) -> ml_collections.ConfigDict:
+def config_from(
+    record: Record, *, base: str | None = None, data_dir: str | None = None, no_user_code: bool = False
+) -> ml_collections.ConfigDict:
     """The config of the run, with undivided batches in BatchNorm: evaluation does not need the division.
 
-    `base` and `data_dir` say where the model that it began from and its data are now.
+    `base` and `data_dir` say where the model that it began from and its data are now. With `no_user_code`, the
+    config cannot import the run's own task or algorithm.
 
     >>> config = config_from({"config": {"seed": 3, "model.options.bn_groups": 8, "data": "mnist"}})
     >>> config.seed, config.model.options.bn_groups
@@ -42,7 +46,18 @@ def config_from(record: Record, *, base: str | None = None, data_dir: str | None
         if os.fspath(base) != config.model.name:
             config.model.revision = None
         config.model.name = os.fspath(base)
+    for key in ("task", "algorithm"):
+        if no_user_code and user_code.needs_import(config[key]):
+            processes.say(f"--no_user_code: going by the run's config, without its {key} {one_line(config[key])}")
+            config[key] = f"{user_code.FORBIDDEN}{config[key]}>"
     return config.lock()
+
+
+def announce_import(name: str | None, key: str) -> None:
+    """Name a run's own task or algorithm before its code runs: the run's folder may be someone else's."""
+    if name is not None and user_code.needs_import(name):
+        source = one_line(user_code.split(name, key)[0])
+        processes.say(f"importing {source}, the Python code of the run's {key}; --no_user_code forbids that")
 
 
 def is_available(name: str | None) -> bool:
@@ -68,6 +83,7 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
         if facts is None:
             return None
         config = without_user_task(config)
+    announce_import(config.task, "task")
     kind = _kind_of(config)
     if kind.needs_data:
         return task_with_data(record, config)

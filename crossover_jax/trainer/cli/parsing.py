@@ -12,6 +12,7 @@ from crossover_jax.deprecated import config_flags as old_flags
 from crossover_jax.deprecated import config_keys as old_keys
 from crossover_jax.trainer.configs.keys import DEFAULTS, SHORT
 from crossover_jax.trainer.configs.values import Word, spelled_out
+from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.settings import loading
 from crossover_jax.trainer.settings.loading import DEFAULT_CONFIG, SHIPPED, Overrides, key_advice
 
@@ -36,7 +37,7 @@ def parse_flags(argv: Sequence[str]) -> list[str]:
         sys.exit(f"error: {str(error).partition('. Did')[0] + advice if advice else error}")
     except ValueError as error:
         logging.debug("", exc_info=True)
-        sys.exit(f"error: {error}")
+        sys.exit(for_terminal(f"error: {error}"))
     flags.FLAGS.config = config.lock()
     _chosen = pathlib.Path(name.partition(":")[0]).stem
     if "allow_config_change" in flags.FLAGS:

@@ -10,6 +10,7 @@ from typing import NoReturn
 import jax
 
 from crossover_jax.trainer.processes import changes
+from crossover_jax.trainer.quoting import for_terminal
 
 ACCELERATORS = ("/dev/accel*", "/dev/vfio/[0-9]*", "/dev/nvidia[0-9]*", "/dev/kfd", "/dev/dxg")
 
@@ -155,6 +156,8 @@ def was_launched() -> bool:
 
 def leave(code: int | str) -> NoReturn:
     """Like `sys.exit`, but one of many processes ends at once: a regular exit could deadlock with the others."""
+    if isinstance(code, str):
+        code = for_terminal(code)
     if jax.process_count() == 1:
         sys.exit(code)
     if isinstance(code, str):

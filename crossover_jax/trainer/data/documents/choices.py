@@ -34,9 +34,10 @@ def labelled(column: str, cell: Any, answer: Any, remarks: list[Remark]) -> list
     own_labels = [label[1].lower() for label in map(HAS_LABEL.match, texts) if label]
     if len(own_labels) == len(texts) and key.lower() in own_labels:
         return None
-    labels = [str(number) for number in range(len(texts))]
+    labels: list[str] = [str(number) for number in range(len(texts))]
     if key.isalpha():
-        labels = list(string.ascii_uppercase if key.isupper() else string.ascii_lowercase)[: len(texts)]
+        alphabet = string.ascii_uppercase if key.isupper() else string.ascii_lowercase
+        labels = list(alphabet[: len(texts)])
     if spelled[0] in texts:
         is_text = answer in choices or key not in labels  # the number 1 is not the string "1"
         if key in labels and texts[labels.index(key)] != spelled[0]:
