@@ -12,9 +12,11 @@ from jaxtyping import Int
 
 from crossover_jax.trainer.data import augment as augmentation
 from crossover_jax.trainer.data.datasets import Arrays, Dataset
+from crossover_jax.trainer.data.grain_pipelines import Epochs
 from crossover_jax.trainer.data.host import available_cores
 from crossover_jax.trainer.data.prefetch import PIECE, Piece, Prefetched
 from crossover_jax.trainer.data.split import Draw, Split
+from crossover_jax.trainer.data.streams import Ordered, Stream
 
 _DRAWING = threading.Lock()  # at the start of an epoch, one thread draws its permutation for all
 
@@ -49,14 +51,25 @@ def train_batches(
     if seed < 0:
         raise ValueError(f"`seed` must not be negative, got {seed}.")
     rows = np.arange(batch_size).reshape(num_workers, -1)[part or ...]
+    read_places = dataset.reader() if isinstance(dataset, Stream) else dataset.read
 
     def read(step: int, rows: np.ndarray) -> Piece:  # a pure function, so reading can start anywhere
-        places = shuffled(step * batch_size + rows, len(dataset), seed)
-        return dataset.read(places, Draw(seed, step, rows, batch_size) if augment else None)
+        places = _places(dataset, step * batch_size + rows, seed)
+        return read_places(places, Draw(seed, step, rows, batch_size) if augment else None)
 
     iterator = _prefetched(dataset, read, rows, None, num_threads)
     iterator.set_state({"next_index": start_step})
     return iterator
+
+
+def _places(dataset: Split, positions: np.ndarray, seed: int) -> np.ndarray:
+    """Where the data set has the examples for these positions of the run."""
+    if isinstance(dataset, Ordered):
+        return positions
+    places = shuffled(positions, len(dataset), seed)
+    if isinstance(dataset, Epochs):
+        return places + positions // len(dataset) * len(dataset)
+    return places
 
 
 def eval_batches(
@@ -117,7 +130,7 @@ def _prefetched(
     num_batches: int | None,
     num_threads: int | None,
 ) -> Prefetched:
-    if not dataset.is_encoded:  # numpy is fastest on whole batches
+    if not dataset.is_encoded or isinstance(dataset, Stream):  # numpy is fastest on whole batches; a stream is serial
         return Prefetched(read, rows, num_batches=num_batches, piece=rows.size, num_threads=1)
     if num_threads is None:
         num_threads = available_cores()

@@ -3,13 +3,15 @@
 import contextlib
 import functools
 import hashlib
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import jax
 import numpy as np
 
 from crossover_jax.leaves import flatten
+from crossover_jax.trainer.data.containers import ArrowColumns, as_pytree, has_batched_read, is_record
 from crossover_jax.trainer.data.split import Draw, Split
 
 PyTree = Any
@@ -21,7 +23,7 @@ def as_split(source: Any, name: str, preprocess: Preprocess | None = None) -> Sp
     """`source`, the task's field `name`, as a `Split`. Raises `ValueError` for what cannot be one."""
     if isinstance(source, Split):
         return source
-    if isinstance(source, Mapping | tuple):
+    if is_record(source):
         source = Columns(source, name)
     try:
         length = len(source)
@@ -29,8 +31,8 @@ def as_split(source: Any, name: str, preprocess: Preprocess | None = None) -> Sp
         length = None
     if length is None or not hasattr(source, "__getitem__") or isinstance(source, str | bytes):
         raise ValueError(
-            f"`{name}` must be arrays or have `len` and indexing, got {type(source).__name__}: a run resumes by "
-            "reading from any position, so pass the data set itself, not a loader, stream or path."
+            f"`{name}` must be arrays, a table, a data set or a stream, got {type(source).__name__}: load the data in "
+            "the task's function."
         )
     if not length:
         raise ValueError(f"`{name}` must hold at least one example, got none.")
@@ -38,9 +40,9 @@ def as_split(source: Any, name: str, preprocess: Preprocess | None = None) -> Sp
 
 
 class Columns:
-    """A dict or tuple of arrays, whose rows are the examples."""
+    """A dict, tuple or dataclass of arrays, whose rows are the examples."""
 
-    def __init__(self, columns: Mapping | tuple, name: str):
+    def __init__(self, columns: PyTree, name: str):
         names, self._columns, self._treedef = _flatten(columns)
         lengths = {key: len(x) if hasattr(x, "__len__") else None for key, x in zip(names, self._columns, strict=True)}
         if len(set(lengths.values())) != 1 or None in lengths.values():
@@ -72,16 +74,20 @@ class Examples:
         self._source = source
         self._name = name
         self._preprocess = preprocess
-        self._names, self._first, self._treedef = self._arrays(0, None)
+        self._names, self._first, self._treedef = self._arrays(self._example(0), 0, None)
         if not self._first:
             raise ValueError(f"an example of `{name}` must hold at least one array, got none.")
+        self._random_names: set[str] = set()
+        self._table = None  # reads whole batches
+        if preprocess is None:
+            self._table = source if isinstance(source, Columns) else ArrowColumns.of(source)
 
     def __len__(self) -> int:
         return len(self._source)
 
     @property
     def is_encoded(self) -> bool:
-        return self._preprocess is not None or not isinstance(self._source, Columns | np.ndarray | list)
+        return self._preprocess is not None or (self._table is None and not isinstance(self._source, np.ndarray | list))
 
     @property
     def has_preprocess(self) -> bool:
@@ -93,31 +99,85 @@ class Examples:
         columns = self._source.arrays if isinstance(self._source, Columns) else [self._source]
         return [column for column in columns if isinstance(column, np.ndarray)]
 
-    @functools.cached_property
+    @property
     def digest(self) -> str:
-        found = hashlib.sha256()
-        for place in np.unique(np.linspace(0, len(self) - 1, DIGESTED).astype(np.int64)).tolist():
-            for leaf in self._checked(place, None):
-                found.update(leaf.tobytes())
-        return f"{self._name}:{len(self)}:{found.hexdigest()[:12]}"
+        return f"{self._name}:{len(self)}:{self._sample_digest}"
+
+    def detect_randomness(self) -> bool:
+        """Whether any array differs between two reads of an example. The digest then has only its shape."""
+        places = self._sample_places()
+        num_reads = math.ceil(DIGESTED / len(places))  # a few examples could be the same twice by chance
+        if all(self._sample_digest == self._digest_of(map(self._example, places), places) for _ in range(num_reads)):
+            return self.is_random
+        del self._sample_digest
+        for place in places * num_reads:
+            once, again = (self._checked(self._example(place), place, None) for _ in range(2))
+            for name, first, second in zip(self._names, once, again, strict=True):
+                if first.tobytes() != second.tobytes():
+                    self._random_names.add(name)
+        return self.is_random
+
+    @property
+    def is_random(self) -> bool:
+        return bool(self._random_names)
 
     def shapes(self, rows: int) -> PyTree:
         return self._treedef.unflatten(jax.ShapeDtypeStruct((rows, *x.shape), x.dtype) for x in self._first)
 
     def read(self, places: np.ndarray, draw: Draw | None) -> PyTree:
-        if self._preprocess is None and isinstance(self._source, Columns) and (columns := self._source.take(places)):
-            with contextlib.suppress(ValueError):  # the loop below names the example that is wrong
-                return self._treedef.unflatten(self._array(column, "", 0) for column in columns)
-        examples = []
-        for i, place in enumerate(places.tolist()):
+        if self._table is not None and (columns := self._table.take(places)):
+            with contextlib.suppress(ValueError):  # `stack` names the example that is wrong
+                return self._treedef.unflatten(map(self._whole_column, columns, self._first))
+        return self.stack(self._examples(places.tolist()), places, draw)
+
+    def stack(self, examples: Iterable[Any], places: np.ndarray, draw: Draw | None) -> PyTree:
+        """What `read` returns, of the source's examples at these places."""
+        rows = []
+        for i, (place, example) in enumerate(zip(places.tolist(), examples, strict=True)):
             rng = None
             if draw is not None and self._preprocess is not None:
                 rng = np.random.default_rng((draw.seed, draw.step, int(draw.rows[i])))
-            examples.append(self._checked(place, rng))
-        return self._treedef.unflatten(np.stack(column) for column in zip(*examples, strict=True))
+            rows.append(self._checked(example, place, rng))
+        return self._treedef.unflatten(np.stack(column) for column in zip(*rows, strict=True))
 
-    def _checked(self, place: int, rng: np.random.Generator | None) -> list[np.ndarray]:
-        names, leaves, _ = self._arrays(place, rng)
+    def _whole_column(self, column: np.ndarray, first: np.ndarray) -> np.ndarray:
+        if column.shape[1:] != first.shape:
+            raise ValueError(f"examples must have the shape {first.shape}, got {column.shape[1:]}.")
+        return self._array(column, "", 0).astype(first.dtype, copy=False)
+
+    def _sample_places(self) -> list[int]:
+        return np.unique(np.linspace(0, len(self) - 1, DIGESTED).astype(np.int64)).tolist()
+
+    @functools.cached_property
+    def _sample_digest(self) -> str:
+        places = self._sample_places()
+        return self._digest_of(map(self._example, places), places)
+
+    def _digest_of(self, examples: Iterable[Any], places: list[int]) -> str:
+        digest = hashlib.sha256()
+        for place, example in zip(places, examples, strict=False):
+            for name, leaf in zip(self._names, self._checked(example, place, None), strict=True):
+                digest.update(repr(leaf.shape).encode() if name in self._random_names else leaf.tobytes())
+        return digest.hexdigest()[:12]
+
+    def _examples(self, places: list[int]) -> Iterable[Any]:
+        if has_batched_read(self._source):
+            with contextlib.suppress(Exception):  # `_example` names the one that cannot be read
+                examples = self._source.__getitems__(places)
+                if isinstance(examples, list) and len(examples) == len(places):  # some give a collated batch
+                    return examples
+        return map(self._example, places)
+
+    def _example(self, place: int) -> Any:
+        try:
+            return self._source[place]
+        except Exception as error:  # from the user's source, which may raise anything
+            raise ValueError(
+                f"example {place} of `{self._name}` cannot be read: {type(error).__name__}: {error}"
+            ) from error
+
+    def _checked(self, example: Any, place: int, rng: np.random.Generator | None) -> list[np.ndarray]:
+        names, leaves, _ = self._arrays(example, place, rng)
         if names != self._names:
             raise ValueError(f"example {place} of `{self._name}` must have the keys {self._names}, got {names}.")
         for name, leaf, first in zip(names, leaves, self._first, strict=True):
@@ -126,15 +186,12 @@ class Examples:
                     f"{self._describe(name, place)} must be {first.dtype}{list(first.shape)} like that of example 0, "
                     f"got {leaf.dtype}{list(leaf.shape)}: pad, crop or convert it in the task's `preprocess`."
                 )
-        return [leaf.astype(first.dtype, copy=False) for leaf, first in zip(leaves, self._first, strict=True)]
+        # Copies, because a source may reuse its arrays.
+        return [leaf.astype(first.dtype) for leaf, first in zip(leaves, self._first, strict=True)]
 
-    def _arrays(self, place: int, rng: np.random.Generator | None) -> tuple[list[str], list[np.ndarray], Any]:
-        try:
-            example = self._source[place]
-        except Exception as error:  # from the user's source, which may raise anything
-            raise ValueError(
-                f"example {place} of `{self._name}` cannot be read: {type(error).__name__}: {error}"
-            ) from error
+    def _arrays(
+        self, example: Any, place: int, rng: np.random.Generator | None
+    ) -> tuple[list[str], list[np.ndarray], Any]:
         if self._preprocess is not None:
             try:
                 example = self._preprocess(example, rng)
@@ -168,17 +225,12 @@ class Examples:
 
 
 def _flatten(tree: Any) -> tuple[list[str], list[Any], Any]:
-    """Names, leaves and structure of dicts and tuples. A list is one leaf, as in the rows of Hugging Face's data."""
-    leaves = []
+    """Names, leaves and structure of nested records. A list is one leaf, as in the rows of Hugging Face's data."""
+    leaves, treedef = jax.tree.flatten(as_pytree(tree), is_leaf=lambda node: not is_record(node))
+    return _leaf_names(treedef), leaves, treedef
 
-    def numbered(node: Any) -> PyTree:
-        if isinstance(node, Mapping):
-            return {key: numbered(value) for key, value in node.items()}
-        if isinstance(node, tuple):
-            below = [numbered(value) for value in node]
-            return type(node)(*below) if hasattr(node, "_fields") else tuple(below)
-        leaves.append(node)
-        return len(leaves) - 1
 
-    names, numbers, treedef = flatten(numbered(tree))
-    return names, [leaves[number] for number in numbers], treedef
+@functools.lru_cache(maxsize=16)
+def _leaf_names(treedef: Any) -> list[str]:
+    names, _, _ = flatten(treedef.unflatten(range(treedef.num_leaves)))
+    return names

@@ -1,0 +1,114 @@
+"""Training data that are read in their own order: endless pipelines, and streams that can only be iterated."""
+
+import copy
+import itertools
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.data.examples import DIGESTED, Examples, Preprocess
+from crossover_jax.trainer.data.split import Draw
+
+PyTree = Any
+NAME = "train_data"
+
+
+class Passes(NamedTuple):
+    """How a stream is opened."""
+
+    open: Callable[[int], Iterable]  # the examples of the pass with this number
+    seek: Callable[[int], Iterable] | None = None  # those of a pass from this example on, if all passes are alike
+
+
+class Ordered(Examples):
+    """Examples that the trainer does not shuffle. `len` is what counts as an epoch; the first ones identify them."""
+
+    def __init__(self, source: Any, preprocess: Preprocess | None, epoch_size: int):
+        super().__init__(source, NAME, preprocess)
+        self._epoch_size = epoch_size
+
+    def __len__(self) -> int:
+        return self._epoch_size
+
+    @property
+    def digest(self) -> str:
+        return f"{NAME}:stream:{self._sample_digest}"
+
+    def _sample_places(self) -> list[int]:
+        return list(range(min(DIGESTED, len(self._source))))
+
+
+class Stream(Ordered):
+    """Examples that come one after the other, and again when they end. `read` knows only the first ones, for checks."""
+
+    def __init__(self, passes: Passes, preprocess: Preprocess | None, epoch_size: int):
+        super().__init__(_head(passes.open(0)), preprocess, epoch_size)
+        self._passes = passes
+        self.detect_randomness()
+        if not self._has_same_examples(passes.open(0), start=0):
+            raise ValueError(
+                f"`{NAME}` must give the same examples each time it is iterated, so that hosts agree and a run can "
+                "resume, got others the second time: seed its shuffling, and augment with the `rng` of `preprocess`."
+            )
+        middle = len(self._source) // 2
+        if passes.seek is not None and not self._has_same_examples(passes.seek(middle), start=middle):
+            raise ValueError(
+                f"`{NAME}(start)` must go on with example `start` of `{NAME}(0)`, got other examples for {middle}: "
+                "without that argument, the trainer skips examples by itself."
+            )
+
+    def read(self, places: np.ndarray, draw: Draw | None) -> PyTree:
+        return super().read(places % len(self._source), draw)
+
+    def reader(self) -> Callable[[np.ndarray, Draw | None], PyTree]:
+        """Like `read`, for any rising positions of the stream. It keeps its position, so it is for one thread."""
+        examples: Iterator[Any] | None = None
+        next_position = 0
+
+        def example_at(position: int) -> Any:
+            nonlocal examples, next_position
+            if examples is None or position < next_position:
+                examples = self._examples_from(position)
+                next_position = position
+            example = next(itertools.islice(examples, position - next_position, None))
+            next_position = position + 1
+            return example
+
+        return lambda positions, draw: self.stack(map(example_at, positions.tolist()), positions, draw)
+
+    def _example(self, place: int) -> Any:
+        return copy.deepcopy(self._source[place])  # `preprocess` may change it
+
+    def _has_same_examples(self, examples: Iterable, start: int) -> bool:
+        places = self._sample_places()[start:]
+        expected = self._digest_of(map(self._example, places), places)
+        return self._digest_of(examples, places) == expected
+
+    def _examples_from(self, position: int) -> Iterator[Any]:
+        if self._passes.seek is not None:
+            for example in self._passes.seek(position):  # empty if the position lies in a later pass
+                position = 0
+                yield example
+        if position > DIGESTED:
+            processes.say(f"skipping the first {position:,} examples of the stream")
+        yield from itertools.islice(self._all_passes(), position, None)
+
+    def _all_passes(self) -> Iterator[Any]:
+        for number in itertools.count():
+            num_examples = 0
+            for example in self._passes.open(number):
+                num_examples += 1
+                yield example
+            if not num_examples:
+                raise ValueError(f"`{NAME}` must begin again when it is iterated again, got no example.")
+            if number == 0:
+                processes.say(f"note: `{NAME}` ends after {num_examples:,} examples, and is then repeated")
+
+
+def _head(examples: Iterable) -> list[Any]:
+    head = [copy.deepcopy(example) for example in itertools.islice(examples, DIGESTED)]  # a stream may reuse its arrays
+    if not head:
+        raise ValueError(f"`{NAME}` must hold at least one example, got none.")
+    return head
