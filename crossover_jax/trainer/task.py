@@ -49,9 +49,10 @@ class Task:
     Attributes:
       init: makes the first parameters, or `Variables` with parameters and state, from a random key. It is traced.
       loss: `loss(variables, batch, key=key, train=train)`. A batch is its examples stacked along a new first axis.
-      train_data: a dict or tuple of arrays with one row per example, or anything with `len` and indexing by an integer:
-        a list, a source of grain or TFDS, a Hugging Face data set. All examples must have the same shapes.
-      eval_data: held-out data of the same kind.
+      train_data: columns with one row per example (a dict, tuple or dataclass of arrays, a data frame); anything with
+        `len` and indexing, such as a data set of grain, Hugging Face or torch; or a stream: an iterable, or a function
+        that yields examples, from number `start` on if it has that argument. All examples must have the same shapes.
+      eval_data: held-out data of any such kind. They must end.
       preprocess: `preprocess(example, rng)` makes arrays of an example, on the host. `rng` is a
         `numpy.random.Generator` for augmentation, the same again after a resume; it is None in evaluation.
       pretrained: `Variables` whose leaves replace those that `init` makes under the same names. Others may be missing,
@@ -60,7 +61,7 @@ class Task:
       frozen: such leaves that are never trained, sent or saved, as the base model of LoRA. A device holds them once.
       frozen_digest: identifies `frozen` in checkpoints. None: a digest of all its bytes.
       specs: how a worker of several devices shards `params` and `frozen`: `Variables` of PartitionSpecs over the axes
-        "fsdp" and "tensor". None: large leaves are sharded over "fsdp".
+        "fsdp" (or "data", "dp") and "tensor" (or "model", "tp"). None: large leaves are sharded over "fsdp".
       mean_weight: the mean over `train_data` of an example's summed `Loss.weight`. Each worker divides its summed loss
         by this constant times its examples, so the mean gradient weighs all terms alike. None: estimated from a sample.
       unit: what `Loss.weight` counts, such as "token"; rows then have `tokens_per_second`.

@@ -322,7 +322,7 @@ def returning(make):
         ({"pretrained": Variables({"other": FIRST})}, "only leaves that `init` makes, .* got params/other"),
         ({"pretrained": Variables({"change": FIRST.T})}, r"shape that `init` makes, \(8, 6\), got \(6, 8\)"),
         ({"best": "accuracy"}, "`Task.best` must be one of loss, near, rmse, .* got 'accuracy'"),
-        ({"train_data": iter(ROWS)}, "`train_data` must be arrays or have `len` and indexing, got list_iterator"),
+        ({"train_data": iter(ROWS)}, "`train_data` must be readable more than once, .* got a list_iterator"),
         ({"eval_data": []}, "`eval_data` must hold at least one example"),
         ({"eval_data": TRAIN | {"y": HELD_OUT["y"]}}, "one row for each example, got .*'y': 21"),
         ({"train_data": [{"x": "a word"}]}, "'x' of example 0 of `train_data` must be numbers, got str"),

@@ -14,7 +14,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax.leaves import flatten
+from crossover_jax.leaves import flatten, spec_of_each_leaf
 from crossover_jax.trainer import data, processes
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.evaluate import batch_axes
@@ -148,7 +148,8 @@ def state_loader(program: Program, workers: Mesh | int, like: TrainState) -> jax
 
 def variable_specs(config: ml_collections.ConfigDict, task: Task, mesh: Mesh, shapes: Variables) -> Variables:
     """A spec for each leaf inside a worker: the task's own, or large leaves over the axis "fsdp"."""
-    if task.specs is None and config.inner.tensor > 1:
+    given = task.specs_for(fsdp=mesh.shape.get("fsdp", 1), tensor=mesh.shape.get("tensor", 1))
+    if given is None and config.inner.tensor > 1:
         raise ValueError(
             f"`config.inner.tensor` must be 1 for {config.task or config.model.name}, which does not say how to split "
             f"its layers, got {config.inner.tensor}."
@@ -157,9 +158,10 @@ def variable_specs(config: ml_collections.ConfigDict, task: Task, mesh: Mesh, sh
     def of_part(specs: PyTree, part: PyTree) -> PyTree:
         if specs is None:
             return cj.fsdp_specs(part, mesh)
-        return cj.on_mesh(jax.tree.broadcast(specs, part), mesh)
+        of_leaves = [spec or P() for spec in spec_of_each_leaf(specs, part)]
+        return cj.on_mesh(jax.tree.structure(part).unflatten(of_leaves), mesh)
 
-    given = task.specs_for(fsdp=mesh.shape.get("fsdp", 1), tensor=mesh.shape.get("tensor", 1)) or Variables(None)
+    given = given or Variables(None)
     specs = Variables(of_part(given.params, shapes.params), frozen=of_part(given.frozen, shapes.frozen))
     for (name, leaf), spec in zip(variables.by_name(shapes).items(), jax.tree.leaves(specs), strict=True):
         for size, axes in zip(leaf.shape, spec, strict=False):

@@ -9,6 +9,8 @@ from typing import Any
 
 import jax
 
+from crossover_jax.trainer.processes import caller_mesh
+
 _lock = threading.RLock()
 _open_scopes: list[object] = []  # they nest, and overlap where islands train in threads
 _undo = contextlib.ExitStack()
@@ -21,7 +23,8 @@ def scope(*, undo: bool = True) -> Iterator[None]:
     with _lock:
         _open_scopes.append(token)
     try:
-        yield
+        with caller_mesh.suspended():
+            yield
     finally:
         with _lock:
             _open_scopes.remove(token)

@@ -14,6 +14,7 @@ from crossover_jax.trainer.core.algorithms import own_keys, recipe_of, sends_dif
 from crossover_jax.trainer.core.optimizers import matrices, matrices_of_layers
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.settings.checks import as_json, flat_settings, is_left_to_task
+from crossover_jax.trainer.settings.task_summary import report_task
 from crossover_jax.trainer.task import Task
 
 PyTree = Any
@@ -29,6 +30,8 @@ def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps
       num_steps: of the run; None if that is not known yet.
       is_island: whether the run is one.
     """
+    if tasks.kind_of(config).is_user_code:
+        report_task(config, task, params)
     for line in _choices(config):
         processes.say(line)
     warn_without_effect(config, facts_of(config, task, params, is_island=is_island))

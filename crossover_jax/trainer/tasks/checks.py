@@ -7,7 +7,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend import core
+from jax.interpreters import partial_eval
 
+from crossover_jax.traced import contains
+from crossover_jax.trainer import processes
 from crossover_jax.trainer.data.examples import as_split
 from crossover_jax.trainer.data.split import Split, stacked
 from crossover_jax.trainer.task import Loss, Task, Variables
@@ -35,7 +39,11 @@ def completed(task: Task, rows: int) -> Task:
     task = dataclasses.replace(task, train_data=train_data, eval_data=eval_data, preprocess=None)
 
     variables = variables._replace(frozen=jax.tree.map(shape_of, task.frozen))
-    terms = jax.eval_shape(partial(_in_training, task), variables, train_data.shapes(rows))
+    key = jax.eval_shape(jax.random.key, 0)
+    trace, terms = jax.make_jaxpr(partial(_in_training, task), return_shape=True)(
+        variables, train_data.shapes(rows), key
+    )
+    _warn_of_fixed_noise(trace.jaxpr)
     _check_state(variables.state, terms.state)
     if task.mean_weight is None:
         mean_weight = terms.value.size / rows
@@ -52,8 +60,25 @@ def completed(task: Task, rows: int) -> Task:
     return task
 
 
-def _in_training(task: Task, variables: Variables, batch: PyTree) -> Loss:
-    return loss_terms(task.loss, variables, batch, key=jax.random.key(0), train=True)
+def _in_training(task: Task, variables: Variables, batch: PyTree, key: jax.Array) -> Loss:
+    return loss_terms(task.loss, variables, batch, key=key, train=True)
+
+
+def _warn_of_fixed_noise(jaxpr: core.Jaxpr) -> None:
+    """`jaxpr` is that of the loss, with the key as its last input."""
+
+    def draws(program: core.Jaxpr) -> bool:
+        return any(contains(equation, lambda inner: inner.primitive.name == "random_bits") for equation in program.eqns)
+
+    if not draws(jaxpr):
+        return
+    needed, _, is_input_used = partial_eval.dce_jaxpr_consts(jaxpr, [True] * len(jaxpr.outvars))
+    if draws(needed) and not is_input_used[-1]:
+        processes.say(
+            "WARNING: the task's loss draws random numbers from a seed of its own, such as `nnx.Rngs(0)`. With a fixed "
+            "seed, dropout repeats one mask at every step. Use the loss's argument `key`, or with `nnx_task` write "
+            "`loss(model, batch, rngs)`."
+        )
 
 
 def _check_variables(variables: Variables) -> None:
@@ -68,7 +93,7 @@ def _check_variables(variables: Variables) -> None:
         if name.partition("/")[0] == "params" and not jnp.issubdtype(leaf.dtype, jnp.inexact):
             raise ValueError(
                 f"the task's parameters must be floating-point, got {name} of {leaf.dtype}: keep what is not trained "
-                "in `Variables.state`."
+                "in `Variables.state` or `Task.frozen`, or leave it out of the `wrt` of `nnx_task`."
             )
 
 
@@ -119,7 +144,7 @@ def _estimated_weight(task: Task, variables: Variables, train_data: Split, rows:
     @jax.jit
     def weights(batch: PyTree) -> jax.Array:
         zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), variables)
-        weight = _in_training(task, zeros, batch).weight
+        weight = _in_training(task, zeros, batch, jax.random.key(0)).weight
         assert weight is not None
         return weight.reshape(rows, -1).sum(1, dtype=jnp.float32)
 

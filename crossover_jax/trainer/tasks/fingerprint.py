@@ -43,9 +43,10 @@ def fingerprint_of(task: Task, rows: int, *, augments: bool) -> Fingerprint:
     for name, split in {"train_data": task.train_data, "eval_data": task.eval_data}.items():
         if isinstance(split, Examples):  # its own digest has only a sample, and misses a few corrected labels
             fields[name] = _of_arrays(split.columns)
-    if augments and isinstance(task.train_data, Examples) and task.train_data.has_preprocess:
+    train_data = task.train_data
+    if augments and isinstance(train_data, Examples) and train_data.has_preprocess and not train_data.is_random:
         draw = Draw(seed=0, step=0, rows=np.arange(AUGMENTED), batch_size=AUGMENTED)
-        fields["preprocess"] = _of_arrays(stacked(task.train_data.read(np.zeros(AUGMENTED, np.int64), draw)))
+        fields["preprocess"] = _of_arrays(stacked(train_data.read(np.zeros(AUGMENTED, np.int64), draw)))
     tracer = f"JAX {jax.__version__} and flax {importlib.metadata.version('flax')} on a {jax.default_backend()}"
     return {"rows": rows, "tracer": tracer, "fields": fields}
 

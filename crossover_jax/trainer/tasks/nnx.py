@@ -1,54 +1,226 @@
 """A task from a module of flax.nnx."""
 
-from collections.abc import Callable
-from typing import Any
+import dataclasses
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from flax import nnx
+from jax.experimental import multihost_utils
+from jax.sharding import AbstractMesh
 
 from crossover_jax.trainer.task import Loss, Task, Variables
+from crossover_jax.trainer.tasks.model_mesh import mesh_of, without_mesh
+from crossover_jax.trainer.tasks.sharding import AnnotatedTask, axis_roles
+from crossover_jax.trainer.tasks.variables import by_name, digest_of, shape_of
 
 PyTree = Any
 # What a module changes by itself and keeps. Its random streams are drawn anew for each step instead.
 STATE = nnx.Not(nnx.Any(nnx.Param, nnx.RngState, nnx.Intermediate))
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class ModuleTask(AnnotatedTask):
+    trains_lora_base: bool = False  # without the user having asked for it
+
+
+class _Parts(NamedTuple):
+    graphdef: nnx.GraphDef
+    params: nnx.State
+    frozen: nnx.State
+    state: nnx.State
+    streams: nnx.State
+
+    def variables(self) -> Variables:
+        return Variables(*map(nnx.to_pure_dict, (self.params, self.state, self.frozen)))
+
+
 def nnx_task(
-    make_model: Callable[[nnx.Rngs], Any], loss: Callable[[Any, PyTree], Loss | jax.Array], **fields: Any
+    make_model: nnx.Module | Callable[..., nnx.Module],
+    loss: Callable[..., Loss | jax.Array],
+    *,
+    wrt: Any = None,
+    axes: Mapping[str, str | None] | None = None,
+    **fields: Any,
 ) -> Task:
-    """The task of the module `make_model(rngs)` with `loss(model, batch)`. `fields` are the other fields of `Task`.
+    """The task of a Flax NNX module. Call it under `jax.set_mesh` if the module's own code needs a mesh.
 
-    The module is in its `train()` or `eval()` mode. Its `nnx.Param`s are trained, and its other variables, such as
-    BatchNorm's statistics, are the task's state. Dropout draws other noise on each worker and at each step.
+    Args:
+      make_model: a module, whose weights are the initial ones and which is not changed; or a class or function that
+        builds one from `rngs`. Variables other than parameters, such as BatchNorm's statistics, are the task's state.
+      loss: `loss(model, batch)`, with the module in its `train()` or `eval()` mode. It may also require `rngs`, an
+        `nnx.Rngs`, and `train`, a bool. `rngs` and the module's own streams differ on each worker and at each step.
+      wrt: a filter for what is trained, as in `nnx.Optimizer`. None: every `nnx.Param`. The other parameters are
+        frozen: never sent or saved. They must be the same in every run, so a function is then given `nnx.Rngs(0)`.
+      axes: for axis names in the module's sharding annotations or in `specs`, the trainer's: "fsdp", "tensor" or None.
+        By default "data" and "dp" are "fsdp", and "model" and "tp" are "tensor".
+      **fields: the other fields of `Task`, such as `train_data` and `eval_data`.
+
+    Raises:
+      ValueError: if there is no module, or `wrt` selects nothing.
     """
+    trained = nnx.Param if wrt is None else wrt
+    if not isinstance(make_model, nnx.Module) and trained is not nnx.Param:
+        make_model = _build(make_model, jax.random.key(0))
+    if isinstance(make_model, nnx.Module):
+        parts = _split(make_model, trained)
+        mesh = mesh_of(parts)
+        model_fields = _fields_of_weights(parts.variables())
+    else:
+        mesh = mesh_of(None)
+        parts, model_fields = _traced(make_model, mesh)
+    if wrt is not None and not parts.params:
+        raise ValueError(f"`wrt` must select at least one variable of the module, got {wrt!r}, which selects none.")
+    for name in model_fields:
+        if fields.get(name) is not None:
+            raise ValueError(
+                f"`{name}` must be left out where it comes from the module, got one: load weights into the module with "
+                "`nnx.update`, and freeze them with `wrt`."
+            )
+    if frozen := model_fields.get("frozen"):
+        model_fields["frozen_digest"] = fields.get("frozen_digest") or digest_of(frozen)
+        model_fields["frozen"] = jax.tree.map(_in_usable_dtype, frozen)
+    adapters, base = nnx.split_state(parts.params, nnx.LoRAParam, ...)
+    annotated = parts._replace(params=nnx.get_partition_spec(parts.params), frozen=nnx.get_partition_spec(parts.frozen))
+    return ModuleTask(
+        loss=_loss_of_variables(loss, parts, trained, mesh),
+        annotations=annotated.variables()._replace(state=None),
+        shapes=jax.tree.map(shape_of, parts.variables()._replace(state=None)),
+        axes=axis_roles(axes or {}),
+        trains_lora_base=wrt is None and bool(adapters) and bool(base),
+        **fields | model_fields,
+    )
 
-    def parts(key: jax.Array) -> tuple[nnx.GraphDef, PyTree, PyTree, PyTree]:
-        graphdef, *states, _ = nnx.split(make_model(nnx.Rngs(key)), nnx.Param, STATE, nnx.RngState, ...)
-        params, state, streams = map(nnx.to_pure_dict, states)
-        return graphdef, params, state, streams
 
-    graphdef, _, _, streams = jax.eval_shape(lambda: parts(jax.random.key(0)))
+def _build(make_model: Callable[..., nnx.Module], key: jax.Array) -> nnx.Module:
+    rngs = nnx.Rngs(key)
+    with nnx.use_eager_sharding(False):  # the trainer places the variables
+        for args, kwargs in [((rngs,), {}), ((), {"rngs": rngs}), ((), {})]:
+            if _accepts(make_model, *args, **kwargs):
+                return make_model(*args, **kwargs)
+    raise ValueError(
+        f"`make_model` must be an `nnx.Module`, or build one from `rngs` alone, got {make_model!r}: write "
+        "`lambda rngs: Model(..., rngs=rngs)`."
+    )
+
+
+def _accepts(function: Callable, *args: Any, **kwargs: Any) -> bool:
+    if isinstance(function, functools.partial):
+        return _accepts(function.func, *function.args, *args, **function.keywords | kwargs)
+    if inspect.isclass(function):  # the metaclass of modules hides the signature
+        return _accepts(function.__init__, "self", *args, **kwargs)
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(*args, **kwargs)
+    except TypeError:
+        return False
+    return True
+
+
+def _required(function: Callable) -> list[str]:
+    """The names of the arguments without a default."""
+    return [
+        name
+        for name, parameter in inspect.signature(function).parameters.items()
+        if parameter.default is parameter.empty
+        and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+    ]
+
+
+def _split(model: nnx.Module, trained: Any) -> _Parts:
+    if nnx.state(model, nnx.Intermediate):  # sown by an earlier call
+        model = nnx.clone(model)
+        nnx.pop(model, nnx.Intermediate)
+    return _Parts(*nnx.split(model, trained, nnx.Param, STATE, nnx.RngState))
+
+
+def _traced(make_model: Callable[..., nnx.Module], mesh: AbstractMesh) -> tuple[_Parts, dict[str, Any]]:
+    """The shapes of the module that a function builds, and the task's `init`."""
+    make_parts = without_mesh(lambda key: _split(_build(make_model, key), nnx.Param), mesh)
 
     def init(key: jax.Array) -> Variables:
-        _, params, state, _ = parts(key)
-        return Variables(params, state)
+        return make_parts(key).variables()._replace(frozen=None)
 
-    def loss_of_variables(variables: Variables, batch: PyTree, *, key: jax.Array, train: bool) -> Loss | jax.Array:
+    return jax.eval_shape(lambda: make_parts(jax.random.key(0))), {"init": init}
+
+
+def _fields_of_weights(variables: Variables) -> dict[str, Any]:
+    """The task's fields for a built module. As constants of `init`, its weights would be compiled into the program."""
+    for name, leaf in by_name(variables).items():
+        if isinstance(leaf, jax.ShapeDtypeStruct):
+            raise ValueError(
+                f"the module must have weights, got only a shape for {name}: load them, or pass the function that "
+                "builds the module."
+            )
+    params, state, frozen = jax.tree.map(_on_host, variables)
+    initial = Variables(params, state)
+
+    def init(key: jax.Array) -> Variables:
+        del key
+        return jax.tree.map(lambda leaf: jnp.zeros_like(shape_of(leaf)), initial)
+
+    return {"init": init, "pretrained": initial} | ({"frozen": frozen} if frozen else {})
+
+
+def _on_host(leaf: Any) -> np.ndarray:
+    if isinstance(leaf, jax.Array) and not leaf.is_fully_addressable:
+        return multihost_utils.process_allgather(leaf, tiled=True)
+    return np.asarray(leaf)
+
+
+def _in_usable_dtype(leaf: np.ndarray) -> np.ndarray:
+    """On CPUs, JAX 0.10 reports a wrong layout for 4-bit arrays, and its own compiled programs then refuse them."""
+    is_affected = jax.__version_info__ < (0, 12) and jax.default_backend() == "cpu"
+    if not is_affected or jax.dtypes.itemsize_bits(leaf.dtype) >= 8:
+        return leaf
+    return leaf.astype(np.int8 if jnp.issubdtype(leaf.dtype, jnp.integer) else np.float16)
+
+
+def _loss_of_variables(loss: Callable, parts: _Parts, trained: Any, mesh: AbstractMesh) -> Callable:
+    graphdef = parts.graphdef
+    frozen_dtypes = jax.tree.map(jnp.result_type, nnx.to_pure_dict(parts.frozen))
+    streams = nnx.to_pure_dict(parts.streams)
+    extra_arguments = _extra_arguments(loss)
+
+    def call(variables: Variables, batch: PyTree, key: jax.Array, train: bool) -> Loss | jax.Array:
+        arguments: dict[str, Any] = {}
+        if "train" in extra_arguments:
+            arguments["train"] = train
+        if "rngs" in extra_arguments:
+            key, loss_key = jax.random.split(key)
+            arguments["rngs"] = nnx.Rngs(loss_key)
+        frozen = jax.tree.map(jnp.asarray, variables.frozen, frozen_dtypes) if frozen_dtypes else {}
         # Copy, because flax does not allow changing variables at another trace level than the one that created them.
-        model = nnx.merge(graphdef, variables.params, variables.state, _reseeded(streams, key), copy=True)
+        model = nnx.merge(graphdef, variables.params, frozen, variables.state, _reseeded(streams, key), copy=True)
         if train:
             model.train()
         else:
             model.eval()
-        result = loss(model, batch)
+        result = loss(model, batch, **arguments)
         if isinstance(result, jax.Array):
             result = Loss(result)
         if isinstance(result, Loss):
-            return result._replace(state=nnx.to_pure_dict(nnx.state(model, STATE)))
+            return result._replace(state=nnx.to_pure_dict(nnx.state(model, nnx.All(STATE, nnx.Not(trained)))))
         return result  # the trainer says what is wrong with it
 
-    return Task(init=init, loss=loss_of_variables, **fields)
+    def loss_of_variables(variables: Variables, batch: PyTree, *, key: jax.Array, train: bool) -> Loss | jax.Array:
+        with nnx.use_eager_sharding(False):
+            return without_mesh(functools.partial(call, train=train), mesh)(variables, batch, key)
+
+    return loss_of_variables
+
+
+def _extra_arguments(loss: Callable) -> list[str]:
+    names = _required(loss)[2:]
+    if set(names) - {"rngs", "train"} and not _accepts(loss, "model", "batch"):
+        raise ValueError(
+            f"after the model and the batch, `loss` may require only `rngs` and `train`, got {', '.join(names)}: "
+            "rename them, or bind them with `functools.partial`."
+        )
+    return names
 
 
 def _reseeded(streams: PyTree, key: jax.Array) -> PyTree:

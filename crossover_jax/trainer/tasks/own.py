@@ -8,12 +8,37 @@ import ml_collections
 
 from crossover_jax.trainer import processes, user_code
 from crossover_jax.trainer.configs import default, fashion_mnist
+from crossover_jax.trainer.configs.config import recording_reads
+from crossover_jax.trainer.data.pipelines import evaluation_split, training_split
+from crossover_jax.trainer.data.streams import Ordered
+from crossover_jax.trainer.processes import caller_mesh
 from crossover_jax.trainer.task import Task, language_model_of
+from crossover_jax.trainer.tasks.foreign_loss import adapted
+from crossover_jax.trainer.tasks.sharding import with_worker_axes
 from crossover_jax.trainer.user_code import located, split
 
 
 def make_task(config: ml_collections.ConfigDict) -> Task:
     """The task in `config.task`, or what the function there returns. That is given the config if it takes one."""
+    with caller_mesh.restored():
+        task = _load(config)
+    with recording_reads():  # apart from those of the task itself
+        task = with_worker_axes(task, config.task_version)
+        return _with_splits(task, config) if config.task_version > 1 else task
+
+
+def _with_splits(task: Task, config: ml_collections.ConfigDict) -> Task:
+    has_steps = config.steps is not None
+    train_data = training_split(task.train_data, task.preprocess, batch_size=config.batch_size, has_steps=has_steps)
+    if isinstance(train_data, Ordered) and config.on_nan == "rollback":
+        raise ValueError(
+            "`config.on_nan` must not be 'rollback' where `train_data` is read in its own order, got it: the run would "
+            "meet the same batches again."
+        )
+    return dataclasses.replace(task, train_data=train_data, eval_data=evaluation_split(task.eval_data, task.preprocess))
+
+
+def _load(config: ml_collections.ConfigDict) -> Task:
     task = user_code.load(config.task, "task")
     origin = "`task`"
     if callable(task):
@@ -38,6 +63,7 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
         processes.say(f"note: the task is given as an object, so the trainer itself does not read {', '.join(flags)}")
     if task.train_data is None or task.eval_data is None:
         raise ValueError(f"{origin} must give `train_data` and `eval_data`, got None: hold a part out.")
+    task = dataclasses.replace(task, loss=adapted(task.loss))
     locating: dict[str, Any] = {}
     for field in ("init", "loss", "preprocess", "scores", "export"):
         if getattr(task, field) is not None:

@@ -1,0 +1,31 @@
+"""Keeps a caller's `jax.set_mesh` away from the trainer's programs, which have a mesh of their own."""
+
+import contextlib
+import contextvars
+from collections.abc import Iterator
+
+import jax
+from jax.sharding import Mesh
+
+_suspended: contextvars.ContextVar[Mesh | None] = contextvars.ContextVar("suspended_mesh", default=None)
+
+
+@contextlib.contextmanager
+def suspended() -> Iterator[None]:
+    """A block without the caller's mesh."""
+    token = _suspended.set(_mesh())
+    try:
+        with jax.set_mesh(None):
+            yield
+    finally:
+        _suspended.reset(token)
+
+
+def restored() -> contextlib.AbstractContextManager:
+    """A block for the user's code, under the caller's mesh. A mesh that the block sets ends with it."""
+    return jax.set_mesh(_mesh())
+
+
+def _mesh() -> Mesh | None:
+    mesh = jax.sharding.get_mesh()
+    return _suspended.get() if mesh.empty else mesh

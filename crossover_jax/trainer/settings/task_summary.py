@@ -1,0 +1,52 @@
+"""What set-up says about a user's task, so that a misread model or data set shows before the first step."""
+
+import math
+from typing import Any
+
+import jax
+from jax.sharding import AbstractMesh
+from ml_collections import ConfigDict
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.core.program import variable_specs
+from crossover_jax.trainer.task import Task, Variables
+from crossover_jax.trainer.tasks.nnx import ModuleTask
+from crossover_jax.trainer.tasks.sharding import axis_names, unknown_axes
+from crossover_jax.trainer.tasks.variables import by_name, shape_of
+
+PyTree = Any
+
+
+def report_task(config: ConfigDict, task: Task, params: PyTree) -> None:
+    """Print the numbers of parameters and the shapes of a batch. `params` are the shapes of the trained ones."""
+    axis_sizes = {axis: config.inner[axis] for axis in ("fsdp", "tensor") if config.inner[axis] > 1}
+    mesh: Any = AbstractMesh(tuple(axis_sizes.values()), tuple(axis_sizes))
+    shapes = Variables(params, frozen=jax.tree.map(shape_of, task.frozen))
+    specs = variable_specs(config, task, mesh, shapes)
+    sharded = jax.tree.map(lambda leaf, spec: leaf if axis_names(spec) else None, shapes, specs)
+    processes.say(
+        f"parameters: {_count(params):,} trained, {_count(shapes.frozen):,} frozen, {_count(sharded):,} sharded"
+    )
+    batch = by_name(task.train_data.shapes(config.batch_size))
+    processes.say("batch: " + ", ".join(f"{name} {x.dtype}{list(x.shape)}".strip() for name, x in batch.items()))
+
+    if isinstance(task, ModuleTask) and task.trains_lora_base:
+        processes.say(
+            "WARNING: the model has LoRA adapters, but its base weights are trained, sent and saved too. Pass "
+            "`wrt=nnx.LoRAParam` to `nnx_task` to train only the adapters, or `wrt=nnx.Param` to train everything."
+        )
+    if axis_sizes and (names := unknown_axes(task)):
+        processes.say(
+            f'WARNING: nothing is sharded over the model\'s axes {names}. Call them "fsdp" or "tensor" in `specs`, or '
+            "map each to one of these or to None in the `axes` of `nnx_task`."
+        )
+    for axis, size in axis_sizes.items():
+        if axis not in axis_names(specs):
+            processes.say(
+                f"WARNING: --config.inner.{axis}={size} shards no parameter: name that axis in the task's `specs` or "
+                "the model's annotations."
+            )
+
+
+def _count(shapes: PyTree) -> int:
+    return sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(shapes))

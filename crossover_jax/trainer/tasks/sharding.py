@@ -1,0 +1,114 @@
+"""From the specs and annotations of a user's model, with their own axis names, to specs over a worker's axes."""
+
+import dataclasses
+import itertools
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+from jax.sharding import AbstractMesh
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax.specs import fsdp_specs
+from crossover_jax.trainer.task import Task, Variables
+
+PyTree = Any
+Roles = Mapping[str, str | None]  # for a model's axis names, the worker's
+ROLES: Roles = {"fsdp": "fsdp", "data": "fsdp", "dp": "fsdp", "tensor": "tensor", "model": "tensor", "tp": "tensor"}
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class AnnotatedTask(Task):
+    """A task whose model says how its weights are sharded. `specs` take precedence."""
+
+    annotations: Variables | None  # a spec for each trained and frozen leaf
+    shapes: Variables  # of these leaves
+    axes: Roles
+
+    def specs_for(self, *, fsdp: int, tensor: int) -> Variables | None:
+        if self.specs is not None or self.annotations is None:
+            return self.specs
+        annotations = renamed(self.annotations, self.axes)
+        if tensor > 1 and "tensor" not in axis_names(annotations):
+            raise ValueError(
+                f"`config.inner.tensor` must be 1 unless the model's sharding annotations name that axis, got {tensor} "
+                f'and the names {axis_names(self.annotations)}: pass `axes={{NAME: "tensor"}}` or `specs` to '
+                "`nnx_task`."
+            )
+        mesh = AbstractMesh((fsdp, tensor), ("fsdp", "tensor"))
+        has_fsdp = "fsdp" in axis_names(annotations)
+
+        def spec_of(annotation: P, leaf: jax.ShapeDtypeStruct) -> P:
+            spec = _where_divisible(annotation, leaf.shape, mesh)
+            return spec if has_fsdp and len(annotation) else _with_fsdp(spec, leaf, mesh)
+
+        return jax.tree.map(spec_of, annotations, self.shapes)
+
+
+def axis_roles(axes: Roles) -> Roles:
+    """The user's `axes`, and the usual names."""
+    for name, role in axes.items():
+        if role not in ("fsdp", "tensor", None):
+            raise ValueError(f'`axes` must map each name to "fsdp", "tensor" or None, got {role!r} for {name!r}.')
+    return {**ROLES, **axes}
+
+
+def with_worker_axes(task: Task, version: int) -> Task:
+    """A user's task with the worker's axis names in its `specs`. `config.task_version` 1 knows no other names."""
+    specs = task.specs
+    if specs is not None and not isinstance(specs, Variables):  # those of a whole model
+        specs = Variables(specs, frozen=specs if isinstance(task, AnnotatedTask) else None)
+    if version > 1:
+        specs = renamed(specs, task.axes if isinstance(task, AnnotatedTask) else ROLES)
+    elif isinstance(task, AnnotatedTask):
+        task = dataclasses.replace(task, annotations=None)
+    return dataclasses.replace(task, specs=specs)
+
+
+def renamed(specs: PyTree, roles: Roles) -> PyTree:
+    """The specs with each name replaced by its role. An axis can shard only one dimension of an array.
+
+    >>> renamed(P(("data", "fsdp"), "tp", "other"), ROLES) == P("fsdp", "tensor", "other")
+    True
+    """
+
+    def renamed_spec(spec: P) -> P:
+        entries: list[tuple[str, ...]] = []
+        for entry in spec:
+            axes = dict.fromkeys(roles.get(name, name) for name in jax.tree.leaves(entry))
+            entries.append(tuple(axis for axis in axes if axis is not None and axis not in jax.tree.leaves(entries)))
+        return P(*entries)
+
+    return jax.tree.map(lambda leaf: renamed_spec(getattr(leaf, "spec", leaf)), specs)
+
+
+def axis_names(specs: PyTree) -> list[str]:
+    return sorted({name for spec in jax.tree.leaves(specs) for name in jax.tree.leaves(tuple(spec))})
+
+
+def unknown_axes(task: Task) -> list[str]:
+    """The names in the specs or annotations of a checked task that stand for no axis of a worker."""
+    specs = task.specs
+    if specs is None and isinstance(task, AnnotatedTask):
+        specs = renamed(task.annotations, task.axes)
+    return [name for name in axis_names(specs) if name not in ("fsdp", "tensor")]
+
+
+def _where_divisible(annotation: P, shape: tuple[int, ...], mesh: AbstractMesh) -> P:
+    """An entry for each dimension. Annotations are written for all sizes of a model, so some may not fit."""
+    entries: list[tuple[str, ...]] = [()] * len(shape)
+    for dimension, (entry, size) in enumerate(zip(annotation, shape, strict=False)):
+        axes = tuple(axis for axis in jax.tree.leaves(entry) if mesh.shape.get(axis, 1) > 1)
+        if size % math.prod(mesh.shape[axis] for axis in axes) == 0:
+            entries[dimension] = axes
+    return P(*entries)
+
+
+def _with_fsdp(spec: P, leaf: jax.ShapeDtypeStruct, mesh: Any) -> P:
+    """A large leaf is also sharded over "fsdp", along a dimension that is still whole."""
+    if not fsdp_specs(leaf, mesh):
+        return spec
+    whole_sizes = [1 if entry else size for entry, size in zip(spec, leaf.shape, strict=True)]
+    default = fsdp_specs(leaf.update(shape=whole_sizes), mesh, min_size=0)
+    return P(*(entry or other for entry, other in itertools.zip_longest(spec, default)))
