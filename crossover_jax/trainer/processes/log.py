@@ -110,6 +110,7 @@ def silence() -> Iterator[None]:
 
 def show(message: str) -> None:
     """Print to the terminal, if this is the first process."""
-    if is_first():
+    if is_first() and sys.stdout is not None:
         with contextlib.suppress(OSError):  # the output may be a file on a full disk
-            print(for_terminal(message), flush=True)
+            sys.stdout.write(f"{for_terminal(message)}\n")  # Ray's `print` would show it twice
+            sys.stdout.flush()
