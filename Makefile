@@ -54,6 +54,10 @@ gpu-compiler: .venv/for-gpu-compiler
 	$(INSTALL) --editable '.[trainer,gcs,huggingface,islands,dev]'
 	@touch $@
 
+.venv/for-ray: .venv/for-training
+	$(INSTALL) --editable '.[ray]'
+	@touch $@
+
 .venv/for-docs: .venv/for-training
 	$(INSTALL) --editable '.[docs]'
 	@touch $@
@@ -100,7 +104,7 @@ $(PARTS): export CROSSOVER_JAX_ORACLE ?= $(CURDIR)/.venv/oracles/bin/python
 $(PARTS): test-%: .venv/for-tests .venv/for-gpu-compiler .venv/for-oracles
 	$(PYTEST) --tier=$* --junitxml=build/$*.xml
 
-test-tools: .venv/for-docs  # a test builds the site
+test-tools: .venv/for-docs .venv/for-ray  # tests build the site, and start Ray
 
 # The site in build/site; a link that leads nowhere is an error.
 docs: .venv/for-docs

@@ -44,6 +44,7 @@ def test_every_module_that_the_trainer_imports_is_in_an_extra():
     named |= {re.split(r"[><=]", name)[0].lower() for name in PROJECT["project"]["dependencies"]}
     named |= {re.split(r"[><=]", name)[0].lower() for name in extras.get("gcs", ())} | {"fsspec"}  # only for gs://
     named |= {re.split(r"[><=]", name)[0].replace("_", "-") for name in extras["huggingface"]}  # imported when needed
+    named |= {re.split(r"[><=\[]", name)[0] for name in extras["ray"]}
     named |= {"protobuf", "jaxlib"}  # installed by tensorboardX and jax
     found = set()
     for path in [*(ROOT / "crossover_jax" / "trainer").rglob("*.py"), *(ROOT / "experiments").rglob("*.py")]:
