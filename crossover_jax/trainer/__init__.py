@@ -21,6 +21,7 @@ _HOMES = {
     "load_config": "settings.loading",
     "train": "train",
     "train_island": "island",
+    "ray_trainer": "launch.ray_train",
     "export": "export",
     "inspect_data": "planning.inspection",
     "Task": "task",
@@ -36,7 +37,12 @@ _HOMES = {
 __all__ = list(_HOMES)
 
 
-class _FunctionModule(ModuleType):
+class _PicklableModule(ModuleType):
+    def __reduce__(self) -> tuple[Any, tuple[str]]:  # by name, for process pools and Ray
+        return importlib.import_module, (self.__name__,)
+
+
+class _FunctionModule(_PicklableModule):
     """A module that calls its function of the same name: `trainer.train(...)` is `trainer.train.train(...)`."""
 
     @property
@@ -46,11 +52,8 @@ class _FunctionModule(ModuleType):
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.__wrapped__(*args, **kwargs)
 
-    def __reduce__(self) -> tuple[Any, tuple[str]]:  # by name, as a function is pickled for a process pool
-        return importlib.import_module, (self.__name__,)
 
-
-class _Package(ModuleType):
+class _Package(_PicklableModule):
     def __setattr__(self, name: str, value: Any) -> None:
         # Importing a module binds its name here, over any function of that name. Programs use both.
         if _HOMES.get(name) == name and isinstance(value, ModuleType):
