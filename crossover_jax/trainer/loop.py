@@ -245,8 +245,21 @@ class Loop:
             is_regular = self._save_timer.is_due(self._checkpoints.save_seconds)
         else:
             is_regular = is_due(position.step, every, self._before.step)
-        if is_best or is_regular or position.is_last or self._is_stopping or self.stops_early:
+        is_needed = is_regular or position.is_last or self._is_stopping or self.stops_early
+        if is_needed or (is_best and self._has_time_for_best(self._checkpoints.total_seconds)):
             self._save(position, state, score)
+        elif is_best:
+            self.history.note_unsaved(position.step)
+            processes.say(
+                f"note: step {position.step} is not saved as the best model, since saves have taken a tenth of the "
+                "run's time; with --config.checkpoint.every=STEPS every best model is saved"
+            )
+
+    def _has_time_for_best(self, saving_seconds: float) -> bool:
+        config = self._run.config
+        if config.checkpoint.every != BY_TIME or config.early_stopping is not None:  # whose result is the best model
+            return True
+        return self._save_timer.allows_extra_save(saving_seconds)
 
     def _save(self, position: Position, state: TrainState, score: float | None = None) -> None:
         assert self._checkpoints is not None

@@ -372,7 +372,9 @@ def drawing_curves(run: Run, rows: list[Row]) -> Iterator[None]:
                 from crossover_jax.trainer.reporting import curves  # matplotlib is slow to import
 
                 with saying("curves.png"):
-                    curves.draw_curves(rows, run.storage.local / "curves.png", title(run.config))
+                    curves.draw_curves(
+                        rows, run.storage.local / "curves.png", title(run.config), run.config.num_workers > 1
+                    )
             except Exception as error:  # no picture is worth a run's results
                 processes.say(f"WARNING: curves.png could not be drawn: {error!r}")
 

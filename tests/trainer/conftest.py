@@ -16,7 +16,7 @@ def draw_curves():
     """A run's curves.png stays empty, since drawing takes a third of a small run. Gives the real function."""
     function = curves.draw_curves
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(curves, "draw_curves", lambda rows, path, title: path.touch())
+        patch.setattr(curves, "draw_curves", lambda rows, path, *_: path.touch())
         yield function
 
 

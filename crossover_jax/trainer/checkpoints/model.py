@@ -132,6 +132,11 @@ def at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
                 "A score that is not finite does not count."
             )
         step = str(record["best"][0])
+        if not (history := record.get("history") or {}).get("is_best_saved", True):
+            processes.say(
+                f"WARNING: step {step} is the best one that was saved. Step {history['best'][0]} was better, but saves "
+                "had taken a tenth of the run's time; with --config.checkpoint.every=STEPS every best model is saved."
+            )
     if step not in map(str, found):
         raise ValueError(
             f"`--step` must be 'last', 'best' or a checkpoint of {workdir}, {', '.join(map(str, found))}, got {step}."

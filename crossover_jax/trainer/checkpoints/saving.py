@@ -91,6 +91,7 @@ class Checkpoints:
         self._notice = costs.notice()
         self._has_reported = False
         self._last_seconds = 0.0
+        self.total_seconds = 0.0  # of this process's finished saves
         if not is_bucket(workdir):
             _make_shared_folder(pathlib.Path(workdir))
         if processes.is_first():
@@ -190,6 +191,7 @@ class Checkpoints:
     def _note(self, written: _Written) -> None:
         self._last_record = written.record
         self._last_seconds = written.seconds
+        self.total_seconds += written.seconds
         if omissions.has_state(written.record) and not self._has_reported:
             costs.report_save(written.num_bytes, written.seconds, self._notice)
             self._has_reported = True

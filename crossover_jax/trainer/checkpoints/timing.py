@@ -17,6 +17,7 @@ class SaveTimer:
     def __init__(self, seconds: float, now: Callable[[], float] = time.monotonic):
         self._seconds = seconds
         self._now = now
+        self._run_began = now()
         self.restart()
 
     def restart(self) -> None:
@@ -24,6 +25,11 @@ class SaveTimer:
         self._began = self._now()
         self._num_calls = 0
         self._next_look = 1
+
+    def allows_extra_save(self, total_seconds: float) -> bool:
+        """Whether the saves so far leave time for one more. A short run has the allowance of one whole interval."""
+        allowance = SAVING_SHARE * max(self._now() - self._run_began, self._seconds)
+        return not processes.any_process(total_seconds > allowance)
 
     def is_due(self, save_seconds: float) -> bool:
         """Whether to save after this step. `save_seconds` is what the last save took, or has taken so far."""

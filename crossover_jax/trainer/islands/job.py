@@ -22,6 +22,7 @@ from crossover_jax.trainer.islands.program import (
 )
 from crossover_jax.trainer.islands.settings import Settings
 from crossover_jax.trainer.islands.sites import Sites
+from crossover_jax.trainer.islands.statistics import statistics_gap
 from crossover_jax.trainer.loop import Position
 from crossover_jax.trainer.reporting.baseline import criteria_of
 from crossover_jax.trainer.reporting.verdict import Criteria
@@ -107,6 +108,9 @@ class IslandJob:
             say_above_bar(f"the run ends with the mean of {', '.join(ending.islands)}{without}{late}")
         if summary := self.sites.summary():
             say_above_bar(summary)
+        gap = statistics_gap(state.model_state, ending.model_state)
+        if processes.any_process(self.sites.has_other_data) and name not in ending.late:
+            self._criteria = self._criteria._replace(statistics_gap=gap)
         return state._replace(params=ending.params, model_state=ending.model_state)
 
     def step(self, state: TrainState, batch: PyTree, steps_before: int) -> tuple[TrainState, Metrics]:

@@ -10,11 +10,23 @@ from collections.abc import Collection
 from ml_collections import ConfigDict
 
 from crossover_jax import islands
-from crossover_jax.trainer import processes, tasks
-from crossover_jax.trainer.configs.config import Setting, as_given, choose, is_given, is_open, put
+from crossover_jax.trainer import models, processes, tasks
+from crossover_jax.trainer.configs.config import (
+    Setting,
+    as_given,
+    choose,
+    given_values,
+    is_given,
+    is_open,
+    put,
+    setting,
+)
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import NORM, NOTHING_FITTED, RUN_RECIPE, SITE_RECIPE
+from crossover_jax.trainer.configs.keys import ADAMS, NORM, NOTHING_FITTED, RUN_RECIPE, SITE_RECIPE
+from crossover_jax.trainer.models.resnet import small_resnet
+from crossover_jax.trainer.settings.checks import drop_unread
 
+SGD_RATE = 0.03
 MARK = "fitted"  # file in the roster's directory, which runs before version 0.5 lack
 
 
@@ -23,7 +35,7 @@ def fitted_keys(config: ConfigDict) -> list[str]:
 
 
 def with_fitted_keys(config: ConfigDict) -> ConfigDict:
-    """A copy of an island's resolved config, with `fitted` and the normalization that suits non-IID sites."""
+    """A copy of an island's resolved config, with `fitted` and the normalization and optimizer for non-IID sites."""
     config = config.copy_and_resolve_references()
     norm = tasks.kind_of(config).site_norm(config)
     if is_open(config, "fitted"):
@@ -39,7 +51,21 @@ def with_fitted_keys(config: ConfigDict) -> ConfigDict:
             f"recipe: {NORM}={norm}, since BatchNorm fails where the data of sites differ; --config.{NORM}=batch "
             "suits sites with the same kind of data"
         )
+        _choose_sgd(config)
     return config
+
+
+def _choose_sgd(config: ConfigDict) -> None:
+    """Adam scales each site's gradient differently, so opposite pulls do not cancel as they do in the pooled data."""
+    name = config.model.name
+    is_small_resnet = getattr(models.MODELS.get(name), "func", None) is small_resnet  # for which the rate is known
+    is_tuned = any(key.startswith((*ADAMS, "clip_norm")) for key in given_values(config))
+    is_free = setting(config, "optimizer").origin == "chosen" and is_open(config, "schedule.learning_rate")
+    if is_small_resnet and is_free and not is_tuned:
+        choose(config, "optimizer", "sgd")
+        choose(config, "schedule.learning_rate", SGD_RATE)
+        drop_unread(config)
+        processes.say(f"recipe: optimizer=sgd, schedule.learning_rate={SGD_RATE}, which suit sites with other classes")
 
 
 def stop_fitting(config: ConfigDict, keys: Collection[str]) -> None:

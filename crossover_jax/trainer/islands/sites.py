@@ -112,6 +112,11 @@ class Sites:
         """How often this site's data have really been read."""
         return self.turn.site_trained / self._member.examples
 
+    @property
+    def has_other_data(self) -> bool:
+        """Whether some island of the run reads other data than this one."""
+        return len(objective.by_site(self._members().values())) > 1
+
     def rate(self, clock: float) -> float:
         """The learning rate, which is the same function of the clock on all islands."""
         return self._made.rate(clock, self.turn.total, self.turn.batch_size)

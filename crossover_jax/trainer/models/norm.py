@@ -97,11 +97,16 @@ class GroupNorm(nnx.Module):
 
     def __call__(self, x: jax.Array, train: bool) -> jax.Array:
         del train
-        parts = x.astype(jnp.promote_types(x.dtype, jnp.float32))
-        parts = parts.reshape(len(x), -1, self.groups, x.shape[-1] // self.groups)
-        mean, var = parts.mean((1, 3), keepdims=True), parts.var((1, 3), keepdims=True)
-        normal = ((parts - mean) * jax.lax.rsqrt(var + EPSILON)).reshape(x.shape)
-        return (normal * _expand(self.scale[...], x.ndim) + _expand(self.bias[...], x.ndim)).astype(x.dtype)
+        wide = x.astype(jnp.promote_types(x.dtype, jnp.float32))
+        centred = wide - self._group_means(wide)
+        factor = jax.lax.rsqrt(self._group_means(jnp.square(centred)) + EPSILON) * _expand(self.scale[...], x.ndim)
+        return (centred * factor + _expand(self.bias[...], x.ndim)).astype(x.dtype)
+
+    def _group_means(self, x: jax.Array) -> jax.Array:
+        """`[batch, 1, ..., features]`. Positions come first, because CPUs are slow with a last axis of a few values."""
+        feature_means = x.mean(tuple(range(1, x.ndim - 1)), keepdims=True)
+        grouped = feature_means.reshape(len(x), self.groups, -1)
+        return jnp.broadcast_to(grouped.mean(-1, keepdims=True), grouped.shape).reshape(feature_means.shape)
 
 
 def normalization(norm: str, *, bn_groups: int) -> Callable[..., nnx.Module]:

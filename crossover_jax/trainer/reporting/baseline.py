@@ -47,16 +47,20 @@ def criteria_of(
 ) -> Criteria:
     """`model_state` need only have shapes."""
     has_batch_norm = bool(batch_norm.find_layers(model_state))
-    advice = f"Exchange more often ({_exchange_flag(config)})"
-    if is_island and has_batch_norm:
-        advice = f"BatchNorm's statistics may differ between the sites, which GroupNorm avoids. {advice}"
     return Criteria(
         best=task.best,
         num_held_out=len(task.eval_data),
-        exchange_advice=advice,
+        exchange_advice=f"Exchange more often ({_exchange_flag(config)})",
+        norm_advice=_norm_advice(config, task),
         chance_loss=_chance_loss(task),
         has_batch_norm=has_batch_norm and tasks.kind_of(config).is_user_code and not is_island,
     )
+
+
+def _norm_advice(config: ml_collections.ConfigDict, task: Task) -> str:
+    if tasks.kind_of(config).is_user_code:
+        return "use GroupNorm or LayerNorm, or freeze pretrained statistics (in flax: use_running_average=True)"
+    return f"pass --config.model.options.norm={'group' if task.pretrained is None else 'frozen'}"
 
 
 def _exchange_flag(config: ml_collections.ConfigDict) -> str:

@@ -11,6 +11,7 @@ WORSE = 0.05  # of the best loss
 MUCH_WORSE = 0.25  # of the workers' own loss
 NEGLIGIBLE = 0.02  # of what training has gained: a loss near zero may double without any harm
 SETTLING_STEPS = 300  # after which a running average with flax's momentum of 0.99 has forgotten its start
+LARGE_GAP = 0.2  # standard deviations; the noise of a running mean over batches of eight is below 0.1
 LEARNING_RATE = "--config.schedule.learning_rate"
 
 
@@ -30,6 +31,8 @@ class Criteria(NamedTuple):
     chance_loss: float = math.inf  # of a classifier that guesses
     has_batch_norm: bool = False  # of a user's, whose momentum may be too high for a short run
     ends_with_mean: bool = False  # this evaluation of an island is of the mean of several
+    statistics_gap: float = 0.0  # between BatchNorm's statistics at this site and in that mean, in standard deviations
+    norm_advice: str = ""  # how this model does without the statistics of batches
 
     @property
     def metric(self) -> str:
@@ -56,6 +59,7 @@ class History:
     before: Figures | None = None  # of the starting model
     best: Evaluation | None = None
     last: Evaluation | None = None
+    is_best_saved: bool = True
     num_stale: int = 0  # evaluations since the best one
     warnings: list[str] = dataclasses.field(default_factory=list)  # about the last one
 
@@ -78,17 +82,23 @@ class History:
         best_goodness = -math.inf if self.best is None else criteria.goodness(self.best.figures)
         if criteria.goodness(evaluation.figures) > best_goodness:
             self.best = evaluation
+            self.is_best_saved = True
             self.num_stale = 0
         elif self.best is not None:
             self.num_stale += 1
         # Each would also cause the later ones, whose advice would then mislead.
         warning = (
-            _of_average(self.before, evaluation, criteria)
-            or _of_overfitting(self.before, self.best, comparable, criteria)
+            _of_sites(criteria)
+            or _of_average(self.before, evaluation, criteria)
+            or _of_overfitting(self.before, self.best, comparable, criteria, self.is_best_saved)
             or _of_statistics(evaluation, criteria)
             or _of_no_gain(self.before, evaluation, criteria)
         )
         self.warnings = [warning] if warning else []
+
+    def note_unsaved(self, step: int) -> None:
+        if self.best is not None and self.best.step == step:
+            self.is_best_saved = False
 
     def is_exhausted(self, patience: int | None) -> bool:
         """Whether early stopping ends the run."""
@@ -116,6 +126,16 @@ def _is_higher(loss: float, reference: float, fraction: float, before: Figures |
     return loss - reference > max(fraction * abs(reference), NEGLIGIBLE * gain)
 
 
+def _of_sites(criteria: Criteria) -> str | None:
+    if criteria.statistics_gap <= LARGE_GAP:
+        return None
+    return (
+        f"BatchNorm's statistics differ between the sites: this one's are {criteria.statistics_gap:.2g} standard "
+        "deviations from their mean. Each site has trained with its own, and the last model has only that mean, so it "
+        f"may be much worse than one trained on the pooled data. For a new run, {criteria.norm_advice}."
+    )
+
+
 def _of_average(before: Figures | None, last: Evaluation, criteria: Criteria) -> str | None:
     loss = last.figures["loss"]
     if last.workers_loss is None or not _is_higher(loss, last.workers_loss, MUCH_WORSE, before):
@@ -127,7 +147,7 @@ def _of_average(before: Figures | None, last: Evaluation, criteria: Criteria) ->
 
 
 def _of_overfitting(
-    before: Figures | None, best: Evaluation | None, last: Evaluation, criteria: Criteria
+    before: Figures | None, best: Evaluation | None, last: Evaluation, criteria: Criteria, is_best_saved: bool
 ) -> str | None:
     if best is None or best.step >= last.step:
         return None
@@ -138,9 +158,10 @@ def _of_overfitting(
     if not is_worse:
         return None
     name = criteria.metric
+    exported = "the better model" if is_best_saved else f"the best saved model; step {best.step} was not saved"
     facts = (
         f"its held-out {name} was {best.figures[name]:.4g} at step {best.step}, and is "
-        f"{last.figures.get(name, math.nan):.4g} at step {last.step}. `export --step=best` takes the better model."
+        f"{last.figures.get(name, math.nan):.4g} at step {last.step}. `export --step=best` takes {exported}."
     )
     if before is not None and criteria.goodness(before) >= criteria.goodness(best.figures):
         facts += " Even that one did not improve on the starting model."

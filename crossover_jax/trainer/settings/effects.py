@@ -9,7 +9,7 @@ from ml_collections import ConfigDict
 from crossover_jax.trainer import models, processes, tasks
 from crossover_jax.trainer.configs.config import basis, given_values, is_given, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, KEYS, OPTION_GROUPS
+from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, BY_TIME, DEFAULTS, KEYS, OPTION_GROUPS
 from crossover_jax.trainer.core.algorithms import own_keys, recipe_of, sends_differences
 from crossover_jax.trainer.core.optimizers import matrices, matrices_of_layers
 from crossover_jax.trainer.huggingface import hub
@@ -111,7 +111,9 @@ def _choices(config: ConfigDict) -> Iterator[str]:
             if before.origin == "preset" and before.value != entry.value and not is_shared:
                 dropped.append(f"{key}={before.value}")
         elif entry.origin == "stored" and before.value not in (None, entry.value) and KEYS[key].unrecorded is ABSENT:
-            kept.append(f"{key}={entry.value}")
+            is_as_new_run = key in ("round_up_steps", "fitted") or (key, entry.value) == ("checkpoint.every", BY_TIME)
+            if not is_as_new_run:
+                kept.append(f"{key}={entry.value}")
         elif entry.origin == "chosen" and repeated.get(key, entry.value) != entry.value:
             anew.append(f"{key}={entry.value} (was {repeated[key]})")
     lists = {

@@ -8,9 +8,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from matplotlib.text import Text
 
 from crossover_jax import trainer
-from crossover_jax.trainer.reporting import progress, report_page
+from crossover_jax.trainer.reporting import closing, curves, progress, report_page
 from crossover_jax.trainer.reporting.verdict import Criteria, Evaluation, History
 from tests.trainer.helpers import sigterm_at
 from tests.trainer.run.small import task_with, train, warnings_in
@@ -47,6 +48,21 @@ def test_table_report_and_card_show_before_and_after(workers, devices, tmp_path,
     for text in (output, page.partition("<body>")[2].partition("of the optimizer")[0], card):
         assert "warning" not in text.lower()
         assert bool(re.search("workers|consensus|averaged", text)) == (workers > 1)
+
+
+@pytest.mark.parametrize("draw", [curves.image_curves, curves.text_curves])
+@pytest.mark.parametrize("has_peers", [False, True])
+def test_only_the_curves_of_several_workers_speak_of_them(draw, has_peers):
+    keys = ["step", "epoch", "train/loss", "eval/mean/loss", "eval/mean/accuracy", "consensus_distance"]
+    row = dict.fromkeys(keys, 1.0) | {"bits_per_byte": 2.0, "wire_bytes_per_step": 0, "wire_bytes_per_token": 0}
+    texts = " ".join(text.get_text() for text in draw([row], "a run", has_peers).findobj(Text))
+    assert bool(re.search("workers|consensus|averaged|sent", texts)) == has_peers
+
+
+def test_the_table_tells_the_tokens_that_were_read_from_those_that_were_trained():
+    row = {"step": 2, "epoch": 1.0, "wire_bytes_per_token": 0, "tokens_per_second": 24, "examples_per_second": 0.125}
+    table = closing.results(trainer.load_config(num_workers=1), row, {}, row_length=1024)
+    assert table["tokens per second"] == "24 trained, of 128 read"
 
 
 def test_an_island_ends_with_a_verdict_too(tmp_path, capsys):
