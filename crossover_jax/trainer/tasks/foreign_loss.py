@@ -1,12 +1,12 @@
 """Adapts a loss that was written for another training loop, or says what to change in it."""
 
 import re
+from functools import partial
 from typing import Any
 
 import jax
 
 from crossover_jax.trainer.task import Loss, LossFunction, Variables
-from crossover_jax.trainer.tasks.lookup_tables import with_whole_tables
 from crossover_jax.trainer.tasks.model_mesh import under_axes
 
 PyTree = Any
@@ -37,13 +37,10 @@ def adapted(loss: LossFunction) -> LossFunction:
     """
 
     def adapted_loss(variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
-        def of_variables(variables: Variables) -> Loss | jax.Array:
-            return loss(variables, batch, key=key, train=train)
-
         axes: list[str] = []
         while True:
             try:
-                return under_axes(lambda: of_variables(with_whole_tables(of_variables, variables)), axes)
+                return under_axes(partial(loss, variables, batch, key=key, train=train), axes)
             except NameError as error:
                 unbound = re.search(r"unbound axis name: ([\w-]+)", str(error))
                 if unbound is None or unbound[1] in ("worker", *axes):

@@ -25,6 +25,8 @@ STATE = nnx.Not(nnx.Any(nnx.Param, nnx.RngState, nnx.Intermediate))
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class ModuleTask(AnnotatedTask):
+    __name__ = "Task"  # what checkpoints call a task that was passed as an object
+
     trains_lora_base: bool = False  # without the user having asked for it
 
 

@@ -14,6 +14,7 @@ from crossover_jax.trainer.data.streams import Ordered
 from crossover_jax.trainer.processes import caller_mesh
 from crossover_jax.trainer.task import Task, language_model_of
 from crossover_jax.trainer.tasks.foreign_loss import adapted
+from crossover_jax.trainer.tasks.gathers import with_local_gathers
 from crossover_jax.trainer.tasks.sharding import with_worker_axes
 from crossover_jax.trainer.user_code import located, split
 
@@ -63,7 +64,8 @@ def _load(config: ml_collections.ConfigDict) -> Task:
         processes.say(f"note: the task is given as an object, so the trainer itself does not read {', '.join(flags)}")
     if task.train_data is None or task.eval_data is None:
         raise ValueError(f"{origin} must give `train_data` and `eval_data`, got None: hold a part out.")
-    task = dataclasses.replace(task, loss=adapted(task.loss))
+    if language_model_of(task) is None:  # ours is written for workers
+        task = dataclasses.replace(task, loss=with_local_gathers(adapted(task.loss)))
     locating: dict[str, Any] = {}
     for field in ("init", "loss", "preprocess", "scores", "export"):
         if getattr(task, field) is not None:

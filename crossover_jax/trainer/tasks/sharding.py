@@ -27,7 +27,7 @@ class AnnotatedTask(Task):
     axes: Roles
 
     def specs_for(self, *, fsdp: int, tensor: int) -> Variables | None:
-        if self.specs is not None or self.annotations is None:
+        if self.specs is not None or not axis_names(self.annotations):
             return self.specs
         annotations = renamed(self.annotations, self.axes)
         if tensor > 1 and "tensor" not in axis_names(annotations):
@@ -43,7 +43,8 @@ class AnnotatedTask(Task):
             spec = _where_divisible(annotation, leaf.shape, mesh)
             return spec if has_fsdp and len(annotation) else _with_fsdp(spec, leaf, mesh)
 
-        return jax.tree.map(spec_of, annotations, self.shapes)
+        specs = jax.tree.map(spec_of, annotations, self.shapes)
+        return specs._replace(frozen=specs.frozen or None)  # `Task.frozen` need not come from the model
 
 
 def axis_roles(axes: Roles) -> Roles:

@@ -44,7 +44,7 @@ class Normalized(Plain):
 
 class Annotated(Plain):
     def __init__(self, rngs, fsdp="fsdp", tensor="tp"):
-        super().__init__(rngs=rngs, specs=((tensor, fsdp), (fsdp, tensor), (tensor, fsdp)))
+        super().__init__(rngs=rngs, specs=((tensor, fsdp), (fsdp, tensor), (fsdp, tensor)))
 
 
 @jax.custom_vjp

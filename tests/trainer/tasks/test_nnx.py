@@ -159,7 +159,7 @@ def test_annotations_and_specs_keep_their_own_axis_names(capsys):
     both = {"inner__fsdp": 2, "inner__tensor": 2}
     model = partial(modules.Annotated, fsdp="embed", tensor="mlp")
     specs = set_up(task_of(model, axes={"embed": "fsdp", "mlp": "tensor"}), **both)
-    assert (specs["up/kernel"], specs["down/kernel"]) == (P("fsdp", "tensor"), P("tensor", "fsdp"))
+    assert (specs["up/kernel"], specs["embed/embedding"]) == (P("fsdp", "tensor"), P("tensor", "fsdp"))
     assert "320 sharded" in capsys.readouterr().out
     with nnx.use_eager_sharding(False):
         given = nnx.get_partition_spec(nnx.state(modules.Annotated(nnx.Rngs(0))))
@@ -184,8 +184,14 @@ def test_large_leaves_are_sharded_where_annotations_are_silent_and_odd_sizes_sta
     assert (specs["large"], specs["odd"]) == (P("fsdp", "tensor"), P())
 
 
-def test_a_run_of_version_0_4_keeps_its_sharding():
+def test_a_run_of_version_0_4_keeps_its_name_and_sharding():
+    assert with_arguments(config_of(), task=task_of(modules.Plain), algorithm=None).task == "<Task>"
     assert set(set_up(task_of(modules.Annotated), inner__fsdp=2, task_version=1).values()) == {P()}
+
+
+def test_frozen_arrays_need_not_be_the_module_s(capsys):
+    set_up(task_of(modules.Annotated, frozen={"teacher": np.ones(3)}), inner__fsdp=2)
+    assert "320 trained, 3 frozen, 320 sharded" in capsys.readouterr().out
 
 
 def test_a_used_module_with_tied_and_frozen_weights_keeps_its_outputs():
