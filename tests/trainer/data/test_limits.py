@@ -14,6 +14,7 @@ import pytest
 from PIL import Image
 
 from crossover_jax.trainer import limits
+from crossover_jax.trainer.data.documents import formats
 from crossover_jax.trainer.data.images import detection
 from crossover_jax.trainer.models.language import architecture
 from crossover_jax.trainer.settings import files
@@ -102,6 +103,13 @@ def test_a_row_that_repeats_a_long_string_is_measured_before_it_is_unpacked(tmp_
     column = pyarrow.ListArray.from_arrays([0, 1, 2001], repeated(2001, 10**6))
     with pytest.raises(ValueError, match="row 2: a row must unpack to at most 268,435,456 bytes, got 2,000,000,000"):
         capped.run(capped.cell_sizes, parquet(tmp_path / "a.pq", column))
+
+
+def test_long_chats_with_a_large_dictionary_are_read_as_they_were_written(tmp_path):
+    rows = [[{"role": "user", "content": f"{row} {turn} " * 16} for turn in range(100)] for row in range(300)]
+    path = tmp_path / "a.pq"
+    pyarrow.parquet.write_table(pyarrow.table({"messages": rows}), path, dictionary_pagesize_limit=2**30)
+    assert [row["messages"] for _, row in formats.table_rows(path, "a.pq", is_header=bool)] == rows
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """Parquet and Arrow files in batches of a bounded size. Both store a value once, however many rows repeat it."""
 
+import math
 import pathlib
 from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO
@@ -32,10 +33,12 @@ def of_parquet(path: pathlib.Path, columns: Sequence[str]) -> Iterator[pyarrow.R
             if f"{each.path_in_schema}.".startswith(prefixes)
         ]
         with open(path, "rb") as file:
-            sizes = {chunk.path_in_schema: _row_bytes(file, chunk, group.num_rows, number) for chunk in chunks}
-        # Where even one row may be too large, repeated values stay indices until `_bounded` has measured it.
-        indexed = [name for name, size in sizes.items() if size > MAX_UNPACKED]
-        num_rows = min(BATCH_ROWS, max(1, BATCH_BYTES // (1 + sum(sizes.values()))))
+            sizes = {chunk.path_in_schema: _repeated_bytes(file, chunk, group.num_rows, number) for chunk in chunks}
+        indexed = [name for name, size in sizes.items() if size is None]
+        mean = sum(chunk.total_uncompressed_size + 8 * chunk.num_values for chunk in chunks) // group.num_rows
+        num_rows = max(1, BATCH_BYTES // (1 + mean + sum(filter(None, sizes.values()))))
+        if not indexed:  # otherwise few batches are best, since each has a copy of all repeated values
+            num_rows = min(num_rows, BATCH_ROWS)
         with pyarrow.parquet.ParquetFile(
             path, metadata=metadata, read_dictionary=indexed, buffer_size=BLOCK, pre_buffer=False
         ) as reader:
@@ -49,13 +52,15 @@ def of_arrow(reader: Any, columns: Sequence[str]) -> Iterator[pyarrow.RecordBatc
     is_feather = isinstance(reader, pyarrow.ipc.RecordBatchFileReader)
     number = 1
     for batch in map(reader.get_batch, range(reader.num_record_batches)) if is_feather else reader:
-        for start in range(0, len(batch), BATCH_ROWS):
-            yield from _bounded(batch.slice(start, BATCH_ROWS).select(columns), number + start)
+        yield from _bounded(batch.select(columns), number)
         number += len(batch)
 
 
-def _row_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> int:
-    """What a row of a column may take: the mean, or for each value the first page, which has the repeated ones."""
+def _repeated_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> int | None:
+    """What a row of a column may take beyond the mean, by repeating the values of the first page.
+
+    None if even one row may be too large. Such values must stay indices until `_bounded` has measured them.
+    """
     num_values = -(-chunk.num_values // num_rows)
     if num_values > MAX_ROW:
         raise too_large(number)
@@ -67,12 +72,11 @@ def _row_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> int:
         raise BadInput(
             f"a page of `{chunk.path_in_schema}` {cause}: split its cells, or write smaller row groups", number
         )
-    if chunk.physical_type != "BYTE_ARRAY":
-        return max(mean, 8 * num_values)
-    is_repetitive = (
-        2 * page > chunk.total_uncompressed_size
-    )  # otherwise most values are written out, and count in `mean`
-    return max(mean, page * num_values if is_repetitive else page)
+    if "BYTE_ARRAY" not in chunk.physical_type or set(chunk.encodings) <= {"PLAIN", "RLE", "BIT_PACKED"}:
+        return 0
+    if num_values == 1 or 2 * page < chunk.total_uncompressed_size:  # most values of the lists are written out
+        return page
+    return None if page * num_values > MAX_UNPACKED and chunk.has_dictionary_page else page * num_values
 
 
 def _page_bytes(header: bytes) -> int:
@@ -86,7 +90,7 @@ def _page_bytes(header: bytes) -> int:
 
 
 def _bounded(batch: pyarrow.RecordBatch, number: int) -> Iterator[pyarrow.RecordBatch]:
-    size = sum(map(_decoded_bytes, batch.columns))
+    size = sum(map(_decoded_bytes, batch.columns)) if len(batch) <= BATCH_ROWS else math.inf
     if size > BATCH_BYTES and len(batch) > 1:
         half = len(batch) // 2
         yield from _bounded(batch.slice(0, half), number)
