@@ -64,7 +64,7 @@ _exchange = partial(Key, is_exchange=True)
 GENERAL = [
     Key("seed", 0, "for the initial weights, the order of the data and dropout"),
     Key("task", str, "--task: FILE:FUNCTION, which returns a `Task`, instead of a model and a data set", scope="site"),
-    _size("num_workers", 8, "copies of the model; None: one for each host", on_resume="resize", scope="run"),
+    _size("num_workers", 8, "copies of the model; None: one per host or TPU slice", on_resume="resize", scope="run"),
     Key(
         "simulate",
         "auto",
