@@ -35,6 +35,7 @@ from crossover_jax.trainer.core.program import (
 from crossover_jax.trainer.core.rounding import RoundingWatch
 from crossover_jax.trainer.core.sent_bytes import Traffic, traffic_of
 from crossover_jax.trainer.core.step import Diverged, TrainState
+from crossover_jax.trainer.data.streams import Ordered
 from crossover_jax.trainer.files.workdir import METRICS, Row, read_rows, saying
 from crossover_jax.trainer.hardware.announcement import announce
 from crossover_jax.trainer.hardware.cluster import Cluster, survey
@@ -137,14 +138,15 @@ def train(
         processes.say(f"{many}set up in {run.setup_seconds:.0f} s; training {work}")
         if is_complete and continuation.warn_of_unused_changes(start, run.storage.root, tasks.kind_of(run.config)):
             return start.state, read_rows(run.storage.local, start.step) if processes.is_first() else []
-        continuation.warn_of_unread_examples(
-            start,
-            num_steps=job.num_steps,
-            num_examples=len(task.train_data),
-            batch_size=run.config.batch_size,
-            period=run.config.period,
-            seed=run.config.seed,
-        )
+        if not isinstance(task.train_data, Ordered):
+            continuation.warn_of_unread_examples(
+                start,
+                num_steps=job.num_steps,
+                num_examples=len(task.train_data),
+                batch_size=run.config.batch_size,
+                period=run.config.period,
+                seed=run.config.seed,
+            )
         while True:
             job.rollbacks = max(job.rollbacks, start.rollbacks)
             try:
