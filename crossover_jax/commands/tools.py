@@ -56,7 +56,7 @@ EXPORT = Command(
         switch("--merge", "fold a LoRA adapter into its base model"),
         Flag("--dtype", "TYPE", "float32, bfloat16 or float16 (default: as trained)", choices=EXPORT_DTYPES),
         Flag(
-            "--evaluate", "auto|yes|no", "auto: a large model has the run's figures", default="auto", choices=EVALUATE
+            "--evaluate", "auto|yes|no", "auto: a large model has the run's metrics", default="auto", choices=EVALUATE
         ),
         Flag("--workers", "mean|I", "the averaged model, or that of worker I", default="mean"),
         Flag(

@@ -336,7 +336,7 @@ def _caveat(request: _Request, evaluates: bool, has_figures: bool) -> str:
     """How the figures differ from an evaluation of the exported files."""
     if not has_figures:
         return "This model was not evaluated."
-    sentences = [] if evaluates else ["This model's figures are those that the run recorded."]
+    sentences = [] if evaluates else ["This model's metrics are those that the run recorded."]
     if request.dtype not in (None, "float32") and (request.merge or not evaluates):
         sentences.append(f"It was rounded to {request.dtype} after its evaluation.")
     return " ".join(sentences)
