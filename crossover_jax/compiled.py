@@ -240,8 +240,8 @@ def _permuted_bytes(match: re.Match, sizes: list[int]) -> int:
         return sum(sizes)
     if not match["result"].startswith("(("):
         return sizes[0]
-    # The result lists the operands, what arrives for each, and perhaps scalars of context.
-    operands = re.split(r"\), (?:/\*.*?\*/)?\(", match["result"])[0]
+    # The result lists a tuple of the operands, what arrives for each, and perhaps scalars of context.
+    operands = re.sub(r"\{.*?\}", "", match["result"]).partition(")")[0]  # a TPU's layouts have brackets too
     return sum(sizes[: len(_SHAPE.findall(operands))])
 
 
@@ -263,6 +263,8 @@ def _ring_bytes(found: re.Match, sizes: list[int], group_size: int) -> float:
         result /= group_size + 1  # here the operands are g times the scattered bytes
     if found["operation"] == "all-to-all" and found["start"]:
         result /= 2
+    if found["operation"] == "all-reduce" and found["start"] and found["result"].startswith("(("):
+        result /= 2  # only newer versions of XLA list the operands
     return result * _RING[found["operation"]](group_size)
 
 

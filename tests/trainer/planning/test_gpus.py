@@ -41,7 +41,11 @@ def test_every_collective_is_counted(operation, collective, share, sizes):
     mesh = Mesh(gpu_devices("h100:4"), "worker")
     arrays = [jax.ShapeDtypeStruct((4 * size,), "float32", sharding=NamedSharding(mesh, P("worker"))) for size in sizes]
     program = jax.shard_map(lambda x: list(map(collective, x)), mesh=mesh, in_specs=P("worker"), out_specs=P("worker"))
-    (row,) = traffic(jax.jit(program).lower(arrays).compile().as_text(), mesh)
+    # As in a real step, where they have something to overlap with.
+    asynchronous = {"xla_disable_hlo_passes": "gpu-convert-async-collectives-to-sync"}
+    text = jax.jit(program).lower(arrays).compile(asynchronous).as_text()
+    assert f" {operation}-start(" in text
+    (row,) = traffic(text, mesh)
     assert (row.operation, row.bytes_per_chip) == (operation, share * 4 * sum(sizes))
 
 
@@ -142,3 +146,10 @@ def test_the_papers_resnet50_fits(name):
     assert findings["fits"]
     models_sent = sum(row["bytes_per_worker"] for row in findings["step"]["collectives"]) / (4 * 25_557_032)
     assert models_sent >= (2 * 7 / 8 if name == "allreduce" else 1)
+
+
+@pytest.mark.tools
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+def test_a_save_takes_the_host_memory_that_the_preflight_names():
+    printed = subprocess.check_output([sys.executable, "-m", "benchmarks.save_memory", "--leaves=10"], text=True)
+    assert float(printed.split()[-1]) == pytest.approx(1, abs=0.1)
