@@ -15,6 +15,7 @@ import yaml
 
 import crossover_jax as cj
 from crossover_jax.commands import extra
+from tests.released import inputs
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -141,3 +142,24 @@ def test_the_wheel_runs_the_first_program_where_there_are_the_core_dependencies_
         assert "pip install '.[trainer]'" in said
     assert run("launch-files", "launch", "slurm.sbatch", program=script).stdout == "launch/slurm.sbatch\n"
     assert (tmp_path / "launch" / "slurm.sbatch").read_text().startswith("#!")
+
+
+@pytest.mark.tools
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="the lowest versions are those for Python 3.11")
+def test_the_lower_bounds_install_train_and_export(tmp_path):
+    """Needs a package index."""
+    extras = PROJECT["project"]["optional-dependencies"]
+    declared = [*PROJECT["project"]["dependencies"], *extras["trainer"], *extras["huggingface"]]
+    lowest = [re.sub(r"^([\w-]+)>=", r"\1==", text) for text in declared if not text.startswith("crossover_jax")]
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
+    python = tmp_path / "venv" / "bin" / "python"
+    subprocess.run(
+        [sys.executable, "-m", "pip", "--python", python, "install", "-q", "--no-compile", *lowest], check=True
+    )
+    inputs.write_model(tmp_path / "base", hidden_size=16, num_hidden_layers=1)
+    inputs.write_chats(tmp_path / "chat.jsonl")
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "JAX_NUM_CPU_DEVICES": "2"}
+    train = "train --model=./base --data=chat.jsonl --lora=2 --config.num_workers=2 --config.steps=4 --workdir=run"
+    for words in (train, train, "export run model", "generate model --prompt=a --max_new_tokens=2"):
+        subprocess.run([python, "-m", "crossover_jax", *words.split()], cwd=tmp_path, env=environment, check=True)
+    assert (tmp_path / "model" / "adapter_model.safetensors").exists()

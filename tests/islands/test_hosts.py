@@ -80,3 +80,25 @@ def test_the_application_trains_islands_of_two_processes_each(tmp_path):
         assert rows[-1]["participation"] > 0
         assert len(rows) == len({row["step"] for row in rows})  # only the first host writes
         assert any(path.name.isdigit() for path in (tmp_path / name / "checkpoints").iterdir())
+
+
+ALONG_A_RING = """
+import sys, jax, numpy as np
+from crossover_jax.islands.hosts import Hosts
+process = int(sys.argv[2])
+jax.distributed.initialize(f"127.0.0.1:{sys.argv[1]}", 3, process, cluster_detection_method="deactivate")
+mesh = jax.sharding.Mesh(np.array(jax.devices())[[0, 2, 1]], "d")
+hosts = Hosts(jax.device_put(np.zeros(3), jax.NamedSharding(mesh, jax.P("d"))))
+assert hosts.gather(str(process)) == ["0", "2", "1"]
+assert hosts.own == [hosts.index] == [[0, 2, 1].index(process)]
+"""
+
+
+def test_hosts_of_the_same_number_have_the_same_rows_in_any_order_of_the_processes():
+    environment = job.environment(1) | {"PYTHONPATH": str(ROOT)}
+    port = job.free_port()
+    with ProcessGroup() as group:
+        for process in range(3):
+            group.start([sys.executable, "-c", ALONG_A_RING, str(port), str(process)], env=environment)
+        assert group.wait(grace=0, timeout=600)
+    assert group.first_failures == {}
