@@ -8,7 +8,7 @@ import pytest
 from absl.testing import flagsaver
 
 from crossover_jax.commands import training
-from crossover_jax.trainer import load_config
+from crossover_jax.trainer import load_config, tasks
 from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.hardware.cluster import survey
@@ -64,8 +64,9 @@ def test_exactly_the_settings_without_effect_are_named(keys, unread, is_island, 
     ],
 )
 def test_a_setting_that_acts_only_in_part_is_named(keys, message, capsys):
-    task = line.make_task()
-    report_settings(resolved(load_config(task=task, **keys)), task, task.init(None), num_steps=5, is_island=False)
+    config = resolved(load_config(task=line.make_task(), **keys))
+    task = tasks.make_task(config)
+    report_settings(config, task, task.init(None), num_steps=5, is_island=False)
     assert message in capsys.readouterr().out
 
 
