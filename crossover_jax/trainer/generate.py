@@ -142,13 +142,7 @@ def _sharded(shapes: Variables, devices: Sequence[jax.Device]) -> Variables:
     """With tensor parallelism, the devices exchange only activations."""
     mesh = Mesh([devices], ("fsdp", "tensor"))
     specs = Variables(*(sharding.frozen_specs(tree, fsdp=1, tensor=len(devices)) for tree in shapes))
-
-    def with_sharding(path: tuple, leaf: jax.ShapeDtypeStruct, spec: jax.P) -> jax.ShapeDtypeStruct:
-        if path[-1].key == "embed_tokens":  # split by tokens, it would be gathered for each lookup
-            spec = jax.P(None, None if leaf.shape[1] % len(devices) else "tensor")
-        return shape_of(leaf, NamedSharding(mesh, spec))
-
-    return jax.tree.map_with_path(with_sharding, shapes, specs)
+    return jax.tree.map(lambda leaf, spec: shape_of(leaf, NamedSharding(mesh, spec)), shapes, specs)
 
 
 def prompt_ids(tokenizer: Tokenizer, prompt: str, *, system: str | None, is_chat: bool) -> list[int]:

@@ -1,5 +1,6 @@
 """Continues a prompt token by token, with a cache of keys and values. Tokens are chosen as transformers does."""
 
+import contextlib
 import dataclasses
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
@@ -63,8 +64,11 @@ def generate(
 
 @partial(jax.jit, donate_argnames="cache")
 def _extend(model: CausalLM, tokens: jax.Array, start: jax.Array, last: jax.Array, cache: Cache) -> tuple:
-    hidden, cache = model.extend(tokens, start, cache)
-    return model.logits(hidden[0, last]), cache
+    # Without the model's own constraints, which need its mesh, XLA moves sharded weights for each token.
+    mesh = jax.typeof(model.head).sharding.mesh
+    with jax.sharding.use_abstract_mesh(mesh) if mesh.size > 1 else contextlib.nullcontext():
+        hidden, cache = model.extend(tokens, start, cache)
+        return model.logits(hidden[0, last]), cache
 
 
 def choose(logits: np.ndarray, earlier: Sequence[int], sampling: Sampling, rng: np.random.Generator) -> int:
