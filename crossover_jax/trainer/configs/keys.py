@@ -227,7 +227,7 @@ MODEL = [
         "task_version",
         2,
         "a stored run keeps its own; 1 ignores a task's sharding annotations, and reads its data only by index",
-        Check("1, 2 or 3", lambda version: version in (1, 2, 3)),
+        Check("1 or 2", lambda version: version in (1, 2)),
         (Reader("a run with --task", "task"),),
         is_open=True,
         unrecorded=1,
