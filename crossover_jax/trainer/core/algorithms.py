@@ -15,6 +15,7 @@ from crossover_jax.trainer import models, user_code
 from crossover_jax.trainer.core import others
 from crossover_jax.trainer.core.recipe import Keys, Recipe, user_recipe
 from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.tasks.variables import count_parameters
 
 PyTree = Any
 CUTS = {"size": cj.by_size, "rows": cj.by_rows}
@@ -93,12 +94,8 @@ def own_keys(config: ml_collections.ConfigDict) -> Mapping[str, Any]:
     return config.get(config.algorithm) or {}
 
 
-def _num_parameters(params: PyTree) -> int:
-    return sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(params))
-
-
 def _require_enough_parameters(params: PyTree, key: str, num_segments: int) -> None:
-    if 0 < (num_parameters := _num_parameters(params)) < num_segments:
+    if 0 < (num_parameters := count_parameters(params)) < num_segments:
         raise ValueError(
             f"`config.{key}` must make at most as many segments as the model has parameters, {num_parameters}, got "
             f"{num_segments}: lower it."
@@ -146,7 +143,7 @@ def _crossover(
     chosen = POOLS[pool](num_workers, size, seed)
     _require_enough_parameters(params, "crossover.segments" if segments else "crossover.stream", segments or stream)
     segments_per_step = segments_per_step or size
-    if num_parameters := _num_parameters(params):
+    if num_parameters := count_parameters(params):
         segments_per_step = min(segments_per_step, num_parameters // stream)
     pieces = CUTS[cut](segments or stream * segments_per_step)
     table = topology.stream(pieces.num_segments, chosen.num_rounds, stream, seed=seed)  # for 1 the same as `shuffle`

@@ -221,12 +221,12 @@ def make_evaluator(
 
 
 def evaluator_for_training(
-    config: ml_collections.ConfigDict, program: Evaluable, workers: Mesh | int, frozen: PyTree, *, each: bool = True
+    config: ml_collections.ConfigDict, program: Evaluable, workers: Mesh | int, frozen: PyTree
 ) -> Evaluator:
     """`make_evaluator` with the savings that a plan cannot know, since it has neither the examples nor the devices."""
     task = program.task
-    evaluator = make_evaluator(config, program, workers, task.eval_data, frozen=frozen, each=each)
-    if each and config.eval_workers and config.sample_eval_workers:
+    evaluator = make_evaluator(config, program, workers, task.eval_data, frozen=frozen)
+    if config.eval_workers and config.sample_eval_workers:
         evaluator.sample = sample_for_workers(task.eval_data, config.num_workers, task.mean_weight or 1)
     # A user's loss may depend on its batch, as a contrastive one does.
     if isinstance(workers, int) and jax.default_backend() == "cpu" and isinstance(task.loss, builtin.Classification):

@@ -1,6 +1,5 @@
 """What set-up says about a user's task, so that a misread model or data set shows before the first step."""
 
-import math
 from typing import Any
 
 import jax
@@ -12,7 +11,7 @@ from crossover_jax.trainer.core.program import variable_specs
 from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.tasks.nnx import ModuleTask
 from crossover_jax.trainer.tasks.sharding import axis_names, unknown_axes
-from crossover_jax.trainer.tasks.variables import by_name, shape_of
+from crossover_jax.trainer.tasks.variables import by_name, count_parameters, shape_of
 
 PyTree = Any
 
@@ -24,9 +23,8 @@ def report_task(config: ConfigDict, task: Task, params: PyTree) -> None:
     shapes = Variables(params, frozen=jax.tree.map(shape_of, task.frozen))
     specs = variable_specs(config, task, mesh, shapes)
     sharded = jax.tree.map(lambda leaf, spec: leaf if axis_names(spec) else None, shapes, specs)
-    processes.say(
-        f"parameters: {_count(params):,} trained, {_count(shapes.frozen):,} frozen, {_count(sharded):,} sharded"
-    )
+    num_trained, num_frozen, num_sharded = map(count_parameters, (params, shapes.frozen, sharded))
+    processes.say(f"parameters: {num_trained:,} trained, {num_frozen:,} frozen, {num_sharded:,} sharded")
     batch = by_name(task.train_data.shapes(config.batch_size))
     processes.say("batch: " + ", ".join(f"{name} {x.dtype}{list(x.shape)}".strip() for name, x in batch.items()))
 
@@ -46,7 +44,3 @@ def report_task(config: ConfigDict, task: Task, params: PyTree) -> None:
                 f"WARNING: --config.inner.{axis}={size} shards no parameter: name that axis in the task's `specs` or "
                 "the model's annotations."
             )
-
-
-def _count(shapes: PyTree) -> int:
-    return sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(shapes))

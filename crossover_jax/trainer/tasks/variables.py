@@ -1,6 +1,7 @@
 """A task's first variables, and the arrays that it brings: pretrained and frozen ones."""
 
 import hashlib
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -30,6 +31,10 @@ def first_variables(task: Task, seed: int | jax.Array, given: Mapping[str, jax.A
     return treedef.unflatten(
         jnp.asarray(given.get(name, leaf), jnp.result_type(leaf)) for name, leaf in zip(names, leaves, strict=True)
     )
+
+
+def count_parameters(shapes: PyTree) -> int:
+    return sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(shapes))
 
 
 def by_name(tree: PyTree) -> dict[str, Any]:
