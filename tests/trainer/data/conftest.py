@@ -1,1 +1,1 @@
-from tests.trainer.documents.conftest import cache_folder, tiny  # noqa: F401
+from tests.trainer.documents.conftest import cache_folder, tiny  # noqa: F401  # pytest finds fixtures by name

@@ -14,7 +14,7 @@ from crossover_jax.trainer.settings.stored import Recorded
 from tests.trainer.data.hub_layouts import write
 from tests.trainer.documents import stored
 from tests.trainer.documents.reading import jsonl, load, saved, texts, whole
-from tests.trainer.hub_server import hub  # noqa: F401
+from tests.trainer.hub_server import hub  # noqa: F401  # pytest finds fixtures by name
 from tests.trainer.images import photos
 
 URL = "hf://datasets/me/set"
@@ -91,7 +91,7 @@ def test_a_link_does_not_bring_held_out_text_into_training(tmp_path):
 
 
 @pytest.mark.parametrize("theirs", OF_DATASETS, ids=lambda theirs: theirs["files"])
-def test_a_repository_has_the_splits_that_datasets_gives_it(theirs, hub, tmp_path):  # noqa: F811
+def test_a_repository_has_the_splits_that_datasets_gives_it(theirs, hub, tmp_path):  # noqa: F811  # a fixture
     hub.publish("me/set", write(tmp_path, theirs["files"].split()), kind="dataset")
     train, held_out = (
         [source.name.removeprefix(f"{URL}/") for source in part] for part in listing.files(URL, None)[:2]
@@ -99,14 +99,14 @@ def test_a_repository_has_the_splits_that_datasets_gives_it(theirs, hub, tmp_pat
     assert (train, held_out) == (theirs["train"], theirs.get("validation", theirs.get("test", [])))
 
 
-def test_a_stored_run_keeps_its_files_of_the_hub(hub, tmp_path):  # noqa: F811
+def test_a_stored_run_keeps_its_files_of_the_hub(hub, tmp_path):  # noqa: F811  # a fixture
     names = ["data/train-00000-of-00001.jsonl", "raw/dump.jsonl", "requirements.txt"]
     hub.publish("me/set", write(tmp_path, names), kind="dataset")
     assert texts(whole(URL, reader_version=2)) == names
 
 
 @pytest.mark.parametrize("revision", ["refs%2Fconvert%2Fparquet", "refs/convert/parquet"])
-def test_a_branch_may_have_slashes(revision, hub, tmp_path):  # noqa: F811
+def test_a_branch_may_have_slashes(revision, hub, tmp_path):  # noqa: F811  # a fixture
     commit = hub.publish("me/set", write(tmp_path, ["en/a.txt"]), kind="dataset", branch="refs/convert/parquet")
     config = trainer.load_config(model="decoder", data=f"{URL}@{revision}/en")
     pin_revisions(config)

@@ -62,7 +62,7 @@ def test_a_pretrained_resnet_keeps_its_statistics_through_a_resume_and_an_export
 
 @pytest.mark.slow
 @pytest.mark.parametrize("offset", [0, 2])
-def test_only_sites_whose_statistics_differ_are_warned(offset, start, tmp_path, capsys):  # noqa: F811
+def test_only_sites_whose_statistics_differ_are_warned(offset, start, tmp_path, capsys):  # noqa: F811  # a fixture
     flags = [f"--task={normalized.__file__}", "--roster=roster", "--config.schedule.learning_rate=0.05", "--pace_ms=50"]
     a = start("a", *flags, "--config.model.options={'rows': 100, 'offset': 0}")
     b = start("b", *flags, f"--config.model.options={{'rows': 300, 'offset': {offset}}}")

@@ -87,7 +87,7 @@ def test_a_newcomer_learns_from_the_roster_whether_the_run_has_a_recipe(is_old, 
 
 
 @pytest.mark.parametrize(("founder", "expected"), [("new", (2048, 4)), ("given", (2048, 8)), ("0.4", (1024, 16))])
-def test_long_chats_of_a_site_that_joins_are_not_cut_to_the_founders(founder, expected, with_documents, monkeypatch):  # noqa: F811
+def test_long_chats_of_a_site_that_joins_are_not_cut_to_the_founders(founder, expected, with_documents, monkeypatch):  # noqa: F811  # a fixture
     def fitted(config):
         return fitting.fit_to_text(fitting.fit_to_sites(config, ISLAND), ISLAND)
 
