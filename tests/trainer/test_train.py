@@ -463,7 +463,7 @@ def test_settings_that_do_not_fit_are_one_sentence(changes, message, config):
         (dict(batch_size=60), "`batch_size` must be a multiple of `num_workers`, got 60 and 8; .* 56 or 64"),
         (dict(crossover__during=True, crossover__momentum_rounds=2), "must be None beside `during`, got 2"),
         (dict(crossover__renew_every=9, crossover__momentum_rounds=2), "must be None beside `renew_every`, got 2"),
-        (dict(crossover__segments=30_000), "`cut` must make at most .*, 25450, but it makes 30000"),
+        (dict(crossover__segments=30_000), "`config.crossover.segments` must make at most .*, 25450, got 30000"),
         (dict(dataset__eval_split="tset"), "Unknown split 'tset'"),
         (dict(simulate="no", inner__tensor=8, eval_batch_size=192), "must be 1 for mlp, which does not say how to"),
     ],

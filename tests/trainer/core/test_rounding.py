@@ -27,7 +27,7 @@ def test_the_estimate_is_near_the_error_of_all_values(inner, capsys):
     workers = 2 if inner is None else cj.make_mesh(2, inner, devices=jax.devices()[: 8 if inner else 2])
     params = cj.copies(dict(zip(SPECS, values, strict=True)), workers, specs=SPECS if inner else None)
     watch("bfloat16").look(params, 1e-9)
-    estimate = float(re.search(r"errs by (\S+)\. ", capsys.readouterr().out)[1])
+    estimate = float(re.search(r"the rounding error is (\S+)\. ", capsys.readouterr().out)[1])
     assert estimate == pytest.approx(np.linalg.norm(values - values.astype(jnp.bfloat16)), rel=0.03)
 
 
