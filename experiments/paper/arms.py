@@ -53,11 +53,11 @@ PROBLEMS = {
     "fashion_mnist": Problem(
         dataset="fashion_mnist",
         model="resnet8",
-        model_options={"stem_stride": 2},
-        epochs=6.0,
-        batch_sizes=(1024, 2048, 4096),
+        model_options={"width": 8, "stem_stride": 2},
+        epochs=4.0,
+        batch_sizes=(1024, 4096),
         micro_batch_size=1024,
-        learning_rates=(1.0, 2.0, 4.0),
+        learning_rates=(2.0, 4.0, 8.0),
         augment=False,
     ),
     "cifar10": Problem(

@@ -19,7 +19,8 @@ from experiments.paper.arms import ROOT, Problem, flags_of
 from experiments.studies.study import KEY, Row, Run, Study, missing_runs, run_of
 
 TRAIN = "experiments/train.py"
-POLL_SECONDS = 1.0
+POLL_SECONDS = 0.5
+HUGE_PAGES = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}  # glibc maps the workers' buffers anew at every step
 SCORES = {  # a column, its key in a run's metrics, and its factor
     "accuracy": ("eval/mean/accuracy", 100),
     "workers_accuracy": ("eval/workers/accuracy", 100),
@@ -45,7 +46,9 @@ class Job:
         with open(self.output, "w") as output:
             command = [*slot, sys.executable, TRAIN, *flags, *folders]
             # In a session of its own, so that Ctrl-C reaches it once, from us, and it saves its state.
-            self.process = subprocess.Popen(command, cwd=ROOT, stdout=output, stderr=output, start_new_session=True)
+            self.process = subprocess.Popen(
+                command, cwd=ROOT, env=HUGE_PAGES | os.environ, stdout=output, stderr=output, start_new_session=True
+            )
 
     def last_metrics(self) -> Row:
         rows = list(all_rows(self.workdir)) if (self.workdir / METRICS).exists() else []
