@@ -57,7 +57,7 @@ PROBLEMS = {
         epochs=4.0,
         batch_sizes=(1024, 4096),
         micro_batch_size=1024,
-        learning_rates=(2.0, 4.0, 8.0),
+        learning_rates=(4.0, 8.0, 16.0),
         augment=False,
     ),
     "cifar10": Problem(
@@ -143,4 +143,4 @@ def _arm(problem: Problem, method: str, num_workers: int, batch_size: int) -> Ar
     }
     # AllReduce's parameters do not depend on the number of workers; only their running statistics do.
     is_tuned = method != "allreduce" or num_workers == problem.workers[0]
-    return Arm(f"batch {batch_size}", overrides, rate_of=None if is_tuned else problem.arm(method))
+    return Arm(f"{num_workers} workers batch {batch_size}", overrides, rate_of=None if is_tuned else problem.arm(method))
