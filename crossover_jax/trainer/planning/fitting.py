@@ -24,6 +24,7 @@ from crossover_jax.trainer.settings.length import MIN_STEPS, fitted_epochs, fitt
 from crossover_jax.trainer.task import Task
 
 SPARE_FACTOR = 4  # a batch grows beyond the preset's only while so many times the wanted steps are left
+TEXT_STEPS = 128  # wanted of an epoch of text; smaller steps cost no more tokens, unlike further epochs
 SHORTEST_SEQUENCE = 64
 LONGEST_SEQUENCE = 8192
 LONGEST_ON_CPU = 4096  # whose memory is not estimated
@@ -39,7 +40,7 @@ class Goal(NamedTuple):
     max_per_device: int | None  # examples; None: `TOKENS_PER_DEVICE`
 
 
-GOALS = {"finetune": Goal(MIN_STEPS, 1, None), "images": Goal(8, 8, 32), "task": Goal(8, 8, 128)}
+GOALS = {"finetune": Goal(TEXT_STEPS, 1, None), "images": Goal(8, 8, 32), "task": Goal(8, 8, 128)}
 
 
 def fit_to_sites(config: ConfigDict, cluster: Cluster) -> ConfigDict:
@@ -160,7 +161,7 @@ def _sequence(config: ConfigDict, task: Task, cluster: Cluster) -> int:
         return sequence
     num_rows = text.num_rows
     # Islands with the same text must pack the same rows, whatever their devices, or they would count as two sites.
-    wanted_rows = MIN_STEPS * config.num_workers * (1 if cluster.is_island else data_devices(config, cluster))
+    wanted_rows = TEXT_STEPS * config.num_workers * (1 if cluster.is_island else data_devices(config, cluster))
     while num_rows < wanted_rows and sequence // 2 >= max(text.longest, SHORTEST_SEQUENCE):
         sequence //= 2
         num_rows *= 2

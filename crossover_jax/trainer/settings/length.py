@@ -3,14 +3,13 @@
 from ml_collections import ConfigDict
 
 MIN_STEPS = 64
-MAX_EPOCH_FACTOR = 4  # times the preset's epochs; more would only memorize
 WARMUP_STEPS = 10
 MAX_WARMUP = 0.1
 
 
 def fitted_epochs(preset_epochs: float, num_examples: float, batch_size: float) -> float:
-    """The preset's epochs, or more to reach `MIN_STEPS`."""
-    return min(max(preset_epochs, MIN_STEPS * batch_size / num_examples), MAX_EPOCH_FACTOR * preset_epochs)
+    """The preset's epochs, or more to reach `MIN_STEPS`: Adam moves a weight by steps, whatever their batch."""
+    return max(preset_epochs, MIN_STEPS * batch_size / num_examples)
 
 
 def fitted_warmup(schedule: ConfigDict, num_steps: int) -> float:
