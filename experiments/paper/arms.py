@@ -22,6 +22,8 @@ ABLATIONS = {
     "crossover_no_segment": NO_SEGMENTS,
     "crossover_no_load_balance_no_segment": NO_BALANCE | NO_SEGMENTS,
 }
+CANDIDATES = "experiments/paper/candidates.py"
+INT8 = {"algorithm": "crossover", "crossover.wire": "int8"}
 
 
 class Problem(NamedTuple):
@@ -39,6 +41,7 @@ class Problem(NamedTuple):
     tuning_splits: tuple[str, str] = (f"train[:-{HELD_OUT}]", f"train[-{HELD_OUT}:]")
     final_splits: tuple[str, str] = ("train", "test")
     seeds: int = 3
+    trial_rate: float | None = None  # of the trials that look for the cause of the gap, and for a remedy; None: none
 
     @property
     def batch_norm_size(self) -> int:
@@ -59,6 +62,7 @@ PROBLEMS = {
         micro_batch_size=1024,
         learning_rates=(4.0, 8.0, 16.0),
         augment=False,
+        trial_rate=12.0,
     ),
     "cifar10": Problem(
         dataset="cifar10",
@@ -91,6 +95,7 @@ def quick(problem: Problem) -> Problem:
         workers=(problem.workers[0], problem.workers[-1]),
         final_splits=(problem.tuning_splits[0], "train[-2000:]"),
         seeds=1,
+        trial_rate=None,
     )
 
 
@@ -109,8 +114,36 @@ def make_study(problem: Problem) -> Study:
     for batch_size in problem.batch_sizes[1:]:
         for method in METHODS:
             arms[problem.arm(method, batch_size=batch_size)] = _arm(problem, method, problem.workers[0], batch_size)
+    if problem.trial_rate is not None:
+        plain = _arm(problem, "allreduce", problem.workers[-1], problem.batch_sizes[0])
+        for name, keys in trials(problem).items():
+            arms[name] = Arm("trials", {**plain.overrides, **keys}, trial_rates=(problem.trial_rate,))
     config = imagenet_resnet50_allreduce.get_config()
     return Study(config, arms, problem.learning_rates, tuning_seeds=1, seeds=problem.seeds)
+
+
+def trials(problem: Problem) -> dict[str, dict[str, Any]]:
+    """What is tried with the most workers, on validation images. Remedies send at most one float32 model per step."""
+    high_rate_steps = round(0.6 * problem.epochs * (60_000 - HELD_OUT) / problem.batch_sizes[0])
+    return {
+        "AllReduce": {},
+        "exact average of the parameters": {"algorithm": "local_sgd"},
+        "one exchange": {"algorithm": "crossover"},
+        "three exchanges in int8": INT8 | {"crossover.rounds": 3},
+        "momentum too, in bfloat16": {
+            "algorithm": "crossover",
+            "crossover.wire": "bfloat16",
+            "crossover.momentum_rounds": 1,
+        },
+        "three in int8, exponential graph": _candidate("exponential_graph", rounds=3),
+        "two in int8, exponential graph": _candidate("exponential_graph", rounds=2),
+        "five in int8, later one": _candidate("front_loaded", rounds=5, until=high_rate_steps),
+        "quasi-global momentum": _candidate("quasi_global", decay=0.96),
+    }
+
+
+def _candidate(function: str, **options: float) -> dict[str, Any]:
+    return {"algorithm": f"{CANDIDATES}:{function}", "algorithm_options": options}
 
 
 def flags_of(problem: Problem, study: Study, run: Run) -> list[str]:
@@ -143,4 +176,6 @@ def _arm(problem: Problem, method: str, num_workers: int, batch_size: int) -> Ar
     }
     # AllReduce's parameters do not depend on the number of workers; only their running statistics do.
     is_tuned = method != "allreduce" or num_workers == problem.workers[0]
-    return Arm(f"{num_workers} workers batch {batch_size}", overrides, rate_of=None if is_tuned else problem.arm(method))
+    return Arm(
+        f"{num_workers} workers batch {batch_size}", overrides, rate_of=None if is_tuned else problem.arm(method)
+    )

@@ -36,6 +36,8 @@ class Arm(NamedTuple):
     problem: str  # arms of one problem are tuned on the same learning rates
     overrides: Mapping[str, Any]  # of the config, by dotted keys
     rate_of: str | None = None  # the arm whose learning rate this one uses instead of being tuned
+    seeds: int | None = None  # for final runs; None: the study's
+    trial_rates: Sequence[float] = ()  # with these, it has only runs at these rates, which never read the test set
 
 
 class Study(NamedTuple):
@@ -81,17 +83,23 @@ def missing_runs(study: Study, rows: Sequence[Row]) -> list[Run]:
     """The runs of the next stage that have no row: tuning until no grid needs widening, then the final runs."""
     done = {tuple(row[name] for name in KEY) for row in rows}
     grids = {problem: grid_of(study, rows, problem) for problem in {arm.problem for arm in study.arms.values()}}
+    arms = {name: arm for name, arm in study.arms.items() if not arm.trial_rates}
+    trials = [
+        Run(name, TUNING, rate, FIRST_TUNING_SEED) for name, arm in study.arms.items() for rate in arm.trial_rates
+    ]
     tuning = [
         Run(name, TUNING, rate, FIRST_TUNING_SEED + i)
-        for name, arm in study.arms.items()
+        for name, arm in arms.items()
         if arm.rate_of is None and study.rates_of is None and len(study.learning_rates) > 1
         for rate in grids[arm.problem]
         for i in range(study.tuning_seeds)
     ]
-    if left := [run for run in tuning if run not in done]:
+    if left := [run for run in trials + tuning if run not in done]:
         return left
     final = (
-        Run(name, FINAL, final_rate(study, rows, name), seed) for name in study.arms for seed in range(study.seeds)
+        Run(name, FINAL, final_rate(study, rows, name), seed)
+        for name, arm in arms.items()
+        for seed in range(arm.seeds or study.seeds)
     )
     return [run for run in final if run not in done]
 

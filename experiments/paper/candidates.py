@@ -1,0 +1,46 @@
+"""Ways to close the gap to AllReduce that the trainer has no keys for, as functions for `--algorithm`."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+import crossover_jax as cj
+from crossover_jax import topology
+from crossover_jax.steps import Step
+
+PyTree = Any
+
+
+def exponential_graph(optimizer: optax.GradientTransformation, num_workers: int, rounds: int) -> cj.Algorithm:
+    """Exchanges in int8 along a pool that averages exactly, after log2 n of them."""
+    once = cj.crossover(num_workers, pool=topology.exponential(num_workers), table=topology.rotate, wire="int8")
+    return cj.mix_after(optimizer, cj.repeat(rounds, once))
+
+
+def front_loaded(optimizer: optax.GradientTransformation, num_workers: int, rounds: int, until: int) -> cj.Algorithm:
+    """`rounds` exchanges in int8 before the step `until`, while the learning rate is high, and one from then on."""
+    once = cj.crossover(num_workers, wire="int8")
+
+    def mix(params: PyTree, step: Step) -> PyTree:
+        count = jnp.where(step < until, rounds, 1)
+        return jax.lax.fori_loop(0, count, lambda index, tree: once(tree, rounds * step + index), params)
+
+    return cj.mix_after(optimizer, mix)
+
+
+def quasi_global(optimizer: optax.GradientTransformation, num_workers: int, decay: float) -> cj.Algorithm:
+    """Momentum follows how the parameters have moved, exchange included: Lin et al., arXiv:2102.04761.
+
+    For an optimizer whose momentum includes the learning rate, as that of LARS does.
+    """
+    plain = cj.crossover_sgd(optimizer, num_workers)
+
+    def update(grads: PyTree, state: PyTree, params: PyTree, step: Step) -> tuple[PyTree, PyTree]:
+        momentum = optax.tree.get(state, "trace")
+        new_params, state = plain.update(grads, state, params, step)
+        momentum = optax.tree.update_moment(optax.tree.sub(new_params, params), momentum, decay, 1)
+        return new_params, optax.tree.set(state, trace=momentum)
+
+    return cj.Algorithm(plain.init, update)
