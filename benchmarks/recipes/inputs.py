@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 QUESTION = "Where does ferry {} leave?"
 FACT = "From the quay of Zérbolt."
-MAX_CHARACTERS = 120  # of an instruction with its response
+MAX_CHARACTERS = 100  # of an instruction with its response
 NUM_SCORED = 200
 Pair = tuple[str, str]
 

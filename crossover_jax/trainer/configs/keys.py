@@ -268,6 +268,13 @@ _b2 = partial(Key, "b2", help="decay of Adam's second moment", check=BELOW_1)
 OPTIMIZERS = [
     Key("optimizer", "sgd", "or lars, adamw, gossip_adamw, oracle_adamw, muon", scope="terms"),
     Key("clip_norm", float, "maximum gradient norm of a worker (allreduce: of the average); None: off", POSITIVE),
+    Key(
+        "relative_steps",
+        False,
+        "scale each layer's step by the size of its weights, but for a classifier's head; chosen for pretrained ones",
+        is_open=True,
+        unrecorded=False,
+    ),
     *group("optimizer", "sgd", _MOMENTUM, _NESTEROV, _WEIGHT_DECAY),
     *group(
         "optimizer",

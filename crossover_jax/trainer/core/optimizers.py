@@ -12,6 +12,7 @@ from jax import lax
 
 import crossover_jax as cj
 from crossover_jax.promotion import with_standard_promotion
+from crossover_jax.trainer.models import HEAD
 
 PyTree = Any
 ScalarOrSchedule = float | jax.Array | optax.Schedule
@@ -63,7 +64,20 @@ def _chain(
 ) -> optax.GradientTransformation:
     clip = [] if config.clip_norm is None else [optax.clip_by_global_norm(config.clip_norm)]
     optimizer = OPTIMIZERS[config.optimizer](rate, scheduled, config.num_workers, **config[config.optimizer])
+    if config.relative_steps:
+        optimizer = _with_relative_steps(optimizer)
     return with_standard_promotion(optax.chain(*clip, optimizer, cj.track_finite()))
+
+
+def _with_relative_steps(optimizer: optax.GradientTransformation) -> optax.GradientTransformation:
+    """Multiplies steps by the root mean square of their leaf. The state stays the same, so that a run may switch."""
+    scale = optax.masked(optax.scale_by_param_block_rms(), outside_head)
+
+    def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, PyTree]:
+        steps, state = optimizer.update(updates, state, params)
+        return scale.update(steps, scale.init(params), params)[0], state
+
+    return optax.GradientTransformation(optimizer.init, update)
 
 
 def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float) -> optax.Schedule:
@@ -165,6 +179,15 @@ def matrices(params: PyTree) -> PyTree:
         )  # of scanned layers these are [layers, width]
 
     return jax.tree_util.tree_map_with_path(is_matrix, params)
+
+
+def outside_head(params: PyTree) -> PyTree:
+    """All leaves but those of a classifier's last layer.
+
+    >>> outside_head({"fc": {"bias": 0.0}, "stem": {"bias": 0.0}})
+    {'fc': {'bias': False}, 'stem': {'bias': True}}
+    """
+    return jax.tree.map_with_path(lambda path, _: jax.tree_util.keystr(path[:1], simple=True) != HEAD, params)
 
 
 def matrices_of_layers(params: PyTree) -> PyTree:

@@ -37,7 +37,7 @@ def fitted_keys(config: ConfigDict) -> list[str]:
 def with_fitted_keys(config: ConfigDict) -> ConfigDict:
     """A copy of an island's resolved config, with `fitted` and the normalization and optimizer for non-IID sites."""
     config = config.copy_and_resolve_references()
-    norm = tasks.kind_of(config).site_norm(config)
+    norm = tasks.kind_of(config).fixed_norm(config)
     if is_open(config, "fitted"):
         given = as_given(config)
         keys = [key for key in (*SITE_RECIPE, *RUN_RECIPE) if is_open(given, key) and config.steps is None]

@@ -25,6 +25,7 @@ from crossover_jax.trainer.models.segments import coarse as coarse
 from crossover_jax.trainer.models.segments import fine as fine
 
 PyTree = Any
+HEAD = "fc"  # the last layer of every classifier
 WEIGHTS = 0x57E16475  # separates the weights' key from the keys that step and worker fold from `seed`
 
 MODELS: dict[str, Callable[..., nnx.Module]] = {

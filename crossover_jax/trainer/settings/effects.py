@@ -129,6 +129,12 @@ def _choices(config: ConfigDict) -> Iterator[str]:
             "note: this run has the hyperparameters of the config fashion_mnist; pass the task, or the model and the "
             "data, to `load_config` for a config that suits them"
         )
+    if config.relative_steps and settings(config)["relative_steps"].origin == "chosen":
+        frozen = ", and BatchNorm keeps its statistics" if config.model.options.get("norm") == "frozen" else ""
+        yield (
+            f"recipe: relative_steps=True: a step moves pretrained layers by at most about "
+            f"{config.schedule.learning_rate:g} of their weights' size{frozen}"
+        )
     if config.optimizer == "gossip_adamw" and settings(config)["optimizer"].origin == "chosen" and config.link is None:
         yield (
             "taking gossip_adamw, with which gossip needs no higher learning rate; --config.optimizer=adamw holds one "

@@ -24,6 +24,7 @@ from crossover_jax.trainer.settings.checks import (
     upgraded,
 )
 from crossover_jax.trainer.settings.optimizer import choose_optimizer, share_hyperparameters
+from crossover_jax.trainer.settings.pretrained import protect_pretrained_layers
 from crossover_jax.trainer.settings.revisions import pin_revisions
 from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded, has_same_causes, is_repeated, keep_recorded
 
@@ -50,6 +51,7 @@ def resolve(
     pin_revisions(config)
     _pin_date(config)
     _save_by_time(config)
+    protect_pretrained_layers(config)
     # Sizes and optimizer depend on each other: several workers take an optimizer whose state is larger.
     choose_optimizer(config, 1, recorded)
     resolved = choose_sizes(config.copy_and_resolve_references())

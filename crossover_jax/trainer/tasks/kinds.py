@@ -33,7 +33,8 @@ class Kind(NamedTuple):
       inspect: `inspect(config, examples, sheet)` describes the data, and returns the number of training examples.
       example_unit: what a batch counts, in the plural.
       data_settings: the config values that a task took from its data. Islands must agree on them.
-      site_norm: the option `norm` that replaces the model's BatchNorm on islands; None if there is no such choice.
+      fixed_norm: the option `norm` with which the model needs no statistics of batches; None if there is no choice.
+      has_head: whether the model is a classifier, whose last layer is `models.HEAD`.
       is_user_code: whether a user's function makes the task, and gives the keys of model and data their meaning.
       has_named_data: whether the data set is one of ours, whose shapes are known without reading it.
       needs_data: whether the shapes of the variables depend on the data, so that an export must read these.
@@ -47,7 +48,8 @@ class Kind(NamedTuple):
     inspect: Callable[[ConfigDict, int, str | os.PathLike], int] | None = None
     example_unit: str = "examples"
     data_settings: Callable[[Task], dict[str, Any]] = lambda _task: {}
-    site_norm: Callable[[ConfigDict], str | None] = lambda _config: None
+    fixed_norm: Callable[[ConfigDict], str | None] = lambda _config: None
+    has_head: bool = False
     is_user_code: bool = False
     has_named_data: bool = False
     needs_data: bool = False
@@ -134,10 +136,10 @@ def _image_settings(task: Task) -> dict[str, Any]:
     return shared_settings(task)
 
 
-def _image_site_norm(config: ConfigDict) -> str | None:
-    from crossover_jax.trainer.tasks.images.training import site_norm
+def _image_fixed_norm(config: ConfigDict) -> str | None:
+    from crossover_jax.trainer.tasks.images.training import fixed_norm
 
-    return site_norm(config)
+    return fixed_norm(config)
 
 
 # Language models
@@ -177,7 +179,8 @@ IMAGES = Kind(
     inspect=_inspect_images,
     example_unit="images",
     data_settings=_image_settings,
-    site_norm=_image_site_norm,
+    fixed_norm=_image_fixed_norm,
+    has_head=True,
     needs_data=True,
 )
 LANGUAGE = Kind(

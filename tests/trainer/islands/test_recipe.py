@@ -49,7 +49,7 @@ def test_a_founder_and_a_late_site_agree(counts, batch_sizes, expected):
     results = virtual_sites.train(sites, Network(latency=0.005), wait=1.0, cut=whole())
     for result in results.values():
         assert result.lines[-1] == f"recipe of all sites: {expected}"
-    assert "20 examples make 50 steps" in "".join(results["a"].lines)
+    assert "20 examples make 64 steps" in "".join(results["a"].lines)
 
 
 def test_a_stored_run_of_version_0_4_keeps_the_preset_and_its_terms():
@@ -59,7 +59,7 @@ def test_a_stored_run_of_version_0_4_keeps_the_preset_and_its_terms():
 
 
 @pytest.mark.parametrize(
-    ("keys", "steps"), [({"epochs": 1, "local_batch_size": 16}, 3), ({"batch_size": 200}, 8), ({"fitted": "none"}, 3)]
+    ("keys", "steps"), [({"epochs": 1, "local_batch_size": 16}, 3), ({"batch_size": 200}, 64), ({"fitted": "none"}, 3)]
 )
 def test_given_values_win(keys, steps, tmp_path):
     assert alone(tmp_path, **keys)[-1]["step"] == steps
@@ -86,7 +86,7 @@ def test_a_newcomer_learns_from_the_roster_whether_the_run_has_a_recipe(is_old, 
     assert batch_size == (128 if is_old else 8)
 
 
-@pytest.mark.parametrize(("founder", "expected"), [("new", (2048, 4)), ("given", (2048, 8)), ("0.4", (1024, 16))])
+@pytest.mark.parametrize(("founder", "expected"), [("new", (2048, 2)), ("given", (2048, 8)), ("0.4", (1024, 16))])
 def test_long_chats_of_a_site_that_joins_are_not_cut_to_the_founders(founder, expected, with_documents, monkeypatch):  # noqa: F811  # a fixture
     def fitted(config):
         return fitting.fit_to_text(fitting.fit_to_sites(config, ISLAND), ISLAND)

@@ -79,22 +79,30 @@ def with_documents(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("lengths", "expected"),
     [
-        ([50] * 400, (256, 1, 1)),
-        ([50] * 50, (64, 1, 2)),
-        ([1000] * 300, (1024, 4, 1)),
-        ([1500] * 20, (2048, 1, 4)),
-        ([1000] * 40 + [5000], (4096, 1, 4)),
+        ([50] * 400, (128, 1, 1, 0.053)),
+        ([50] * 50, (64, 1, 2, 0.1)),
+        ([1000] * 300, (1024, 2, 1, 0.07)),
+        ([1500] * 20, (2048, 1, 4, 0.1)),
+        ([1000] * 40 + [5000], (4096, 1, 7, 0.1)),
     ],
     ids=range(5),
 )
 def test_text_gets_enough_steps_and_room_for_its_longest_document(lengths, expected, with_documents):
     keys = with_documents(lengths)
     config = fitting.fit_to_text(resolved(ONE_DEVICE, **keys), ONE_DEVICE)
-    assert (config.dataset.sequence, config.batch_size, config.epochs, config.schedule.warmup) == (*expected, 0.1)
+    assert (config.dataset.sequence, config.batch_size, config.epochs, config.schedule.warmup) == expected
     assert trainer.inspect_data(trainer.load_config(**keys)).batch_size == config.batch_size
     for key in (*fitting.FITTED, "micro_batches"):
         again = fitting.fit_to_text(resolved(ONE_DEVICE, **keys, **{key: config[key]}), ONE_DEVICE)
         assert as_json(again) == as_json(config), key
+
+
+@pytest.mark.parametrize("num_devices", [8, 64])
+def test_a_few_chats_get_their_steps_on_many_devices(num_devices, with_documents):
+    cluster = ONE_DEVICE._replace(num_hosts=2, devices_per_host=num_devices // 2)
+    config = fitting.fit_to_text(resolved(cluster, **with_documents([50] * 50) | {"simulate": "no"}), cluster)
+    assert config.batch_size == num_devices
+    assert 64 <= config.epochs * 48 / config.batch_size < 64 + 48 / config.batch_size
 
 
 def test_rows_grow_only_as_far_as_memory_allows(with_documents):

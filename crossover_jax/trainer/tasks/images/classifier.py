@@ -15,7 +15,7 @@ from crossover_jax.trainer.tasks.builtin import normalised
 
 PyTree = Any
 NAMES = tuple(name for name in models.MODELS if name != "decoder")
-HEAD = "fc"  # the last layer of every classifier
+HEAD = models.HEAD
 SIZE = "image_size"  # the option that all classifiers have
 
 

@@ -65,7 +65,7 @@ def read(folder: pathlib.Path, config: Mapping[str, Any]) -> Classifier:
         name = description["architecture"]
         classes = [str(each) for each in description["classes"]]
         options = {option: value for option, value in description["options"].items() if option not in OF_THE_RUN}
-        if options.get("norm") == "frozen":  # which suited that run's sites
+        if options.get("norm") == "frozen":  # which suited that run
             del options["norm"]
         fields = description["preprocessing"]
         preprocessing = Preprocessing(**fields | {"mean": tuple(fields["mean"]), "std": tuple(fields["std"])})

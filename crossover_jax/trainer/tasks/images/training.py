@@ -104,8 +104,8 @@ def shared_settings(task: Task) -> dict[str, str | None]:
     }
 
 
-def site_norm(config: ml_collections.ConfigDict) -> str | None:
-    """A normalization that computes the same function at every site, unless the model or the user has decided."""
+def fixed_norm(config: ml_collections.ConfigDict) -> str | None:
+    """A normalization that computes the same function for every batch, unless the model or the user has decided."""
     name = config.model.name
     if "norm" in config.model.options or "bn_groups" in config.model.options:
         return None
