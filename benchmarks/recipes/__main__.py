@@ -76,8 +76,9 @@ def photo_runs(args: argparse.Namespace) -> Iterator[Run]:
 
 
 def worker_runs(args: argparse.Namespace) -> Iterator[Run]:
-    chats, score = _instructions(args, 600)
+    chats, score = _instructions(args, 360)
     command = ["train", f"--model={LANGUAGE_MODEL}", f"--data={chats}", "--config.num_workers=4"]
+    command.append("--config.dataset.sequence=64")  # half the tokens for as many steps; the longest chats are left out
     for flag in ("--link=100mbit", "--algorithm=allreduce", "--algorithm=alone"):
         yield Run("all weights on four workers", flag, score, [*command, flag])
 

@@ -23,6 +23,8 @@ ABLATIONS = {
     "crossover_no_load_balance_no_segment": NO_BALANCE | NO_SEGMENTS,
 }
 CANDIDATES = "experiments/paper/candidates.py"
+TRIAL_RATE = None
+SGD = {"optimizer": "sgd"}
 INT8 = {"algorithm": "crossover", "crossover.wire": "int8"}
 
 
@@ -41,7 +43,7 @@ class Problem(NamedTuple):
     tuning_splits: tuple[str, str] = (f"train[:-{HELD_OUT}]", f"train[-{HELD_OUT}:]")
     final_splits: tuple[str, str] = ("train", "test")
     seeds: int = 3
-    trial_rate: float | None = None  # of the trials that look for the cause of the gap, and for a remedy; None: none
+    sgd_rates: Sequence[float] = ()  # for the arms that close the gap; without rates there are none
 
     @property
     def batch_norm_size(self) -> int:
@@ -62,7 +64,7 @@ PROBLEMS = {
         micro_batch_size=1024,
         learning_rates=(4.0, 8.0, 16.0),
         augment=False,
-        trial_rate=12.0,
+        sgd_rates=(0.4, 0.8, 1.6),
     ),
     "cifar10": Problem(
         dataset="cifar10",
@@ -95,7 +97,7 @@ def quick(problem: Problem) -> Problem:
         workers=(problem.workers[0], problem.workers[-1]),
         final_splits=(problem.tuning_splits[0], "train[-2000:]"),
         seeds=1,
-        trial_rate=None,
+        sgd_rates=(),
     )
 
 
@@ -114,15 +116,26 @@ def make_study(problem: Problem) -> Study:
     for batch_size in problem.batch_sizes[1:]:
         for method in METHODS:
             arms[problem.arm(method, batch_size=batch_size)] = _arm(problem, method, problem.workers[0], batch_size)
-    if problem.trial_rate is not None:
-        plain = _arm(problem, "allreduce", problem.workers[-1], problem.batch_sizes[0])
-        for name, keys in trials(problem).items():
-            arms[name] = Arm("trials", {**plain.overrides, **keys}, trial_rates=(problem.trial_rate,))
+    if problem.sgd_rates:
+        arms = _gap_arms(problem) | arms
     config = imagenet_resnet50_allreduce.get_config()
     return Study(config, arms, problem.learning_rates, tuning_seeds=1, seeds=problem.seeds)
 
 
-def trials(problem: Problem) -> dict[str, dict[str, Any]]:
+def _gap_arms(problem: Problem) -> dict[str, Arm]:
+    """What closes the gap with the most workers: trials with LARS and with SGD, and then the winner with SGD."""
+    plain = _arm(problem, "allreduce", problem.workers[-1], problem.batch_sizes[0]).overrides
+    baseline = _arm(problem, "allreduce", problem.workers[0], problem.batch_sizes[0]).overrides
+    arms = {"SGD: allreduce": Arm("SGD", {**baseline, **SGD}, seeds=5, learning_rates=problem.sgd_rates)}
+    for name, keys in trials(problem, 0.96).items():
+        arms[name] = Arm("trials", {**plain, **keys}, trial_rates=(12.0,))
+    for name, keys in list(trials(problem, 0.9).items())[1:]:
+        if TRIAL_RATE:
+            arms[f"SGD: {name}"] = Arm("trials", {**plain, **SGD, **keys}, trial_rates=(TRIAL_RATE,))
+    return arms
+
+
+def trials(problem: Problem, momentum: float) -> dict[str, dict[str, Any]]:
     """What is tried with the most workers, on validation images. Remedies send at most one float32 model per step."""
     high_rate_steps = round(0.6 * problem.epochs * (60_000 - HELD_OUT) / problem.batch_sizes[0])
     return {
@@ -138,7 +151,7 @@ def trials(problem: Problem) -> dict[str, dict[str, Any]]:
         "three in int8, exponential graph": _candidate("exponential_graph", rounds=3),
         "two in int8, exponential graph": _candidate("exponential_graph", rounds=2),
         "five in int8, later one": _candidate("front_loaded", rounds=5, until=high_rate_steps),
-        "quasi-global momentum": _candidate("quasi_global", decay=0.96),
+        "quasi-global momentum": _candidate("quasi_global", decay=momentum),
     }
 
 

@@ -31,16 +31,17 @@ def front_loaded(optimizer: optax.GradientTransformation, num_workers: int, roun
 
 
 def quasi_global(optimizer: optax.GradientTransformation, num_workers: int, decay: float) -> cj.Algorithm:
-    """Momentum follows how the parameters have moved, exchange included: Lin et al., arXiv:2102.04761.
-
-    For an optimizer whose momentum includes the learning rate, as that of LARS does.
-    """
-    plain = cj.crossover_sgd(optimizer, num_workers)
+    """Momentum follows how the parameters have moved, exchange included: Lin et al., arXiv:2102.04761."""
+    mix = cj.crossover(num_workers)
 
     def update(grads: PyTree, state: PyTree, params: PyTree, step: Step) -> tuple[PyTree, PyTree]:
         momentum = optax.tree.get(state, "trace")
-        new_params, state = plain.update(grads, state, params, step)
-        momentum = optax.tree.update_moment(optax.tree.sub(new_params, params), momentum, decay, 1)
+        updates, state = optimizer.update(grads, state, params)
+        new_params = mix(optax.apply_updates(params, updates), step)
+        # The momentum of SGD lacks the learning rate, and that of LARS includes it.
+        unit = optax.tree.vdot(optax.tree.get(state, "trace"), updates) / optax.tree.vdot(updates, updates)
+        movement = optax.tree.scale(unit, optax.tree.sub(new_params, params))
+        momentum = optax.tree.update_moment(movement, momentum, decay, 1)
         return new_params, optax.tree.set(state, trace=momentum)
 
-    return cj.Algorithm(plain.init, update)
+    return cj.Algorithm(optimizer.init, update)

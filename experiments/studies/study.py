@@ -37,6 +37,7 @@ class Arm(NamedTuple):
     overrides: Mapping[str, Any]  # of the config, by dotted keys
     rate_of: str | None = None  # the arm whose learning rate this one uses instead of being tuned
     seeds: int | None = None  # for final runs; None: the study's
+    learning_rates: Sequence[float] = ()  # instead of the study's; the same for all arms of a problem
     trial_rates: Sequence[float] = ()  # with these, it has only runs at these rates, which never read the test set
 
 
@@ -106,15 +107,18 @@ def missing_runs(study: Study, rows: Sequence[Row]) -> list[Run]:
 
 def grid_of(study: Study, rows: Sequence[Row], problem: str) -> list[float]:
     """The current learning rates of a problem: wider than the study's if an arm was best at an end."""
-    grid = list(study.learning_rates)
+    first_grid = (
+        next(arm.learning_rates for arm in study.arms.values() if arm.problem == problem) or study.learning_rates
+    )
+    grid = list(first_grid)
     names = [name for name, arm in study.arms.items() if arm.problem == problem and arm.rate_of is None]
     means = {name: tuning_scores(rows, name) for name in names}
     for _ in range(2 * WIDER):
         whole = [means[name] for name in names if all(rate in means[name] for rate in grid)]
         best = [max(grid, key=of_rate.__getitem__) for of_rate in whole]
-        if grid[-1] in best and grid[-1] < 2**WIDER * study.learning_rates[-1]:
+        if grid[-1] in best and grid[-1] < 2**WIDER * first_grid[-1]:
             grid.append(2 * grid[-1])
-        elif grid[0] in best and grid[0] > study.learning_rates[0] / 2**WIDER:
+        elif grid[0] in best and grid[0] > first_grid[0] / 2**WIDER:
             grid.insert(0, grid[0] / 2)
     return grid
 

@@ -38,9 +38,10 @@ def get_config(variant: str = "") -> ml_collections.ConfigDict:
     config.adamw.weight_decay = 0.0
     config.clip_norm = 1.0
     config.leave_open("schedule.learning_rate", "optimizer", "epochs", "schedule.warmup", "dataset.sequence")
+    config.leave_open("eval_every")
     if variant == "lora":
         config.schedule.learning_rate = LORA_RATE
     if variant == "task":  # a stored run may have begun with the values of `task.py`
-        config.leave_open("eval_every", "log_every", "adamw.weight_decay", "clip_norm")
+        config.leave_open("log_every", "adamw.weight_decay", "clip_norm")
         config.leave_open("dataset.name", "dataset.augment")
     return config

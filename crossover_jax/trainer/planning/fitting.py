@@ -111,7 +111,10 @@ def _fitted(
             )
         return config
     if is_free("epochs"):
-        choose(config, "epochs", math.ceil(fitted_epochs(config.epochs, num_examples, config.batch_size)))
+        epochs = math.ceil(fitted_epochs(config.epochs, num_examples, config.batch_size))
+        if is_free("eval_every"):  # short epochs would be evaluated after every step
+            choose(config, "eval_every", config.eval_every * epochs / config.epochs)
+        choose(config, "epochs", epochs)
     num_steps = steps_of(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length
     if is_free("schedule.warmup"):
         choose(config, "schedule.warmup", fitted_warmup(config.schedule, num_steps))

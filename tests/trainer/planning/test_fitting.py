@@ -93,7 +93,8 @@ def test_text_gets_enough_steps_and_room_for_its_longest_document(lengths, expec
     assert (config.dataset.sequence, config.batch_size, config.epochs, config.schedule.warmup) == expected
     assert trainer.inspect_data(trainer.load_config(**keys)).batch_size == config.batch_size
     for key in (*fitting.FITTED, "micro_batches"):
-        again = fitting.fit_to_text(resolved(ONE_DEVICE, **keys, **{key: config[key]}), ONE_DEVICE)
+        given = {key: config[key], "eval_every": config.eval_every}
+        again = fitting.fit_to_text(resolved(ONE_DEVICE, **keys, **given), ONE_DEVICE)
         assert as_json(again) == as_json(config), key
 
 
@@ -101,7 +102,7 @@ def test_text_gets_enough_steps_and_room_for_its_longest_document(lengths, expec
 def test_a_few_chats_get_their_steps_on_many_devices(num_devices, with_documents):
     cluster = ONE_DEVICE._replace(num_hosts=2, devices_per_host=num_devices // 2)
     config = fitting.fit_to_text(resolved(cluster, **with_documents([50] * 50) | {"simulate": "no"}), cluster)
-    assert config.batch_size == num_devices
+    assert (config.batch_size, config.eval_every) == (num_devices, config.epochs / 4)
     assert 64 <= config.epochs * 48 / config.batch_size < 64 + 48 / config.batch_size
 
 
