@@ -23,7 +23,7 @@ ABLATIONS = {
     "crossover_no_load_balance_no_segment": NO_BALANCE | NO_SEGMENTS,
 }
 CANDIDATES = "experiments/paper/candidates.py"
-TRIAL_RATE = None
+TRIAL_RATE = 3.2
 SGD = {"optimizer": "sgd"}
 INT8 = {"algorithm": "crossover", "crossover.wire": "int8"}
 
@@ -64,7 +64,7 @@ PROBLEMS = {
         micro_batch_size=1024,
         learning_rates=(4.0, 8.0, 16.0),
         augment=False,
-        sgd_rates=(0.4, 0.8, 1.6),
+        sgd_rates=(1.6, 3.2, 6.4),
     ),
     "cifar10": Problem(
         dataset="cifar10",
