@@ -24,6 +24,7 @@ from crossover_jax.presets import (
     crossover_sgd_phases,
     d_psgd,
     local_sgd,
+    multi_gossip,
     sgp,
 )
 from crossover_jax.push_sum import push_sum

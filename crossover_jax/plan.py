@@ -180,7 +180,7 @@ class Advice(NamedTuple):
     @property
     def rounds(self) -> int:
         """Exchanges per step."""
-        return self._number_after("repeat(") or 1
+        return MULTI_GOSSIP_ROUNDS if "multi_gossip(" in self.take else self._number_after("repeat(") or 1
 
     @property
     def stream(self) -> int:
@@ -204,7 +204,8 @@ class Advice(NamedTuple):
 
 
 STREAMS = (("int8", 2), ("int8", 3), ("int8", 4), ("int4", 4))  # smaller parts were less accurate: docs/results.md
-MANY = 32  # from so many workers on, one exchange per step was less accurate than three in int8: docs/paper.md
+MANY = 32  # from so many workers on, one exchange per step costs accuracy: docs/paper.md
+MULTI_GOSSIP_ROUNDS = 3
 
 
 def recommend(
@@ -220,7 +221,7 @@ def recommend(
     """The algorithm that changes least among those whose step is at most 5 % longer than one without an exchange.
 
     AllReduce changes nothing. Else as few workers as possible gossip, each made of members that average gradients over
-    the same links; then the wire is as wide as possible. From 32 workers on, three int8 rounds come before one in any
+    the same links; then the wire is as wide as possible. From 32 workers on, `multi_gossip` comes before one round in any
     wire. If none of these fits, each step sends a part of the model in int8, down to a quarter in int4, which may
     double the step. On still slower links all workers take outer steps, so often that they double the step.
 
@@ -246,7 +247,7 @@ def recommend(
     for i, (gossiping, members, *_) in enumerate(groups(params, workers, compute, link, inside)):
         if members > 1 and not in_groups:
             continue
-        for wire, rounds in [("int8", 3)] * (gossiping >= MANY) + [(wire, 1) for wire in BYTES]:
+        for wire, rounds in [("int8", MULTI_GOSSIP_ROUNDS)] * (gossiping >= MANY) + [(wire, 1) for wire in BYTES]:
             step = groups(params, workers, compute, link, inside, BYTES[wire], rounds)[i].step
             if step <= longest:
                 mix = _mix_code(gossiping, wire, rounds)
@@ -286,7 +287,7 @@ def _recommend_after(params: float, workers: int, work: float, link: Link) -> Ad
     if allreduce <= 1.05 * work:
         return Advice("allreduce_sgd(opt)", 1, workers, "float32", allreduce, "An all-reduce adds 5 % or less.")
     reason = f"An all-reduce would make a step {allreduce / work:.3g} times as long as its compute"
-    candidates = [("int8", 3, 1)] if workers >= MANY else []
+    candidates = [("int8", MULTI_GOSSIP_ROUNDS, 1)] if workers >= MANY else []
     candidates += [(wire, 1, 1) for wire in BYTES] + [(wire, 1, parts) for wire, parts in STREAMS]
     for wire, rounds, parts in candidates:
         step = work + gossip_seconds(ALL_BYTES[wire] * params / parts, link, rounds)
@@ -298,13 +299,14 @@ def _recommend_after(params: float, workers: int, work: float, link: Link) -> Ad
 
 
 def _mix_code(workers: int, wire: str, rounds: int = 1, parts: int = 1) -> str:
+    if rounds > 1:
+        return f"multi_gossip({workers})"
     arguments = [str(workers)]
     if wire != "float32":
         arguments.append(f'wire="{wire}"')
     if parts > 1:
         arguments.append(f"stream={parts}")
-    mix = f"crossover({', '.join(arguments)})"
-    return mix if rounds == 1 else f"repeat({rounds}, {mix})"
+    return f"crossover({', '.join(arguments)})"
 
 
 def _outer_steps(params: float, workers: int, work: float, link: Link, reason: str) -> Advice:

@@ -47,8 +47,7 @@ def crossover(
     step assigns the shifts to the segments at random (`shuffle`). Each worker sends and receives 1/P of the model per
     shift, one model in all.
 
-    With many workers, use `repeat(3, crossover(n, wire="int8"))`: three exchanges for 0.76 of the bytes. With 64 it is
-    as accurate as AllReduce, while one exchange in float32 was 0.4 points less accurate (docs/paper.md).
+    From 32 workers on, one exchange per step costs accuracy: use `multi_gossip` (docs/paper.md).
 
     Args:
       num_workers: how many workers exchange.
@@ -132,6 +131,32 @@ def crossover_sgd(
     return mix_after(optimizer, mix)
 
 
+def multi_gossip(
+    num_workers: int, *, rounds: int = 3, wire: str | None = "int8", axis: str | None = None, specs: PyTree = None
+) -> Mix:
+    """The exchange for many workers: three quantized rounds along the exponential graph, for 0.76 of a float32 model.
+
+    Segments take the hops 1, 2, 4, ... in turn, each in its own phase. For 2**k workers, any k rounds in a row average
+    them exactly, up to the wire's rounding. Rounds wait for each other, so a step pays the link's latency for each.
+
+    Args:
+      num_workers: how many workers exchange.
+      rounds: exchanges per step.
+      wire: the dtype of messages, as in `crossover`. To fine-tune with it, put the exchange into `mix_relative`.
+      axis: the mesh axis along which to exchange; by default that of the workers.
+      specs: PartitionSpecs of the leaves, if they are sharded inside a worker.
+
+    >>> import jax, jax.numpy as jnp, optax
+    >>> algorithm = mix_after(optax.sgd(0.1, momentum=0.9), multi_gossip(64))
+    >>> mix, x = multi_gossip(8, wire=None), jnp.arange(24.0).reshape(8, 3)
+    >>> jax.vmap(mix, in_axes=(0, None), axis_name="worker")(x, 0)[5].tolist()
+    [10.5, 11.5, 12.5]
+    """
+    at_least(1, rounds=rounds)
+    once = crossover(num_workers, pool=exponential(num_workers), table=rotate, wire=wire, axis=axis, specs=specs)
+    return repeat(rounds, once)
+
+
 def advised(
     optimizer: Optimizer, advice: Advice, *, relative: bool = False, axis: str | None = None, specs: PyTree = None
 ) -> Algorithm:
@@ -148,7 +173,10 @@ def advised(
         return allreduce_sgd(optimizer, axis, specs=specs)
     wire = None if advice.wire == "float32" else advice.wire
     relative = relative and wire is not None
-    mix = repeat(advice.rounds, crossover(advice.gossiping, wire=wire, stream=advice.stream, axis=axis, specs=specs))
+    if advice.rounds > 1:
+        mix = multi_gossip(advice.gossiping, rounds=advice.rounds, wire=wire, axis=axis, specs=specs)
+    else:
+        mix = crossover(advice.gossiping, wire=wire, stream=advice.stream, axis=axis, specs=specs)
     if advice.every is not None:
         return outer(optimizer, optax.sgd(0.7, momentum=0.5, nesterov=True), mix, advice.every, relative=relative)
     if relative:

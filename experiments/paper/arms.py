@@ -2,6 +2,7 @@
 
 Optimizer, schedule and label smoothing are those of the paper's config. Unlike in the paper, BatchNorm sees equally
 many images in every arm. So a hierarchy of eight groups computes what eight workers do, and one arm stands for both.
+AllReduce's arm with the fewest workers stands for all but the most.
 """
 
 import pathlib
@@ -9,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from experiments.configs import imagenet_resnet50_allreduce
+from experiments.paper import gap
 from experiments.studies.study import FINAL, HELD_OUT, Arm, Run, Study
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -22,10 +24,6 @@ ABLATIONS = {
     "crossover_no_segment": NO_SEGMENTS,
     "crossover_no_load_balance_no_segment": NO_BALANCE | NO_SEGMENTS,
 }
-CANDIDATES = "experiments/paper/candidates.py"
-TRIAL_RATE = 3.2
-SGD = {"optimizer": "sgd"}
-INT8 = {"algorithm": "crossover", "crossover.wire": "int8"}
 
 
 class Problem(NamedTuple):
@@ -43,7 +41,7 @@ class Problem(NamedTuple):
     tuning_splits: tuple[str, str] = (f"train[:-{HELD_OUT}]", f"train[-{HELD_OUT}:]")
     final_splits: tuple[str, str] = ("train", "test")
     seeds: int = 3
-    sgd_rates: Sequence[float] = ()  # for the arms that close the gap; without rates there are none
+    closes_gap: bool = False  # whether it has the arms of `gap.py`
 
     @property
     def batch_norm_size(self) -> int:
@@ -64,7 +62,7 @@ PROBLEMS = {
         micro_batch_size=1024,
         learning_rates=(4.0, 8.0, 16.0),
         augment=False,
-        sgd_rates=(1.6, 3.2, 6.4),
+        closes_gap=True,
     ),
     "cifar10": Problem(
         dataset="cifar10",
@@ -97,7 +95,7 @@ def quick(problem: Problem) -> Problem:
         workers=(problem.workers[0], problem.workers[-1]),
         final_splits=(problem.tuning_splits[0], "train[-2000:]"),
         seeds=1,
-        sgd_rates=(),
+        closes_gap=False,
     )
 
 
@@ -106,7 +104,8 @@ def make_study(problem: Problem) -> Study:
     arms = {}
     for num_workers in reversed(problem.workers):
         for method in METHODS:
-            arms[problem.arm(method, num_workers)] = _arm(problem, method, num_workers, problem.batch_sizes[0])
+            if method != "allreduce" or num_workers in (problem.workers[0], problem.workers[-1]):
+                arms[problem.arm(method, num_workers)] = _arm(problem, method, num_workers, problem.batch_sizes[0])
         if num_workers == problem.workers[-1]:
             name = problem.arm("crossover", num_workers)
             for ablation, keys in ABLATIONS.items():
@@ -116,47 +115,11 @@ def make_study(problem: Problem) -> Study:
     for batch_size in problem.batch_sizes[1:]:
         for method in METHODS:
             arms[problem.arm(method, batch_size=batch_size)] = _arm(problem, method, problem.workers[0], batch_size)
-    if problem.sgd_rates:
-        arms = _gap_arms(problem) | arms
+    if problem.closes_gap:
+        few, many = (arms[problem.arm("allreduce", n)].overrides for n in (problem.workers[0], problem.workers[-1]))
+        arms = gap.make_arms(few, many) | arms
     config = imagenet_resnet50_allreduce.get_config()
     return Study(config, arms, problem.learning_rates, tuning_seeds=1, seeds=problem.seeds)
-
-
-def _gap_arms(problem: Problem) -> dict[str, Arm]:
-    """What closes the gap with the most workers: trials with LARS and with SGD, and then the winner with SGD."""
-    plain = _arm(problem, "allreduce", problem.workers[-1], problem.batch_sizes[0]).overrides
-    baseline = _arm(problem, "allreduce", problem.workers[0], problem.batch_sizes[0]).overrides
-    arms = {"SGD: allreduce": Arm("SGD", {**baseline, **SGD}, seeds=5, learning_rates=problem.sgd_rates)}
-    for name, keys in trials(problem, 0.96).items():
-        arms[name] = Arm("trials", {**plain, **keys}, trial_rates=(12.0,))
-    for name, keys in list(trials(problem, 0.9).items())[1:]:
-        if TRIAL_RATE:
-            arms[f"SGD: {name}"] = Arm("trials", {**plain, **SGD, **keys}, trial_rates=(TRIAL_RATE,))
-    return arms
-
-
-def trials(problem: Problem, momentum: float) -> dict[str, dict[str, Any]]:
-    """What is tried with the most workers, on validation images. Remedies send at most one float32 model per step."""
-    high_rate_steps = round(0.6 * problem.epochs * (60_000 - HELD_OUT) / problem.batch_sizes[0])
-    return {
-        "AllReduce": {},
-        "exact average of the parameters": {"algorithm": "local_sgd"},
-        "one exchange": {"algorithm": "crossover"},
-        "three exchanges in int8": INT8 | {"crossover.rounds": 3},
-        "momentum too, in bfloat16": {
-            "algorithm": "crossover",
-            "crossover.wire": "bfloat16",
-            "crossover.momentum_rounds": 1,
-        },
-        "three in int8, exponential graph": _candidate("exponential_graph", rounds=3),
-        "two in int8, exponential graph": _candidate("exponential_graph", rounds=2),
-        "five in int8, later one": _candidate("front_loaded", rounds=5, until=high_rate_steps),
-        "quasi-global momentum": _candidate("quasi_global", decay=momentum),
-    }
-
-
-def _candidate(function: str, **options: float) -> dict[str, Any]:
-    return {"algorithm": f"{CANDIDATES}:{function}", "algorithm_options": options}
 
 
 def flags_of(problem: Problem, study: Study, run: Run) -> list[str]:

@@ -1,4 +1,4 @@
-"""Ways to close the gap to AllReduce that the trainer has no keys for, as functions for `--algorithm`."""
+"""Ways to close the gap to AllReduce, as functions for `--algorithm`."""
 
 from typing import Any
 
@@ -7,7 +7,6 @@ import jax.numpy as jnp
 import optax
 
 import crossover_jax as cj
-from crossover_jax import topology
 from crossover_jax.steps import Step
 
 PyTree = Any
@@ -15,8 +14,7 @@ PyTree = Any
 
 def exponential_graph(optimizer: optax.GradientTransformation, num_workers: int, rounds: int) -> cj.Algorithm:
     """Exchanges in int8 along a pool that averages exactly, after log2 n of them."""
-    once = cj.crossover(num_workers, pool=topology.exponential(num_workers), table=topology.rotate, wire="int8")
-    return cj.mix_after(optimizer, cj.repeat(rounds, once))
+    return cj.mix_after(optimizer, cj.multi_gossip(num_workers, rounds=rounds))
 
 
 def front_loaded(optimizer: optax.GradientTransformation, num_workers: int, rounds: int, until: int) -> cj.Algorithm:

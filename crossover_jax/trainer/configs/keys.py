@@ -36,7 +36,11 @@ CHECKPOINTS = _strict("a run with `config.checkpoint.every`", "checkpoint.every"
 BY_TIME = -1  # as `checkpoint.every`
 TIMED = Reader("a run with --config.checkpoint.every=-1", "checkpoint.every", lambda every: every == BY_TIME)
 ROLLBACKS = _strict("a run with --config.on_nan=rollback", "on_nan", lambda action: action == "rollback")
-RELATIVE = _strict("the algorithm 'crossover' or 'outer'", "algorithm", lambda name: name in ("crossover", "outer"))
+RELATIVE = _strict(
+    "the algorithm 'crossover', 'multi_gossip' or 'outer'",
+    "algorithm",
+    lambda name: name in ("crossover", "multi_gossip", "outer"),
+)
 MESH = _strict("a run of `train`, not an island,", "is_island", lambda is_island: not is_island)
 ISLANDS = Reader("an island", "is_island")
 PEERS = Reader("a run of several workers", "has_peers")
@@ -341,6 +345,11 @@ ALGORITHMS = [
         _during(read_by=(MESH,), is_exchange=True),
     ),
     *_algorithm("crossover_phases", _during()),
+    *_algorithm(
+        "multi_gossip",
+        Key("rounds", 3, "exchanges in a row, along the exponential graph", COUNT),
+        Key("wire", "int8", "the dtype of messages", WIRE),
+    ),
     *_algorithm(
         "crossover_paper",
         Key("pool_size", 16, "rounds in the pool", COUNT),

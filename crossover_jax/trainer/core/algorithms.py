@@ -170,6 +170,23 @@ def _crossover_phases(
     return (cj.mix_during if during else cj.mix_after)(optimizer, mix)
 
 
+def _multi_gossip(
+    optimizer: optax.GradientTransformation,
+    num_workers: int,
+    params: PyTree,
+    specs: PyTree,
+    *,
+    relative: bool = False,
+    reference_dtype: Any = None,
+    **messages: Any,
+) -> cj.Algorithm:
+    _require_enough_parameters(params, "num_workers", topology.exponential(num_workers).num_rounds)
+    mix = cj.multi_gossip(num_workers, specs=specs, **messages)
+    if relative:
+        return cj.mix_relative(optimizer, mix, reference_dtype=reference_dtype)
+    return cj.mix_after(optimizer, mix)
+
+
 def _crossover_paper(
     optimizer: optax.GradientTransformation,
     num_workers: int,
@@ -301,6 +318,7 @@ ALGORITHMS: dict[str, Recipe] = {
         cycle=_crossover_cycle,
     ),
     "crossover_phases": Recipe(_crossover_phases, gossips=_always),
+    "multi_gossip": Recipe(_multi_gossip, gossips=_always, takes_differences=True),
     "crossover_paper": Recipe(_crossover_paper, gossips=_always),
     "outer": Recipe(
         _outer,

@@ -6,6 +6,7 @@ from typing import Any
 import jax
 from ml_collections import ConfigDict
 
+from crossover_jax import plan
 from crossover_jax.trainer import models, processes, tasks
 from crossover_jax.trainer.configs.config import basis, given_values, is_given, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
@@ -37,6 +38,11 @@ def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps
     warn_without_effect(config, facts_of(config, task, params, is_island=is_island))
     for line in _partial_effects(config, params, num_steps):
         processes.say(line)
+    if config.num_workers >= plan.MANY and not is_island and _gossips_once(config):
+        processes.say(
+            f"note: with {config.num_workers} workers, one exchange per step costs accuracy; --algorithm=multi_gossip "
+            "makes three, for 0.76 of the bytes of one in float32"
+        )
 
 
 def facts_of(config: ConfigDict, task: Task, params: PyTree, *, is_island: bool) -> dict[str, bool]:
@@ -165,3 +171,10 @@ def _partial_effects(config: ConfigDict, params: PyTree, num_steps: int | None) 
     cycle = recipe_of(config).cycle
     if cycle is not None and num_steps is not None and (every := cycle(own_keys(config))[0]) > num_steps:
         yield f"WARNING: {config.algorithm} exchanges every {every} steps, so never in this run of {num_steps}."
+
+
+def _gossips_once(config: ConfigDict) -> bool:
+    """Whether each step has a single exchange of whole parameters, and the user has not chosen to send still less."""
+    keys = own_keys(config)
+    is_plain = keys.get("rounds", 1) == keys.get("stream", 1) == 1 and not keys.get("momentum_rounds")
+    return is_plain and config.link is None and recipe_of(config).gossips(keys)

@@ -14,7 +14,7 @@ from jax.sharding import Mesh
 
 from crossover_jax import plan
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.config import choose, is_given, setting
+from crossover_jax.trainer.configs.config import choose, given_values, is_given, setting
 from crossover_jax.trainer.configs.keys import DEFAULTS, keys_with
 from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.program import first_state, program_of, steps_of, train_batches
@@ -107,6 +107,8 @@ def keys_of(advice: plan.Advice, config: ml_collections.ConfigDict) -> dict[str,
         algorithm = config["algorithm"]
     elif advice.gossiping == 1 and not needs_own_gradient:
         algorithm = "allreduce"
+    elif advice.rounds > 1 and not any(key.startswith("crossover.") for key in given_values(config)):
+        algorithm = "multi_gossip"
     keys = {key: DEFAULTS[key] for key in keys_with(is_exchange=True)} | {"algorithm": algorithm}
     wire = None if advice.wire == "float32" else advice.wire
     if algorithm == "outer" and advice.every is not None:
