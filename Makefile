@@ -24,7 +24,7 @@ PARTS := test-library test-islands test-trainer test-tools
 	$(INSTALL) --editable '.[huggingface]'
 	@touch $@
 
-# transformers and peft, which tests and benchmarks compare with. Apart, because they need another `tokenizers`.
+# transformers, peft and trl, which tests and benchmarks compare with. Apart, because they need another `tokenizers`.
 oracles: .venv/for-oracles
 
 .venv/for-oracles: pyproject.toml constraints.txt | .venv/pyvenv.cfg
@@ -62,10 +62,10 @@ gpu-compiler: .venv/for-gpu-compiler
 	$(INSTALL) --editable '.[docs]'
 	@touch $@
 
-# Eight virtual devices, so that eight workers exchange real messages on a CPU; ignored where there is an accelerator.
+# What the command trains without flags. One device simulates the eight workers, and several form a mesh.
 train: RUN := fashion_mnist
 train: .venv/for-training
-	JAX_NUM_CPU_DEVICES=8 $(BIN)/crossover-jax train --config=fashion_mnist --workdir=$(WORKDIR)
+	$(BIN)/crossover-jax train --config=fashion_mnist --workdir=$(WORKDIR)
 
 # A small byte-level language model, some minutes; WORKDIR/curves.png has bits per byte, consensus and bytes per token.
 lm: RUN := lm

@@ -221,8 +221,8 @@ def recommend(
     """The algorithm that changes least among those whose step is at most 5 % longer than one without an exchange.
 
     AllReduce changes nothing. Else as few workers as possible gossip, each made of members that average gradients over
-    the same links; then the wire is as wide as possible. From 32 workers on, `multi_gossip` comes before one round in any
-    wire. If none of these fits, each step sends a part of the model in int8, down to a quarter in int4, which may
+    the same links; then the wire is as wide as possible. From 32 workers on, `multi_gossip` comes before one round in
+    any wire. If none of these fits, each step sends a part of the model in int8, down to a quarter in int4, which may
     double the step. On still slower links all workers take outer steps, so often that they double the step.
 
     With `in_groups=False` the workers stay as they are: all gossip, or none. `advised` makes the algorithm.

@@ -1,6 +1,6 @@
 """Train all missing cells of a study, with the same tuning for every arm, and add them to one CSV.
 
-    python -m experiments.sweep experiments/studies/workers.py --out experiments/results/workers.csv
+    python -m experiments.sweep experiments/studies/lm_workers.py --out lm_workers.csv
 
 On Linux, setting GLIBC_TUNABLES=glibc.malloc.hugetlb=1 halves the time for 64 workers. The system allocates their
 buffers again at every step, and with small pages that takes as long as the arithmetic.

@@ -131,6 +131,7 @@ ALGORITHMS = {
     "diloco": Contract(lambda o, n, p: cj.outer(o, None, cj.average(), every=2), conditionals=1, all_reduces=1),
     "elastic": Contract(lambda o, n, p: elastic(o, cj.crossover(n)), permutes=7),  # written as a user would
     "two_rounds": Contract(lambda o, n, p: cj.mix_after(o, cj.repeat(2, cj.crossover(n))), permutes=14),
+    "multi_gossip": Contract(lambda o, n, p: cj.mix_after(o, cj.multi_gossip(n)), permutes=9),
     "phases": Contract(lambda o, n, p: cj.crossover_sgd_phases(o, n), permutes=3),
     "two_pools": Contract(
         lambda o, n, p: cj.mix_after(
@@ -667,6 +668,15 @@ def test_d_psgd_mixes_the_parameters_before_the_update_and_the_optimizer_sees_th
 def test_every_segment_in_its_own_phase_averages_exactly_after_one_pass():
     ((after, _),) = mixed_only("phases", (3,), workers_apart())
     jax.tree.map(lambda x: np.testing.assert_allclose(x, np.broadcast_to(x.mean(0), x.shape), atol=1e-6), after)
+
+
+@pytest.mark.parametrize(("wire", "tolerance"), [(None, 1e-6), ("int8", 0.02)])
+def test_two_steps_of_multi_gossip_average_64_workers_up_to_the_wire(wire, tolerance):
+    x = np.random.default_rng(0).uniform(-1, 1, size=(64, 600)).astype(np.float32)
+    mix = jax.jit(jax.vmap(cj.multi_gossip(64, wire=wire), in_axes=(0, None), axis_name="worker"))
+    once = mix(x, 5)
+    assert np.abs(once - x.mean(0, keepdims=True)).max() > 0.3
+    assert np.abs(mix(once, 6) - x.mean(0, keepdims=True)).max() < tolerance
 
 
 def test_the_seed_draws_pool_and_table_and_a_cut_keeps_its_channels():

@@ -31,6 +31,8 @@ from crossover_jax.trainer.settings import files as config_formats
 from crossover_jax.trainer.settings.checks import flat_settings
 from experiments.finetuning import report
 from experiments.frontier import final_bits
+from experiments.paper import tables
+from experiments.paper.arms import PROBLEMS
 from tests.tiers import PARTS
 from tests.trainer import made_up
 from tests.trainer.images import photos
@@ -367,6 +369,25 @@ def test_rows_of_fine_tuning_are_those_of_its_study():
     shown = list(rows_below("results.md", "MB sent"))
     assert shown
     assert [row for row in shown if row not in measured] == []
+
+
+def test_rows_of_the_paper_s_claims_are_those_of_its_study():
+    problem, rows = PROBLEMS["fashion_mnist"], results("resnet_fashion_mnist")
+    for head, *lines in (
+        tables.verdicts(problem, rows),
+        tables.accuracies(problem, rows),
+        tables.trials(rows),
+        tables.remedy(rows),
+    ):
+        shown = list(rows_below("paper.md", re.escape(" | ".join(head))))
+        assert shown == [[re.sub(r"-(?=\d)", "\u2212", cell) for cell in line] for line in lines]
+
+
+def test_rows_of_the_default_recipes_are_those_of_their_benchmark():
+    measured = [list(map(str, row.values())) for row in csv_rows.read(ROOT / "benchmarks" / "recipes" / "results.csv")]
+    shown = list(rows_below("results.md", "processor seconds"))
+    assert shown
+    assert [row for row in shown if [cell.strip("`") for cell in row] not in measured] == []
 
 
 def test_rows_of_language_models_are_those_of_their_studies():

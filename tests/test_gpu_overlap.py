@@ -22,6 +22,7 @@ ALGORITHMS = {
     "float32": lambda n: cj.mix_during(ADAM, cj.crossover(n, specs=SPECS)),
     "int4": lambda n: cj.mix_relative(ADAM, cj.crossover(n, wire="int4", stream=4, specs=SPECS), overlap=True),
     "outer": lambda n: cj.outer(ADAM, optax.sgd(0.7), cj.crossover(n, specs=SPECS), 4, overlap=True),
+    "multi_gossip": lambda n: cj.mix_after(ADAM, cj.multi_gossip(n, specs=SPECS)),
     "after": lambda n: cj.mix_after(ADAM, cj.crossover(n, specs=SPECS)),
 }
 
@@ -81,6 +82,13 @@ def test_every_message_is_in_flight_during_the_gradient_on_a_stream_of_its_own(n
 def test_an_exchange_after_the_step_waits_for_the_gradient_and_gets_no_options(monkeypatch):
     monkeypatch.setattr(gpus, "OPTIONS", {"no_such_option": True})
     assert overlap(*compiled_for("after", "h100", 2)) == Overlap(share=0.0, messages=1, dependent=1, least_share=0.0)
+
+
+@pytest.mark.full_compilation
+def test_multi_gossip_compiles_to_a_message_for_each_hop_and_round():
+    text, mesh = compiled_for("multi_gossip", "h100", 4)
+    assert overlap(text, mesh).messages == 2 * 3
+    assert " conditional(" not in text
 
 
 @pytest.mark.parametrize(

@@ -187,9 +187,9 @@ def test_what_is_recommended_is_found_by_trying_all():
         assert (advice.gossiping, advice.wire) == (gossiping, wire)
         assert advice.step == pytest.approx(step)
         assert advice.gossiping * advice.members == workers
-        rounds = re.search(r"repeat\((\d)", advice.take)
+        rounds = 3 if "multi_gossip(" in advice.take else 1
         seldom = re.search(r"(every|stream)=(\d+)", advice.take)
-        shown = f"{seldom[1]} {seldom[2]}" if seldom else f"{rounds[1] if rounds else 1} rounds"
+        shown = f"{seldom[1]} {seldom[2]}" if seldom else f"{rounds} rounds"
         assert ("allreduce" if "allreduce" in advice.take else shown) == name
         seen.add((name.split()[0] if seldom else name, wire))
     whole = {("3 rounds", "int8")} | {("1 rounds", wire) for wire in ("float32", "bfloat16", "int8")}

@@ -71,7 +71,7 @@ def _language_model(model: str) -> tuple[Any, Any]:
 
 
 def tutorial(model: str, photos: str, size: str, out: str) -> None:
-    """The fine-tuning of PyTorch's tutorial on transfer learning. It keeps the last model, and reads no held-out photo."""
+    """As PyTorch's tutorial on transfer learning, which keeps the best model. This reads no held-out photo."""
     examples = _photos(photos)
     network = _classifier(model, examples).train()
     optimizer = torch.optim.SGD(network.parameters(), lr=1e-3, momentum=0.9)

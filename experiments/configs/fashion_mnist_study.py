@@ -2,16 +2,8 @@
 
     crossover-jax train --config=experiments/configs/fashion_mnist_study.py:gap/crossover --workdir=runs/gap
 
-The part after the colon is STUDY/ARM; quote it if it contains spaces. These runs match claims of the paper, and take a
-minute or less each on two cores:
-
-1. large batches (figures 6 and 7): `batch/allreduce 16384`, `batch/crossover 16384`
-2. many workers (figure 8): `workers/crossover 8`, `workers/crossover 64`
-3. against SGP (figure 8, ablations): `workers/sgp 1 peer 64`, `ablations/no segments 64`
-4. hierarchies (figure 8): `workers/crossover 8`, which stands for any number of workers in 8 groups
-5. the gap closed (ours): `gap/three rounds in int8`
-
-`docs/paper.md` has the paper's numbers and ours.
+The part after the colon is STUDY/ARM; quote it if it contains spaces. For the studies on an MLP, only the learning
+rates are stored: `make paper` asks their questions of a ResNet.
 """
 
 import importlib
@@ -33,7 +25,8 @@ def get_config(which: str = "gap/three rounds in int8") -> ml_collections.Config
         raise ValueError(f"`study/arm` must begin with one of {', '.join(names)}, got {which!r}.")
     study = importlib.import_module(f"experiments.studies.{name}").get_study()
     select_arms(study.arms, [arm])
-    rate = final_rate(study, csv_rows.read(RESULTS / f"{name}.csv"), arm)
+    rates = {(row["study"], row["arm"]): row["learning_rate"] for row in csv_rows.read(RESULTS / "mlp_rates.csv")}
+    rate = rates.get((name, arm)) or final_rate(study, csv_rows.read(RESULTS / f"{name}.csv"), arm)
     config = run_config(study, Run(arm, FINAL, rate, seed=0))
     config.schedule.learning_rate = rate
     return config

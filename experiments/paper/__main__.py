@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import filelock
 
 from crossover_jax.trainer.files.paths import local_path
-from experiments.paper import arms, page, training
+from experiments.paper import arms, page, tables, training
 from experiments.studies.study import RESULTS, missing_runs
 
 
@@ -23,7 +23,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--data_dir", "--data-dir", default="data", help="where the data set is prepared")
     parser.add_argument("--quick", action="store_true", help="fewer arms, two epochs, one seed and no tuning")
     parser.add_argument("--draw", action="store_true", help="draw the rows that exist, and train nothing")
-    parser.add_argument("--seeds", type=_positive, help="of the final runs; default: 3")
+    parser.add_argument("--seeds", type=_positive, help="of the final runs of the paper's arms; default: 3")
     parser.add_argument("--jobs", type=_positive, help="most runs at a time; default: one for each core or GPU")
     parser.add_argument("--out", help="folder of the page and the runs; default: runs/paper/DATASET[-quick]")
     parser.add_argument("--results", help="CSV; default: experiments/results/resnet_DATASET.csv, with --quick in --out")
@@ -61,7 +61,7 @@ def _train_and_draw(args: argparse.Namespace) -> None:
             training.train_missing(problem, study, slots, results=results, folder=out / "runs", data_dir=data_dir)
     rows = training.stored_rows(problem, study, results)
     (out / "index.html").write_text(page.page_of(problem, rows), encoding="utf-8")
-    for claim, of_workers, of_mean in page.verdicts(problem, rows):
+    for claim, of_workers, of_mean in tables.verdicts(problem, rows)[1:]:
         print(f"{claim:50} workers {of_workers:32} averaged model {of_mean}")
     print(f"the page is {out / 'index.html'}")
 

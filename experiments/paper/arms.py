@@ -47,6 +47,9 @@ class Problem(NamedTuple):
     def batch_norm_size(self) -> int:
         return self.micro_batch_size // self.workers[-1]
 
+    def has_arm(self, method: str, num_workers: int) -> bool:
+        return method != "allreduce" or num_workers in (self.workers[0], self.workers[-1])
+
     def arm(self, method: str, num_workers: int | None = None, batch_size: int | None = None) -> str:
         """The name of an arm; by default with the fewest workers and the smallest batch."""
         return f"{method} {num_workers or self.workers[0]} workers batch {batch_size or self.batch_sizes[0]}"
@@ -104,7 +107,7 @@ def make_study(problem: Problem) -> Study:
     arms = {}
     for num_workers in reversed(problem.workers):
         for method in METHODS:
-            if method != "allreduce" or num_workers in (problem.workers[0], problem.workers[-1]):
+            if problem.has_arm(method, num_workers):
                 arms[problem.arm(method, num_workers)] = _arm(problem, method, num_workers, problem.batch_sizes[0])
         if num_workers == problem.workers[-1]:
             name = problem.arm("crossover", num_workers)

@@ -2,13 +2,13 @@
 
 import html
 import io
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from matplotlib.figure import Figure
 
-from experiments.paper import plots
+from experiments.paper import gap, plots, tables
 from experiments.paper.arms import Problem
-from experiments.paper.claims import MEASURES, claims_of, final_scores, verdict
+from experiments.paper.claims import MEASURES
 from experiments.paper.training import TRAIN
 from experiments.studies.study import KEY, TUNING, Row
 
@@ -36,24 +36,28 @@ def page_of(problem: Problem, rows: Sequence[Row]) -> str:
 <p>{problem.epochs:g} epochs with the LARS, schedule and segments of Yeo et al., arXiv:2012.15198, scored on
 {problem.final_splits[1]}. {tuning} Intervals are 95 % over seeds; the paper has one run for each point.</p>
 <p>Unlike in the paper, permutations come from a pool, and BatchNorm sees {problem.batch_norm_size} images in every arm.
-So a hierarchy of {fewest} groups computes what {fewest} workers do, and its points all show those runs.</p>
+So a hierarchy of {fewest} groups computes what {fewest} workers do, and its points all show those runs.
+AllReduce's parameters do not depend on the number of workers, so only its first and last points were trained.</p>
 <h2>Claims</h2>
 <p>Differences in points of accuracy, paired over seeds.</p>
-{_table(["claim", *MEASURES.values()], verdicts(problem, rows))}
+{_table(tables.verdicts(problem, rows))}
+<p>Accuracy in percent: the mean of the workers / the averaged model, at the chosen learning rate.</p>
+{_table(tables.accuracies(problem, rows))}
 {sections}
+{_gap_section(problem, rows) if problem.closes_gap else ""}
 <h2>Runs</h2>
 <p>Each command repeats its run in a clone. Another processor or number of cores may round differently.</p>
-{_table([*KEY, *MEASURES.values(), "command"], map(_cells_of_run, rows))}
+{_table([[*KEY, *MEASURES.values(), "command"], *map(_cells_of_run, rows)])}
 </html>"""
 
 
-def verdicts(problem: Problem, rows: Sequence[Row]) -> list[list[str]]:
-    """Each claim, and its verdict by each measure."""
-    lines = []
-    for text, better, worse in claims_of(problem):
-        cells = [verdict(final_scores(rows, better, name), final_scores(rows, worse, name)) for name in MEASURES]
-        lines.append([text, *cells])
-    return lines
+def _gap_section(problem: Problem, rows: Sequence[Row]) -> str:
+    return f"""<h2>Beyond the paper: closing the gap with {problem.workers[-1]} workers</h2>
+<p>Single runs on validation images, at a learning rate of {gap.LARS_TRIAL_RATE:g} with LARS and of
+{gap.SGD_TRIAL_RATE:g} with SGD. The best, three exchanges in int8 along the exponential graph, is multi_gossip.</p>
+{_table(tables.trials(rows))}
+<p>With SGD and tuned learning rates, on the test set:</p>
+{_table(tables.remedy(rows))}"""
 
 
 def _cells_of_run(row: Row) -> list[object]:
@@ -62,7 +66,8 @@ def _cells_of_run(row: Row) -> list[object]:
     return [*(row[name] for name in KEY), *scores, command]
 
 
-def _table(titles: Sequence[str], lines: Iterable[Sequence[object]]) -> str:
+def _table(table: Sequence[Sequence[object]]) -> str:
+    titles, *lines = table
     head = "".join(f"<th>{title}</th>" for title in titles)
     body = "\n".join("<tr>" + "".join(f"<td>{cell}</td>" for cell in line) + "</tr>" for line in lines)
     return f"<table><tr>{head}</tr>\n{body}</table>"

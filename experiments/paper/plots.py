@@ -31,14 +31,19 @@ LINES = ("-", "--", ":", "-.")
 def draw_workers(problem: Problem, rows: Sequence[Row]) -> Figure:
     figure, ours, theirs = _panels("workers")
     for method, style in STYLES.items():
-        arms = {
-            str(n): problem.arm(method, n) if method in METHODS else problem.arm("crossover") for n in problem.workers
-        }
+        arms = {str(num_workers): _arm_for(problem, method, num_workers) for num_workers in problem.workers}
         _plot_ours(ours, rows, arms, style)
         points = _of_paper(figure="figure 8", method=method)
         theirs.plot([str(row["workers"]) for row in points], [row["top1"] for row in points], "o-", **style)
     theirs.legend()
     return figure
+
+
+def _arm_for(problem: Problem, method: str, num_workers: int) -> str:
+    """The arm that computes what `method` would with so many workers."""
+    if method not in METHODS:  # the hierarchy
+        return problem.arm("crossover")
+    return problem.arm(method, num_workers if problem.has_arm(method, num_workers) else None)
 
 
 def draw_batch_sizes(problem: Problem, rows: Sequence[Row]) -> Figure:

@@ -1,6 +1,6 @@
 """The benefit of load balancing and of segments, with 8 to 64 workers (the ablation bars of the paper's revision).
 
-    python -m experiments.sweep experiments/studies/ablations.py --out experiments/results/ablations.csv
+    python -m experiments.sweep experiments/studies/ablations.py --out ablations.csv
 
 The problem of `workers.py`. As in the paper, an ablation uses the learning rate of the full algorithm, here tuned for
 each number of workers. "paper" draws a permutation for each of 16 segments at each step, by Algorithm 2 from a pool of

@@ -1,6 +1,6 @@
 """Accuracy by global batch size with 8 workers (the paper's figures 6 and 7).
 
-    python -m experiments.sweep experiments/studies/batch.py --out experiments/results/batch.csv
+    python -m experiments.sweep experiments/studies/batch.py --out batch.csv
 
 The perceptron of `workers.py`, 10 epochs for any batch size, learning rates tuned for each batch and algorithm.
 """

@@ -1,6 +1,6 @@
 """What closes the gap between flat gossip of 64 workers and AllReduce, within one float32 model sent per step.
 
-    python -m experiments.sweep experiments/studies/gap.py --out experiments/results/gap.csv
+    python -m experiments.sweep experiments/studies/gap.py --out gap.csv
 
 The problem of `workers.py`. Every gossiping arm sends at most one float32 model per worker and step. With 256 workers
 (8 examples each), an arm uses its learning rate for 64 workers.

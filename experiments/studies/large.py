@@ -1,6 +1,6 @@
 """Does gossip beat AllReduce at a large batch size if AllReduce's warm-up is tuned as well?
 
-    python -m experiments.sweep experiments/studies/large.py --out experiments/results/large.csv
+    python -m experiments.sweep experiments/studies/large.py --out large.csv
 
 The perceptron of `workers.py` with 8 workers and batches of 16,384 examples: 37 steps in 10 epochs. Learning rates are
 tuned for each warm-up (a fraction of all steps). "allreduce" and "crossover" have the usual warm-up.

@@ -1,6 +1,6 @@
 """`large.py` with the paper's optimizer: does gossip beat AllReduce with LARS, if both have their best warm-up?
 
-    python -m experiments.sweep experiments/studies/large_lars.py --out experiments/results/large_lars.csv
+    python -m experiments.sweep experiments/studies/large_lars.py --out large_lars.csv
 
 The problem of `lars.py`, with batches of 2048 examples, 8 workers and trust ratios from each worker's own norms.
 Learning rates are in steps of √2, because LARS is at the edge of what it tolerates.

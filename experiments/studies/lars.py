@@ -1,6 +1,6 @@
 """LARS with trust ratios from each worker's own norms, or from norms averaged over workers.
 
-    python -m experiments.sweep experiments/studies/lars.py --out experiments/results/lars.csv
+    python -m experiments.sweep experiments/studies/lars.py --out lars.csv
 
 The problem of `workers.py`, with the paper's optimizer: coefficient 0.0025, momentum 0.9, weight decay that follows the
 learning rate. AllReduce has only one variant: all its workers have the norms of the averaged gradient.

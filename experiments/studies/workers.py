@@ -1,6 +1,6 @@
 """How accuracy falls with the number of gossiping workers, at a fixed global batch (the paper's figure 8).
 
-    python -m experiments.sweep experiments/studies/workers.py --out experiments/results/workers.csv
+    python -m experiments.sweep experiments/studies/workers.py --out workers.csv
 
 A perceptron 784-128-10 on Fashion-MNIST: 10 epochs of batch 2048 (293 steps), momentum 0.9, tuned learning rates.
 AllReduce is the same computation for any number of workers. So is a hierarchy of g groups of any size: it is gossip

@@ -17,12 +17,10 @@ from crossover_jax.trainer import data, preflight, train
 from crossover_jax.trainer.configs import cifar10_resnet, fashion_mnist
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.program import make_program, place_workers, wire_bytes_per_step
-from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.settings.checks import check_settings
-from experiments import figures
 from experiments.configs import fashion_mnist_study
 from experiments.studies import study as study_module
-from experiments.studies.study import FINAL, TUNING, Run, run_config
+from experiments.studies.study import TUNING, Run, run_config
 from tests.cases import slow_except
 from tests.trainer import stand_ins
 
@@ -194,22 +192,19 @@ def test_cifar10_compiles_for_16_accelerators_on_four_hosts():
     assert found["step"]["peak_bytes_per_chip"] < found["memory_bytes_per_chip"]
 
 
-# In gap.csv, leaves share the scales of int8. This is what `experiments.sweep` gives for seed 0 with today's wire.
+# What `experiments.sweep` gives for seed 0.
+ALLREDUCE_ROW = {"accuracy": 86.95, "loss": 0.36175, "consensus_distance": 0, "wire_bytes_per_step": 610620}
 INT8_ROW = {"accuracy": 87.23, "loss": 0.36277, "consensus_distance": 0.117, "wire_bytes_per_step": 310644}
 
 
-@pytest.mark.slow  # `test_sweep` compares a study's run with train's; this test reproduces a row in `results/`
+@pytest.mark.slow  # `test_sweep` compares a study's run with train's; this test reproduces a whole one
 @pytest.mark.full_compilation  # hundreds of steps of 64 workers
-@pytest.mark.parametrize(("which", "newer"), [("gap/allreduce", {}), ("gap/three rounds in int8", INT8_ROW)])
-def test_an_arm_s_run_by_train_is_the_row_of_the_study(which, newer, real_data_dir, tmp_path):
+@pytest.mark.parametrize(("which", "row"), [("gap/allreduce", ALLREDUCE_ROW), ("gap/three rounds in int8", INT8_ROW)])
+def test_an_arm_s_run_by_train_is_the_row_of_the_study(which, row, real_data_dir, tmp_path):
     config = fashion_mnist_study.get_config(which)
     config.dataset.data_dir, config.checkpoint.every, config.eval_every = str(real_data_dir), None, 10.0
     _, rows = train.train(config, tmp_path)
-    arm = (which.removeprefix("gap/"), FINAL, 0)
-    rows_of_study = csv_rows.read(figures.PAPER.parent / "gap.csv")
-    *_, row = (row for row in rows_of_study if (row["arm"], row["stage"], row["seed"]) == arm)
-    row |= newer
-    assert rows[-1]["step"] == row["step"]
+    assert rows[-1]["step"] == 293
     assert rows[-1]["wire_bytes_per_step"] == row["wire_bytes_per_step"]
     assert rows[-1]["consensus_distance"] == pytest.approx(row["consensus_distance"], rel=0.05)
     assert rows[-1]["eval/mean/loss"] == pytest.approx(row["loss"], rel=0.01)

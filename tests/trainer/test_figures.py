@@ -1,4 +1,4 @@
-"""Intervals against Student's table, which arms are compared, and pictures that show something."""
+"""Intervals against Student's table, and a picture that shows something."""
 
 import csv
 import itertools
@@ -11,54 +11,6 @@ from PIL import Image
 from crossover_jax.trainer.files import csv_rows
 from experiments import figures, frontier, sweep
 from experiments.studies.study import FINAL, TUNING
-
-SEEDS = 5
-
-
-def write(path, arms):
-    """Write final runs with these accuracies by seed. A tuning run and a row of a curve must not count."""
-    with open(path, "w", newline="") as file:
-        writer = csv.DictWriter(file, sweep.COLUMNS)
-        writer.writeheader()
-        for arm, accuracies in arms.items():
-            common = {"arm": arm, "learning_rate": 0.1, "step": 1}
-            writer.writerow({**common, "stage": TUNING, "seed": 1000, "accuracy": 1.0})
-            for seed, accuracy in enumerate(accuracies):
-                writer.writerow({**common, "stage": FINAL, "seed": seed, "accuracy": ""})
-                writer.writerow({**common, "stage": FINAL, "seed": seed, "accuracy": accuracy})
-
-
-def accuracies(mean, seed):
-    return (mean + 0.1 * np.random.default_rng(seed).normal(size=SEEDS)).tolist()
-
-
-STUDIES = {
-    "batch": [f"{name} {batch}" for batch in (512, 2048) for name in ("allreduce", "sgp", "crossover")],
-    "workers": ["allreduce", "crossover 4", "crossover 8", "crossover 64", "sgp 1 peer 8", "sgp 2 peers 8"],
-    "ablations": [f"{name} {n}" for n in (8, 64) for name in ("crossover", *figures.ABLATIONS, "phases")],
-    "lars": ["allreduce", "own norms 8", "averaged norms 8"],
-    "gap": ["allreduce", "crossover", "two rounds in bfloat16"],
-    "large": ["allreduce", "crossover", "allreduce with warm-up 0.5"],
-    "large_lars": ["allreduce", "crossover with warm-up 0"],
-}
-
-
-@pytest.mark.parametrize("study", figures.STUDIES)
-def test_every_study_has_a_picture_and_a_table(study, tmp_path, capsys):
-    write(tmp_path / f"{study}.csv", {arm: accuracies(88 - i / 10, i) for i, arm in enumerate(STUDIES[study])})
-    assert figures.main(["--results", str(tmp_path), "--out", str(tmp_path / "out")]) == 0
-    with Image.open(tmp_path / "out" / f"{study}.png") as image:
-        assert image.width > 500
-        assert len(image.convert("RGB").getcolors(2**24)) > 50
-    printed = capsys.readouterr().out
-    assert printed.count("no results") == len(figures.STUDIES) - 1
-    assert all(f"  {arm} " in printed for arm in STUDIES[study])
-
-
-def test_a_study_of_workers_may_have_a_single_arm(tmp_path):
-    write(tmp_path / "workers.csv", {"sgp 1 peer 8": accuracies(88, 0)})
-    assert figures.main(["--results", str(tmp_path), "--out", str(tmp_path)]) == 0
-    assert (tmp_path / "workers.png").exists()
 
 
 def write_bits(path, arms):
@@ -119,26 +71,10 @@ def test_the_frontier_is_bits_per_byte_against_bytes_per_token_with_a_name_at_ea
         assert not of_a.overlaps(of_b), f"{a} covers {b}"
 
 
-def test_arms_are_compared_seed_by_seed_with_the_allreduce_of_their_batch(tmp_path):
-    arms = {"allreduce 512": [80.0, 82.0, 84.0], "crossover 512": [81.0, 83.5, 84.5], "allreduce 2048": [1.0, 1.0, 1.0]}
-    write(tmp_path / "batch.csv", arms)
-    found = figures.final_accuracies(csv_rows.read(tmp_path / "batch.csv"))
-    assert {arm: list(x.values()) for arm, x in found.items()} == arms
-    difference = figures.paired(found["crossover 512"], found[figures.baseline_of("crossover 512", found)])
+def test_a_paired_difference_has_student_s_interval():
+    difference = figures.paired({0: 81.0, 1: 83.5, 2: 84.5}, {0: 80.0, 1: 82.0, 2: 84.0})
     assert difference.mean == pytest.approx(1.0)
     assert difference.half == pytest.approx(4.3027 * 0.5 / 3**0.5, rel=1e-4)  # t of 2 degrees of freedom, 97.5 %
-    assert figures.baseline_of("crossover 8", {"allreduce": {}, "crossover 8": {}}) == "allreduce"
-
-
-def test_a_warm_up_is_compared_with_the_allreduce_that_has_it_and_other_allreduces_with_the_first():
-    found = {
-        "allreduce": {0: 80.0, 1: 81.0},
-        "allreduce with warm-up 0.5": {0: 82.0, 1: 83.5},
-        "crossover with warm-up 0.5": {0: 81.0, 1: 83.0},
-    }
-    means = {arm: less and less.mean for arm in found for less in (figures.difference(arm, found),)}
-    assert means == {"allreduce": None, "allreduce with warm-up 0.5": 2.25, "crossover with warm-up 0.5": -0.75}
-    assert figures.difference("gossip", {"gossip": {0: 1.0}}) is None
 
 
 def test_runs_with_an_earlier_learning_rate_of_their_arm_do_not_count():
@@ -147,19 +83,4 @@ def test_runs_with_an_earlier_learning_rate_of_their_arm_do_not_count():
         {"arm": "a", "stage": FINAL, "learning_rate": rate, "seed": seed, "accuracy": x, "bits_per_byte": x / 10}
         for rate, seed, x in runs
     ]
-    assert figures.final_accuracies(rows) == {"a": {0: 90.0, 1: 91.0}}
     assert frontier.final_bits(rows) == {"a": {0: 9.0, 1: 9.1}}
-
-
-def test_tuning_seeds_are_gathered_by_learning_rate_without_the_rows_of_curves(tmp_path):
-    write(tmp_path / "batch.csv", {"sgp 512": [80.0], "allreduce 512": [81.0]})
-    found = figures.tuning_accuracies(csv_rows.read(tmp_path / "batch.csv"))
-    assert found == {"sgp 512": {0.1: [1.0]}, "allreduce 512": {0.1: [1.0]}}
-
-
-def test_the_papers_numbers_are_in_the_figures():
-    paper = csv_rows.read(figures.PAPER)
-    crossover = figures.theirs_by(paper, "figure 8", "crossover", "workers")
-    assert crossover == {8: [75.7285], 16: [75.386], 32: [75.115], 64: [74.0555]}
-    for method in figures.ABLATIONS.values():
-        assert list(figures.theirs_by(paper, "ablation", method, "workers")) == [8, 16, 32, 64]

@@ -26,9 +26,9 @@ from tests.trainer.test_differences import SIZE, configured
 PARAMS = jnp.zeros(SIZE)
 
 
-def traced(algorithm):
+def traced(algorithm, num_workers=4):
     state = algorithm.init(PARAMS)
-    return str(trace_worker(algorithm.update, PARAMS, state, PARAMS, np.int32(0), axes={"worker": 4}))
+    return str(trace_worker(algorithm.update, PARAMS, state, PARAMS, np.int32(0), axes={"worker": num_workers}))
 
 
 @pytest.mark.parametrize(
@@ -55,6 +55,19 @@ def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_p
     config = load_config(num_workers=4)
     config.update_from_flattened_dict(link.keys_of(advice, config) | {"differences": None})
     assert traced(make_algorithm(config, opt, PARAMS)) == expected
+
+
+def test_many_workers_get_multi_gossip_unless_the_user_has_set_keys_of_crossover():
+    advice = plan.recommend(1e6, 64, 1.0, plan.Link(4e6 * 20, 0.0), overlap=False)
+    assert advice.take == "mix_after(opt, multi_gossip(64))"
+    opt = optax.sgd(0.1)
+    expected = traced(cj.mix_after(opt, cj.multi_gossip(64)), 64)
+    assert traced(cj.advised(opt, advice), 64) == expected
+    config = load_config(num_workers=64)
+    config.update_from_flattened_dict(link.keys_of(advice, config))
+    assert traced(make_algorithm(config, opt, PARAMS), 64) == expected
+    keys = link.keys_of(advice, load_config(num_workers=64, crossover={"seed": 1}))
+    assert (keys["algorithm"], keys["crossover.rounds"], keys["crossover.wire"]) == ("crossover", 3, "int8")
 
 
 @pytest.mark.parametrize("text", ["100", "fast", "0mbit", "-1gbit", "100mb"])

@@ -6,13 +6,16 @@ import shlex
 import subprocess
 import sys
 
+import jax
+import numpy as np
+import optax
 import pytest
 
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.settings.checks import check_settings
-from experiments.paper import arms, claims, plots, training
+from experiments.paper import arms, candidates, claims, gap, plots, tables, training
 from experiments.paper.__main__ import main
-from experiments.studies.study import FINAL, TUNING, Run, run_config
+from experiments.studies.study import FINAL, RESULTS, TUNING, Run, missing_runs, run_config
 from tests.trainer.helpers import read_rows
 
 TINY = arms.PROBLEMS["fashion_mnist"]._replace(
@@ -24,6 +27,7 @@ TINY = arms.PROBLEMS["fashion_mnist"]._replace(
     workers=(2, 4),
     final_splits=("train[:64]", "test[:50]"),
     seeds=2,
+    closes_gap=False,
 )
 STAND_IN = """
 import json, os, sys
@@ -59,7 +63,7 @@ def study(tmp_path, data_dir, monkeypatch):
 
 @pytest.mark.parametrize("dataset", arms.PROBLEMS)
 def test_all_arms_have_the_paper_s_optimizer_and_one_batch_for_batch_norm(dataset):
-    study = arms.make_study(arms.PROBLEMS[dataset])
+    study = arms.make_study(arms.PROBLEMS[dataset]._replace(closes_gap=False))
     for arm in study.arms:
         config = run_config(study, Run(arm, FINAL, 1.0, 0))
         check_settings(config)
@@ -100,6 +104,34 @@ def test_a_study_resumes_after_a_failure_tunes_without_the_test_set_and_judges(s
     monkeypatch.setitem(arms.PROBLEMS, "fashion_mnist", TINY._replace(epochs=3.0))
     assert study() == (1, rows)
     assert "--config.epochs=3.0" in capsys.readouterr().err
+
+
+def test_the_stored_study_is_complete_and_only_its_final_runs_read_the_test_set():
+    problem = arms.PROBLEMS["fashion_mnist"]
+    study = arms.make_study(problem)
+    rows = training.stored_rows(problem, study, RESULTS / "resnet_fashion_mnist.csv")
+    assert missing_runs(study, rows) == []
+    assert all(("=test" in row["flags"]) == (row["stage"] == FINAL) == (row["seed"] < 5) for row in rows)
+
+
+def test_the_remedy_is_paired_with_allreduce_in_points_and_in_percent_of_the_loss():
+    scores = {gap.BASELINE: [(90, 0.4), (88, 0.5), (70, 0.9)], gap.WINNER: [(89.5, 0.404), (87.5, 0.505)]}
+    rows = [
+        Run(arm, FINAL, 2.0, seed)._asdict() | {"accuracy": accuracy, "workers_accuracy": accuracy, "loss": loss}
+        for arm, runs in scores.items()
+        for seed, (accuracy, loss) in enumerate(runs)
+    ]
+    assert tables.remedy(rows)[1:] == [["multi_gossip", "2", "2", "-0.50 ± 0.00", "-0.50 ± 0.00", "+1.00 ± 0.00"]]
+
+
+def test_quasi_global_momentum_follows_the_mixed_parameters():
+    algorithm = candidates.quasi_global(optax.sgd(0.5, momentum=0.9), 2, decay=0.9)
+    params = np.array([[0.0, 2.0], [4.0, 6.0]], np.float32)
+    grads = np.array([[1.0, 1.0], [3.0, -1.0]], np.float32)
+    update = jax.vmap(lambda g, x: algorithm.update(g, algorithm.init(x), x, 0), axis_name="worker")
+    mixed, state = update(grads, params)
+    np.testing.assert_allclose(mixed, [[1, 4], [1, 4]])
+    np.testing.assert_allclose(state[0].trace, 0.1 * (params - mixed) / 0.5, rtol=1e-5)
 
 
 def test_a_study_without_rows_is_drawn_as_not_run(study, capsys):

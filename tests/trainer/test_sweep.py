@@ -2,9 +2,7 @@
 
 import csv
 import itertools
-import pathlib
 import resource
-import shutil
 import types
 
 import numpy as np
@@ -24,7 +22,6 @@ from experiments.studies.study import (
     Study,
     final_rate,
     groups_of,
-    load_study,
     missing_runs,
     run_config,
     tuning_scores,
@@ -319,20 +316,24 @@ def test_a_row_that_a_dying_process_left_unfinished_is_none_and_spoils_no_other(
         assert [row["arm"] for row in csv_rows.read(path)] == ["a", "c"]
 
 
-@pytest.mark.parametrize("name", ["ablations", "batch", "large", "large_lars", "lars", "workers"])
-def test_a_published_study_lacks_no_run_and_goes_on_in_its_file(name, tmp_path):
-    """These files are older than the column `bits_per_byte`."""
-    study, out = load_study(pathlib.Path(study_module.__file__).with_name(f"{name}.py")), tmp_path / "out.csv"
-    shutil.copy(study_module.RESULTS / f"{name}.csv", out)
-    assert missing_runs(study, csv_rows.read(out)) == []
-    longer = study._replace(seeds=study.seeds + 1)
-    run, *others = missing_runs(longer, csv_rows.read(out))
-    csv_rows.append(out, [{**run._asdict(), "accuracy": 87.0}], sweep.COLUMNS)
-    assert missing_runs(longer, csv_rows.read(out)) == others
+def test_a_file_without_a_later_column_goes_on_until_a_row_needs_it(tmp_path):
+    out = tmp_path / "out.csv"
+    run = Run("a", FINAL, 0.1, 0)._asdict()
+    csv_rows.append(out, [{**run, "accuracy": 86.0}], (*study_module.KEY, "accuracy"))
+    csv_rows.append(out, [{**run, "accuracy": 87.0}], sweep.COLUMNS)
+    assert [row["accuracy"] for row in csv_rows.read(out)] == [86.0, 87.0]
     before = out.read_bytes()
     with pytest.raises(ValueError, match="bits_per_byte"):
-        csv_rows.append(out, [run._asdict(), {**run._asdict(), "bits_per_byte": 2.0}], sweep.COLUMNS)
+        csv_rows.append(out, [run, {**run, "bits_per_byte": 2.0}], sweep.COLUMNS)
     assert out.read_bytes() == before
+
+
+def test_a_trial_has_one_run_at_each_of_its_rates_and_an_arm_may_have_its_own_grid_and_seeds(study):
+    arms = {"trial": Arm("p", {}, trial_rates=(7.0,)), "own": Arm("q", {}, seeds=1, learning_rates=(1.0, 2.0, 4.0))}
+    study = study._replace(arms=arms, tuning_seeds=1)
+    runs = missing_runs(study, [])
+    assert [(run.arm, run.learning_rate) for run in runs] == [("trial", 7), ("own", 1), ("own", 2), ("own", 4)]
+    assert missing_runs(study, tuned({"trial": 7.0, "own": 2.0})(runs)) == [Run("own", FINAL, 2.0, 0)]
 
 
 def test_an_arm_may_have_a_number_for_a_name(tmp_path):

@@ -121,6 +121,12 @@ def pulled(sizes):
     return np.mean([sum(4 * size * messages[p] for size, p in zip(sizes, table[t], strict=True)) for t in range(8)])
 
 
+def int8_bytes(num_segments):
+    """A byte per value, a scale per block of 256, and one for each of the three leaves that begin inside a block."""
+    size = math.ceil(sum(SEGMENTS) / num_segments)
+    return num_segments * (size + 4 * math.ceil(size / 256) + 4 * 3)
+
+
 WIRE_BYTES = {
     "alone": lambda: 0,
     "allreduce": lambda: 2 * (N - 1) / N * MODEL_BYTES,
@@ -129,6 +135,7 @@ WIRE_BYTES = {
     "sgp": lambda: MODEL_BYTES,
     "crossover": lambda: 4 * 7 * math.ceil(sum(SEGMENTS) / 7),  # 7 equal segments, the last one padded
     "crossover_phases": lambda: 4 * 3 * math.ceil(sum(SEGMENTS) / 3),
+    "multi_gossip": lambda: 3 * int8_bytes(3),
     "crossover_paper": lambda: MODEL_BYTES,
     "outer": lambda: 4 * 7 * math.ceil(sum(SEGMENTS) / 7) / 16,  # after each 16 steps
     "noloco": lambda: 2 * MODEL_BYTES / 16,  # φ and φ − θ after each 16 steps

@@ -103,3 +103,22 @@ def test_a_task_that_came_too_late_to_choose_the_config_is_named():
     assert "hyperparameters of the config fashion_mnist" in "".join(_choices(assigned))
     assert list(_choices(load_config(task=line.__file__))) == []
     assert list(_choices(load_config("fashion_mnist", task=line.__file__))) == []
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_noted"),
+    [
+        ({}, True),
+        ({"algorithm": "sgp"}, True),
+        ({"num_workers": 16}, False),
+        ({"algorithm": "multi_gossip"}, False),
+        ({"algorithm": "allreduce"}, False),
+        ({"crossover.rounds": 3}, False),
+    ],
+    ids=str,
+)
+def test_many_workers_with_one_exchange_are_told_the_remedy(keys, is_noted, capsys):
+    config = resolved(load_config(task=line.make_task, **{"num_workers": 32, "simulate": "yes"} | keys))
+    task = tasks.make_task(config)
+    report_settings(config, task, first_variables(task, 0).params, num_steps=10, is_island=False)
+    assert ("--algorithm=multi_gossip makes three" in capsys.readouterr().out) == is_noted
