@@ -271,6 +271,10 @@ def set_up(
     if not record and is_open(config, "fitted") and processes.any_process(has_begun_unfitted(settings.roster)):
         config = config.copy_and_resolve_references()
         put(config, "fitted", Setting(NOTHING_FITTED, "stored"))
+    is_unfitted = not is_open(config, "fitted") and config.fitted == NOTHING_FITTED
+    if not record and is_unfitted and is_open(config, "relative_steps"):  # as the others, if they began before 0.5
+        config = config.copy_and_resolve_references()
+        put(config, "relative_steps", Setting(False, "stored"))
     if record and record.get("local_batch_size") != settings.local_batch_size:
         may_change += open_layout(config)
     recorded = kept_settings(record, may_change=may_change)

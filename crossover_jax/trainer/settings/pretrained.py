@@ -9,18 +9,16 @@ from ml_collections import ConfigDict
 from crossover_jax.trainer import models, tasks
 from crossover_jax.trainer.configs.config import Setting, choose, is_open, put
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import NORM, NOTHING_FITTED
+from crossover_jax.trainer.configs.images import HEAD_RATE
+from crossover_jax.trainer.configs.keys import ADAMS, NORM
 
 
 def protect_pretrained_layers(config: ConfigDict) -> None:
-    """Choose `relative_steps`, unless the user has chosen an optimizer or its rate, and then freeze BatchNorm."""
+    """Choose `relative_steps` for Adam at a head's rate, and then freeze BatchNorm. A lower rate is meant for all."""
     kind = tasks.kind_of(config)
     if not kind.has_head or config.model.name in models.MODELS:
         return
-    follows_recipe = is_open(config, "fitted") or config.fitted != NOTHING_FITTED
-    if follows_recipe and all(
-        is_open(config, key) for key in ("relative_steps", "optimizer", "schedule.learning_rate")
-    ):
+    if is_open(config, "relative_steps") and config.optimizer in ADAMS and config.schedule.learning_rate >= HEAD_RATE:
         choose(config, "relative_steps", True)
     if config.relative_steps and (norm := kind.fixed_norm(config)):
         put(config, NORM, Setting(norm, "chosen", replaced=Setting(ABSENT, "default")))

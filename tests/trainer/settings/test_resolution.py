@@ -173,5 +173,7 @@ def test_shipped_configs_and_documented_commands_resolve_as_in_version_0_4(case)
     defaults["checkpoint.every"] = -1  # a new default: by time, where nobody has set a number of steps
     if values["dataset.name"] == "files":
         defaults["dataset.reader_version"] = 3
+    if "--model=resnet" in words:  # pretrained
+        defaults["model.options.norm"] = "frozen"
     new_keys = DEFAULTS.keys() - defaults.keys()
     assert {key: value for key, value in values.items() if key not in new_keys} == defaults | case["changes"]
