@@ -384,10 +384,9 @@ def test_rows_of_the_paper_s_claims_are_those_of_its_study():
 
 
 def test_rows_of_the_default_recipes_are_those_of_their_benchmark():
-    measured = [list(map(str, row.values())) for row in csv_rows.read(ROOT / "benchmarks" / "recipes" / "results.csv")]
-    shown = list(rows_below("results.md", "processor seconds"))
-    assert shown
-    assert [row for row in shown if [cell.strip("`") for cell in row] not in measured] == []
+    page = (ROOT / "docs" / "results.md").read_text().replace("\\|", "|").replace("`", "")
+    for row in csv_rows.read(ROOT / "benchmarks" / "recipes" / "results.csv"):
+        assert f"| {' | '.join(map(str, row.values()))} |" in page
 
 
 def test_rows_of_language_models_are_those_of_their_studies():
