@@ -118,11 +118,12 @@ def make_study(problem: Problem) -> Study:
     for batch_size in problem.batch_sizes[1:]:
         for method in METHODS:
             arms[problem.arm(method, batch_size=batch_size)] = _arm(problem, method, problem.workers[0], batch_size)
+    gap_arms = {}
     if problem.closes_gap:
         few, many = (arms[problem.arm("allreduce", n)].overrides for n in (problem.workers[0], problem.workers[-1]))
-        arms = gap.make_arms(few, many) | arms
+        gap_arms = gap.make_arms(few, many)
     config = imagenet_resnet50_allreduce.get_config()
-    return Study(config, arms, problem.learning_rates, tuning_seeds=1, seeds=problem.seeds)
+    return Study(config, gap_arms | arms, problem.learning_rates, tuning_seeds=1, seeds=problem.seeds)
 
 
 def flags_of(problem: Problem, study: Study, run: Run) -> list[str]:

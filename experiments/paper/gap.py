@@ -7,7 +7,7 @@ baselines are then tuned and tested like all other arms.
 from collections.abc import Mapping
 from typing import Any
 
-from experiments.studies.study import Arm
+from experiments.studies.study import CustomArm
 
 Keys = Mapping[str, Any]
 CANDIDATES = "experiments/paper/candidates.py"
@@ -36,25 +36,25 @@ def trials(momentum: float) -> dict[str, Keys]:
     }
 
 
-def make_arms(few: Keys, many: Keys) -> dict[str, Arm]:
+def make_arms(few: Keys, many: Keys) -> dict[str, CustomArm]:
     """`few` and `many` are the overrides of AllReduce with the fewest and the most workers."""
     arms = {}
     for name, keys in {"AllReduce": {}, **trials(momentum=0.96)}.items():
-        arms[name] = Arm("trials", {**many, **keys}, trial_rates=(LARS_TRIAL_RATE,))
+        arms[name] = CustomArm("trials", {**many, **keys}, trial_rates=(LARS_TRIAL_RATE,))
     for name, keys in trials(momentum=0.9).items():
         arms[f"SGD: {name}"] = _sgd_trial({**many, **SGD, **keys})
     winner = {**many, **SGD, "algorithm": "multi_gossip"}
-    arms[ONE_EXCHANGE] = Arm("SGD", arms[ONE_EXCHANGE].overrides, learning_rates=SGD_RATES)
-    arms[BASELINE] = Arm("SGD", {**few, **SGD}, seeds=5, learning_rates=SGD_RATES)
-    arms[WINNER] = Arm("SGD", winner, seeds=5, learning_rates=SGD_RATES)
+    arms[ONE_EXCHANGE] = CustomArm("SGD", arms[ONE_EXCHANGE].overrides, learning_rates=SGD_RATES)
+    arms[BASELINE] = CustomArm("SGD", {**few, **SGD}, seeds=5, learning_rates=SGD_RATES)
+    arms[WINNER] = CustomArm("SGD", winner, seeds=5, learning_rates=SGD_RATES)
     options = {**few["model.options"], "bn_groups": MORE_WORKERS // few["num_workers"]}
     arms[f"{BASELINE}, {MORE_WORKERS} workers"] = _sgd_trial({**few, **SGD, "model.options": options})
     arms[f"{WINNER}, {MORE_WORKERS} workers"] = _sgd_trial({**winner, "num_workers": MORE_WORKERS})
     return arms
 
 
-def _sgd_trial(overrides: Keys) -> Arm:
-    return Arm("trials", overrides, trial_rates=(SGD_TRIAL_RATE,))
+def _sgd_trial(overrides: Keys) -> CustomArm:
+    return CustomArm("trials", overrides, trial_rates=(SGD_TRIAL_RATE,))
 
 
 def _crossover(**keys: object) -> Keys:

@@ -36,6 +36,14 @@ class Arm(NamedTuple):
     problem: str  # arms of one problem are tuned on the same learning rates
     overrides: Mapping[str, Any]  # of the config, by dotted keys
     rate_of: str | None = None  # the arm whose learning rate this one uses instead of being tuned
+
+
+class CustomArm(NamedTuple):
+    """An arm with runs of its own. `Arm` has no such fields, because programs unpack it into its three."""
+
+    problem: str
+    overrides: Mapping[str, Any]
+    rate_of: str | None = None
     seeds: int | None = None  # for final runs; None: the study's
     learning_rates: Sequence[float] = ()  # instead of the study's; the same for all arms of a problem
     trial_rates: Sequence[float] = ()  # with these, it has only runs at these rates, which never read the test set
@@ -45,7 +53,7 @@ class Study(NamedTuple):
     """What `get_study()` in a study's file returns."""
 
     config: ml_collections.ConfigDict  # shared by all arms
-    arms: Mapping[str, Arm]
+    arms: Mapping[str, Arm | CustomArm]
     learning_rates: Sequence[float]  # ascending; with a single one, all arms use it
     tuning_seeds: int = 3
     seeds: int = 10  # for final runs
@@ -72,7 +80,7 @@ def load_study(path: pathlib.Path) -> Study:
     return module.get_study()
 
 
-def select_arms(arms: Mapping[str, Arm], names: Sequence[str]) -> Mapping[str, Arm]:
+def select_arms(arms: Mapping[str, Arm | CustomArm], names: Sequence[str]) -> Mapping[str, Arm | CustomArm]:
     """These arms, and the arms whose learning rates they use. Raises `ValueError` for an unknown name."""
     if unknown := [name for name in names if name not in arms]:
         raise ValueError(f"the arm must be among {', '.join(arms)}, got {unknown[0]!r}.")
@@ -84,10 +92,9 @@ def missing_runs(study: Study, rows: Sequence[Row]) -> list[Run]:
     """The runs of the next stage that have no row: tuning until no grid needs widening, then the final runs."""
     done = {tuple(row[name] for name in KEY) for row in rows}
     grids = {problem: grid_of(study, rows, problem) for problem in {arm.problem for arm in study.arms.values()}}
-    arms = {name: arm for name, arm in study.arms.items() if not arm.trial_rates}
-    trials = [
-        Run(name, TUNING, rate, FIRST_TUNING_SEED) for name, arm in study.arms.items() for rate in arm.trial_rates
-    ]
+    all_arms = {name: CustomArm(*arm) for name, arm in study.arms.items()}
+    arms = {name: arm for name, arm in all_arms.items() if not arm.trial_rates}
+    trials = [Run(name, TUNING, rate, FIRST_TUNING_SEED) for name, arm in all_arms.items() for rate in arm.trial_rates]
     tuning = [
         Run(name, TUNING, rate, FIRST_TUNING_SEED + i)
         for name, arm in arms.items()
@@ -107,9 +114,8 @@ def missing_runs(study: Study, rows: Sequence[Row]) -> list[Run]:
 
 def grid_of(study: Study, rows: Sequence[Row], problem: str) -> list[float]:
     """The current learning rates of a problem: wider than the study's if an arm was best at an end."""
-    first_grid = (
-        next(arm.learning_rates for arm in study.arms.values() if arm.problem == problem) or study.learning_rates
-    )
+    first_arm = next(CustomArm(*arm) for arm in study.arms.values() if arm.problem == problem)
+    first_grid = first_arm.learning_rates or study.learning_rates
     grid = list(first_grid)
     names = [name for name, arm in study.arms.items() if arm.problem == problem and arm.rate_of is None]
     means = {name: tuning_scores(rows, name) for name in names}

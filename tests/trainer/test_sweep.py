@@ -18,6 +18,7 @@ from experiments.studies.study import (
     FIRST_TUNING_SEED,
     TUNING,
     Arm,
+    CustomArm,
     Run,
     Study,
     final_rate,
@@ -329,7 +330,10 @@ def test_a_file_without_a_later_column_goes_on_until_a_row_needs_it(tmp_path):
 
 
 def test_a_trial_has_one_run_at_each_of_its_rates_and_an_arm_may_have_its_own_grid_and_seeds(study):
-    arms = {"trial": Arm("p", {}, trial_rates=(7.0,)), "own": Arm("q", {}, seeds=1, learning_rates=(1.0, 2.0, 4.0))}
+    arms = {
+        "trial": CustomArm("p", {}, trial_rates=(7.0,)),
+        "own": CustomArm("q", {}, seeds=1, learning_rates=(1.0, 2.0, 4.0)),
+    }
     study = study._replace(arms=arms, tuning_seeds=1)
     runs = missing_runs(study, [])
     assert [(run.arm, run.learning_rate) for run in runs] == [("trial", 7), ("own", 1), ("own", 2), ("own", 4)]
