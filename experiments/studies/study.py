@@ -92,7 +92,7 @@ def missing_runs(study: Study, rows: Sequence[Row]) -> list[Run]:
     """The runs of the next stage that have no row: tuning until no grid needs widening, then the final runs."""
     done = {tuple(row[name] for name in KEY) for row in rows}
     grids = {problem: grid_of(study, rows, problem) for problem in {arm.problem for arm in study.arms.values()}}
-    all_arms = {name: CustomArm(*arm) for name, arm in study.arms.items()}
+    all_arms = {name: CustomArm(**arm._asdict()) for name, arm in study.arms.items()}
     arms = {name: arm for name, arm in all_arms.items() if not arm.trial_rates}
     trials = [Run(name, TUNING, rate, FIRST_TUNING_SEED) for name, arm in all_arms.items() for rate in arm.trial_rates]
     tuning = [
@@ -114,7 +114,7 @@ def missing_runs(study: Study, rows: Sequence[Row]) -> list[Run]:
 
 def grid_of(study: Study, rows: Sequence[Row], problem: str) -> list[float]:
     """The current learning rates of a problem: wider than the study's if an arm was best at an end."""
-    first_arm = next(CustomArm(*arm) for arm in study.arms.values() if arm.problem == problem)
+    first_arm = next(CustomArm(**arm._asdict()) for arm in study.arms.values() if arm.problem == problem)
     first_grid = first_arm.learning_rates or study.learning_rates
     grid = list(first_grid)
     names = [name for name, arm in study.arms.items() if arm.problem == problem and arm.rate_of is None]

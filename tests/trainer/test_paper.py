@@ -15,7 +15,7 @@ from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.settings.checks import check_settings
 from experiments.paper import arms, candidates, claims, gap, plots, tables, training
 from experiments.paper.__main__ import main
-from experiments.studies.study import FINAL, RESULTS, TUNING, Run, run_config
+from experiments.studies.study import FINAL, RESULTS, TUNING, Run, missing_runs, run_config
 from tests.trainer.helpers import read_rows
 
 TINY = arms.PROBLEMS["fashion_mnist"]._replace(
@@ -110,6 +110,7 @@ def test_the_stored_study_is_complete_and_only_its_final_runs_read_the_test_set(
     problem = arms.PROBLEMS["fashion_mnist"]
     study = arms.make_study(problem)
     rows = training.stored_rows(problem, study, RESULTS / "resnet_fashion_mnist.csv")
+    assert missing_runs(study, rows) == []
     assert all(("=test" in row["flags"]) == (row["stage"] == FINAL) == (row["seed"] < 5) for row in rows)
 
 
