@@ -51,8 +51,10 @@ def in_int4(optimizer: optax.GradientTransformation, stream: int) -> cj.Algorith
     return cj.crossover_sgd(optimizer, WORKERS, wire="int4", stream=stream, relative=True)
 
 
-def overlapped_quarter(optimizer: optax.GradientTransformation) -> cj.Algorithm:
-    return cj.mix_relative(optimizer, cj.crossover(WORKERS, wire="int4", stream=4), overlap=True)
+def overlapped(rate: Scalar, b1: float = 0.9, stream: int = 4) -> cj.Algorithm:
+    """By default what `--link` takes on a slow link."""
+    optimizer = cj.gossip_adamw(rate, WORKERS, b1=b1, weight_decay=0)
+    return cj.mix_relative(optimizer, cj.crossover(WORKERS, wire="int4", stream=stream), overlap=True)
 
 
 def diloco(optimizer: optax.GradientTransformation) -> cj.Algorithm:
@@ -75,6 +77,11 @@ ADAMS: dict[str, Callable[[Scalar], cj.Algorithm]] = {
 }
 ORDERS: dict[str, Callable[[Scalar], cj.Algorithm]] = {
     AFTER: ADAMS[PER_LEAF],
-    OVERLAPPED: lambda rate: overlapped_quarter(cj.gossip_adamw(rate, WORKERS, weight_decay=0)),
+    OVERLAPPED: overlapped,
 }
-ARMS = EXCHANGES | ADAMS | ORDERS
+REMEDIES: dict[str, Callable[[Scalar], cj.Algorithm]] = {
+    "b1=0.95": lambda rate: overlapped(rate, b1=0.95),
+    "b1=0.8": lambda rate: overlapped(rate, b1=0.8),
+    "stream=1": lambda rate: overlapped(rate, stream=1),
+}
+ARMS = EXCHANGES | ADAMS | ORDERS | REMEDIES

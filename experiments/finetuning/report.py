@@ -70,6 +70,11 @@ def as_text(rows: Sequence[Row]) -> str:
             if baseline := by_arm(rows, "seeds", data).get(arms.ALLREDUCE):
                 groups[arms.ALLREDUCE] = baseline
             tables.append(table(f"the order, {TITLES['seeds', data]}", groups, (arms.ALLREDUCE, arms.AFTER)))
+    if groups := by_arm(rows, "gap", "sites"):
+        for stage, arm in (("order", arms.OVERLAPPED), ("seeds", arms.ALLREDUCE)):
+            if baseline := by_arm(rows, stage, "sites").get(arm):
+                groups[arm] = baseline
+        tables.append(table("changed setting", groups, (arms.ALLREDUCE, arms.OVERLAPPED)))
     return "\n\n".join(tables)
 
 
