@@ -3,6 +3,7 @@
 import itertools
 import pathlib
 import re
+import struct
 import sys
 import zipfile
 
@@ -71,6 +72,34 @@ def test_a_far_cell_of_libreoffice_is_named(tmp_path):
         capped.run(capped.texts, tmp_path / "a.ods")
 
 
+def binary_workbook(path, cells):
+    """An .xlsb of one sheet, from strings by their row and column, in the records of [MS-XLSB]."""
+
+    def record(kind, content=b""):
+        return bytes([kind] if kind < 128 else [kind % 128 + 128, kind // 128]) + bytes([len(content)]) + content
+
+    def wide(text):
+        return struct.pack("<I", len(text)) + text.encode("utf-16-le")
+
+    sheet = record(129) + record(148, bytes(16)) + record(145)
+    for (row, column), text in cells.items():
+        sheet += record(0, struct.pack("<I", row) + bytes(13)) + record(6, struct.pack("<II", column, 0) + wide(text))
+    sheets = record(156, struct.pack("<II", 0, 1) + wide("rId1") + wide("FAQ"))
+    relation = '<Relationships><Relationship Id="rId1" Target="worksheets/sheet1.bin"/></Relationships>'
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr("xl/workbook.bin", record(131) + record(143) + sheets + record(144) + record(132))
+        archive.writestr("xl/_rels/workbook.bin.rels", relation)
+        archive.writestr("xl/worksheets/sheet1.bin", sheet + record(146) + record(130))
+    return path
+
+
+def test_a_far_cell_of_a_binary_workbook_is_named(tmp_path):
+    table = {(0, 0): "text", (1, 0): "one", (2, 0): "two"}
+    assert capped.run(capped.texts, binary_workbook(tmp_path / "a.xlsb", table)) == ["one", "two"]
+    with pytest.raises(ValueError, match="reaches to XFD5000 with 4 filled cells"):
+        capped.run(capped.texts, binary_workbook(tmp_path / "b.xlsb", table | {(4999, 16383): "x"}))
+
+
 def repeated(count, size):
     return pyarrow.DictionaryArray.from_arrays(np.zeros(count, np.int32), ["a" * size])
 
@@ -97,6 +126,30 @@ def test_batches_are_bounded_in_bytes(name, read, tmp_path):
         with pyarrow.ipc.new_stream(str(tmp_path / name), table.schema) as writer:
             writer.write_table(table)
     assert capped.run(read, tmp_path / name) == [14_000_000] * 64
+
+
+@pytest.mark.parametrize(
+    ("new_writer", "codec", "is_dictionary", "read"),
+    [
+        (pyarrow.ipc.new_file, "lz4", False, capped.cell_sizes),
+        (pyarrow.ipc.new_stream, "zstd", True, capped.image_cell_sizes),
+    ],
+    ids=["feather", "stream"],
+)
+def test_a_compressed_batch_is_measured_before_it_is_unpacked(new_writer, codec, is_dictionary, read, tmp_path):
+    def written(size):
+        column = pyarrow.repeat("a" * size, 30)
+        table = pyarrow.table(
+            {"text": pyarrow.DictionaryArray.from_arrays(range(30), column) if is_dictionary else column}
+        )
+        options = pyarrow.ipc.IpcWriteOptions(compression=codec)
+        with new_writer(str(tmp_path / "a.arrow"), table.schema, options=options) as writer:
+            writer.write_table(table)
+        return tmp_path / "a.arrow"
+
+    assert capped.run(read, written(1000)) == [1000] * 30
+    with pytest.raises(ValueError, match=r"a record batch must unpack to at most 268,435,456 bytes .* got 300,000,124"):
+        capped.run(read, written(10**7), megabytes=200)
 
 
 def test_a_row_that_repeats_a_long_string_is_measured_before_it_is_unpacked(tmp_path):

@@ -36,7 +36,7 @@ def read_arrow(path: pathlib.Path, advance: Callable[[int], None], schema: Schem
         wanted = _wanted(reader.schema, schema)
         number = 1
         position = 0
-        for batch in arrow_batches.of_arrow(reader, wanted):
+        for batch in arrow_batches.of_arrow(path, reader, wanted):
             advance(file.tell() - position)
             position = file.tell()
             yield from enumerate(_rows(batch, reader.schema.names, schema), number)

@@ -10,6 +10,7 @@ import pyarrow.compute
 import pyarrow.ipc
 import pyarrow.parquet
 
+from crossover_jax.trainer.data.documents import arrow_sizes
 from crossover_jax.trainer.data.documents.sources import BLOCK, BadInput, too_large
 from crossover_jax.trainer.limits import MAX_ROW, MAX_UNPACKED, expands_too_far
 
@@ -47,8 +48,9 @@ def of_parquet(path: pathlib.Path, columns: Sequence[str]) -> Iterator[pyarrow.R
                 number += len(batch)
 
 
-def of_arrow(reader: Any, columns: Sequence[str]) -> Iterator[pyarrow.RecordBatch]:
-    """The same for the reader of a stream or of a Feather file."""
+def of_arrow(path: pathlib.Path, reader: Any, columns: Sequence[str]) -> Iterator[pyarrow.RecordBatch]:
+    """The same for a stream or a Feather file, which `reader` has opened."""
+    arrow_sizes.require_bounded(path)
     is_feather = isinstance(reader, pyarrow.ipc.RecordBatchFileReader)
     number = 1
     for batch in map(reader.get_batch, range(reader.num_record_batches)) if is_feather else reader:

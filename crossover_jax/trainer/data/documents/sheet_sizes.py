@@ -7,13 +7,19 @@ import string
 import xml.parsers.expat
 import zipfile
 import zlib
+from collections.abc import Iterator
+from typing import IO
 
 from crossover_jax.trainer.data.documents.sources import BadInput
 from crossover_jax.trainer.limits import MAX_SHEET_CELLS, MAX_SHEET_SPARSITY, expands_too_far
 
+# Types of records in a sheet of .xlsb. Each begins with the index of its row or column.
+XLSB_ROW = 0
+XLSB_FILLED_CELLS = range(2, 12)
+
 
 def require_bounded(path: pathlib.Path) -> None:
-    """Raises `BadInput` for an .xlsx or .ods past a limit. Damage and other formats are left to calamine."""
+    """Raises `BadInput` past a limit. Damage is left to calamine, and no sheet of .xls has too many cells."""
     damage = (zipfile.BadZipFile, zlib.error, EOFError, OSError, RuntimeError, xml.parsers.expat.ExpatError)
     with contextlib.suppress(*damage), zipfile.ZipFile(path) as archive:
         unpacked = sum(member.file_size for member in archive.infolist())
@@ -27,10 +33,33 @@ def require_bounded(path: pathlib.Path) -> None:
                 with archive.open(name) as file:
                     parser.ParseFile(file)
                 extent.finish_sheet()
+            elif "worksheets/sheet" in name and name.endswith(".bin"):
+                extent = _Extent(pathlib.PurePath(name).stem)
+                with archive.open(name) as file:
+                    for record_type, content in _xlsb_records(file):
+                        extent.visit_xlsb(record_type, int.from_bytes(content[:4], "little"))
+                extent.finish_sheet()
+
+
+def _xlsb_records(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
+    while (record_type := _varint(file)) is not None and (size := _varint(file)) is not None:
+        yield record_type, file.read(size)
+
+
+def _varint(file: IO[bytes]) -> int | None:
+    """A number of up to four bytes, with seven bits in each; None at the end of the file."""
+    number = 0
+    for place in range(4):
+        if not (byte := file.read(1)):
+            return None
+        number |= (byte[0] & 0x7F) << (7 * place)
+        if byte[0] < 0x80:
+            break
+    return number
 
 
 class _Extent:
-    """Follows the tags of XML. Rows and columns count from 1."""
+    """Follows the tags or records of a sheet. Rows and columns count from 1."""
 
     def __init__(self, sheet: str):
         self._begin_sheet(sheet)
@@ -46,6 +75,13 @@ class _Extent:
             self._row = _number(address[len(letters) :], self._row)
             self._column = _column_number(letters) or self._column + 1
         elif tag in ("v", "is"):  # a cell without them has only a style
+            self._fill()
+
+    def visit_xlsb(self, record_type: int, index: int) -> None:
+        if record_type == XLSB_ROW:
+            self._row = index + 1
+        elif record_type in XLSB_FILLED_CELLS:
+            self._column = index + 1
             self._fill()
 
     def visit_ods(self, tag: str, attributes: dict[str, str]) -> None:

@@ -55,7 +55,7 @@ class ArrowFile:
             if hasattr(reader, "iter_batches"):
                 batches = arrow_batches.of_parquet(self._path, columns)
             else:
-                batches = arrow_batches.of_arrow(reader, columns)
+                batches = arrow_batches.of_arrow(self._path, reader, columns)
             for batch in batches:
                 yield from batch.to_pylist()
 

@@ -1,0 +1,61 @@
+"""Measures the compressed batches of an Arrow file before they are read: pyarrow unpacks each batch as a whole.
+
+pyarrow does not tell their unpacked size. It stands in the first eight bytes of each buffer, and a message's metadata,
+a FlatBuffer, say where the buffers are (Message.fbs of the Arrow format).
+"""
+
+import contextlib
+import pathlib
+import struct
+
+import pyarrow
+import pyarrow.ipc
+
+from crossover_jax.trainer.data.documents.sources import BadInput
+from crossover_jax.trainer.limits import expands_too_far
+
+FEATHER = b"ARROW1\0\0"  # a stream of messages follows
+# Positions of fields in their tables.
+MESSAGE_HEADER = 2
+DICTIONARY_DATA = 1
+BATCH_BUFFERS = 2
+BATCH_COMPRESSION = 3
+
+
+def require_bounded(path: pathlib.Path) -> None:
+    """Raises `BadInput` for a batch past the limit. Damage is left to the reader."""
+    with contextlib.suppress(pyarrow.ArrowException, OSError, struct.error), pyarrow.memory_map(str(path)) as file:
+        if file.read(len(FEATHER)) != FEATHER:
+            file.seek(0)
+        for message in pyarrow.ipc.MessageReader.open_stream(file):
+            unpacked = _unpacked_bytes(message) if message.type in ("record batch", "dictionary") else 0
+            if unpacked and (cause := expands_too_far(unpacked, unpacked / message.body.size)):
+                raise BadInput(f"a record batch {cause}: write smaller batches, or do not compress them")
+
+
+def _unpacked_bytes(message: pyarrow.ipc.Message) -> int:
+    """Zero for a batch that is not compressed."""
+    metadata = message.metadata.to_pybytes()
+    batch = _child(metadata, _follow(metadata, 0), MESSAGE_HEADER)
+    if batch and message.type == "dictionary":
+        batch = _child(metadata, batch, DICTIONARY_DATA)
+    if not batch or not _child(metadata, batch, BATCH_COMPRESSION):
+        return 0
+    vector = _child(metadata, batch, BATCH_BUFFERS)
+    (count,) = struct.unpack_from("<I", metadata, vector)
+    buffers = struct.iter_unpack("<qq", metadata[vector + 4 : vector + 4 + 16 * count])
+    sizes = [struct.unpack_from("<q", message.body, offset)[0] for offset, length in buffers if length]
+    return sum(size for size in sizes if size > 0)  # -1: this buffer is stored as it is
+
+
+def _child(metadata: bytes, table: int, field: int) -> int:
+    """The position of the table or vector in a field of a table; zero if the field is absent."""
+    vtable = table - struct.unpack_from("<i", metadata, table)[0]
+    (vtable_size,) = struct.unpack_from("<H", metadata, vtable)
+    entry = 4 + 2 * field
+    offset = struct.unpack_from("<H", metadata, vtable + entry)[0] if entry < vtable_size else 0
+    return _follow(metadata, table + offset) if offset else 0
+
+
+def _follow(metadata: bytes, position: int) -> int:
+    return position + struct.unpack_from("<I", metadata, position)[0]
