@@ -19,7 +19,7 @@ COMMAND = Command(
         Flag("--dcn-us", "US", "latency of that link", float, 50.0),
         Flag("--every", "N", "show outer steps too, every N steps", int, (), nargs="+"),
         Flag("--tokens", "N", "tokens per worker and step, to show bytes per token too", float),
-        switch("--after", "advise an exchange after the step: for CPUs, and to fine-tune as was studied"),
+        switch("--after", "advise an exchange after the step, as on CPUs, and not one that overlaps with compute"),
         Flag("--steps", "N", "steps of a run, to show all that a worker sends in it", int),
         Flag("--evaluations", "N", "evaluations in that run", int, 4),
         Flag("--chips", "N", "chips of a worker, which average gradients (default: 1)", int),
@@ -90,7 +90,7 @@ def _advice(advice: plan.Advice, args: argparse.Namespace) -> str:
     members = f", each of {advice.members} that average gradients" if 1 < advice.gossiping < args.workers else ""
     lines = [f"Take  {advice.take}{members}: {_time(advice.step)} a step.", advice.reason]
     if advice.overlaps:
-        lines.append("This counts on overlap, which CPUs lack, and which no study of fine-tuning has run: see --after.")
+        lines.append("This counts on overlap with compute, which CPUs lack: for them, pass --after.")
     if args.steps is not None:
         sent = plan.sent_in_a_run(args.params, args.workers, advice, args.steps, args.evaluations)
         parts = ", ".join(f"{purpose} {size / 1e6:,.1f}" for purpose, size in sent.items())
