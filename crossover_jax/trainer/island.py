@@ -268,7 +268,8 @@ def set_up(
                 config, {} if may_change else record, settings.roster, settings.name, settings.tls, seconds
             )
         check_island_settings(with_plain_rules(config))
-    if not record and is_open(config, "fitted") and processes.any_process(has_begun_unfitted(settings.roster)):
+    may_fit = not record and is_open(config, "fitted")
+    if may_fit and processes.any_process(has_begun_unfitted(settings.roster, settings.name, settings.tls)):
         config = config.copy_and_resolve_references()
         put(config, "fitted", Setting(NOTHING_FITTED, "stored"))
     is_unfitted = not is_open(config, "fitted") and config.fitted == NOTHING_FITTED

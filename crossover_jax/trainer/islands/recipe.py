@@ -27,6 +27,7 @@ from crossover_jax.trainer.models.resnet import small_resnet
 from crossover_jax.trainer.settings.checks import drop_unread
 
 SGD_RATE = 0.03
+ASKING_SECONDS = 2.0  # for each peer; a new run waits so long for those whose hosts do not answer yet
 MARK = "fitted"  # file in the roster's directory, which runs before version 0.5 lack
 
 
@@ -80,9 +81,14 @@ def mark_roster(config: ConfigDict, roster: islands.Roster) -> None:
             (roster.path / MARK).write_text(config.fitted)
 
 
-def has_begun_unfitted(roster: islands.Roster) -> bool:
-    """Whether the roster's directory says that a newcomer must keep the preset's values."""
+def has_begun_unfitted(roster: islands.Roster, name: str, tls: islands.Tls | None) -> bool:
+    """Whether the newcomer `name` must keep the preset's values: by the roster's directory, or else by a peer."""
     if isinstance(roster, islands.directory):
         with contextlib.suppress(Exception):  # the roster is away, and buckets have errors of their own
             return (roster.path / "begun").exists() and not (roster.path / MARK).exists()
+    elif isinstance(roster, islands.static | islands.dns) and processes.is_first():
+        with contextlib.suppress(islands.LinkError, OSError):  # nobody listens yet, or the name has no address
+            peer = islands.settings_of(roster, name, tls=tls, timeout=ASKING_SECONDS)
+            if isinstance(peer, dict):
+                return peer.get("fitted", NOTHING_FITTED) == NOTHING_FITTED and not peer.get("relative_steps")
     return False

@@ -1,5 +1,7 @@
 """Islands fit shapes to their own data, and agree on the length. The oracle is the rule in the docs."""
 
+import contextlib
+
 import jax
 import pytest
 
@@ -14,6 +16,7 @@ from crossover_jax.trainer.planning.admission import admit
 from crossover_jax.trainer.settings.checks import as_json
 from experiments.islands import virtual_sites
 from tests.trainer.helpers import sigterm_at
+from tests.trainer.launchers import free_port
 from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved, with_documents  # noqa: F401  # a fixture
 from tests.trainer.settings import resolving
 from tests.trainer.slopes import task_of
@@ -84,6 +87,30 @@ def test_a_newcomer_learns_from_the_roster_whether_the_run_has_a_recipe(is_old, 
         alone(tmp_path)
     assert f" batch_size={batch_size}," in capsys.readouterr().out
     assert batch_size == (128 if is_old else 8)
+
+
+@pytest.mark.parametrize(
+    ("peer_settings", "batch_size"),
+    [({"batch_size": 128}, 128), ({"fitted": "none"}, 128), ({"fitted": "batch_size"}, 16), (None, 16)],
+    ids=["0.4", "resumed 0.4", "new", "no peer"],
+)
+def test_a_newcomer_on_a_list_learns_it_from_a_peer(peer_settings, batch_size, tmp_path, capsys):
+    address = f"127.0.0.1:{free_port()}"
+    roster = islands.static({"a": address, "b": f"127.0.0.1:{free_port()}"})
+    params = {"w": jax.numpy.zeros(1)}
+    config = trainer.load_config(task=task_of(40, 1), num_workers=2)
+    with contextlib.ExitStack() as stack:
+        if peer_settings is not None:
+            peer = islands.Island(
+                roster, "a", like=params, cut=whole(), tls=None, bind=address, patience=1.0, settings=peer_settings
+            )
+            stack.callback(peer.leave)
+            peer.join(params, found=True)
+        with pytest.raises((islands.NoState, islands.Mismatch)):  # the peer only tells its settings
+            trainer.train_island(
+                config, tmp_path, name="b", roster=roster, plain_text=True, patience=1.0, devices=jax.devices()[:1]
+            )
+    assert f" batch_size={batch_size}," in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("founder", "expected"), [("new", (2048, 2)), ("given", (2048, 8)), ("0.4", (1024, 16))])
