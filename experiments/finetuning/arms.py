@@ -23,8 +23,8 @@ AFTER = "after the update"
 OVERLAPPED = "overlapped"
 
 
-def adamw(rate: Scalar) -> optax.GradientTransformation:
-    return optax.adamw(rate, b2=0.99, weight_decay=0)
+def adamw(rate: Scalar, b1: float = 0.9) -> optax.GradientTransformation:
+    return optax.adamw(rate, b1=b1, b2=0.99, weight_decay=0)
 
 
 def gossip_adam_by_parts(rate: Scalar, axes: int) -> optax.GradientTransformation:
@@ -83,5 +83,6 @@ REMEDIES: dict[str, Callable[[Scalar], cj.Algorithm]] = {
     "b1=0.95": lambda rate: overlapped(rate, b1=0.95),
     "b1=0.8": lambda rate: overlapped(rate, b1=0.8),
     "stream=1": lambda rate: overlapped(rate, stream=1),
+    f"{ALLREDUCE}, b1=0.8": lambda rate: cj.allreduce_sgd(adamw(rate, b1=0.8)),  # is the gain one of gossip alone?
 }
 ARMS = EXCHANGES | ADAMS | ORDERS | REMEDIES

@@ -85,7 +85,7 @@ def sent_bytes(run: Run, params: PyTree) -> int:
     """What one worker sends in a run, with a last average in float32 where workers end with different models."""
     algorithm = arms.ARMS[run.arm](0.0)
     each = wire_bytes(algorithm.update, params, algorithm.init(params), params, np.int32(0), num_workers=WORKERS)
-    if run.arm == arms.ALLREDUCE:
+    if run.arm.startswith(arms.ALLREDUCE):
         return round(each * run.steps)
     if run.arm == arms.DILOCO:  # with a traced step, the outer step counts as if it were due
         return round(each * (run.steps // arms.OUTER_EVERY))
