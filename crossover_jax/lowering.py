@@ -237,6 +237,9 @@ def exchange_by_index(
         sent = wire_of([(segment, 1)]).quantize(part)
         everyone = lax.all_gather(sent, axis)
         received = [jnp.take(everyone, j, axis=0, mode="clip") for j in sources]
+        if is_uniform and sent is part:  # XLA would turn x / 2 + y / 2 into (x + y) / 2, whose sum can overflow
+            received = [-message for message in received]
+            share = [share[0], *(-of_peer for of_peer in share[1:])]
         mixed = _average(part, sent, received, share)
         return jnp.where(row[segment] < 0, part, mixed) if may_skip else mixed
 

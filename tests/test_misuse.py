@@ -208,6 +208,12 @@ def test_nothing_finite_becomes_infinite(pool, wire, dtype):
             )
 
 
+def test_simulated_workers_average_the_largest_numbers_without_overflow():
+    x = np.full((WORKERS, 300), np.finfo(np.float32).max)
+    mixed = cj.per_worker(cj.gossip(POOLS["latin"], cj.by_size(4)), WORKERS, (1,))(x, jnp.int32(0))
+    np.testing.assert_array_equal(mixed, x)
+
+
 def test_a_number_that_is_not_finite_does_not_spoil_its_block_of_int8():
     x = np.ones((WORKERS, 512), np.float32)
     x[1, 3] = np.nan
