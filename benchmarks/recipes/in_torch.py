@@ -160,6 +160,6 @@ def _crop(image: Image.Image, left: float, top: float, width: float, height: flo
 
 
 if __name__ == "__main__":
-    torch.set_num_threads(len(os.sched_getaffinity(0)))
+    torch.set_num_threads(1)  # on busy cores, threads spin while they wait for each other, which counts as their time
     transformers.set_seed(0)
     print(json.dumps(globals()[sys.argv[1]](*sys.argv[2:])))
