@@ -7,6 +7,7 @@ Runs under an interpreter that has PyTorch. Others can import it, because PyTorc
 """
 
 import json
+import os
 import pathlib
 import sys
 import time
@@ -100,7 +101,8 @@ def train(folder: pathlib.Path, host: int, address: str) -> None:
                 model.save_pretrained(folder / "model")
                 torch.save(optimizer.state_dict(), checkpoints / "optimizer.pt")
     torch.distributed.barrier()
-    torch.distributed.destroy_process_group()
+    # Destroying the process group can hang: it holds the GIL while it joins a thread that may wait for the GIL.
+    os._exit(0)
 
 
 def evaluate(folder: pathlib.Path) -> float:
