@@ -2,6 +2,7 @@
 
 import dataclasses
 import hashlib
+import json
 import pathlib
 import re
 from collections.abc import Mapping, Sequence
@@ -217,6 +218,18 @@ def write_file(path: pathlib.Path, tensors: Mapping[str, Any], metadata: Mapping
     mode = path.stat().st_mode
     safetensors.numpy.save_file(arrays, path, metadata={"format": "pt", **(metadata or {})})
     path.chmod(mode)  # safetensors leaves a file that only its owner can read
+    if metadata:
+        _sort_metadata(path)
+
+
+def _sort_metadata(path: pathlib.Path) -> None:
+    """safetensors writes the keys in a random order, so equal models would have files with different checksums."""
+    with open(path, "r+b") as file:
+        size = int.from_bytes(file.read(8), "little")
+        header = json.loads(file.read(size))
+        header["__metadata__"] = dict(sorted(header["__metadata__"].items()))
+        file.seek(8)
+        file.write(json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode().ljust(size))
 
 
 def write_folder(folder: pathlib.Path, tensors: Mapping[str, Any], *, shard_bytes: int = SHARD_BYTES) -> None:
