@@ -15,7 +15,7 @@ import pytest
 from PIL import Image
 
 from crossover_jax.trainer import limits
-from crossover_jax.trainer.data.documents import formats
+from crossover_jax.trainer.data.documents import formats, sheet_sizes
 from crossover_jax.trainer.data.images import detection
 from crossover_jax.trainer.models.language import architecture
 from crossover_jax.trainer.settings import files
@@ -50,6 +50,37 @@ def workbook(path, *stray):
 def test_a_far_cell_is_named(stray, tmp_path):
     with pytest.raises(ValueError, match=f"at most 16,777,216 cells.* reaches to {' and '.join(stray)}"):
         capped.run(capped.texts, workbook(tmp_path / "a.xlsx", *stray))
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (b"<sheetData>", b"<sheetData>\x0b"),
+        (b"<sheetView ", b'<sheetView name="Q&A" '),
+        (b"<worksheet", b'\n<?xml version="1.0"?><worksheet'),
+        (b"</sheetViews>", b"</views>"),
+        (b"</worksheet>", b""),
+    ],
+    ids=["control character", "ampersand", "late declaration", "wrong closing tag", "no closing tag"],
+)
+def test_a_far_cell_is_named_despite_damage_that_calamine_reads_past(old, new, tmp_path):
+    def damaged(path):
+        with zipfile.ZipFile(path) as whole, zipfile.ZipFile(tmp_path / "damaged.xlsx", "w") as archive:
+            for name in whole.namelist():
+                archive.writestr(name, whole.read(name).replace(old, new))
+        return tmp_path / "damaged.xlsx"
+
+    assert capped.run(capped.texts, damaged(workbook(tmp_path / "a.xlsx"))) == ["one", "two"]
+    with pytest.raises(ValueError, match="reaches to XFD5000"):
+        capped.run(capped.texts, damaged(workbook(tmp_path / "a.xlsx", "XFD5000")))
+
+
+@pytest.mark.parametrize("block", [100, 101, 137])
+def test_tags_that_span_two_blocks_are_counted(block, tmp_path, monkeypatch):
+    monkeypatch.setattr(sheet_sizes, "BLOCK", block)
+    path = workbook(tmp_path / "a.xlsx", *(f"B{row}" for row in range(1, 201)), "XFD5000")
+    with pytest.raises(ValueError, match="reaches to XFD5000 with 204 filled cells"):
+        sheet_sizes.require_bounded(path)
 
 
 def test_a_stray_cell_within_the_limit_does_no_harm(tmp_path):

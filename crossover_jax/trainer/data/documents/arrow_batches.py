@@ -11,7 +11,7 @@ import pyarrow.ipc
 import pyarrow.parquet
 
 from crossover_jax.trainer.data.documents import arrow_sizes
-from crossover_jax.trainer.data.documents.sources import BLOCK, BadInput, too_large
+from crossover_jax.trainer.data.documents.sources import BLOCK, BadInput, read_varint, too_large
 from crossover_jax.trainer.limits import MAX_ROW, MAX_UNPACKED, expands_too_far
 
 BATCH_ROWS = 256
@@ -67,8 +67,7 @@ def _repeated_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> i
     if num_values > MAX_ROW:
         raise too_large(number)
     mean = chunk.total_uncompressed_size // num_rows
-    file.seek(chunk.dictionary_page_offset or chunk.data_page_offset)
-    page = _page_bytes(file.read(8))
+    page = _page_bytes(file, chunk.dictionary_page_offset or chunk.data_page_offset)
     expansion = chunk.total_uncompressed_size / max(chunk.total_compressed_size, 1)
     if cause := expands_too_far(max(page, mean * min(num_rows, PAGE_ROWS)), expansion):
         raise BadInput(
@@ -81,14 +80,10 @@ def _repeated_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> i
     return None if page * num_values > MAX_UNPACKED and chunk.has_dictionary_page else page * num_values
 
 
-def _page_bytes(header: bytes) -> int:
+def _page_bytes(file: BinaryIO, page_offset: int) -> int:
     """The unpacked size, which pyarrow does not tell. In Thrift's encoding it is a zigzag varint from byte 3 on."""
-    size = 0
-    for place, byte in enumerate(header[3:]):
-        size |= (byte & 0x7F) << (7 * place)
-        if byte < 0x80:
-            break
-    return size // 2
+    file.seek(page_offset + 3)
+    return (read_varint(file, max_bytes=5) or 0) // 2
 
 
 def _bounded(batch: pyarrow.RecordBatch, number: int) -> Iterator[pyarrow.RecordBatch]:

@@ -2,17 +2,23 @@
 
 import contextlib
 import functools
+import html
+import io
 import pathlib
+import re
 import string
-import xml.parsers.expat
 import zipfile
 import zlib
 from collections.abc import Iterator
 from typing import IO
 
-from crossover_jax.trainer.data.documents.sources import BadInput
+from crossover_jax.trainer.data.documents.sources import BLOCK, BadInput, read_varint
 from crossover_jax.trainer.limits import MAX_SHEET_CELLS, MAX_SHEET_SPARSITY, expands_too_far
 
+DAMAGE = (zipfile.BadZipFile, zlib.error, EOFError, OSError, RuntimeError)
+ODS_CONTENT = "content.xml"  # has all sheets
+START_TAG = re.compile(r"<([\w:.-]++)([^<>]*+)>")
+ATTRIBUTE = re.compile(r"""\s([\w:.-]++)\s*+=\s*+("[^"]*+"|'[^']*+')""")
 # Types of records in a sheet of .xlsb. Each begins with the index of its row or column.
 XLSB_ROW = 0
 XLSB_FILLED_CELLS = range(2, 12)
@@ -20,42 +26,47 @@ XLSB_FILLED_CELLS = range(2, 12)
 
 def require_bounded(path: pathlib.Path) -> None:
     """Raises `BadInput` past a limit. Damage is left to calamine, and no sheet of .xls has too many cells."""
-    damage = (zipfile.BadZipFile, zlib.error, EOFError, OSError, RuntimeError, xml.parsers.expat.ExpatError)
-    with contextlib.suppress(*damage), zipfile.ZipFile(path) as archive:
+    with contextlib.suppress(*DAMAGE), zipfile.ZipFile(path) as archive:
         unpacked = sum(member.file_size for member in archive.infolist())
         if cause := expands_too_far(unpacked, unpacked / path.stat().st_size):
             raise BadInput(f"a workbook {cause}: save it as CSV")
-        for name in archive.namelist():
-            if name == "content.xml" or ("worksheets/" in name and name.endswith(".xml")):
-                extent = _Extent(pathlib.PurePath(name).stem)
-                parser = xml.parsers.expat.ParserCreate()
-                parser.StartElementHandler = extent.visit_ods if name == "content.xml" else extent.visit_xlsx
-                with archive.open(name) as file:
-                    parser.ParseFile(file)
-                extent.finish_sheet()
-            elif "worksheets/sheet" in name and name.endswith(".bin"):
-                extent = _Extent(pathlib.PurePath(name).stem)
-                with archive.open(name) as file:
-                    for record_type, content in _xlsb_records(file):
-                        extent.visit_xlsb(record_type, int.from_bytes(content[:4], "little"))
-                extent.finish_sheet()
+        for name in filter(_holds_sheets, archive.namelist()):
+            extent = _Extent(pathlib.PurePath(name).stem)
+            # Damage in a hidden sheet does not keep the others from being read.
+            with contextlib.suppress(*DAMAGE), archive.open(name) as file:
+                _visit_cells(file, name, extent)
+            extent.finish_sheet()
+
+
+def _holds_sheets(name: str) -> bool:
+    if name.endswith(".bin"):
+        return "worksheets/sheet" in name
+    return name == ODS_CONTENT or ("worksheets/" in name and name.endswith(".xml"))
+
+
+def _visit_cells(file: IO[bytes], name: str, extent: "_Extent") -> None:
+    if name.endswith(".bin"):
+        for record_type, content in _xlsb_records(file):
+            extent.visit_xlsb(record_type, int.from_bytes(content[:4], "little"))
+    else:
+        visit = extent.visit_ods if name == ODS_CONTENT else extent.visit_xlsx
+        for tag, attributes in _start_tags(file):
+            visit(tag, {key: quoted[1:-1] for key, quoted in ATTRIBUTE.findall(attributes)})
+
+
+def _start_tags(file: IO[bytes]) -> Iterator[tuple[str, str]]:
+    """Names and attributes. An XML parser would stop at flaws that calamine reads past, such as control characters."""
+    text = io.TextIOWrapper(file, encoding="utf-8", errors="replace")
+    open_tag = ""
+    while block := text.read(BLOCK):
+        closed, bracket, rest = (open_tag + block).rpartition(">")
+        yield from START_TAG.findall(closed + bracket)
+        open_tag = rest[-BLOCK:]
 
 
 def _xlsb_records(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
-    while (record_type := _varint(file)) is not None and (size := _varint(file)) is not None:
-        yield record_type, file.read(size)
-
-
-def _varint(file: IO[bytes]) -> int | None:
-    """A number of up to four bytes, with seven bits in each; None at the end of the file."""
-    number = 0
-    for place in range(4):
-        if not (byte := file.read(1)):
-            return None
-        number |= (byte[0] & 0x7F) << (7 * place)
-        if byte[0] < 0x80:
-            break
-    return number
+    while (record_type := read_varint(file, max_bytes=2)) is not None:
+        yield record_type, file.read(read_varint(file, max_bytes=4) or 0)
 
 
 class _Extent:
@@ -87,7 +98,7 @@ class _Extent:
     def visit_ods(self, tag: str, attributes: dict[str, str]) -> None:
         if tag == "table:table":
             self.finish_sheet()
-            self._begin_sheet(attributes.get("table:name", ""))
+            self._begin_sheet(html.unescape(attributes.get("table:name", "")))
         elif tag == "table:table-row":
             self._row += _number(attributes.get("table:number-rows-repeated", ""), 1)
             self._column = 0

@@ -12,7 +12,7 @@ import pathlib
 import re
 import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents import code_pages
@@ -170,3 +170,15 @@ def _decompressed(file: io.BufferedReader) -> Any:
 
         return pyarrow.CompressedInputStream(file, "zstd")
     return file
+
+
+def read_varint(file: IO[bytes], max_bytes: int) -> int | None:
+    """A number with seven bits in each byte, as Parquet and .xlsb store sizes; None at the end of the file."""
+    number = 0
+    for place in range(max_bytes):
+        if not (byte := file.read(1)):
+            return None
+        number |= (byte[0] & 0x7F) << (7 * place)
+        if byte[0] < 0x80:
+            break
+    return number
