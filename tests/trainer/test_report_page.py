@@ -17,7 +17,7 @@ import pytest
 from crossover_jax import topology
 from crossover_jax.__main__ import main
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.reporting import report_page, svg
+from crossover_jax.trainer.reporting import curves, report_page, svg
 from crossover_jax.trainer.reporting.mixing_pattern import exchanges
 from crossover_jax.trainer.settings.checks import as_json
 from tests.trainer.helpers import changed
@@ -261,6 +261,23 @@ def test_each_segment_has_a_chart_of_all_runs(two_runs):
     for name in ("fc", "layers/0"):
         expected = [[(row["step"], row[f"eval/consensus/{name}"]) for row in own[1::2]] for own in rows]
         assert_points(points_of(text, name), expected)
+
+
+@pytest.mark.parametrize("accuracy", [0.0, 0.99, 1.0])
+def test_an_axis_of_percent_has_no_impossible_tick(accuracy, tmp_path):
+    rows = [
+        row | {key: accuracy for key in row if key.startswith("eval/") and "accuracy" in key}
+        for row in write_run(tmp_path / "run")
+    ]
+    page = report_page.charts([report_page.Run("run", rows, {}, 60)], False)
+    for name in ("accuracy, %", "accuracy, %, by network traffic"):
+        chart = drawn_chart(page, name)
+        grid = [float(path.get("d").split()[2]) for path in chart.iter("path") if "--rule" in path.get("style", "")]
+        assert all(0 <= tick <= 100 for tick in scales_of(chart)[1](grid).round(2))
+    axes = curves.image_curves(rows, "run").axes[0]
+    low, high = axes.get_ylim()
+    assert low < 100 * accuracy < high
+    assert all(0 <= tick <= 100 for tick in axes.get_yticks() if low <= tick <= high)
 
 
 def test_the_learning_rate_has_a_chart_if_rows_have_it(tmp_path):

@@ -13,6 +13,7 @@ from matplotlib.ticker import FixedLocator, NullLocator
 from crossover_jax.trainer.files.workdir import Row
 from crossover_jax.trainer.quoting import one_line
 from crossover_jax.trainer.reporting.report import evaluated
+from crossover_jax.trainer.reporting.svg import limit_to_percent
 
 MOST_METRICS = 2  # `crossover-jax report` draws all
 
@@ -61,6 +62,8 @@ def _plot_metric(axes: Any, rows: list[Row], name: str, has_peers: bool) -> None
         axes.fill_between(epoch, scale * low, scale * high, color="tab:orange", alpha=0.3, label="workers, min to max")
         _plot(axes, rows, f"eval/workers/{name}", "workers, mean", scale=scale, color="tab:orange")
     _plot(axes, rows, f"eval/mean/{name}", "averaged model", scale=scale, color="tab:blue", marker="o")
+    if name == "accuracy":
+        limit_to_percent(axes)
     axes.set_title(f"held-out {one_line(name)}{unit}", parse_math=False)
     axes.set_xlabel("epoch")
     if has_peers:

@@ -38,6 +38,7 @@ from crossover_jax.trainer.reporting.svg import Line
 from crossover_jax.trainer.reporting.verdict import History
 from crossover_jax.trainer.settings.checks import as_json, config_of
 
+ACCURACY = "accuracy, %"
 COLOURS = 8  # defined in report_page.css
 MOST_WORKERS = 64  # more would make the matrices unreadable
 EXCHANGES = 6
@@ -255,13 +256,13 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
         losses = [*lines("train/loss", is_thin=True), *lines("eval/mean/loss")]
         score, sent = loss, lines("eval/mean/loss", "sent")
         if "eval/mean/accuracy" in keys and not of_text:
-            score, sent = "accuracy, %", lines("eval/mean/accuracy", "sent", 100.0)
+            score, sent = ACCURACY, lines("eval/mean/accuracy", "sent", 100.0)
     sent = [own for own in sent if any(own.x)]  # without workers that send nothing
 
     figures: list[tuple[str, str, list[Line], str, dict[str, bool]]] = []
     for name in report.evaluated(keys):
         if name != "loss":
-            title, scale = ("accuracy, %", 100.0) if name == "accuracy" else (name, 1.0)
+            title, scale = (ACCURACY, 100.0) if name == "accuracy" else (name, 1.0)
             caption = "averaged model; the band is from the worst to the best worker"
             figures.append((title, caption, lines(f"eval/mean/{name}", scale=scale, band=True), x, {}))
     is_positive = all(value > 0 for own in losses for value in own.y)
@@ -287,7 +288,7 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
 
 
 def figure(name: str, caption: str, lines: Sequence[Line], unit: str, **scales: bool) -> str:
-    chart = svg.chart(lines, name, unit, **scales)
+    chart = svg.chart(lines, name, unit, is_percent=name.startswith(ACCURACY), **scales)
     return f"<figure><h3>{html.escape(name)}</h3>{chart}<figcaption>{html.escape(caption)}</figcaption></figure>"
 
 

@@ -33,7 +33,15 @@ class Line(NamedTuple):
     is_thin: bool = False  # for noisy values from every row; drawn without points
 
 
-def chart(lines: Sequence[Line], label: str, unit: str, *, from_zero: bool = False, is_log: bool = False) -> str:
+def chart(
+    lines: Sequence[Line],
+    label: str,
+    unit: str,
+    *,
+    from_zero: bool = False,
+    is_log: bool = False,
+    is_percent: bool = False,
+) -> str:
     """A chart of `lines` against `unit`. Leaves out values that are not finite, or on log scales not positive."""
     lines = [clean(line, is_log) for line in lines]
     if not any(line.x for line in lines):
@@ -44,6 +52,8 @@ def chart(lines: Sequence[Line], label: str, unit: str, *, from_zero: bool = Fal
         for line in lines:
             _draw_line(axes, line)
         _draw_axes(axes, unit, from_zero, is_log)
+        if is_percent:
+            limit_to_percent(axes)
         text = as_svg(figure, label).replace(NAMESPACES, "")  # HTML knows both
     for name, colour in STAND_INS.items():
         text = text.replace(colour, f"var(--{name})")
@@ -87,6 +97,14 @@ def _draw_axes(axes: Axes, unit: str, from_zero: bool, is_log: bool) -> None:
     axes.set_xlabel(unit, color=STAND_INS["quiet"])
     axes.tick_params(labelcolor=STAND_INS["quiet"])
     axes.grid(axis="y", color=STAND_INS["rule"], linewidth=0.7)
+
+
+def limit_to_percent(axes: Axes) -> None:
+    """Ends the y axis near 0 and 100: matplotlib would give a constant 100 % ticks up to 104."""
+    if 0 <= axes.dataLim.ymin <= axes.dataLim.ymax <= 100:  # a task's own accuracy may have another range
+        low, high = np.clip(axes.get_ylim(), 0, 100)
+        margin = 0.03 * (high - low)
+        axes.set_ylim(low - margin, high + margin)
 
 
 @contextlib.contextmanager
