@@ -8,6 +8,7 @@ import pathlib
 
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 os.environ.setdefault("ALLOW_MULTIPLE_LIBTPU_LOAD", "1")  # tests that compile for TPUs run in several processes at once
+os.environ.setdefault("OMP_NUM_THREADS", "1")  # the threads of PyTorch, an oracle, spin where other tests use the cores
 
 import hypothesis
 import jax
