@@ -77,7 +77,7 @@ finetune: RUN := finetune
 finetune: .venv/for-finetuning
 	JAX_NUM_CPU_DEVICES=2 $(BIN)/python -m benchmarks.finetune_dictionary --workdir=$(WORKDIR)
 
-# The paper's experiments on a ResNet, for hours; it resumes, and ends with a page. FLAGS=--quick is a short trial.
+# A page of the paper's experiments on a ResNet, from stored runs. FLAGS=--results=new.csv trains them again, for hours.
 paper: .venv/for-training
 	$(BIN)/python -m experiments.paper $(FLAGS)
 
