@@ -37,6 +37,7 @@ class LanguageModel:
     attention: str = "auto"  # the option; `kernel` is what came of it
     kernel: str = "blockwise"
     is_for_gpu: bool = False
+    merged_format: str | None = None  # without `lora`: the base is rounded to it before the source's adapter is merged
 
     def build(self, key: jax.Array) -> tuple[nnx.GraphDef, PyTree, PyTree]:
         """The structure, random weights and new adapters."""
@@ -108,8 +109,8 @@ class LanguageModel:
             return base, None
         adapters = weights.as_tree(source.adapter.tensors, adapter_shapes, source.adapter.name)
         if self.lora is None:
-            if source.adapted_format is not None:
-                named = quantized.dequantized(named, source.adapted_format)
+            if self.merged_format is not None:
+                named = quantized.dequantized(named, self.merged_format)
             named = weights.merged(named, source.adapter.tensors, source.adapter.lora.scale)
             base = weights.as_tree(named, weight_shapes, source.name)
         return base, adapters
@@ -161,9 +162,11 @@ def model_of(config: ml_collections.ConfigDict) -> LanguageModel:
             from_scratch=_switch(options, "from_scratch", False),
             with_weights=not target.is_planning(),
         )
-    if config.lora.rank is not None and "quantize" not in options:
-        quantize = source.adapted_format
-    return LanguageModel(source, _lora(config.lora, source), dtype, remat, quantize, attention)
+    base_format = quantize if "quantize" in options else source.adapted_format
+    adapters = _lora(config.lora, source)
+    if adapters is None:
+        return LanguageModel(source, None, dtype, remat, attention=attention, merged_format=base_format)
+    return LanguageModel(source, adapters, dtype, remat, base_format, attention)
 
 
 def default_dtype() -> str:

@@ -53,6 +53,8 @@ def test_generating_and_further_training_begin_with_the_run_s_model(folder, caps
     assert "WARNING" not in "".join(capsys.readouterr())
     unquantized = first_model(config_of(folder, "adapter", lora=2, **{"model.options.quantize": None}))
     assert np.abs(outputs(unquantized) - expected).max() > 2e-4
+    merged = first_model(config_of(folder, "adapter", **{"model.options.quantize": None}))
+    np.testing.assert_allclose(outputs(merged), outputs(unquantized), atol=2e-5)
     for name in ("run", "adapter"):
         model = generate.load(str(folder / name), quantize="none").model
         np.testing.assert_allclose(outputs(model), outputs(unquantized), atol=2e-5)

@@ -52,13 +52,15 @@ def test_the_example_trains_on_a_quantized_base_and_exports_what_it_reported(con
     trainer.export(tmp_path / "run", tmp_path / "adapter")
     trainer.export(tmp_path / "run", tmp_path / "merged", merge=True)
     assert loss_of(tmp_path / "adapter", batch, 2, quantize="nf4") == pytest.approx(last["cross_entropy"], abs=1e-4)
+    assert loss_of(tmp_path / "adapter", batch) == pytest.approx(last["cross_entropy"], abs=1e-4)
     assert "a base in nf4" in (tmp_path / "adapter" / "README.md").read_text()
     assert answer(capsys, tmp_path / "run") == answer(capsys, tmp_path / "merged")
     assert answer(capsys, tmp_path / "run", "--no_user_code") == answer(capsys, tmp_path / "merged")
     jobs = {name: tiny.unpacked(batch) | {"folder": tmp_path / name} for name in ("adapter", "merged")}
     theirs = tiny.ask_oracle(jobs, tmp_path)
     assert theirs["merged"]["loss"] == pytest.approx(last["cross_entropy"], abs=1e-4)
-    assert theirs["adapter"]["loss"] == pytest.approx(loss_of(tmp_path / "adapter", batch), abs=1e-4)
+    # peft puts the adapter on the original weights; we round them as the adapter records, unless told not to.
+    assert theirs["adapter"]["loss"] == pytest.approx(loss_of(tmp_path / "adapter", batch, quantize=None), abs=1e-4)
 
 
 @pytest.mark.slow
