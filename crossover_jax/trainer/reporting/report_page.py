@@ -264,7 +264,8 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
         if name != "loss":
             title, scale = (ACCURACY, 100.0) if name == "accuracy" else (name, 1.0)
             caption = "averaged model; the band is from the worst to the best worker"
-            figures.append((title, caption, lines(f"eval/mean/{name}", scale=scale, band=True), x, {}))
+            curves = lines(f"eval/mean/{name}", scale=scale, band=True)
+            figures.append((title, caption, curves, x, {"is_percent": title == ACCURACY}))
     is_positive = all(value > 0 for own in losses for value in own.y)
     of_loss = (loss, "thick: held-out data, averaged model; thin: training", losses, x, {"is_log": is_positive})
     figures.insert(0 if of_text else len(figures), of_loss)
@@ -272,7 +273,13 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
     figures += [
         ("consensus distance", "of the workers from their average", lines("consensus_distance"), x, from_zero),
         (rate.replace("_", " "), "of all workers, without evaluations", lines(rate, is_thin=True), x, from_zero),
-        (f"{score}, by network traffic", "averaged model", sent, "MB sent by a worker", {}),
+        (
+            f"{score}, by network traffic",
+            "averaged model",
+            sent,
+            "MB sent by a worker",
+            {"is_percent": score == ACCURACY},
+        ),
     ]
     if not any(run.has_peers for run in runs):
         captions = {loss: "thick: held-out data; thin: training", rate.replace("_", " "): "without evaluations"}
@@ -288,7 +295,7 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
 
 
 def figure(name: str, caption: str, lines: Sequence[Line], unit: str, **scales: bool) -> str:
-    chart = svg.chart(lines, name, unit, is_percent=name.startswith(ACCURACY), **scales)
+    chart = svg.chart(lines, name, unit, **scales)
     return f"<figure><h3>{html.escape(name)}</h3>{chart}<figcaption>{html.escape(caption)}</figcaption></figure>"
 
 
