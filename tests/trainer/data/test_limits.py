@@ -83,6 +83,15 @@ def test_tags_that_span_two_blocks_are_counted(block, tmp_path, monkeypatch):
         sheet_sizes.require_bounded(path)
 
 
+def test_a_bracket_in_an_attribute_does_not_end_its_tag(tmp_path):
+    cell = '<table:table-cell table:formula="1>0" table:number-columns-repeated="16384" office:value-type="float"/>'
+    row = f'<table:table-row table:number-rows-repeated="5000">{cell}</table:table-row>'
+    with zipfile.ZipFile(tmp_path / "a.ods", "w") as archive:
+        archive.writestr("content.xml", f'<table:table table:name="en > de">{row}</table:table>')
+    with pytest.raises(ValueError, match="`en > de` reaches to XFD5000"):
+        sheet_sizes.require_bounded(tmp_path / "a.ods")
+
+
 def test_a_stray_cell_within_the_limit_does_no_harm(tmp_path):
     assert capped.run(capped.texts, workbook(tmp_path / "a.xlsx", "XFD300")) == ["one", "two"]
 

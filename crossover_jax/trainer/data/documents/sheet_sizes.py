@@ -17,7 +17,7 @@ from crossover_jax.trainer.limits import MAX_SHEET_CELLS, MAX_SHEET_SPARSITY, ex
 
 DAMAGE = (zipfile.BadZipFile, zlib.error, EOFError, OSError, RuntimeError)
 ODS_CONTENT = "content.xml"  # has all sheets
-START_TAG = re.compile(r"<([\w:.-]++)([^<>]*+)>")
+START_TAG = re.compile(r"""<([\w:.-]++)((?:[^<>"']++|"[^<"]*+"|'[^<']*+')*+)>""")  # a quoted value may hold ">"
 ATTRIBUTE = re.compile(r"""\s([\w:.-]++)\s*+=\s*+("[^"]*+"|'[^']*+')""")
 # Types of records in a sheet of .xlsb. Each begins with the index of its row or column.
 XLSB_ROW = 0
@@ -57,11 +57,12 @@ def _visit_cells(file: IO[bytes], name: str, extent: "_Extent") -> None:
 def _start_tags(file: IO[bytes]) -> Iterator[tuple[str, str]]:
     """Names and attributes. An XML parser would stop at flaws that calamine reads past, such as control characters."""
     text = io.TextIOWrapper(file, encoding="utf-8", errors="replace")
-    open_tag = ""
+    last_tag = ""  # may go on in the next block
     while block := text.read(BLOCK):
-        closed, bracket, rest = (open_tag + block).rpartition(">")
-        yield from START_TAG.findall(closed + bracket)
-        open_tag = rest[-BLOCK:]
+        closed, bracket, rest = (last_tag + block).rpartition("<")
+        yield from START_TAG.findall(closed)
+        last_tag = (bracket + rest)[:BLOCK]
+    yield from START_TAG.findall(last_tag)
 
 
 def _xlsb_records(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
