@@ -31,7 +31,7 @@ from jax import lax
 
 import crossover_jax as cj
 from crossover_jax import topology
-from crossover_jax.text import as_table
+from crossover_jax._base.text_tables import as_table
 from crossover_jax.trainer import data, models
 from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.core import program

@@ -26,8 +26,8 @@ import optax
 import crossover_jax as cj
 from benchmarks.network import hosts
 from crossover_jax import islands
-from crossover_jax.calibration import bits_per_second
-from crossover_jax.text import as_table
+from crossover_jax._base.text_tables import as_table
+from crossover_jax.costs.calibration import bits_per_second
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 
 LAYER = {

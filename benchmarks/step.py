@@ -23,7 +23,7 @@ import jax
 import numpy as np
 
 import crossover_jax as cj
-from crossover_jax.text import as_table
+from crossover_jax._base.text_tables import as_table
 from crossover_jax.trainer import data
 from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.core import program

@@ -3,19 +3,19 @@
 # ruff: noqa: F401  # imported for callers
 
 from crossover_jax import topology
-from crossover_jax.adam import gossip_adamw, scale_by_gossip_adam
-from crossover_jax.algorithms import Algorithm, as_optax, mix_after, mix_during, mix_relative, mix_with_momentum
-from crossover_jax.consensus import check_copies, consensus_distance
-from crossover_jax.copies import abstract_copies, copies, from_local, local_part, mean_over_workers, one_worker, split
-from crossover_jax.cuts import Cut, by_module, by_rows, by_size, whole
-from crossover_jax.deprecated import names as _old_names
-from crossover_jax.lars import lars, scale_by_trust_ratio
-from crossover_jax.mesh import make_mesh
-from crossover_jax.mixing import Mix, average, chain, every, gossip, is_channels, repeat
-from crossover_jax.optimizers import TrackFiniteState, apply_if_finite, track_finite
-from crossover_jax.outer_steps import outer
-from crossover_jax.periods import period
-from crossover_jax.presets import (
+from crossover_jax.algorithms.adam import gossip_adamw, scale_by_gossip_adam
+from crossover_jax.algorithms.algorithm import (
+    Algorithm,
+    as_optax,
+    mix_after,
+    mix_during,
+    mix_relative,
+    mix_with_momentum,
+)
+from crossover_jax.algorithms.lars import lars, scale_by_trust_ratio
+from crossover_jax.algorithms.optimizers import TrackFiniteState, apply_if_finite, track_finite
+from crossover_jax.algorithms.outer_steps import outer
+from crossover_jax.algorithms.presets import (
     advised,
     allreduce_sgd,
     crossover,
@@ -27,10 +27,27 @@ from crossover_jax.presets import (
     multi_gossip,
     sgp,
 )
-from crossover_jax.push_sum import push_sum
-from crossover_jax.resize import average_matrix, overlap_matrix, resize
-from crossover_jax.specs import fsdp_specs, on_mesh, state_specs
-from crossover_jax.workers import in_place, per_worker
+from crossover_jax.algorithms.push_sum import push_sum
+from crossover_jax.algorithms.resize import average_matrix, overlap_matrix, resize
+from crossover_jax.backends import gpus
+from crossover_jax.costs import plan
+from crossover_jax.deprecated import names as _old_names
+from crossover_jax.exchange.cuts import Cut, by_module, by_rows, by_size, whole
+from crossover_jax.exchange.mixing import Mix, average, chain, every, gossip, is_channels, repeat
+from crossover_jax.workers.consensus import check_copies, consensus_distance
+from crossover_jax.workers.mesh import make_mesh
+from crossover_jax.workers.periods import period
+from crossover_jax.workers.specs import fsdp_specs, on_mesh, state_specs
+from crossover_jax.workers.state import (
+    abstract_copies,
+    copies,
+    from_local,
+    local_part,
+    mean_over_workers,
+    one_worker,
+    split,
+)
+from crossover_jax.workers.step import in_place, per_worker
 
 __version__ = "0.5.0"
 

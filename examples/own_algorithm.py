@@ -1,8 +1,9 @@
 """Write your own algorithm, here a mix as elastic as a spring: x <- (1 − k) x + k W x + u, k from 0 to 1.
 
-An `Algorithm` is two pure functions on one worker's values. One line in the table of tests/test_algorithms.py tests it
-against the contract of all algorithms: the mean is kept, workers come to agree, equal workers stay equal, it compiles
-once, sends as many messages as promised, does the same on a mesh as simulated, and is plain optax with one worker.
+An `Algorithm` is two pure functions on one worker's values. One line in the table of
+tests/algorithms/test_algorithms.py tests it against the contract of all algorithms: the mean is kept, workers come to
+agree, equal workers stay equal, it compiles once, sends as many messages as promised, does the same on a mesh as
+simulated, and is plain optax with one worker.
 """
 
 import jax

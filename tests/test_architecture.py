@@ -6,85 +6,20 @@ import pathlib
 import pytest
 
 ROOT = pathlib.Path(__file__).parents[1]
-ALLOWED = {  # which of our modules each part of the library may import
-    "checks": set(),
-    "topology": {"checks"},
-    "leaves": {"axes"},
-    "axes": set(),
-    "traced": set(),
-    "compiled": set(),
-    "calibration": {"text"},
-    "lars": {"promotion", "leaves"},
-    "text": set(),
-    "plan": set(),
-    "profiles": set(),
-    "cuts": {"checks", "leaves"},
-    "wire": {"leaves"},
-    "specs": {"leaves"},
-    "_leafwise": set(),
-    "consensus": {"_leafwise", "leaves"},
-    "guard": {"axes", "traced"},
-    "mesh": {"axes", "checks", "leaves"},
-    "devices": {"axes"},
-    "_cpu_forms": {"lowering"},
-    "_convolutions": {"traced"},
-    "_chunks": {"_convolutions", "guard", "traced"},
-    "packing": {"_cpu_forms", "axes", "cuts", "devices", "leaves"},
-    "gpus": {"axes", "leaves"},
-    "schedules": {"compiled"},
-    "promotion": set(),
-    "cpu_hosts": {"axes", "leaves"},
-    "lowering": {"gpus", "axes", "cpu_hosts", "leaves", "topology", "wire"},
-    "steps": {"axes", "cpu_hosts", "leaves"},
-    "means": {"_cpu_forms", "axes", "leaves", "wire"},
-    "mixing": {"gpus", "axes", "checks", "cpu_hosts", "cuts", "leaves"}
-    | {"lowering", "means", "packing", "steps", "topology", "wire"},
-    "optimizers": {"_cpu_forms", "guard", "leaves"},
-    "references": {"gpus", "leaves", "mixing", "optimizers", "steps"},
-    "algorithms": {
-        "gpus",
-        "axes",
-        "checks",
-        "cpu_hosts",
-        "leaves",
-        "mixing",
-        "optimizers",
-        "packing",
-        "references",
-        "steps",
-    },
-    "push_sum": {"algorithms", "axes", "cuts", "leaves"} | {"lowering", "mixing", "optimizers", "packing", "topology"},
-    "outer_steps": {
-        "gpus",
-        "algorithms",
-        "axes",
-        "checks",
-        "leaves",
-        "mixing",
-        "optimizers",
-        "packing",
-        "references",
-        "steps",
-    },
-    "periods": {"checks", "leaves", "steps"},
-    "adam": {"promotion", "axes", "checks", "leaves"},
-    "presets": {"algorithms", "checks", "cuts", "leaves", "mixing", "optimizers"}
-    | {"outer_steps", "packing", "plan", "push_sum", "references", "topology"},
-    "resize": {"checks", "leaves", "optimizers", "push_sum"},
-    "copies": {"axes", "leaves", "mesh"},
-    "arguments": set(),
-    "workers": {"_chunks", "gpus", "arguments", "axes", "copies", "guard", "leaves", "mesh"},
-    "islands": {"checks", "cuts", "leaves", "text", "topology", "wire"},
-    "doctor": {"cuts", "lowering", "mixing", "plan", "profiles", "text", "topology", "workers"},
-    "commands": {"topology", "plan", "text", "islands", "doctor", "mesh"},
+ALLOWED = {  # which other folders each folder of the library may import
+    "_base": set(),
+    "_jaxpr": {"_base"},
+    "topology": {"_base"},
+    "backends": {"_base", "_jaxpr"},
+    "costs": {"_base", "_jaxpr"},
+    "exchange": {"_base", "_jaxpr", "backends", "topology"},
+    "workers": {"_base", "_jaxpr", "backends", "exchange"},
+    "algorithms": {"_base", "_jaxpr", "backends", "topology", "exchange", "costs"},
+    "islands": {"_base", "topology", "exchange"},
+    "commands": {"_base", "topology", "exchange", "costs", "workers", "islands"},
+    "deprecated": {"_base", "topology", "exchange", "algorithms", "commands"},  # it lies above what it forwards to
     "__main__": {"__version__", "commands", "deprecated"},  # and by name the one module of the trainer that was chosen
 }
-ALLOWED["deprecated"] = set(ALLOWED) - {
-    "__main__",
-    "commands",
-    "doctor",
-    "islands",
-}  # it lies above what it forwards to
 LIBRARIES = {"jax", "numpy", "optax", "jaxtyping"}
 FOR_THE_TRAINER = {"configs.py": {"ml_collections"}, "config_flags.py": {"absl", "ml_collections"}}  # in deprecated/
 EXTRAS = {
@@ -122,6 +57,17 @@ def test_imports_follow_the_arrows(path):
         assert first != "experiments"
         if part == "topology":
             assert first not in ("jax", "optax"), "topology is numpy only"
+
+
+def test_the_top_of_the_package_holds_only_folders():
+    assert {path.name for path in (ROOT / "crossover_jax").glob("*.py")} == {"__init__.py", "__main__.py"}
+
+
+@pytest.mark.parametrize("folder", ["_jaxpr", "topology", "backends", "costs", "exchange", "workers", "algorithms"])
+def test_a_folder_says_what_it_may_import(folder):
+    docstring = ast.get_docstring(ast.parse((ROOT / "crossover_jax" / folder / "__init__.py").read_text()))
+    sentence = docstring.partition("It imports")[2].partition(".")[0]
+    assert set(sentence.split("`")[1::2]) == ALLOWED[folder]
 
 
 def test_the_library_needs_jax_numpy_optax_and_jaxtyping_only():

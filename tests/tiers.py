@@ -47,7 +47,7 @@ def tiers_of(item):
     part = "library"
     if "island" in path or "sites" in path or "faults/" in path:
         part = "islands"
-    elif "trainer/" in path:
+    elif "trainer/" in path or path.startswith("tests/experiments/"):
         part = "trainer"
     if item.get_closest_marker("slow"):
         return {part}

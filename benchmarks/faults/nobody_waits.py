@@ -14,7 +14,7 @@ import numpy as np
 from benchmarks.faults import faults
 from benchmarks.faults.fleet import Fleet, environment
 from benchmarks.faults.measures import machine, spread, track
-from crossover_jax.text import as_table
+from crossover_jax._base.text_tables import as_table
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.workdir import METRICS
 

@@ -50,8 +50,8 @@ from benchmarks.faults.measures import AFTER_S, Track, machine, participation, r
 from benchmarks.faults.picture import draw
 from benchmarks.faults.sites import Finding
 from benchmarks.faults.watcher import Watcher, watching
+from crossover_jax._base.text_tables import as_table
 from crossover_jax.commands.parser import respelled
-from crossover_jax.text import as_table
 from crossover_jax.trainer import data, processes
 from crossover_jax.trainer.cli import flags, island_flags  # noqa: F401  # defines an island's flags
 from crossover_jax.trainer.files import csv_rows

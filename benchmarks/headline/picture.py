@@ -7,7 +7,7 @@ from matplotlib.axes import Axes
 
 from benchmarks.headline.results import LABELS, Row, by_seed
 from benchmarks.headline.settings import HOSTS
-from crossover_jax.calibration import bits_per_second
+from crossover_jax.costs.calibration import bits_per_second
 from crossover_jax.trainer.reporting import svg
 
 STYLES = {

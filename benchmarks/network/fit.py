@@ -12,7 +12,7 @@ import pathlib
 import sys
 from collections.abc import Sequence
 
-from crossover_jax.calibration import MEASURED, as_text, fit
+from crossover_jax.costs.calibration import MEASURED, as_text, fit
 from crossover_jax.trainer.files import csv_rows
 
 

@@ -22,7 +22,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from benchmarks.network.delay import delaying_switch
-from crossover_jax.calibration import bits_per_second
+from crossover_jax.costs.calibration import bits_per_second
 from crossover_jax.trainer.launch.supervisor import ProcessGroup, exit_code
 
 INSIDE = "CROSSOVER_JAX_LABORATORY"  # set for the process that holds the bridge

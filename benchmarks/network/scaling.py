@@ -41,11 +41,11 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from benchmarks.network import hosts, turns
 from crossover_jax import topology
-from crossover_jax.calibration import bits_per_second
-from crossover_jax.text import as_table
-from crossover_jax.traced import wire_bytes
+from crossover_jax._base.text_tables import as_table
+from crossover_jax.costs.calibration import bits_per_second
+from crossover_jax.costs.traced import wire_bytes
+from crossover_jax.exchange.wire import WIRES
 from crossover_jax.trainer.files import csv_rows
-from crossover_jax.wire import WIRES
 
 LEAVES = 8
 DEVICES = 2  # of a host in `hierarchical`

@@ -6,11 +6,11 @@ import pathlib
 
 import jax
 
-from crossover_jax import doctor
+from crossover_jax.commands import device_checks
 from crossover_jax.commands.declaration import Command, Flag, path, switch
 from crossover_jax.commands.outputs import writable
 from crossover_jax.commands.parser import require
-from crossover_jax.mesh import make_mesh
+from crossover_jax.workers.mesh import make_mesh
 
 COMMAND = Command(
     "doctor",
@@ -27,7 +27,7 @@ COMMAND = Command(
         Flag("--out", "FILE", "write everything that was found as JSON, to send", path),
         Flag("--profile", "DIR", "record an exchange beside products, and read its overlap", path),
     ),
-    ("--devices 8", "--distributed --out doctor.json"),
+    ("--devices 8", "--distributed --out device_checks.json"),
 )
 
 
@@ -49,9 +49,9 @@ def run(args: argparse.Namespace) -> str:
     fits = workers > 0 and found % workers == 0
     require("workers", workers, fits, f"divide the number of devices, {found} (`--devices` makes virtual ones)")
     inner = {"device": found // workers} if workers < found else None
-    report = doctor.examine(make_mesh(workers, inner), megabytes=args.megabytes, profile=args.profile)
+    report = device_checks.examine(make_mesh(workers, inner), megabytes=args.megabytes, profile=args.profile)
     if jax.process_index():
         return f"process {jax.process_index()} is done; the first one tells."
     if out is not None:
         out.write_text(json.dumps(report, indent=1))
-    return doctor.as_text(report)
+    return device_checks.as_text(report)

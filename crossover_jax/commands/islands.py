@@ -4,11 +4,11 @@ import argparse
 import json
 import sys
 
+from crossover_jax._base.text_tables import as_table
 from crossover_jax.commands.declaration import Command, Flag, path, switch
 from crossover_jax.islands import keys, view
 from crossover_jax.islands.roster import OBSERVER, directory, roster_of
 from crossover_jax.islands.transport import Tls
-from crossover_jax.text import as_table
 
 VIEW = Command(
     "islands",

@@ -2,10 +2,10 @@
 
 import argparse
 
-from crossover_jax import plan
+from crossover_jax._base.text_tables import as_table
 from crossover_jax.commands.declaration import Command, Flag, switch
 from crossover_jax.commands.parser import require
-from crossover_jax.text import as_table
+from crossover_jax.costs import plan
 
 COMMAND = Command(
     "plan",

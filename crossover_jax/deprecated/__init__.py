@@ -3,6 +3,7 @@
 No other file knows these spellings. For the library, `names.install` serves them when `crossover_jax` is imported:
 
 * `names`: names that moved or were renamed, and what `from crossover_jax import *` gives.
+* `library_modules`: the paths of modules that moved into folders.
 * `calls`: arguments that were renamed, reordered or dropped.
 * `functions`: functions that have no successor of the same signature.
 * `old_modules/`: modules that are gone.
@@ -10,7 +11,7 @@ No other file knows these spellings. For the library, `names.install` serves the
 The other files serve the trainer and the command line, which import them when they run.
 """
 
-from crossover_jax.checks import warn_caller
+from crossover_jax._base.checks import warn_caller
 
 
 def warn(message: str) -> None:

@@ -8,35 +8,37 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from crossover_jax import algorithms, mixing, presets, topology
-from crossover_jax.algorithms import Algorithm, Optimizer
-from crossover_jax.checks import warn_caller
-from crossover_jax.cuts import Cut
+from crossover_jax import topology
+from crossover_jax._base.checks import warn_caller
+from crossover_jax._base.leaves import PyTree
+from crossover_jax.algorithms import algorithm, presets
+from crossover_jax.algorithms.algorithm import Algorithm, Optimizer
 from crossover_jax.deprecated import warn
 from crossover_jax.deprecated.functions import pool_size
-from crossover_jax.leaves import PyTree
-from crossover_jax.mixing import AnyMix, Mix, as_mix
+from crossover_jax.exchange import mixing
+from crossover_jax.exchange.cuts import Cut
+from crossover_jax.exchange.mixing import AnyMix, Mix, as_mix
 
 Function = Callable[..., Any]
 
 # Function -> old keyword -> today's.
 KEYWORDS = {
-    "algorithms.mix_relative": {"renew": "renew_every"},
-    "algorithms.mix_with_momentum": {"of_momentum": "momentum_mix"},
-    "copies.abstract_copies": {"tree_or_function": "tree", "where": "workers"},
-    "copies.copies": {"where": "workers"},
-    "copies.from_local": {"where": "workers"},
-    "copies.local_part": {"where": "workers"},
-    "copies.split": {"where": "workers"},
-    "mixing.average": {"where": "leaves"},
-    "mixing.exchange": {"where": "leaves"},
-    "mixing.gossip": {"where": "leaves"},
-    "mixing.map_packed": {"where": "leaves"},
-    "presets.crossover": {"where": "leaves"},  # `crossover_sgd` hands its keywords to it
-    "push_sum.push_sum": {"where": "leaves"},
+    "algorithms.algorithm.mix_relative": {"renew": "renew_every"},
+    "algorithms.algorithm.mix_with_momentum": {"of_momentum": "momentum_mix"},
+    "workers.state.abstract_copies": {"tree_or_function": "tree", "where": "workers"},
+    "workers.state.copies": {"where": "workers"},
+    "workers.state.from_local": {"where": "workers"},
+    "workers.state.local_part": {"where": "workers"},
+    "workers.state.split": {"where": "workers"},
+    "exchange.mixing.average": {"where": "leaves"},
+    "exchange.mixing.exchange": {"where": "leaves"},
+    "exchange.mixing.gossip": {"where": "leaves"},
+    "exchange.mixing.map_packed": {"where": "leaves"},
+    "algorithms.presets.crossover": {"where": "leaves"},  # `crossover_sgd` hands its keywords to it
+    "algorithms.push_sum.push_sum": {"where": "leaves"},
     "topology.graphs.base": {"max_degree": "peers"},
-    "wire.check_wire": {"wire": "name"},
-    "workers.per_worker": {"where": "workers"},
+    "exchange.wire.check_wire": {"wire": "name"},
+    "workers.step.per_worker": {"where": "workers"},
 }
 ORDERS = ("during", "local_steps", "rounds", "momentum_rounds", "renew")  # keywords of `crossover_sgd`
 
@@ -169,12 +171,12 @@ def _in_order(
     mix = mixing.every(local_steps, mixing.repeat(rounds, once))
     if momentum_rounds:
         momentum_mix = mixing.every(local_steps, mixing.repeat(momentum_rounds, once))
-        return algorithms.mix_with_momentum(optimizer, mix, momentum_mix)
+        return algorithm.mix_with_momentum(optimizer, mix, momentum_mix)
     if renew:
-        return algorithms.mix_relative(optimizer, mix, renew)
+        return algorithm.mix_relative(optimizer, mix, renew)
     if during:
-        return algorithms.mix_during(optimizer, mix)
-    return algorithms.mix_after(optimizer, mix)
+        return algorithm.mix_during(optimizer, mix)
+    return algorithm.mix_after(optimizer, mix)
 
 
 def crossover_sgd_phases(
@@ -196,15 +198,15 @@ def crossover_sgd_phases(
         return today(optimizer, num_workers, axis=axis, specs=specs)
     pool = topology.exponential(num_workers)
     mix = presets.crossover(num_workers, pool=pool, table=topology.rotate, axis=axis, specs=specs)
-    return algorithms.mix_during(optimizer, mix)
+    return algorithm.mix_during(optimizer, mix)
 
 
 ADAPTERS: dict[str, Function] = {
-    "algorithms.mix_relative": mix_relative,
-    "mixing.every": every,
-    "mixing.exchange": exchange,
-    "mixing.gossip": gossip,
-    "presets.crossover_sgd": crossover_sgd,
-    "presets.crossover_sgd_phases": crossover_sgd_phases,
-    "push_sum.push_sum": push_sum,
+    "algorithms.algorithm.mix_relative": mix_relative,
+    "exchange.mixing.every": every,
+    "exchange.mixing.exchange": exchange,
+    "exchange.mixing.gossip": gossip,
+    "algorithms.presets.crossover_sgd": crossover_sgd,
+    "algorithms.presets.crossover_sgd_phases": crossover_sgd_phases,
+    "algorithms.push_sum.push_sum": push_sum,
 }

@@ -4,7 +4,7 @@ import argparse
 import os
 from collections.abc import Sequence
 
-from crossover_jax import calibration
+from crossover_jax.costs import calibration
 
 
 def answer(words: Sequence[str]) -> str | None:

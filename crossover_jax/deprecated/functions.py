@@ -8,17 +8,17 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from crossover_jax.axes import check_axis
-from crossover_jax.cuts import Cut
-from crossover_jax.leaves import PyTree, flatten, is_key, on_automatic_axes, seal, travels
-from crossover_jax.lowering import row_at
-from crossover_jax.optimizers import is_tracker
-from crossover_jax.packing import Leaves, map_packed
-from crossover_jax.push_sum import PushSumState, _pushed, _unbiased
-from crossover_jax.steps import Step
+from crossover_jax._base.axes import check_axis
+from crossover_jax._base.leaves import PyTree, flatten, is_key, on_automatic_axes, seal, travels
+from crossover_jax.algorithms.optimizers import is_tracker
+from crossover_jax.algorithms.push_sum import PushSumState, _pushed, _unbiased
+from crossover_jax.exchange.cuts import Cut
+from crossover_jax.exchange.intervals import Step
+from crossover_jax.exchange.lowering import row_at
+from crossover_jax.exchange.packing import Leaves, map_packed
+from crossover_jax.exchange.wire import Wire
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table
-from crossover_jax.wire import Wire
 
 
 def check_counters(tree: PyTree) -> None:

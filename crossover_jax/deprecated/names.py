@@ -7,8 +7,8 @@ import pkgutil
 from types import ModuleType
 from typing import Any
 
-from crossover_jax.checks import frame_of_caller
-from crossover_jax.deprecated import calls, old_modules, warn
+from crossover_jax._base.checks import frame_of_caller
+from crossover_jax.deprecated import calls, library_modules, old_modules, warn
 
 PACKAGE = "crossover_jax"
 IN_TOPOLOGY = (
@@ -30,20 +30,20 @@ MOVED = {
         "average_grads": "allreduce_sgd",
         "mix_all": "mix_with_momentum",
     },
-    "cuts": {"widened": "leaves.widened"},
-    "mixing": {"vary": "axes.vary"},
+    "cuts": {"widened": "_base.leaves.widened"},
+    "mixing": {"vary": "_base.axes.vary"},
     "plan": {
-        "Fit": "calibration.Fit",
-        "MEASURED": "calibration.MEASURED",
-        "UNITS": "calibration.UNITS",
-        "as_table": "text.as_table",
-        "bits_per_second": "calibration.bits_per_second",
-        "fit": "calibration.fit",
-        "read": "calibration.read",
+        "Fit": "costs.calibration.Fit",
+        "MEASURED": "costs.calibration.MEASURED",
+        "UNITS": "costs.calibration.UNITS",
+        "as_table": "_base.text_tables.as_table",
+        "bits_per_second": "costs.calibration.bits_per_second",
+        "fit": "costs.calibration.fit",
+        "read": "costs.calibration.read",
     },
     "compiled": {
-        "operations": "traced.operations",
-        "wire_bytes": "traced.wire_bytes",
+        "operations": "costs.traced.operations",
+        "wire_bytes": "costs.traced.wire_bytes",
     },
     "presets": {"pool_size": "deprecated.functions.pool_size"},
     "push_sum": {
@@ -51,7 +51,7 @@ MOVED = {
         "unbias": "deprecated.functions.unbias",
     },
     "resize": {"check_counters": "deprecated.functions.check_counters"},
-    "topology.pool": {"at_least": "checks.at_least"},
+    "topology.pool": {"at_least": "_base.checks.at_least"},
     "wire": {
         "decode": "deprecated.functions.decode",
         "encode": "deprecated.functions.encode",
@@ -74,16 +74,18 @@ IMPORTED = {
     "sys": "sys",
     "Any": "typing:Any",
 }
+NEW_FOLDERS = ("backends", "costs", "exchange")  # `import *` must not replace a program's own names by them
 
 
 def install() -> None:
     """Make the package answer to old spellings. Its `__init__` calls this last; today's spellings stay as they are."""
     package = _module("")
     package.__path__.extend(old_modules.__path__)
+    library_modules.install()
     for path in calls.KEYWORDS.keys() | calls.ADAPTERS.keys():
         _accept_old_calls(path)
     # Without `__all__`, `import *` would miss the names that only `__getattr__` knows.
-    public = [name for name in vars(package) if not name.startswith("_")]
+    public = [name for name in vars(package) if not name.startswith("_") and name not in NEW_FOLDERS]
     vars(package)["__all__"] = sorted({*public, *MOVED[""], *IMPORTED})
     for path in MOVED:
         vars(_module(path))["__getattr__"] = functools.partial(_old_name, path)
@@ -105,6 +107,8 @@ def _old_name(path: str, name: str) -> Any:
     if module == PACKAGE and name in IMPORTED:
         return pkgutil.resolve_name(IMPORTED[name])
     if name not in MOVED[path]:
+        if path in library_modules.REPLACED and name in (names := vars(_module(library_modules.REPLACED[path]))):
+            return names[name]
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     new = MOVED[path][name]
     if new.startswith("deprecated."):

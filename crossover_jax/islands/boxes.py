@@ -9,7 +9,7 @@ import jax
 import numpy as np
 from jax import lax
 
-from crossover_jax.cuts import Packing
+from crossover_jax.exchange.cuts import Packing
 
 LARGEST_MESSAGE = 1 << 21  # elements
 Shape = tuple[int, ...]

@@ -9,10 +9,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from crossover_jax._base.leaves import widened
+from crossover_jax.exchange.wire import BLOCK, LARGEST, Wire
 from crossover_jax.islands.boxes import Box
 from crossover_jax.islands.layout import Segment
-from crossover_jax.leaves import widened
-from crossover_jax.wire import BLOCK, LARGEST, Wire
 
 
 class Vector(NamedTuple):

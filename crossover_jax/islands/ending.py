@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from crossover_jax._base.leaves import PyTree, widened
 from crossover_jax.islands.heads import FINAL, MEAN, as_dict, is_island
 from crossover_jax.islands.node import Node
 from crossover_jax.islands.spreading import Plan, Spread, digest_of, plan_in
 from crossover_jax.islands.state import Pieces, Receiver, Spoiled
 from crossover_jax.islands.stream import Head, LinkError
-from crossover_jax.leaves import PyTree, widened
 
 log = logging.getLogger("crossover_jax.islands")
 READY, AVERAGING, AVERAGED = "ready", "averaging", "averaged"

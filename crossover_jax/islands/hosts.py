@@ -11,7 +11,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 from jaxtyping import Array
 
-from crossover_jax.leaves import PyTree
+from crossover_jax._base.leaves import PyTree
 
 HEAD_BYTES = 16384  # of the first host's message, and of an address: all hosts must send equally many bytes
 PART_BYTES = 1 << 28  # of a state that travels through the devices

@@ -14,8 +14,9 @@ from typing import Any
 import jax
 import numpy as np
 
-from crossover_jax.checks import at_least
-from crossover_jax.cuts import Cut, check_cut
+from crossover_jax._base.checks import at_least
+from crossover_jax._base.leaves import PyTree, travels
+from crossover_jax.exchange.cuts import Cut, check_cut
 from crossover_jax.islands import arguments, boxes, ending
 from crossover_jax.islands.census import Census
 from crossover_jax.islands.comparing import Comparisons
@@ -34,7 +35,6 @@ from crossover_jax.islands.state import Pieces, Receiver, told
 from crossover_jax.islands.stream import Head
 from crossover_jax.islands.sweep import Sweep
 from crossover_jax.islands.transport import Tcp, Tls, Transport
-from crossover_jax.leaves import PyTree, travels
 
 log = logging.getLogger("crossover_jax.islands")
 BUFFER = 1 << 26  # bytes; or a sixteenth of the parameters' own, if that is more

@@ -7,7 +7,8 @@ import time
 from collections.abc import Coroutine
 from typing import Any
 
-from crossover_jax.cuts import whole
+from crossover_jax._base.leaves import PyTree
+from crossover_jax.exchange.cuts import whole
 from crossover_jax.islands.ending import Mean
 from crossover_jax.islands.heads import PARAMS, as_dict, hosts_in, is_address, is_island
 from crossover_jax.islands.layout import Layout
@@ -17,7 +18,6 @@ from crossover_jax.islands.roster import OBSERVER, Roster, through
 from crossover_jax.islands.state import Pieces, Receiver, Spoiled
 from crossover_jax.islands.stream import Head, LinkError, OtherVersion
 from crossover_jax.islands.transport import Tcp, Tls
-from crossover_jax.leaves import PyTree
 
 _NOT_FINITE = "its parameters must be finite, and are not"
 _NOTHING = Layout("", "", (), lambda segment, offered, *_: offered, lambda segment, bits: 0.0)

@@ -8,7 +8,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding
 
-from crossover_jax.cuts import Cut
+from crossover_jax._base.leaves import Constant, PyTree, flatten, seal, travels
+from crossover_jax.exchange.cuts import Cut
+from crossover_jax.exchange.wire import Wire, check_wire
 from crossover_jax.islands import boxes, coding
 from crossover_jax.islands.boxes import Box
 from crossover_jax.islands.coding import Vector
@@ -16,8 +18,6 @@ from crossover_jax.islands.hosts import Hosts
 from crossover_jax.islands.layout import PROTOCOL, Layout, Segment, digest
 from crossover_jax.islands.ledger import Arrival
 from crossover_jax.islands.reference import largest_of, reference_of
-from crossover_jax.leaves import Constant, PyTree, flatten, seal, travels
-from crossover_jax.wire import Wire, check_wire
 
 SMALL = 4  # a model of at most so many of the largest messages is packed whole
 Squares = dict[range, Any]  # ‖theirs − mine‖² of some segments

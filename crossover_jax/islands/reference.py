@@ -8,8 +8,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from crossover_jax._base.leaves import PyTree, flatten, travels
 from crossover_jax.islands.layout import digest
-from crossover_jax.leaves import PyTree, flatten, travels
 
 
 class Reference(NamedTuple):

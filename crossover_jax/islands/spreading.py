@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from crossover_jax._base.leaves import widened
 from crossover_jax.islands.handover import WORKING
 from crossover_jax.islands.heads import is_island, is_weight, short
 from crossover_jax.islands.node import Node
 from crossover_jax.islands.stream import Head, LinkError, bytes_of
 from crossover_jax.islands.transport import Conversation
-from crossover_jax.leaves import widened
 
 CHUNK = 1 << 18  # values in a message
 BLOCK = 256  # differences that share a scale

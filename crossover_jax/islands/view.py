@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, TypeGuard
 
+from crossover_jax._base.text_tables import as_table
 from crossover_jax.islands.census import is_row
 from crossover_jax.islands.clock import Clock
 from crossover_jax.islands.heads import as_dict, is_island, short
@@ -13,7 +14,6 @@ from crossover_jax.islands.observe import look
 from crossover_jax.islands.roster import Roster
 from crossover_jax.islands.stream import Head
 from crossover_jax.islands.transport import Tls
-from crossover_jax.text import as_table
 
 TIMEOUT = 5.0  # seconds that one island may take to answer
 HEADER = ("island", "steps", "clock", "age", "participation", "delivered", "distance", "state from")

@@ -1,4 +1,7 @@
-"""Who receives from whom, and when: numpy only, the same on every host."""
+"""Who receives from whom, and when: numpy only, the same on every host.
+
+It imports `_base`, of which it takes only the checks of arguments.
+"""
 # ruff: noqa: F401  # imported for callers
 
 from crossover_jax.topology.graphs import base, complete, exponential, hypercube, ring

@@ -10,7 +10,7 @@ import math
 import numpy as np
 from jaxtyping import Bool, Int
 
-from crossover_jax.checks import at_least
+from crossover_jax._base.checks import at_least
 from crossover_jax.topology.graphs import ring
 from crossover_jax.topology.pool import Pool
 

@@ -6,7 +6,7 @@ Numpy draws them: the same on every host, in every JAX version and after every r
 import numpy as np
 from jaxtyping import Int
 
-from crossover_jax.checks import at_least
+from crossover_jax._base.checks import at_least
 
 Table = Int[np.ndarray, "period segments"]
 

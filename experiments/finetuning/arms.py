@@ -7,7 +7,7 @@ import jax
 import optax
 
 import crossover_jax as cj
-from crossover_jax.adam import Scalar, scale_by_gossip_adam
+from crossover_jax.algorithms.adam import Scalar, scale_by_gossip_adam
 
 PyTree = Any
 WORKERS = 4

@@ -9,7 +9,7 @@ import numpy as np
 import optax
 
 import crossover_jax as cj
-from crossover_jax.traced import wire_bytes
+from crossover_jax.costs.traced import wire_bytes
 from crossover_jax.trainer.tasks import variables
 from experiments.finetuning import arms
 from experiments.finetuning.arms import WORKERS

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from crossover_jax.text import as_table
+from crossover_jax._base.text_tables import as_table
 
 COORDINATES = 4  # per segment
 CURVATURE = np.geomspace(0.2, 1.0, COORDINATES)

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 import crossover_jax as cj
-from crossover_jax.steps import Step
+from crossover_jax.exchange.intervals import Step
 
 PyTree = Any
 

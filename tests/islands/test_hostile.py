@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from crossover_jax.cuts import by_size
+from crossover_jax.exchange.cuts import by_size
 from crossover_jax.islands import Island, Superseded, keys, static
 from crossover_jax.islands.layout import PROTOCOL
 from crossover_jax.islands.ledger import Publication

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 from crossover_jax import whole
+from crossover_jax.exchange.wire import Wire
 from crossover_jax.islands import NoState, static
 from crossover_jax.islands.ledger import Arrival
 from crossover_jax.islands.payload import Payload
 from crossover_jax.islands.simulated import Network, SimulatedIsland
-from crossover_jax.wire import Wire
 from tests.islands.helpers import run
 
 FIRST = jnp.asarray(np.random.default_rng(0).standard_normal(512), jnp.bfloat16)

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import pytest
 
 from crossover_jax.__main__ import main
-from crossover_jax.cuts import by_size
+from crossover_jax.exchange.cuts import by_size
 from crossover_jax.islands import Island, directory, keys, view
 from crossover_jax.islands.transport import Tls
 

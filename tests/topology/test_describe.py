@@ -11,9 +11,9 @@ from PIL import Image
 
 import crossover_jax as cj
 from crossover_jax.__main__ import TOPOLOGIES, main
+from crossover_jax.costs.traced import trace_worker
 from crossover_jax.topology import derangements, exponential, pull
 from crossover_jax.topology.describe import as_text, describe, draw
-from crossover_jax.traced import trace_worker
 
 
 def run(capsys, *argv):

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 import crossover_jax as cj
+from crossover_jax.algorithms.optimizers import is_tracker
 from crossover_jax.deprecated.checkpoints import stored_like
-from crossover_jax.optimizers import is_tracker
 from crossover_jax.trainer import checkpoints, data, export
 from crossover_jax.trainer.checkpoints.reading import record_digest
 from crossover_jax.trainer.core.program import make_program

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from benchmarks.network import hosts
 from benchmarks.network.defaults import in_jax, results
 from benchmarks.network.defaults.job import IN_TORCH, Job
-from crossover_jax.calibration import bits_per_second
+from crossover_jax.costs.calibration import bits_per_second
 from crossover_jax.trainer.files import csv_rows
 
 # By megabytes of the model. The steps of a series are whole cycles of Decent-DP's three peers.

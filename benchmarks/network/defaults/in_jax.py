@@ -10,8 +10,8 @@ from jax.experimental import multihost_utils
 
 import crossover_jax as cj
 from benchmarks.network.defaults.job import LEARNING_RATE, MOMENTUM, Job, batch_of, first_layers
-from crossover_jax import plan
-from crossover_jax.calibration import bits_per_second
+from crossover_jax.costs import plan
+from crossover_jax.costs.calibration import bits_per_second
 
 PyTree = Any
 LATENCY = 1e-4  # seconds, as `--link` assumes

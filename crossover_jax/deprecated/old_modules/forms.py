@@ -1,16 +1,16 @@
-"""`crossover_jax.forms` of version 0.1: today `crossover_jax.lowering`, which takes a `Wire` in place of its name."""
+"""`crossover_jax.forms` of version 0.1: today `exchange.lowering`, which takes a `Wire` in place of its name."""
 
 from jax import Array
 
-from crossover_jax import lowering
-from crossover_jax.axes import is_simulated as is_simulated
-from crossover_jax.lowering import Channels, Pieces
-from crossover_jax.lowering import row_at as row_at
-from crossover_jax.lowering import static_channels as static_channels
-from crossover_jax.lowering import traced_channels as traced_channels
+from crossover_jax._base.axes import is_simulated as is_simulated
+from crossover_jax.exchange import lowering
+from crossover_jax.exchange.lowering import Channels, Pieces
+from crossover_jax.exchange.lowering import row_at as row_at
+from crossover_jax.exchange.lowering import static_channels as static_channels
+from crossover_jax.exchange.lowering import traced_channels as traced_channels
+from crossover_jax.exchange.wire import Wire
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table
-from crossover_jax.wire import Wire
 
 
 def by_channels(

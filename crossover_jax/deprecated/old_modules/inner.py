@@ -1,4 +1,4 @@
-"""`crossover_jax.inner` of version 0.1: today `crossover_jax.devices`."""
+"""`crossover_jax.inner` of version 0.1: today `crossover_jax.exchange.shards`."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -6,12 +6,12 @@ from typing import Any
 from jax import Array
 from jax.sharding import PartitionSpec
 
-from crossover_jax import devices
+from crossover_jax.exchange import shards
 
-Part = devices.OnParts
+Part = shards.OnParts
 
 
 def on_parts(
     function: Part, leaves: list[Array], specs: Sequence[PartitionSpec | None], axis: str, *shared: Any
 ) -> list[Array]:
-    return devices.on_parts(function, leaves, specs, axis, replicated=shared, results=1)
+    return shards.on_parts(function, leaves, specs, axis, replicated=shared, results=1)

@@ -9,10 +9,10 @@ import jax.numpy as jnp
 import numpy as np
 
 import crossover_jax as cj
-from crossover_jax.algorithms import params_as_they_are
-from crossover_jax.leaves import flatten, widened
-from crossover_jax.push_sum import PushSumState
-from crossover_jax.traced import trace_worker
+from crossover_jax._base.leaves import flatten, widened
+from crossover_jax.algorithms.algorithm import params_as_they_are
+from crossover_jax.algorithms.push_sum import PushSumState
+from crossover_jax.costs.traced import trace_worker
 from crossover_jax.trainer.checkpoints.pieces import Box, StoredLeaves, blocks
 from crossover_jax.trainer.core.step import TrainState
 

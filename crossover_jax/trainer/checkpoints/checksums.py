@@ -12,8 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from crossover_jax._leafwise import stacked_results
-from crossover_jax.leaves import travels
+from crossover_jax._base.leafwise import stacked_results
+from crossover_jax._base.leaves import travels
 
 PyTree = Any
 Summary = tuple[jax.Array, jax.Array, jax.Array]  # two checksums, and whether all values are finite

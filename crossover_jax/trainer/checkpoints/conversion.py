@@ -9,7 +9,7 @@ import optax
 from jax.sharding import Mesh
 from ml_collections import ConfigDict
 
-from crossover_jax.adam import ScaleByGossipAdamState
+from crossover_jax.algorithms.adam import ScaleByGossipAdamState
 from crossover_jax.trainer.configs.keys import ALGORITHMS, DEFAULTS, OPTIMIZERS
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import Program, program_of

@@ -3,7 +3,7 @@
 from typing import Any
 
 import crossover_jax as cj
-from crossover_jax.algorithms import params_as_they_are
+from crossover_jax.algorithms.algorithm import params_as_they_are
 from crossover_jax.trainer.task import Task, language_model_of
 
 

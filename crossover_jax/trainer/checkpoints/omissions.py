@@ -15,7 +15,7 @@ import jax
 import numpy as np
 from jax.sharding import SingleDeviceSharding
 
-from crossover_jax.leaves import flatten
+from crossover_jax._base.leaves import flatten
 from crossover_jax.trainer.tasks.variables import by_name
 
 PyTree = Any

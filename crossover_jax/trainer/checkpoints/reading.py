@@ -13,9 +13,9 @@ from etils import epath
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from crossover_jax._base.leaves import flatten
+from crossover_jax.algorithms.optimizers import is_tracker
 from crossover_jax.deprecated import checkpoints as old_formats
-from crossover_jax.leaves import flatten
-from crossover_jax.optimizers import is_tracker
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints import omissions
 from crossover_jax.trainer.checkpoints.checksums import inspect

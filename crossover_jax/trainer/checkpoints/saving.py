@@ -14,7 +14,7 @@ import jax
 import numpy as np
 import orbax.checkpoint as ocp
 
-from crossover_jax.leaves import flatten
+from crossover_jax._base.leaves import flatten
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints import costs, folders, omissions
 from crossover_jax.trainer.checkpoints.checksums import inspect

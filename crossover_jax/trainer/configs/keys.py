@@ -6,8 +6,8 @@ type is None by default, and takes None on the command line too: `--config.cross
 
 from functools import partial
 
+from crossover_jax.exchange.wire import WIRES
 from crossover_jax.trainer.configs.declaration import ABSENT, Check, Key, Reader, group, one_of
-from crossover_jax.wire import WIRES
 
 COUNT = Check("at least 1", lambda value: value >= 1)
 POSITIVE = Check("positive", lambda value: value > 0)

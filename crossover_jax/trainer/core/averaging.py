@@ -10,11 +10,11 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax._leafwise import stacked_results
-from crossover_jax.algorithms import RelativeState
-from crossover_jax.leaves import flatten, travels
-from crossover_jax.optimizers import difference
-from crossover_jax.outer_steps import RelativeOuterState
+from crossover_jax._base.leafwise import stacked_results
+from crossover_jax._base.leaves import flatten, travels
+from crossover_jax.algorithms.algorithm import RelativeState
+from crossover_jax.algorithms.optimizers import difference
+from crossover_jax.algorithms.outer_steps import RelativeOuterState
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.models.segments import fine
 

@@ -19,9 +19,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax import Algorithm, per_worker
-from crossover_jax.algorithms import params_as_they_are
-from crossover_jax.copies import deal_out
-from crossover_jax.mesh import shardings_of
+from crossover_jax.algorithms.algorithm import params_as_they_are
 from crossover_jax.trainer import data, processes, user_code
 from crossover_jax.trainer.core.algorithms import narrow_wire
 from crossover_jax.trainer.core.averaging import Model, by_segment, mean_and_distances, shared_reference
@@ -32,6 +30,8 @@ from crossover_jax.trainer.hardware.memory import bytes_per_chip
 from crossover_jax.trainer.task import LossFunction, Task, Variables
 from crossover_jax.trainer.tasks import builtin
 from crossover_jax.trainer.tasks.loss import Totals, totals
+from crossover_jax.workers.mesh import shardings_of
+from crossover_jax.workers.state import deal_out
 
 PyTree = Any
 Row = dict[str, float]

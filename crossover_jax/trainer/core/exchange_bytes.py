@@ -12,7 +12,7 @@ import numpy as np
 from jax.extend import core
 
 import crossover_jax as cj
-from crossover_jax import traced
+from crossover_jax.costs import traced
 from crossover_jax.trainer.core.algorithms import own_keys, recipe_of
 
 PyTree = Any

@@ -11,7 +11,7 @@ import optax
 from jax import lax
 
 import crossover_jax as cj
-from crossover_jax.promotion import with_standard_promotion
+from crossover_jax._base.promotion import with_standard_promotion
 from crossover_jax.trainer.models import HEAD
 
 PyTree = Any

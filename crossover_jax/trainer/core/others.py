@@ -9,8 +9,8 @@ import optax
 
 import crossover_jax as cj
 from crossover_jax import topology
-from crossover_jax.algorithms import is_like
-from crossover_jax.cpu_hosts import InTurn
+from crossover_jax.algorithms.algorithm import is_like
+from crossover_jax.backends.cpu_hosts import InTurn
 
 PyTree = Any
 

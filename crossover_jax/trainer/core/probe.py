@@ -9,7 +9,8 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax import plan, topology
+from crossover_jax import topology
+from crossover_jax.costs import plan
 from crossover_jax.trainer import processes
 
 SMALL_MESSAGES = 8

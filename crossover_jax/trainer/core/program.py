@@ -14,7 +14,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax.leaves import flatten, spec_of_each_leaf
+from crossover_jax._base.leaves import flatten, spec_of_each_leaf
 from crossover_jax.trainer import data, processes
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.evaluate import batch_axes

@@ -10,11 +10,11 @@ import ml_collections
 from jax.sharding import NamedSharding, Sharding
 from jax.sharding import PartitionSpec as P
 
-from crossover_jax.leaves import travels
+from crossover_jax._base.leaves import travels
+from crossover_jax.exchange.wire import Wire
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.core.algorithms import narrow_wire, own_keys, recipe_of, sends_differences
 from crossover_jax.trainer.task import Task
-from crossover_jax.wire import Wire
 
 PyTree = Any
 SAMPLE = 1 << 14  # values of each shard from which its rounding error is estimated

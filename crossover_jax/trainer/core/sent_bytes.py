@@ -11,7 +11,7 @@ import jax
 import ml_collections
 import numpy as np
 
-from crossover_jax.traced import wire_bytes
+from crossover_jax.costs.traced import wire_bytes
 from crossover_jax.trainer.core.averaging import mean_on_worker, shared_reference
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.exchange_bytes import bytes_by_step

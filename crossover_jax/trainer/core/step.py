@@ -13,9 +13,9 @@ from jax.sharding import Mesh
 
 from crossover_jax import Algorithm, per_worker
 from crossover_jax import period as period_of
-from crossover_jax._convolutions import with_channels_last
-from crossover_jax._cpu_forms import concatenate
-from crossover_jax.optimizers import is_tracker
+from crossover_jax._jaxpr.convolutions import with_channels_last
+from crossover_jax.algorithms.optimizers import is_tracker
+from crossover_jax.backends.cpu_forms import concatenate
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.models.language import sharding
 

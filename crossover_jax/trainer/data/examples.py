@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from crossover_jax.leaves import flatten
+from crossover_jax._base.leaves import flatten
 from crossover_jax.trainer.data.containers import ArrowColumns, as_pytree, has_batched_read, is_record
 from crossover_jax.trainer.data.split import Draw, Split
 

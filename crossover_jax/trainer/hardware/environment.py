@@ -2,7 +2,7 @@
 
 import os
 
-from crossover_jax.gpus import LAUNCH_ORDER
+from crossover_jax.backends.gpus import LAUNCH_ORDER
 from crossover_jax.trainer.hardware.memory import enlarge_pool
 from crossover_jax.trainer.processes import changes
 

@@ -14,7 +14,7 @@ import ml_collections
 import numpy as np
 import optax
 
-from crossover_jax.adam import ScaleByGossipAdamState
+from crossover_jax.algorithms.adam import ScaleByGossipAdamState
 from crossover_jax.trainer import processes
 
 PyTree = Any

@@ -14,11 +14,11 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax._chunks import PLANNED_DEVICE, Device
-from crossover_jax.axes import holding
-from crossover_jax.compiled import collectives, in_flight, traffic
-from crossover_jax.schedules import overlap
-from crossover_jax.traced import operations
+from crossover_jax._base.axes import holding
+from crossover_jax._jaxpr.chunks import PLANNED_DEVICE, Device
+from crossover_jax.costs.compiled import collectives, in_flight, traffic
+from crossover_jax.costs.overlap import overlap
+from crossover_jax.costs.traced import operations
 from crossover_jax.trainer.core.algorithms import make_algorithm, narrow_wire, own_keys, recipe_of, sends_differences
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_at

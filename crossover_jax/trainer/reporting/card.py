@@ -3,7 +3,7 @@
 import json
 from typing import Any
 
-from crossover_jax.leaves import flatten
+from crossover_jax._base.leaves import flatten
 from crossover_jax.trainer import data
 from crossover_jax.trainer.quoting import for_markdown
 from crossover_jax.trainer.reporting import report

@@ -5,7 +5,7 @@ from typing import Any
 
 import jax
 
-from crossover_jax.traced import operations
+from crossover_jax.costs.traced import operations
 from crossover_jax.trainer.hardware import memory
 from crossover_jax.trainer.hardware.gpus import GPUS
 from crossover_jax.trainer.models.language.architecture import flops_per_token

@@ -6,7 +6,7 @@ from typing import Any
 import jax
 from ml_collections import ConfigDict
 
-from crossover_jax import plan
+from crossover_jax.costs import plan
 from crossover_jax.trainer import models, processes, tasks
 from crossover_jax.trainer.configs.config import basis, given_values, is_given, settings
 from crossover_jax.trainer.configs.declaration import ABSENT

@@ -12,7 +12,7 @@ import jax
 import ml_collections
 from jax.sharding import Mesh
 
-from crossover_jax import plan
+from crossover_jax.costs import plan
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import choose, given_values, is_given, setting
 from crossover_jax.trainer.configs.keys import DEFAULTS, keys_with

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import ml_collections
 
-from crossover_jax.algorithms import Algorithm
+from crossover_jax.algorithms.algorithm import Algorithm
 from crossover_jax.deprecated import config_flags as old_flags
 from crossover_jax.deprecated import config_keys as old_keys
 from crossover_jax.deprecated import configs as old_configs

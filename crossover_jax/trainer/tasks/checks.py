@@ -10,7 +10,7 @@ import numpy as np
 from jax.extend import core
 from jax.interpreters import partial_eval
 
-from crossover_jax.traced import contains
+from crossover_jax.costs.traced import contains
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.data.examples import as_split
 from crossover_jax.trainer.data.split import Split, stacked

@@ -11,7 +11,7 @@ from jax import lax
 from jax.extend import core
 from jax.sharding import PartitionSpec as P
 
-from crossover_jax.traced import contains, map_bodies
+from crossover_jax.costs.traced import contains, map_bodies
 from crossover_jax.trainer.task import Loss, LossFunction, Variables
 
 PyTree = Any

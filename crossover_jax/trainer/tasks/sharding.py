@@ -10,8 +10,8 @@ import jax
 from jax.sharding import AbstractMesh
 from jax.sharding import PartitionSpec as P
 
-from crossover_jax.specs import fsdp_specs
 from crossover_jax.trainer.task import Task, Variables
+from crossover_jax.workers.specs import fsdp_specs
 
 PyTree = Any
 Roles = Mapping[str, str | None]  # for a model's axis names, the worker's

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Sharding
 
-from crossover_jax.leaves import flatten
+from crossover_jax._base.leaves import flatten
 from crossover_jax.trainer import models
 from crossover_jax.trainer.task import Task, Variables
 

@@ -15,8 +15,8 @@ from tests.trainer.helpers import sigterm_at
 from tests.trainer.images import photos, resnets
 from tests.trainer.islands import normalized
 from tests.trainer.islands.test_recipe import ISLAND
+from tests.trainer.islands.test_site_hours import alone, start  # noqa: F401  # a fixture
 from tests.trainer.planning.test_fitting import resolved
-from tests.trainer.test_site_hours import alone, start  # noqa: F401  # a fixture
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax.compiled import traffic
+from crossover_jax.costs.compiled import traffic
 from crossover_jax.trainer.core.program import batch_spec, place_workers, program_of
 from crossover_jax.trainer.models.language import layers, target
 from crossover_jax.trainer.tasks import language

@@ -6,7 +6,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from benchmarks.which_gpu import Case, config_of
-from crossover_jax.compiled import traffic
+from crossover_jax.costs.compiled import traffic
 from crossover_jax.trainer import generate
 from crossover_jax.trainer.hardware import memory
 from crossover_jax.trainer.models.language import sampling, target

@@ -15,7 +15,7 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from benchmarks import which_gpu
 from benchmarks.which_gpu import Case
-from crossover_jax.compiled import traffic
+from crossover_jax.costs.compiled import traffic
 from crossover_jax.trainer import preflight
 from crossover_jax.trainer.hardware.gpus import GIB, GPUS
 from crossover_jax.trainer.settings.loading import load_config

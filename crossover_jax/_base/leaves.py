@@ -1,0 +1,216 @@
+"""The leaves of a tree: their names, which of them can be averaged, and which are random keys."""
+
+import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import lax
+from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
+
+from crossover_jax._base.axes import AROUND, OUTSIDE
+
+PyTree = Any
+
+
+class OwnGradient(NamedTuple):
+    """A gradient of one worker in an optimizer's state: it looks like momentum, but is of no use to another worker."""
+
+    tree: PyTree
+
+
+def is_own_gradient(node: Any) -> bool:
+    return isinstance(node, OwnGradient)
+
+
+def holds(tree: PyTree, is_kind: Callable[[Any], bool]) -> bool:
+    """Whether some part of a tree is of a kind."""
+    return any(map(is_kind, jax.tree.leaves(tree, is_leaf=is_kind)))
+
+
+def is_none(node: Any) -> bool:
+    return node is None
+
+
+def is_masked(node: Any) -> bool:
+    """Whether a node of optax stands for parameters that are in another tree."""
+    return isinstance(node, optax.MaskedNode)
+
+
+@jax.tree_util.register_static
+class Constant(NamedTuple):
+    """A value in an Equinox module that is not an array, such as a function: part of the tree's structure, no leaf."""
+
+    value: Any
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:  # in a model of all copies, as under `equinox.filter_vmap`
+        return self.value(*args, **kwargs)
+
+    def __bool__(self) -> bool:
+        return bool(self.value)
+
+
+def seal(tree: PyTree) -> PyTree:
+    """The tree with every value in Equinox modules that is not an array as a `Constant`; `unseal` undoes this."""
+    arrays = jax.Array | np.ndarray | np.generic | jax.ShapeDtypeStruct
+    if "equinox" not in sys.modules or all(issubclass(x, arrays) for x in set(map(type, jax.tree.leaves(tree)))):
+        return tree  # without a look at every node, which takes much longer
+
+    def sealed(leaf: Any) -> Any:
+        return leaf if isinstance(leaf, arrays) else Constant(leaf)
+
+    return jax.tree.map(lambda node: jax.tree.map(sealed, node) if is_frozen(node) else node, tree, is_leaf=is_frozen)
+
+
+def unseal(tree: PyTree) -> PyTree:
+    return jax.tree.map(lambda node: node.value if _is_constant(node) else node, tree, is_leaf=_is_constant)
+
+
+def arrays_of(tree: PyTree) -> PyTree:
+    """The tree with None for every value in Equinox modules that is not an array."""
+    return jax.tree.map(lambda node: None if _is_constant(node) else node, seal(tree), is_leaf=_is_constant)
+
+
+def _is_constant(node: Any) -> bool:
+    return isinstance(node, Constant)
+
+
+def flatten(tree: PyTree) -> tuple[list[str], list[Any], Any]:
+    """Names "layers/0/kernel", leaves and structure of a tree.
+
+    The attribute `value` in which flax.nnx keeps the array of a Variable is no part of the name.
+    """
+    names = []
+    for path, node in jax.tree.leaves_with_path(tree, is_leaf=is_variable):
+        inner = jax.tree.leaves_with_path(node) if is_variable(node) else [((), node)]
+        names += [_name(path) if len(inner) == 1 else _name(path + below) for below, _ in inner]
+    leaves, treedef = jax.tree.flatten(tree)
+    return names, leaves, treedef
+
+
+def stacked(tree: PyTree) -> PyTree:
+    """The state of all workers, sealed. Raises `ValueError` unless its leaves have one leading axis of workers."""
+    tree = seal(tree)
+    names, leaves, _ = flatten(tree)
+    found = {np.shape(x)[:1]: f"{np.shape(x)} of leaf {name!r}" for name, x in zip(names, leaves, strict=True)}
+    around = AROUND.get()
+    in_step = around is not OUTSIDE and found.keys() != {(lax.psum(1, around.axes),)}  # else gathered, or a teacher
+    if len(found) > 1 or () in found or in_step:
+        raise ValueError(
+            f"all leaves must have one leading axis of workers, got shapes {', '.join(list(found.values())[:2])}: pass "
+            "the state of all workers, as `copies` made it, outside of the step (inside, use `jax.lax.pmean`)."
+        )
+    return tree
+
+
+def on_automatic_axes(tree: PyTree) -> PyTree:
+    """The same arrays: on Explicit axes, as `jax.make_mesh` makes them, JAX refuses to index the workers."""
+
+    def place(x: Any) -> Any:
+        at = None if isinstance(x, jax.core.Tracer) else getattr(x, "sharding", None)
+        if not isinstance(at, NamedSharding) or AxisType.Explicit not in at.mesh.axis_types:
+            return x
+        return jax.device_put(x, NamedSharding(Mesh(at.mesh.devices, at.mesh.axis_names), at.spec))
+
+    return jax.tree.map(place, tree)
+
+
+def is_spec(x: Any) -> bool:
+    """Whether a node of `specs` stands for one leaf, or for all below it."""
+    return x is None or isinstance(x, PartitionSpec)
+
+
+def as_spec(x: Any) -> PartitionSpec | None:
+    """A `NamedSharding` may stand for its spec."""
+    return getattr(x, "spec", x)
+
+
+def spec_of_each_leaf(specs: PyTree, tree: PyTree) -> list[PartitionSpec | None]:
+    """The spec of each leaf: `specs` may be a prefix of the tree, with one spec for all below, or have more leaves."""
+    # By names, because an attribute of a module of flax.nnx is a key in its state. A Variable in `specs` stands for its
+    # value, because an optimizer gets pure arrays.
+    of_names = {}
+    for path, node in jax.tree.leaves_with_path(specs, is_leaf=lambda x: is_spec(x) or is_variable(x)):
+        for below, spec in jax.tree.leaves_with_path(node, is_leaf=is_spec):
+            of_names[_name(path + below)] = of_names[_name(path + below[1:])] = as_spec(spec)
+    return [_nearest(of_names, _name(path)) for path, _ in jax.tree.leaves_with_path(tree)]
+
+
+def _nearest(of_names: dict[str, PartitionSpec | None], name: str) -> PartitionSpec | None:
+    keys = name.split("/")
+    above = [prefix for k in range(len(keys), -1, -1) if (prefix := "/".join(keys[:k])) in of_names]
+    if not above:
+        raise ValueError(f"`specs` must have a PartitionSpec or None for every leaf, got none for {name!r}.")
+    return of_names[above[0]]
+
+
+@jax.jit
+def averaged(tree: PyTree) -> PyTree:
+    """The mean of all workers' values where there is one, else the first worker's."""
+
+    def average(x: jax.Array) -> jax.Array:
+        return x.astype(widened(x.dtype)).mean(0).astype(x.dtype) if travels(x) else x[0]
+
+    def average_node(node: Any) -> Any:  # metrics of nnx keep sums, and as integers how many numbers were summed
+        return jax.tree.map((lambda x: x.mean(0)) if _is_kind(node, "MetricState", "flax.") else average, node)
+
+    return jax.tree.map(average_node, tree, is_leaf=is_variable)
+
+
+def is_variable(node: Any) -> bool:
+    """Whether a node is a Variable of flax.nnx."""
+    return _is_kind(node, "Variable", "flax.")
+
+
+def is_frozen(node: Any) -> bool:
+    """Whether a node is a module or a State of Equinox, which a step replaces and never changes in place."""
+    return _is_kind(node, "Module", "equinox.") or _is_kind(node, "State", "equinox.")
+
+
+def _is_kind(node: Any, name: str, package: str) -> bool:
+    """Whether a node is of a class that is known by its name, because the library does not import its package."""
+    return any(kind.__name__ == name and kind.__module__.startswith(package) for kind in type(node).__mro__)
+
+
+def _name(path: tuple[Any, ...]) -> str:
+    return jax.tree_util.keystr(path, simple=True, separator="/")
+
+
+def travels(leaf: Any) -> bool:
+    """Floating-point and complex leaves can be averaged; counters, flags and random keys are not sent."""
+    dtype = leaf.dtype if hasattr(leaf, "dtype") else jnp.result_type(leaf)
+    return jax.dtypes.issubdtype(dtype, np.inexact)
+
+
+def widened(dtype: Any) -> Any:
+    """The dtype in which values are averaged: float32 for the narrower ones, whose averages would stall."""
+    return dtype if jnp.finfo(dtype).bits >= 32 else np.dtype(np.float32)
+
+
+def is_key(leaf: Any, leading: int = 0) -> bool:
+    """Whether a leaf holds random keys: typed ones, or after `leading` dimensions one like `jax.random.PRNGKey(0)`.
+
+    >>> is_key(jax.random.key(0)), is_key(jax.random.PRNGKey(0)), is_key(jnp.zeros(2))
+    (True, True, False)
+    """
+    dtype = jnp.result_type(leaf)
+    if jax.dtypes.issubdtype(dtype, jax.dtypes.prng_key):
+        return True
+    # Only its shape tells an older key from integers: uint32[2] for threefry, uint32[4] for rbg.
+    return dtype == np.uint32 and np.shape(leaf)[leading:] == jax.eval_shape(jax.random.PRNGKey, 0).shape
+
+
+def fold_in(keys: jax.Array, worker: Any, purpose: int = 0x776F726B) -> jax.Array:
+    """New keys for every worker except the first, which keeps its own: a single worker draws what it always drew."""
+    is_older = not jax.dtypes.issubdtype(keys.dtype, jax.dtypes.prng_key)
+    typed = jax.random.wrap_key_data(keys) if is_older else keys
+
+    def folded(key: jax.Array) -> jax.Array:
+        # The constant keeps worker i from drawing what the first draws in a loop that folds the step i into its key.
+        return jax.random.fold_in(jax.random.fold_in(key, purpose), worker)
+
+    others = jax.vmap(folded)(typed.reshape(-1)).reshape(typed.shape)
+    return jnp.where(worker == 0, keys, jax.random.key_data(others) if is_older else others)

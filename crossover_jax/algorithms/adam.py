@@ -1,0 +1,129 @@
+"""Adam for workers that gossip: the second moment of the average gradient, from one worker's own gradients."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from crossover_jax._base.axes import check_num_workers
+from crossover_jax._base.checks import at_least
+from crossover_jax._base.leaves import OwnGradient, PyTree, is_none
+from crossover_jax._base.promotion import with_standard_promotion
+
+Scalar = float | jax.Array  # an array inside `optax.inject_hyperparams`
+ScalarOrSchedule = Scalar | optax.Schedule
+
+
+class ScaleByGossipAdamState(NamedTuple):
+    count: jax.Array  # shape=(), dtype=int32
+    mu: PyTree
+    nu: PyTree
+    signal: PyTree  # Σ EMA(q) of each leaf, shape=(), dtype=float32
+    last: OwnGradient  # the previous gradient
+
+
+def gossip_adamw(
+    learning_rate: ScalarOrSchedule,
+    num_workers: int | jax.Array,
+    b1: Scalar = 0.9,
+    b2: Scalar = 0.99,
+    eps: Scalar = 1e-8,
+    weight_decay: Scalar = 1e-4,
+    mask: Callable[[PyTree], PyTree] | PyTree | None = None,
+) -> optax.GradientTransformation:
+    """`optax.adamw` whose steps are those of Adam on the average gradient of `num_workers`: see `scale_by_gossip_adam`.
+
+    Use it with `mix_after`, `mix_during`, `crossover_sgd` and others that exchange parameters at every step or so, with
+    the learning rate of AllReduce; plain AdamW under gossip needs one up to √n times as high. `allreduce_sgd`, whose
+    optimizer sees the average gradient, refuses it.
+
+    >>> from crossover_jax import crossover_sgd
+    >>> algorithm = crossover_sgd(gossip_adamw(1e-3, num_workers=8), num_workers=8)
+    >>> state = algorithm.init({"w": jnp.zeros((100, 100))})
+    """
+    chained = optax.chain(
+        scale_by_gossip_adam(num_workers, b1, b2, eps),
+        optax.add_decayed_weights(weight_decay, mask),
+        optax.scale_by_learning_rate(learning_rate),
+    )
+    return with_standard_promotion(chained)
+
+
+def scale_by_gossip_adam(
+    num_workers: int | jax.Array, b1: Scalar = 0.9, b2: Scalar = 0.99, eps: Scalar = 1e-8
+) -> optax.GradientTransformation:
+    """Adam with the second moment of the average of `num_workers` gradients, estimated without communication.
+
+    A worker's gradient is g = μ + ε: μ is common to all workers, ε is the noise of its own batch. Noise averages out
+    over n workers, so E[ḡ²] = v / n + (1 − 1/n) μ², v = E[g²]. Plain Adam under gossip divides by √v instead: where v
+    is mostly noise, its steps are up to √n times too short, unevenly over the layers. For each leaf
+
+        q_t = g_t · g_(t−1),   r = clip(Σ EMA(q) / Σ EMA(g²), 0, 1),   v' = EMA(g²) (1/n + (1 − 1/n) r).
+
+    Two batches have only μ in common, so E[q] = μ² if μ hardly changes from one step to the next. Sums are over the
+    whole leaf, because clipping a noisy number at 0 biases it upwards. EMA(q) has the b2 of EMA(g²) and starts one step
+    later; at the first step v' = v. The state keeps the previous gradient: a third model besides the two of Adam.
+
+    The estimate is wrong if the workers' gradients differ by more than batch noise (private data), and if μ changes
+    sign from step to step, where r is 0 and steps are √n times too long. If each worker clips its gradients, the moment
+    is that of an average of clipped gradients. With one worker, the steps are those of `optax.scale_by_adam`.
+
+    One r serves a whole leaf, and its largest gradients decide it. Parts with more noise than these, such as the rare
+    rows of an embedding or one of several stacked layers, take shorter steps than with Adam on the average gradient,
+    though never shorter than with plain Adam. Parts with less noise take longer ones, up to √n times.
+
+    Updates are NaN if the square of a gradient overflows. Every `Algorithm` leaves such a step out.
+    Raises `ValueError` for `num_workers` below 1, and in a step of several workers with another number.
+
+    >>> tx, params = scale_by_gossip_adam(4), {"w": jnp.zeros(1000)}
+    >>> keys = jax.random.split(jax.random.key(0), 300)
+    >>> _, state = jax.lax.scan(
+    ...     lambda s, key: (tx.update({"w": jax.random.normal(key, (1000,))}, s)[1], None), tx.init(params), keys
+    ... )[::-1]
+    >>> abs(float(state.signal[0])) < 10  # no signal in noise: of 1000 numbers of variance 1
+    True
+    """
+    if isinstance(num_workers, jax.Array):
+        raise ValueError(
+            "`num_workers` must be a number, got an array, which a run that goes on with fewer workers would keep: "
+            'pass `static_args="num_workers"` to `optax.inject_hyperparams`.'
+        )
+    at_least(1, num_workers=num_workers)
+
+    def init(params: PyTree) -> ScaleByGossipAdamState:
+        mu, nu, last = (optax.tree.zeros_like(params) for _ in range(3))
+        # flax would shard a scalar in a parameter's place like the parameter, so the scalars have a tuple of their own.
+        signal = tuple(jnp.zeros((), jnp.float32) for _ in jax.tree.leaves(params, is_leaf=is_none))
+        return ScaleByGossipAdamState(jnp.zeros((), jnp.int32), mu, nu, signal, OwnGradient(last))
+
+    def update(updates: PyTree, state: Any, params: PyTree = None) -> tuple[PyTree, ScaleByGossipAdamState]:
+        del params
+        check_num_workers(num_workers)
+        before, count = state.count, jnp.asarray(optax.safe_increment(state.count))
+
+        def product(g: Any, last: Any, s: jax.Array) -> jax.Array:
+            return s if g is None else b2 * s + (1 - b2) * jnp.sum(jnp.real(jnp.conj(g) * last), dtype=jnp.float32)
+
+        signal = jax.tree.unflatten(jax.tree.structure(updates, is_leaf=is_none), state.signal)
+        signal = jax.tree.map(product, updates, state.last.tree, signal, is_leaf=is_none)
+        mu = optax.tree.update_moment(updates, state.mu, b1, 1)
+        nu = optax.tree.update_moment_per_elem_norm(updates, state.nu, b2, 2)
+        m_hat, v_hat = optax.tree.bias_correction(mu, b1, count), optax.tree.bias_correction(nu, b2, count)
+
+        def step(m: Any, v: Any, s: jax.Array) -> jax.Array | None:
+            if m is None:
+                return None
+            q = s / (1 - b2 ** jnp.maximum(before, 1))  # there is one q less than there are gradients
+            total = jnp.sum(jnp.real(v), dtype=jnp.float32)
+            r = jnp.clip(q / jnp.maximum(total, 1e-30), 0, 1)
+            r = jnp.where(s == 0, 1.0, r)  # no two gradients yet: the first ones may be zero, or left out
+            # An overflow would stay in v and hide the signal for ever. With NaN, algorithms leave this step out.
+            r = jnp.where(jnp.isfinite(total), r, jnp.nan)
+            return m / (jnp.sqrt(v * (1 / num_workers + (1 - 1 / num_workers) * r).astype(v.dtype)) + eps)
+
+        new = ScaleByGossipAdamState(count, mu, nu, tuple(jax.tree.leaves(signal)), OwnGradient(updates))
+        return jax.tree.map(step, m_hat, v_hat, signal, is_leaf=is_none), new
+
+    return with_standard_promotion(optax.GradientTransformation(init, update))

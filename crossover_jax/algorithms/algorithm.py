@@ -1,0 +1,385 @@
+"""How exchange and optimizer are combined: `Algorithm`, in the spirit of `optax.GradientTransformation`."""
+
+import functools
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.typing import DTypeLike
+
+from crossover_jax._base.axes import highest
+from crossover_jax._base.checks import at_least, warn_caller
+from crossover_jax._base.leaves import PyTree, arrays_of, holds, is_none, is_own_gradient, travels
+from crossover_jax.algorithms.optimizers import (
+    CountedState,
+    apply_if_finite,
+    as_optimizer,
+    difference,
+    evaluated_anew,
+    init_of,
+    is_like,
+    is_tracker,
+    of_class,
+)
+from crossover_jax.algorithms.references import check_reference_dtype, make_reference, mix_differences, stored_as
+from crossover_jax.backends.cpu_hosts import InTurn
+from crossover_jax.backends.gpus import beside_gradient, fenced
+from crossover_jax.exchange.intervals import Step
+from crossover_jax.exchange.mixing import AnyMix, Mix, as_mix, average, every
+from crossover_jax.exchange.packing import moving_part
+
+Optimizer = optax.GradientTransformation
+# Names of squared gradients in the states of optax' optimizers: a step is divided by their root.
+SQUARES = ("nu", "exp_avg_sq", "sum_of_squares", "e_g")
+NOT_HIDDEN = (
+    "`mix` compiles to a conditional, so `{}` hides nothing of it: mix after the step, or use a mix without one "
+    "(`by_size`, and a pool whose size divides the number of segments; not `every`)."
+)
+
+
+def params_as_they_are(params: PyTree, state: PyTree) -> PyTree:
+    del state
+    return params
+
+
+class Algorithm(NamedTuple("Functions", [("init", Callable), ("update", Callable), ("model", Callable)])):
+    """A training algorithm as pure functions on the values of one worker.
+
+    `init(params) -> state` makes the state, which contains the optimizer's. `update` runs optimizer and communication:
+    `update(grads, state, params, step, **extra) -> (params, state)`; `extra` goes to the optimizer (a loss, say).
+    `model(params, state) -> params` is what loss and evaluation see: the identity, but push-sum divides by its weights.
+
+    A worker whose update is not finite keeps its old parameters and exchanges those. So no message contains bad values,
+    and the sum over workers is kept; in an algorithm of your own, `apply_if_finite` does this.
+
+    The fields `init` and `update` wrap the functions that you pass, here or to `_replace`, so that yours see only what
+    is trained. In `init`, values in Equinox modules that are not arrays become None. In `update`, a parameter without a
+    gradient (None) is left out: it stays as it is, and so does what the state keeps for it. The wrapper also makes line
+    searches evaluate their loss anew after the exchange, and raises `ValueError` if it gets no step.
+
+    >>> descent = Algorithm(lambda params: (), lambda grads, state, params, step: (params - 0.5 * grads, state))
+    >>> descent.update(jnp.ones(1), (), jnp.zeros(1), 0)
+    (Array([-0.5], dtype=float32), ())
+    """
+
+    __slots__ = ()
+
+    def __new__(cls, init: Callable, update: Callable, model: Callable = params_as_they_are) -> "Algorithm":
+        # The fields of another algorithm are wrapped already, as they are in a copy.
+        if not isinstance(init, _SkipConstants):
+            init = _SkipConstants(init)
+        if not (isinstance(update, _SkipFrozenLeaves) and update.init is init):
+            update = _SkipFrozenLeaves(update, init)
+        return super().__new__(cls, init, update, model)
+
+    @classmethod
+    def _make(cls, iterable: Iterable[Callable]) -> "Algorithm":
+        """`_replace` ends here. A named tuple's own `_make` would go around the constructor."""
+        return cls(*iterable)
+
+
+class _SkipConstants:
+    """An `init` that gets None for the values in Equinox modules that are not arrays."""
+
+    __name__ = "init"  # transformations of JAX ask a function for its name
+
+    def __init__(self, init: Callable) -> None:
+        self.init = init
+
+    def __call__(self, params: PyTree) -> PyTree:
+        return self.init(arrays_of(params))
+
+
+class _SkipFrozenLeaves:
+    """An `update` that gets only the parameters that have a gradient, and only their part of the state."""
+
+    __name__ = "update"
+
+    def __init__(self, update: Callable, init: Callable) -> None:
+        self.update = update
+        self.init = init
+
+    def __call__(
+        self, grads: PyTree, state: PyTree, params: PyTree = None, step: Step | None = None, **extra: Any
+    ) -> tuple[PyTree, PyTree]:
+        if step is None:
+            raise ValueError(
+                "`step` must be given, the number of steps before, got None: where an optimizer is expected put "
+                "`as_optax(algorithm)`, which counts."
+            )
+        is_lookahead = isinstance(params, optax.LookaheadParams)  # two trees of parameters for one of gradients
+        if holds(grads, is_none) and not is_lookahead:
+            params, state = self._update_trained(grads, state, params, step, extra)
+        else:
+            params, state = self.update(grads, state, params, step, **extra)
+        return params, evaluated_anew(state)
+
+    def _update_trained(
+        self, grads: PyTree, state: PyTree, params: PyTree, step: Step, extra: dict[str, Any]
+    ) -> tuple[PyTree, PyTree]:
+        grads = jax.tree.map(  # a None may stand for a whole layer
+            lambda g, x: jax.tree.map(lambda _: None, x) if g is None else g, grads, params, is_leaf=is_none
+        )
+        trained = _trained(params, grads)
+        # The state may have been made from more than what is trained: `update` gets its part, by the leaves' paths.
+        by_path = dict(jax.tree.leaves_with_path(state))
+        part = jax.tree.map_with_path(lambda path, _: by_path.get(path), jax.eval_shape(self.init, trained))
+        trained, part = self.update(grads, part, trained, step, **extra)
+        by_path.update(jax.tree.leaves_with_path(part))
+        params = jax.tree.map(lambda new, old: old if new is None else new, trained, params, is_leaf=is_none)
+        return params, jax.tree.map_with_path(lambda path, _: by_path[path], state)
+
+
+def _trained(params: PyTree, grads: PyTree) -> PyTree:
+    """The parameters, with None wherever the gradient is None."""
+    return jax.tree.map(lambda g, x: None if g is None else x, grads, params, is_leaf=is_none)
+
+
+def mix_after(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
+    """Step, then mix: x <- W(x + u). "Adapt then combine", the order of Crossover-SGD and SGP.
+
+    Args:
+      optimizer: any optimizer of optax.
+      mix: the exchange, as `crossover(8)`, or any function `(params, step) -> params`.
+
+    `init` raises `ValueError` for an optimizer that moves parameters of its own (`optax.contrib.schedule_free`): only x
+    is sent, so the workers' own parameters would drift apart. Use `mix_with_momentum` there.
+
+    >>> from crossover_jax import average
+    >>> algorithm = mix_after(optax.sgd(1.0), average())
+    >>> x, grads = jnp.arange(4.0), jnp.ones(4)
+    >>> update = jax.vmap(algorithm.update, in_axes=(0, None, 0, None), axis_name="worker")
+    >>> update(grads, algorithm.init(x), x, 0)[0].tolist()
+    [0.5, 0.5, 0.5, 0.5]
+    """
+    optimizer, mix = as_optimizer(optimizer), as_mix(mix)
+
+    def update(grads, state, params, step, **extra):
+        updates, new = optimizer.update(grads, state, params, **extra)
+        params, state = apply_if_finite(params, updates, new, state)
+        return mix(params, step), state
+
+    return Algorithm(init_of(optimizer), update)
+
+
+def mix_during(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
+    """Mix while the gradient is computed: x <- W x + u. The exchange needs no result of this step, so both can overlap.
+
+    The price is disagreement: under gradient noise, with one peer and a share of ½, its mean square is about twice that
+    of `mix_after`. An optimizer's bounds, as of `optax.keep_params_nonnegative`, do not hold, because its update is
+    added to other values than it sees. Warns if the mix compiles to a conditional, which cannot overlap with anything.
+
+    >>> from crossover_jax import average
+    >>> algorithm = mix_during(optax.sgd(1.0), average())
+    >>> x, grads = jnp.zeros(4), jnp.arange(4.0)
+    >>> update = jax.vmap(algorithm.update, in_axes=(0, None, 0, None), axis_name="worker")
+    >>> update(grads, algorithm.init(x), x, 0)[0].tolist()
+    [0.0, -1.0, -2.0, -3.0]
+    """
+    optimizer = as_optimizer(optimizer)
+    if not as_mix(mix).can_overlap:
+        warn_caller(NOT_HIDDEN.format("mix_during"))
+
+    def update(grads, state, params, step, **extra):
+        grads, unmixed = fenced((grads, params))
+        updates, new = optimizer.update(grads, state, unmixed, **extra)
+        mixed = beside_gradient(lambda params: mix(params, step), params, updates=updates)
+        return apply_if_finite(unmixed, updates, new, state, onto=mixed)
+
+    return Algorithm(init_of(optimizer), update)
+
+
+def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | None = None) -> Algorithm:
+    """Step, then mix parameters and momentum: x <- W(x + u), m <- V m. Sends two models, and with Adam three.
+
+    Everything that the optimizer keeps in the shape of the parameters is mixed too, by `momentum_mix` or else by `mix`.
+    Workers that share their momentum disagree less, because the memory in their own momentum drives them apart.
+    Inside `optax.masked` or `optax.multi_transform`, this is the momentum of the parameters that the optimizer trains.
+    The previous gradient, which `gossip_adamw` also keeps, belongs to one worker and is not mixed.
+    With `gossip(..., wire="bfloat16")`, parameters and momentum together take the bytes of one float32 model. `init`
+    raises `ValueError` if the optimizer keeps nothing of that shape.
+
+    >>> from crossover_jax import average
+    >>> algorithm = mix_with_momentum(optax.sgd(1.0, momentum=0.5), average())
+    >>> x, grads = jnp.zeros(4), jnp.arange(4.0)
+    >>> state = jax.vmap(algorithm.init)(x)
+    >>> x, state = jax.vmap(algorithm.update, in_axes=(0, 0, 0, None), axis_name="worker")(grads, state, x, 0)
+    >>> x.tolist(), state[0].trace.tolist()
+    ([-1.5, -1.5, -1.5, -1.5], [1.5, 1.5, 1.5, 1.5])
+    """
+    optimizer, mix = as_optimizer(optimizer), as_mix(mix)
+    momentum_mix = mix if momentum_mix is None else as_mix(momentum_mix)
+
+    def init(params):
+        state = optimizer.init(params)
+        if not _momenta(state, params):
+            raise ValueError(
+                "`optimizer` must keep momentum in the shape of the parameters that it trains, this one keeps none: "
+                "use `mix_after`."
+            )
+        coarse = set(momentum_mix.wires) - {None, "float32", "bfloat16"}
+        squares = (optax.tree.get_all_with_path(state, name) for name in SQUARES)
+        if coarse and (any(squares) or holds(state, of_class("ScaleByAdanState"))):
+            raise ValueError(
+                f"`momentum_mix` must keep the optimizer's small second moments, but {coarse.pop()!r} rounds them to "
+                'zero, and steps would explode: pass `crossover(n, wire="bfloat16")` for it.'
+            )
+        return state
+
+    def update(grads, state, params, step, **extra):
+        updates, new = optimizer.update(grads, state, params, **extra)
+        params, state = apply_if_finite(params, updates, new, state, sent=_momenta(new, params))
+        in_turn = InTurn(not (mix.can_overlap and momentum_mix.can_overlap))
+        state = _map_momenta(lambda x: in_turn(momentum_mix, x, step), state, params)
+        return in_turn(mix, params, step), state
+
+    return Algorithm(init, update)
+
+
+def _momenta(state: PyTree, params: PyTree) -> list[PyTree]:
+    found = []
+    _map_momenta(found.append, state, params)
+    return found
+
+
+def _map_momenta(function: Callable[[PyTree], PyTree], state: PyTree, params: PyTree) -> PyTree:
+    is_momentum = is_like(params)
+
+    def is_whole(node: PyTree) -> bool:  # the first two belong to one worker, whatever the shapes in them
+        return is_own_gradient(node) or is_tracker(node) or is_momentum(node)
+
+    return jax.tree.map(lambda x: function(x) if is_momentum(x) else x, state, is_leaf=is_whole)
+
+
+class RelativeState(NamedTuple):
+    optimizer: PyTree
+    reference: PyTree  # like the parameters, the same on all workers
+
+
+def mix_relative(
+    optimizer: Optimizer,
+    mix: AnyMix,
+    renew_every: int | None = None,
+    *,
+    overlap: bool = False,
+    reference_dtype: DTypeLike | None = None,
+) -> Algorithm:
+    """Step x <- x + u, then mix the difference to a reference r that all share: x <- x + (W d − d), d = x − r.
+
+    In exact arithmetic this is `mix_after`; with `overlap` it is `mix_during`. A narrow wire rounds relative to the
+    largest of 256 values. Here these are distances to r, not whole parameters, so the workers can agree more closely.
+    r is the first parameters, which must be the same on all workers. If `mix` is `average(wire=...)`, r also moves by
+    its mean at every step, and d is little more than one update.
+
+    Args:
+      renew_every: after so many steps an all-reduce, which no compute hides, sets r to the workers' average. None: no
+        renewals and no all-reduce. That suits fine-tuning, where weights stay near the first ones.
+      reference_dtype: keeps r in a narrower dtype. Nothing is lost if the first parameters came in that dtype;
+        otherwise the differences also hold what its rounding left out.
+
+    Raises `ValueError` for `renew_every` below 1, and for a `reference_dtype` that is not floating-point. If parameters
+    are narrower than float32, their differences are sent as float32, or in the wire's dtype. If a loop restores one
+    worker's state from before r last changed, the sum over workers is still kept, but their agreement is not until the
+    next renewal.
+
+    >>> from crossover_jax import average
+    >>> algorithm = mix_relative(optax.sgd(1.0), average(), renew_every=1)
+    >>> x, grads = jnp.zeros(4), jnp.arange(4.0)
+    >>> state = jax.vmap(algorithm.init)(x)
+    >>> x, state = jax.vmap(algorithm.update, in_axes=(0, 0, 0, None), axis_name="worker")(grads, state, x, 0)
+    >>> x.tolist(), state.reference.tolist()
+    ([-1.5, -1.5, -1.5, -1.5], [-1.5, -1.5, -1.5, -1.5])
+    """
+    if renew_every is not None:
+        at_least(1, renew_every=renew_every)
+    check_reference_dtype(reference_dtype)
+    optimizer, mix = as_optimizer(optimizer), as_mix(mix)
+    if overlap and not mix.can_overlap:
+        warn_caller(NOT_HIDDEN.format("overlap"))
+    first, mean = init_of(optimizer), average(mix.axis, leaves=mix.leaves, specs=mix.specs)
+    mixed = functools.partial(mix_differences, mix)
+
+    def renew(pair, step):
+        params, reference = pair
+        return params, stored_as(mean(params, step), reference)
+
+    def init(params):
+        # A renewal replaces the whole tree. Without one, leaves that are not sent need no copy.
+        kept = moving_part(params, mix.leaves) if renew_every is None else params
+        return RelativeState(first(params), make_reference(kept, reference_dtype))
+
+    def update(grads, state, params, step, **extra):
+        if overlap:
+            grads, unmixed = fenced((grads, params))
+            updates, new = optimizer.update(grads, state.optimizer, unmixed, **extra)
+            exchange = functools.partial(mixed, step=step)
+            onto, reference = beside_gradient(exchange, params, state.reference, updates=updates)
+            params, new = apply_if_finite(unmixed, updates, new, state.optimizer, onto=onto)
+        else:
+            updates, new = optimizer.update(grads, state.optimizer, params, **extra)
+            params, new = apply_if_finite(params, updates, new, state.optimizer)
+            params, reference = mixed(params, state.reference, step)
+        if renew_every is not None:
+            _, reference = every(renew_every, Mix(renew, mix.axis))((params, reference), step)
+        return params, RelativeState(new, reference)
+
+    return Algorithm(init, update)
+
+
+def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
+    """The algorithm as an optax optimizer for an unchanged training loop: updates are `new − old parameters`.
+
+    It must be the outermost, last transformation. Its updates contain the exchange: scaling, clipping or averaging them
+    undoes it. Put clipping, schedules and weight decay into the optimizer that the algorithm is made of.
+
+    The loop must run once per worker: wrap its step in `per_worker`, or in your own `shard_map` or `vmap` with a named
+    axis. Updates have the dtypes of the parameters. Adding them gives the parameters of `algorithm.update`, up to the
+    rounding of the larger of old and new.
+
+    The optimizer's state counts the steps. A loop may restore or reset one worker's state, so all workers take the
+    highest count, by an all-reduce of one integer before the gradient. `update(..., step=step)`, with one step that all
+    workers share, needs no all-reduce; your own `vmap` over an axis not named "worker" needs it. If the loop gives
+    worker i its old parameters back after an exchange, the average over workers moves by (x_i − Σ_j W[i, j] x_j) / n, a
+    share of the workers' disagreement.
+
+    Put wrappers that skip updates on a condition (`optax.apply_if_finite`) around the optimizer inside the algorithm. A
+    worker that skips `as_optax` sends nothing, and all others would wait forever; `per_worker` refuses such a step.
+
+    Args:
+      algorithm: an optimizer with its exchange, as `crossover_sgd(optax.adam(1e-3), 8)`.
+
+    Raises `ValueError` for push-sum, whose loop needs `algorithm.model`, and for an `update` without parameters.
+
+    >>> from crossover_jax import crossover_sgd
+    >>> tx = as_optax(crossover_sgd(optax.adam(1e-3), num_workers=8))
+    >>> tx.init({"w": jnp.zeros(100)}).count.item()
+    0
+    """
+    if not isinstance(algorithm, Algorithm):
+        got = type(algorithm).__name__
+        raise ValueError(f"`algorithm` must be one that exchanges, as `crossover_sgd(optimizer, n)`, got {got}.")
+    if algorithm.model is not params_as_they_are:
+        raise ValueError("`algorithm` must train its parameters as they are: push-sum needs its `model` in the loss.")
+
+    def init(params):
+        return CountedState(algorithm.init(params), jnp.zeros((), jnp.int32))
+
+    def update(updates, state, params=None, *, step=None, **extra):
+        if params is None:
+            raise ValueError("`params` must be passed to `update`, as `tx.update(grads, state, params)`, got None.")
+        step = highest(state.count) if step is None else step
+        new, inner = algorithm.update(updates, state.algorithm, params, step, **extra)
+        count = jnp.maximum(state.count, jnp.asarray(step, jnp.int32)) + 1
+        if holds(updates, is_none) and not isinstance(params, optax.LookaheadParams):
+            new, params = _trained(new, updates), _trained(params, updates)
+        return jax.tree.map(_update_to, new, params), CountedState(inner, count)
+
+    return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _update_to(new: jax.Array, old: jax.Array) -> jax.Array:
+    if travels(new):
+        return difference(new, old).astype(new.dtype)
+    return new - old if jnp.issubdtype(new.dtype, jnp.integer) else jnp.zeros_like(new)

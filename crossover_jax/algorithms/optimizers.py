@@ -1,0 +1,228 @@
+"""How algorithms use the optimizers of optax, and which of these they refuse."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from crossover_jax._base.leaves import PyTree, flatten, holds, is_masked, travels, widened
+from crossover_jax._jaxpr.guard import depends_on_arguments
+from crossover_jax.backends.cpu_forms import all_finite
+
+
+class CountedState(NamedTuple):
+    """The state of `as_optax`."""
+
+    algorithm: PyTree
+    count: jax.Array  # shape=(), dtype=int32
+
+
+class TrackFiniteState(NamedTuple):
+    """The state of `track_finite`.
+
+    >>> state = track_finite().init({"w": jnp.zeros(3)})
+    >>> state.last_finite.item(), state.total_notfinite.item()
+    (True, 0)
+    """
+
+    last_finite: jax.Array  # shape=(), dtype=bool: whether the last update was applied
+    total_notfinite: jax.Array  # shape=(), dtype=int32: the number of skipped updates
+
+
+def is_tracker(node: Any) -> bool:
+    return isinstance(node, TrackFiniteState)
+
+
+def track_finite() -> optax.GradientTransformation:
+    """Chain this into an algorithm's optimizer to see in the state which updates the algorithm skipped.
+
+    Every algorithm skips an update that is not finite, so a run that skips all of them ends without having learned. The
+    fields are named as in `optax.apply_if_finite`: `last_finite` tells whether the last update was applied, and
+    `total_notfinite` counts the skipped ones. Each worker has its own.
+
+    Updates pass through unchanged, and the place in the chain does not matter: the algorithm fills in the state, by
+    `apply_if_finite`. Outside of an algorithm nothing is skipped, and the state stays as it began. In the outer
+    optimizer of `outer` it tracks the outer steps.
+
+    >>> from crossover_jax import average, mix_after
+    >>> algorithm = mix_after(optax.chain(optax.sgd(1.0), track_finite()), average())
+    >>> x, grads = jnp.zeros(3), jnp.array([1.0, jnp.nan, 1.0])
+    >>> _, state = jax.vmap(lambda g, x: algorithm.update(g, algorithm.init(x), x, 0), axis_name="worker")(grads, x)
+    >>> optax.tree.get(state, "last_finite").tolist(), optax.tree.get(state, "total_notfinite").tolist()
+    ([True, False, True], [0, 1, 0])
+    """
+
+    def init(params: PyTree) -> TrackFiniteState:
+        del params
+        return TrackFiniteState(last_finite=jnp.ones((), jnp.bool_), total_notfinite=jnp.zeros((), jnp.int32))
+
+    def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, PyTree]:
+        del params
+        return updates, state
+
+    return optax.GradientTransformation(init, update)
+
+
+def of_class(*names: str) -> Callable[[Any], bool]:
+    """Whether a part of a state is of one of these classes, known by name because old versions of optax lack some."""
+    return lambda node: type(node).__name__ in names
+
+
+is_line_search = of_class("ScaleByZoomLinesearchState", "ScaleByBacktrackingLinesearchState")
+
+
+def evaluated_anew(state: PyTree) -> PyTree:
+    """The state, in which line searches store an infinite loss: `optax.value_and_grad_from_state` then computes anew.
+
+    Done after each step, because an exchange moves the parameters away from the point whose loss they store.
+    """
+    return jax.tree.map(
+        lambda x: x._replace(value=jnp.maximum(x.value, jnp.inf)) if is_line_search(x) else x,
+        state,
+        is_leaf=is_line_search,
+    )
+
+
+def is_like(params: PyTree) -> Callable[[PyTree], bool]:
+    """Whether a part of a state has the shapes of the parameters, wherever it has a value."""
+
+    def is_absent(x: Any) -> bool:  # it may stand for several parameters
+        return x is None or is_masked(x)
+
+    def fits(x: Any, below: Any) -> bool | None:
+        return None if is_absent(x) else jax.tree_util.all_leaves([below]) and jnp.shape(x) == jnp.shape(below)
+
+    def is_like(x: PyTree) -> bool:
+        try:
+            parts = jax.tree.leaves(jax.tree.map(fits, x, params, is_leaf=is_absent))
+        except (TypeError, ValueError):
+            return False
+        return bool(parts) and all(parts)
+
+    return is_like
+
+
+def apply_if_finite(
+    params: PyTree, updates: PyTree, new: PyTree, old: PyTree, *, onto: PyTree = None, sent: PyTree = ()
+) -> tuple[PyTree, PyTree]:
+    """`(onto + updates, new)`, or `(onto, old)` if `updates` or `sent` are not finite or overflow.
+
+    With it an algorithm keeps one worker's bad step from all others. `new` and `old` are the optimizer's state after
+    and before. The updates are added to `onto`, by default `params`; `sent` is the part of `new` that travels too.
+    Counters and the scale of `reduce_on_plateau` always come from `new`, so that schedules continue, alike everywhere.
+    The state of `track_finite`, wherever it is in `new`, records whether the update was applied.
+    Raises `ValueError` if an update has not the shape of its parameter.
+
+    >>> x, momentum = apply_if_finite(jnp.ones(2), jnp.array([0.5, jnp.nan]), new=jnp.ones(2), old=jnp.zeros(2))
+    >>> x.tolist(), momentum.tolist()
+    ([1.0, 1.0], [0.0, 0.0])
+    """
+    onto = params if onto is None else onto
+    # Do not check `onto`: the check would wait for the exchange, which could then not overlap with the gradient.
+    looked_at = [_step_of(x, u) for x, u in zip(jax.tree.leaves(params), jax.tree.leaves(updates), strict=True)]
+    looked_at = [x for x in (*looked_at, *jax.tree.leaves(sent)) if travels(x)]
+    ok = all_finite(looked_at)  # for the whole worker: no optimizer means to update only some of the layers
+    return _choose(ok, optax.apply_updates(onto, updates), onto), _choose(ok, new, old)
+
+
+def _step_of(x: Any, update: Any) -> Any:
+    """The update; for narrow dtypes, where adding it may overflow, the new values of all finite parameters."""
+    _check_shape(x, update)
+    if not travels(x) or jnp.finfo(x.dtype).bits >= 32:
+        return update
+    return jnp.where(jnp.isfinite(x), x + update.astype(x.dtype), 0)
+
+
+def _check_shape(x: Any, other: Any) -> None:
+    if jnp.shape(x) != jnp.shape(other):
+        raise ValueError(
+            f"updates and state must have the shape of their parameter, {jnp.shape(x)}, got {jnp.shape(other)}: make "
+            "the optimizer's state for one worker, then copy it: `copies(tx.init(one_worker(params, 0)), workers)`."
+        )
+
+
+def _choose(ok: jax.Array, new: PyTree, old: PyTree) -> PyTree:
+    is_schedule = of_class("ReduceLROnPlateauState")  # its scale and its counters belong together
+    is_sum = of_class("MultiStepsState")
+
+    def choose(x: Any, y: Any) -> Any:
+        if is_tracker(x):
+            total = jnp.where(ok, y.total_notfinite, optax.safe_increment(y.total_notfinite))
+            return TrackFiniteState(last_finite=ok, total_notfinite=total)
+        if is_sum(x):
+            x = type(x)(*(_choose(ok, *fields) for fields in zip(x, y, strict=True)))
+            is_used = x.mini_step == 0  # also if its update was not finite
+            return x._replace(acc_grads=jax.tree.map(lambda g: jnp.where(is_used, 0, g), x.acc_grads))
+        is_counter = is_schedule(x) or not (travels(x) or getattr(x, "dtype", None) == jnp.bool_)
+        return x if is_counter else jnp.where(ok, x, y)
+
+    return jax.tree.map(choose, new, old, is_leaf=lambda x: is_schedule(x) or is_sum(x) or is_tracker(x))
+
+
+def difference(new: jax.Array, old: jax.Array) -> jax.Array:
+    """`new − old`, and 0 for equal infinities, as in a mask of −inf among the parameters."""
+    _check_shape(new, old)
+    wide = widened(new.dtype)
+    with jax.numpy_dtype_promotion("standard"):  # a reference may be narrower
+        is_equal = new == old
+    return jnp.where(is_equal, 0, new.astype(wide) - old.astype(wide))
+
+
+def as_optimizer(optimizer: Any) -> optax.GradientTransformationExtraArgs:
+    """The optimizer, made to accept extra arguments. Raises `ValueError` if it is none, or contains `as_optax`."""
+    if not hasattr(optimizer, "init") or hasattr(optimizer, "model"):  # as an `Algorithm` has
+        raise ValueError(f"`optimizer` must be one of optax, as `optax.adam(1e-3)`, got {type(optimizer).__name__}.")
+    if isinstance(getattr(optimizer.update, "__self__", None), optax.MultiSteps):  # it takes them, but does not say so
+        optimizer = optax.GradientTransformationExtraArgs(optimizer.init, optimizer.update)
+    optimizer = optax.with_extra_args_support(optimizer)
+
+    def init(params: PyTree) -> PyTree:
+        state = optimizer.init(params)
+        if holds(state, lambda node: isinstance(node, CountedState)):
+            raise ValueError(
+                "`optimizer` must not exchange itself, got one of `as_optax`, and all would travel twice: pass the "
+                "optimizer that its algorithm is made of."
+            )
+        return state
+
+    return optimizer._replace(init=init)
+
+
+def init_of(optimizer: optax.GradientTransformation) -> Callable[[PyTree], PyTree]:
+    """The optimizer's `init`; it refuses optimizers that move parameters of their own, which would drift apart."""
+
+    def init(params: PyTree) -> PyTree:
+        state = optimizer.init(params)
+        if kept := kept_parameters(optimizer, params):
+            raise ValueError(
+                f"`optimizer` must not move parameters of its own, which would not travel, but {kept[0]!r} of its "
+                "state begins as the parameters: use `mix_with_momentum`, by which it travels too. For SAM set "
+                "`opaque_mode=True`, and keep a moving average outside of the optimizer."
+            )
+        return state
+
+    return init
+
+
+def kept_parameters(optimizer: Any, params: PyTree) -> list[str]:
+    """Names of the state's leaves that start as the parameters and then change on their own; also of an algorithm."""
+    like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), params)
+    made, state = jax.make_jaxpr(optimizer.init, return_shape=True)(like)
+    copied = [i for i, depends in enumerate(depends_on_arguments(made.jaxpr)) if depends]
+    if not copied:
+        return []
+    goes_back = holds(state, of_class("COCOBState", "MadgradState"))  # to x₀ + f(own gradients), undoing exchanges
+    try:
+        step = jax.make_jaxpr(lambda state, g, x: optimizer.update(g, state, x, value=0.0)[1])(state, like, like).jaxpr
+    except Exception:  # it needs more than gradients, or an axis: assume that it moves what it keeps
+        moved = copied
+    else:
+        changed = depends_on_arguments(step, first=len(made.jaxpr.outvars))  # on gradients or parameters
+        moved = [i for i in copied if goes_back or changed[i]]  # else it only remembers the first ones
+    names, leaves, _ = flatten(state)
+    # Values merely computed from the parameters have other shapes, or none, as a norm and perhaps a parameter too.
+    shapes = {x.shape for x in jax.tree.leaves(like)}
+    shapes = shapes - {()} or shapes
+    return [names[i] for i in moved if travels(leaves[i]) and leaves[i].shape in shapes]

@@ -1,0 +1,155 @@
+"""Two optimizers: an inner one at every step, and an outer one whenever the workers exchange."""
+
+from functools import partial
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.typing import DTypeLike
+
+from crossover_jax._base.checks import at_least
+from crossover_jax._base.leaves import PyTree
+from crossover_jax.algorithms.algorithm import Algorithm, mix_after, params_as_they_are
+from crossover_jax.algorithms.optimizers import (
+    apply_if_finite,
+    as_optimizer,
+    difference,
+    is_like,
+    is_tracker,
+    kept_parameters,
+)
+from crossover_jax.algorithms.references import check_reference_dtype, make_reference, mix_differences
+from crossover_jax.backends.gpus import beside_gradient, fenced
+from crossover_jax.exchange.intervals import after_each
+from crossover_jax.exchange.mixing import AnyMix, as_mix, chain
+from crossover_jax.exchange.packing import moving_part
+
+
+class OuterState(NamedTuple):
+    inner: PyTree
+    slow: PyTree  # φ, the parameters after the last outer step, of the leaves that travel
+    outer: PyTree
+
+
+class RelativeOuterState(NamedTuple):
+    inner: PyTree
+    slow: PyTree
+    outer: PyTree
+    reference: PyTree  # like `slow`, the same on all workers
+
+
+def outer(
+    inner: Algorithm | optax.GradientTransformation,
+    outer_optimizer: optax.GradientTransformation | None,
+    mix: AnyMix,
+    every: int,
+    *,
+    overlap: bool = False,
+    relative: bool = False,
+    reference_dtype: DTypeLike | None = None,
+) -> Algorithm:
+    """Take an outer step after every `every` inner steps: φ <- W(φ + u(φ − θ)), θ <- φ.
+
+    θ are the parameters, φ those after the last outer step. The outer optimizer takes φ − θ as its gradient and gives
+    the update u; for `None`, u = θ − φ, so φ <- W θ. Nothing is sent between two outer steps.
+
+    With `overlap` the outer step is φ <- W φ + u(φ − θ). Its exchange needs only values from before the inner steps, so
+    it can overlap with all of them (see `period`). Changes by the exchange never enter φ − θ, nor the momentum.
+
+    `average()` with `optax.sgd(η, momentum=μ, nesterov=True)` is DiLoCo in exact arithmetic if all φ start equal, since
+    this u is linear. Adam, clipping and signs are not linear, and differ. With `crossover(n)` one model is sent per
+    period. Outer momentum multiplies steps by 1 / (1 − μ), so compare different μ at the same η / (1 − μ).
+
+    Args:
+      inner: an optimizer, or an algorithm with its own exchanges, as `allreduce_sgd(optimizer, "fast")` inside a group.
+      mix: the exchange; its step is the number of earlier outer steps. Leaves that it does not send take no outer step.
+      every: the number of inner steps per outer step.
+      relative: send differences to the first parameters, as `mix_relative` does: the same in exact arithmetic, but a
+        narrow wire rounds them more finely. The first parameters must be the same on all workers.
+      reference_dtype: as in `mix_relative`.
+
+    If an outer step is not finite, the worker skips it and continues from φ. Raises `ValueError` for `every` below 1
+    and if `inner` is push-sum; `init` raises it if `mix` sends no leaf.
+    Reference: Douillard et al., DiLoCo, arXiv:2311.08105, Algorithm 1.
+
+    >>> from crossover_jax import average
+    >>> algorithm = outer(optax.sgd(1.0), optax.sgd(0.5), average(), every=2)
+    >>> x, grads = jnp.zeros(4), jnp.arange(4.0)
+    >>> state = jax.vmap(algorithm.init)(x)
+    >>> update = jax.vmap(algorithm.update, in_axes=(0, 0, 0, None), axis_name="worker")
+    >>> for t in range(2):
+    ...     x, state = update(grads, state, x, t)
+    >>> x.tolist()
+    [-1.5, -1.5, -1.5, -1.5]
+    """
+    at_least(1, every=every)
+    check_reference_dtype(reference_dtype, relative=relative)
+    own, mix = inner if isinstance(inner, Algorithm) else mix_after(inner, chain()), as_mix(mix)
+    if own.model is not params_as_they_are:
+        raise ValueError("`inner` must train its parameters as they are, but push-sum trains x / w: use `mix_after`.")
+    outer_optimizer = as_optimizer(optax.sgd(1.0) if outer_optimizer is None else outer_optimizer)
+
+    def init(params):
+        # φ needs its own buffer: a loop that donates parameters and state would donate a shared one twice.
+        slow = jax.tree.map(jnp.copy, moving_part(params, mix.leaves))
+        if own is inner and (kept := kept_parameters(own, params)):
+            raise ValueError(
+                f"`inner` must keep no parameters of its own, which would take no outer step, but {kept[0]!r} of its "
+                "state begins as the parameters: put float32 masters around `outer`, or take another optimizer."
+            )
+        state = OuterState(own.init(params), slow, outer_optimizer.init(slow))
+        if relative:
+            return RelativeOuterState(*state, make_reference(slow, reference_dtype))
+        return state
+
+    def exchange(slow, reference, count):
+        if relative:
+            return mix_differences(mix, slow, reference, count)
+        return mix(slow, count), None
+
+    def outer_step(carried, count):
+        fast, slow, state, reference = carried
+        sent = slow
+        if overlap:
+            fast, slow = fenced((fast, slow))
+        delta = jax.tree.map(lambda x, y: difference(x, y).astype(x.dtype), slow, fast)
+        updates, new = outer_optimizer.update(delta, state, slow)
+        if overlap:
+            mixed, reference = beside_gradient(partial(exchange, count=count), sent, reference, updates=updates)
+            stepped, new = apply_if_finite(slow, updates, new, state, onto=mixed)
+        else:
+            stepped, new = apply_if_finite(slow, updates, new, state)
+            stepped, reference = exchange(stepped, reference, count)
+        if mix.stays is None:
+            return stepped, stepped, new, reference
+        stays = mix.stays(slow, count)
+        fast = _at_home(stays, fast, stepped)
+        slow = _at_home(stays, slow, stepped)
+        return fast, slow, _state_at_home(stays, state, new), reference
+
+    def update(grads, state, params, step, **extra):
+        params, stepped = own.update(grads, state.inner, params, step, **extra)
+        carried = (moving_part(params, mix.leaves), state.slow, state.outer, state.reference if relative else None)
+        fast, slow, outer_state, reference = after_each(every, step, outer_step, carried, mix.axis)
+        params = jax.tree.map(lambda x, y: x if y is None else y, params, fast)
+        if relative:
+            return params, RelativeOuterState(stepped, slow, outer_state, reference)
+        return params, OuterState(stepped, slow, outer_state)
+
+    return Algorithm(init, update)
+
+
+def _at_home(stays: PyTree, old: PyTree, new: PyTree) -> PyTree:
+    return jax.tree.map(jnp.where, stays, old, new)
+
+
+def _state_at_home(stays: PyTree, old: PyTree, new: PyTree) -> PyTree:
+    """Momenta of elements that take no outer step stay as they are."""
+    is_momentum = is_like(stays)
+    return jax.tree.map(
+        lambda x, y: _at_home(stays, x, y) if is_momentum(x) else y,
+        old,
+        new,
+        is_leaf=lambda x: is_tracker(x) or is_momentum(x),
+    )

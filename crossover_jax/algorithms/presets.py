@@ -1,0 +1,326 @@
+"""Named algorithms: "my optimizer, but gossiping". Each is a composition of a pool, a cut, a table and an order.
+
+`axis` and `specs` mean the same as in `gossip`: the axis of the workers, and how leaves lie inside a worker.
+"""
+
+from typing import Any
+
+import jax
+import optax
+from jax.typing import DTypeLike
+
+from crossover_jax._base.checks import at_least
+from crossover_jax._base.leaves import PyTree, holds, is_key, is_own_gradient
+from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, mix_after, mix_during, mix_relative
+from crossover_jax.algorithms.optimizers import apply_if_finite, as_optimizer, is_line_search
+from crossover_jax.algorithms.outer_steps import outer
+from crossover_jax.algorithms.push_sum import push_sum
+from crossover_jax.algorithms.references import check_reference_dtype
+from crossover_jax.costs.plan import Advice
+from crossover_jax.exchange.cuts import Cut, by_size, check_cut, whole
+from crossover_jax.exchange.mixing import Mix, TableOrFunction, average, every, gossip, repeat
+from crossover_jax.exchange.packing import Leaves
+from crossover_jax.topology import tables
+from crossover_jax.topology.graphs import exponential, ring
+from crossover_jax.topology.pool import Pool
+from crossover_jax.topology.random import advised_pool_size, balanced, latin, pull
+from crossover_jax.topology.tables import cycle, rotate, sample
+
+
+def crossover(
+    num_workers: int,
+    *,
+    pool: Pool | None = None,
+    cut: Cut | None = None,
+    table: TableOrFunction | None = None,
+    wire: str | None = None,
+    stream: int = 1,
+    in_flight: int | None = None,
+    seed: int = 0,
+    axis: str | None = None,
+    leaves: Leaves = None,
+    specs: PyTree = None,
+) -> Mix:
+    """The exchange of Crossover-SGD: x_s <- W_s x_s for every segment s, with new random peers at each step.
+
+    The default is a pool of P = `advised_pool_size` distinct shifts (`latin`) and P equal segments (`by_size`). Each
+    step assigns the shifts to the segments at random (`shuffle`). Each worker sends and receives 1/P of the model per
+    shift, one model in all.
+
+    From 32 workers on, one exchange per step costs accuracy: use `multi_gossip` (docs/paper.md).
+
+    Args:
+      num_workers: how many workers exchange.
+      pool: who receives from whom; by default `topology.latin`, random shifts.
+      cut: which elements are sent together; by default `by_size`, with one segment for each round of the pool.
+      table: which round of the pool each segment takes at each step; by default a random one.
+      wire: quantizes messages to "bfloat16", "float16", "int8" or "int4". None sends the parameters' own dtype.
+      stream: 4 sends a quarter of the model at each step, so each segment at every fourth step.
+      in_flight: how many messages travel at once; fewer take less memory. None: all, but one between CPU hosts.
+      seed: draws the default pool and table. It must be the same on all processes.
+      axis: the mesh axis along which to exchange; by default that of the workers.
+      leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
+      specs: PartitionSpecs of the leaves, if they are sharded inside a worker.
+
+    Raises `ValueError` if `pool` is for another number of workers, for `stream` beside a `cut` or `table`, or if no
+    good pool size divides the number of segments; the message names the nearest numbers that work.
+    Reference: Crossover-SGD, arXiv:2012.15198.
+
+    >>> import jax, jax.numpy as jnp
+    >>> mix, x = crossover(8), jnp.arange(80.0).reshape(8, 10)
+    >>> y = jax.vmap(mix, in_axes=(0, None), axis_name="worker")(x, 0)
+    >>> bool(jnp.allclose(y.mean(0), x.mean(0)))
+    True
+    """
+    if cut is not None:
+        check_cut(cut)
+    if stream != 1 and (cut is not None or table is not None):
+        raise ValueError(
+            f"`stream` must be 1 beside a `cut` or a `table`, got {stream}: compose such an exchange by `gossip`, with "
+            f"`topology.stream(segments, rounds, every={stream})` and a pool whose size divides one step's segments."
+        )
+    at_least(1, stream=stream)
+    if pool is None:
+        segments = cut.num_segments if cut is not None and cut.is_equal else None
+        pool = latin(num_workers, advised_pool_size(num_workers, segments), seed)
+    if pool.num_workers != num_workers:
+        raise ValueError(f"`pool` must be for `num_workers` = {num_workers} workers, got one for {pool.num_workers}.")
+    cut = by_size(stream * pool.num_rounds) if cut is None else cut
+    table = tables.stream(cut.num_segments, pool.num_rounds, stream, seed=seed) if table is None else table
+    return gossip(pool, cut, table, axis, leaves=leaves, specs=specs, wire=wire, in_flight=in_flight)
+
+
+def crossover_sgd(
+    optimizer: Optimizer,
+    num_workers: int,
+    *,
+    relative: bool = False,
+    reference_dtype: DTypeLike | None = None,
+    **of_crossover: Any,
+) -> Algorithm:
+    """Crossover-SGD: x <- W_s(x + u), `mix_after(optimizer, crossover(num_workers, ...))`, arXiv:2012.15198.
+
+    Args:
+      optimizer: any optimizer of optax, with its schedule and clipping.
+      num_workers: how many workers exchange.
+      relative: send deltas from the initial weights (`mix_relative`). Use it to fine-tune with a `wire`, which would
+        round whole weights by more than training moves them.
+      reference_dtype: with `relative`, the dtype in which the initial weights are kept; by default their own.
+      pool: who receives from whom; by default `topology.latin`, random shifts.
+      cut: which elements are sent together; by default `by_size`, with one segment for each round of the pool.
+      table: which round of the pool each segment takes at each step; by default a random one.
+      wire: quantizes messages to "bfloat16", "float16", "int8" or "int4". None sends the parameters' own dtype.
+      stream: 4 sends a quarter of the model at each step, so each segment at every fourth step.
+      in_flight: how many messages travel at once; fewer take less memory. None: all, but one between CPU hosts.
+      seed: draws the default pool and table. It must be the same on all processes.
+      axis: the mesh axis along which to exchange; by default that of the workers.
+      leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
+      specs: PartitionSpecs of the leaves, if they are sharded inside a worker.
+
+    >>> import jax.numpy as jnp, optax
+    >>> algorithm = crossover_sgd(optax.sgd(0.1, momentum=0.9), num_workers=8)
+    >>> state = algorithm.init({"w": jnp.zeros(100)})
+    >>> algorithm = crossover_sgd(optax.adam(1e-4), 8, wire="int4", relative=True, reference_dtype="bfloat16")
+    >>> algorithm.init({"w": jnp.zeros(100)}).reference["w"].dtype
+    dtype(bfloat16)
+    """
+    check_reference_dtype(reference_dtype, relative=relative)
+    mix = crossover(num_workers, **of_crossover)
+    if relative:
+        return mix_relative(optimizer, mix, reference_dtype=reference_dtype)
+    return mix_after(optimizer, mix)
+
+
+def multi_gossip(
+    num_workers: int, *, rounds: int = 3, wire: str | None = "int8", axis: str | None = None, specs: PyTree = None
+) -> Mix:
+    """The exchange for many workers: three quantized rounds along the exponential graph, for 0.76 of a float32 model.
+
+    Segments take the hops 1, 2, 4, ... in turn, each in its own phase. For 2**k workers, any k rounds in a row average
+    them exactly, up to the wire's rounding. Rounds wait for each other, so a step pays the link's latency for each.
+
+    Args:
+      num_workers: how many workers exchange.
+      rounds: exchanges per step.
+      wire: the dtype of messages, as in `crossover`. To fine-tune with it, put the exchange into `mix_relative`.
+      axis: the mesh axis along which to exchange; by default that of the workers.
+      specs: PartitionSpecs of the leaves, if they are sharded inside a worker.
+
+    >>> import jax, jax.numpy as jnp, optax
+    >>> algorithm = mix_after(optax.sgd(0.1, momentum=0.9), multi_gossip(64))
+    >>> mix, x = multi_gossip(8, wire=None), jnp.arange(24.0).reshape(8, 3)
+    >>> jax.vmap(mix, in_axes=(0, None), axis_name="worker")(x, 0)[5].tolist()
+    [10.5, 11.5, 12.5]
+    """
+    at_least(1, rounds=rounds)
+    once = crossover(num_workers, pool=exponential(num_workers), table=rotate, wire=wire, axis=axis, specs=specs)
+    return repeat(rounds, once)
+
+
+def advised(
+    optimizer: Optimizer, advice: Advice, *, relative: bool = False, axis: str | None = None, specs: PyTree = None
+) -> Algorithm:
+    """The algorithm that `plan.recommend` advises, for `advice.gossiping` workers of `advice.members` each.
+
+    Pass `relative` to fine-tune: a narrow wire then carries differences to the first parameters. Outer steps take SGD
+    with a rate of 0.7 and Nesterov's momentum of 0.5.
+
+    >>> from crossover_jax.costs import plan
+    >>> advice = plan.recommend(25.6e6, 8, compute=0.2, link=plan.Link(100e6 / 8, 1e-4), in_groups=False)
+    >>> algorithm = advised(optax.adam(1e-4), advice, relative=True)
+    """
+    if advice.gossiping == 1:
+        return allreduce_sgd(optimizer, axis, specs=specs)
+    wire = None if advice.wire == "float32" else advice.wire
+    relative = relative and wire is not None
+    if advice.rounds > 1:
+        mix = multi_gossip(advice.gossiping, rounds=advice.rounds, wire=wire, axis=axis, specs=specs)
+    else:
+        mix = crossover(advice.gossiping, wire=wire, stream=advice.stream, axis=axis, specs=specs)
+    if advice.every is not None:
+        return outer(optimizer, optax.sgd(0.7, momentum=0.5, nesterov=True), mix, advice.every, relative=relative)
+    if relative:
+        return mix_relative(optimizer, mix, overlap=advice.overlaps)
+    return (mix_during if advice.overlaps else mix_after)(optimizer, mix)
+
+
+def crossover_sgd_paper(
+    optimizer: Optimizer,
+    num_workers: int,
+    cut: Cut,
+    *,
+    pool_size: int = 16,
+    load_balanced: bool = True,
+    seed: int = 0,
+    axis: str | None = None,
+    specs: PyTree = None,
+) -> Algorithm:
+    """Crossover-SGD as the paper ran it: at each step each segment draws its own permutation by Algorithm 2.
+
+    The cut is at layers (`by_module`). Permutations come from a pool of `pool_size`, compiled to one switch per
+    segment. Ablations: `load_balanced=False` pulls from independent random peers, which does not keep the mean;
+    `cut=whole()` sends all segments to the same peer. Reference: arXiv:2012.15198, Algorithms 1 and 2.
+
+    >>> import jax, jax.numpy as jnp, optax
+    >>> paper, x = crossover_sgd_paper(optax.sgd(0.0), 2, by_size(2)), jnp.array([[0.0, 2.0], [4.0, 6.0]])
+    >>> jax.vmap(lambda x: paper.update(x, paper.init(x), x, 0)[0], axis_name="worker")(x).tolist()
+    [[2.0, 4.0], [2.0, 4.0]]
+    """
+    check_cut(cut)
+    pool = (balanced if load_balanced else pull)(num_workers, pool_size, seed)
+    table = sample(cut.num_segments, pool.num_rounds, seed=seed)
+    return mix_after(optimizer, gossip(pool, cut, table, axis, specs=specs))
+
+
+def crossover_sgd_phases(
+    optimizer: Optimizer, num_workers: int, *, axis: str | None = None, specs: PyTree = None
+) -> Algorithm:
+    """The one-peer exponential graph with every segment in its own phase: exact averages, many peers per step.
+
+    At step t, segment s takes hop 2**((s + t) mod log2 n). If n is a power of two, each segment is averaged exactly
+    every log2 n steps, and a worker receives from log2 n different peers at each step.
+
+    >>> import jax, jax.numpy as jnp, optax
+    >>> algorithm, x = crossover_sgd_phases(optax.sgd(0.0), 4), jnp.arange(8.0).reshape(4, 2)
+    >>> for t in range(2):
+    ...     x, _ = jax.vmap(lambda x: algorithm.update(x, algorithm.init(x), x, t), axis_name="worker")(x)
+    >>> x[3].tolist()
+    [3.0, 4.0]
+    """
+    mix = crossover(num_workers, pool=exponential(num_workers), table=rotate, axis=axis, specs=specs)
+    return mix_after(optimizer, mix)
+
+
+def sgp(
+    optimizer: Optimizer,
+    num_workers: int,
+    *,
+    peers: int = 1,
+    pool: Pool | None = None,
+    axis: str | None = None,
+    specs: PyTree = None,
+) -> Algorithm:
+    """Stochastic gradient push: the whole model is sent along the exponential graph, and z = x / w is trained.
+
+    On the exponential graph (the default, with any number of peers) every W is doubly stochastic: all weights w stay 1
+    and are not stored. A `pool` that keeps only mass needs them (see `push_sum`).
+    Reference: Assran et al., Stochastic Gradient Push, arXiv:1811.10792.
+
+    >>> import jax, jax.numpy as jnp, optax
+    >>> algorithm, x = sgp(optax.sgd(0.0), 4), jnp.arange(4.0)
+    >>> for t in range(2):
+    ...     x, _ = jax.vmap(lambda x: algorithm.update(x, algorithm.init(x), x, t), axis_name="worker")(x)
+    >>> x.tolist()
+    [1.5, 1.5, 1.5, 1.5]
+    """
+    if pool is not None and peers != 1:
+        raise ValueError(f"`peers` must be left out beside a `pool`, which has its own, got {peers}.")
+    pool = exponential(num_workers, peers) if pool is None else pool
+    if pool.keeps_agreement and pool.keeps_mass:
+        return mix_after(optimizer, gossip(pool, whole(), cycle, axis, specs=specs))
+    return push_sum(optimizer, pool, whole(), cycle, axis=axis, specs=specs)
+
+
+def d_psgd(optimizer: Optimizer, num_workers: int, *, axis: str | None = None, specs: PyTree = None) -> Algorithm:
+    """Decentralised parallel SGD on a ring: x_i <- W x + u_i, where the worker and both neighbours weigh 1/3 each.
+    Reference: Lian et al., Can Decentralized Algorithms Outperform Centralized Algorithms?, arXiv:1705.09056.
+
+    >>> import jax, jax.numpy as jnp, optax
+    >>> algorithm, x = d_psgd(optax.sgd(0.0), 4), jnp.array([3.0, 0.0, 0.0, 0.0])
+    >>> jax.vmap(lambda x: algorithm.update(x, algorithm.init(x), x, 0)[0], axis_name="worker")(x).round(3).tolist()
+    [1.0, 1.0, 0.0, 1.0]
+    """
+    return mix_during(optimizer, gossip(ring(num_workers), whole(), cycle, axis, specs=specs))
+
+
+def allreduce_sgd(optimizer: Optimizer, axis: str | None = None, *, specs: PyTree = None) -> Algorithm:
+    """Synchronous data parallelism: every worker steps with the gradient averaged over all workers.
+
+    `specs` is as in `gossip`, but for gradients. If one gradient is not finite, no worker steps. Only gradients are
+    averaged: if the optimizer reads the loss, pass it the average, `value=jax.lax.pmean(loss, "worker")`.
+
+    `init` raises `ValueError` for optimizers whose steps would differ between workers, because they draw random numbers
+    or search along a line: workers would drift apart for ever. It also raises it for `gossip_adamw`, which needs a
+    worker's own gradient, unless `axis` is given (that of a group).
+
+    >>> import jax, jax.numpy as jnp, optax
+    >>> algorithm, x, grads = allreduce_sgd(optax.sgd(1.0)), jnp.zeros(4), jnp.arange(4.0)
+    >>> jax.vmap(lambda g, x: algorithm.update(g, algorithm.init(x), x, 0)[0], axis_name="worker")(grads, x).tolist()
+    [-1.5, -1.5, -1.5, -1.5]
+    """
+    optimizer, mean = as_optimizer(optimizer), average(axis, specs=specs)
+
+    def init(params):
+        state = optimizer.init(params)
+        if holds(state, is_line_search) or any(map(is_key, jax.tree.leaves(state))):
+            raise ValueError(
+                "`optimizer` must take the same step on all workers, but this one draws random numbers or searches "
+                "along a line, on each worker its own: use `local_sgd(optimizer)`, which averages parameters."
+            )
+        if axis is None and holds(state, is_own_gradient):
+            raise ValueError(
+                "`optimizer` must take the average gradient, got `gossip_adamw`, which takes a worker's own: use "
+                "`optax.adamw`."
+            )
+        return state
+
+    def update(grads, state, params, step, **extra):
+        updates, new = optimizer.update(mean(grads, step), state, params, **extra)
+        return apply_if_finite(params, updates, new, state)
+
+    return Algorithm(init, update)
+
+
+def local_sgd(
+    optimizer: Optimizer, local_steps: int = 1, *, axis: str | None = None, specs: PyTree = None
+) -> Algorithm:
+    """Local SGD: all workers average their parameters after every `local_steps` steps; 1 is parameter averaging.
+    Reference: Stich, Local SGD Converges Fast and Communicates Little, arXiv:1805.09767.
+
+    >>> import jax, jax.numpy as jnp, optax
+    >>> algorithm, x, grads = local_sgd(optax.sgd(1.0), local_steps=2), jnp.zeros(4), jnp.arange(4.0)
+    >>> update = lambda t: jax.vmap(lambda g, x: algorithm.update(g, algorithm.init(x), x, t)[0], axis_name="worker")
+    >>> update(0)(grads, x).tolist(), update(1)(grads, x).tolist()
+    ([0.0, -1.0, -2.0, -3.0], [-1.5, -1.5, -1.5, -1.5])
+    """
+    return mix_after(optimizer, every(local_steps, average(axis, specs=specs)))

@@ -1,0 +1,91 @@
+"""Differences to a reference that all workers share: a narrow wire rounds these more finely than whole parameters."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.typing import DTypeLike
+
+from crossover_jax._base.leaves import PyTree, travels
+from crossover_jax.algorithms.optimizers import difference
+from crossover_jax.exchange.intervals import Step
+from crossover_jax.exchange.mixing import Mix
+
+
+def check_reference_dtype(dtype: DTypeLike | None, *, relative: bool = True) -> None:
+    """Raise `ValueError` unless `dtype` is None, or a floating-point dtype for a reference that exists."""
+    if dtype is None:
+        return
+    if not relative:
+        raise ValueError(f"`reference_dtype` must be None without a reference, got {dtype!r}: pass `relative=True`.")
+    try:
+        is_float = jnp.issubdtype(jnp.dtype(dtype), jnp.floating)
+    except TypeError:
+        is_float = False
+    if not is_float:
+        raise ValueError(f"`reference_dtype` must be None or a floating-point dtype, as 'bfloat16', got {dtype!r}.")
+
+
+def make_reference(params: PyTree, dtype: DTypeLike | None) -> PyTree:
+    """A copy of the parameters, in `dtype` wherever that is narrower than their own."""
+
+    def copy(x: Any) -> Any:
+        if not travels(x):
+            return x
+        # The reference needs its own buffer: a loop that donates parameters and state would donate a shared one twice.
+        x = jnp.copy(x)
+        if dtype is None or not jnp.issubdtype(x.dtype, jnp.floating) or jnp.dtype(dtype).itemsize >= x.dtype.itemsize:
+            return x
+        return _narrowed(x, dtype)
+
+    return jax.tree.map(copy, params)
+
+
+def stored_as(values: PyTree, reference: PyTree) -> PyTree:
+    """The values as a new reference, in the dtypes of the old one."""
+    return jax.tree.map(lambda x, r: _narrowed(x, r.dtype) if travels(x) else x, values, reference)
+
+
+def _narrowed(x: jax.Array, dtype: DTypeLike) -> jax.Array:
+    """A finite value stays finite: its difference to an infinite reference could not be mixed."""
+    if x.dtype == dtype:
+        return x
+    largest = jnp.asarray(jnp.finfo(dtype).max, x.dtype)
+    return jnp.where(jnp.isfinite(x), jnp.clip(x, -largest, largest), x).astype(dtype)
+
+
+def mix_differences(mix: Mix, params: PyTree, reference: PyTree, step: Step) -> tuple[PyTree, PyTree]:
+    """x + (W d − d) for d = x − r, and the next reference: it follows a mean that `mix` gives to all workers alike.
+
+    The reference may be None for leaves that `mix` does not send.
+    """
+
+    def subtract(x: Any, r: Any) -> Any:
+        if r is None or not travels(x):
+            return x
+        return difference(x, r)
+
+    def add(x: Any, r: Any, before: Any, after: Any) -> Any:
+        if r is None or not travels(x):
+            return x
+        return _moved(x, before, after).astype(x.dtype)
+
+    def follow(x: Any, r: Any, mean: Any) -> Any:
+        if r is None or not travels(x):
+            return r
+        moved = _moved(r, 0, mean)
+        if r.dtype == x.dtype:
+            return moved.astype(r.dtype)
+        return _narrowed(moved, r.dtype)
+
+    differences = jax.tree.map(subtract, params, reference)
+    if mix.with_mean is None:
+        return jax.tree.map(add, params, reference, differences, mix(differences, step)), reference
+    mixed, mean = mix.with_mean(differences, step)
+    followed = jax.tree.map(follow, params, reference, mean)
+    return jax.tree.map(add, params, reference, differences, mixed), followed
+
+
+def _moved(x: jax.Array, before: Any, after: jax.Array) -> jax.Array:
+    """x + (after − before), and not r + after: values that are not sent must not change in any bit."""
+    return x.astype(after.dtype) + (after - before)

@@ -1,0 +1,135 @@
+"""Turn the state of n workers into that of m workers, so that a run can continue with another number of workers."""
+
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+from jaxtyping import Float64
+
+from crossover_jax._base.checks import at_least
+from crossover_jax._base.leaves import PyTree, flatten, fold_in, is_key, on_automatic_axes, seal, travels, widened
+from crossover_jax.algorithms.optimizers import TrackFiniteState, is_tracker
+from crossover_jax.algorithms.push_sum import PushSumState
+
+
+def overlap_matrix(n: int, m: int) -> Float64[np.ndarray, "m n"]:
+    """R[j, i] = m·|[j/m, (j+1)/m) ∩ [i/n, (i+1)/n)|: each of m workers is made from the old workers in its place.
+
+    This is the identity for n = m. It averages neighbours if m divides n, and copies workers if n divides m. Rows sum
+    to 1, columns to m/n, which keeps the mean over workers. Raises `ValueError` for fewer than one worker.
+
+    >>> overlap_matrix(4, 2)
+    array([[0.5, 0.5, 0. , 0. ],
+           [0. , 0. , 0.5, 0.5]])
+    """
+    at_least(1, n=n, m=m)
+    new, old = np.arange(m)[:, None], np.arange(n)  # in units of 1/(n·m): new worker j begins at j·n, old i at i·m
+    return np.maximum(np.minimum((new + 1) * n, (old + 1) * m) - np.maximum(new * n, old * m), 0) / n
+
+
+def average_matrix(n: int, m: int) -> Float64[np.ndarray, "m n"]:
+    """Every entry 1/n: all m workers start from the average of n. Raises `ValueError` for fewer than one worker.
+
+    >>> average_matrix(4, 1)
+    array([[0.25, 0.25, 0.25, 0.25]])
+    """
+    at_least(1, n=n, m=m)
+    return np.full((m, n), 1 / n)
+
+
+def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
+    """The state of m workers from that of n: floating-point leaves `[n, ...]` become `matrix @ leaf`, `[m, ...]`.
+
+    `matrix` is `[m, n]` on the host, and its rows sum to 1. Sums are taken in float32 at least, over differences to one
+    of the row's workers: equal workers stay equal in every bit, and a row with a single 1 copies a worker bit for bit.
+    Counters, `[n]` integers, become the highest of all, so that a worker that skipped a step catches up. All else
+    (flags, keys) comes from the worker with the largest share; keys from the same worker are made different. Push-sum
+    weights `[n, segments, n]` are resized like the values that they divide: the model is (R x)/(R w). In the state of
+    `track_finite` a new worker gets the worst record among the workers that it is made from.
+
+    Args:
+      tree: a state or a part of it, whose leaves have a leading axis of workers.
+      matrix: each new worker's shares of the old ones, as `overlap_matrix(n, m)` gives them.
+
+    Raises `ValueError` for any other matrix, and for a leaf without the leading axis of n workers. Resize a sharded
+    state in place by `jax.jit(partial(resize, matrix=matrix), out_shardings=...)(state)`. If the state is sharded by
+    workers, a device may need memory for n models. It needs memory for 1-3 if each device holds a part of the elements
+    of all workers, `PartitionSpec(None, ("worker", "fsdp"))`.
+
+    >>> state = {"w": jnp.arange(4.0), "count": jnp.full(4, 7)}
+    >>> resized = resize(state, overlap_matrix(4, 2))
+    >>> resized["w"].tolist(), resized["count"].tolist()
+    ([0.5, 2.5], [7, 7])
+    """
+    matrix = np.asarray(matrix, np.float64)
+    has_rows = matrix.ndim == 2 and matrix.size > 0
+    if not has_rows or not np.allclose(matrix.sum(1), 1, rtol=0, atol=1e-6):
+        got = f"sums {matrix.sum(1)}" if has_rows else f"shape {matrix.shape}"
+        raise ValueError(f"`matrix` must be [m, n] with rows that sum to 1, got {got}: make it by `overlap_matrix`.")
+    tree = on_automatic_axes(seal(tree))
+    names, leaves, _ = flatten(tree)
+    for name, leaf in zip(names, leaves, strict=True):
+        if np.shape(leaf)[:1] != (matrix.shape[1],):
+            raise ValueError(
+                f"leaf {name!r} must have a leading axis of {matrix.shape[1]} workers, the columns of `matrix`, got "
+                f"shape {np.shape(leaf)}: stack it with `copies`, or make the matrix for as many."
+            )
+    # The largest share first: sums start from its worker, and values that cannot be averaged come from it.
+    sources = np.argsort(-np.abs(matrix), axis=1, kind="stable")[:, : (matrix != 0).sum(1).max()]
+    earlier = np.tril(sources[:, :1] == sources[:, 0], -1).sum(1)  # earlier new workers with the same first source
+    with jax.transfer_guard_host_to_device("allow"):  # of the matrix
+        return _resized(tree, sources.T, np.take_along_axis(matrix, sources, 1).T, earlier)
+
+
+@jax.jit
+def _resized(tree: PyTree, sources: jax.Array, shares: jax.Array, earlier: jax.Array) -> PyTree:
+    """Worker j becomes Σ_k shares[k, j]·(worker sources[k, j]), where the first source takes what is left to 1.
+
+    This is a loop of gathers. A matrix product would hold n models on each device, and one diverged worker would spoil
+    all others, because zero times infinity is NaN.
+    """
+
+    def mixed(x):
+        wide = widened(x.dtype)
+        first = x[sources[0]]
+        parts = shares.reshape(*shares.shape, *[1] * (x.ndim - 1)).astype(wide)
+
+        def add(k, total):
+            here, ours = x[sources[k]].astype(wide), first.astype(wide)
+            nothing = (parts[k] == 0) | (here == ours)  # also for equal infinities
+            return total + parts[k] * jnp.where(nothing, 0, here - ours)
+
+        change = lax.fori_loop(1, len(sources), add, jnp.zeros(first.shape, wide))
+        return jnp.where(change == 0, first, (first.astype(wide) + change).astype(x.dtype))  # −0 + 0 would be +0
+
+    def copied(x):
+        if is_key(x, leading=1):
+            # The purpose is the new number of workers: with that of `copies`, one could get an old key again.
+            return jax.vmap(partial(fold_in, purpose=len(earlier)))(x[sources[0]], earlier)
+        if x.ndim == 1 and jnp.issubdtype(x.dtype, jnp.integer):
+            return jnp.broadcast_to(x.max(), sources.shape[1:])
+        return x[sources[0]]
+
+    def weights(w):
+        if w.shape[2:] != w.shape[:1]:
+            raise ValueError(f"push-sum weights must be [n, segments, n], got {w.shape}: stack them with `copies`.")
+        own = jnp.diagonal(w, axis1=0, axis2=2)  # [segments, n]: what each worker says of itself
+        return jnp.broadcast_to(mixed(own.T).T, (sources.shape[1], w.shape[1], sources.shape[1]))
+
+    def worst(tracker):
+        takes_part = shares != 0
+        return TrackFiniteState(
+            last_finite=jnp.all(tracker.last_finite[sources], axis=0, where=takes_part),
+            total_notfinite=jnp.max(tracker.total_notfinite[sources], axis=0, where=takes_part, initial=0),
+        )
+
+    def one(node):
+        if is_tracker(node):
+            return worst(node)
+        if isinstance(node, PushSumState):
+            return PushSumState(jax.tree.map(one, node.optimizer, is_leaf=is_tracker), weights(node.weights))
+        return mixed(node) if travels(node) else copied(node)
+
+    return jax.tree.map(one, tree, is_leaf=lambda node: isinstance(node, PushSumState) or is_tracker(node))

@@ -1,0 +1,170 @@
+"""Operations on all leaves at once, in the forms that XLA:CPU compiles and runs quickly.
+
+XLA:CPU compiles equal kernels once, so a thousand leaves of a few shapes are cheap. But it takes minutes for a kernel
+with hundreds of operands, or for a thousand kernels that differ in an offset. Other platforms get the plain forms.
+"""
+
+import itertools
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+from jax.extend.core import Primitive
+from jax.interpreters import ad, batching, mlir
+
+from crossover_jax.exchange.lowering import LARGEST_INDEX
+
+Form = Callable[..., list[jax.Array]]  # a function of arrays, which closes over none
+
+# A concatenation of more operands copies memory. One of fewer is fused, and looks for the operand of each element.
+MAX_FUSED_OPERANDS = 8
+NUM_GROUPS = 12  # in which many operands are concatenated
+
+
+def concatenate(vectors: Sequence[jax.Array]) -> jax.Array:
+    """`jnp.concatenate`.
+
+    >>> concatenate([jnp.zeros(1), jnp.ones(2)]).tolist()
+    [0.0, 1.0, 1.0]
+    """
+    (vector,) = _by_platform.bind(*vectors, default=_concatenate, cpu=_concatenate_on_cpu)
+    return vector
+
+
+def _concatenate(*vectors: jax.Array) -> list[jax.Array]:
+    return [jnp.concatenate(vectors)]
+
+
+def _concatenate_on_cpu(*vectors: jax.Array) -> list[jax.Array]:
+    if len(vectors) == 1:
+        return [*vectors]
+    fillers = [jnp.zeros_like(vectors[0], shape=1)] * (MAX_FUSED_OPERANDS + 1 - len(vectors))
+    return [_concatenate_in_groups([*vectors, *fillers])[: sum(map(len, vectors))]]
+
+
+def _concatenate_in_groups(vectors: Sequence[jax.Array]) -> jax.Array:
+    if len(vectors) // NUM_GROUPS > MAX_FUSED_OPERANDS:
+        bounds = [len(vectors) * group // NUM_GROUPS for group in range(NUM_GROUPS + 1)]
+        vectors = [_concatenate_in_groups(vectors[start:end]) for start, end in itertools.pairwise(bounds)]
+    # Without barriers the groups would be merged, and a reduction of the result would become one chain of operations.
+    return lax.optimization_barrier(lax.concatenate(lax.optimization_barrier(vectors), 0))
+
+
+def unpack(vector: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[jax.Array]:
+    """Arrays of these shapes from consecutive parts of a vector, which may be longer.
+
+    >>> [leaf.tolist() for leaf in unpack(jnp.arange(4), [(), (2, 1)])]
+    [0, [[1], [2]]]
+    """
+    return _unpack_by_platform(partial(_unpack, shapes), vector, shapes)
+
+
+def split(vector: jax.Array, sizes: Sequence[int]) -> list[jax.Array]:
+    """`lax.split` of a vector.
+
+    >>> [part.tolist() for part in split(jnp.arange(3), [1, 2])]
+    [[0], [1, 2]]
+    """
+    return _unpack_by_platform(lambda x: list(lax.split(x, sizes)), vector, [(size,) for size in sizes])
+
+
+def _unpack_by_platform(default: Form, vector: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[jax.Array]:
+    if len(shapes) <= MAX_FUSED_OPERANDS or vector.size >= LARGEST_INDEX:
+        return default(vector)
+    return _by_platform.bind(vector, default=default, cpu=partial(_unpack_on_cpu, shapes))
+
+
+def _unpack(shapes: Sequence[tuple[int, ...]], vector: jax.Array) -> list[jax.Array]:
+    leaves, start = [], 0
+    for shape in shapes:
+        end = start + math.prod(shape)
+        leaves.append(vector[start:end].reshape(shape))
+        start = end
+    return leaves
+
+
+def _unpack_on_cpu(shapes: Sequence[tuple[int, ...]], vector: jax.Array) -> list[jax.Array]:
+    # Leaves of one shape share a kernel if their offsets are known only at run time. XLA:CPU sees through a barrier,
+    # but not through a loop, and it does not copy a remainder into the kernels that read it.
+    start = lax.fori_loop(0, 2, lambda _, x: x >> 1, np.uint32(2))  # 0
+    limit = start + np.uint32(LARGEST_INDEX)
+    leaves: list[jax.Array] = []
+    for shape in shapes:
+        leaf, start = _next_leaf(vector, start, limit, shape)
+        leaves.append(leaf)
+    return leaves
+
+
+@partial(jax.jit, static_argnames="shape")
+def _next_leaf(
+    vector: jax.Array, start: jax.Array, limit: jax.Array, shape: tuple[int, ...]
+) -> tuple[jax.Array, jax.Array]:
+    size = math.prod(shape)
+    return lax.dynamic_slice(vector, (start,), (size,)).reshape(shape), lax.rem(start + size, limit)
+
+
+def all_finite(leaves: Sequence[jax.Array]) -> jax.Array:
+    """Whether no leaf has a NaN or an infinity.
+
+    >>> all_finite([jnp.ones(2)]).item(), all_finite([jnp.ones(2), jnp.array(jnp.inf)]).item()
+    (True, False)
+    """
+    if not leaves:
+        return jnp.bool_(True)
+    (is_finite,) = _by_platform.bind(*leaves, default=_all_finite, cpu=_all_finite_on_cpu)
+    return is_finite
+
+
+def _all_finite(*leaves: jax.Array) -> list[jax.Array]:
+    return [jnp.stack([_has_finite_maximum(leaf) for leaf in leaves]).all()]
+
+
+@partial(jax.jit, inline=True)
+def _has_finite_maximum(leaf: jax.Array) -> jax.Array:
+    return jnp.isfinite(jnp.max(jnp.abs(leaf), initial=0))
+
+
+def _all_finite_on_cpu(*leaves: jax.Array) -> list[jax.Array]:
+    return [_concatenate_in_groups([_is_finite_on_cpu(leaf) for leaf in leaves]).all()]
+
+
+@jax.jit
+def _is_finite_on_cpu(leaf: jax.Array) -> jax.Array:
+    mesh = jax.typeof(leaf).sharding.mesh
+    may_be_sharded = any(size > 1 for name, size in mesh.shape.items() if name not in mesh.manual_axes)
+    if may_be_sharded or jnp.iscomplexobj(leaf):
+        return jnp.isfinite(leaf).all()[None]  # XLA:CPU's maximum of a large array may skip a NaN
+    # XLA:CPU stores the operand of a plain reduction first. A reduction of two values computes them as it goes.
+    values = leaf.reshape(-1)
+    largest = jnp.finfo(leaf.dtype).max
+    is_below, is_above = lax.reduce(
+        (values <= largest, values >= -largest), (True, True), lambda a, b: (a[0] & b[0], a[1] & b[1]), (0,)
+    )
+    return (is_below & is_above)[None]
+
+
+# Unlike `lax.platform_dependent`, this leaves no conditional in the lowered program, and traces `cpu` only for CPUs.
+_by_platform = Primitive("by_platform")
+_by_platform.multiple_results = True
+_by_platform.def_impl(lambda *arrays, default, cpu: default(*arrays))
+_by_platform.def_abstract_eval(lambda *types, default, cpu: jax.make_jaxpr(default)(*types).out_avals)
+mlir.register_lowering(_by_platform, mlir.lower_fun(lambda *arrays, default, cpu: default(*arrays)))
+mlir.register_lowering(_by_platform, mlir.lower_fun(lambda *arrays, default, cpu: cpu(*arrays)), platform="cpu")
+
+
+def _batching_rule(arrays: Sequence[jax.Array], axes: Sequence[int | None], *, default: Form, cpu: Form) -> tuple:
+    results = _by_platform.bind(*arrays, default=jax.vmap(default, tuple(axes)), cpu=jax.vmap(cpu, tuple(axes)))
+    return results, [0] * len(results)
+
+
+def _jvp_rule(arrays: Sequence[jax.Array], tangents: Sequence[Any], *, default: Form, cpu: Form) -> tuple:
+    return jax.jvp(default, tuple(arrays), tuple(map(ad.instantiate_zeros, tangents)))
+
+
+batching.primitive_batchers[_by_platform] = _batching_rule
+ad.primitive_jvps[_by_platform] = _jvp_rule

@@ -1,0 +1,173 @@
+"""Makes XLA:GPU run an overlapped exchange beside the gradient. On other devices nothing is added to a program.
+
+Left alone, XLA fuses the packing with the optimizer's update, expects a message to be as fast as inside a data centre,
+allows one collective in flight, and queues all collectives on one stream (tests/backends/test_gpu_overlap.py).
+"""
+
+import contextvars
+import os
+import warnings
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.experimental.xla_metadata import set_xla_metadata
+from jax.extend.core import Jaxpr, get_opaque_trace_state, subjaxprs
+from jax.sharding import Mesh
+
+from crossover_jax._base.axes import holding
+from crossover_jax._base.leaves import PyTree, travels
+
+OPTIONS = {
+    "xla_gpu_enable_latency_hiding_scheduler": True,
+    # No attribute of one permute does this: XLA:GPU ignores `scheduler_hint` and `latency_metadata` there.
+    "xla_gpu_experimental_collective_start_as_early_as_possible": True,
+    # A loop runs under messages only if the limit has room for its own collectives too.
+    "xla_gpu_experimental_parallel_collective_overlap_limit": 64,
+}
+STREAM_ATTRIBUTE = "_xla_stream_annotation"
+STREAM = "1"  # stream 0 has the gathers of FSDP, which must not queue behind a slow link
+# NCCL may hang unless all GPUs launch the collectives of two streams in one order. From 2.26 on, this sees to it.
+LAUNCH_ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
+# Longer than any packing, for both of XLA's cost models. That of H100s reads a stated time, the other counts kernels.
+DELAY_NANOSECONDS = 10**10
+DELAY_KERNELS = 32  # an even number
+
+
+class _Overlap(NamedTuple):
+    token: jax.Array
+    trace: Any  # that the token belongs to
+
+
+_OVERLAP: contextvars.ContextVar[_Overlap | None] = contextvars.ContextVar("overlap", default=None)
+
+
+def compiler_options(mesh: Mesh) -> dict[str, Any]:
+    """What a step on `mesh` must be compiled with to overlap. Options that XLA_FLAGS names are left to the user."""
+    if mesh.devices.flat[0].platform != "gpu":
+        return {}
+    return {name: value for name, value in OPTIONS.items() if name not in os.environ.get("XLA_FLAGS", "")}
+
+
+class JitWithOverlap:
+    """`jit()`, or `jit(compiler_options=options)` if the function turns out to overlap an exchange.
+
+    Other programs keep XLA's defaults, because collectives that start early hold their buffers for longer.
+    """
+
+    def __init__(self, jit: Callable[..., Any], options: dict[str, Any]):
+        self._plain = jit()
+        self._with_options = jit(compiler_options=options)
+        self._chosen: Any = None  # by the first call
+        self.eval_shape = self._plain.eval_shape
+
+    def __call__(self, *args: Any, **kwargs: Any) -> PyTree:
+        if _is_tracing():  # JAX refuses options for an inner `jit`
+            return self._plain(*args, **kwargs)
+        if self._chosen is None:
+            self._chosen = self._choose(*args, **kwargs)
+            if self._chosen is self._with_options and LAUNCH_ORDER not in os.environ:
+                warnings.warn(
+                    f"an overlapped exchange can make NCCL hang: set {LAUNCH_ORDER}=1 before JAX starts.", stacklevel=3
+                )
+        return self._chosen(*args, **kwargs)
+
+    def trace(self, *args: Any, **kwargs: Any) -> jax.stages.Traced:
+        return self._choose(*args, **kwargs).trace(*args, **kwargs)
+
+    def lower(self, *args: Any, **kwargs: Any) -> jax.stages.Lowered:
+        return self.trace(*args, **kwargs).lower()
+
+    def clear_cache(self) -> None:
+        self._plain.clear_cache()
+        self._with_options.clear_cache()
+
+    def _cache_size(self) -> int:
+        return (self._chosen or self._plain)._cache_size()
+
+    def _choose(self, *args: Any, **kwargs: Any) -> Any:
+        return self._with_options if _sends_early(self._plain.trace(*args, **kwargs).jaxpr.jaxpr) else self._plain
+
+
+def with_late_batch(step: Jaxpr, arguments: list[jax.Array], num_own: int) -> list[jax.Array]:
+    """The arguments of a traced step. If it overlaps, the scheduler is made to expect its batch late.
+
+    Of two collectives, the scheduler starts that one first whose operand it expects first, and it takes loops to be
+    quick. So the all-reduce after a scanned gradient would come before a message that must be packed.
+    The batch is what the step does not return, among its first `num_own` arguments.
+    """
+    if not _are_in_use() or not _sends_early(step):
+        return arguments
+    token = jnp.bool_(True)
+    for _ in range(DELAY_KERNELS):
+        token = ~lax.optimization_barrier(token)
+    with set_xla_metadata(latency_metadata=str(DELAY_NANOSECONDS)):
+        token = lax.optimization_barrier(token)
+    returned = [result.aval for result in step.outvars]
+    delayed = list(arguments)
+    for i in range(num_own):
+        if step.invars[i].aval not in returned:
+            delayed[i] = _after(token, arguments[i])
+    return delayed
+
+
+def fenced(tree: PyTree) -> PyTree:
+    """The tree behind a barrier, on GPUs. XLA fuses the readers of an array, and the packing would wait for the others.
+
+    Both the exchange and the optimizer need one: a change of layout may come to stand in front of either.
+    """
+    if not _are_in_use():
+        return tree
+    leaves, treedef = jax.tree.flatten(tree)
+    arrays = lax.optimization_barrier({i: leaf for i, leaf in enumerate(leaves) if isinstance(leaf, jax.Array)})
+    return treedef.unflatten(arrays.get(i, leaf) for i, leaf in enumerate(leaves))
+
+
+def beside_gradient(exchange: Callable[..., PyTree], *trees: PyTree, updates: PyTree) -> PyTree:
+    """`exchange(*trees)`, whose messages leave at once and are waited for only when `updates` have been computed."""
+    if not _are_in_use():
+        return exchange(*trees)
+    # `apply_if_finite` takes the same maxima, so they are computed once.
+    maxima = [jnp.max(jnp.abs(leaf), initial=0) for leaf in jax.tree.leaves(updates) if travels(leaf)]
+    token = jnp.all(jnp.array([largest != -1 for largest in maxima]))  # XLA would see through a comparison with 0
+    with holding(_OVERLAP, _Overlap(token, get_opaque_trace_state())):
+        return exchange(*fenced(trees))
+
+
+def gradient_token() -> jax.Array | None:
+    """Inside `beside_gradient`, a value that is always true but depends on the gradient; else None."""
+    overlap = _OVERLAP.get()
+    if overlap is None or overlap.trace != get_opaque_trace_state():  # the cache of an inner `jit` would keep it
+        return None
+    return overlap.token
+
+
+def send_early(send: Callable[[jax.Array], jax.Array], message: jax.Array, token: jax.Array | None) -> jax.Array:
+    """`send(message)`. With a `gradient_token` it starts as early as it can, and ends after the gradient."""
+    if token is None:
+        return send(message)
+    with set_xla_metadata(**{STREAM_ATTRIBUTE: STREAM}):
+        received = send(message)
+    return _after(token, received)
+
+
+def _after(token: jax.Array, x: jax.Array) -> jax.Array:
+    return lax.select(token, x, jnp.zeros_like(x))
+
+
+def _sends_early(jaxpr: Jaxpr) -> bool:
+    if any(STREAM_ATTRIBUTE in (equation.ctx.xla_metadata or {}) for equation in jaxpr.eqns):
+        return True
+    return any(map(_sends_early, subjaxprs(jaxpr)))
+
+
+def _is_tracing() -> bool:
+    state = get_opaque_trace_state()
+    with jax.core.eval_context():
+        return state != get_opaque_trace_state()
+
+
+def _are_in_use() -> bool:
+    return getattr(jax.sharding.get_abstract_mesh().abstract_device, "platform", None) == "gpu"

@@ -1,0 +1,129 @@
+"""Fit links to measured steps: how long a message waits, and how much longer than nominal a transfer takes."""
+
+import csv
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from crossover_jax._base.text_tables import as_table
+
+MEASURED = ("algorithm", "hosts", "rate", "compute_s", "step_s", "payload_bytes")  # the columns that a fit needs
+UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}  # per second
+Row = Mapping[str, Any]
+
+
+class Fit(NamedTuple):
+    """The links of all hosts."""
+
+    latency: float  # seconds that a message waits
+    slowdown: float  # of a transfer at the nominal rate
+
+    def predict(self, rows: Sequence[Row]) -> np.ndarray:
+        """Seconds of the steps that rows describe."""
+        exchange = _cost(rows) @ (self.latency, self.slowdown)
+        compute = _column(rows, "compute_s")
+        return np.where(_is_during(rows), np.maximum(compute, exchange), compute + exchange)
+
+    def errors(self, rows: Sequence[Row]) -> tuple[float, float]:
+        """Medians of |predicted / measured − 1|, for all steps that exchange anything, and for the exchanges alone.
+
+        An exchange that comes after the gradient takes the step's time minus its given compute.
+        """
+        predicted, measured, compute = self.predict(rows), _column(rows, "step_s"), _column(rows, "compute_s")
+        sends = _column(rows, "payload_bytes") > 0
+        shows = sends & ~_is_during(rows)
+        of_exchanges = (predicted - compute)[shows], (measured - compute)[shows]
+        return _median_error(predicted[sends], measured[sends]), _median_error(*of_exchanges)
+
+
+def fit(rows: Sequence[Row]) -> Fit:
+    """Latency and slowdown from measured steps.
+
+    Least squares of relative errors, over the steps whose exchange comes after the gradient: beside the gradient, its
+    time does not show. Neither value is below 0. Raises `ValueError` if the measurements do not tell the two apart:
+    they need exchanges of several sizes or link rates.
+    """
+    cost, measured = _cost(rows), _column(rows, "step_s")
+    used = ~_is_during(rows) & (cost[:, 1] > 0)
+    relative = cost[used] / measured[used][:, None]
+    # One column counts messages, the other seconds. Without a common scale the rank would see the larger one only.
+    if np.linalg.matrix_rank(relative / relative.max(0, initial=1e-300)) < 2:
+        raise ValueError(
+            "the measurements must have exchanges after the gradient, of several sizes or rates, to tell latency from "
+            f"rate, got {used.sum()} of {len(np.unique(cost[used], axis=0))} kinds."
+        )
+    exchange = measured - _column(rows, "compute_s")
+    return Fit(*_solve_not_negative(relative, exchange[used] / measured[used]).tolist())
+
+
+def as_text(found: Fit, rows: Sequence[Row]) -> str:
+    """A table of measured and predicted steps, and below it the fit with its errors."""
+    of_steps, of_exchanges = found.errors(rows)
+    lines = [
+        (row["algorithm"], row["hosts"], row["rate"], row["compute_s"], row["step_s"], f"{predicted:.4g}")
+        for row, predicted in zip(rows, found.predict(rows), strict=True)
+    ]
+    return (
+        as_table(("algorithm", "hosts", "rate", "compute, s", "step, s", "predicted, s"), lines)
+        + f"\n\nlatency {1e6 * found.latency:.3g} µs, {found.slowdown:.3f} times the transfer at the nominal rate; "
+        f"median error of steps {100 * of_steps:.1f} %, of exchanges {100 * of_exchanges:.1f} %"
+    )
+
+
+def read(path: str | os.PathLike[str]) -> list[dict[str, str]]:
+    """The rows of a CSV file of measurements. Raises `ValueError` if the file cannot be read or lacks a column."""
+    try:
+        with open(path, newline="") as file:
+            rows = list(csv.DictReader(file))
+    except OSError as error:
+        raise ValueError(f"{path} cannot be read: {error.strerror}.") from None
+    if lacking := [name for name in MEASURED if not rows or name not in rows[0]]:
+        raise ValueError(f"{path} must have rows with {', '.join(MEASURED)}, it lacks {', '.join(lacking)}.")
+    return rows
+
+
+def bits_per_second(rate: str) -> float:
+    """Bits per second of a link rate as `tc` writes it.
+
+    >>> bits_per_second("200mbit")
+    200000000.0
+    """
+    for unit, factor in UNITS.items():
+        if rate.endswith(unit):
+            return float(rate.removesuffix(unit)) * factor
+    raise ValueError(f"a rate must end with one of {', '.join(UNITS)}, got {rate!r}.")
+
+
+def _cost(rows: Sequence[Row]) -> np.ndarray:
+    """For each row, how many messages wait for another, and the seconds to send everything at the nominal rate."""
+    payload = _column(rows, "payload_bytes")
+    waits = np.array([_waits(row["algorithm"], int(row["hosts"])) for row in rows])
+    rates = np.array([bits_per_second(row["rate"]) for row in rows])
+    return np.stack([waits * (payload > 0), 8 * payload / rates], axis=1)
+
+
+def _waits(algorithm: str, hosts: int) -> int:
+    """Messages of a step that wait for another. Gloo averages along a ring, not in log2 n turns as `plan` assumes."""
+    return 2 * (hosts - 1) if algorithm.startswith("allreduce") else 1
+
+
+def _is_during(rows: Sequence[Row]) -> np.ndarray:
+    return np.array(["during" in row["algorithm"] for row in rows])
+
+
+def _column(rows: Sequence[Row], name: str) -> np.ndarray:
+    return np.array([float(row[name]) for row in rows])
+
+
+def _median_error(predicted: np.ndarray, measured: np.ndarray) -> float:
+    return float(np.median(np.abs(predicted / measured - 1))) if measured.size else 0.0
+
+
+def _solve_not_negative(a: np.ndarray, b: np.ndarray) -> np.ndarray:
+    """The least squares solution of a x = b in two unknowns, neither below 0."""
+    both, *_ = np.linalg.lstsq(a, b, rcond=None)
+    # With two unknowns the constraint leaves three cases: neither is 0, or one of them.
+    alone = [np.where(np.arange(2) == i, max(0.0, a[:, i] @ b / (a[:, i] @ a[:, i])), 0.0) for i in (0, 1)]
+    return both if (both >= 0).all() else min(alone, key=lambda x: float(np.sum((a @ x - b) ** 2)))

@@ -1,0 +1,335 @@
+"""What an exchange compiles to. Only this module calls `ppermute`.
+
+Channels: every round is a permute, and a table that is read at run time chooses the segments that travel on it. Switch:
+every segment chooses among permutes. Index: one device holds all workers and reads what they would send.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+from jaxtyping import Array
+
+from crossover_jax._base.axes import checks_types
+from crossover_jax._base.leaves import widened
+from crossover_jax.backends import cpu_hosts, gpus
+from crossover_jax.exchange.wire import BLOCK, LARGEST, Seams, Wire, seams_of
+from crossover_jax.topology.pool import Pool
+from crossover_jax.topology.tables import Table
+
+LARGEST_INDEX = np.iinfo(np.int32).max  # of an element of an array, where JAX is not told to use 64 bits
+
+
+def row_at(table: Table, step: Any) -> Array:
+    """The table's row at a traced `step`."""
+    step = step.astype(jnp.int32) if step.dtype.itemsize < 4 else step  # a uint8 cannot be compared with 1024
+    return jnp.asarray(table)[step % len(table)]
+
+
+# How the arrays of an exchange are cut: for each, the dimension, and the bounds along it: [segments + 1].
+Pieces = Sequence[tuple[int, tuple[int, ...]]]
+# A channel: a round and the segments that travel on it, (first, count); traced if the table decides at run time.
+Channels = Sequence[tuple[int, Sequence[tuple[Any, int]]]]
+# From the segments of a message to its encoding.
+WireOf = Callable[[Sequence[tuple[Any, int]]], Wire]
+
+
+def wire_of_message(
+    wire: Wire, arrays: list[Array], pieces: Pieces, starts: tuple[int, ...], segments: Sequence[tuple[Any, int]]
+) -> Wire:
+    """The wire with the seams of the message that `_take` makes; at `starts` leaves begin in the packed vector."""
+    if wire.name not in LARGEST or (len(arrays) == 1 and not starts):
+        return wire
+    found, at = [], 0
+    for first, count in segments:
+        is_static = isinstance(first, int)
+        for i, (x, (d, bounds)) in enumerate(zip(arrays, pieces, strict=True)):
+            places = [_place(bounds, s, count) for s in ([first] if is_static else range(len(bounds) - 1))]
+            size = places[0][1] * math.prod(x.shape[:d] + x.shape[d + 1 :])
+            # Two segments have a seam between them also if they are adjacent, because a traced table cannot tell.
+            begins = (*starts, *bounds) if i == 0 and starts else ()
+            inside = [[at + p - start for p in begins if start < p < start + length] for start, length in places]
+            if size and (table := seams_of([[at, *positions] for positions in inside])):
+                found.append(table.of(0 if is_static else first))
+            at += size
+    if not found:
+        return wire
+    return wire._replace(seams=Seams(*(jnp.concatenate(field) for field in zip(*found, strict=True))))
+
+
+def static_channels(row: np.ndarray) -> Channels:
+    """Adjacent segments with the same round travel as one."""
+    at = [np.flatnonzero(row == p) for p in np.unique(row[row >= 0])]
+    runs = [np.split(s, np.flatnonzero(np.diff(s) > 1) + 1) for s in at]
+    return [(int(row[r[0][0]]), [(int(s[0]), len(s)) for s in r]) for r in runs]
+
+
+def traced_channels(table: Table, step: Any) -> Channels:
+    """The channels of a table whose rows all use each round equally often."""
+    segments = row_at(np.argsort(table, axis=1, kind="stable").astype(np.int32), step)  # in the order of their rounds
+    rounds = np.sort(table[0])
+    travelling = np.unique(rounds[rounds >= 0]).tolist()
+    return [(p, [(segments[i], 1) for i in np.flatnonzero(rounds == p).tolist()]) for p in travelling]
+
+
+def exchange_by_channels(
+    arrays: list[Array],
+    pieces: Pieces,
+    channels: Channels,
+    pool: Pool,
+    axis: str,
+    wire_of: WireOf,
+    in_flight: int | None,
+    token: Array | None = None,
+) -> list[Array]:
+    """Exchange in groups of `in_flight` channels (None: all at once). In a group no message waits for another.
+
+    With the `token` of `gpus.gradient_token`, the first group is in flight while the gradient is computed.
+    """
+    if in_flight is None and cpu_hosts.are_in_use():
+        in_flight = 1  # hosts that send in different orders wait for each other
+    shapes = [x.shape for x in arrays]
+    numbered = [_numbered(x, *piece) for x, piece in zip(arrays, pieces, strict=True)]
+    arrays = [x for x, _ in numbered]
+    pieces = [piece for _, piece in numbered]
+    size = in_flight or len(channels) or 1
+    for first in range(0, len(channels), size):
+        arrays = _exchange(arrays, pieces, channels[first : first + size], pool, axis, wire_of, token)
+    return [x.reshape(shape) for x, shape in zip(arrays, shapes, strict=True)]
+
+
+def _numbered(x: Array, dimension: int, bounds: tuple[int, ...]) -> tuple[Array, tuple[int, tuple[int, ...]]]:
+    """An array and its piece; where an int32 cannot say where equal segments begin, a new dimension numbers them."""
+    if bounds[-1] <= LARGEST_INDEX or len(set(np.diff(bounds))) > 1:
+        return x, (dimension, bounds)
+    count = len(bounds) - 1
+    shape = (*x.shape[:dimension], count, bounds[1], *x.shape[dimension + 1 :])
+    return x.reshape(shape), (dimension, tuple(range(count + 1)))
+
+
+def _exchange(
+    arrays: list[Array], pieces: Pieces, channels: Channels, pool: Pool, axis: str, wire_of: WireOf, token: Array | None
+) -> list[Array]:
+    """All segments leave before any is written back.
+
+    The barriers keep alive only what was sent and received. Without them the TPU compiler holds the arrays while
+    messages arrive, and allocates the result before the last message is averaged (tests/exchange/test_memory.py).
+    """
+    sent = lax.optimization_barrier([_take(arrays, pieces, segments) for _, segments in channels])
+    wires = [wire_of(segments) for _, segments in channels]
+    received = [_receive(x, pool, p, axis, wire, token) for x, wire, (p, _) in zip(sent, wires, channels, strict=True)]
+    sent, received = lax.optimization_barrier((sent, received))
+    shares = [_shares(pool, p, axis) for p, _ in channels]
+    mixed = [
+        _average(x, wire.quantize(x), y, share) for x, wire, y, share in zip(sent, wires, received, shares, strict=True)
+    ]
+    leaving = sum(count for _, segments in channels for _, count in segments)
+    if leaving == len(pieces[0][1]) - 1:  # every segment has left: the old arrays are not needed any more
+        mixed = lax.optimization_barrier(mixed)
+        arrays = [jnp.zeros_like(x) for x in arrays]
+    for (_, segments), x in zip(channels, mixed, strict=True):
+        arrays = _put(arrays, pieces, segments, x)
+    return arrays
+
+
+def _take(arrays: list[Array], pieces: Pieces, segments: Sequence[tuple[Any, int]]) -> Array:
+    """The parts of all arrays that belong to these segments, in one vector."""
+    parts = [
+        _slice(x, *_place(bounds, first, count), d).reshape(-1)
+        for first, count in segments
+        for x, (d, bounds) in zip(arrays, pieces, strict=True)
+    ]
+    if len(arrays) == 1:
+        return parts[0] if len(parts) == 1 else jnp.concatenate(parts)
+    size = sum(part.size for part in parts)
+    if size >= 64 * BLOCK and size % BLOCK:  # int8 would copy the vector to pad its last block
+        parts.append(jnp.zeros_like(parts[0], shape=-size % BLOCK))
+    # XLA:CPU would make an array of each part before it concatenates them; on TPUs filling a vector needs more memory.
+    return lax.platform_dependent(*parts, cpu=_fill, default=lambda *parts: jnp.concatenate(parts))
+
+
+def _fill(*parts: Array) -> Array:
+    vector, at = jnp.zeros_like(parts[0], shape=sum(part.size for part in parts)), 0
+    for part in parts:
+        vector = _write(vector, part, at, 0)
+        at += part.size
+    return vector
+
+
+def _write(x: Array, part: Array, start: Any, dimension: int) -> Array:
+    if isinstance(start, int) and start > LARGEST_INDEX:  # JAX would wrap it
+        before = lax.slice_in_dim(x, 0, start, axis=dimension)
+        after = lax.slice_in_dim(x, start + part.shape[dimension], None, axis=dimension)
+        return jnp.concatenate([before, part, after], dimension)
+    return lax.dynamic_update_slice_in_dim(x, part, start, dimension)
+
+
+def _slice(x: Array, start: Any, length: int, dimension: int) -> Array:
+    if isinstance(start, int):
+        return lax.slice_in_dim(x, start, start + length, axis=dimension)
+    return lax.dynamic_slice_in_dim(x, start, length, dimension)
+
+
+def _put(arrays: list[Array], pieces: Pieces, segments: Sequence[tuple[Any, int]], vector: Array) -> list[Array]:
+    """The arrays with a vector written where it was `_take`n from."""
+    arrays, at = list(arrays), 0
+    for first, count in segments:
+        for i, (d, bounds) in enumerate(pieces):
+            start, length = _place(bounds, first, count)
+            shape = (*arrays[i].shape[:d], length, *arrays[i].shape[d + 1 :])
+            part = vector[at : at + math.prod(shape)].reshape(shape)
+            arrays[i] = _write(arrays[i], part, start, d)
+            at += part.size
+    return arrays
+
+
+def _place(bounds: tuple[int, ...], first: Any, count: int) -> tuple[Any, int]:
+    """Where segments begin, and how long they are; `first` is traced only if all segments are equally long."""
+    if isinstance(first, int):
+        return bounds[first], bounds[first + count] - bounds[first]
+    return first * bounds[1], count * bounds[1]
+
+
+def exchange_by_switch(
+    arrays: list[Array], pieces: Pieces, row: Array, table: Table, pool: Pool, axis: str, wire_of: WireOf
+) -> list[Array]:
+    def mix_round(p: int, wire: Wire, x: Array) -> Array:
+        if p < 0:
+            return x
+        return _average(x, wire.quantize(x), _receive(x, pool, p, axis, wire), _shares(pool, p, axis))
+
+    in_turn = cpu_hosts.InTurn()
+    mixed = []
+    for s in range(table.shape[1]):
+        rounds = np.unique(table[:, s])  # a segment's switch has only the rounds that it ever takes
+        wire = wire_of([(s, 1)])
+        branches = [partial(mix_round, p, wire) for p in rounds.tolist()]
+        part = _take(arrays, pieces, [(s, 1)])
+        switch = partial(lax.switch, jnp.searchsorted(rounds.astype(np.int32), row[s]), branches)
+        with cpu_hosts.tracing_conditional():
+            mixed.append(in_turn(switch, part))
+    return _join(arrays, pieces, mixed)
+
+
+def exchange_by_index(
+    arrays: list[Array], pieces: Pieces, row: Array, pool: Pool, axis: str, wire_of: WireOf, may_skip: bool = True
+) -> list[Array]:
+    """The same exchange if one device holds all workers: each worker reads what it would have received.
+
+    A batched `ppermute` would read element by element on a CPU. `may_skip` says whether `row` can hold −1.
+    """
+    me = lax.axis_index(axis)
+    # XLA copies the average into each leaf's kernel, so what is constant here shortens the compilation of all.
+    is_uniform = (pool.share == pool.share[:1, :, :1]).all()
+
+    def mix_segment(segment: Any, part: Array) -> Array:
+        round_ = jnp.maximum(row[segment], 0)
+        if is_uniform:
+            share = pool.share[0, :, 0].tolist()
+        else:
+            share = jnp.asarray(pool.share, widened(part.dtype))[round_, :, me]
+        sources = jnp.asarray(pool.receive_from)[round_, :, me]
+        sent = wire_of([(segment, 1)]).quantize(part)
+        everyone = lax.all_gather(sent, axis)
+        received = [jnp.take(everyone, j, axis=0, mode="clip") for j in sources]
+        if is_uniform and sent is part:  # XLA would turn x / 2 + y / 2 into (x + y) / 2, whose sum can overflow
+            received = [-message for message in received]
+            share = [share[0], *(-of_peer for of_peer in share[1:])]
+        mixed = _average(part, sent, received, share)
+        return jnp.where(row[segment] < 0, part, mixed) if may_skip else mixed
+
+    _, bounds = pieces[0]
+    if len(arrays) == 1 and arrays[0].ndim == 1 and len(set(np.diff(bounds))) == 1:  # one kernel for all segments
+        mixed = jax.vmap(mix_segment)(jnp.arange(len(row)), arrays[0].reshape(len(row), bounds[1]))
+        return [mixed.reshape(-1)]
+    return _join(arrays, pieces, [mix_segment(s, _take(arrays, pieces, [(s, 1)])) for s in range(len(row))])
+
+
+def _join(arrays: list[Array], pieces: Pieces, vectors: list[Array]) -> list[Array]:
+    """The arrays rebuilt from all segments, each a vector as `_take` makes it."""
+    parts: list[list[Array]] = [[] for _ in arrays]
+    for s, vector in enumerate(vectors):
+        at = 0
+        for i, (d, bounds) in enumerate(pieces):
+            shape = (*arrays[i].shape[:d], bounds[s + 1] - bounds[s], *arrays[i].shape[d + 1 :])
+            parts[i].append(vector[at : at + math.prod(shape)].reshape(shape))
+            at += math.prod(shape)
+    return [jnp.concatenate(of_one, d) for of_one, (d, _) in zip(parts, pieces, strict=True)]
+
+
+def _receive(x: Array, pool: Pool, p: int, axis: str, wire: Wire, token: Array | None = None) -> list[Array]:
+    """The decoded messages of a round, from one `ppermute` for each peer index that any worker listens to."""
+    message = wire.encode(x)
+    sources = [pool.receive_from[p, k].tolist() for k in _peers(pool, p)]
+    permutes = [partial(_permute, axis=axis, sources=of_peer) for of_peer in sources if x.size]
+    return [wire.decode(gpus.send_early(permute, message, token), x) for permute in permutes]
+
+
+def is_sent_as_sums(sources: Sequence[int]) -> bool:
+    """Whether a permutation, in which worker i receives from `sources[i]`, is sent as an all-reduce of each pair.
+
+    That holds for swaps between CPU hosts. Gloo sends the two directions of a permute one after the other, and those
+    of an all-reduce at once.
+    """
+    return cpu_hosts.may_swap_by_sum() and all(j != i and sources[j] == i for i, j in enumerate(sources))
+
+
+def _permute(message: Array, axis: str, sources: list[int]) -> Array:
+    # Fixed points are pairs too: vmap refuses partial permutations, and on GPUs partial ones can hang.
+    pairs = [(j, i) for i, j in enumerate(sources)]
+    # No integer holds a complex number's bits, and JAX has no sums over groups where it checks types.
+    if not is_sent_as_sums(sources) or jnp.iscomplexobj(message) or checks_types(axis):
+        return lax.ppermute(message, axis, pairs)
+
+    def swap(x: Array) -> Array:
+        # Unsigned integers wrap around, so the pair's sum without one's own bits is exactly the other's bits.
+        bits = lax.bitcast_convert_type(x, jnp.dtype(f"uint{8 * x.dtype.itemsize}"))
+        both = lax.psum(bits, axis, axis_index_groups=[[j, i] for j, i in pairs if j < i])
+        return lax.bitcast_convert_type(both - bits, x.dtype)
+
+    if not jnp.issubdtype(message.dtype, jnp.floating):
+        return swap(message)
+    differentiable = jax.custom_jvp(swap)
+    differentiable.defjvps(lambda tangent, *_: lax.ppermute(tangent, axis, pairs))
+    return differentiable(message)
+
+
+def _average(x: Array, sent: Array, received: list[Array], share: Sequence[Any] | Array) -> Array:
+    """x_i <- share[0] x_i + Σ_k share[1 + k] x_j, in float32 at least, returned in the dtype of `x`.
+
+    Where messages are rounded to Q(x), a worker subtracts what it *sent*, not what it holds:
+    x_i − (1 − share[0]) Q(x_i) + Σ_k share[1 + k] Q(x_j). The sum over i is then exact for any Q.
+    """
+    wide = widened(x.dtype)
+    own = x.astype(wide)
+    mixed = _scaled(share[0], own) if sent is x else own - _scaled(1 - share[0], sent.astype(wide))
+    for message, of_message in zip(received, share[1:], strict=bool(x.size)):
+        mixed = mixed + _scaled(of_message, message.astype(wide))
+    if sent is not x:
+        # If only one side was rounded up, the result may exceed the largest number of the dtype.
+        largest = jnp.asarray(jnp.finfo(x.dtype).max, wide)
+        mixed = jnp.where(jnp.isfinite(x), jnp.clip(mixed, -largest, largest), mixed)
+    return mixed.astype(x.dtype)
+
+
+def _peers(pool: Pool, p: int) -> list[int]:
+    return np.flatnonzero(pool.share[p, 1:].any(-1)).tolist()
+
+
+def _shares(pool: Pool, p: int, axis: str) -> list[Any]:
+    """This worker's share of itself and of each peer in use; a plain number if all workers have the same share."""
+    rows = [pool.share[p, k] for k in (0, *(1 + k for k in _peers(pool, p)))]
+    return [row[0] if (row == row[0]).all() else jnp.asarray(row)[lax.axis_index(axis)] for row in rows]
+
+
+def _scaled(share: Any, x: Array) -> Array:
+    """A share of 0 takes nothing, not even the NaN of a message that no worker uses."""
+    if isinstance(share, float) and share:
+        return jnp.asarray(share, x.dtype) * x
+    share = jnp.asarray(share, x.dtype)
+    return jnp.where(share == 0, 0, share * x)

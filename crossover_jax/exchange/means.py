@@ -1,0 +1,95 @@
+"""How `average` computes the mean of all workers: by an all-reduce, or by its two halves with rounded messages."""
+
+from collections.abc import Callable
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+from jaxtyping import Array
+
+from crossover_jax._base.axes import is_simulated, vary
+from crossover_jax._base.leaves import widened
+from crossover_jax.backends.cpu_forms import concatenate, split
+from crossover_jax.exchange.wire import Wire, seams_of
+
+BUCKET_BYTES = 1 << 22  # of the leaves that travel together
+SIMULATED_BUCKET_BYTES = 1 << 16  # larger leaves take longer to pack than to average one by one
+
+
+def means(parts: list[Array], axis: str) -> list[Array]:
+    """The mean of each part, several of a dtype together: on CPU hosts an all-reduce is 2 (n − 1) serial messages."""
+    limit = SIMULATED_BUCKET_BYTES if is_simulated(axis) else BUCKET_BYTES
+    return [mean for (mean,) in _map_buckets(lambda x, _: (_mean(x, axis),), parts, limit)]
+
+
+def rounded_means(parts: list[Array], axis: str, wire: Wire) -> list[Array]:
+    """Each part after an exchange in `wire`, and behind all of them each part's rounded mean."""
+    # A simulation has the same buckets as a mesh, because they decide which values share a scale.
+    pairs = _map_buckets(lambda x, starts: _rounded_mean(x, starts, axis, wire), parts, BUCKET_BYTES)
+    return [mixed for mixed, _ in pairs] + [mean for _, mean in pairs]
+
+
+def _map_buckets(function: Callable[[Array, list[int]], tuple], parts: list[Array], limit: int) -> list[tuple]:
+    """The results of `function` for each part, from one call with each bucket and where later parts begin in it."""
+    found = {}
+    for at in _buckets(parts, limit):
+        if len(at) == 1:
+            found[at[0]] = function(parts[at[0]], [])
+            continue
+        ends = np.cumsum([parts[i].size for i in at])[:-1]
+        bucket = concatenate([parts[i].reshape(-1) for i in at])
+        pieces = [split(y, [parts[i].size for i in at]) for y in function(bucket, ends.tolist())]
+        found |= {i: tuple(each[k].reshape(parts[i].shape) for each in pieces) for k, i in enumerate(at)}
+    return [found[i] for i in range(len(parts))]
+
+
+def _buckets(parts: list[Array], limit: int) -> list[list[int]]:
+    """Small buckets: in a single one the first part would wait for the last and could not overlap with the gradient."""
+    found: list[list[int]] = []
+    sizes = [part.nbytes for part in parts]
+    for i, part in enumerate(parts):
+        for at in reversed(found):
+            if parts[at[0]].dtype == part.dtype and sum(sizes[j] for j in at) + sizes[i] <= limit:
+                at.append(i)
+                break
+        else:
+            found.append([i])
+    return found
+
+
+def _mean(leaf: Array, axis: str) -> Array:
+    wide = leaf.astype(widened(leaf.dtype))
+    if is_simulated(axis):
+        return (_add_rows(lax.all_gather(wide, axis)) / lax.axis_size(axis)).astype(leaf.dtype)
+    return vary(lax.pmean(wide, axis).astype(leaf.dtype), axis)
+
+
+def _add_rows(x: Array) -> Array:
+    """XLA:CPU takes 8 times as long for `sum`, or for a simulated `pmean`, because it adds number by number."""
+
+    def add_in_turn(x: Array) -> Array:
+        return lax.fori_loop(1, len(x), lambda i, total: total + x[i], x[0])
+
+    return lax.platform_dependent(x, cpu=add_in_turn, default=lambda x: x.sum(0))
+
+
+def _rounded_mean(leaf: Array, starts: list[int], axis: str, wire: Wire) -> tuple[Array, ...]:
+    """Worker j gets row j of every worker's values and sends their mean to all. An all-reduce cannot add such bits."""
+    if not wire.is_narrower(leaf):
+        return (_mean(leaf, axis),) * 2
+    n, wide = lax.axis_size(axis), widened(leaf.dtype)
+    rows = jnp.pad(vary(leaf, axis).reshape(-1), (0, -leaf.size % n)).reshape(n, -1)
+    length = rows.shape[1]
+    seams = seams_of([[start % length for start in starts if start // length == j] for j in range(n)])
+    own = wire._replace(seams=seams and seams.of(lax.axis_index(axis)))
+    encode = jax.vmap(lambda row, seams: wire._replace(seams=seams).encode(row))
+    decode = jax.vmap(lambda message, seams: wire._replace(seams=seams).decode(message, rows[0]).astype(wide))
+    decode_own = jax.vmap(lambda message: own.decode(message, rows[0]).astype(wide))
+    sent = lax.optimization_barrier(encode(rows, seams))  # or XLA:CPU encodes again for `decode(sent)`
+    exact = _add_rows(decode_own(lax.all_to_all(sent, axis, 0, 0)) / n)
+    mean = decode(lax.all_gather(own.encode(exact.astype(leaf.dtype)), axis), seams)
+    # The second rounding costs all n workers the same. The one that made it takes all of that, so the sum is kept.
+    mixed, me = rows.astype(wide) + (mean - decode(sent, seams)), lax.axis_index(axis)
+    mixed = mixed.at[me].add(n * (exact - mean[me]))
+    return tuple(y.reshape(-1)[: leaf.size].reshape(leaf.shape).astype(leaf.dtype) for y in (mixed, mean))

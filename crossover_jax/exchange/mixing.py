@@ -1,0 +1,334 @@
+"""One exchange between workers: a `Mix` is called as `mix(tree, step)` on the values of one worker.
+
+It runs wherever the axis of the workers has a name: inside `jax.shard_map` over a mesh, where `gossip` becomes
+`ppermute`, or inside `jax.vmap(..., axis_name=...)`, where one device simulates all workers.
+"""
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array
+
+from crossover_jax._base.axes import Axis, all_axes, axis_or_default, check_axis, is_simulated, same_on_all_workers
+from crossover_jax._base.checks import at_least
+from crossover_jax._base.leaves import PyTree, flatten
+from crossover_jax.backends.cpu_hosts import InTurn
+from crossover_jax.backends.gpus import gradient_token
+from crossover_jax.exchange.cuts import Cut, check_cut
+from crossover_jax.exchange.intervals import Step, after_each
+from crossover_jax.exchange.lowering import (
+    LARGEST_INDEX,
+    Pieces,
+    exchange_by_channels,
+    exchange_by_index,
+    exchange_by_switch,
+    row_at,
+    static_channels,
+    traced_channels,
+    wire_of_message,
+)
+from crossover_jax.exchange.means import means, rounded_means
+from crossover_jax.exchange.packing import Leaves, map_packed, map_packed_leaves, map_parts
+from crossover_jax.exchange.wire import Wire, check_wire
+from crossover_jax.topology.pool import Pool
+from crossover_jax.topology.tables import Table, shuffle
+
+# A table, or a function that makes it from the number of segments and the size of the pool.
+TableOrFunction = Table | Callable[[int, int], Table]
+
+
+@dataclasses.dataclass(frozen=True)
+class Mix:
+    """A function `(tree, step) -> tree` on one worker's values, and what an algorithm must know about it.
+
+    Any function with that signature is a mix too; it is assumed to mix all leaves, without a conditional.
+
+    >>> chain(average(), Mix(lambda tree, step: tree, can_overlap=False)).can_overlap
+    False
+    """
+
+    function: Callable[[PyTree, Step], PyTree]
+    axis: Axis | None = None  # None: the axis that names the workers
+    leaves: Leaves = None  # which are sent
+    specs: PyTree = None  # how leaves lie inside a worker
+    can_overlap: bool = True  # compiles without a conditional, which nothing can overlap
+    stays: Callable[[PyTree, Step], PyTree] | None = None  # which elements are not sent at a step; None: none ever
+    wires: tuple[str | None, ...] = ()  # dtypes of messages; None: that of the leaves
+    # In place of `function`: its result, and a mean of the tree that is the same on all workers, bit for bit.
+    with_mean: Callable[[PyTree, Step], tuple[PyTree, PyTree]] | None = None
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.axis, Sequence | None):
+            raise ValueError(f"`axis` must be a name, as 'worker', got {self.axis}: leave out the number of workers.")
+        if self.leaves is not None and not callable(self.leaves):
+            raise ValueError(f"`leaves` must be a function, as `lambda name: 'lora' in name`, got {self.leaves!r}.")
+
+    def __call__(self, tree: PyTree, step: Step) -> PyTree:
+        return self.function(tree, step)
+
+
+AnyMix = Mix | Callable[[PyTree, Step], PyTree]
+
+
+def as_mix(mix: AnyMix) -> Mix:
+    """Any mix as a `Mix`. Raises `ValueError` if it cannot be called."""
+    if not callable(mix):
+        raise ValueError(f"`mix` must be an exchange, as `crossover(8)`, got {mix}.")
+    return mix if isinstance(mix, Mix) else Mix(mix)
+
+
+def gossip(
+    pool: Pool,
+    cut: Cut,
+    table: TableOrFunction = shuffle,
+    axis: str | None = None,
+    *,
+    leaves: Leaves = None,
+    specs: PyTree = None,
+    wire: str | None = None,
+    in_flight: int | None = None,
+) -> Mix:
+    """Mix every segment with the peers that `table` names: x_i <- Σ_j W[i, j] x_j, W = pool.matrix(round).
+
+    Args:
+      pool: who receives from whom; it must be row-stochastic (see `push_sum` for those that do not).
+      cut: which elements are sent together.
+      table: at step t segment s takes round `table[t % period, s]` of the pool; −1 leaves it unsent, bit for bit. Or a
+        function `(num_segments, pool_size) -> table`, such as `topology.rotate`.
+      axis: the axis along which to exchange; by default the one that names the workers.
+      leaves: a predicate on names such as "layers/0/kernel" that chooses what is sent. Only floating-point leaves can.
+      specs: how leaves lie inside a worker of several devices: PartitionSpecs over the inner axes, or a prefix of such
+        a tree. None: whole on every device or, with Explicit axes, as their types say. Each device sends its own part,
+        and `by_size` cuts each device's part. JAX cannot differentiate through such an exchange.
+      wire: dtype of the messages: "bfloat16", "float16", or "int8" and "int4", where up to 256 values of one leaf share
+        a scale. Every wire keeps the sum over workers exactly: x_i <- x_i + Σ_j W[i, j] (Q(x_j) − Q(x_i)). Workers
+        agree up to the rounding of Q. A wire that is not narrower than a leaf changes nothing.
+      in_flight: how many channels are in flight at once (default: all, but one between CPU hosts, where that is
+        fastest). Fewer take less memory; only the last groups overlap with compute on TPUs, and the first on GPUs.
+
+    If all segments are equal and every row of the table uses each round equally often (`is_channels`), each round
+    compiles to one static permute, a channel; which segment it carries is random. Any other table compiles to one
+    `lax.switch` per segment, which cannot overlap with compute. If `step` is a Python integer, the rounds are chosen
+    while tracing. Averages are taken in float32 at least and returned in the leaf's own dtype.
+
+    Raises `ValueError` for arguments that do not fit together, for an unbound axis, for a `step` that differs between
+    workers, and if `leaves` chooses no leaf.
+    Reference: Crossover-SGD, arXiv:2012.15198.
+
+    >>> from crossover_jax import by_size, topology
+    >>> mix = gossip(topology.latin(8, 4), by_size(4))
+    >>> x = jnp.arange(32.0).reshape(8, 4)
+    >>> y = jax.vmap(mix, in_axes=(0, None), axis_name="worker")(x, 0)
+    >>> bool(jnp.allclose(y.mean(0), x.mean(0)))
+    True
+    """
+    if not pool.keeps_agreement:
+        raise ValueError("`pool` must keep agreement (rows of W sum to 1); this one does not: use `push_sum` with it.")
+    return exchange(pool, cut, table, axis, leaves, specs, wire, in_flight)
+
+
+def exchange(
+    pool: Pool, cut: Cut, table: TableOrFunction, axis: str | None, leaves: Leaves, specs: PyTree, wire, in_flight
+) -> Mix:
+    """`gossip` for pools that may keep only mass; its result then needs the weights of `push_sum`."""
+    table = make_table(table, pool, cut)
+    check_wire(wire)
+    if in_flight is not None and in_flight < 1:
+        raise ValueError(f"`in_flight` must be None or at least 1, got {in_flight}.")
+    # With an own share of ½ or more, rounding to nearest keeps the sign of x; below ½ only rounding toward zero does.
+    coding = Wire(wire, toward_zero=bool(pool.share[:, 0].min() < 0.5))
+
+    def mix(tree: PyTree, step: Step) -> PyTree:
+        along = axis_or_default(axis)
+        check_axis(along, pool.num_workers)
+        is_static = isinstance(step, int | np.integer)
+        # The step is an argument of the nested `shard_map`, which may not close over values that are traced outside.
+        traced = () if is_static else (same_on_all_workers(step),)
+        fixed = table[int(step) % len(table)] if is_static else table[0] if _is_constant(table) else None
+        in_turn = InTurn()  # each dtype has switches of its own
+
+        def mix_packed(
+            arrays: list[Array], pieces: Pieces, starts: tuple[int, ...], token: Array | None, *traced: Array
+        ) -> list[Array]:
+            wire_of = partial(wire_of_message, coding, arrays, pieces, starts)
+            if is_simulated(along):
+                row = row_at(table, *traced) if fixed is None else jnp.asarray(fixed)
+                return exchange_by_index(arrays, pieces, row, pool, along, wire_of, may_skip=bool(table.min() < 0))
+            if fixed is not None or is_channels(table, cut):
+                channels = traced_channels(table, *traced) if fixed is None else static_channels(fixed)
+                return exchange_by_channels(arrays, pieces, channels, pool, along, wire_of, in_flight, token)
+            return in_turn(exchange_by_switch, arrays, pieces, row_at(table, *traced), table, pool, along, wire_of)
+
+        return map_packed_leaves(mix_packed, tree, cut, along, leaves, specs, gradient_token(), *traced)
+
+    def stays(tree: PyTree, step: Step) -> PyTree:
+        def fill(arrays: list[Array], pieces: Pieces, row: Array) -> list[Array]:
+            return [by_segment(row < 0, x, d, bounds) for x, (d, bounds) in zip(arrays, pieces, strict=True)]
+
+        tree = jax.tree.map(jnp.ones_like, tree)  # leaves that are not chosen stay
+        filled = map_packed(fill, tree, cut, axis_or_default(axis), leaves, specs, row_at(table, jnp.asarray(step)))
+        return jax.tree.map(lambda x: x != 0, filled)
+
+    return Mix(mix, axis, leaves, specs, is_channels(table, cut), stays if (table < 0).any() else None, (wire,))
+
+
+def by_segment(values: Array, like: Array, dimension: int, bounds: tuple[int, ...]) -> Array:
+    """An array of the shape of `like`, filled in each segment with that segment's value."""
+    values = values.astype(like.dtype)
+    if bounds[-1] <= LARGEST_INDEX:
+        along = jnp.repeat(values, np.diff(bounds), total_repeat_length=bounds[-1])
+    else:  # `repeat` would number the elements
+        along = jnp.concatenate([jnp.full(n, values[s]) for s, n in enumerate(np.diff(bounds).tolist()) if n])
+    return jnp.broadcast_to(jnp.expand_dims(along, [d for d in range(like.ndim) if d != dimension]), like.shape)
+
+
+def is_channels(table: Table, cut: Cut) -> bool:
+    """Whether `gossip` compiles without a conditional: every row uses each round as often as the first row does.
+
+    >>> from crossover_jax import by_size
+    >>> from crossover_jax.topology import sample, shuffle
+    >>> [is_channels(table, by_size(8)) for table in (shuffle(8, 4), shuffle(8, 7), sample(8, 4))]
+    [True, False, False]
+    """
+    return _is_constant(table) or (cut.is_equal and _is_constant(np.sort(table, axis=1)))
+
+
+def _is_constant(table: Table) -> bool:
+    return bool((table == table[0]).all())
+
+
+def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = None, wire: str | None = None) -> Mix:
+    """Average over all workers, on two levels too, by all-reduce in float32 at least: x_i <- (1/n) Σ_j x_j.
+
+    `leaves` chooses leaves by name; leaves that are not floating-point stay as they are. If a worker has several
+    devices, each reduces its own part of every leaf, and `specs` says how leaves lie, as in `gossip`.
+
+    With a `wire`, as in `gossip`, messages are rounded twice: x_i <- x_i − Q(x_i) + Q((1/n) Σ_j Q(x_j)). For each value
+    one worker also takes n times the error of the outer Q, so the sum over workers is kept. That error grows with the
+    values: use `mix_relative`, which keeps them small. Raises `ValueError` for a wire on two levels at once.
+
+    >>> x = jnp.arange(4.0)
+    >>> jax.vmap(average(), in_axes=(0, None), axis_name="worker")(x, 0).tolist()
+    [1.5, 1.5, 1.5, 1.5]
+    """
+    check_wire(wire)
+
+    def mix(tree: PyTree, _: Step) -> PyTree:
+        for along in all_axes(axis):
+            check_axis(along)
+            (tree,) = map_parts(lambda names, parts, along=along: means(parts, along), tree, along, leaves, specs)
+        return tree
+
+    def with_mean(tree: PyTree, _: Step) -> tuple[PyTree, PyTree]:
+        axes = all_axes(axis)
+        check_axis(along := axis_or_default(axes[0] if len(axes) == 1 else axes))
+        return map_parts(lambda _, x: rounded_means(x, along, Wire(wire)), tree, along, leaves, specs, results=2)
+
+    if wire is None:
+        return Mix(mix, axis, leaves, specs)
+    return Mix(lambda tree, step: with_mean(tree, step)[0], axis, leaves, specs, wires=(wire,), with_mean=with_mean)
+
+
+def every(k: int, mix: AnyMix) -> Mix:
+    """Apply `mix` after every `k` steps, with the number of exchanges so far as its step. In between nothing is sent.
+
+    `every(k, average())` after an optimizer's update is Local SGD (arXiv:1805.09767). The step must be shared by all
+    workers. Raises `ValueError` for k < 1.
+
+    >>> x, mix = jnp.arange(4.0), jax.vmap(every(2, average()), in_axes=(0, None), axis_name="worker")
+    >>> mix(x, jnp.int32(0)).tolist(), mix(x, jnp.int32(1)).tolist()
+    ([0.0, 1.0, 2.0, 3.0], [1.5, 1.5, 1.5, 1.5])
+    """
+    at_least(1, k=k)
+    mix = as_mix(mix)
+
+    def mix_sometimes(tree: PyTree, step: Step) -> PyTree:
+        return after_each(k, step, mix, tree, mix.axis)
+
+    def stays(tree: PyTree, step: Step) -> PyTree:
+        return jax.tree.map(lambda x: x | (step % k != k - 1), _at_home(mix, tree, step // k))
+
+    seldom = dataclasses.replace(mix, function=mix_sometimes, can_overlap=False, stays=stays, with_mean=None)
+    return mix if k == 1 else seldom
+
+
+def repeat(k: int, mix: AnyMix) -> Mix:
+    """Apply `mix` `k` times per step, with steps k·step to k·step + k − 1, which are the next rounds of its table.
+
+    Raises `ValueError` for k < 1.
+
+    >>> from crossover_jax import topology, whole
+    >>> mix = repeat(2, gossip(topology.exponential(4), whole(), table=topology.cycle))
+    >>> jax.vmap(mix, in_axes=(0, None), axis_name="worker")(jnp.arange(4.0), 0).tolist()
+    [1.5, 1.5, 1.5, 1.5]
+    """
+    at_least(1, k=k)
+    mix = as_mix(mix)
+
+    def mix_again(tree: PyTree, step: Step) -> PyTree:
+        in_turn = InTurn(not mix.can_overlap)
+        for i in range(k):
+            tree = in_turn(mix, tree, k * step + i)
+        return tree
+
+    def stays(tree: PyTree, step: Step) -> PyTree:
+        return _all([_at_home(mix, tree, k * step + i) for i in range(k)])
+
+    return mix if k == 1 else dataclasses.replace(mix, function=mix_again, stays=mix.stays and stays, with_mean=None)
+
+
+def _at_home(mix: Mix, tree: PyTree, step: Step) -> PyTree:
+    if mix.stays is not None:
+        return mix.stays(tree, step)
+    names, leaves, treedef = flatten(tree)
+    travel = [mix.leaves is None or mix.leaves(name) for name in names]
+    return treedef.unflatten([jnp.full(x.shape, not moves) for x, moves in zip(leaves, travel, strict=True)])
+
+
+def _all(masks: list[PyTree]) -> PyTree:
+    return jax.tree.map(lambda *each: jnp.stack(each).all(0), *masks)
+
+
+def chain(*mixes: AnyMix) -> Mix:
+    """Apply several mixes in order, all with the same step. An empty chain changes nothing.
+
+    >>> x, mix = jnp.arange(4.0), chain(average(), lambda x, step: x + step)
+    >>> jax.vmap(mix, in_axes=(0, None), axis_name="worker")(x, 10).tolist()
+    [11.5, 11.5, 11.5, 11.5]
+    """
+    known = [as_mix(mix) for mix in mixes] or [Mix(lambda tree, step: tree)]
+
+    def mix(tree: PyTree, step: Step) -> PyTree:
+        in_turn = InTurn(not can_overlap)
+        for one in known:
+            tree = in_turn(one, tree, step)
+        return tree
+
+    def stays(tree: PyTree, step: Step) -> PyTree:
+        return _all([_at_home(one, tree, step) for one in known])
+
+    choices = [one.leaves for one in known if one.leaves is not None]
+    chosen = (lambda name: any(choose(name) for choose in choices)) if len(choices) == len(known) else None
+    axes, wires = {one.axis for one in known}, tuple(wire for one in known for wire in one.wires)
+    axis = None if None in axes else tuple(sorted({name for axis in axes for name in all_axes(axis)}))
+    some_stay, can_overlap = all(one.stays or one.leaves for one in known), all(one.can_overlap for one in known)
+    return Mix(mix, axis, chosen, known[0].specs, can_overlap, stays if some_stay else None, wires)
+
+
+def make_table(table: TableOrFunction, pool: Pool, cut: Cut) -> Table:
+    """A checked copy of the table, so that later changes by the caller do not reach the compiled program."""
+    check_cut(cut)
+    table = np.array(table(cut.num_segments, pool.num_rounds) if callable(table) else table)
+    if table.ndim != 2 or not table.size or not np.issubdtype(table.dtype, np.integer):
+        raise ValueError(f"`table` must hold integers [period, segments], got {table.dtype} of shape {table.shape}.")
+    if table.shape[1] != cut.num_segments:
+        raise ValueError(f"`table` is for {table.shape[1]} segments, but the cut makes {cut.num_segments}.")
+    if table.min() < -1 or table.max() >= pool.num_rounds:
+        raise ValueError(
+            f"`table` must hold rounds 0..{pool.num_rounds - 1} of the pool or -1, got {table.min()} to {table.max()}."
+        )
+    return table

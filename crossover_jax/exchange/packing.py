@@ -1,0 +1,106 @@
+"""From a tree to what an exchange sees: the leaves that travel, each device's part of them, packed as the cut says."""
+
+import itertools
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jaxtyping import Array
+
+from crossover_jax._base.axes import AROUND, vary
+from crossover_jax._base.leaves import PyTree, flatten, holds, is_masked, spec_of_each_leaf, travels
+from crossover_jax.backends.cpu_forms import concatenate, unpack
+from crossover_jax.exchange.cuts import Cut
+from crossover_jax.exchange.shards import OnParts, has_inner_axes, on_parts
+
+Leaves = Callable[[str], bool] | None  # which leaves travel, by name; None: all that can
+
+
+def map_packed(
+    function: OnParts, tree: PyTree, cut: Cut, axis: str, leaves: Leaves, specs: PyTree, *replicated: Array
+) -> PyTree:
+    """Apply `function(arrays, pieces, *replicated)` to what travels: a packed vector, and leaves cut as they are."""
+
+    def without_starts(arrays: list[Array], pieces: Any, _: tuple[int, ...], *replicated: Array) -> list[Array]:
+        return function(arrays, pieces, *replicated)
+
+    return map_packed_leaves(without_starts, tree, cut, axis, leaves, specs, *replicated)
+
+
+def map_packed_leaves(
+    function: OnParts, tree: PyTree, cut: Cut, axis: str, leaves: Leaves, specs: PyTree, *replicated: PyTree
+) -> PyTree:
+    """`map_packed` for a `function(arrays, pieces, starts, *replicated)`: where the vector's later leaves begin."""
+
+    def on_packed(names: list[str], parts: list[Array], *replicated: PyTree) -> list[Array]:
+        parts = [vary(part, axis) for part in parts]
+        for packing in cut.packings(names, parts, is_part=holds(tree, is_masked)):
+            as_they_are = [i for i, *_ in packing.split]
+            packed = [_pack([parts[i] for i in packing.leaves], packing.bounds[-1])] if packing.leaves else []
+            # With a leading dimension of one, as in `per_worker`, XLA:CPU writes into a leaf in place. If the last
+            # write also changed the shape, XLA:CPU would copy the leaf up to four times.
+            arrays = packed + [parts[i][None] for i in as_they_are]
+            starts = tuple(itertools.accumulate(parts[i].size for i in packing.leaves))[:-1]
+            arrays = function(arrays, packing.pieces(), starts, *replicated)
+            unpacked = unpack(arrays[0], [parts[i].shape for i in packing.leaves])
+            for i, leaf in zip(packing.leaves, unpacked, strict=True):
+                parts[i] = leaf
+            for i, array in zip(as_they_are, arrays[len(packed) :], strict=True):
+                parts[i] = array[0]
+        return parts
+
+    return map_parts(on_packed, tree, axis, leaves, specs, *replicated)[0]
+
+
+def _pack(leaves: list[Array], length: int) -> Array:
+    pieces = [x.reshape(-1) for x in leaves]
+    pieces.append(jnp.zeros(length - sum(x.size for x in pieces), pieces[0].dtype))
+    return concatenate([x for x in pieces if x.size] or pieces[:1])  # XLA:CPU may end the process at an empty one
+
+
+def map_parts(
+    function: OnParts, tree: PyTree, axis: str, leaves: Leaves, specs: PyTree, *replicated: PyTree, results: int = 1
+) -> tuple[PyTree, ...]:
+    """Apply `function(names, parts, *replicated)` to each device's parts of the leaves that travel.
+
+    `function` returns the parts of `results` trees, one tree after the other. Raises `ValueError` if `leaves` chooses
+    none, and if `specs` are missing.
+    """
+    names, values, treedef = flatten(tree)
+    moving = moving_leaves(tree, leaves)
+    if specs is None and AROUND.get().is_sharded and has_inner_axes(axis):
+        raise ValueError(
+            "`specs` must tell how leaves lie inside a worker, whose state `per_worker(out_specs=...)` says is sharded "
+            "there, got None: pass the same specs as to `copies`, or `PartitionSpec()` if these leaves lie whole."
+        )
+    of_leaves = spec_of_each_leaf(specs, tree)
+    apply = partial(function, [names[i] for i in moving])
+    mixed = on_parts(apply, [values[i] for i in moving], [of_leaves[i] for i in moving], axis, replicated, results)
+    trees = [list(values) for _ in range(results)]
+    for (each, i), leaf in zip(itertools.product(trees, moving), mixed, strict=True):
+        each[i] = leaf
+    return tuple(map(treedef.unflatten, trees))
+
+
+def moving_part(tree: PyTree, leaves: Leaves) -> PyTree:
+    """The leaves that travel; None, which has no leaves, replaces each other one."""
+    tree = jax.tree.map(jnp.asarray, tree)  # a Python number may be a parameter too
+    values, treedef = jax.tree.flatten(tree)
+    moving = set(moving_leaves(tree, leaves))
+    return treedef.unflatten(x if i in moving else None for i, x in enumerate(values))
+
+
+def moving_leaves(tree: PyTree, leaves: Leaves) -> list[int]:
+    """The numbers of the leaves that travel. Raises `ValueError` if `leaves` chooses none of a whole tree."""
+    names, values, _ = flatten(tree)
+    can_travel = [i for i, leaf in enumerate(values) if hasattr(leaf, "dtype") and travels(leaf)]
+    moving = [i for i in can_travel if leaves is None or leaves(names[i])]
+    if can_travel and not moving and not holds(tree, is_masked):
+        near = ", ".join(repr(names[i]) for i in can_travel[:4])
+        raise ValueError(
+            f"`leaves` must choose at least one leaf by its name, but it chooses none of {len(can_travel)}: nothing "
+            f"would travel. The names are {near}{', …' if len(can_travel) > 4 else '.'}"
+        )
+    return moving

@@ -1,0 +1,116 @@
+"""The devices of one worker: each sends its own part of every leaf, so that one worker sends one model in total."""
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.sharding import AbstractMesh, AxisType
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax._base.axes import checks_types
+
+OnParts = Callable[..., list[jax.Array]]
+
+
+def inner_axes(axis: str) -> dict[str, int]:
+    """Names and sizes of the axes inside a worker; none if one device is a worker, or simulates all workers."""
+    mesh = jax.sharding.get_abstract_mesh()
+    if axis not in mesh.manual_axes:
+        return {}
+    return {name: size for name, size in mesh.shape.items() if name not in mesh.manual_axes and size > 1}
+
+
+def has_inner_axes(axis: str) -> bool:
+    """Whether the caller must tell how leaves lie inside a worker: it has several devices, and types do not say it."""
+    return bool(inner_axes(axis)) and AxisType.Explicit not in jax.sharding.get_abstract_mesh().axis_types
+
+
+def on_parts(
+    function: OnParts, leaves: list[jax.Array], specs: Sequence[P | None], axis: str, replicated: tuple, results: int
+) -> list[jax.Array]:
+    """Call `function(parts, *replicated)` on each device with its part of each leaf; returns leaves laid out as before.
+
+    Inside the `shard_map` over `axis`, a nested one takes the inner axes too. Leaves whose spec names all of them enter
+    as they lie. Leaves that are whole on every device enter flat, 1/n per device, and are gathered in the worker
+    afterwards. Others are split further. Without inner axes, and under `vmap`, the leaves are the parts.
+
+    `specs` are over inner axes; None means as the type says (Explicit axes), or whole on every device. `function`
+    returns `results` times as many parts as it gets.
+    """
+    mesh, inner = jax.sharding.get_abstract_mesh(), inner_axes(axis)
+    if not inner:
+        return function(leaves, *replicated)
+    own = [jax.typeof(x).sharding.spec if spec is None else spec for x, spec in zip(leaves, specs, strict=True)]
+    split = [_split_spec(leaf.shape, spec, inner) for leaf, spec in zip(leaves, own, strict=True)]
+    parts = [_enter(leaf, o, s, inner, mesh) for leaf, o, s in zip(leaves, own, split, strict=True)]
+    every = P(tuple(inner))
+    in_specs = ([every if s is None else s for s in split], *[P()] * len(replicated))
+    leaves, own, split = results * leaves, results * own, results * split
+    lying = {i: s for i, s in enumerate(split) if s is not None}
+    flat: dict[Any, list[int]] = {}  # by dtype
+    for i, leaf in enumerate(leaves):
+        if i not in lying:
+            flat.setdefault(leaf.dtype, []).append(i)
+
+    def on_device(parts: list[jax.Array], *replicated: Any):
+        """Return flat leaves packed, one vector per dtype: one by one they would take hundreds of messages."""
+        parts = function(parts, *replicated)
+        packed = [jnp.concatenate([parts[i] for i in group]) for group in flat.values()]
+        # A TPU gathers only multiples of 1024 elements. Other parts it reduces, at twice the bytes.
+        return {i: parts[i] for i in lying}, [jnp.pad(x, (0, -x.size % 1024)) for x in packed]
+
+    out_specs = (lying, [every] * len(flat))
+    # Check types only if the outer `shard_map` does: otherwise the values that this one closes over have none.
+    parts, packed = jax.shard_map(
+        on_device, in_specs=in_specs, out_specs=out_specs, axis_names=set(inner), check_vma=checks_types(axis)
+    )(parts, *replicated)
+    for group, vector in zip(flat.values(), packed, strict=True):
+        rows = _place(vector, P(), mesh).reshape(math.prod(inner.values()), -1)
+        parts |= dict(zip(group, _leaves_of(rows, [leaves[i] for i in group]), strict=True))
+    return [_place(parts[i], o, mesh) for i, o in enumerate(own)]
+
+
+def _leaves_of(rows: jax.Array, like: list[jax.Array]) -> list[jax.Array]:
+    """Row j of a gathered vector is what device j held: its part of each leaf, one after the other."""
+    leaves, start = [], 0
+    for leaf in like:
+        length = -(-leaf.size // len(rows))
+        leaves.append(rows[:, start : start + length].reshape(-1)[: leaf.size].reshape(leaf.shape))
+        start += length
+    return leaves
+
+
+def _enter(leaf: jax.Array, own: P, split: P | None, inner: dict[str, int], mesh: AbstractMesh) -> jax.Array:
+    leaf = _place(leaf, own, mesh)  # without this the split leaks into the compute before the exchange
+    if split is not None:
+        return _place(leaf, split, mesh)
+    flat = _place(leaf, P(), mesh).reshape(-1)
+    return _place(jnp.pad(flat, (0, -flat.size % math.prod(inner.values()))), P(tuple(inner)), mesh)
+
+
+def _split_spec(shape: tuple[int, ...], own: P, inner: dict[str, int]) -> P | None:
+    """The leaf's spec with the missing inner axes added to its largest dimension that they divide; None: flat."""
+    parts = [part if isinstance(part, tuple) else (part,) for part in own]
+    own = P(*(tuple(name for name in part if name in inner) or None for part in parts))  # without axes of size 1
+    used = {name for part in parts for name in part if name in inner}
+    missing = tuple(name for name in inner if name not in used)
+    if not missing:
+        return own
+    if not used:
+        return None
+    entries = [*own, *[None] * (len(shape) - len(own))]
+    ways = math.prod(inner[name] for name in missing)
+    fits = [d for d, entry in enumerate(entries) if entry is None and shape[d] % ways == 0]
+    if not fits:
+        return None
+    entries[max(fits, key=lambda d: shape[d])] = missing
+    return P(*entries)
+
+
+def _place(x: jax.Array, spec: P, mesh: AbstractMesh) -> jax.Array:
+    if AxisType.Explicit in mesh.axis_types:
+        return jax.sharding.reshard(x, spec)
+    return lax.with_sharding_constraint(x, spec)

@@ -1,0 +1,188 @@
+"""The encoding of messages: a vector `x` is sent as `encode(x)`, which decodes to Q(x) = `quantize(x)`."""
+
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+from jaxtyping import Array
+
+from crossover_jax._base.leaves import widened
+
+WIRES = ("float32", "bfloat16", "float16", "int8", "int4")
+BLOCK = 256  # integers that share a scale
+LARGEST = {"int8": 127, "int4": 7}  # the integers go from minus this to this
+
+
+def check_wire(name: str | None) -> None:
+    """Raise `ValueError` for an unknown wire."""
+    if name not in (None, *WIRES):
+        raise ValueError(f"`wire` must be None or one of {', '.join(WIRES)}, got {name!r}.")
+
+
+class Seams(NamedTuple):
+    """The places inside blocks at which another leaf begins; both are integers `[..., seams]`, in any order.
+
+    What follows a seam in its block has a scale of its own. With a shared one, a leaf that is equal on all workers
+    would be rounded differently by each, and a leaf of small values as coarsely as its neighbour.
+    """
+
+    block: Any
+    lane: Any  # the position in the block; `BLOCK` for an entry that only fills a row
+
+    def of(self, message: Any) -> "Seams":
+        """One row of a table that `seams_of` made; its number may be traced."""
+        return Seams(jnp.asarray(self.block)[message], jnp.asarray(self.lane)[message])
+
+
+def seams_of(messages: Sequence[Iterable[int]]) -> Seams | None:
+    """A table `[messages, seams]` of the positions at which leaves begin in each message; None if none is in a block.
+
+    >>> seams = seams_of([[0, 256, 300], [10, 20]])
+    >>> seams.block.tolist(), seams.lane.tolist()
+    ([[1, 0], [0, 0]], [[44, 256], [10, 20]])
+    """
+    inside = [sorted({start for start in starts if start % BLOCK}) for starts in messages]
+    shape = (len(inside), max(map(len, inside)))
+    if not shape[1]:
+        return None
+    seams = Seams(np.zeros(shape, np.int32), np.full(shape, BLOCK, np.int32))
+    for i, starts in enumerate(inside):
+        seams.block[i, : len(starts)] = [start // BLOCK for start in starts]
+        seams.lane[i, : len(starts)] = [start % BLOCK for start in starts]
+    return seams
+
+
+def _before_seams(seams: Seams, num_blocks: int) -> Array:
+    """`[blocks, BLOCK]`: the values of each block up to its first seam."""
+    ends = jnp.full(num_blocks, BLOCK, jnp.int32).at[seams.block].min(seams.lane)
+    return jnp.arange(BLOCK, dtype=jnp.int32)[None] < ends[:, None]
+
+
+def _after_seams(seams: Seams) -> Array:
+    """`[seams, BLOCK]`: the values of each seam's block from there up to the next seam."""
+    block, lane = seams.block[:, None], seams.lane[:, None]
+    is_later = (block == block.T) & (lane < lane.T)
+    ends = jnp.where(is_later, lane.T, BLOCK).min(1, keepdims=True)
+    lanes = jnp.arange(BLOCK, dtype=jnp.int32)[None]
+    return (lane <= lanes) & (lanes < ends)
+
+
+class Wire(NamedTuple):
+    """The dtype of messages, and whether Q(x) lies between 0 and x (`toward_zero`) or is the nearest value.
+
+    A worker keeps x − (1 − s) Q(x), where s is its own share. If s is ½ or more, the nearest Q(x) keeps this on x's
+    side of zero. For a smaller s, only a Q with |Q(x)| ≤ |x| does. Finite numbers are never sent as infinity.
+    """
+
+    name: str | None = None
+    toward_zero: bool = False
+    seams: Seams | None = None  # of one message; only integers have scales that leaves could share
+
+    def with_seams(self, starts: Iterable[int]) -> "Wire":
+        """The wire for a message in which leaves begin at these positions.
+
+        >>> x = jnp.array([700.0, 0.7, -0.2])
+        >>> Wire("int4").quantize(x).tolist(), (10 * Wire("int4").with_seams([1]).quantize(x)).round().tolist()
+        ([700.0, 0.0, 0.0], [7000.0, 7.0, -2.0])
+        """
+        table = seams_of([starts])
+        return self._replace(seams=table and Seams(table.block[0], table.lane[0]))
+
+    def is_narrower(self, x: Array | jax.ShapeDtypeStruct) -> bool:
+        """Whether messages have fewer bits than the vector `x`."""
+        return (
+            self.name is not None
+            and jnp.issubdtype(x.dtype, jnp.floating)
+            and jnp.dtype(self.name).itemsize < x.dtype.itemsize
+            and x.size > 0
+        )
+
+    def encode(self, x: Array) -> Array:
+        """What is sent for the vector `x`: itself or, because a CPU would send a bfloat16 as a float32, its bits.
+
+        int8: a byte per value, then a float32 scale for every `BLOCK` values, their largest magnitude / 127. int4: half
+        a byte per value, with the second half of the values in the upper bits; the scale is the magnitude / 7. The
+        scales of `seams` come last.
+        """
+        if not self.is_narrower(x):
+            return x
+        if self.name in LARGEST:
+            return self._encode_blocks(x, LARGEST[self.name])
+        kind = jnp.finfo(self.name)
+        x = jnp.clip(x, *(jnp.asarray(end, x.dtype) for end in (kind.min, kind.max)))
+        # A conversion alone is not enough: the compiler may drop one there and back ("excess precision").
+        nearest = lax.reduce_precision(x, kind.nexp, kind.nmant)
+        bits = lax.bitcast_convert_type(nearest.astype(self.name), {16: jnp.uint16, 32: jnp.uint32}[kind.bits])
+        if self.toward_zero:  # bits − 1 is the next number closer to zero, for either sign
+            bits = bits - (jnp.abs(nearest) > jnp.abs(x)).astype(bits.dtype)
+        return bits
+
+    def _encode_blocks(self, x: Array, most: int) -> Array:
+        wide = widened(x.dtype)
+        blocks = jnp.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK).astype(wide)
+        # One number that is not finite must not spoil the scale of the 255 around it.
+        blocks = jnp.where(jnp.isfinite(blocks), blocks, 0)
+        if self.seams is None:
+            whole, scale = self._round(blocks, most)
+        else:
+            whole, scale = self._round(jnp.where(_before_seams(self.seams, len(blocks)), blocks, 0), most)
+            rest, of_rest = self._round(jnp.where(_after_seams(self.seams), blocks[self.seams.block], 0), most)
+            whole = whole.at[self.seams.block].add(rest)
+            scale = jnp.concatenate([scale, of_rest])
+        whole = whole.reshape(-1)[: x.size]
+        coded = (_halved(whole) if self.name == "int4" else whole, scale)
+        return jnp.concatenate([lax.bitcast_convert_type(y, jnp.uint8).reshape(-1) for y in coded])
+
+    def _round(self, blocks: Array, most: int) -> tuple[Array, Array]:
+        """Integers from −`most` to `most`, and the scale of each row."""
+        wide = blocks.dtype
+        largest = jnp.minimum(jnp.abs(blocks).max(1) / most, jnp.asarray(jnp.finfo(jnp.float32).max / most, wide))
+        scale = largest.astype(jnp.float32)
+        if self.toward_zero:
+            scale = scale * jnp.float32(1 - 2**-22)  # `most` such scales do not exceed the largest magnitude
+        parts = blocks / jnp.where(scale == 0, 1, scale)[:, None].astype(wide)
+        whole = jnp.clip(jnp.trunc(parts) if self.toward_zero else jnp.round(parts), -most, most)
+        if self.toward_zero:
+            too_large = jnp.abs(whole * scale[:, None].astype(wide)) > jnp.abs(blocks)
+            whole = jnp.where(too_large, whole - jnp.sign(whole), whole)
+        return whole.astype(jnp.int8), scale
+
+    def decode(self, message: Array, x: Array | jax.ShapeDtypeStruct) -> Array:
+        """The vector Q(x) that a message stands for; `x` has the dtype and size of the encoded vector.
+
+        >>> wire, x = Wire("int8"), jnp.array([127.0, 0.4, -3.6])
+        >>> wire.decode(wire.encode(x), x).tolist(), wire.encode(x).nbytes
+        ([127.0, 0.0, -4.0], 7)
+        """
+        if not self.is_narrower(x):
+            return message
+        if self.name not in LARGEST:
+            return lax.bitcast_convert_type(message, jnp.dtype(self.name))
+        size = -(-x.size // 2) if self.name == "int4" else x.size
+        whole = lax.bitcast_convert_type(message[:size], jnp.int8)
+        whole = (_whole(whole)[: x.size] if self.name == "int4" else whole).astype(widened(x.dtype))
+        scale = lax.bitcast_convert_type(message[size:].reshape(-1, 4), jnp.float32).astype(whole.dtype)
+        blocks = jnp.pad(whole, (0, -x.size % BLOCK)).reshape(-1, BLOCK)
+        if self.seams is None:
+            return (blocks * scale[:, None]).reshape(-1)[: x.size]
+        count = len(blocks)
+        values = jnp.where(_before_seams(self.seams, count), blocks, 0) * scale[:count, None]
+        rest = jnp.where(_after_seams(self.seams), blocks[self.seams.block], 0) * scale[count:, None]
+        return values.at[self.seams.block].add(rest).reshape(-1)[: x.size]
+
+    def quantize(self, x: Array) -> Array:
+        """Q(x), the vector that a message of `x` decodes to: `x` itself if nothing is lost."""
+        return self.decode(self.encode(x), x) if self.is_narrower(x) else x
+
+
+def _halved(whole: Array) -> Array:
+    """Integers from −8 to 7, two in each int8: the second half of them is in the upper bits."""
+    lower, upper = jnp.pad(whole, (0, whole.size % 2)).reshape(2, -1)
+    return (lower & 15) | (upper << 4)
+
+
+def _whole(halved: Array) -> Array:
+    return jnp.concatenate([(halved << 4) >> 4, halved >> 4])  # a shift of an int8 to the right keeps its sign

@@ -1,0 +1,89 @@
+"""How far apart the workers are."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from crossover_jax._base.leafwise import stacked_results
+from crossover_jax._base.leaves import PyTree, flatten, is_key, on_automatic_axes, stacked, travels, widened
+
+
+def consensus_distance(tree: PyTree) -> jax.Array:
+    """Ξ = sqrt((1/n) Σ_i |x_i − x̄|²), the root mean square distance of the workers to their average.
+
+    Reference: Kong et al., Consensus Control for Decentralized Deep Learning, arXiv:2102.04828.
+
+    Args:
+      tree: the parameters, with a leading axis of workers. All floating-point leaves count, so pass no optimizer state.
+
+    >>> consensus_distance({"w": jnp.array([[0.0, 0.0], [6.0, 8.0]])}).item()
+    5.0
+    """
+    leaves = [x for x in jax.tree.leaves(stacked(tree)) if travels(x)]
+    if not leaves:
+        return jnp.zeros(())
+    return jnp.sqrt(stacked_results(_mean_squared_distance, leaves).sum())
+
+
+@jax.jit
+def _mean_squared_distance(x: jax.Array) -> jax.Array:
+    x = x.astype(widened(x.dtype))
+    mean = x.mean(0, keepdims=True)
+    return jnp.square(jnp.abs(jnp.where(x == mean, 0, x - mean))).sum() / x.shape[0]  # equal infinities are 0 apart
+
+
+def _first_that_differs(x: Any) -> Any:
+    """The first worker that differs from worker 0, or 0 if none does. For arrays of JAX and of numpy."""
+    same = (x == x[:1]) | ((x != x) & (x[:1] != x[:1]))  # NaN equals NaN
+    return (~same).any(axis=tuple(range(1, x.ndim))).argmax()
+
+
+def _first_with_other_checksum(leaves: list[jax.Array]) -> jax.Array:
+    """`_first_that_differs` by four bytes of each leaf. A comparison of the values would send them all."""
+    return jax.jit(jax.vmap(_first_that_differs))(stacked_results(_checksum, leaves))
+
+
+@jax.jit
+def _checksum(x: jax.Array) -> jax.Array:
+    """For each worker, the sum of its words, each mixed one to one with its position."""
+    if jnp.iscomplexobj(x):
+        x = jnp.stack([x.real, x.imag], axis=-1)
+    if travels(x):  # equal values need equal bits
+        x = jnp.where(x == 0, 0, jnp.where(jnp.isnan(x), jnp.nan, x.astype(widened(x.dtype))))
+    words = lax.bitcast_convert_type(x, jnp.uint32) if x.dtype.itemsize >= 4 else x.astype(jnp.uint32)
+    inner = tuple(range(1, words.ndim))
+    for dimension in inner:
+        words = (words ^ (words >> 16)) * np.uint32(0x85EBCA6B)
+        words += lax.broadcasted_iota(jnp.uint32, words.shape, dimension)
+        words = (words ^ (words >> 13)) * np.uint32(0xC2B2AE35)
+    return (words ^ (words >> 16)).sum(inner, dtype=jnp.uint32)
+
+
+def check_copies(tree: PyTree) -> None:
+    """Raise `ValueError` naming leaf and worker if the workers' copies are not equal.
+
+    Every leaf has a leading axis of workers. Random keys do not count: `copies` gives each worker its own.
+    Several processes compare checksums, so that no model crosses their links.
+
+    >>> check_copies({"w": jnp.ones((4, 2))})
+    """
+    names, leaves, _ = flatten(on_automatic_axes(stacked(tree)))
+    alike = [(name, leaf) for name, leaf in zip(names, leaves, strict=True) if not is_key(leaf, leading=1)]
+    if not alike:
+        return
+    leaves = [leaf for _, leaf in alike]
+    if jax.process_count() > 1:
+        firsts = jax.device_get(_first_with_other_checksum(leaves))
+    elif jax.default_backend() == "cpu":  # the values are on the host already, and numpy compiles nothing
+        firsts = [_first_that_differs(jax.device_get(leaf)) for leaf in leaves]
+    else:
+        firsts = jax.device_get(stacked_results(jax.jit(_first_that_differs), leaves))
+    for (name, _), first in zip(alike, firsts, strict=True):
+        if first:
+            raise ValueError(
+                f"the workers' copies must start equal, but leaf {name!r} of worker {first} differs "
+                "from worker 0's: initialise every worker from one seed, or with `copies`."
+            )

@@ -1,0 +1,138 @@
+"""The mesh: one axis of workers outside, any axes inside a worker."""
+
+import collections
+import math
+from collections.abc import Iterator, Mapping, Sequence
+
+import jax
+import numpy as np
+from jax.sharding import AxisType, Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax._base.axes import Axis, all_axes
+from crossover_jax._base.checks import at_least
+from crossover_jax._base.leaves import PyTree, as_spec, is_spec
+
+Workers = Mesh | int | np.integer | tuple[int, ...]  # a mesh of them, or how many one device simulates
+
+
+def make_mesh(
+    num_workers: int,
+    inner: Mapping[str, int] | None = None,
+    *,
+    devices: Sequence[jax.Device] | None = None,
+    axis: str = "worker",
+) -> Mesh:
+    """A mesh of `num_workers` workers, each of `inner` devices: axes (`axis`, *inner), all automatic.
+
+    Devices are ordered by slice and then by host, so that the devices of one worker are neighbours and slow links carry
+    gossip. A worker is a part of a host, or whole hosts of one slice, or whole slices. Where it is one TPU slice of
+    up to 16 chips, they are ordered as a ring of direct links.
+
+    Args:
+      num_workers: how many copies of the model train.
+      inner: names and sizes of the axes inside a worker, as {"fsdp": 4}. None: a worker is one device.
+      devices: the devices to use; by default all.
+      axis: the name of the workers' axis.
+
+    Raises `ValueError` if workers × inner devices is not the number of `devices` (default: all of them), or if a worker
+    would combine parts of two hosts or slices; the message names the worker counts that work.
+
+    >>> make_mesh(2, devices=jax.devices()[:2]).axis_names
+    ('worker',)
+    """
+    devices = jax.devices() if devices is None else devices
+    inner = dict(inner or {})
+    at_least(1, num_workers=num_workers, **inner)
+    if axis in inner:
+        raise ValueError(f"`inner` must name axes other than {axis!r}, got {inner}.")
+    each = math.prod(inner.values())
+    _check_count(num_workers, each, len(devices))
+    devices = sorted(devices, key=lambda d: (_slice(d), d.process_index, d.id))
+    _check_cuts(num_workers, each, devices)
+    # The shapes that `jax.experimental.mesh_utils` orders as rings.
+    is_ring = each <= 8 or each == max(inner.values()) == 16
+    if is_ring and devices[0].platform == "tpu" and len(set(map(_slice, devices))) == num_workers:
+        slices = [devices[start : start + each] for start in range(0, len(devices), each)]
+        devices = [device for chips in slices for device in next(_rings([], chips), chips)]
+    shape = (num_workers, *inner.values())
+    return Mesh(np.asarray(devices).reshape(shape), (axis, *inner), axis_types=(AxisType.Auto,) * len(shape))
+
+
+def _slice(device: jax.Device) -> int:
+    return getattr(device, "slice_index", 0) or 0  # the devices of a single slice have none
+
+
+def _rings(path: list[jax.Device], remaining: list[jax.Device]) -> Iterator[list[jax.Device]]:
+    """The rings of direct links that continue `path`, and pass through each host once.
+
+    JAX's own ring returns to hosts, so that a process would hold no single block of a batch.
+    """
+    if not remaining and _hops(path[-1], path[0]) <= 1:
+        yield path
+    on_same_host = [chip for chip in remaining if path and chip.process_index == path[-1].process_index]
+    for chip in on_same_host or remaining:
+        if not path or _hops(path[-1], chip) <= 1:
+            yield from _rings([*path, chip], [other for other in remaining if other is not chip])
+
+
+def _hops(first: jax.Device, second: jax.Device) -> int:
+    return sum(abs(a - b) for a, b in zip(first.coords, second.coords, strict=True))
+
+
+def _check_count(num_workers: int, each: int, found: int) -> None:
+    needed = num_workers * each
+    if needed > found:
+        raise ValueError(
+            f"`num_workers` = {num_workers} with {each} device(s) each needs {needed} devices, got {found}: simulate "
+            f"them on one device, or on CPU set `jax.config.update('jax_num_cpu_devices', {needed})` before the first "
+            "use of JAX. On several hosts, first call `jax.distributed.initialize()`."
+        )
+    if needed < found:
+        raise ValueError(
+            f"`num_workers` = {num_workers} with {each} device(s) each leaves {found - needed} of {found} devices "
+            "idle: pass `inner`, or the `devices` to use."
+        )
+
+
+def _check_cuts(num_workers: int, each: int, devices: list[jax.Device]) -> None:
+    per_host = set(collections.Counter((_slice(d), d.process_index) for d in devices).values())
+    per_slice = set(collections.Counter(map(_slice, devices)).values())
+    if len(per_host) > 1 or len(per_slice) > 1:
+        raise ValueError(
+            f"`devices` must be equally many on every host and slice, got {sorted(per_host)} per host and "
+            f"{sorted(per_slice)} per slice."
+        )
+    (host,), (slice_,) = per_host, per_slice
+
+    def fits(each: int) -> bool:
+        return host % each == 0 or (each % host == 0 and (slice_ % each == 0 or each % slice_ == 0))
+
+    if not fits(each):
+        counts = [n for n in range(1, len(devices) + 1) if len(devices) % n == 0 and fits(len(devices) // n)]
+        raise ValueError(
+            f"`num_workers` must not cut hosts of {host} or slices of {slice_} devices unevenly, got {num_workers} "
+            f"workers of {each}; these counts work: {', '.join(map(str, counts))}."
+        )
+
+
+def axis_sizes(workers: Workers, axis: Axis) -> tuple[int, ...]:
+    """How many workers there are along each axis."""
+    names = all_axes(axis)
+    if isinstance(workers, Mesh):
+        if missing := [name for name in names if name not in workers.shape]:
+            raise ValueError(
+                f"`workers` must have an axis {missing[0]!r}, got a mesh with axes {tuple(workers.shape)}: name its "
+                "axis of workers, `axis=...`."
+            )
+        return tuple(workers.shape[name] for name in names)
+    sizes = tuple(workers) if isinstance(workers, tuple | list) else (workers,)
+    if len(sizes) != len(names) or not all(isinstance(size, int | np.integer) and size > 0 for size in sizes):
+        raise ValueError(
+            f"`workers` must be a mesh or an integer of at least 1 for each axis of {names}, got {workers}."
+        )
+    return tuple(map(int, sizes))
+
+
+def shardings_of(mesh: Mesh, specs: PyTree, axis: Axis) -> PyTree:
+    return jax.tree.map(lambda spec: NamedSharding(mesh, P(axis, *(as_spec(spec) or ()))), specs, is_leaf=is_spec)

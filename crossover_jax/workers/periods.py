@@ -1,0 +1,80 @@
+"""Many steps as one program, in which an exchange can overlap with the steps."""
+
+from collections.abc import Callable
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+from crossover_jax._base.checks import at_least
+from crossover_jax._base.leaves import PyTree, seal, unseal
+from crossover_jax.exchange.intervals import Place, Step, tracing_at
+
+OneStep = Callable[[PyTree, PyTree, Step], tuple[PyTree, PyTree]]
+
+
+def period(step: OneStep, length: int) -> OneStep:
+    """`(state, batches, first) -> (state, outputs)`: `length` steps of one worker as one program.
+
+    `step(state, batch, t)` is the step of one worker; leaves of `batches` and `outputs` are `[length, ...]`. It gets
+    t = first, first + 1, …, so learning rates, dropout keys and data are those of single steps. `first` is the number
+    of earlier steps, the same on all workers: a multiple of `length`, which is not checked if `first` is traced.
+
+    If a step exchanges every `length` steps (`outer`, `every`, `local_sgd`), no conditional is needed: the program has
+    the exchange once, after the last step. With `outer(..., overlap=True)` it needs only values from before the period:
+    on TPUs it starts before the loop over the steps and ends after it (docs/exchange_reference.md).
+
+    The step must pass on `t` itself: `algorithm.update(grads, state, params, t)`, or `step=t` with `as_optax`. If the
+    last step differs from the others it is compiled separately, so compilation takes up to twice as long.
+    Raises `ValueError` for `length` below 1, and for batches of another length.
+
+    >>> import optax
+    >>> from crossover_jax import average, outer, per_worker
+    >>> algorithm = outer(optax.sgd(1.0), None, average(), every=2)
+    >>> def step(state, grad, t):
+    ...     return algorithm.update(grad, state[1], state[0], t), state[0]
+    >>> state = jax.vmap(lambda x: (x, algorithm.init(x)))(jnp.zeros(4))
+    >>> grads = jnp.stack([jnp.arange(4.0)] * 2, axis=1)
+    >>> (x, _), before = per_worker(period(step, 2), 4, replicated=(2,))(state, grads, 0)
+    >>> x.tolist(), before[3].tolist()
+    ([-3.0, -3.0, -3.0, -3.0], [0.0, -3.0])
+    """
+    at_least(1, length=length)
+
+    def run(state: PyTree, batches: PyTree, first: Step) -> tuple[PyTree, PyTree]:
+        _check_length(batches, length)
+        if isinstance(first, int) and first % length:
+            raise ValueError(f"`first` must be a multiple of `length` = {length}, got {first}.")
+        given, state, was_asked = state, seal(state), False  # functions in Equinox modules are no leaves for JAX
+
+        def at(is_last: bool, state: PyTree, own: tuple[PyTree, jax.Array]) -> tuple[PyTree, PyTree]:
+            nonlocal was_asked
+            batch, i = own
+            t = first + i
+            place = Place(t, length, is_last)
+            with tracing_at(place):
+                state, outputs = step(unseal(state), batch, t)
+            was_asked |= place.was_asked
+            return seal((state, outputs))
+
+        numbers = jnp.arange(length, dtype=jnp.result_type(first))
+        all_own = (batches, numbers)
+        before, last = jax.tree.map(lambda x: x[:-1], all_own), jax.tree.map(lambda x: x[-1], all_own)
+        jax.eval_shape(partial(at, False), state, last)
+        state, outputs = lax.scan(partial(at, False), state, before if was_asked else all_own)
+        if was_asked:  # otherwise every step is the same program
+            state, of_last = at(True, state, last)
+            outputs = jax.tree.map(lambda xs, x: jnp.concatenate([xs, jnp.asarray(x)[None]]), outputs, of_last)
+        return jax.tree.map(lambda _, x: unseal(x), given, state), outputs
+
+    return run
+
+
+def _check_length(batches: PyTree, length: int) -> None:
+    for leaf in jax.tree.leaves(batches):
+        if leaf.shape[:1] != (length,):
+            raise ValueError(
+                f"`batches` must hold `length` = {length} batches, got a leaf of shape {leaf.shape} in each worker: "
+                "stack them behind the workers, [workers, length, ...]."
+            )

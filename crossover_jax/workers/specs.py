@@ -1,0 +1,77 @@
+"""How one worker's values lie on its devices: PartitionSpecs over the inner axes of a mesh."""
+
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax._base.leaves import PyTree, flatten, spec_of_each_leaf
+
+
+def fsdp_specs(params: PyTree, mesh: Mesh, axis: str = "fsdp", *, min_size: int = 2**16) -> PyTree:
+    """Specs that shard leaves of at least `min_size` elements over `axis`, along the largest dimension that it divides.
+
+    Among equal dimensions it takes the first. All other leaves, and all leaves on a mesh without `axis`, lie whole on
+    every device. `params` are one worker's, arrays or shapes.
+
+    >>> mesh = jax.sharding.Mesh(np.array(jax.devices()[:8]).reshape(2, 4), ("worker", "fsdp"))
+    >>> shape = jax.ShapeDtypeStruct
+    >>> specs = fsdp_specs({"kernel": shape((3, 512, 128), "f4"), "bias": shape((128,), "f4")}, mesh)
+    >>> specs["kernel"] == P(None, "fsdp"), specs["bias"] == P()
+    (True, True)
+    """
+    ways = mesh.shape.get(axis, 1)
+
+    def spec(leaf: Any) -> P:
+        shape = np.shape(leaf)
+        fits = [d for d, length in enumerate(shape) if length and length % ways == 0]
+        if ways == 1 or np.prod(shape) < min_size or not fits:
+            return P()
+        return P(*[None] * max(fits, key=lambda d: (shape[d], -d)), axis)
+
+    return jax.tree.map(spec, params)
+
+
+def on_mesh(specs: PyTree, mesh: Mesh) -> PyTree:
+    """The specs without the axes that `mesh` lacks: a model's annotations may name more than a run uses.
+
+    >>> mesh = jax.sharding.Mesh(np.array(jax.devices()[:2]), ("fsdp",))
+    >>> on_mesh(P(("fsdp", "tensor"), "tensor"), mesh) == P("fsdp")
+    True
+    """
+
+    def restricted(spec: P) -> P:
+        entries = [entry if isinstance(entry, tuple) else (entry,) for entry in spec]
+        entries = [tuple(name for name in names if name in mesh.shape) for names in entries]
+        while entries and not entries[-1]:
+            entries.pop()
+        return P(*entries)
+
+    return jax.tree.map(restricted, specs, is_leaf=lambda x: isinstance(x, P))
+
+
+def state_specs(state: PyTree, params: PyTree, specs: PyTree) -> PyTree:
+    """Specs for an algorithm's or optimizer's state: a leaf that mirrors a parameter is sharded like it.
+
+    A leaf of `state` mirrors a parameter if its name ends with the parameter's name and their shapes are equal: momenta
+    and second moments, inside masks and partitions too. All else (counters, factored moments, push-sum weights) lies
+    whole on every device. `state` and `params` are one worker's, arrays or shapes: `jax.eval_shape(init, params)`.
+
+    >>> import optax
+    >>> params, specs = {"w": jax.ShapeDtypeStruct((8, 4), "f4")}, {"w": P("fsdp")}
+    >>> state_specs(jax.eval_shape(optax.adam(1e-3).init, params), params, specs)[0].mu["w"] == P("fsdp")
+    True
+    """
+    names, leaves, _ = flatten(params)
+    of_leaves = zip(names, leaves, spec_of_each_leaf(specs, params), strict=True)
+    known = {(name, np.shape(x)): spec or P() for name, x, spec in of_leaves}
+
+    def spec(name: str, leaf: Any) -> P:
+        parts = name.split("/")
+        ends = (known.get(("/".join(parts[i:]), np.shape(leaf))) for i in range(len(parts) + 1))
+        return next((found for found in ends if found is not None), P())
+
+    names, leaves, treedef = flatten(state)
+    return treedef.unflatten(map(spec, names, leaves))

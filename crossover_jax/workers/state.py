@@ -1,0 +1,256 @@
+"""Copy one worker's state to all workers, split batches among them, and get one worker's values or the mean back."""
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax._base.axes import Axis
+from crossover_jax._base.leaves import (
+    PyTree,
+    averaged,
+    flatten,
+    fold_in,
+    is_key,
+    is_variable,
+    on_automatic_axes,
+    seal,
+    stacked,
+    travels,
+    unseal,
+)
+from crossover_jax.workers.mesh import Workers, axis_sizes, shardings_of
+
+
+def copies(
+    tree: PyTree | Callable[[], PyTree], workers: Workers, *, specs: PyTree = None, axis: Axis = "worker"
+) -> PyTree:
+    """One copy of the tree per worker: each leaf gets a leading axis of workers, placed where `per_worker` wants it.
+
+    Args:
+      tree: the state of one worker, or a function that makes it. A function is compiled so that its result is made in
+        place: no device ever holds more than its part, and processes send nothing.
+      workers: a mesh, or the number of workers to simulate.
+      specs: PartitionSpecs that shard a copy inside its worker, or a prefix of such a tree. None: not sharded.
+      axis: the mesh axis of the workers, or both axes of two levels.
+
+    Random keys are the exception: every worker except the first gets a different key, so that workers draw different
+    noise. This holds for typed keys and for arrays that look like `jax.random.PRNGKey(0)`.
+
+    Raises `ValueError` for leaves that are not arrays, except in Equinox modules, where they stay as they are. Also
+    raises it for tied weights of flax.nnx, whose copies would drift apart.
+
+    >>> copies({"w": jnp.ones(3)}, 4)["w"].shape
+    (4, 3)
+    """
+    stack = partial(_stack, num_workers=math.prod(axis_sizes(workers, axis)))
+    shardings = None if not isinstance(workers, Mesh) else shardings_of(workers, specs, axis)
+    if make := _function(tree):
+        return jax.jit(lambda: stack(_checked(make())), out_shardings=shardings)()
+    everywhere = NamedSharding(workers, P()) if isinstance(workers, Mesh) else None
+    tree = jax.tree.map(lambda x: _put(x, everywhere), _checked(tree))
+    return jax.jit(stack, out_shardings=shardings)(tree)
+
+
+def abstract_copies(
+    tree: PyTree | Callable[[], PyTree], workers: Workers, *, specs: PyTree = None, axis: Axis = "worker"
+) -> PyTree:
+    """Shapes `[workers, ...]`, dtypes and shardings of what `copies` would return, for restoring it in place.
+
+    Nothing is computed. Simulated workers lie on the default device.
+
+    Args:
+      tree: the arrays or shapes of one worker, or a function that makes them.
+      workers: a mesh, or the number of workers to simulate.
+      specs: PartitionSpecs that shard a copy inside its worker, or a prefix of such a tree. None: not sharded.
+      axis: the mesh axis of the workers, or both axes of two levels.
+
+    >>> abstract_copies({"w": jax.ShapeDtypeStruct((3,), jnp.bfloat16)}, 4)["w"].shape
+    (4, 3)
+    """
+    stack, make = partial(_stack, num_workers=math.prod(axis_sizes(workers, axis))), _function(tree)
+    shapes = jax.eval_shape(lambda: stack(seal(make()))) if make else jax.eval_shape(stack, seal(tree))
+    shardings = shardings_of(workers, specs, axis) if isinstance(workers, Mesh) else jnp.zeros(()).sharding
+
+    def place(sharding, below):
+        return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), below)
+
+    return jax.tree.map(place, shardings, shapes)
+
+
+def _function(tree: Any) -> Callable[[], PyTree] | None:
+    """`tree` if it is a function that makes a tree, else None: a module is a tree, though it can be called."""
+    return tree if callable(tree) and jax.tree_util.all_leaves([tree]) else None
+
+
+def _put(x: Any, everywhere: NamedSharding | None) -> jax.Array:
+    """`device_put`, also onto the devices of other processes, where JAX takes no keys and no committed arrays."""
+    is_value = isinstance(x, jax.Array) and not isinstance(x, jax.core.Tracer)
+    if everywhere is None or everywhere.is_fully_addressable or not is_value:
+        return jax.device_put(x, everywhere)
+    if jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key):
+        return jax.random.wrap_key_data(_put(jax.random.key_data(x), everywhere), impl=jax.random.key_impl(x))
+    return jax.device_put(np.asarray(x) if x.is_fully_addressable else x, everywhere)
+
+
+def _stack(tree: PyTree, num_workers: int) -> PyTree:
+    @partial(jax.jit, inline=True)  # leaves of one shape are traced once
+    def stack(x):
+        # Python numbers, and arrays made from them, have weak types: the first step would strip them and compile again.
+        x = jnp.asarray(x)
+        x = x if jax.dtypes.issubdtype(x.dtype, jax.dtypes.extended) else x.astype(x.dtype)
+        if is_key(x):
+            return jax.vmap(lambda i: fold_in(x, i))(jnp.arange(num_workers))
+        return jnp.broadcast_to(x, (num_workers, *x.shape))
+
+    return jax.tree.map(stack, tree)
+
+
+def _checked(tree: PyTree) -> PyTree:
+    _check_untied(tree)
+    tree = seal(tree)
+    names, leaves, _ = flatten(tree)
+    for name, leaf in zip(names, leaves, strict=True):
+        if not isinstance(leaf, jax.Array | np.ndarray | np.generic | bool | int | float | complex):
+            raise ValueError(
+                f"leaf {name!r} must be an array, got {type(leaf).__name__}: keep what is no array out of the tree, "
+                "as by `equinox.partition(model, equinox.is_array)`."
+            )
+    return tree
+
+
+def _check_untied(tree: PyTree) -> None:
+    places: dict[int, str] = {}
+    for path, node in jax.tree.leaves_with_path(tree, is_leaf=is_variable):
+        name = jax.tree_util.keystr(path, simple=True, separator="/")
+        if is_variable(node) and places.setdefault(id(node), name) != name:
+            raise ValueError(
+                f"a Variable stands twice in the tree, as {places[id(node)]!r} and {name!r}: the copies of a tied "
+                "weight would come apart. Keep it once, as by `flax.nnx.split(model)`, whose graphdef knows the second "
+                "place. If the layers share `Rngs`, give each one `rngs.fork()`. If the optimizer holds the model, "
+                "make it by `flax.nnx.Optimizer(model, tx, wrt=flax.nnx.Param)`."
+            )
+
+
+def split(batch: PyTree, workers: Workers, spec: P | None = None, *, axis: Axis = "worker") -> PyTree:
+    """Split a flat batch `[batch, ...]` among the workers, `[workers, per worker, ...]`, and place it on their devices.
+
+    Worker i gets the i-th block of consecutive examples. `spec` shards the dimensions after that of the workers over
+    the inner axes. Each process passes the whole batch (`from_local` takes parts). Raises `ValueError` for a remainder.
+
+    >>> split({"image": np.zeros((32, 28, 28))}, 8)["image"].shape
+    (8, 4, 28, 28)
+    """
+    dealt = deal_out(batch, math.prod(axis_sizes(workers, axis)))
+    if not isinstance(workers, Mesh):
+        return jax.device_put(dealt)
+    at = NamedSharding(workers, P(axis, *(spec or ())))
+
+    def place(x):
+        is_local = isinstance(x, np.ndarray) or (not isinstance(x, jax.core.Tracer) and x.is_fully_addressable)
+        if isinstance(x, jax.Array) and (at.is_fully_addressable or not is_local):
+            return jax.device_put(x, at)
+        # Copies only the parts that lie here. `device_put` would gather the arrays of all processes to compare them.
+        return jax.make_array_from_callback(x.shape, at, np.asarray(x).__getitem__)
+
+    with jax.transfer_guard_host_to_device("allow"):  # these transfers are intended
+        return jax.tree.map(place, dealt)
+
+
+def deal_out(batch: PyTree, num_workers: int) -> PyTree:
+    """`[batch, ...]` as `[workers, per worker, ...]`. Raises `ValueError` for a remainder."""
+    names, leaves, treedef = flatten(batch)
+    for name, leaf in zip(names, leaves, strict=True):
+        if not np.ndim(leaf) or len(leaf) % num_workers:
+            raise ValueError(
+                f"leaf {name!r} must have a first dimension of examples that {num_workers} workers divide, got shape "
+                f"{np.shape(leaf)}: drop the remainder, or pass what has no examples as another argument."
+            )
+    return treedef.unflatten([x.reshape(num_workers, len(x) // num_workers, *x.shape[1:]) for x in leaves])
+
+
+def local_part(
+    shape: Sequence[int], workers: Mesh, spec: P | None = None, *, axis: Axis = "worker"
+) -> tuple[slice, ...]:
+    """The part of a global array of shape `[workers, ...]` that the devices of this process hold.
+
+    `spec` shards the dimensions after that of the workers over the inner axes: `P("data")` for a batch
+    `[workers, per worker, ...]` that is split among a worker's devices. A process reads only this part, and
+    `from_local` puts it in place. Raises `ValueError` if the process does not hold one single block.
+
+    >>> mesh = jax.sharding.Mesh(np.array(jax.devices()[:8]).reshape(4, 2), ("worker", "data"))
+    >>> local_part((4, 16), mesh, P("data"))
+    (slice(0, 4, None), slice(0, 16, None))
+    """
+    shape = tuple(shape)
+    held = NamedSharding(workers, P(axis, *(spec or ()))).addressable_devices_indices_map(shape).values()
+    blocks = {tuple(s.indices(n)[:2] for s, n in zip(index, shape, strict=True)) for index in held if index}
+    box = [(min(start), max(stop)) for start, stop in (zip(*ends, strict=True) for ends in zip(*blocks, strict=True))]
+    if sum(_volume(block) for block in blocks) != _volume(box):
+        raise ValueError(
+            f"`workers` must give this process one block of an array {list(shape)}, got {len(blocks)} blocks that are "
+            "not one: order the mesh's devices by process, as `make_mesh` does."
+        )
+    return tuple(slice(start, stop) for start, stop in box)
+
+
+def _volume(box: Iterable[tuple[int, int]]) -> int:
+    return math.prod(stop - start for start, stop in box)
+
+
+def from_local(batch: PyTree, workers: Mesh, spec: P | None = None, *, axis: Axis = "worker") -> PyTree:
+    """Global arrays `[workers, per worker, ...]`, made from the parts that the devices of each process hold.
+
+    `batch` holds this process's `local_part` of every leaf as numpy arrays: with one process, the whole array. `spec`
+    is that of `local_part`. Nothing is sent between processes.
+
+    >>> mesh = jax.sharding.Mesh(np.array(jax.devices()[:8]).reshape(4, 2), ("worker", "data"))
+    >>> from_local(np.zeros((4, 16, 3)), mesh, P("data")).sharding.spec == P("worker", "data")
+    True
+    """
+    sharding = NamedSharding(workers, P(axis, *(spec or ())))
+    with jax.transfer_guard_host_to_device("allow"):  # these transfers are intended
+        return jax.tree.map(lambda x: jax.make_array_from_process_local_data(sharding, x), batch)
+
+
+def mean_over_workers(tree: PyTree) -> PyTree:
+    """The averaged model: floating-point leaves are averaged in float32 at least, all others are the first worker's.
+
+    Counts in metrics of flax.nnx are averaged too, because workers may have seen different numbers of examples.
+    Raises `ValueError` for leaves without a common leading axis of workers, such as those of an averaged model.
+
+    Args:
+      tree: a state or a part of it, whose leaves have a leading axis of workers.
+
+    >>> mean_over_workers({"w": jnp.arange(4.0)})["w"].item()
+    1.5
+    """
+    # A mean stays on the axes of the user's own arrays. Of all other leaves, the first worker's are taken.
+    return unseal(averaged(jax.tree.map(lambda x: x if travels(x) else on_automatic_axes(x), stacked(tree))))
+
+
+def one_worker(tree: PyTree, i: int) -> PyTree:
+    """The values of worker `i`, without the leading axis. Raises `ValueError` if there is no such worker.
+
+    Args:
+      tree: a state or a part of it, whose leaves have a leading axis of workers.
+      i: the worker's index.
+
+    >>> one_worker({"w": jnp.arange(4.0)}, 2)["w"].item()
+    2.0
+    """
+    tree = on_automatic_axes(stacked(tree))
+    num_workers = min((len(x) for x in jax.tree.leaves(tree)), default=i + 1)
+    if not 0 <= i < num_workers:
+        raise ValueError(f"`i` must be from 0 to {num_workers - 1}, got {i}.")
+    with jax.transfer_guard_host_to_device("allow"):
+        return unseal(_worker(tree, i))
+
+
+_worker = jax.jit(lambda tree, i: jax.tree.map(lambda x: x[i], tree))

@@ -1,0 +1,337 @@
+"""From the step of one worker to all workers: on a mesh, or simulated on one device."""
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+from jax.extend.core import jaxpr_as_fun
+from jax.sharding import AxisType, Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax._base.axes import AROUND, Around, Axis, all_axes, holding, is_simulated
+from crossover_jax._base.leaves import PyTree, as_spec, flatten, fold_in, is_frozen, is_key, is_spec, seal, unseal
+from crossover_jax._jaxpr.chunks import in_chunks
+from crossover_jax._jaxpr.guard import SHARED, check_collectives, collectives, is_argument
+from crossover_jax.backends.gpus import JitWithOverlap, compiler_options, with_late_batch
+from crossover_jax.workers.arguments import BY_NAME, Arguments, Place, Role, Roles, parameters_of, takes
+from crossover_jax.workers.mesh import Workers, axis_sizes, shardings_of
+from crossover_jax.workers.state import deal_out
+
+
+def per_worker(
+    step: Callable[..., PyTree],
+    workers: Workers,
+    replicated: Arguments = (),
+    *,
+    split: Arguments = (),
+    static: Arguments = (),
+    donate: bool | Arguments = True,
+    out_specs: PyTree = None,
+    axis: Axis = "worker",
+) -> jax.stages.Wrapped:
+    """Compile the step of one worker, which sees values without a leading axis, into a step of all workers.
+
+    Args:
+      step: the step of one worker, which returns its new state. A step that updates objects in place needs `in_place`.
+      workers: a mesh (each worker is a slice of it; axes other than `axis` stay automatic) or the number of workers to
+        simulate on one device.
+      replicated: positions or names of arguments that are the same for all workers. All others, and all results, have a
+        leading axis of workers. Random keys in replicated arguments are the exception: every worker gets its own.
+        An array uint32[2] counts as an older key, as `PRNGKey` makes it: pass other pairs of integers as int32.
+      split: positions or names of arguments that hold the batch of all workers, `[batch, ...]`: each gets its part,
+        which the devices of a worker share if they can do so evenly. For this, Explicit axes inside a worker become
+        automatic in the step: use `with_sharding_constraint` there. If the types of the state name these axes, nothing
+        is shared: pass `cj.split(batch, mesh, P("data"))`, and no `split=`.
+      static: positions or names of arguments that are compile-time constants, such as flags.
+      donate: whether the first argument, the state, is donated (then use the returned one), or which arguments are.
+      out_specs: needed if the state is sharded inside its worker: how the result is sharded, as PartitionSpecs over the
+        inner axes (None: not sharded), or a prefix of the result, `(state_specs, None)`.
+      axis: the name of the workers' axis, or both names for two levels, `("worker", "fast")`: on a mesh that has both,
+        or simulated with `workers=(4, 8)`. All values still have one leading axis, over all 32 workers.
+
+    Equinox modules are taken whole. As in `filter_jit`, leaves that are not arrays are compile-time constants: make a
+    number that changes an array, or each of its values compiles the step again.
+
+    Collectives in `step` behave as under `jax.vmap` with a named axis, on a mesh too: a gradient taken through a `psum`
+    or `pmean` is that of the worker's own value, summed over all workers that the value reaches.
+
+    Simulated workers compute their gradients a few at a time if the activations of all would take too much memory, and
+    on CPUs one at a time if the step has convolutions.
+
+    On GPUs, a step with an overlapped exchange gets the compiler options that it needs. JAX takes options only from the
+    outermost `jit`: if that is your own, give it `compiler_options=crossover_jax.gpus.compiler_options(mesh)`.
+
+    Raises `ValueError` for a mesh without `axis`. While tracing, raises it for a leaf without the leading axis of
+    workers, for a step that returns nothing or loses what it changed in place, and for a collective that a worker may
+    skip or choose based on its own values, which would hang on real links.
+
+    >>> total = per_worker(lambda x: jax.lax.psum(x, "worker"), 4)
+    >>> total(jnp.arange(4.0)).tolist()
+    [6.0, 6.0, 6.0, 6.0]
+    """
+    sizes = axis_sizes(workers, axis)
+    axes = all_axes(axis)
+    if set(axes) & set(getattr(getattr(step, "step", step), "axes_of_workers", ())):
+        raise ValueError("`step` must be that of one worker, got one that `per_worker` made: call `per_worker` once.")
+    roles_for = partial(Roles, replicated=replicated, split=split, static=static)
+    declared = roles_for(parameters_of(step))
+    # The result needs the sharding of the given state: otherwise no buffer is reused, and the next call compiles again.
+    shardings = shardings_of(workers, out_specs, axis) if isinstance(workers, Mesh) else None
+    is_sharded = any(any(as_spec(spec) or ()) for spec in jax.tree.leaves(out_specs, is_leaf=is_spec))
+
+    def all_workers(*args, **kwargs):
+        given: dict[Place, Any] = {**dict(enumerate(args)), **kwargs}
+        roles = declared
+        if isinstance(step, _InPlace):  # only its state tells which parameters are left for the other arguments
+            roles = roles_for(["state", *step.behind(args[0] if args else kwargs.get("state"))])
+        roles.check(keywords=[*kwargs, *parameters_of(getattr(step, "step", step), BY_NAME)])
+        _check_static(given, roles, declared)
+        own, shared = _traced_arguments(given, roles, math.prod(sizes))
+
+        def call(own, shared):
+            values = {**given, **own, **shared}
+            for place in own:
+                if roles.of(place) is Role.SPLIT:
+                    values[place] = _shared_inside(own[place], axes[0])
+            return step(*(values[i] for i in range(len(args))), **{name: values[name] for name in kwargs})
+
+        one = partial(_one_worker, call, around=Around(axes, is_sharded))
+        if isinstance(workers, Mesh):
+            return _on_mesh(one, own, shared, axes, workers, shares=bool(roles.keys(split)))
+        return _simulated(one, own, shared, axes, sizes)
+
+    jit = partial(jax.jit, all_workers, out_shardings=shardings, **declared.options_of_jit(donate))
+    if isinstance(workers, Mesh) and (options := compiler_options(workers)):
+        return _sealed(JitWithOverlap(jit, options), declared, axes)
+    return _sealed(jit(), declared, axes)
+
+
+def _check_static(given: dict[Place, Any], roles: Roles, declared: Roles) -> None:
+    """`jax.jit` was told the static arguments of `in_place` before it was known which name has which position."""
+    for place in given:
+        if roles.of(place) is Role.STATIC and declared.of(place) is not Role.STATIC:
+            how = "by its name, got it by position" if isinstance(place, int) else "by its position, got it by name"
+            raise ValueError(f"`static` argument {roles.key(place)!r} must be passed {how}.")
+
+
+def _traced_arguments(given: dict[Place, Any], roles: Roles, num_workers: int) -> tuple[PyTree, PyTree]:
+    """The arguments with a leading axis of workers, batches among them, and those that all workers share."""
+    # JAX cannot sort a plain dict of positions and names. This order does not depend on that of the caller's keywords.
+    own = OrderedDict()
+    shared = OrderedDict()
+    for place in sorted(given, key=str):
+        role = roles.of(place)
+        if role is Role.REPLICATED:
+            shared[place] = given[place]
+        elif role is Role.SPLIT:
+            own[place] = deal_out(given[place], num_workers)
+        elif role is Role.OWN:
+            _check_leading_axis(given[place], num_workers, f"argument {place!r}")
+            own[place] = given[place]
+    return own, shared
+
+
+def in_place(step: Callable[..., Any]) -> Callable[..., tuple[PyTree, Any]]:
+    """`(state, *args) -> (state, what step returned)`, for a step that updates some of its arguments in place.
+
+    `state` is a tuple of the first arguments, or a dict of any arguments by name: nnx modules, optimizers, metrics.
+    Without `in_place` their new values would be lost, because every worker updates copies.
+
+    Args:
+      step: the step of one worker, as `train_step(model, optimizer, batch)`.
+
+    >>> def count(counter, more): counter["n"] += more
+    >>> (counter,), _ = per_worker(in_place(count), 4)(({"n": jnp.zeros(4)},), jnp.arange(4.0))
+    >>> counter["n"].tolist()
+    [0.0, 1.0, 2.0, 3.0]
+    """
+    return _InPlace(step)
+
+
+class _InPlace(NamedTuple):
+    step: Callable[..., Any]
+
+    def behind(self, state: PyTree) -> list[str]:
+        """Names of the arguments that are not in the state."""
+        names = parameters_of(self.step)
+        if isinstance(state, dict) and (not names or takes(self.step, state)):
+            return [name for name in names if name not in state]
+        if not isinstance(state, tuple | list):
+            raise ValueError(
+                f"`state` must be one tuple of the first arguments of `step`, {names}, or a dict by their names, got "
+                f"{type(state).__name__}: call `step((model, optimizer), batch)`."
+            )
+        return names[len(state) :]
+
+    def __call__(self, state: PyTree, *args: Any, **kwargs: Any) -> tuple[PyTree, Any]:
+        if not isinstance(state, dict):
+            return state, self.step(*state, *args, **kwargs)
+        others = [name for name in self.behind(state) if name not in kwargs][: len(args)]
+        return state, self.step(**state, **dict(zip(others, args, strict=True)), **kwargs)
+
+
+def _sealed(run: Any, roles: Roles, axes: tuple[str, ...]) -> jax.stages.Wrapped:
+    """`run` for Equinox modules too: `jax.jit` takes no functions, and would make arrays of their flags."""
+
+    def seal_traced(place, arg):
+        return arg if roles.of(place) is Role.STATIC else seal(arg)
+
+    def sealed(method):
+        def call(*args, **kwargs):
+            args = [seal_traced(i, arg) for i, arg in enumerate(args)]
+            kwargs = {name: seal_traced(name, arg) for name, arg in kwargs.items()}
+            return method(*args, **kwargs)
+
+        return call
+
+    wrapped: Any = sealed(run)
+    wrapped.axes_of_workers = axes
+    for name in ("trace", "lower", "eval_shape", "clear_cache", "_cache_size"):
+        setattr(wrapped, name, sealed(getattr(run, name)))
+    return wrapped
+
+
+def _one_worker(call: Callable[..., PyTree], own: PyTree, shared: PyTree, *, around: Around) -> PyTree:
+    """One worker's step: trace it once, check it for collectives that would hang, and run it."""
+    me = lax.axis_index(around.axes)
+    shared = jax.tree.map(lambda x: fold_in(x, me) if is_key(x) else x, shared)
+    leaves, treedef = jax.tree.flatten((own, shared))
+
+    def flat(*leaves):
+        own, shared = unseal(jax.tree.unflatten(treedef, leaves))
+        objects = _objects((own, shared))
+        before = {id(x) for x in jax.tree.leaves(objects)}
+        with holding(AROUND, around):
+            result = call(own, shared)
+        returned = _returned(result) | before
+        return seal((result, [x for x in jax.tree.leaves(objects) if id(x) not in returned]))
+
+    program, shape = jax.make_jaxpr(flat, return_shape=True)(*leaves)
+    _check_kept(program.jaxpr, len(jax.tree.leaves(shape[0])))
+    own_leaves = len(jax.tree.leaves(own))
+    differs = [frozenset(around.axes) if i < own_leaves or is_key(x) else SHARED for i, x in enumerate(leaves)]
+    check_collectives(program.jaxpr, differs, around.axes)
+    if jax.process_count() > 1 and is_simulated(around.axes[0]) and any(collectives(program.jaxpr, {*around.axes})):
+        raise ValueError(
+            f"`workers` must be a mesh where {jax.process_count()} processes train, as `make_mesh(8)`, got a number: "
+            "each process would simulate all workers alone."
+        )
+    if jax.debug_nans.value:  # then JAX runs the step again, one operation at a time, which this program would hide
+        return flat(*leaves)[0]
+    if is_simulated(around.axes[0]):
+        program = in_chunks(program, around.axes)
+    leaves = with_late_batch(program.jaxpr, leaves, own_leaves)
+    return jax.tree.unflatten(jax.tree.structure(shape), jaxpr_as_fun(program)(*leaves))[0]
+
+
+def _simulated(one, own: PyTree, shared: PyTree, names: tuple[str, ...], sizes: tuple[int, ...]) -> PyTree:
+    for name, size in reversed(list(zip(names, sizes, strict=True))):
+        one = jax.vmap(one, axis_name=name, axis_size=size, in_axes=(0, None))
+    own = jax.tree.map(lambda x: x.reshape(*sizes, *x.shape[1:]), own)
+    return jax.tree.map(lambda x: x.reshape(math.prod(sizes), *x.shape[len(sizes) :]), one(own, shared))
+
+
+def _on_mesh(one, own: PyTree, shared: PyTree, names: tuple[str, ...], mesh: Mesh, shares: bool) -> PyTree:
+    axis = names if len(names) > 1 else names[0]
+    own = _reshard(own, mesh, axis)
+    # `jax.make_mesh` makes Explicit axes, along which devices share a batch only if its type says so, and then many
+    # steps fail. So the axes inside a worker become automatic, unless the user's own types name them.
+    inner = {name for name in mesh.axis_names if name not in names}
+    specs = [jax.typeof(x).sharding.spec for x in jax.tree.leaves((own, shared))]
+    if shares and inner.isdisjoint(name for spec in specs for name in jax.tree.leaves(tuple(spec))):
+        one = jax.sharding.auto_axes(one, axes=tuple(inner), out_sharding=P())
+
+    def alone(own, shared):
+        result = one(jax.tree.map(lambda x: x[0], own), shared)
+        return jax.tree.map(lambda x: jnp.expand_dims(x, 0), result)
+
+    # With types that track which values vary between workers (`check_vma`), a mesh would differ from `vmap`: loops and
+    # conditionals that start from constants are errors there, and gradients of replicated values are summed.
+    on_mesh = jax.shard_map(
+        alone, mesh=mesh, in_specs=(P(axis), P()), out_specs=P(axis), axis_names=set(names), check_vma=False
+    )
+    return on_mesh(own, shared)
+
+
+def _shared_inside(batch: PyTree, axis: str) -> PyTree:
+    """One worker's examples, shared by its devices along as many automatic axes as divide them."""
+    mesh = jax.sharding.get_abstract_mesh()
+
+    def share(x):
+        # The compiler splits no work on its own: without this, each device would compute with all examples.
+        inner = [] if is_simulated(axis) else list(mesh.auto_axes)
+        while len(x) % math.prod(mesh.shape[name] for name in inner):
+            inner.pop()
+        others = [P.UNCONSTRAINED] * (x.ndim - 1)  # they may be sharded too, as long sequences are
+        return lax.with_sharding_constraint(x, P(tuple(inner), *others)) if inner else x
+
+    return unseal(jax.tree.map(share, seal(batch)))
+
+
+def _reshard(tree: PyTree, mesh: Mesh, axis: Axis) -> PyTree:
+    """On Explicit axes an argument's type must say where its workers lie, and the type of a numpy array does not."""
+    if AxisType.Explicit not in mesh.axis_types:
+        return tree
+
+    def place(x):
+        spec = jax.typeof(x).sharding.spec
+        return x if spec[0] in (axis, (axis,)) else jax.sharding.reshard(x, NamedSharding(mesh, P(axis, *spec[1:])))
+
+    return jax.tree.map(place, tree)
+
+
+def _objects(tree: PyTree) -> list[Any]:
+    """The nodes of a tree that a step may change in place, such as modules of nnx; no Python containers."""
+    nodes = jax.tree.leaves(tree, is_leaf=lambda x: not isinstance(x, dict | list | tuple))
+    return [x for x in nodes if not is_frozen(x) and not jax.tree_util.all_leaves([x])]
+
+
+def _returned(result: PyTree) -> set[int]:
+    returned = {id(x) for x in jax.tree.leaves(result)}
+    if not returned:
+        raise ValueError(
+            "`step` must return what it computes, its new state, got a result without arrays: nothing would be kept. A "
+            "step that updates its arguments in place works as `per_worker(in_place(step), workers)`."
+        )
+    return returned
+
+
+def _check_kept(program: Any, results: int) -> None:
+    """Behind its results a traced step returns what it wrote into objects and did not return: it must be as before."""
+    if lost := [x for x in program.outvars[results:] if not is_argument(program, x)]:
+        raise ValueError(
+            f"`step` must return what it changes, but it changes {len(lost)} leaves of its arguments in place, and "
+            "they would be lost: return the changed objects too, or use `per_worker(in_place(step), workers)`, all of "
+            "them in its state."
+        )
+
+
+def _check_leading_axis(tree: PyTree, num_workers: int, what: str) -> None:
+    names, leaves, _ = flatten(tree)
+    for name, leaf in zip(names, leaves, strict=True):
+        shape = np.shape(leaf)
+        is_old_key = not name and leaf.dtype == np.uint32 and is_key(leaf)  # of length 2, also with two workers
+        if shape[:1] == (num_workers,) and not is_old_key:
+            continue
+        advice = "stack a state with `copies`, whole and only once, or name the argument in `replicated`."
+        if not name and leaf.dtype == np.bool_:
+            advice = "name a flag in `static`, and the step is compiled for each of its values."
+        elif is_key(leaf):
+            advice = "name the argument in `replicated`, and every worker gets a key of its own. "
+            advice += "If the step returns it, it is state instead: pass it through `copies`."
+        elif shape and shape[0] and shape[0] % num_workers == 0:
+            dealt = [num_workers, shape[0] // num_workers, *shape[1:]]
+            advice = f"name a batch of all workers in `split`, which makes {dealt}; stack a state with `copies`, or "
+            advice += f"`resize` it if it is of {shape[0]} workers."
+        elif shape:
+            advice = f"stack a state with `copies`; a batch needs a multiple of {num_workers} examples, and its name "
+            advice += "in `split`; name in `replicated` only what is the same for all workers."
+        raise ValueError(
+            f"leaf {name!r} of {what} must have a leading axis of {num_workers} workers, got shape {shape}: {advice}"
+        )

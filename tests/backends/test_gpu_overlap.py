@@ -1,0 +1,142 @@
+"""Compiled for GPUs, an overlapped exchange is in flight while the gradient is computed, and changes no value."""
+
+import re
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from jax import lax
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+import crossover_jax as cj
+from crossover_jax.backends import gpus
+from crossover_jax.costs.overlap import Overlap, overlap
+from crossover_jax.workers import step as workers
+from tests.gpus import gpu_devices
+
+SPECS = {"layers": P(None, "fsdp"), "head": P("fsdp")}
+ADAM = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(1e-3))
+ALGORITHMS = {
+    "float32": lambda n: cj.mix_during(ADAM, cj.crossover(n, specs=SPECS)),
+    "int4": lambda n: cj.mix_relative(ADAM, cj.crossover(n, wire="int4", stream=4, specs=SPECS), overlap=True),
+    "outer": lambda n: cj.outer(ADAM, optax.sgd(0.7), cj.crossover(n, specs=SPECS), 4, overlap=True),
+    "multi_gossip": lambda n: cj.mix_after(ADAM, cj.multi_gossip(n, specs=SPECS)),
+    "after": lambda n: cj.mix_after(ADAM, cj.crossover(n, specs=SPECS)),
+}
+
+
+def loss(params, x):
+    def layer(x, weight):
+        return jnp.tanh(x @ lax.with_sharding_constraint(weight, P())), None
+
+    x, _ = lax.scan(layer, x, params["layers"])
+    return jnp.square(x @ params["head"]).mean()
+
+
+def program(name, mesh, width):
+    """The step of scanned layers with FSDP, and the shapes of its arguments. Outer steps come as a period."""
+    algorithm = ALGORITHMS[name](mesh.shape["worker"])
+    params = jax.eval_shape(lambda: {"layers": jnp.zeros((4, width, width)), "head": jnp.zeros((width, width))})
+    state = jax.eval_shape(algorithm.init, params)
+    specs = (SPECS, cj.state_specs(state, params, SPECS))
+
+    def step(carry, x, t):
+        params, state = carry
+        grads = lax.map(lambda part: jax.grad(loss)(params, part), jnp.stack([x, x + 1]))  # two micro-batches
+        return algorithm.update(jax.tree.map(lambda g: g.mean(0), grads), state, params, t), ()
+
+    whole = cj.period(step, 4) if name == "outer" else step
+    return cj.per_worker(whole, mesh, replicated=2, out_specs=(specs, None)), (
+        cj.abstract_copies((params, state), mesh, specs=specs),
+        cj.abstract_copies(jax.ShapeDtypeStruct((4, 2 * width, width), "float32"), mesh, specs=P(None, "fsdp")),
+        jax.ShapeDtypeStruct((), "int32", sharding=NamedSharding(mesh, P())),
+    )
+
+
+def compiled_for(name, card, num_workers):
+    mesh = Mesh(np.reshape(gpu_devices(f"{card}:{num_workers}x2"), (num_workers, 2)), ("worker", "fsdp"))
+    step, shapes = program(name, mesh, 512)
+    return step.lower(*shapes).compile({"xla_gpu_enable_triton_gemm": False}).as_text(), mesh
+
+
+@pytest.mark.full_compilation
+@pytest.mark.parametrize(
+    ("name", "card", "num_workers"),
+    [
+        ("int4", "h100", 4),
+        ("float32", "h100", 2),
+        pytest.param("int4", "a100", 8, marks=pytest.mark.slow),
+        pytest.param("outer", "h100", 2, marks=pytest.mark.slow),
+    ],
+)
+def test_every_message_is_in_flight_during_the_gradient_on_a_stream_of_its_own(name, card, num_workers):
+    text, mesh = compiled_for(name, card, num_workers)
+    assert overlap(text, mesh) == Overlap(share=1.0, messages=num_workers - 1, dependent=0, least_share=1.0)
+    annotated = re.findall(r' ([a-z\-]+)-start\(.*_xla_stream_annotation="1"', text)
+    assert annotated == ["collective-permute"] * (num_workers - 1)
+
+
+@pytest.mark.full_compilation
+def test_an_exchange_after_the_step_waits_for_the_gradient_and_gets_no_options(monkeypatch):
+    monkeypatch.setattr(gpus, "OPTIONS", {"no_such_option": True})
+    assert overlap(*compiled_for("after", "h100", 2)) == Overlap(share=0.0, messages=1, dependent=1, least_share=0.0)
+
+
+@pytest.mark.full_compilation
+def test_multi_gossip_compiles_to_a_message_for_each_hop_and_round():
+    text, mesh = compiled_for("multi_gossip", "h100", 4)
+    assert overlap(text, mesh).messages == 2 * 3
+    assert " conditional(" not in text
+
+
+@pytest.mark.parametrize(
+    "name", ["float32", *(pytest.param(name, marks=pytest.mark.slow) for name in ("int4", "outer"))]
+)
+def test_the_program_for_gpus_gives_the_same_values_also_inside_a_jit_and_with_a_nan(name, monkeypatch):
+    mesh = cj.make_mesh(2, {"fsdp": 2}, devices=jax.devices()[:4])
+
+    def run(wrap):
+        step, shapes = program(name, mesh, 8)
+        rng = np.random.default_rng(0)
+        state, batch, t = jax.tree.map(lambda x: rng.random(x.shape).astype(x.dtype), shapes)
+        batch[1] = np.nan
+        arguments = jax.tree.map(lambda x, like: jax.device_put(x, like.sharding), (state, batch, t), shapes)
+        return jax.device_get(wrap(step)(*arguments))
+
+    expected = run(lambda step: step)
+    monkeypatch.setattr(gpus, "_are_in_use", lambda: True)
+    monkeypatch.setattr(workers, "compiler_options", lambda mesh: gpus.OPTIONS)
+    monkeypatch.delenv("NCCL_LAUNCH_ORDER_IMPLICIT", raising=False)
+    with pytest.raises(UserWarning, match="set NCCL_LAUNCH_ORDER_IMPLICIT=1"):
+        run(lambda step: step)
+    monkeypatch.setenv("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
+    for wrap in (lambda step: step, jax.jit):
+        jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6), run(wrap), expected)
+
+
+SCHEDULE = """
+%body (p: f32[]) -> f32[] {
+  %product = f32[] custom-call(%p), custom_call_target="__cublas$gemm"
+}
+
+ENTRY %main (x: f32[]) -> f32[] {
+  %inside = (f32[8], f32[8]) collective-permute-start(%x), source_target_pairs={{0,1},{1,0}}
+  %first = f32[] dot(%x, %x)
+  %early = (f32[8], f32[8]) collective-permute-start(%x), source_target_pairs={{0,2},{2,0}}
+  %loop = f32[] while(%first), body=%body, backend_config={"known_trip_count":{"n":"7"}}
+  %late = (f32[8], f32[8]) collective-permute-start(%loop), source_target_pairs={{0,2},{2,0}}
+  %second = f32[] dot(%x, %x)
+  %a = f32[8] collective-permute-done(%early)
+  %b = f32[8] collective-permute-done(%late)
+  %third = f32[] dot(%x, %x)
+  %c = f32[8] collective-permute-done(%inside)
+}
+"""
+
+
+def test_loops_count_as_often_as_they_run_and_messages_inside_a_worker_not_at_all():
+    mesh = cj.make_mesh(2, {"fsdp": 2}, devices=jax.devices()[:4])
+    assert overlap(SCHEDULE, mesh) == Overlap(share=0.8, messages=2, dependent=1, least_share=0.1)

@@ -1,0 +1,239 @@
+"""The command `crossover-jax`: its help, its spellings, its paths, and what it says without the extra."""
+
+import os
+import pathlib
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+import crossover_jax as cj
+from crossover_jax.__main__ import COMMANDS, OF_TRAINER, main
+from crossover_jax.commands import doctor, extra, inspection, tools, training
+from crossover_jax.commands.declaration import path
+from crossover_jax.commands.parser import parse
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+UNDER_ABSL = (training.TRAIN, training.ISLAND, training.PREFLIGHT, inspection.COMMAND)
+UNDER_ARGPARSE = [command for command in COMMANDS if command not in UNDER_ABSL]
+
+
+def name_of(command):
+    return command.name
+
+
+def python(code, *words, **environment):
+    environment = os.environ | {"PYTHONPATH": str(ROOT)} | environment
+    return subprocess.run([sys.executable, "-c", code, *words], env=environment, capture_output=True, text=True)
+
+
+def help_of(capsys, *words):
+    with pytest.raises(SystemExit) as ended:
+        sys.exit(main(words))
+    assert ended.value.code == 0
+    return capsys.readouterr().out
+
+
+@pytest.mark.parametrize("name", ["", *map(name_of, COMMANDS)])
+def test_help_is_one_screen_with_an_example(name, capsys):
+    lines = help_of(capsys, *name.split(), "--help").splitlines()
+    assert len(lines) <= 30
+    assert max(map(len, lines)) <= 100
+    assert lines[0].startswith(f"usage: crossover-jax {name}")
+    assert lines[-1].startswith(f"  crossover-jax {name}")
+
+
+@pytest.mark.parametrize("command", COMMANDS, ids=name_of)
+def test_help_names_every_flag_and_full_help_explains_it(command, capsys):
+    short = help_of(capsys, *command.name.split(), "-h")
+    full = " ".join(help_of(capsys, *command.name.split(), "--helpfull").split())
+    for flag in command.flags:
+        assert (flag.metavar if flag.is_positional else flag.name) in short
+        assert flag.help in full
+
+
+def test_the_help_of_train_says_what_is_fetched_and_how_to_refuse(capsys):
+    text = " ".join(help_of(capsys, "train", "--help").split())
+    assert "apt-get download" in text
+    assert "CROSSOVER_JAX_OFFLINE=1" in text
+
+
+def test_no_help_imports_the_trainer_or_anything_of_its_extra():
+    code = """
+import contextlib, sys
+import crossover_jax
+before = set(sys.modules)  # optax imports absl's logging
+assert not [name for name in before if name.startswith(("crossover_jax.trainer", "flax", "absl.app"))]
+from crossover_jax.__main__ import COMMANDS, main
+for name in ["", *(command.name for command in COMMANDS)]:
+    with contextlib.suppress(SystemExit):
+        main([*name.split(), "--help"])
+print(*set(sys.modules) - before, file=sys.stderr)
+"""
+    done = python(code)
+    assert done.returncode == 0, done.stderr
+    imported = done.stderr.split()
+    assert "crossover_jax.commands.training" in imported
+    assert not [name for name in imported if name.startswith("crossover_jax.trainer")]
+    assert {name.partition(".")[0] for name in imported} & {"absl", *extra.PACKAGES} == set()
+
+
+def test_the_version(capsys):
+    assert main(["--version"]) == 0
+    assert capsys.readouterr().out == f"crossover-jax {cj.__version__}\n"
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["trian"], "error: 'trian' is not a command; did you mean 'train'?"),
+        (["--steps=3"], "error: '--steps=3' is not a command; `crossover-jax --help` lists them."),
+        (["doctor", "--fast"], "error: unrecognized arguments: --fast; --help tells more."),
+        (["launch-files"], "error: the following arguments are required: DIR; --help tells more."),
+    ],
+)
+def test_a_mistake_is_one_line(words, said, capsys):
+    with pytest.raises(SystemExit) as ended:
+        main(words)
+    assert ended.value.code == 2
+    assert capsys.readouterr().err == f"{said}\n"
+
+
+@pytest.mark.parametrize("command", OF_TRAINER, ids=name_of)
+def test_without_the_extra_one_sentence_says_what_to_install(command, capsys, monkeypatch):
+    monkeypatch.setitem(sys.modules, "flax", None)
+    assert main([command.name]) == 2
+    (said,) = capsys.readouterr().err.splitlines()
+    assert said.startswith(
+        f"`{command.name}` needs the extra `trainer` (flax is missing): run `pip install '.[trainer]'`"
+    )
+
+
+def test_a_package_that_is_there_but_broken_shows_its_own_error(tmp_path):
+    (tmp_path / "ml_collections.py").write_text("import a_package_that_it_forgot\n")
+    code = "import sys; from crossover_jax.__main__ import main; sys.exit(main())"
+    done = python(code, "preflight", PYTHONPATH=f"{tmp_path}{os.pathsep}{ROOT}")
+    assert done.stderr.splitlines()[-1] == "ModuleNotFoundError: No module named 'a_package_that_it_forgot'"
+
+
+@pytest.mark.parametrize("command", UNDER_ARGPARSE, ids=name_of)
+def test_examples_parse_and_every_flag_has_both_spellings(command):
+    for example in command.examples:
+        parse(command, shlex.split(example))
+    for flag in command.flags:
+        if flag.is_positional:
+            continue
+        value = flag.choices[-1] if flag.choices else "7"
+        for mark in "-_":
+            name = "--" + flag.name[2:].replace("-", mark).replace("_", mark)
+            word = name if flag.type is bool else f"{name}={value}"
+            own, separator, passed_on = command.examples[0].partition(" -- ")
+            args = parse(command, [*shlex.split(own), word, *separator.split(), *passed_on.split()])
+            expected = [flag.type(value)] if flag.nargs else flag.type(value)
+            assert getattr(args, flag.name[2:].replace("-", "_")) == expected
+
+
+def test_the_flags_of_absl_have_both_spellings_and_their_values_stay(tmp_path):
+    code = """
+import sys
+from crossover_jax.__main__ import main
+from crossover_jax.trainer.cli import island
+from crossover_jax.trainer.cli import flags
+from crossover_jax.trainer.cli import island_flags as own
+holders = [own.PLAIN_TEXT, own.PACE_MS, own.FOUND, own.STEP_LOG, flags.ALLOW_CONFIG_CHANGE, flags.WORKDIR]
+island.main = lambda argv: print(*(holder.value for holder in holders), flags.CONFIG.value.num_workers)
+main()
+"""
+    words = ["--plain-text", "--pace-ms", "3", "--nofound", "--step-log=~/a-b", "--allow-config-change=a_b,c"]
+    done = python(code, "island", *words, "--workdir=gs://b/a-b", "--config.num_workers=3", HOME=str(tmp_path))
+    assert done.stdout == f"True 3.0 False {tmp_path}/a-b ['a_b', 'c'] gs://b/a-b 3\n", done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", [["experiments/island.py"], ["-m", "experiments.island"]], ids=" ".join)
+def test_the_paths_of_a_clone_have_the_same_help_and_spellings(start, capsys):
+    def run(*words):
+        return subprocess.run([sys.executable, *start, *words], cwd=ROOT, capture_output=True, text=True)
+
+    assert run("--help").stdout == help_of(capsys, "island", "--help")
+    (said,) = run("--plain-text", "--pace-ms=slow").stderr.splitlines()
+    assert said.startswith("error: flag --pace_ms=slow")
+
+
+def test_the_choices_in_the_help_are_those_of_the_trainer():
+    from crossover_jax.trainer.checkpoints.resume import MATRICES
+    from crossover_jax.trainer.data.builders import BUILDERS
+    from crossover_jax.trainer.data.corpora import CORPORA
+
+    assert set(training.RESUME_WORKERS.choices) == set(MATRICES)
+    assert set(tools.DATA) == {*BUILDERS, *CORPORA}
+
+
+def test_every_argument_that_names_a_file_is_a_path():
+    for command in COMMANDS:
+        for flag in command.flags:
+            if flag.metavar in ("DIR", "FILE", "WORKDIR", "OUT", "ROSTER"):
+                assert flag.type is path, (command.name, flag.name)
+
+
+def test_files_are_written_below_the_home_and_into_folders_that_are_missing(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(doctor.doctor, "examine", lambda mesh, **options: {"found": 1})
+    monkeypatch.setattr(doctor.doctor, "as_text", str)
+    assert main(["describe", "ring", "--workers=4", "--plot=~/a/b/ring.svg"]) == 0
+    assert main(["doctor", "--out=~/c/d/doctor.json"]) == 0
+    assert main(["islands", "keys", "~/e/keys", "a"]) == 0
+    for name in ("a/b/ring.svg", "c/d/doctor.json", "e/keys/a.key"):
+        assert (tmp_path / name).stat().st_size > 0
+    assert not (tmp_path / "~").exists()
+
+
+def test_a_file_that_cannot_be_written_is_refused_before_the_work(tmp_path, monkeypatch, capsys):
+    monkeypatch.delattr(doctor.doctor, "examine")
+    (tmp_path / "file").touch()
+    assert main(["doctor", f"--out={tmp_path}"]) == 2
+    assert capsys.readouterr().err == f"`--out` must name a file, got the folder {tmp_path}.\n"
+    assert main(["doctor", f"--out={tmp_path}/file/x.json"]) == 2
+    assert capsys.readouterr().err.startswith("`--out` must be in a folder that can be made")
+
+
+def test_launch_files_are_written_and_named(tmp_path, capsys):
+    assert main(["launch-files", str(tmp_path / "new"), "tpu_pod.sh"]) == 0
+    assert capsys.readouterr().out == f"{tmp_path}/new/tpu_pod.sh\n"
+    assert [file.name for file in (tmp_path / "new").iterdir()] == ["tpu_pod.sh"]
+    assert main(["launch_files", str(tmp_path / "new"), "nonsense"]) == 2
+    assert capsys.readouterr().err.endswith("got 'nonsense'.\n")
+
+
+def test_plan_fits_and_checks_measurements_as_in_version_0_1(tmp_path, capsys):
+    """16 Mbit take 2 s at 8 Mbit/s. 2.2 s are 1.1 times that, and 20 % less than 2.75 s."""
+    head = "algorithm,hosts,rate,compute_s,step_s,payload_bytes\n"
+    (tmp_path / "x.csv").write_text(f"{head}sgp,4,8mbit,0,2.2,2000000\nsgp,4,16mbit,0,1.1,2000000\n")
+    (tmp_path / "y.csv").write_text(f"{head}sgp,4,8mbit,0,2.75,2000000\nsgp,4,16mbit,0,1.375,2000000\n")
+    assert main(["plan", "--fit", str(tmp_path / "x.csv")]) == 0
+    assert "1.100 times the transfer at the nominal rate; median error of steps 0.0 %" in capsys.readouterr().out
+    assert main(["plan", "--fit", str(tmp_path / "x.csv"), "--check", str(tmp_path / "y.csv")]) == 0
+    assert "median error of steps 20.0 %, of exchanges 20.0 %" in capsys.readouterr().out
+    assert main(["plan", "--fit", str(tmp_path / "none.csv")]) == 2
+    assert "none.csv cannot be read: No such file" in capsys.readouterr().err
+
+
+def test_windows_is_told_to_use_wsl(monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "fcntl", None)
+    assert main(["train"]) == 2
+    assert "needs Linux, macOS or WSL" in capsys.readouterr().err
+
+
+def test_a_failed_command_ends_although_a_thread_is_left():
+    code = """
+import threading
+from crossover_jax import __main__ as entry
+entry.LAST_SECONDS = 0.5
+threading.Thread(target=threading.Event().wait).start()
+entry.run()
+"""
+    done = python(code, "nonsense")
+    assert done.returncode == 2
+    assert "is not a command" in done.stderr

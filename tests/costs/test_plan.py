@@ -1,0 +1,251 @@
+"""Predicted step times on given links, compared with calculations by hand."""
+
+import math
+import pathlib
+import re
+
+import numpy as np
+import optax
+import pytest
+
+import crossover_jax as cj
+from crossover_jax.__main__ import main
+from crossover_jax.costs import plan
+from crossover_jax.costs.traced import wire_bytes
+
+LINK = plan.Link(rate=100e6, latency=1e-3)  # a million float32 take 40 ms
+
+
+def step_of(name, wire="float32", *, workers=16, compute=0.09, link=LINK, inside=0.0):
+    (found,) = (w for w in plan.ways(1e6, workers, compute, link, inside) if (w.name, w.wire) == (name, wire))
+    return found
+
+
+def test_steps_are_those_counted_by_hand():
+    ring = 4 * 1e-3 + 2 * 15 / 16 * 0.04  # 79 ms
+    assert step_of("allreduce").step == pytest.approx(0.09 + ring)
+    assert step_of("allreduce, beside the backward pass").step == pytest.approx(0.03 + ring)  # a third is forward
+    assert step_of("crossover").step == pytest.approx(0.09 + 0.041)
+    assert step_of("crossover, during").step == pytest.approx(0.09)
+    assert step_of("crossover, during", compute=0.02).step == pytest.approx(0.041)
+    assert step_of("crossover, 3 rounds", "int8").sent == 3 * 65 / 64 * 1e6
+    assert step_of("crossover, 3 rounds", "int8").transfer == pytest.approx(3 * (1e-3 + 65 / 64 * 0.01))
+    # 41 ms of exchange span three steps of 15 ms, with a third of the model in each.
+    streamed = step_of("crossover, streamed over 3 steps", compute=0.015)
+    assert (streamed.sent, streamed.step) == (pytest.approx(4e6 / 3), pytest.approx(0.015))
+
+
+def test_small_messages_take_the_gap_and_swaps_take_twice_as_long():
+    link = LINK._replace(gap=2e-3)
+    assert plan.allreduce_seconds(8.0, 8, link) == pytest.approx(3e-3 + 14 * 2e-3)
+    assert plan.allreduce_seconds(4e6, 8, link) == pytest.approx(3e-3 + 14 * 5e-3)
+    assert plan.gossip_seconds(8.0, link, rounds=3) == pytest.approx(3 * 3e-3)
+    assert plan.gossip_seconds(4e6, link, swaps=1 / 3) == pytest.approx(1e-3 + (0.04 + 0.04 + 0.08) / 3)
+
+
+def test_gradients_averaged_inside_a_worker_hide_behind_its_backward_pass_first():
+    assert step_of("crossover, during", inside=0.05).step == pytest.approx(0.09)
+    assert step_of("crossover, during", inside=0.08).step == pytest.approx(0.11)
+    assert step_of("allreduce, beside the backward pass", inside=0.05, workers=2).step == pytest.approx(0.121)
+
+
+def test_the_fastest_comes_first_and_fewer_bytes_before_more():
+    found = plan.ways(1e6, 16, 1.0, LINK)
+    assert [(way.step, way.sent) for way in found] == sorted((way.step, way.sent) for way in found)
+    assert (found[0].name, found[0].wire) == ("crossover, during", "int8")
+
+
+def test_outer_steps_are_counted_by_hand():
+    found = {(way.name, way.wire): way for way in plan.outer_ways(1e6, 16, 0.01, LINK, every=(4, 16))}
+    ring = 4 * 1e-3 + 2 * 15 / 16 * 0.04  # 79 ms
+    assert found["DiLoCo, every 4", "float32"].step == pytest.approx(0.01 + ring / 4)
+    assert found["gossip outer, every 4", "float32"].step == pytest.approx(0.01 + 0.041 / 4)
+    assert found["gossip outer, every 4, overlapped", "float32"].step == pytest.approx(0.041 / 4)  # longer than 4 steps
+    assert found["gossip outer, every 16, overlapped", "float32"].step == pytest.approx(0.01)
+    int4 = found["gossip outer, every 16, overlapped", "int4"]
+    assert int4.sent == pytest.approx(33 / 64 * 1e6 / 16)
+    assert int4.transfer == pytest.approx(1e-3 + 33 / 64 * 0.01)
+    with pytest.raises(ValueError, match=r"`every` must be at least 1, got 0\."):
+        plan.outer_ways(1e6, 16, 0.01, LINK, every=(0,))
+
+
+def test_the_command_shows_outer_steps_and_bytes_per_token(capsys):
+    links = ["--params", "1e6", "--workers", "16", "--compute-ms", "10", "--dcn-gbps", "0.8"]
+    assert main(["plan", *links, "--every", "16", "--tokens", "1000"]) == 0
+    shown = capsys.readouterr().out
+    assert "Less often" in shown
+    lines = [line.split() for line in shown.splitlines() if line.startswith("gossip outer, every 16, overlapped")]
+    (line,) = (line for line in lines if "float32" in line)
+    assert line[-8:] == ["0.25", "MB", "40.05", "ms", "10", "ms", "250", "B"]
+
+
+def test_gossip_s_time_does_not_depend_on_the_number_of_workers_and_all_reduce_s_does():
+    assert len({step_of("crossover", workers=n).step for n in (2, 64, 10_000)}) == 1
+    times = [step_of("allreduce", workers=n).transfer for n in (2, 16, 256)]
+    assert times == sorted(times)
+    assert times[0] == pytest.approx(1e-3 + 0.04)  # two workers swap
+
+
+def saved(rate, workers=16):
+    link = plan.Link(rate, LINK.latency)
+    of_gossip, of_allreduce = (
+        step_of(name, workers=workers, link=link).step
+        for name in ("crossover, during", "allreduce, beside the backward pass")
+    )
+    return 1 - of_gossip / of_allreduce
+
+
+def test_between_the_rates_where_gossip_pays_it_saves_5_percent_and_beyond_them_less():
+    low, high = plan.where_it_pays(1e6, 16, 0.09, LINK)
+    assert low == plan.RATES[0]
+    assert saved(high) > 0.05 > saved(1.02 * high)
+    assert high == pytest.approx(7.5e6 / (0.09 / 0.95 - 0.034), rel=0.02)  # 0.03 + 0.004 + 7.5e6 / rate = 0.09 / 0.95
+    low, high = plan.where_it_pays(1e6, 2, 0.09, LINK)  # two workers send the same: slow links leave nothing to save
+    assert saved(0.98 * low, 2) < 0.05 < saved(low, 2)
+    assert saved(high, 2) > 0.05 > saved(1.02 * high, 2)
+    assert plan.where_it_pays(1.0, 2, 1e9, plan.Link(1e9, 0.0)) is None
+    waiting = plan.where_it_pays(1.0, 16, 0.0, plan.Link(1e9, 10.0))
+    assert waiting == (plan.RATES[0], plan.RATES[-1])
+
+
+def test_groups_average_among_members_and_then_send_their_parts():
+    found = {own.gossiping: own for own in plan.groups(1e6, 12, 0.09, LINK)}
+    assert {n: own.members for n, own in found.items()} == {2: 6, 3: 4, 4: 3, 6: 2, 12: 1}
+    averaging = 2e-3 + 2 * 3 / 4 * 0.04
+    assert found[3].averaging == pytest.approx(averaging)
+    assert found[3].step == pytest.approx(1.5 * averaging + 1e-3 + 0.01)  # gradients, the model gathered, and a part
+    assert found[6].step == pytest.approx(max(0.09, 0.03 + 1e-3 + 2 * 1 / 2 * 0.04))
+    assert found[12].step == pytest.approx(0.09)
+    assert found[12].averaging == 0.0
+    # Without compute the link carries both, one after the other.
+    busy = {own.gossiping: own.step for own in plan.groups(1e6, 12, 0.0, LINK, inside=1e-3)}
+    assert busy[3] == pytest.approx(1.5 * averaging + 1e-3 + 0.01)
+    assert busy[12] == pytest.approx(0.041)
+
+
+def test_the_command_prints_the_table_and_refuses_in_one_line(capsys):
+    given = ["plan", "--params", "25.6e6", "--workers", "64", "--compute-ms", "200", "--dcn-gbps", "25"]
+    assert main(given) == 0
+    printed = capsys.readouterr().out
+    assert "64 workers, 25.6 million parameters, 200 ms of compute, links of 25 Gbit/s, 50 µs" in printed
+    assert ["crossover,", "during", "float32", "102.4", "MB", "32.82", "ms", "200", "ms"] in [
+        line.split() for line in printed.splitlines()
+    ]
+    for wrong, message in (
+        (["--workers", "1"], "`workers` must be at least 2, got 1."),
+        (["--params", "0"], "`--params` must be positive, got 0."),
+        (["--dcn-gbps", "-1"], "`--dcn-gbps` must be positive, got -1."),
+        (["--chips", "4"], "`--ici-gbps` must be positive for 4 chips, got nothing."),
+        (["--chips", "4", "--ici-gbps", "0"], "`--ici-gbps` must be positive for 4 chips, got 0."),
+        (["--chips", "0"], "`--chips` must be positive, got 0."),
+        (["--ici-gbps", "400"], "`--chips` must be given with `--ici-gbps`, got nothing."),
+        (["--dcn-us", "-1"], "`--dcn-us` must not be negative, got -1."),
+        (["--compute-ms", "-1"], "`--compute-ms` must not be negative, got -1."),
+    ):
+        assert main([*given, *wrong]) == 2
+        assert capsys.readouterr().err == message + "\n"
+    with pytest.raises(SystemExit) as ended:
+        main(given[:-2])
+    assert ended.value.code == 2
+    assert "the following arguments are required: --dcn-gbps" in capsys.readouterr().err
+
+
+def by_trying_all(params, workers, compute, link, inside):
+    """The smallest change that fits, found by evaluating every choice from the equations."""
+    ring = lambda n: math.ceil(math.log2(n)) * link.latency + 2 * (n - 1) / n * 4 * params / link.rate
+    work = max(compute, compute / 3 + inside)
+    choices = {(0,): ("allreduce", 1, "float32", max(compute, compute / 3 + inside + ring(workers)))}
+    bits = {"float32": 32, "bfloat16": 16, "int8": 8 + 32 / 256}
+    for gossiping in range(2, workers + 1):
+        members = workers // gossiping
+        if gossiping * members == workers:
+            options = [(rank, wire, 1) for rank, wire in enumerate(bits)]
+            for rank, wire, rounds in [*options, *([(-1, "int8", 3)] if gossiping >= 32 else [])]:
+                exchange = rounds * (link.latency + bits[wire] / 8 * params / members / link.rate)
+                step = max(compute, compute / 3 + inside + ring(members), (1 + rounds / 2) * ring(members) + exchange)
+                choices[1, gossiping, rank] = (f"{rounds} rounds", gossiping, wire, step)
+    for parts in (2, 3, 4):
+        step = max(work, link.latency + bits["int8"] / 8 * params / parts / link.rate)
+        choices[2, parts] = (f"stream {parts}", workers, "int8", step)
+    step = max(work, link.latency + (4 + 32 / 256) / 8 * params / 4 / link.rate)
+    choices[2, 5] = ("stream 4", workers, "int4", step)
+    for every in range(1, 3000):
+        step = work + (link.latency + bits["int8"] / 8 * params / link.rate) / every
+        choices[3, every] = (f"every {every}", workers, "int8", step)
+    longest = lambda key: 2 if key >= (2, 5) else 1.05
+    return choices[min(key for key, (*_, step) in choices.items() if step <= longest(key) * work * (1 + 1e-12))]
+
+
+def test_what_is_recommended_is_found_by_trying_all():
+    rng, seen = np.random.default_rng(0), set()
+    for _ in range(300):
+        workers, compute = int(rng.choice([2, 3, 8, 12, 32, 64, 96])), 10 ** rng.uniform(-2, 0.5)
+        link = plan.Link(10 ** rng.uniform(7, 10), 10 ** rng.uniform(-5, -2))
+        inside = float(rng.choice([0.0, 0.3, 0.9])) * compute
+        advice = plan.recommend(1e7, workers, compute, link, inside)
+        name, gossiping, wire, step = by_trying_all(1e7, workers, compute, link, inside)
+        assert (advice.gossiping, advice.wire) == (gossiping, wire)
+        assert advice.step == pytest.approx(step)
+        assert advice.gossiping * advice.members == workers
+        rounds = 3 if "multi_gossip(" in advice.take else 1
+        seldom = re.search(r"(every|stream)=(\d+)", advice.take)
+        shown = f"{seldom[1]} {seldom[2]}" if seldom else f"{rounds} rounds"
+        assert ("allreduce" if "allreduce" in advice.take else shown) == name
+        seen.add((name.split()[0] if seldom else name, wire))
+    whole = {("3 rounds", "int8")} | {("1 rounds", wire) for wire in ("float32", "bfloat16", "int8")}
+    assert seen == whole | {("allreduce", "float32"), ("every", "int8"), ("stream", "int8"), ("stream", "int4")}
+
+
+@pytest.mark.parametrize("rate", [1e10, 1.25e9, 2.5e8, 1e8, 5e7, 2e7, 1e5])
+@pytest.mark.parametrize("workers", [2, 8, 64])
+def test_what_is_recommended_can_be_written_so(workers, rate):
+    import crossover_jax as cj
+
+    advice = plan.recommend(25.6e6, workers, 0.2, plan.Link(rate, 5e-5))
+    made = eval(advice.take, vars(cj) | {"opt": optax.sgd(0.1), "outer_opt": optax.sgd(0.7)})
+    assert isinstance(made, cj.Algorithm)
+
+
+def test_the_command_says_what_to_take_and_why(capsys):
+    given = ["plan", "--params", "25.6e6", "--workers", "64", "--compute-ms", "200", "--dcn-gbps"]
+    assert main([*given, "10"]) == 0
+    shown = capsys.readouterr().out
+    assert "Take  mix_during(opt, crossover(16)), each of 4 that average gradients: 205 ms a step.\n" in shown
+    assert "An all-reduce would make a step 1.14 times as long as its compute; 16 workers are the fewest" in shown
+    assert main([*given, "25"]) == 0
+    assert "Take  allreduce_sgd(opt): 200 ms a step.\nAn all-reduce hides" in capsys.readouterr().out
+    with pytest.raises(ValueError, match="`compute` must be positive to hide an exchange behind, got 0"):
+        plan.recommend(1e6, 4, 0.0, LINK)
+
+
+def test_the_command_gives_the_bytes_of_a_run_without_overlap(capsys):
+    """The run whose bytes the kernel counts in tests/trainer/core/test_sent_bytes.py."""
+    flags = "--params 1060866 --workers 4 --compute-ms 100 --dcn-gbps 0.02 --after --steps 100"
+    assert main(["plan", *flags.split()]) == 0
+    shown = capsys.readouterr().out
+    assert 'Take  mix_after(opt, crossover(4, wire="int4", stream=4)): 154.8 ms a step.' in shown
+    assert "sends 24.9 MB: exchange 13.7, evaluations 4.8, last mean 6.4." in shown
+
+
+def test_the_thresholds_of_the_page_that_chooses_are_where_exchanges_begin_to_hide():
+    page = (pathlib.Path(__file__).parents[2] / "docs" / "algorithms.md").read_text()
+    (least, _), *rows = re.findall(r"^\| ([\d.]+) or more \| `(.*?)` \|", page, re.MULTILINE)
+    allreduce = "allreduce, beside the backward pass", "float32"
+    link = plan.Link(rate=float(least) * 4e6, latency=0.0)  # `least` models of a million parameters per second
+    assert step_of(*allreduce, workers=1024, compute=1.0, link=link).step == pytest.approx(1.0)
+    assert step_of(*allreduce, workers=1024, compute=1.0, link=link._replace(rate=0.97 * link.rate)).step > 1.0
+    params = np.zeros(12 * 1024, np.float32)
+    assert len(rows) == 2
+    for least, code in rows:
+        algorithm = eval(code, vars(cj) | {"opt": optax.sgd(0.1), "n": 4})
+        sent = wire_bytes(algorithm.update, params, algorithm.init(params), params, np.int32(0), num_workers=4)
+        assert 0.93 < sent / params.nbytes / float(least) <= 1
+    (H,) = (int(h) for h in re.findall(r"with 0.01 models per step H = (\d+)", page))
+    link = plan.Link(rate=0.01 * 4e6, latency=0.0)
+    step = {
+        every: way.step
+        for every in (H - 1, H)
+        for way in plan.outer_ways(1e6, 8, 1.0, link, every=[every])
+        if (way.name, way.wire) == (f"gossip outer, every {every}", "int8")
+    }
+    assert step[H] <= 2.0 < step[H - 1]

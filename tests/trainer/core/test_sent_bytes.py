@@ -1,0 +1,154 @@
+"""What a run says that it has sent, against arithmetic and against the kernel's count."""
+
+import json
+import pathlib
+import subprocess
+import sys
+
+import jax
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+import crossover_jax as cj
+from crossover_jax import trainer
+from crossover_jax.trainer import tasks
+from crossover_jax.trainer.core.evaluate import make_evaluator
+from crossover_jax.trainer.core.program import place_workers, program_of
+from crossover_jax.trainer.core.sent_bytes import traffic_of
+from crossover_jax.trainer.task import Loss
+from crossover_jax.trainer.tasks.nnx import nnx_task
+from crossover_jax.workers import consensus
+
+INPUTS = np.random.default_rng(0).normal(size=(3328, 8))
+LABELS = (INPUTS[:, 0] * INPUTS[:, 1] > 0).astype(int)
+RUN = {"batch_size": 32, "epochs": 1.0, "eval_every": 0.25}  # 100 steps
+QUARTER = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True}
+SMALL_BYTES = 4 * (9 * 64 + 65 * 64 + 65 * 2)
+
+
+def perceptron(width):
+    def model(rngs):
+        first, second, last = (nnx.Linear(*shape, rngs=rngs) for shape in [(8, width), (width, width), (width, 2)])
+        return nnx.Sequential(first, nnx.relu, second, nnx.relu, last)
+
+    def loss(model, batch):
+        return Loss(optax.softmax_cross_entropy_with_integer_labels(model(batch["x"]), batch["y"]))
+
+    train, held_out = ({"x": INPUTS[rows], "y": LABELS[rows]} for rows in (slice(3200), slice(3200, None)))
+    return nnx_task(model, loss, train_data=train, eval_data=held_out)
+
+
+def small():
+    return perceptron(64)
+
+
+def wide():
+    return perceptron(1024)
+
+
+def configured(keys):
+    config = trainer.load_config(task=f"{__file__}:small")
+    config.update_from_flattened_dict(RUN | {"num_workers": 4, "simulate": "yes", "checkpoint.every": None} | keys)
+    return config
+
+
+def evaluator_of(config, devices):
+    workers = place_workers(config, devices)
+    program = program_of(config, tasks.make_task(config), workers, 100)
+    return make_evaluator(config, program, workers, program.task.eval_data), program, workers
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    return trainer.train(configured(QUARTER), tmp_path_factory.mktemp("run"))
+
+
+def test_rows_add_up_to_what_is_known_before_the_run(run):
+    last = run[1][-1]
+    assert last["sent_bytes/end"] == 1.5 * SMALL_BYTES
+    assert last["sent_bytes/evaluation"] == pytest.approx(3 * 1.5 * SMALL_BYTES / 4, rel=0.04)
+    assert last["sent_bytes/exchange"] == pytest.approx(100 * SMALL_BYTES / 31, rel=0.1)
+    assert last["checkpoint_bytes"] == pytest.approx(4 * SMALL_BYTES, rel=0.01)
+    config = configured(QUARTER)
+    evaluator, program, _ = evaluator_of(config, jax.devices())
+    assert traffic_of(config, program, evaluator, 100).of_run(config, 100).items() <= last.items()
+
+
+@pytest.mark.parametrize("simulate", ["yes", "no"])
+def test_the_last_mean_is_exact_and_a_rounded_one_errs_by_a_hundredth_of_the_way_from_the_reference(run, simulate):
+    state, rows = jax.device_get(run)
+    evaluator, program, workers = evaluator_of(configured(QUARTER | {"simulate": simulate}), jax.devices()[:8])
+    like = cj.abstract_copies(program.shapes, workers, specs=program.specs)
+    placed = jax.tree.map(lambda x, shape: jax.device_put(x, shape.sharding), state, like)
+    exact = evaluator(100, placed)
+    assert exact["eval/mean/loss"] == pytest.approx(rows[-1]["eval/mean/loss"], rel=1e-6)
+    rounded = evaluator(100, placed, exact=False)
+    assert 0 < abs(rounded["eval/mean/loss"] / exact["eval/mean/loss"] - 1) < 0.002
+
+    def flat(tree):
+        return np.concatenate([np.reshape(leaf, (len(leaf), -1)) for leaf in jax.tree.leaves(tree)], axis=1)
+
+    params = flat(state.params)
+    (mean, _), _ = evaluator.stages.rounded_average((placed.params, placed.model_state), placed.algorithm.reference)
+    error = np.linalg.norm(flat(mean)[0] - params.mean(0))
+    assert error < 0.01 * np.linalg.norm(params.mean(0) - flat(state.algorithm.reference)[0])
+    assert exact["consensus_distance"] == pytest.approx(np.sqrt(params.var(0).sum()), rel=1e-4)
+    assert rounded["consensus_distance"] == pytest.approx(np.hypot(exact["consensus_distance"], error), rel=1e-4)
+
+
+def test_an_algorithm_of_a_user_is_counted_in_the_steps_in_which_it_sends(tmp_path):
+    def seldom(optimizer):
+        return cj.mix_relative(optimizer, cj.every(30, cj.average()))
+
+    _, rows = trainer.train(configured({}), tmp_path, algorithm=seldom)
+    assert [row["sent_bytes/exchange"] for row in rows] == [row["step"] // 30 * 1.5 * SMALL_BYTES for row in rows]
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16", "complex64", "int8", "bool"])
+def test_checksums_find_the_worker_that_a_comparison_of_values_finds(dtype):
+    equal = np.tile(np.array([[0, 1], [0, 0]], dtype), (4, 1, 1))
+    transposed = equal.copy()
+    transposed[2] = equal[2].T
+    same_values = np.array([[0.0, np.nan], [-0.0, -np.nan]] * 2, np.float32)
+    leaves = [equal, transposed, transposed[:, 0, 1], equal[:, :0], same_values]
+    assert consensus._first_with_other_checksum(leaves).tolist() == [0, 2, 2, 0, 0]
+
+
+def launched(folder, keys, *flags):
+    """Runs four processes in a network of their own. Returns the last rows, and the bytes that the kernel counted."""
+    if subprocess.run(["sh", "-c", "unshare --net ip link set lo up"], capture_output=True).returncode:
+        pytest.skip("a network namespace needs root and iproute2")
+    command = [sys.executable, "-m", "crossover_jax", "launch", *flags, "--", f"--task={__file__}:wide"]
+    command += [f"--workdir={folder}", *(f"--config.{key}={value}" for key, value in (RUN | keys).items())]
+    script = 'ip link set lo up && "$@" >&2 && grep lo: /proc/net/dev'
+    done = subprocess.run(
+        ["unshare", "--net", "sh", "-c", script, "sh", *command], capture_output=True, text=True, timeout=900
+    )
+    assert done.returncode == 0, done.stderr
+    rows = [json.loads(path.read_text().splitlines()[-1]) for path in pathlib.Path(folder).rglob("metrics.jsonl")]
+    counted = int(done.stdout.split()[9])
+    print(counted, [{key: value for key, value in row.items() if "bytes" in key} for row in rows])
+    return rows, counted
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "keys",
+    [QUARTER, {"algorithm": "allreduce", "epochs": 0.3}, {"algorithm": "outer", "outer.wire": "int8"}],
+    ids=["quarter", "allreduce", "outer"],
+)
+def test_the_kernel_counts_what_a_mesh_reports(keys, tmp_path):
+    (row,), counted = launched(tmp_path / "run", keys, "--processes=4", "--devices-per-process=1")
+    assert 4 * row["sent_bytes/total"] == pytest.approx(counted, rel=0.1)
+    if keys is QUARTER:
+        assert counted <= 2 * 4 * row["sent_bytes/exchange"]
+        trainer.export(tmp_path / "run", tmp_path / "model", step="last")
+        assert f"| loss | {row['eval/mean/loss']:.4f} |" in (tmp_path / "model" / "README.md").read_text()
+
+
+@pytest.mark.slow
+def test_the_kernel_counts_what_islands_report(tmp_path):
+    rows, counted = launched(tmp_path, {"crossover.wire": "int4", "differences": True}, "--islands=4")
+    assert sum(row["sent_bytes/total"] for row in rows) == pytest.approx(counted, rel=0.1)

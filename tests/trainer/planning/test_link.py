@@ -1,0 +1,155 @@
+"""`--link` and `advised` take the algorithm that `plan` spells out, and a resumed run keeps it."""
+
+import json
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import crossover_jax as cj
+from crossover_jax.costs import plan
+from crossover_jax.costs.traced import trace_worker
+from crossover_jax.trainer import load_config, train
+from crossover_jax.trainer.checkpoints.resume import Resume
+from crossover_jax.trainer.configs.keys import keys_with
+from crossover_jax.trainer.core import probe
+from crossover_jax.trainer.core.algorithms import make_algorithm
+from crossover_jax.trainer.settings import link
+from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.stored import Recorded
+from tests.trainer import line
+from tests.trainer.core.test_differences import SIZE, configured
+
+PARAMS = jnp.zeros(SIZE)
+
+
+def traced(algorithm, num_workers=4):
+    state = algorithm.init(PARAMS)
+    return str(trace_worker(algorithm.update, PARAMS, state, PARAMS, np.int32(0), axes={"worker": num_workers}))
+
+
+@pytest.mark.parametrize(
+    ("models_per_step", "overlap", "words"),
+    [
+        (9, True, "allreduce"),
+        (1.1, True, "crossover(4)"),
+        (0.3, True, '"int8")'),
+        (0.07, True, "stream=4"),
+        (0.01, True, "every=26"),
+        (31, False, "allreduce"),
+        (29, False, "mix_after(opt, crossover(4))"),
+        (1.3, False, 'mix_after(opt, crossover(4, wire="int8", stream=4))'),
+        (0.03, False, "every=9"),
+    ],
+)
+def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_per_step, overlap, words):
+    advice = plan.recommend(1e6, 4, 1.0, plan.Link(4e6 * models_per_step, 0.0), in_groups=False, overlap=overlap)
+    assert words in advice.take
+    opt = optax.sgd(0.1)
+    names = vars(cj) | {"opt": opt, "outer_opt": optax.sgd(0.7, momentum=0.5, nesterov=True)}
+    expected = traced(eval(advice.take, names))
+    assert traced(cj.advised(opt, advice)) == expected
+    config = load_config(num_workers=4)
+    config.update_from_flattened_dict(link.keys_of(advice, config) | {"differences": None})
+    assert traced(make_algorithm(config, opt, PARAMS)) == expected
+
+
+def test_many_workers_get_multi_gossip_unless_the_user_has_set_keys_of_crossover():
+    advice = plan.recommend(1e6, 64, 1.0, plan.Link(4e6 * 20, 0.0), overlap=False)
+    assert advice.take == "mix_after(opt, multi_gossip(64))"
+    opt = optax.sgd(0.1)
+    expected = traced(cj.mix_after(opt, cj.multi_gossip(64)), 64)
+    assert traced(cj.advised(opt, advice), 64) == expected
+    config = load_config(num_workers=64)
+    config.update_from_flattened_dict(link.keys_of(advice, config))
+    assert traced(make_algorithm(config, opt, PARAMS), 64) == expected
+    keys = link.keys_of(advice, load_config(num_workers=64, crossover={"seed": 1}))
+    assert (keys["algorithm"], keys["crossover.rounds"], keys["crossover.wire"]) == ("crossover", 3, "int8")
+
+
+@pytest.mark.parametrize("text", ["100", "fast", "0mbit", "-1gbit", "100mb"])
+def test_what_is_no_rate_is_refused(text):
+    with pytest.raises(ValueError, match="write --link=100mbit"):
+        link.parse_link(text)
+
+
+def chosen_for(keys, recorded=None):
+    config = load_config(task=configured().task)
+    config.update_from_flattened_dict({"num_workers": 4, "link": "2mbit", "steps": 10_000} | keys)
+    recorded = Recorded(recorded or {})
+    config = resolve(config, choose_sizes=lambda config: config, recorded=recorded)
+    return as_json(link.with_exchange(config, line.make_task(), config.num_workers, recorded))
+
+
+RATE = "schedule.learning_rate"
+STUDIED = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True, "crossover.during": False}
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({}, STUDIED | {"optimizer": "gossip_adamw", RATE: 1e-3}),
+        ({"num_workers": 2}, STUDIED),
+        ({"crossover.wire": "int8"}, STUDIED | {"crossover.wire": "int8"}),
+        ({"link": "100kbit", "algorithm": "crossover"}, STUDIED | {"algorithm": "crossover"}),
+        ({"link": "10kbit", "steps": 320}, {"algorithm": "outer", "outer.every": 16}),
+        ({"algorithm": "sgp"}, {"algorithm": "sgp", "optimizer": "gossip_adamw"}),
+        ({"adamw.b1": 0.5}, {"gossip_adamw.b1": 0.5, "gossip_adamw.b2": 0.999}),
+        ({"adamw.nesterov": True}, {"optimizer": "adamw", RATE: 2e-3}),
+        ({"optimizer": "adamw"}, {"optimizer": "adamw", RATE: 2e-3}),
+        ({"optimizer": "adamw", RATE: 1e-3}, {"optimizer": "adamw", RATE: 1e-3}),
+        ({"link": "10gbit", "adamw.b1": 0.5}, {"algorithm": "allreduce", "optimizer": "adamw", "adamw.b1": 0.5}),
+        ({"link": "100kbit"}, {"algorithm": "outer", "differences": True, "optimizer": "adamw", RATE: 1e-3}),
+        ({"link": "20mbit", "crossover.during": True}, STUDIED | {"crossover.during": True}),  # a CPU hides nothing
+    ],
+)
+def test_the_choice_has_the_optimizer_that_it_needs_and_a_stored_run_keeps_both(keys, expected, monkeypatch):
+    monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
+    chosen = chosen_for(keys)
+    assert {key: chosen[key] for key in expected} == expected
+    monkeypatch.setattr(link, "measure", None)
+    assert chosen_for(keys, chosen) == chosen
+
+
+def test_a_run_that_began_with_plain_adamw_and_an_overlapped_exchange_keeps_them(monkeypatch):
+    monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
+    recorded = chosen_for({"optimizer": "adamw", RATE: 1e-3, "crossover.during": True})
+    assert chosen_for({}, recorded) == recorded
+
+
+@pytest.mark.parametrize(("num_workers", "inner"), [(2, {}), (3, {"fsdp": 2})])
+def test_rate_and_latency_follow_from_the_times_of_a_small_and_a_large_message(num_workers, inner, monkeypatch):
+    mesh = cj.make_mesh(num_workers, inner, devices=jax.devices()[: num_workers * inner.get("fsdp", 1)])
+    times = iter([0.25, 2.25])
+    monkeypatch.setattr(probe, "slowest", lambda _: next(times))
+    assert probe.measure_link(mesh, 4_000_000) == plan.Link(500_000, 0.25)
+
+
+def test_simulated_workers_have_no_link_to_measure():
+    with pytest.raises(ValueError, match="no link to measure"):
+        chosen_for({"link": "auto"})
+
+
+def on_slow_link(**keys):
+    config = configured(link="100kbit", **keys)
+    config.leave_open(*keys_with(is_exchange=True))
+    return config
+
+
+@pytest.mark.slow
+def test_a_resumed_run_keeps_its_choice_whatever_a_step_takes(tmp_path, monkeypatch, capsys):
+    measure, seconds = link.measure, 0.01  # 125 bytes at 100 kbit/s: a quarter of the model in int4
+    monkeypatch.setattr(link, "measure", lambda *args: (measure(*args)[0], seconds))
+    whole, _ = train.train(on_slow_link(), tmp_path / "whole")
+    assert "gossip of 1/4 of the model in int4" in capsys.readouterr().out
+    recorded = json.loads((tmp_path / "whole" / "config.json").read_text())
+    assert [recorded[key] for key in ("crossover.wire", "crossover.stream", "differences")] == ["int4", 4, True]
+    train.train(on_slow_link(steps=10), tmp_path / "parts")
+    seconds = 100.0
+    resumed, _ = train.train(on_slow_link(), tmp_path / "parts", resume=Resume(allow=["steps"]))
+    jax.tree.map(np.testing.assert_array_equal, resumed, whole)
+    train.train(on_slow_link(), tmp_path / "new")
+    assert "--config.algorithm=allreduce" in capsys.readouterr().out

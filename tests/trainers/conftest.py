@@ -1,1 +1,0 @@
-collect_ignore_glob = ["*.py"]  # programs: tests/test_trainers.py runs them
