@@ -27,7 +27,7 @@ COMMAND = Command(
         Flag("--out", "FILE", "write everything that was found as JSON, to send", path),
         Flag("--profile", "DIR", "record an exchange beside products, and read its overlap", path),
     ),
-    ("--devices 8", "--distributed --out device_checks.json"),
+    ("--devices 8", "--distributed --out doctor.json"),
 )
 
 

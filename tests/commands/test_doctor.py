@@ -207,7 +207,7 @@ def test_two_processes_examine_together(tmp_path):
         "--processes",
         "2",
     ]
-    command += ["--coordinator", f"127.0.0.1:{local.free_port()}", "--out", str(tmp_path / "device_checks.json")]
+    command += ["--coordinator", f"127.0.0.1:{local.free_port()}", "--out", str(tmp_path / "doctor.json")]
     command += ["--profile", str(tmp_path / "profile")]
     environment = {**os.environ, "JAX_PLATFORMS": "cpu"}
     started = [
@@ -222,7 +222,7 @@ def test_two_processes_examine_together(tmp_path):
     assert "4 workers of 1 device(s)" in first
     assert "all 2 processes are on" in first
     assert second.endswith("process 1 is done; the first one tells.\n")
-    report = json.loads((tmp_path / "device_checks.json").read_text())
+    report = json.loads((tmp_path / "doctor.json").read_text())
     assert [place for ((_, place, _),) in report["workers"]] == [0, 0, 1, 1]
     assert all(x["error"] <= x["allowed"] for x in report["exchanges"])
     assert np.isfinite(report["link"]["rate"])
