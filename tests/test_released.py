@@ -1,5 +1,6 @@
-"""Programs written against versions 0.1 (90c2415), 0.2 (3aa14ce), 0.3 (5d6172e) and 0.4 (9c21214) keep working.
+"""Programs written against released versions keep working, and what they pickled loads.
 
+The versions are 0.1 (90c2415), 0.2 (3aa14ce), 0.3 (5d6172e), 0.4 (9c21214) and 0.5 (b77b073).
 `released/surface_*.txt` list what each version offered, read from its package by `inspect`; `...` stands for a default
 that is no literal. The other files there are the programs of its pages, unchanged. None of them is ever edited.
 """
@@ -7,7 +8,9 @@ that is no literal. The other files there are the programs of its pages, unchang
 import functools
 import importlib
 import inspect
+import json
 import pathlib
+import pickle
 import subprocess
 import sys
 
@@ -20,11 +23,12 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax import topology
+from tests.released import pickles
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*version 0.1:DeprecationWarning")
 
 RELEASED = pathlib.Path(__file__).parent / "released"
-VERSIONS = ["0.1", "0.2", "0.3", "0.4"]
+VERSIONS = ["0.1", "0.2", "0.3", "0.4", "0.5"]
 WORKERS = 4
 SGD = optax.sgd(0.1, momentum=0.9)
 POOL, TABLE, CUT = topology.latin(WORKERS, 3), topology.shuffle(3, 3), cj.by_size(3)
@@ -165,9 +169,57 @@ def test_an_old_spelling_warns_at_the_users_line(line):
     assert {warning.filename for warning in caught} == {"program.py"}
 
 
+def test_the_documented_modules_and_their_names_import_without_a_warning():
+    """In a new process, since a module warns only when it is first imported."""
+    offered = json.loads((RELEASED / "trainer_0.5.json").read_text())
+    paths = {entry.partition("(")[0] for entry in [*surface("0.5")[1], *offered["names"]]}
+    names = sorted(path.split(":") for path in paths if "." not in path.partition(":")[2])
+    lines = [f"import {module}" for module in offered["documented_modules"]]
+    lines += [f"from {module} import {name}" for module, name in names]
+    lines += ["from crossover_jax import gpus, plan", "crossover_jax.gpus.OPTIONS, crossover_jax.plan.recommend"]
+    code = f"""
+import warnings
+with warnings.catch_warnings(record=True) as caught:
+    warnings.simplefilter("always")
+    {"; ".join(lines)}
+print([str(x.message) for x in caught if x.filename == "<string>" or "crossover_jax" in str(x.message)])
+"""
+    done = subprocess.run([sys.executable, "-c", code], cwd=RELEASED.parents[1], capture_output=True, text=True)
+    assert (done.returncode, done.stdout) == (0, "[]\n"), done.stderr
+
+
 def test_a_name_that_never_existed_is_an_error():
     with pytest.raises(AttributeError, match=r"module 'crossover_jax\.workers' has no attribute 'copy'"):
         resolve("crossover_jax.workers:copy")
+
+
+# Pickles name their classes by the module in which these were
+
+
+@pytest.fixture(scope="module")
+def pickled():
+    return pickle.loads((RELEASED / "0.5.pickle").read_bytes())
+
+
+@pytest.mark.parametrize("name", pickles.ALGORITHMS)
+def test_a_pickled_state_trains_on_as_in_that_version(name, pickled):
+    at_step_3, at_step_6 = pickled["states"][name]
+    continued = pickles.train(pickles.ALGORITHMS[name](), range(3, 6), at_step_3)
+    jax.tree.map(functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-6), continued, at_step_6)
+
+
+def test_pickled_records_are_today_s(pickled):
+    for name, expected in pickles.records().items():
+        record = pickled["records"][name]
+        assert type(record) is type(expected), name
+        if name == "function":
+            assert record is expected
+        elif name == "pool":
+            np.testing.assert_array_equal(record.matrix(1), expected.matrix(1))
+        elif name == "contraction":
+            assert record == pytest.approx(expected)
+        else:
+            np.testing.assert_equal(record, expected, name)
 
 
 # Old spellings give the values of today's

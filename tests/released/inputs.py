@@ -64,6 +64,30 @@ def large():
 def small():
     return site(128, -1)
 """
+NNX_TASK = """import numpy as np
+import optax
+from flax import nnx
+
+from crossover_jax.trainer import Loss, nnx_task
+
+
+def make_model(rngs):
+    layers = nnx.Linear(4, 8, use_bias=False, rngs=rngs), nnx.BatchNorm(8, rngs=rngs), nnx.relu
+    return nnx.Sequential(*layers, nnx.Dropout(0.25, rngs=rngs), nnx.Linear(8, 2, rngs=rngs))
+
+
+def loss(model, batch):
+    logits = model(batch["x"])
+    losses = optax.softmax_cross_entropy_with_integer_labels(logits, batch["label"])
+    return Loss(losses, metrics={"accuracy": logits.argmax(-1) == batch["label"]})
+
+
+def make_task():
+    x = np.random.RandomState(0).randint(-4, 5, (1024, 4)).astype(np.float32)
+    label = (x.sum(1) > 0).astype(np.int32)
+    train, held_out = ({"x": x[part], "label": label[part]} for part in (slice(128, None), slice(128)))
+    return nnx_task(make_model, loss, train_data=train, eval_data=held_out)
+"""
 ALGORITHM = """import crossover_jax as cj
 
 
@@ -95,6 +119,10 @@ def write_instructions(path):
             print(json.dumps({"instruction": f"Add {n}", "output": str(n + 1), "history": [["Say 1", "1"]]}), file=file)
 
 
+def write_notes(path):
+    path.write_text("".join(f"Worker {n} sends segment {n % 7} to worker {n + 1}.\n\n" for n in range(120)))
+
+
 def write_photos(folder):
     rng = np.random.RandomState(0)
     for name, lowest in (("dark", 0), ("light", 100)):
@@ -108,9 +136,11 @@ WRITERS = {
     "base": write_model,
     "chat.jsonl": write_chats,
     "instructions.jsonl": write_instructions,
+    "notes.txt": write_notes,
     "photos": write_photos,
     "slope.py": lambda path: path.write_text(TASK),
     "sites.py": lambda path: path.write_text(SITES),
+    "mlp.py": lambda path: path.write_text(NNX_TASK),
     "local.py": lambda path: path.write_text(ALGORITHM),
     "wide": lambda folder: write_model(folder, hidden_size=16, intermediate_size=16, num_hidden_layers=1),
 }

@@ -77,6 +77,13 @@ ON_FILES = {
     "0.4-algorithm": f"{_TRAIN} --task=slope.py --algorithm=local.py --config.algorithm_options.local_steps=2 "
     "--config.num_workers=4",
     "0.4-weighted-island": f"{_SITE} --workdir=run --name=a --task=sites.py:large",
+    "0.5-simulated": f"{_TRAIN} --model=resnet8 --data=photos --config.model.options.width=1 --config.num_workers=8 "
+    "--config.model.options.image_size=8 --config.simulate=yes",
+    "0.5-nnx": f"{_TRAIN} --task=mlp.py:make_task --config.num_workers=4",
+    "0.5-muon": f"{_TRAIN} --config=lm --data=notes.txt --config.dataset.sequence=8 --config.optimizer=muon "
+    "--config.model.options.num_layers=1 --config.model.options.width=4 --config.model.options.num_heads=1 "
+    "--config.model.options.mlp_width=4 --config.num_workers=2 --config.batch_size=8",
+    "0.5-lora": f"{_TRAIN} {_CHATS} --lora=2 --config.num_workers=2",
 }
 # The command of a second island, which runs at the same time.
 PEERS = {"0.4-weighted-island": f"{_SITE} --workdir=peer --name=b --task=sites.py:small --weight=2"}

@@ -1,4 +1,4 @@
-"""Runs of versions 0.3 and 0.4 on a user's files resume by the same command, as they began, and export."""
+"""Runs of versions 0.3 to 0.5 on a user's files resume by the same command, as they began, and export and report."""
 
 import json
 import pathlib
@@ -10,6 +10,7 @@ import pytest
 import safetensors.numpy
 
 from crossover_jax.trainer import checkpoints, export
+from crossover_jax.trainer.reporting import report_page
 from crossover_jax.trainer.reporting.card import given_config
 from tests.cases import slow_except
 from tests.released import make
@@ -45,7 +46,7 @@ def resume(name, record):
 
 
 @pytest.mark.usefixtures("compiled_alike")
-@pytest.mark.parametrize("name", slow_except(ON_A_MESH, "0.3-lora-by-path", "0.4-algorithm"))
+@pytest.mark.parametrize("name", slow_except(ON_A_MESH, "0.3-lora-by-path", "0.4-algorithm", "0.5-nnx", "0.5-muon"))
 def test_the_same_command_goes_on_as_that_version_did(name, record):
     expected = read_rows(RUN)
     (RUN / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in expected[: record["step"]]))
@@ -94,7 +95,7 @@ def arrays_in(folder):
     return safetensors.numpy.load_file(path)
 
 
-@pytest.mark.parametrize("name", slow_except(RUNS, "0.3-differences", "0.3-task", "0.3-island", "0.4-nf4"))
+@pytest.mark.parametrize("name", slow_except(RUNS, "0.3-differences", "0.3-task", "0.3-island", "0.4-nf4", "0.5-nnx"))
 def test_it_exports_what_that_version_did(name, record):
     figures = export.export("run", "again")
     arrays, expected = arrays_in(pathlib.Path("again")), arrays_in(pathlib.Path("exported"))
@@ -104,3 +105,10 @@ def test_it_exports_what_that_version_did(name, record):
     on_card = re.search(r"\| loss \| (\S+) \| (\S+),", pathlib.Path("exported/README.md").read_text())
     losses = [figures.loss, figures.workers["eval/workers/loss"]]
     assert losses == pytest.approx([float(loss) for loss in on_card.groups()], abs=2e-4)
+
+
+@pytest.mark.parametrize("name", ON_A_MESH)
+def test_it_reports_its_optimizer_and_last_loss(name, record):
+    page = report_page.page([report_page.read_run(RUN, name)])
+    assert record["config"]["optimizer"] in page
+    assert f"{read_rows(RUN)[-1]['eval/mean/loss']:.4f}" in page
