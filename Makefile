@@ -5,7 +5,7 @@ BIN := .venv/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 PARTS := test-library test-islands test-trainer test-tools
 
-.PHONY: train lm finetune paper oracles gpu-compiler storm test test-rest test-all $(PARTS) lint format docs linkcheck .venv
+.PHONY: train lm finetune paper oracles gpu-compiler storm test test-rest test-newest test-all $(PARTS) lint format docs linkcheck .venv
 
 .NOTPARALLEL:  # two pips must not write into .venv at once
 
@@ -62,6 +62,14 @@ gpu-compiler: .venv/for-gpu-compiler
 	$(INSTALL) --editable '.[docs]'
 	@touch $@
 
+# The newest JAX needs Python 3.12 or later. pyenv runs a version that is not the active one only by PYENV_VERSION.
+.venv/for-newest: constraints-newest.txt | .venv/pyvenv.cfg
+	@for version in 3.13 3.12 3.14; do \
+		PYENV_VERSION=$$version python$$version -m venv --clear .venv/newest 2> /dev/null && exit; \
+	done; echo "the newest JAX needs python3.12 or later on PATH, with its module venv" >&2; exit 1
+	.venv/newest/bin/python -m pip install --quiet --disable-pip-version-check --requirement constraints-newest.txt
+	@touch $@
+
 # What the command trains without flags. One device simulates the eight workers, and several form a mesh.
 train: RUN := fashion_mnist
 train: .venv/for-training
@@ -87,7 +95,9 @@ storm: .venv/for-tests
 	$(BIN)/python -m benchmarks.faults.storm --workdir=$(WORKDIR)
 
 # A file's tests run in one process, which makes their fixtures and compiles their programs once.
-PYTEST := $(BIN)/python -m pytest -n auto --maxprocesses=8 --dist loadfile
+PARALLEL := -n auto --maxprocesses=8 --dist loadfile
+PYTEST := $(BIN)/python -m pytest $(PARALLEL)
+NEWEST_PYTEST := .venv/newest/bin/python -m pytest $(PARALLEL) -p tests.without_flax
 
 # The quick tier: the tests in tests/quick.txt.
 test: .venv/for-tests
@@ -96,6 +106,11 @@ test: .venv/for-tests
 # What CI runs after the quick tier: all other tests that are neither `slow` nor `tools`.
 test-rest: .venv/for-tests .venv/for-gpu-compiler
 	$(PYTEST) --tier=rest
+
+# The library on the newest JAX: its quick tests, and users' programs through every pass over jaxprs.
+test-newest: .venv/for-newest
+	$(NEWEST_PYTEST) --tier=quick tests --ignore=tests/trainer --ignore=tests/jaxpr
+	$(NEWEST_PYTEST) -m 'not slow and not tools' tests/jaxpr
 
 # All tests, in parts that also run alone. build/PART.xml has the duration of each test.
 test-all: $(PARTS)
