@@ -9,6 +9,7 @@ import jax
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.hardware import memory
+from crossover_jax.trainer.hardware.grant import INSTALL
 from crossover_jax.trainer.processes.join import has_accelerator
 
 
@@ -47,4 +48,4 @@ def _way_out() -> str:
         return f"to use it, run without JAX_PLATFORMS={os.environ['JAX_PLATFORMS']}, which `launch` sets too"
     if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
         return "CUDA_VISIBLE_DEVICES hides it"
-    return "pip install 'crossover_jax[cuda12]' (or [cuda13], [tpu]); if you have, check the driver"
+    return INSTALL

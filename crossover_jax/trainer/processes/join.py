@@ -1,9 +1,11 @@
 """How a process joins the others of a run, and how it leaves them."""
 
 import glob
+import importlib.util
 import logging
 import os
 import socket
+import subprocess
 import sys
 from typing import NoReturn
 
@@ -12,7 +14,10 @@ import jax
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.quoting import for_terminal
 
-ACCELERATORS = ("/dev/accel*", "/dev/vfio/[0-9]*", "/dev/nvidia[0-9]*", "/dev/kfd", "/dev/dxg")
+TPUS = ("/dev/accel*", "/dev/vfio/[0-9]*")
+ACCELERATORS = (*TPUS, "/dev/nvidia[0-9]*", "/dev/kfd", "/dev/dxg")
+SLURM_GPUS = ("SLURM_GPUS_ON_NODE", "SLURM_STEP_GPUS", "SLURM_JOB_GPUS")  # a count, and lists of ids
+TPU_START_SECONDS = 60  # after which JAX, too, suspects that other hosts are missing
 
 
 def has_accelerator() -> bool:
@@ -20,12 +25,19 @@ def has_accelerator() -> bool:
     return any(map(glob.glob, ACCELERATORS))
 
 
+def slurm_gpus() -> str | None:
+    """The variable, with its value, by which Slurm says that this process has GPUs. None if it has none."""
+    if os.environ.get("SLURM_GPUS_ON_NODE") == "0":
+        return None
+    return next((f"{name}={os.environ[name]}" for name in SLURM_GPUS if os.environ.get(name)), None)
+
+
 def choose_platform() -> None:
     """Tell JAX to use the CPU on a machine without accelerators, before its first use.
 
     libtpu, with which the preflight compiles, prints a dozen lines of complaints when JAX looks for a TPU in vain.
     """
-    if sys.platform == "linux" and "JAX_PLATFORMS" not in os.environ and not has_accelerator():
+    if sys.platform == "linux" and "JAX_PLATFORMS" not in os.environ and not has_accelerator() and not slurm_gpus():
         jax.config.update("jax_platforms", "cpu")
 
 
@@ -39,11 +51,31 @@ def share_accelerator() -> None:
     choose_platform()
     os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
     try:
+        _require_whole_tpu_slice()
         jax.devices()
     except RuntimeError as error:  # a TPU serves one process
         cause = str(error).partition("\n")[0]
         print(f"WARNING: computing on the CPU, because the accelerator cannot be used: {cause}", file=sys.stderr)
         take_cpu()
+
+
+def _require_whole_tpu_slice() -> None:
+    """Raise `RuntimeError` on one of a slice's many hosts, where the TPU runtime would wait for the others for ever."""
+    platforms = jax.config.values["jax_platforms"] or "tpu"
+    if "tpu" not in platforms or jax.distributed.is_initialized():
+        return
+    if "," in os.environ.get("TPU_WORKER_HOSTNAMES", ""):  # set by GKE
+        raise RuntimeError("this is one of several hosts of a TPU slice.")
+    if importlib.util.find_spec("libtpu") is None or not any(map(glob.glob, TPUS)):
+        return
+    try:  # in a process of its own, because the wait cannot be interrupted
+        start = [sys.executable, "-c", "import jax; jax.devices()"]
+        subprocess.run(start, capture_output=True, timeout=TPU_START_SECONDS)
+    except subprocess.TimeoutExpired:
+        raise RuntimeError(
+            f"the TPU has not started in {TPU_START_SECONDS} s, as on one of several hosts of a slice. "
+            "JAX_PLATFORMS=cpu spares this wait."
+        ) from None
 
 
 def require_joined() -> None:

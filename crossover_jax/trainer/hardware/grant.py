@@ -1,0 +1,46 @@
+"""A job that was given accelerators must use them: on CPUs it would hold them idle until its time is up."""
+
+import os
+import sys
+
+import jax
+
+from crossover_jax.trainer.processes.join import has_accelerator, slurm_gpus
+
+INSTALL = "pip install 'crossover_jax[cuda12]' (or [cuda13], [tpu]); if you have, check the driver"
+
+
+def require_granted_accelerators() -> None:
+    """Raise `ValueError` if the job has accelerators and JAX has none, unless the user has asked for the CPU.
+
+    It waits for no other process: those that have found their devices may be waiting for this one's.
+    """
+    platforms = jax.config.values["jax_platforms"] or jax.config.values["jax_platform_name"] or ""
+    if platforms.startswith("cpu"):
+        return
+    grant = f"JAX_PLATFORMS is {platforms}" if platforms and "cpu" not in platforms else _grant()
+    if grant is None:
+        return
+    cause = ""
+    try:
+        if jax.default_backend() != "cpu":
+            return
+    except (RuntimeError, AssertionError) as error:  # the latter if JAX has skipped every platform
+        cause = f" JAX says: {error}" if str(error) else ""
+    raise ValueError(
+        f"{grant}, but the JAX of {sys.executable} finds no GPU or TPU: {INSTALL}. To train on CPUs all the same, "
+        f"set JAX_PLATFORMS=cpu.{cause}"
+    )
+
+
+def _grant() -> str | None:
+    """Who has given this job accelerators. None if they are only part of the machine, or hidden on purpose."""
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
+        return None
+    if gpus := slurm_gpus():
+        return f"Slurm has given this job GPUs ({gpus})"
+    if has_accelerator() and "KUBERNETES_SERVICE_HOST" in os.environ:  # a pod sees only the devices that it asked for
+        return "Kubernetes has given this pod accelerators"
+    if has_accelerator() and os.environ.get("CROSSOVER_JAX_GPUS", "0") != "0":
+        return f"the launch file has GPUS={os.environ['CROSSOVER_JAX_GPUS']}"
+    return None
