@@ -16,9 +16,10 @@ from crossover_jax.trainer import checkpoints, data, processes, tasks
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files.buckets import BucketError
-from crossover_jax.trainer.files.compilation_cache import add_checksums, use_compilation_cache
+from crossover_jax.trainer.files.compilation_cache import add_checksums, turn_off_unless_shared, use_compilation_cache
 from crossover_jax.trainer.files.storage import Storage, open_storage
 from crossover_jax.trainer.hardware.environment import prepare_gpus
+from crossover_jax.trainer.hardware.grant import require_granted_accelerators
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.processes.log import LOG, close_log, log_traceback
@@ -65,6 +66,7 @@ class Run:
         self._resources = contextlib.ExitStack()
 
     def __enter__(self) -> "Run":
+        require_granted_accelerators()
         if self.options.wandb is not None:
             tracking.library()  # raises now instead of after the set-up
         self._resources.enter_context(changes.scope())
@@ -110,6 +112,7 @@ class Run:
                     self.storage.lock()
             self._require_same_checkpoints()
             self.storage.start()
+            turn_off_unless_shared()
             yield
         if is_saved and not self.preemption.can_be_asked:
             processes.say(

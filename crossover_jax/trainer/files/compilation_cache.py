@@ -14,10 +14,12 @@ from typing import Any
 
 import filelock
 import jax
+import numpy as np
 from jax.experimental.compilation_cache.compilation_cache import reset_cache
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.files import cache
+from crossover_jax.trainer.files.sharing import is_shared
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.processes.join import keep_xla_caches_off_buckets
 
@@ -42,13 +44,36 @@ def use_compilation_cache() -> pathlib.Path | None:
     processes.avoid_cache_on_cpus()
     keep_xla_caches_off_buckets()
     is_left_to_us = jax.config.values[IS_ENABLED] and jax.config.values[DIRECTORY] is None
-    # Only process 0 writes. Without a shared folder, the others would compile alone, and GPUs autotune together.
+    # Several processes need a shared folder: see `turn_off_unless_shared`.
     folder = _open_folder() if is_left_to_us and jax.process_count() == 1 else None
     if folder is not None:
         for name, value in _our_options(folder).items():
             changes.set_jax_option(name, value)
     reset_cache()
     return folder
+
+
+def turn_off_unless_shared() -> None:
+    """Turn the user's cache off unless all processes have the same. All must call this, before they compile a model.
+
+    Only process 0 writes the cache. If it alone found the step there, the others would wait for its share of XLA's
+    autotuning on GPUs, for a day and without an error.
+    """
+    if jax.process_count() == 1:
+        return
+    directory = (jax.config.values[IS_ENABLED] and jax.config.values[DIRECTORY]) or ""
+    is_url = "://" in directory
+    # Hosts may mount one folder under different paths, but a bucket has one name.
+    kind = zlib.crc32(directory.encode()) if is_url else int(bool(directory))
+    kinds = processes.fetch(np.array([kind], np.uint32))
+    if len(set(kinds.tolist())) == 1 and (is_url or not directory or is_shared(pathlib.Path(directory))):
+        return
+    processes.say(
+        "WARNING: compiled programs are not kept: JAX_COMPILATION_CACHE_DIR must be one folder that all processes "
+        f"share and process 0 can write, got {directory or None} here. Name a folder that all hosts mount, or a bucket."
+    )
+    changes.set_jax_option(IS_ENABLED, False)
+    reset_cache()
 
 
 def add_checksums(folder: pathlib.Path | None) -> None:

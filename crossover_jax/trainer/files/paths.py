@@ -6,6 +6,7 @@ import pathlib
 import re
 
 from etils import epath
+from etils.epath import backend
 
 URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):/+")  # also with one slash, because pathlib collapses two
 RunPath = pathlib.Path | epath.Path
@@ -63,4 +64,8 @@ def _list_afresh() -> None:
     """gcsfs would answer from listings that it has cached, which lack what other processes have written since."""
     import fsspec.config
 
-    fsspec.config.conf.setdefault("gcs", {})["use_listings_cache"] = False
+    options = fsspec.config.conf.setdefault("gcs", {})
+    if options.get("use_listings_cache", True):
+        options["use_listings_cache"] = False
+        # etils keeps its first client, which the caller or JAX's cache may have made. It has no public way to drop it.
+        backend.fsspec_backend._get_filesystem.cache_clear()

@@ -160,3 +160,20 @@ def test_without_the_extra_a_bucket_says_what_to_install(monkeypatch):
     monkeypatch.setattr(paths.importlib.util, "find_spec", lambda name: None)
     with pytest.raises(ValueError, match=r"gs://b/run, which needs the extra `gcs`"):
         paths.run_path("workdir", "gs://b/run")
+
+
+def test_listings_are_fresh_also_if_the_caller_has_used_a_bucket_first(bucket):
+    program = f"""
+import gcsfs
+from etils import epath
+from crossover_jax.trainer.files.paths import run_path
+
+(epath.Path("{bucket}") / "first").write_text("1")
+folder = run_path("workdir", "{bucket}")
+list(folder.iterdir())
+with gcsfs.GCSFileSystem(skip_instance_cache=True).open("{bucket}/second", "w") as file:
+    file.write("2")
+print(*sorted(path.name for path in folder.iterdir()))
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert done.stdout == "first second\n"

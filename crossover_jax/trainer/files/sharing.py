@@ -1,0 +1,26 @@
+"""Whether the processes of a run, which may be on many hosts, see the same folder."""
+
+import contextlib
+import os
+import pathlib
+import secrets
+
+import numpy as np
+
+from crossover_jax.trainer import processes
+
+
+def is_shared(folder: pathlib.Path) -> bool:
+    """Whether all processes see in their `folder` what process 0 writes into its own. All must call this."""
+    # A new name each time: NFS remembers for a minute that a file was missing.
+    mark = folder / f"shared.{processes.fetch(np.array([secrets.randbits(32)], np.uint32))[0]}"
+    if processes.is_first():
+        with contextlib.suppress(OSError):  # then nobody sees it
+            folder.mkdir(parents=True, exist_ok=True)
+            mark.touch()
+    processes.barrier()
+    is_missing = processes.any_process(not os.path.exists(mark))
+    if processes.is_first():
+        with contextlib.suppress(OSError):
+            mark.unlink()
+    return not is_missing
