@@ -18,7 +18,10 @@ class Step(NamedTuple):
     began: float  # `time.perf_counter()` before the step
 
 
-StepHook = Callable[[Step], None]
+# What a step's hook returns to have a checkpoint written after that step. It must do so on all processes.
+SAVE = object()
+
+StepHook = Callable[[Step], object]
 MetricsHook = Callable[[Row], object]
 CheckpointHook = Callable[[int, RunPath], object]  # of the step and the folder
 

@@ -1,15 +1,47 @@
 """The rules of the recipe for a run's length. A mesh applies them once, and islands whenever a site joins."""
 
+import math
+
 from ml_collections import ConfigDict
+
+from crossover_jax.trainer import processes
 
 MIN_STEPS = 64
 WARMUP_STEPS = 10
 MAX_WARMUP = 0.1
+MAX_STRETCH = 3  # times the preset's epochs; beyond it, a model begins to memorize its examples
 
 
 def fitted_epochs(preset_epochs: float, num_examples: float, batch_size: float) -> float:
     """The preset's epochs, or more to reach `MIN_STEPS`: Adam moves a weight by steps, whatever their batch."""
     return max(preset_epochs, MIN_STEPS * batch_size / num_examples)
+
+
+def warn_of_few_examples(
+    preset_epochs: float, num_examples: float, batch_size: float, *, unit: str, num_parts: int, part: str
+) -> None:
+    """Warn if `fitted_epochs` are far more than the preset's, and say which smaller run the examples would suit.
+
+    The batch grows with its `num_parts`, each of which is a `part`, such as a device. One part cannot become fewer.
+
+    >>> warn_of_few_examples(1, 1000, 256, unit="chats", num_parts=256, part="device")
+    WARNING: 1,000 chats are too few for 256 devices: 64 steps of 256 take 17 epochs, so the model may overfit.
+    32 devices would do. Else add data, or limit `config.epochs`.
+    """
+    epochs = fitted_epochs(preset_epochs, num_examples, batch_size)
+    most_epochs = MAX_STRETCH * preset_epochs
+    if epochs <= most_epochs or num_parts == 1:
+        return
+    most_parts = int(num_parts * most_epochs / epochs)
+    if most_parts > 1:
+        advice = f"{2 ** (most_parts.bit_length() - 1)} {part}s would do"  # a power of two, as clusters come
+    else:
+        advice = f"1 {part} would do" if most_parts else f"1 {part} would repeat them least"
+    processes.say(
+        f"WARNING: {num_examples:,.0f} {unit} are too few for {num_parts} {part}s: {MIN_STEPS} steps of "
+        f"{batch_size:,.0f} take {math.ceil(epochs)} epochs, so the model may overfit. {advice}. Else add data, or "
+        "limit `config.epochs`."
+    )
 
 
 def fitted_warmup(schedule: ConfigDict, num_steps: int) -> float:
