@@ -109,7 +109,7 @@ test-rest: .venv/for-tests .venv/for-gpu-compiler
 
 # The library on the newest JAX: its quick tests, and users' programs through every pass over jaxprs.
 test-newest: .venv/for-newest
-	$(NEWEST_PYTEST) --tier=quick tests --ignore=tests/trainer --ignore=tests/jaxpr
+	$(NEWEST_PYTEST) --tier=quick $$(grep -Eo '^tests/[^:]+' tests/quick.txt | grep -Ev '^tests/(trainer|jaxpr)/' | uniq)
 	$(NEWEST_PYTEST) -m 'not slow and not tools' tests/jaxpr
 
 # All tests, in parts that also run alone. build/PART.xml has the duration of each test.
