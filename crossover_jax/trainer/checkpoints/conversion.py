@@ -11,7 +11,7 @@ from ml_collections import ConfigDict
 
 from crossover_jax.algorithms.adam import ScaleByGossipAdamState
 from crossover_jax.trainer.configs.keys import ALGORITHMS, DEFAULTS, OPTIMIZERS
-from crossover_jax.trainer.core.optimizers import make_optimizer
+from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_for_allreduce
 from crossover_jax.trainer.core.program import Program, program_of
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.user_code import is_user_code
@@ -21,7 +21,7 @@ PyTree = Any
 
 def can_convert(was: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
     """Whether a run with the settings `was` goes on as AllReduce, with an optimizer that has the same moments."""
-    optimizer = "adamw" if was["optimizer"] == "gossip_adamw" else was["optimizer"]
+    optimizer = optimizer_for_allreduce(was["optimizer"])
     has_same_chain = now["optimizer"] == optimizer and (was["clip_norm"] is None) == (now["clip_norm"] is None)
     return now["algorithm"] == "allreduce" != was["algorithm"] and not is_user_code(was["algorithm"]) and has_same_chain
 

@@ -17,7 +17,8 @@ from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, omissions
 from crossover_jax.trainer.checkpoints.conversion import Conversion, can_convert
 from crossover_jax.trainer.checkpoints.errors import common_cause
-from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, KEYS, keys_with
+from crossover_jax.trainer.configs.keys import KEYS, key_in_effect, keys_with
+from crossover_jax.trainer.core.optimizers import optimizer_for_allreduce
 from crossover_jax.trainer.core.program import Program, first_state
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
@@ -255,9 +256,8 @@ def _warn_of_differences(now: dict[str, Any], provenance: dict[str, Any], record
 def _changed_keys(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
     """The keys that differ and matter, without those that only follow from another."""
     was = {key: value for key, value in completed(was).items() if key in now or key in was}
-    optimizers = was.get("optimizer"), now.get("optimizer")
-    if set(optimizers) <= set(ADAMS) and len(set(optimizers)) == 2:  # the hyperparameters have moved to another group
-        for old, new in ([f"{name}.{key}" for name in optimizers] for key in ADAM_KEYS):
+    for old in [key for key in was if key.startswith(f"{was.get('optimizer')}.")]:
+        if (new := key_in_effect(old, now.get("optimizer", ""))) != old:  # it has moved to another optimizer's group
             was |= {new: was[old], old: now[old]}
     changed = [key for key in {**was, **now} if was.get(key) != now.get(key)]
     changed = [key for key in changed if key not in keys_with(on_resume="free")]
@@ -267,7 +267,7 @@ def _changed_keys(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
         if key.follows:  # a commit counts only if both configs have one, of the same repository
             return None in (was.get(name), now.get(name)) or any(cause in changed for cause in key.follows)
         if name == "optimizer":
-            return optimizers == ("gossip_adamw", "adamw") and now["algorithm"] == "allreduce"
+            return now["algorithm"] == "allreduce" and now["optimizer"] == optimizer_for_allreduce(was["optimizer"])
         return "algorithm" in changed and any(reader.cause == "algorithm" for reader in key.unmet_readers(now))
 
     return [name for name in changed if name not in KEYS or not follows_another(name)]

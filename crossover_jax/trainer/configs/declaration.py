@@ -49,8 +49,8 @@ class Key:
       on_resume: whether it must be the "same", is "free" to differ, or may differ with a "resize" (--resume_workers).
       is_layout: whether a resume on other devices chooses it anew.
       is_exchange: whether --link chooses it.
-      scope: who has a value of their own. Each "host"; each "site"; the "run", whose value an island takes by --join;
-        or the run's "terms", in which islands that differ refuse each other.
+      scope: where the value may differ. "host": between hosts. "site": between islands. "run": nowhere, and an island
+        that joins copies it. "terms": nowhere, and islands that differ refuse to connect.
     """
 
     name: str

@@ -36,11 +36,8 @@ CHECKPOINTS = _strict("a run with `config.checkpoint.every`", "checkpoint.every"
 BY_TIME = -1  # as `checkpoint.every`
 TIMED = Reader("a run with --config.checkpoint.every=-1", "checkpoint.every", lambda every: every == BY_TIME)
 ROLLBACKS = _strict("a run with --config.on_nan=rollback", "on_nan", lambda action: action == "rollback")
-RELATIVE = _strict(
-    "the algorithm 'crossover', 'multi_gossip' or 'outer'",
-    "algorithm",
-    lambda name: name in ("crossover", "multi_gossip", "outer"),
-)
+WITH_DIFFERENCES = ("crossover", "multi_gossip", "outer")  # the algorithms that read the key `differences`
+RELATIVE = _strict(f"the algorithm {' or '.join(WITH_DIFFERENCES)}", "algorithm", lambda name: name in WITH_DIFFERENCES)
 MESH = _strict("a run of `train`, not an island,", "is_island", lambda is_island: not is_island)
 ISLANDS = Reader("an island", "is_island")
 PEERS = Reader("a run of several workers", "has_peers")
@@ -408,6 +405,16 @@ SHORT = {
     "link": "link",
     "algorithm": "algorithm",
 }
+
+
+def key_in_effect(key: str, optimizer: str) -> str:
+    """The key from which a run with this optimizer reads what was set as `key`.
+
+    >>> key_in_effect("adamw.b2", "gossip_adamw"), key_in_effect("adamw.b2", "sgd")
+    ('gossip_adamw.b2', 'adamw.b2')
+    """
+    prefix, _, name = key.partition(".")
+    return f"{optimizer}.{name}" if prefix in ADAMS and optimizer in ADAMS and name in ADAM_KEYS else key
 
 
 def keys_with(**fields: object) -> list[str]:

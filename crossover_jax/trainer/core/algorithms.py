@@ -1,7 +1,7 @@
-"""The trainer's algorithms by name, one `Recipe` for each. Each is made from its own group of config keys."""
+"""The trainer's algorithms by name, one definition for each. Each is made from its own group of config keys."""
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import jax
@@ -12,8 +12,9 @@ import optax
 import crossover_jax as cj
 from crossover_jax import topology
 from crossover_jax.trainer import models, user_code
+from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
 from crossover_jax.trainer.core import others
-from crossover_jax.trainer.core.recipe import Keys, Recipe, user_recipe
+from crossover_jax.trainer.core.definitions import AlgorithmDefinition, Keys, user_algorithm
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import count_parameters
 
@@ -40,20 +41,20 @@ def make_algorithm(
         options = config.algorithm_options.to_dict()
     if sends_differences(config, task):
         options |= {"relative": True, "reference_dtype": reference_dtype(task)}
-    return recipe_of(config).build(optimizer, config.num_workers, params, specs, **options)
+    return algorithm_definition(config).build(optimizer, config.num_workers, params, specs, **options)
 
 
-def recipe_of(config: ml_collections.ConfigDict) -> Recipe:
+def algorithm_definition(config: ml_collections.ConfigDict) -> AlgorithmDefinition:
     """The record of the chosen algorithm, ours or the user's."""
     name = config["algorithm"]
     if user_code.is_user_code(name):
-        return user_recipe(name)
-    return as_recipe(ALGORITHMS[name])
+        return user_algorithm(name)
+    entry = ALGORITHMS[name]  # a program may have put a bare function there
+    return entry if isinstance(entry, AlgorithmDefinition) else AlgorithmDefinition(entry, acts_alone=True, cycle=None)
 
 
-def as_recipe(entry: Callable[..., cj.Algorithm]) -> Recipe:
-    """A program may have put a bare function into `ALGORITHMS`."""
-    return entry if isinstance(entry, Recipe) else Recipe(entry, acts_alone=True, cycle=None)
+recipe_of = algorithm_definition
+Recipe = AlgorithmDefinition
 
 
 def narrow_wire(config: ml_collections.ConfigDict) -> str | None:
@@ -296,41 +297,38 @@ def _outer_cycle(keys: Keys) -> tuple[int, int]:
     return every, every
 
 
-ALGORITHMS: dict[str, Recipe] = {
-    "alone": Recipe(lambda optimizer, n, params, specs: cj.mix_after(optimizer, cj.chain())),  # nothing is sent
-    "allreduce": Recipe(
+ALGORITHMS: dict[str, AlgorithmDefinition] = {
+    "alone": AlgorithmDefinition(
+        lambda optimizer, n, params, specs: cj.mix_after(optimizer, cj.chain())
+    ),  # nothing is sent
+    "allreduce": AlgorithmDefinition(
         lambda optimizer, n, params, specs: cj.allreduce_sgd(optimizer, specs=specs),
         sends_gradients=True,
     ),
-    "local_sgd": Recipe(
+    "local_sgd": AlgorithmDefinition(
         lambda optimizer, n, params, specs, **keys: cj.local_sgd(optimizer, specs=specs, **keys),
         cycle=lambda keys: (keys["local_steps"], keys["local_steps"]),
     ),
-    "d_psgd": Recipe(lambda optimizer, n, params, specs: cj.d_psgd(optimizer, n, specs=specs), gossips=_always),
-    "sgp": Recipe(
+    "d_psgd": AlgorithmDefinition(
+        lambda optimizer, n, params, specs: cj.d_psgd(optimizer, n, specs=specs), gossips=_always
+    ),
+    "sgp": AlgorithmDefinition(
         lambda optimizer, n, params, specs, **keys: cj.sgp(optimizer, n, specs=specs, **keys), gossips=_always
     ),
-    "crossover": Recipe(
+    "crossover": AlgorithmDefinition(
         _crossover,
         gossips=lambda keys: keys["local_steps"] == 1,
-        takes_differences=True,
         sends_momentum=lambda keys: keys["momentum_rounds"] is not None,
         cycle=_crossover_cycle,
     ),
-    "crossover_phases": Recipe(_crossover_phases, gossips=_always),
-    "multi_gossip": Recipe(_multi_gossip, gossips=_always, takes_differences=True),
-    "crossover_paper": Recipe(_crossover_paper, gossips=_always),
-    "outer": Recipe(
-        _outer,
-        acts_alone=True,
-        takes_differences=True,
-        cycle=_outer_cycle,
-    ),
-    "noloco": Recipe(_noloco, acts_alone=True, cycle=lambda keys: (keys["every"], keys["every"])),
-    "des_loc": Recipe(
+    "crossover_phases": AlgorithmDefinition(_crossover_phases, gossips=_always),
+    "multi_gossip": AlgorithmDefinition(_multi_gossip, gossips=_always),
+    "crossover_paper": AlgorithmDefinition(_crossover_paper, gossips=_always),
+    "outer": AlgorithmDefinition(_outer, acts_alone=True, cycle=_outer_cycle),
+    "noloco": AlgorithmDefinition(_noloco, acts_alone=True, cycle=lambda keys: (keys["every"], keys["every"])),
+    "des_loc": AlgorithmDefinition(
         _des_loc,
         sends_momentum=lambda keys: True,
         cycle=lambda keys: (keys["every"], keys["every"] * math.lcm(keys["first_every"], keys["second_every"])),
     ),
 }
-WITH_DIFFERENCES = tuple(name for name, recipe in ALGORITHMS.items() if recipe.takes_differences)

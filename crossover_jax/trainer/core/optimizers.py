@@ -1,5 +1,6 @@
 """The trainer's optimizers by name, and their schedule."""
 
+import inspect
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -12,6 +13,7 @@ from jax import lax
 
 import crossover_jax as cj
 from crossover_jax._base.promotion import with_standard_promotion
+from crossover_jax.trainer.core.definitions import OptimizerDefinition
 from crossover_jax.trainer.models import HEAD
 
 PyTree = Any
@@ -45,13 +47,23 @@ def optimizer_at(config: ml_collections.ConfigDict, rate: ScalarOrSchedule) -> o
     """The optimizer of `make_optimizer`, with the same state, at a learning rate that the caller gives.
 
     `rate` is a schedule, or a number, which may be traced. `config.schedule` is not read. Raises `ValueError` for
-    LARS, whose weight decay follows that schedule.
+    an optimizer that needs that schedule, as LARS does for its weight decay.
     """
-    if config.optimizer == "lars":
-        raise ValueError("`config.optimizer` must not be 'lars' at a given rate: its weight decay needs the schedule.")
+    if optimizer_definition(config).needs_schedule:
+        raise ValueError(f"`config.optimizer` must not be {config.optimizer!r} at a given rate: it needs the schedule.")
     if callable(rate):
         return _chain(config, rate, None)
     return _chain(config, lambda count: rate, None)  # for a plain number, optax would keep no count in the state
+
+
+def optimizer_definition(config: ml_collections.ConfigDict) -> OptimizerDefinition:
+    """The record of the chosen optimizer."""
+    return OPTIMIZERS[config.optimizer]
+
+
+def optimizer_for_allreduce(name: str) -> str:
+    """The optimizer `name`, or the one that replaces it where it would see the average gradient."""
+    return OPTIMIZERS[name].with_allreduce or name
 
 
 def learning_rate_schedule(config: ml_collections.ConfigDict, num_steps: int) -> optax.Schedule:
@@ -63,7 +75,13 @@ def _chain(
     config: ml_collections.ConfigDict, rate: Callable, scheduled: Callable[[float], optax.Schedule] | None
 ) -> optax.GradientTransformation:
     clip = [] if config.clip_norm is None else [optax.clip_by_global_norm(config.clip_norm)]
-    optimizer = OPTIMIZERS[config.optimizer](rate, scheduled, config.num_workers, **config[config.optimizer])
+    definition = optimizer_definition(config)
+    keys = dict(config[config.optimizer])
+    if definition.needs_schedule:
+        keys["scheduled"] = scheduled
+    if "num_workers" in inspect.signature(definition.build).parameters:
+        keys["num_workers"] = config.num_workers
+    optimizer = definition.build(rate, **keys)
     if config.relative_steps:
         optimizer = _with_relative_steps(optimizer)
     return with_standard_promotion(optax.chain(*clip, optimizer, cj.track_finite()))
@@ -109,32 +127,19 @@ def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float
     return optax.schedules.join_schedules([rise, fall], [warmup])
 
 
-def _sgd(rate, scheduled, num_workers, *, momentum, nesterov, weight_decay):
-    del scheduled, num_workers
+def _sgd(rate, *, momentum, nesterov, weight_decay):
     return optax.chain(
         optax.add_decayed_weights(weight_decay, mask=matrices),
         optax.sgd(rate, momentum=momentum, nesterov=nesterov),
     )
 
 
-def _lars(rate, scheduled, num_workers, *, weight_decay, average_norms, **own):
-    del num_workers
+def _lars(rate, *, scheduled, weight_decay, average_norms, **own):
     # As in the paper, weight decay follows the learning rate. Constant decay would dominate as the rate falls to zero.
     return lars(rate, weight_decay=scheduled(weight_decay), axis="worker" if average_norms else None, **own)
 
 
-def _adamw(rate, scheduled, num_workers, **own):
-    del scheduled, num_workers
-    return optax.adamw(rate, mask=matrices, **own)
-
-
-def _gossip_adamw(rate, scheduled, num_workers, **own):
-    del scheduled
-    return cj.gossip_adamw(rate, num_workers, mask=matrices, **own)
-
-
-def _oracle_adamw(rate, scheduled, num_workers, *, b1, b2, weight_decay):
-    del scheduled, num_workers
+def _oracle_adamw(rate, *, b1, b2, weight_decay):
     return optax.chain(
         scale_by_oracle_adam(b1, b2),
         optax.add_decayed_weights(weight_decay, mask=matrices),
@@ -142,8 +147,7 @@ def _oracle_adamw(rate, scheduled, num_workers, *, b1, b2, weight_decay):
     )
 
 
-def _muon(rate, scheduled, num_workers, *, beta, b2, weight_decay):
-    del scheduled, num_workers
+def _muon(rate, *, beta, b2, weight_decay):
     # Scaled to the length of AdamW's steps (arXiv:2502.16982), so that one learning rate fits both. Weight decay
     # applies to `matrices`; optax' own would also decay the scales of normalisation.
     muon = optax.contrib.muon(
@@ -151,18 +155,6 @@ def _muon(rate, scheduled, num_workers, *, beta, b2, weight_decay):
     )
     decay = optax.add_decayed_weights(weight_decay, mask=matrices)
     return optax.chain(muon, optax.scale(-1.0), decay, optax.scale_by_learning_rate(rate))
-
-
-# name -> (learning rate, peak -> schedule with that peak, number of workers, the keys of its group) -> optimizer
-OPTIMIZERS: dict[str, Callable[..., optax.GradientTransformation]] = {
-    "sgd": _sgd,
-    "lars": _lars,
-    "adamw": _adamw,
-    "gossip_adamw": _gossip_adamw,
-    "oracle_adamw": _oracle_adamw,
-    "muon": _muon,
-}
-DECAYS = ("cosine", "polynomial")
 
 
 def matrices(params: PyTree) -> PyTree:
@@ -238,3 +230,18 @@ def scale_by_oracle_adam(b1: float, b2: float, eps: float = 1e-8, axis: str = "w
         return steps, new._replace(mu=mu)
 
     return optax.GradientTransformation(adam.init, update)
+
+
+OPTIMIZERS: dict[str, OptimizerDefinition] = {
+    "sgd": OptimizerDefinition(_sgd, divisor="nothing"),
+    "lars": OptimizerDefinition(_lars, needs_schedule=True),
+    "adamw": OptimizerDefinition(
+        partial(optax.adamw, mask=matrices), divisor="second moment", with_gossip="gossip_adamw"
+    ),
+    "gossip_adamw": OptimizerDefinition(
+        partial(cj.gossip_adamw, mask=matrices), divisor="second moment", with_allreduce="adamw"
+    ),
+    "oracle_adamw": OptimizerDefinition(_oracle_adamw),  # it needs the gradients of all workers
+    "muon": OptimizerDefinition(_muon, divisor="norm", own_leaves=matrices_of_layers),
+}
+DECAYS = ("cosine", "polynomial")

@@ -13,7 +13,8 @@ from jax.sharding import PartitionSpec as P
 from crossover_jax._base.leaves import travels
 from crossover_jax.exchange.wire import Wire
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.core.algorithms import narrow_wire, own_keys, recipe_of, sends_differences
+from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
+from crossover_jax.trainer.core.algorithms import algorithm_definition, narrow_wire, own_keys, sends_differences
 from crossover_jax.trainer.task import Task
 
 PyTree = Any
@@ -26,8 +27,8 @@ class RoundingWatch:
     def __init__(self, config: ml_collections.ConfigDict, task: Task):
         has_reference = sends_differences(config, task) or own_keys(config).get("renew_every")
         self._wire = None if has_reference else narrow_wire(config)
-        recipe = recipe_of(config)
-        can_send_differences = recipe.takes_differences and not recipe.sends_momentum(own_keys(config))
+        sends_momentum = algorithm_definition(config).sends_momentum(own_keys(config))
+        can_send_differences = config.algorithm in WITH_DIFFERENCES and not sends_momentum
         self._remedy = (
             "--config.differences=True or more bits per value" if can_send_differences else "more bits per value"
         )

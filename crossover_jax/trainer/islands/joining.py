@@ -15,7 +15,7 @@ from crossover_jax.islands.stream import OtherVersion
 from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.configs.config import Setting, as_given, given_values, is_open, put
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import ADAMS, KEYS, SITE_RECIPE
+from crossover_jax.trainer.configs.keys import KEYS, SITE_RECIPE, key_in_effect
 from crossover_jax.trainer.files.paths import run_path
 from crossover_jax.trainer.settings.checks import as_json, completed
 
@@ -63,9 +63,7 @@ def config_of_run(
         key: ABSENT for key in mine if key.startswith("model.options.") and key not in told and not _is_own(key, own)
     }
     for key in given_values(own).keys() & taken.keys() & mine.keys():
-        is_shared = key.startswith(ADAMS) and told["optimizer"] in ADAMS
-        runs_key = f"{told['optimizer']}.{key.partition('.')[2]}" if is_shared else key
-        if mine[key] not in (None, told.get(runs_key)):
+        if mine[key] not in (None, told.get(key_in_effect(key, told["optimizer"]))):
             processes.say(f"WARNING: --config.{key}={mine[key]} has no effect: --join takes the run's value.")
     for key, value in taken.items():
         if key.startswith("model.options."):

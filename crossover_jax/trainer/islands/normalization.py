@@ -16,6 +16,7 @@ import optax
 
 from crossover_jax.algorithms.adam import ScaleByGossipAdamState
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.core.optimizers import optimizer_definition
 
 PyTree = Any
 DECAY = 0.9  # of the mean gradient norm
@@ -26,7 +27,7 @@ class Normalization:
 
     def __init__(self, config: ml_collections.ConfigDict):
         self.factor = 1.0
-        self._optimizer = config.optimizer
+        self._divisor = optimizer_definition(config).divisor
         self._clip_norm = config.clip_norm or math.inf
         self._b2 = config[config.optimizer].get("b2")
         self._num_islands = config.num_workers
@@ -39,9 +40,9 @@ class Normalization:
             return
         self._norm = norm if self._norm is None else DECAY * self._norm + (1 - DECAY) * norm
         factor = max(1.0, self._norm / self._clip_norm)
-        if self._optimizer == "muon":
+        if self._divisor == "norm":
             factor = self._norm
-        elif self._optimizer != "sgd":
+        elif self._divisor == "second moment":
             (moments,) = filter(_is_adam, jax.tree.leaves(optimizer_state, is_leaf=_is_adam))
             factor *= float(np.mean(processes.fetch(_denominator(moments, self._b2, self._num_islands))))
         if 0 < factor < math.inf:

@@ -16,7 +16,7 @@ from crossover_jax.trainer import data, processes, tasks
 from crossover_jax.trainer.configs.keys import DEFAULTS
 from crossover_jax.trainer.core.algorithms import CUTS, ROWS, narrow_wire, sends_differences
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
-from crossover_jax.trainer.core.optimizers import make_schedule, optimizer_at
+from crossover_jax.trainer.core.optimizers import make_schedule, optimizer_at, optimizer_definition
 from crossover_jax.trainer.core.program import (
     Program,
     abstract_batch,
@@ -82,7 +82,7 @@ def check_island_settings(config: ml_collections.ConfigDict) -> None:
     """Raise `ValueError` for a setting that a mesh may have, and islands may not."""
     if config.algorithm != "crossover":
         raise ValueError(f"`config.algorithm` must be 'crossover' for islands, got {config.algorithm!r}.")
-    if config.optimizer in ("lars", "oracle_adamw"):  # one needs the schedule, the other the gradients of all workers
+    if optimizer_definition(config).divisor is None:
         raise ValueError(f"`config.optimizer` must be one that an island can run alone, got {config.optimizer!r}.")
     for key, reader in unread_keys(config, is_island=True):
         if reader.cause == "is_island":

@@ -73,7 +73,7 @@ def fit_to_examples(config: ConfigDict, num_examples: int, cluster: Cluster, fix
 
 
 def _has_choices(config: ConfigDict, cluster: Cluster) -> bool:
-    """A length in steps counts the preset's batches, so those stay."""
+    """Whether batch size and length may be fitted. Not with `steps`: another batch size would train more or less."""
     if not _has_recipe(config) or config.steps is not None:
         return False
     if cluster.is_island:  # a newcomer has choices in a run that has begun

@@ -20,9 +20,9 @@ from crossover_jax.trainer.configs.config import Config, Setting, choose, given_
 from crossover_jax.trainer.configs.declaration import ABSENT, Reader
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
+from crossover_jax.trainer.core.definitions import load_function
 from crossover_jax.trainer.core.exchange_bytes import traced_update
-from crossover_jax.trainer.core.optimizers import DECAYS, OPTIMIZERS
-from crossover_jax.trainer.core.recipe import load_function
+from crossover_jax.trainer.core.optimizers import DECAYS, OPTIMIZERS, optimizer_definition
 
 CHOICES = {"algorithm": ALGORITHMS, "optimizer": OPTIMIZERS, "schedule.decay": DECAYS}  # keys that choose a group
 UNRECORDED = {name: key.unrecorded for name, key in KEYS.items() if key.unrecorded is not ABSENT}
@@ -123,7 +123,8 @@ def disown_defaults(config: ml_collections.ConfigDict) -> None:
 def check_settings(config: ml_collections.ConfigDict) -> None:
     """Raise `ValueError` for the first setting that is invalid for any data and machine."""
     check_values(config)
-    _check_names(config)
+    if _is_builtin(config):
+        _check_names(config)
     for key, (holds, requirement) in _joint_requirements(config).items():
         if not holds:
             raise ValueError(f"`config.{key}` must be {requirement}, got {config[key]!r}.")
@@ -145,6 +146,9 @@ def check_values(config: ml_collections.ConfigDict) -> None:
             require_known(f"config.{name}", value, key.check.choices)
         none = "None or " if key.is_optional and key.if_none != "chosen" else ""
         raise ValueError(f"`config.{name}` must be {none}{key.check.requirement}, got {value!r}.")
+    for name in ("algorithm", "optimizer"):
+        if name == "optimizer" or not user_code.is_user_code(config[name]):
+            require_known(f"config.{name}", config[name], CHOICES[name])
 
 
 def unread_keys(config: ml_collections.ConfigDict, **facts: bool) -> Iterator[tuple[str, Reader]]:
@@ -212,25 +216,20 @@ def require_known(key: str, name: str, names: Iterable[str]) -> None:
 
 
 def _check_names(config: ml_collections.ConfigDict) -> None:
-    known: dict[str, Iterable[str]] = {}
-    if _is_builtin(config):
-        if "/" in config.model.name:
-            raise ValueError(
-                f"`--data` must be given with the model {config.model.name}, got none: name a folder of images, or "
-                "files of text."
-            )
-        known |= {"dataset.name": data.DATASETS, "model.name": models.MODELS}
-    known |= CHOICES
-    if user_code.is_user_code(config.algorithm):
-        del known["algorithm"]
-    for key, names in known.items():
-        require_known(f"config.{key}", config[key], names)
+    if "/" in config.model.name:
+        raise ValueError(
+            f"`--data` must be given with the model {config.model.name}, got none: name a folder of images, or files "
+            "of text."
+        )
+    require_known("config.dataset.name", config.dataset.name, data.DATASETS)
+    require_known("config.model.name", config.model.name, models.MODELS)
 
 
 def _joint_requirements(config: ml_collections.ConfigDict) -> dict[str, tuple[bool, str]]:
     """For each key whose range depends on others, whether its value is valid, and what it must be."""
     schedule = config.schedule
     of_text = config.dataset.name == "text"
+    other = optimizer_definition(config).with_allreduce
     return {
         "model.name": (
             (config.model.name == "decoder") == of_text or not _is_builtin(config),
@@ -243,8 +242,8 @@ def _joint_requirements(config: ml_collections.ConfigDict) -> dict[str, tuple[bo
             "from 0 to 1 minus the warm-up",
         ),
         "optimizer": (
-            (config.algorithm, config.optimizer) != ("allreduce", "gossip_adamw"),
-            "another, such as 'adamw', with --config.algorithm=allreduce, whose optimizer sees the average gradient",
+            config.algorithm != "allreduce" or other is None,
+            f"another, such as {other!r}, with --config.algorithm=allreduce, whose optimizer sees the average gradient",
         ),
         "checkpoint.every": (
             config.checkpoint.every is not None or config.on_nan != "rollback",

@@ -10,9 +10,9 @@ from crossover_jax.costs import plan
 from crossover_jax.trainer import models, processes, tasks
 from crossover_jax.trainer.configs.config import basis, given_values, is_given, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, BY_TIME, DEFAULTS, KEYS, OPTION_GROUPS
-from crossover_jax.trainer.core.algorithms import own_keys, recipe_of, sends_differences
-from crossover_jax.trainer.core.optimizers import matrices, matrices_of_layers
+from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS, OPTION_GROUPS, key_in_effect
+from crossover_jax.trainer.core.algorithms import algorithm_definition, own_keys, sends_differences
+from crossover_jax.trainer.core.optimizers import matrices, optimizer_definition
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.settings.checks import as_json, flat_settings, is_left_to_task
 from crossover_jax.trainer.settings.task_summary import report_task
@@ -52,7 +52,7 @@ def facts_of(config: ConfigDict, task: Task, params: PyTree, *, is_island: bool)
     is_own = tasks.kind_of(config).is_user_code
     return {
         "is_island": is_island,
-        "has_peers": config.num_workers > 1 or is_island or recipe_of(config).acts_alone,
+        "has_peers": config.num_workers > 1 or is_island or algorithm_definition(config).acts_alone,
         "has_text": has_text,
         "can_augment": task.preprocess is not None if is_own else not has_text,
         "has_language_model": model is not None,
@@ -76,14 +76,13 @@ def without_effect(config: ConfigDict, facts: Mapping[str, bool]) -> dict[str, s
     present = settings(config)
     reasons = {}
     for key, value in given_values(config).items():
-        group, _, name = key.partition(".")
-        read_key = f"{config.optimizer}.{name}" if {group, config.optimizer} <= {*ADAMS} and name in ADAM_KEYS else key
+        read_key = key_in_effect(key, config.optimizer)
         if key not in run:
             reasons[key] = f"it was set for another model than {config.model.name}"
         elif key not in KEYS:
             if config.task is None and not key.startswith(OPTION_GROUPS):
                 reasons[key] = "the trainer has no such key"
-        elif value is None or (name == "weight_decay" and value == run[read_key] == 0):
+        elif value is None or (key.endswith(".weight_decay") and value == run[read_key] == 0):
             continue
         elif (readers := KEYS[read_key].unmet_readers(run)) and not is_left_to_task(config, key):
             reasons[key] = f"only {readers[0].description} would read it"
@@ -113,8 +112,11 @@ def _choices(config: ConfigDict) -> Iterator[str]:
         if before is None or key not in DEFAULTS:
             continue
         if KEYS[key].unmet_readers(values):
-            is_shared = config.optimizer in ADAMS and key.startswith(ADAMS)
-            if before.origin == "preset" and before.value != entry.value and not is_shared:
+            if (
+                before.origin == "preset"
+                and before.value != entry.value
+                and key_in_effect(key, config.optimizer) == key
+            ):
                 dropped.append(f"{key}={before.value}")
         elif entry.origin == "stored" and before.value not in (None, entry.value) and KEYS[key].unrecorded is ABSENT:
             is_as_new_run = key in ("round_up_steps", "fitted") or (key, entry.value) == ("checkpoint.every", BY_TIME)
@@ -141,10 +143,11 @@ def _choices(config: ConfigDict) -> Iterator[str]:
             f"recipe: relative_steps=True: a step moves pretrained layers by at most about "
             f"{config.schedule.learning_rate:g} of their weights' size{frozen}"
         )
-    if config.optimizer == "gossip_adamw" and settings(config)["optimizer"].origin == "chosen" and config.link is None:
+    plain = optimizer_definition(config).with_allreduce
+    if plain is not None and settings(config)["optimizer"].origin == "chosen" and config.link is None:
         yield (
-            "taking gossip_adamw, with which gossip needs no higher learning rate; --config.optimizer=adamw holds one "
-            "copy of the trained weights less"
+            f"taking {config.optimizer}, with which gossip needs no higher learning rate; --config.optimizer={plain} "
+            "holds one copy of the trained weights less"
         )
 
 
@@ -155,11 +158,12 @@ def _partial_effects(config: ConfigDict, params: PyTree, num_steps: int | None) 
     def count(mask: PyTree) -> int:
         return sum(leaf.size for leaf, is_in in zip(leaves, structure.flatten_up_to(mask), strict=True) if is_in)
 
-    num_weights = count(matrices_of_layers(params)) if config.optimizer == "muon" else total
+    own_leaves = optimizer_definition(config).own_leaves
+    num_weights = total if own_leaves is None else count(own_leaves(params))
     if num_weights < total:
         yield (
-            f"{'note' if num_weights else 'WARNING'}: muon updates only the matrices in a decoder's layers, here "
-            f"{num_weights:,} of {total:,} parameters; AdamW with Nesterov momentum updates the others"
+            f"{'note' if num_weights else 'WARNING'}: {config.optimizer} updates only the matrices in a decoder's "
+            f"layers, here {num_weights:,} of {total:,} parameters; AdamW with Nesterov momentum updates the others"
         )
     decay = f"{config.optimizer}.weight_decay"
     num_weights = count(matrices(params))
@@ -168,7 +172,7 @@ def _partial_effects(config: ConfigDict, params: PyTree, num_steps: int | None) 
     for key in ("log_every", "checkpoint.every"):
         if is_given(config, key) and (config[key] or config.period) < config.period:
             yield f"note: {key} is {config[key]}, but acts only after each period of {config.period} steps"
-    cycle = recipe_of(config).cycle
+    cycle = algorithm_definition(config).cycle
     if cycle is not None and num_steps is not None and (every := cycle(own_keys(config))[0]) > num_steps:
         yield f"WARNING: {config.algorithm} exchanges every {every} steps, so never in this run of {num_steps}."
 
@@ -177,4 +181,4 @@ def _gossips_once(config: ConfigDict) -> bool:
     """Whether each step has a single exchange of whole parameters, and the user has not chosen to send still less."""
     keys = own_keys(config)
     is_plain = keys.get("rounds", 1) == keys.get("stream", 1) == 1 and not keys.get("momentum_rounds")
-    return is_plain and config.link is None and recipe_of(config).gossips(keys)
+    return is_plain and config.link is None and algorithm_definition(config).gossips(keys)

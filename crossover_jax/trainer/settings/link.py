@@ -17,6 +17,7 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import choose, given_values, is_given, setting
 from crossover_jax.trainer.configs.keys import DEFAULTS, keys_with
 from crossover_jax.trainer.core import probe
+from crossover_jax.trainer.core.optimizers import optimizer_definition
 from crossover_jax.trainer.core.program import first_state, program_of, steps_of, train_batches
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
 from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step
@@ -101,7 +102,7 @@ def can_overlap(platform: str, num_workers: int) -> bool:
 
 def keys_of(advice: plan.Advice, config: ml_collections.ConfigDict) -> dict[str, Any]:
     """The values that spell the advice, or come closest to it with the user's algorithm. They omit the user's keys."""
-    needs_own_gradient = config.optimizer == "gossip_adamw" and setting(config, "optimizer").origin != "chosen"
+    needs_own_gradient = optimizer_definition(config).with_allreduce and setting(config, "optimizer").origin != "chosen"
     algorithm = "crossover" if advice.every is None else "outer"
     if is_given(config, "algorithm"):
         algorithm = config["algorithm"]
@@ -146,7 +147,7 @@ def measure(config: ml_collections.ConfigDict, task: Task, workers: Mesh | int) 
 def _suit_optimizer(config: ml_collections.ConfigDict, recorded: Recorded) -> None:
     """Gossip gets `gossip_adamw`. If plain AdamW must stay, it gets a higher rate, unless the user has set one."""
     choose_optimizer(config, config.num_workers, recorded)
-    is_too_slow = config.optimizer == "adamw" and gossips_at_every_step(config, config.num_workers)
+    is_too_slow = optimizer_definition(config).with_gossip and gossips_at_every_step(config, config.num_workers)
     rate = setting(config, "schedule.learning_rate")
     if is_too_slow and (rate.is_open or rate.origin == "chosen"):
         choose(config, "schedule.learning_rate", rate.value * min(math.sqrt(config.num_workers), RATE_FACTOR))

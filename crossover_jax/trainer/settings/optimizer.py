@@ -8,14 +8,15 @@ from ml_collections import ConfigDict
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.configs.config import basis, choose, is_given, is_open, setting, undo
 from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS
-from crossover_jax.trainer.core.algorithms import ALGORITHMS, own_keys, recipe_of
+from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, own_keys
+from crossover_jax.trainer.core.optimizers import optimizer_definition, optimizer_for_allreduce
 from crossover_jax.trainer.settings.checks import drop_unread
 from crossover_jax.trainer.settings.stored import Recorded, is_repeated
 
 
 def gossips_at_every_step(config: ConfigDict, num_workers: int) -> bool:
     """Whether workers are known to step with their own gradients, and to average the results at once."""
-    return num_workers > 1 and config.algorithm in ALGORITHMS and recipe_of(config).gossips(own_keys(config))
+    return num_workers > 1 and config.algorithm in ALGORITHMS and algorithm_definition(config).gossips(own_keys(config))
 
 
 def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -> None:
@@ -24,11 +25,11 @@ def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -
     if is_open(config, "optimizer") and recorded.has("optimizer"):
         choose(config, "optimizer", recorded.values["optimizer"], "stored")
     elif is_open(config, "optimizer") and config.optimizer in ADAMS and _follows_algorithm(config):
-        needs_gossip_adamw = gossips_at_every_step(config, num_workers) and not config.adamw.nesterov
-        choose(config, "optimizer", "gossip_adamw" if needs_gossip_adamw else "adamw")
+        is_gossip = gossips_at_every_step(config, num_workers) and not config.adamw.nesterov
+        choose(config, "optimizer", (is_gossip and optimizer_definition(config).with_gossip) or config["optimizer"])
     is_outranked = setting(config, "optimizer").rank < setting(config, "algorithm").rank
-    if (config.algorithm, config.optimizer) == ("allreduce", "gossip_adamw") and is_outranked:
-        choose(config, "optimizer", "adamw")
+    if config.algorithm == "allreduce" and is_outranked and optimizer_definition(config).with_allreduce:
+        choose(config, "optimizer", optimizer_for_allreduce(config["optimizer"]))
     share_hyperparameters(config, recorded)
     drop_unread(config)
 

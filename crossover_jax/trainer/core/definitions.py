@@ -1,0 +1,118 @@
+"""All that the trainer knows of an algorithm or an optimizer, each as one record, also for a function of the user's."""
+
+import dataclasses
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, Literal
+
+import optax
+
+import crossover_jax as cj
+from crossover_jax.trainer import user_code
+
+PyTree = Any
+Keys = Mapping[str, Any]  # the values of an algorithm's group in the config
+
+
+@dataclasses.dataclass(frozen=True)
+class AlgorithmDefinition:
+    """How an algorithm is built, and what it sends. `configs/keys.py` declares its keys.
+
+    Attributes:
+      build: `build(optimizer, num_workers, params, specs, **keys)`, for the shapes and sharding of one worker.
+        If it reads the key `differences`, it also takes `relative` and `reference_dtype`.
+      gossips: whether, with these keys, workers step with their own gradients and average the results at once.
+      acts_alone: whether it may change the training of a single worker.
+      sends_gradients: whether gradients travel instead of parameters.
+      sends_momentum: whether, with these keys, the optimizer's state travels too.
+      cycle: for these keys, the steps from one exchange to the next, and those after which the bytes sent repeat.
+        None: only the traced program tells.
+    """
+
+    build: Callable[..., cj.Algorithm]
+    gossips: Callable[[Keys], bool] = lambda keys: False
+    acts_alone: bool = False
+    sends_gradients: bool = False
+    sends_momentum: Callable[[Keys], bool] = lambda keys: False
+    cycle: Callable[[Keys], tuple[int, int]] | None = lambda keys: (1, 1)
+
+    def __call__(self, *args: Any, **keys: Any) -> cj.Algorithm:
+        return self.build(*args, **keys)
+
+
+@dataclasses.dataclass(frozen=True)
+class OptimizerDefinition:
+    """How an optimizer is built, and where it can run. `configs/keys.py` declares its keys.
+
+    Attributes:
+      build: `build(learning_rate, **keys)`. It gets `num_workers` too, if it has an argument of that name.
+      needs_schedule: whether `build` also takes `scheduled`, which makes the run's schedule for any peak.
+      divisor: what it divides gradients by, for which an island's weight makes up. None: an island cannot run it.
+      with_gossip: the optimizer that suits better where workers gossip at every step.
+      with_allreduce: the optimizer that must replace it where it would see the average gradient.
+      own_leaves: a tree that is None where it leaves a parameter to AdamW. None: it updates all.
+    """
+
+    build: Callable[..., optax.GradientTransformation]
+    needs_schedule: bool = False
+    divisor: Literal["nothing", "norm", "second moment"] | None = None
+    with_gossip: str | None = None
+    with_allreduce: str | None = None
+    own_leaves: Callable[[PyTree], PyTree] | None = None
+
+
+def user_algorithm(name: str) -> AlgorithmDefinition:
+    """The record of the function that `name` stands for. Nothing is loaded until it is built, and it may send anything.
+
+    The function takes the optimizer first. By name, it is given those of `num_workers`, `params` and `specs` that it
+    asks for, and `config.algorithm_options`.
+    """
+
+    def build(
+        optimizer: optax.GradientTransformation, num_workers: int, params: PyTree, specs: PyTree, /, **options: Any
+    ) -> cj.Algorithm:
+        function = load_function(name, options)
+        offered = {"num_workers": num_workers, "params": params, "specs": specs}
+        with user_code.located(f"the algorithm {name}"):
+            algorithm = function(optimizer, **{key: offered[key] for key in _asked_for(function)}, **options)
+        if not isinstance(algorithm, cj.Algorithm):
+            raise ValueError(
+                f"the algorithm {name} must return a `crossover_jax.Algorithm`, got {type(algorithm).__name__}: "
+                "return `Algorithm(init, update)`, or what `mix_after` gives, without `as_optax`."
+            )
+        return algorithm._replace(
+            init=user_code.locating(f"`init` of the algorithm {name}", algorithm.init),
+            update=user_code.locating(f"`update` of the algorithm {name}", algorithm.update),
+        )
+
+    return AlgorithmDefinition(
+        build, acts_alone=True, sends_gradients=True, sends_momentum=lambda keys: True, cycle=None
+    )
+
+
+def load_function(name: str, options: Keys) -> Callable[..., Any]:
+    """The user's function. Raises `ValueError` unless it can be called with what the trainer offers and `options`."""
+    function = user_code.load(name, "algorithm")
+    if not callable(function):
+        raise ValueError(
+            f"`algorithm` must be a function of the config's optimizer, got {type(function).__name__}: pass "
+            "`lambda optimizer, num_workers: ...`."
+        )
+    try:
+        inspect.signature(function).bind("optimizer", **dict.fromkeys(_asked_for(function)), **options)
+    except TypeError as error:
+        raise ValueError(
+            f"the algorithm {name} must take the optimizer, and by name any of `num_workers`, `params`, `specs` and "
+            f"all of `config.algorithm_options` ({error}): rename the argument, or set or drop "
+            "--config.algorithm_options.NAME."
+        ) from None
+    return function
+
+
+def _asked_for(function: Callable[..., Any]) -> list[str]:
+    parameters = inspect.signature(function).parameters
+    names = [name for name in ("num_workers", "params") if name in parameters]
+    # The library's presets take `specs` among the keywords that they pass on.
+    if "specs" in parameters or any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
+        names.append("specs")
+    return names
