@@ -83,7 +83,7 @@ lm: .venv/for-training
 # LoRA on SmolLM2-135M with two workers, some minutes; prints the held-out loss and an answer before and after.
 finetune: RUN := finetune
 finetune: .venv/for-finetuning
-	JAX_NUM_CPU_DEVICES=2 $(BIN)/python -m benchmarks.finetune_dictionary --workdir=$(WORKDIR)
+	JAX_NUM_CPU_DEVICES=2 $(BIN)/python -m experiments.finetuning.dictionary --workdir=$(WORKDIR)
 
 # A page of the paper's experiments on a ResNet, from stored runs. FLAGS=--results=new.csv trains them again, for hours.
 paper: .venv/for-training

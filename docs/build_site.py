@@ -21,9 +21,15 @@ from crossover_jax.trainer.configs.declaration import ABSENT, Key
 from crossover_jax.trainer.configs.keys import SECTIONS
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
+# The pages that lie beside the programs which measure: each index, and then its folders.
+MEASUREMENTS = {
+    path.relative_to(ROOT).as_posix(): "_".join(path.parent.relative_to(ROOT).parts)
+    for top in ("experiments", "benchmarks")
+    for path in [ROOT / top / "README.md", *sorted(ROOT.glob(f"{top}/*/README.md"))]
+}
 OTHERS = {
     "README.md": "index.md",
-    "experiments/README.md": "studies.md",
+    **{page: f"{name}.md" for page, name in MEASUREMENTS.items()},
     "CONTRIBUTING.md": "contributing.md",
     "CHANGELOG.md": "changes.md",
 }
@@ -44,6 +50,7 @@ CONTENTS = {
         "islands",
         "reliability",
         "troubleshooting",
+        "results",
     ],
     "Reference": [
         "concepts",
@@ -64,7 +71,8 @@ CONTENTS = {
         "examples",
         "changes",
     ],
-    "Measurements": ["results", "paper", "performance", "faults", "studies"],
+    "Studies": [name for name in MEASUREMENTS.values() if name.startswith("experiments")],
+    "Benchmarks": [name for name in MEASUREMENTS.values() if name.startswith("benchmarks")],
     "Development": ["design", "protocol", "contributing"],
 }
 DEFAULTS = "crossover_jax/trainer/configs/keys.py"
@@ -111,7 +119,7 @@ def rewritten(text: str, page: str) -> str:
         whole = posixpath.normpath(posixpath.join(folder, path)) if path else page
         if whole in names:
             # On the site a page has a title, not the name of a file.
-            told = title_of(whole) if re.fullmatch(r"`[\w/.]+\.md`|`experiments/`", told) else told
+            told = title_of(whole) if re.fullmatch(r"`[\w/.]+\.md`", told) else told
             return f"[{told}]({names[whole]}{'#' if anchor else ''}{anchor})"
         if whole == DEFAULTS:
             return "[The config reference](config.md)"
@@ -170,8 +178,10 @@ def row_of(key: Key) -> str:
 def public_names(part: str) -> Iterator[tuple[str, str]]:
     """Public names of a package, each with the module that it is imported from."""
     for node in ast.parse((ROOT / PARTS[part]).read_text()).body:
-        if isinstance(node, ast.ImportFrom) and node.module not in ("typing", "crossover_jax"):
-            yield from ((alias.asname or alias.name, node.module) for alias in node.names)
+        if isinstance(node, ast.ImportFrom) and node.module != "typing":
+            is_package = (ROOT / str(node.module).replace(".", "/")).is_dir()  # then the names are modules
+            if not is_package:
+                yield from ((alias.asname or alias.name, node.module) for alias in node.names)
 
 
 def reference() -> str:

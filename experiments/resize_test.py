@@ -1,4 +1,4 @@
-"""`python -m benchmarks.faults.resize`, by the path that version 0.1 had."""
+"""`python -m experiments.resize`, by the path that version 0.1 had."""
 
 import pathlib
 import runpy
@@ -6,4 +6,4 @@ import sys
 
 if __name__ == "__main__":
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[1])  # this clone, whether or not it is installed
-    runpy.run_module("benchmarks.faults.resize", run_name="__main__", alter_sys=True)
+    runpy.run_module("experiments.resize", run_name="__main__", alter_sys=True)

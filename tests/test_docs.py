@@ -41,7 +41,8 @@ ROOT = pathlib.Path(__file__).resolve().parents[1]
 PAGES = [
     *sorted(ROOT.glob("*.md")),
     *sorted((ROOT / "docs").glob("*.md")),
-    *sorted((ROOT / "experiments").glob("*.md")),
+    *sorted((ROOT / "experiments").rglob("README.md")),
+    *sorted((ROOT / "benchmarks").rglob("README.md")),
 ]
 NEEDS = "# Needs"
 
@@ -84,16 +85,29 @@ def test_links_lead_somewhere(page):
             assert anchors(file).count(anchor) == 1, target
 
 
-def test_the_readme_links_to_every_page():
-    linked = re.findall(r"\]\(([^)#]+\.md)\)", (ROOT / "README.md").read_text())
-    assert set(linked) == set(map(name_of, PAGES)) - {"README.md"}
+def linked_pages(page):
+    return {(page.parent / path).resolve() for path in re.findall(r"\]\(([^)#]+\.md)[)#]", page.read_text())}
+
+
+def test_every_page_is_in_the_readme_or_in_the_index_of_its_folder():
+    for page in PAGES:
+        folders = page.relative_to(ROOT).parts[:-1]
+        index = ROOT / folders[0] / "README.md" if len(folders) > 1 else ROOT / "README.md"
+        assert page == index or page in linked_pages(index), page
+
+
+def test_the_index_of_benchmarks_names_every_program():
+    index = (ROOT / "benchmarks" / "README.md").read_text()
+    programs = {path.name for path in ROOT.glob("benchmarks/*.py")} - {"tables.py"}
+    programs |= {f"{path.parent.name}/" for path in ROOT.glob("benchmarks/*/*.py")}
+    assert {name for name in programs if f"`{name}`" not in index} == set()
 
 
 def test_pages_that_the_code_names_exist():
     for top in ("crossover_jax", "benchmarks", "examples", "experiments"):
         for file in (ROOT / top).rglob("*"):
             if file.suffix in (".py", ".sh", ".sbatch", ".yaml"):
-                for page in re.findall(r"\bdocs/\w+\.md", file.read_text()):
+                for page in re.findall(r"\b(?:docs|experiments|benchmarks)/[\w/]+\.md", file.read_text()):
                     assert (ROOT / page).exists(), (file, page)
 
 
@@ -129,9 +143,8 @@ def test_the_errors_that_troubleshooting_quotes_are_the_librarys():
     source = "".join(path.read_text() for path in sorted((ROOT / "crossover_jax").rglob("*.py")))
     source = re.sub(r'"\s*f?"', "", source)  # join strings that continue on the next line
     page = (ROOT / "docs" / "troubleshooting.md").read_text()
-    sentences = re.findall(r'^\|.*\| "(.*)" \|$', page, re.MULTILINE)
-    sentences += re.findall(r'^\|[^|"]*"([^"]+)"', page, re.MULTILINE)  # the trainer's are in the first column
-    assert len(sentences) > 10
+    sentences = re.findall(r'^\|[^|"]*"([^"]+)"', page, re.MULTILINE)
+    assert len(sentences) > 3
     assert [sentence for sentence in sentences if sentence not in source] == []
 
 
@@ -332,9 +345,9 @@ def test_the_commands_of_a_page_run_in_a_short_form(page, images, tmp_path):
 # Figures
 
 
-def rows_below(page, header):
-    """The cells of the rows of a page's tables whose header matches."""
-    text = (ROOT / "docs" / page).read_text()
+def rows_below(folder, header):
+    """The cells of the rows of the tables in a folder's README whose header matches."""
+    text = (ROOT / folder / "README.md").read_text()
     for table in re.findall(rf"^\|[^\n]*{header}[^\n]*\n\|[-| ]+\n((?:\|.*\n)+)", text, re.MULTILINE):
         for line in table.splitlines():
             yield cells(line)
@@ -352,21 +365,37 @@ def with_minus(figure):
     return figure.replace("-", "\u2212")
 
 
+def test_the_figures_of_the_results_stand_on_the_pages_that_they_link_to():
+    """Numbers with decimals, intervals, times and percentages; signs aside, since a sentence may say "behind"."""
+    sections = re.split(r"^## ", (ROOT / "docs" / "results.md").read_text(), flags=re.MULTILINE)[1:]
+    checked = 0
+    for section in sections:
+        sources = "".join((ROOT / "docs" / path).read_text() for path in re.findall(r"\]\((\S+README\.md)", section))
+        if sources:
+            figures = re.findall(r"(?<![\d.])(?<!about )(?:\d+\.\d+(?: ± [\d.]+\d)?|\d+ [s%](?!\w))", section)
+            assert [figure for figure in figures if figure not in sources] == [], section
+            checked += len(figures)
+    assert checked > 10
+
+
 @pytest.mark.parametrize(
-    ("table_of", "file", "column"),
-    [(defaults.table, "defaults.csv", "time of a step"), (headline.table, "headline.csv", "to DDP's final loss")],
+    ("table_of", "file", "folder", "column"),
+    [
+        (defaults.table, "defaults.csv", "benchmarks/network", "time of a step"),
+        (headline.table, "headline.csv", "benchmarks/headline", "to DDP's final loss"),
+    ],
 )
-def test_rows_of_network_benchmarks_are_those_of_their_files(table_of, file, column):
+def test_rows_of_network_benchmarks_are_those_of_their_files(table_of, file, folder, column):
     table = table_of(csv_rows.read(ROOT / "benchmarks" / "network" / "results" / file))
     measured = [cells(line) for line in table.splitlines()]
-    shown = list(rows_below("performance.md", column))
+    shown = list(rows_below(folder, column))
     assert shown
     assert [row for row in shown if row not in measured] == []
 
 
 def test_rows_of_fine_tuning_are_those_of_its_study():
     measured = [cells(line) for line in report.as_text(results("finetuning")).splitlines()]
-    shown = list(rows_below("results.md", "MB sent"))
+    shown = list(rows_below("experiments/finetuning", "MB sent"))
     assert shown
     assert [row for row in shown if row not in measured] == []
 
@@ -376,16 +405,15 @@ def test_rows_of_the_paper_s_claims_are_those_of_its_study():
     for head, *lines in (
         tables.verdicts(problem, rows),
         tables.accuracies(problem, rows),
-        tables.trials(rows),
         tables.remedy(rows),
     ):
-        shown = list(rows_below("paper.md", re.escape(" | ".join(head))))
+        shown = list(rows_below("experiments/paper", re.escape(" | ".join(head))))
         assert shown == [[re.sub(r"-(?=\d)", "\u2212", cell) for cell in line] for line in lines]
 
 
-def test_rows_of_the_default_recipes_are_those_of_their_benchmark():
-    page = (ROOT / "docs" / "results.md").read_text().replace("\\|", "|").replace("`", "")
-    for row in csv_rows.read(ROOT / "benchmarks" / "recipes" / "results.csv"):
+def test_rows_of_the_default_recipes_are_those_of_their_study():
+    page = (ROOT / "experiments" / "recipes" / "README.md").read_text().replace("\\|", "|").replace("`", "")
+    for row in csv_rows.read(ROOT / "experiments" / "recipes" / "results.csv"):
         assert f"| {' | '.join(map(str, row.values()))} |" in page
 
 
@@ -397,7 +425,7 @@ def test_rows_of_language_models_are_those_of_their_studies():
         for arm, own in arms.items():
             difference = "" if arm == "allreduce" else with_minus(f"{paired(own, arms['allreduce']):.4f}")
             measured.append([f"{np.mean(list(own.values())):.4f}", difference, str(len(own))])
-    shown = list(rows_below("results.md", "paired difference to AllReduce"))
+    shown = list(rows_below("experiments/studies", "paired difference to AllReduce"))
     assert shown
     assert [row for row in shown if row[2:] not in measured] == []
 
@@ -410,7 +438,7 @@ def test_rows_of_learning_rates_are_those_of_their_studies(study, steps, workers
         for row in results(study)
         if row["stage"] == "tuning" and row["step"] == steps
     }
-    shown = list(rows_below("results.md", rf" {workers} workers[^|]*\| AllReduce, AdamW"))
+    shown = list(rows_below("experiments/studies", rf" {workers} workers[^|]*\| AllReduce, AdamW"))
     assert shown
     for rate, *of_arms in shown:
         assert of_arms == [f"{measured[arm, float(rate)]:.4f}" for arm in arms]
@@ -419,7 +447,7 @@ def test_rows_of_learning_rates_are_those_of_their_studies(study, steps, workers
 def test_rows_of_islands_are_those_of_their_studies():
     problems = [("fashion_mnist", "accuracy", ".2f"), ("lm", "bits_per_byte", ".4f")]
     arms = {"without faults": "islands, three rounds", "with faults": "islands, three rounds, storm"}
-    shown = list(rows_below("results.md", "minus workers on a mesh"))
+    shown = list(rows_below("experiments/islands", "minus workers on a mesh"))
     assert shown
     for name, *figures in shown:
         expected = []

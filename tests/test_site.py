@@ -102,7 +102,7 @@ def test_every_page_is_in_the_contents_and_every_link_leads_to_one(site, sources
 
 
 def test_pictures_are_there_and_that_of_an_exchange_is_what_its_pool_says(sources):
-    for name in ("index", "concepts", "results", "performance"):
+    for name in ("index", "concepts", "results", "benchmarks_headline"):
         for picture in re.findall(r"!\[[^\]]*\]\(([^)]*)\)", (sources / f"{name}.md").read_text()):
             assert (sources / picture).exists(), (name, picture)
     spec = importlib.util.spec_from_file_location("pictures", ROOT / "docs" / "pictures.py")

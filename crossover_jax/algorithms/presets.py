@@ -47,7 +47,7 @@ def crossover(
     step assigns the shifts to the segments at random (`shuffle`). Each worker sends and receives 1/P of the model per
     shift, one model in all.
 
-    From 32 workers on, one exchange per step costs accuracy: use `multi_gossip` (docs/paper.md).
+    From 32 workers on, one exchange per step costs accuracy: use `multi_gossip` (experiments/paper/README.md).
 
     Args:
       num_workers: how many workers exchange.

@@ -203,8 +203,8 @@ class Advice(NamedTuple):
         return int(found[1]) if found else None
 
 
-STREAMS = (("int8", 2), ("int8", 3), ("int8", 4), ("int4", 4))  # smaller parts were less accurate: docs/results.md
-MANY = 32  # from so many workers on, one exchange per step costs accuracy: docs/paper.md
+STREAMS = (("int8", 2), ("int8", 3), ("int8", 4), ("int4", 4))  # no study sends a smaller part: docs/results.md
+MANY = 32  # from so many workers on, one exchange per step costs accuracy: experiments/paper/README.md
 MULTI_GOSSIP_ROUNDS = 3
 
 

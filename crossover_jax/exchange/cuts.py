@@ -151,7 +151,7 @@ def by_rows(num_segments: int, *, align: int = 1024) -> Cut:
 
     A leaf of at least `align` elements per segment is cut along its first dimension that `num_segments` divides; all
     other leaves are packed and cut as in `by_size`. This cut needs the least memory on TPUs with `in_flight=k`
-    (docs/performance.md), and the least time on CPUs with 1. Raises `ValueError` as `by_size` does.
+    (docs/exchange_reference.md), and the least time on CPUs with 1. Raises `ValueError` as `by_size` does.
 
     >>> cut = by_rows(2, align=2)
     >>> cut.segment_of({"w": np.zeros((4, 2)), "b": np.zeros(3)})["w"].tolist()

@@ -1,4 +1,4 @@
-"""The study's results as tables of text, for its page and for docs/paper.md. The first line of each is its head."""
+"""The study's results as tables of text, for its page and its README. The first line of each is its head."""
 
 import math
 import statistics

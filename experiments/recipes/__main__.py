@@ -1,6 +1,6 @@
 """The command with no flags for tuning, beside its peers. transformers and peft score all exported models.
 
-    python -m benchmarks.recipes --out runs/recipes --dolly databricks-dolly-15k.jsonl --photos hymenoptera_data
+    python -m experiments.recipes --out runs/recipes --dolly databricks-dolly-15k.jsonl --photos hymenoptera_data
 
     fact          SmolLM2 learns a made-up fact, and is asked a new question
     instructions  LoRA on short instructions of Dolly, beside TRL
@@ -21,10 +21,10 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from benchmarks.recipes import inputs
 from benchmarks.tables import markdown_table
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.workdir import read_rows
+from experiments.recipes import inputs
 
 LANGUAGE_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 RESNET = "microsoft/resnet-18"

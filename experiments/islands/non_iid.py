@@ -1,6 +1,6 @@
 """Two islands with non-IID photos and default flags, beside `train` on their pooled photos.
 
-    python -m benchmarks.non_iid --out runs/non_iid    # resumes where it ended
+    python -m experiments.islands.non_iid --out runs/non_iid    # resumes where it ended
 
 Each site has about 1,500 images of Fashion-MNIST, and 1,000 more are held out. With `cameras`, the second site's have
 less contrast. With `classes`, each site has 98 % of five classes. `pretrained` is ResNet-18 on the two cameras.

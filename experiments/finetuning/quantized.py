@@ -1,8 +1,8 @@
 """What a quantized base costs SmolLM2-135M-Instruct in held-out loss, before and after LoRA.
 
-    python -m benchmarks.finetune_quantized --steps=20
+    python -m experiments.finetuning.quantized --steps=20
 
-One worker trains on the chats of `finetune_dictionary.py`, with the same seed and rows for every format.
+One worker trains on the chats of `dictionary.py`, with the same seed and rows for every format.
 """
 
 import argparse
@@ -12,9 +12,9 @@ import sys
 import tempfile
 from collections.abc import Sequence
 
-from benchmarks.finetune_dictionary import config_for, first_loss, write_chats
 from crossover_jax.trainer.models.language.quantization import FORMATS
 from crossover_jax.trainer.train import train
+from experiments.finetuning.dictionary import config_for, first_loss, write_chats
 
 UNQUANTIZED = "none"
 

@@ -20,7 +20,7 @@ from crossover_jax.trainer import data, generate, tasks
 from crossover_jax.trainer.configs import finetune
 from crossover_jax.trainer.data.corpora import prepare_text
 from crossover_jax.trainer.export import export
-from crossover_jax.trainer.task import Variables
+from crossover_jax.trainer.task import Loss, Variables
 from crossover_jax.trainer.train import train
 
 WORD = "gossip"  # in no row
@@ -86,6 +86,8 @@ def first_loss(config: ml_collections.ConfigDict) -> float:
     @jax.jit
     def sums(variables: Variables, batch: dict) -> tuple[jax.Array, jax.Array]:
         loss = task.loss(variables, batch, key=key, train=False)
+        assert isinstance(loss, Loss)
+        assert loss.weight is not None
         return (loss.value * loss.weight).sum(), loss.weight.sum()
 
     rows = (task.eval_data.read(np.array([row]), None) for row in range(len(task.eval_data)))

@@ -1,6 +1,6 @@
 """How far noise drives workers apart, depending on what they exchange: a linear model of momentum SGD.
 
-    python -m benchmarks.disagreement
+    python -m experiments.disagreement
 
 64 workers repeat m <- 0.9 m + noise, x <- x − m and some rounds of gossip of x and of m, each with a random shift of a
 pool of 12. Shown are the steady mean square of x_i − x̄ per coordinate, and the float32 models sent per step.

@@ -3,6 +3,8 @@
 Runs under an interpreter that has PyTorch, transformers, peft and trl. A score is printed as the last line, in JSON.
 """
 
+# pyrefly: ignore-errors  # its packages are only in the oracles' environment
+
 import json
 import math
 import os

@@ -1,6 +1,6 @@
 """Does a run continue equally well on another number of workers? Compares it, paired over seeds, with an unresized run.
 
-    python -m benchmarks.faults.resize --seeds 6 --out resize.csv
+    python -m experiments.resize --seeds 6 --out resize.csv
 
 Each seed trains N workers for 500 steps. M workers then continue from its checkpoint of step 200. The comparison uses
 the averaged model's loss on the test set 50 steps later, in the middle of the schedule, and at its end. Data, order and
@@ -18,12 +18,13 @@ from collections.abc import Sequence
 import ml_collections
 import numpy as np
 
-from crossover_jax.trainer import checkpoints, train
+from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.checkpoints.resume import MATRICES, SAME, Resume
 from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.reporting.intervals import interval
+from crossover_jax.trainer.train import train
 
 PAIRS = [(8, 4), (4, 8), (8, 1), (1, 8), (8, 6), (6, 8)]
 BEFORE, MIDDLE, END = 200, 250, 500  # steps; an epoch has 250
@@ -89,7 +90,7 @@ def make_config(args: argparse.Namespace, workers: int, seed: int) -> ml_collect
 
 def losses_of(config: ml_collections.ConfigDict, workdir: pathlib.Path, resume: Resume = SAME) -> dict[int, float]:
     """The averaged model's loss, by step."""
-    _, rows = train.train(config, workdir, resume=resume)
+    _, rows = train(config, workdir, resume=resume)
     return {row["step"]: row["eval/mean/loss"] for row in rows if "eval/mean/loss" in row}
 
 
