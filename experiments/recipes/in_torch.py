@@ -1,9 +1,9 @@
+# Its packages are only in the oracles' environment.
+# pyrefly: ignore-errors
 """The peers, and the scores of their models and ours: `python in_torch.py FUNCTION ARGUMENT...`.
 
 Runs under an interpreter that has PyTorch, transformers, peft and trl. A score is printed as the last line, in JSON.
 """
-
-# pyrefly: ignore-errors  # its packages are only in the oracles' environment
 
 import json
 import math
