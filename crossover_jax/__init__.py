@@ -35,7 +35,7 @@ from crossover_jax.deprecated import names as _old_names
 from crossover_jax.exchange.cuts import Cut, by_module, by_rows, by_size, whole
 from crossover_jax.exchange.mixing import Mix, average, chain, every, gossip, is_channels, repeat
 from crossover_jax.workers.consensus import check_copies, consensus_distance
-from crossover_jax.workers.mesh import make_mesh
+from crossover_jax.workers.mesh import SharedDevices, make_mesh, on_devices
 from crossover_jax.workers.periods import period
 from crossover_jax.workers.specs import fsdp_specs, on_mesh, state_specs
 from crossover_jax.workers.state import (

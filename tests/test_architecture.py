@@ -13,11 +13,19 @@ ALLOWED = {  # which other folders each folder of the library may import
     "backends": {"_base", "_jaxpr"},
     "costs": {"_base", "_jaxpr"},
     "exchange": {"_base", "_jaxpr", "backends", "topology"},
-    "workers": {"_base", "_jaxpr", "backends", "exchange"},
+    "workers": {"_base", "_jaxpr", "backends", "topology", "exchange"},
     "algorithms": {"_base", "_jaxpr", "backends", "topology", "exchange", "costs"},
     "islands": {"_base", "topology", "exchange"},
     "commands": {"_base", "topology", "exchange", "costs", "workers", "islands"},
-    "deprecated": {"_base", "topology", "exchange", "algorithms", "commands"},  # it lies above what it forwards to
+    "deprecated": {
+        "_base",
+        "topology",
+        "exchange",
+        "costs",
+        "algorithms",
+        "workers",
+        "commands",
+    },
     "__main__": {"__version__", "commands", "deprecated"},  # and by name the one module of the trainer that was chosen
 }
 LIBRARIES = {"jax", "numpy", "optax", "jaxtyping"}
@@ -83,7 +91,7 @@ def test_the_library_needs_jax_numpy_optax_and_jaxtyping_only():
 
 def test_only_lowering_sends_messages():
     senders = [p.name for p in SOURCES if "lax.ppermute(" in p.read_text()]
-    assert senders == ["lowering.py"]
+    assert senders == ["lowering.py", "collectives.py"]  # the latter carries its permutes where workers share devices
 
 
 def test_the_arrows_make_no_circle():
@@ -93,6 +101,14 @@ def test_the_arrows_make_no_circle():
         part_of(p): {name.split(".")[1] for name in imports(p) if name.startswith("crossover_jax.")} for p in SOURCES
     }
     assert list(graphlib.TopologicalSorter({part: to - {part} for part, to in arrows.items()}).static_order())
+
+
+def test_only_one_layer_imports_the_internals_of_jax():
+    internals = ("jax.extend", "jax.interpreters", "jax._src")
+    for path in (ROOT / "crossover_jax").rglob("*.py"):
+        if part_of(path) != "_jaxpr":
+            assert not [name for name in imports(path) if name.startswith(internals)], path
+            assert not any(f"{name}." in path.read_text() for name in internals), path
 
 
 def test_private_names_of_jax_and_versions_are_in_no_room_but_axes():

@@ -1,4 +1,4 @@
-"""What JAX knows about the axis of the workers; all differences between JAX versions are handled in this module."""
+"""What JAX knows about the axis of the workers."""
 
 import contextlib
 import contextvars
@@ -11,6 +11,9 @@ import numpy as np
 from jax import lax
 
 Axis = str | tuple[str, ...]
+# Where workers share devices, their axis is made of these two.
+DEVICE_AXIS = "worker_device"
+LOCAL_AXIS = "worker_on_device"
 
 
 class Around(NamedTuple):
@@ -76,7 +79,14 @@ def check_num_workers(num_workers: int) -> None:
 
 def is_simulated(axis: str) -> bool:
     """Whether one device holds all workers along `axis` by `vmap`, inside any transformation; else a mesh has them."""
+    if are_devices_shared() and axis in AROUND.get().axes:
+        return False
     return axis not in jax.sharding.get_abstract_mesh().manual_axes
+
+
+def are_devices_shared() -> bool:
+    """Whether each of several devices holds several workers."""
+    return DEVICE_AXIS in jax.sharding.get_abstract_mesh().manual_axes
 
 
 def vary(x: jax.Array, axis: str) -> jax.Array:
@@ -100,7 +110,8 @@ def highest(count: jax.Array) -> jax.Array:
     """The highest count of any worker, the same on all of them; `count` itself where no axis of workers is bound."""
     if (n := np.size(count)) > 1:
         raise ValueError(f"`state` must be of one worker, got {n}: call `copies` once, and the step by `per_worker`.")
-    own = jax.sharding.get_abstract_mesh().manual_axes  # of a `shard_map` of the user's own
+    # Those of a `shard_map` of the user's own.
+    own = [name for name in jax.sharding.get_abstract_mesh().manual_axes if name != DEVICE_AXIS]
     for name in filter(_is_bound, dict.fromkeys((*AROUND.get().axes, *own))):
         count = lax.pmax(count, name)
     return count
@@ -111,14 +122,6 @@ def _is_bound(axis: str) -> bool:
         return lax.axis_size(axis) > 0
     except NameError:
         return False
-
-
-def scan_arguments(params: dict[str, Any]) -> tuple[int, int]:
-    """How many of its first arguments a scan only reads, and how many of the next ones it carries."""
-    if "num_carry" in params:  # until JAX 0.10
-        return params["num_consts"], params["num_carry"]
-    read, carried, _ = params["ft_in"].unpack()
-    return len(read), len(carried)
 
 
 @jax.jit

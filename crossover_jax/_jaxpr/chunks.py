@@ -12,11 +12,12 @@ from typing import Any, NamedTuple
 import jax
 from jax import lax
 from jax.custom_batching import custom_vmap
-from jax.extend import core
 
 from crossover_jax._jaxpr.convolutions import channels_last, is_convolution
+from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import depends_on
-from crossover_jax.costs.traced import Equation, axes_of, contains, inner_jaxprs, map_bodies
+from crossover_jax._jaxpr.reading import Equation, Program, axes_of, bodies, contains, equations, last_uses_of
+from crossover_jax._jaxpr.rewriting import call_equation, map_bodies, subprogram, with_equations
 
 CPU_ACTIVATION_BYTES = 1 << 25  # glibc maps larger blocks anew at every step, and the caches do not hold them
 ACTIVATION_SHARE = 0.25  # of an accelerator's memory; the rest is for the states, gradients and messages of all workers
@@ -33,35 +34,41 @@ class Device(NamedTuple):
 PLANNED_DEVICE: contextvars.ContextVar[Device | None] = contextvars.ContextVar("planned_device", default=None)
 
 
-def in_chunks(step: core.ClosedJaxpr, axes: tuple[str, ...]) -> core.ClosedJaxpr:
-    """The same step of one worker, which makes loops of its costly stretches when `vmap` maps it over `axes`."""
+def in_chunks(step: Program, axes: tuple[str, ...], chunk_size: int | None = None) -> Program:
+    """The same step of one worker, which makes loops of its costly stretches when `vmap` maps it over `axes`.
+
+    At most `chunk_size` workers compute at once. None: as many as suit the device.
+    """
     num_workers = lax.axis_size(axes)
     device = PLANNED_DEVICE.get() or _default_device()
 
-    def rewritten(jaxpr: core.Jaxpr) -> core.Jaxpr:
-        last_uses = _last_uses(jaxpr)
-        equations = []
-        for is_local, stretch in itertools.groupby(enumerate(jaxpr.eqns), key=lambda pair: _is_local(pair[1])):
+    def rewritten(program: Program) -> Program:
+        program = with_equations(program, _with_long_stretches(program.eqns))
+        last_uses = last_uses_of(program)
+        old, new = program.eqns, []
+        for is_local, stretch in itertools.groupby(enumerate(old), key=lambda pair: _is_local(pair[1])):
             positions = [position for position, _ in stretch]
-            costly = [position for position in positions if contains(jaxpr.eqns[position], _is_costly)]
+            costly = [position for position in positions if contains(old[position], _is_costly)]
             if not costly:
-                equations += [jaxpr.eqns[position] for position in positions]
+                new += [old[position] for position in positions]
             elif not is_local:  # such as a `jit` around the whole step
-                equations += [map_bodies(rewritten, jaxpr.eqns[position]) for position in positions]
+                new += [map_bodies(rewritten, old[position]) for position in positions]
             else:
                 start, end = costly[0], costly[-1] + 1
-                equations += jaxpr.eqns[positions[0] : start]
-                equations += chunked(_part(jaxpr, start, end, last_uses))
-                equations += jaxpr.eqns[end : positions[-1] + 1]
-        return jaxpr.replace(eqns=equations)
+                results = [x for equation in old[start:end] for x in equation.outvars if last_uses.get(x, 0) >= end]
+                new += old[positions[0] : start]
+                new += chunked(subprogram(program, old[start:end], results))
+                new += old[end : positions[-1] + 1]
+        return with_equations(program, new)
 
-    def chunked(part: core.Jaxpr) -> Sequence[Equation]:
-        chunk_size = _chunk_size(part, device, num_workers)
-        if chunk_size >= num_workers or not part.outvars:
+    def chunked(part: Program) -> Sequence[Equation]:
+        size = chunk_size or _chunk_size(part, device, num_workers)
+        if size >= num_workers or not part.outvars:
             return part.eqns
-        return [_loop_equation(channels_last(part) if device.platform == "cpu" else part, axes, chunk_size)]
+        loop = _loop_equation(channels_last(part) if device.platform == "cpu" else part, axes, size)
+        return part.eqns if loop is None else [loop]
 
-    return core.ClosedJaxpr(rewritten(step.jaxpr), step.consts)
+    return rewritten(step)
 
 
 def _default_device() -> Device:
@@ -72,20 +79,46 @@ def _default_device() -> Device:
 
 
 def _is_local(equation: Equation) -> bool:
-    """Whether it needs no other worker, and has no side effect."""
-    return not equation.effects and not contains(equation, lambda inner: bool(axes_of(inner.params)))
+    """Whether it needs no other worker, and has no side effect but to print."""
+    return not _is_callback(equation) and _may_only_print(equation) and not contains(equation, axes_of)
+
+
+def _may_only_print(equation: Equation) -> bool:
+    return all(type(effect).__name__.endswith("DebugEffect") for effect in equation.effects)
+
+
+def _is_callback(equation: Equation) -> bool:
+    """Whether it only hands values to the host."""
+    is_call_of_host = all(type(effect).__name__.endswith(("DebugEffect", "IOEffect")) for effect in equation.effects)
+    return bool(equation.effects) and is_call_of_host and not equation.outvars
+
+
+def _with_long_stretches(old: Sequence[Equation]) -> list[Equation]:
+    """Move the worker's index before each stretch, and callbacks behind it.
+
+    In a loss they would part the forward from the backward pass, and all workers' activations would stay alive between.
+    """
+
+    def rank(equation: Equation) -> int:
+        return -1 if equation.primitive.name == "axis_index" else int(_is_callback(equation))
+
+    stretches = itertools.groupby(old, key=lambda equation: bool(rank(equation)) or _is_local(equation))
+    return [equation for _, stretch in stretches for equation in sorted(stretch, key=rank)]
 
 
 def _is_costly(equation: Equation) -> bool:
     return is_convolution(equation) or equation.primitive is lax.dot_general_p
 
 
-def _chunk_size(part: core.Jaxpr, device: Device, num_workers: int) -> int:
+def _chunk_size(part: Program, device: Device, num_workers: int) -> int:
     """How many workers may compute this part at once."""
+    if device.platform == "cpu" and any(map(is_convolution, equations(part))):
+        return 1  # `vmap` would make grouped convolutions, which take up to three times as long
+    variables = (variable for equation in equations(part) for variable in equation.outvars)
+    if any(jax.export.is_symbolic_dim(_num_bytes(variable)) for variable in variables):
+        return num_workers  # nothing is known of an exported step's sizes
     activation_bytes = _activation_bytes(part)
     if device.platform == "cpu":
-        if any(contains(equation, is_convolution) for equation in part.eqns):
-            return 1  # `vmap` would make grouped convolutions, which take up to three times as long
         if activation_bytes <= 2 * sum(map(_num_bytes, part.outvars)):
             return num_workers  # a loop copies weights and gradients, which would cost more than it saves
         budget = CPU_ACTIVATION_BYTES
@@ -96,18 +129,18 @@ def _chunk_size(part: core.Jaxpr, device: Device, num_workers: int) -> int:
     return max(1, budget // max(1, activation_bytes))
 
 
-def _activation_bytes(jaxpr: core.Jaxpr) -> int:
+def _activation_bytes(program: Program) -> int:
     """The peak of the values that are neither arguments nor results, if the compiler fused nothing."""
-    last_uses = _last_uses(jaxpr)
-    freed = [0] * len(jaxpr.eqns)
+    last_uses = last_uses_of(program)
+    freed = [0] * len(program.eqns)
     live = peak = 0
-    for position, equation in enumerate(jaxpr.eqns):
+    for position, equation in enumerate(program.eqns):
         for variable in equation.outvars:
             last_use = last_uses.get(variable, position)
-            if last_use < len(jaxpr.eqns):
+            if last_use < len(program.eqns):
                 live += _num_bytes(variable)
                 freed[last_use] += _num_bytes(variable)
-        peak = max(peak, live + max(map(_activation_bytes, inner_jaxprs(equation.params)), default=0))
+        peak = max(peak, live + max(map(_activation_bytes, bodies(equation)), default=0))
         live -= freed[position]
     return peak
 
@@ -117,35 +150,17 @@ def _num_bytes(variable: Any) -> int:
     return variable.aval.size * variable.aval.dtype.itemsize if is_array else 0
 
 
-def _last_uses(jaxpr: core.Jaxpr) -> dict[core.Var, int]:
-    """The position of the last equation that reads each variable. Results are read after all equations."""
-    readings = [*(equation.invars for equation in jaxpr.eqns), jaxpr.outvars]
-    return {x: position for position, operands in enumerate(readings) for x in operands if isinstance(x, core.Var)}
+def _loop_equation(part: Program, axes: tuple[str, ...], chunk_size: int) -> Equation | None:
+    one_worker = jax.jit(as_function(part))  # with `jit`, it is traced once
 
-
-def _part(jaxpr: core.Jaxpr, start: int, end: int, last_uses: dict[core.Var, int]) -> core.Jaxpr:
-    """The equations from `start` up to `end`, as a program from what they read to what later ones read of them."""
-    equations = jaxpr.eqns[start:end]
-    written = dict.fromkeys(x for equation in equations for x in equation.outvars)
-    read = dict.fromkeys(x for equation in equations for x in equation.invars if isinstance(x, core.Var))
-    arguments = [x for x in read if x not in written]
-    results = [x for x in written if last_uses.get(x, start) >= end]
-    return core.Jaxpr([], arguments, results, equations, debug_info=jaxpr.debug_info.with_unknown_names())
-
-
-def _loop_equation(part: core.Jaxpr, axes: tuple[str, ...], chunk_size: int) -> Equation:
-    one_worker = jax.jit(core.jaxpr_as_fun(core.ClosedJaxpr(part, [])))  # with `jit`, it is traced once
-
-    @jax.jit
     def workers_in_turn(*arguments: jax.Array) -> list[jax.Array]:
         return _call_in_chunks(one_worker, arguments, part, axes, chunk_size)
 
-    (call,) = jax.make_jaxpr(workers_in_turn)(*(x.aval for x in part.invars)).eqns
-    return call.replace(invars=part.invars, outvars=part.outvars)
+    return call_equation(workers_in_turn, part.invars, part.outvars)
 
 
 def _call_in_chunks(
-    function: Callable, arguments: Sequence[jax.Array], part: core.Jaxpr, axes: tuple[str, ...], chunk_size: int
+    function: Callable, arguments: Sequence[jax.Array], part: Program, axes: tuple[str, ...], chunk_size: int
 ) -> list[jax.Array]:
     """`function(*arguments)`, which computes `part`. The `vmap` over each of `axes` makes a loop of it."""
     if not axes:
@@ -176,5 +191,6 @@ def _call_in_chunks(
 
         return _call_in_chunks(all_workers, arguments, part, axes[:-1], chunk_size // divisor), out_batched
 
-    # The index makes `vmap` apply the rule even to shared arguments. JAX cannot transpose a `custom_vmap`.
+    # `vmap` skips a custom rule if no argument is batched. The call would then stay in the program and break
+    # `jax.grad`, so the worker's index is passed as a batched argument that nothing reads.
     return call(lax.axis_index(axes[-1]), list(arguments))

@@ -1,149 +1,165 @@
 """Refuse, while a step is traced, what would hang on real links: a collective that some workers do not enter.
 
-It walks through the traced program of one worker and tracks, for every value, along which axes it may differ between
-workers. Types could tell this too (`shard_map(check_vma=True)`), at a price: see `workers._on_mesh`.
+It evaluates the traced program of one worker on sets: for every value, the axes along which it may differ between
+workers. Types could tell this too (`shard_map(check_vma=True)`), at a price: see `workers.mapping._shard_map`.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
+from functools import partial
 from typing import Any
 
-from crossover_jax._base.axes import SAME, message_of_step, scan_arguments
-from crossover_jax.costs.traced import axes_of, inner_jaxprs
+from crossover_jax._base.axes import SAME, message_of_step
+from crossover_jax._jaxpr.evaluation import evaluate
+from crossover_jax._jaxpr.reading import (
+    Equation,
+    Program,
+    axes_of,
+    bodies,
+    equations,
+    is_reference,
+    jaxpr_of,
+    scan_arguments,
+    source_line,
+)
 
-Differs = frozenset[str]  # the axes of workers along which a value may differ
-SHARED: Differs = frozenset()
+# The axes of workers along which a value may differ. That of a reference is a `set`, which grows with every write.
+Differs = AbstractSet[str]
+SHARED: frozenset[str] = frozenset()
 # Collectives whose result is the same for all who take part.
 REDUCTIONS = ("psum", "pmax", "pmin", "all_gather")
+_PACKAGE_FOLDER = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
-def check_collectives(jaxpr: Any, differs: Sequence[Differs], axes: Iterable[str]) -> None:
+def check_collectives(step: Program, differs: Sequence[Differs], axes: Iterable[str]) -> None:
     """Raise `ValueError` if a worker could skip or choose a collective over `axes` based on its own values.
 
-    `jaxpr` is the step of one worker; `differs` tells along which axes each of its arguments differs.
+    `step` is that of one worker; `differs` tells along which axes each of its arguments differs.
     """
-    _flow(jaxpr, list(differs), frozenset(axes))
+    _flow(step, differs, frozenset(axes))
 
 
-def depends_on_arguments(jaxpr: Any, first: int = 0) -> list[bool]:
+def collectives(program: Program, axes: AbstractSet[str]) -> Iterator[Equation]:
+    """The equations that communicate over `axes`."""
+    return (x for x in equations(program) if axes_of(x) & axes and x.primitive.name != "axis_index")
+
+
+def depends_on_arguments(program: Program, first: int = 0) -> list[bool]:
     """For each result of a traced program, whether it depends on the values of its arguments from `first` on."""
-    return depends_on(jaxpr, [i >= first for i in range(len(jaxpr.invars))])
+    return depends_on(program, [i >= first for i in range(len(jaxpr_of(program).invars))])
 
 
-def depends_on(jaxpr: Any, is_chosen: Sequence[bool]) -> list[bool]:
+def depends_on(program: Program, is_chosen: Sequence[bool]) -> list[bool]:
     """For each result of a traced program, whether it depends on the values of the chosen arguments."""
     differs = [frozenset({"argument"}) if chosen else SHARED for chosen in is_chosen]
-    outs, _ = _flow(jaxpr, differs, SHARED)
-    return [bool(out) for out in outs]
+    return [bool(result) for result in _flow(program, differs, SHARED)]
 
 
-def is_argument(jaxpr: Any, var: Any) -> bool:
+def is_argument(program: Program, variable: Any) -> bool:
     """Whether a value in a traced program is one of its arguments, perhaps handed through `jit` or `checkpoint`."""
-    if any(var is x for x in jaxpr.invars):
+    jaxpr = jaxpr_of(program)
+    if any(variable is x for x in jaxpr.invars):
         return True
-    eqn = next((eqn for eqn in jaxpr.eqns if any(var is x for x in eqn.outvars)), None)
-    if eqn is None or eqn.primitive.name not in ("jit", "pjit", "checkpoint", "remat2"):
+    call = next((equation for equation in jaxpr.eqns if any(variable is x for x in equation.outvars)), None)
+    if call is None or call.primitive.name not in ("jit", "checkpoint", "remat2", "call_hi_primitive"):
         return False
-    (inner,), place = inner_jaxprs(eqn.params), [var is x for x in eqn.outvars].index(True)
-    given = [x for x, y in zip(eqn.invars, inner.invars, strict=True) if y is inner.outvars[place]]
+    body, position = jaxpr_of(bodies(call)[0]), [variable is x for x in call.outvars].index(True)
+    given = [x for x, y in zip(call.invars, body.invars, strict=False) if y is body.outvars[position]]
     return bool(given) and is_argument(jaxpr, given[0])
 
 
-def _flow(jaxpr: Any, differs: Sequence[Differs], axes: Differs) -> tuple[list[Differs], list[Differs]]:
-    """How the results differ, and how the arguments differ afterwards: only references can have changed."""
-    known: dict[Any, Differs] = dict(zip(jaxpr.invars, differs, strict=True))
-    for eqn in jaxpr.eqns:
-        outs, ins = _step(eqn, _read(known, eqn.invars), axes)
-        known.update(zip(eqn.outvars, outs, strict=True))
-        known.update((var, d) for var, d in zip(eqn.invars, ins, strict=True) if not hasattr(var, "val"))
-    return _read(known, jaxpr.outvars), _read(known, jaxpr.invars)
+def _flow(program: Program, arguments: Sequence[Differs], axes: frozenset[str]) -> list[Differs]:
+    """How the program's results differ. Literals and constants are the same on all workers."""
+    arguments = list(map(_held_by, arguments, jaxpr_of(program).invars))
+    return evaluate(program, arguments, partial(_results, axes), lambda _, variable: _held_by(SHARED, variable))
 
 
-def _read(known: dict[Any, Differs], variables: Sequence[Any]) -> list[Differs]:
-    """How each variable differs; literals and constants are the same on all workers."""
-    return [SHARED if hasattr(var, "val") else known.get(var, SHARED) for var in variables]
+def _held_by(differs: Differs, variable: Any) -> Differs:
+    if not is_reference(variable):
+        return frozenset(differs)
+    return differs if isinstance(differs, set) else set(differs)
 
 
-def _step(eqn: Any, ins: list[Differs], axes: Differs) -> tuple[list[Differs], list[Differs]]:
-    name, params, count = eqn.primitive.name, eqn.params, len(eqn.outvars)
-    if outs_of := {"cond": _branches, "while": _while, "scan": _scan}.get(name):
-        # What these write into a reference may differ in any way.
-        ins = [d | axes if hasattr(var.aval, "inner_aval") else d for var, d in zip(eqn.invars, ins, strict=True)]
-        return outs_of(eqn, ins, axes), ins
-    if params.get("name") == SAME and ins[0]:
-        raise ValueError(message_of_step(ins[0]))
-    together = SHARED.union(*ins)
-    if over := axes_of(params) & axes:
-        is_shared = name.startswith(REDUCTIONS) and params.get("axis_index_groups") is None
-        return [together - over if is_shared else together | over] * count, ins
-    inner = list(inner_jaxprs(params))
-    if len(inner) == 1 and len(inner[0].invars) == len(ins) and len(inner[0].outvars) == count:
-        return _flow(inner[0], ins, axes)  # jit, checkpoint, custom derivatives, a nested shard_map
-    for jaxpr in inner:  # an unknown operation: whatever its programs read may be any of its arguments
-        outs, _ = _flow(jaxpr, [together] * len(jaxpr.invars), axes)
-        together = together.union(*outs)
-    if name in ("swap", "addupdate"):  # the first argument is a reference, which now holds the others
-        return [together] * count, [together, *ins[1:]]
-    return [together] * count, ins
+def _results(axes: frozenset[str], equation: Equation, *operands: Differs) -> list[Differs]:
+    rule = {"cond": _cond, "while": _while, "scan": _scan}.get(equation.primitive.name, _any_other)
+    return list(map(_held_by, rule(equation, operands, axes), equation.outvars))
 
 
-def _branches(eqn: Any, ins: list[Differs], axes: Differs) -> list[Differs]:
-    chosen, *operands = ins
-    branches = [_jaxpr(branch) for branch in eqn.params["branches"]]
-    _refuse(branches, chosen, axes, "a condition")
-    outs = [_flow(branch, operands, axes)[0] for branch in branches]
-    return [chosen.union(*each) for each in zip(*outs, strict=True)]
+def _any_other(equation: Equation, operands: Sequence[Differs], axes: frozenset[str]) -> list[Differs]:
+    name, count = equation.primitive.name, len(equation.outvars)
+    if equation.params.get("name") == SAME and operands[0]:
+        raise ValueError(message_of_step(frozenset(operands[0])))
+    together = SHARED.union(*operands)
+    if over := axes_of(equation) & axes:
+        is_shared = name.startswith(REDUCTIONS) and equation.params.get("axis_index_groups") is None
+        return [together - over if is_shared else together | over] * count
+    inner = [jaxpr_of(body) for body in bodies(equation)]
+    if len(inner) == 1 and len(inner[0].invars) == len(operands) and len(inner[0].outvars) == count:
+        # `jit`, `checkpoint`, custom derivatives, a nested `shard_map`, or a loop that carries only references.
+        return _until_stable(lambda _: _flow(inner[0], operands, axes), [], operands)
+    for body in inner:  # an unknown operation: whatever its programs read may be any of its operands
+        together = together.union(*_flow(body, [together] * len(body.invars), axes))
+    if name != "get":
+        _write(together, operands)
+    return [together] * count
 
 
-def _while(eqn: Any, ins: list[Differs], axes: Differs) -> list[Differs]:
-    condition, body = _jaxpr(eqn.params["cond_jaxpr"]), _jaxpr(eqn.params["body_jaxpr"])
-    first, second = eqn.params["cond_nconsts"], eqn.params["cond_nconsts"] + eqn.params["body_nconsts"]
-    again = SHARED  # how the decision to go round again differs
+def _cond(equation: Equation, operands: Sequence[Differs], axes: frozenset[str]) -> list[Differs]:
+    chosen, *operands = operands
+    _refuse(equation, chosen, axes, "a condition")
+    _write(chosen, operands)
+    results = [_flow(branch, operands, axes) for branch in equation.params["branches"]]
+    return [SHARED.union(chosen, *each) for each in zip(*results, strict=True)]
+
+
+def _while(equation: Equation, operands: Sequence[Differs], axes: frozenset[str]) -> list[Differs]:
+    params = equation.params
+    first, second = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
 
     def once(carry: list[Differs]) -> list[Differs]:
-        nonlocal again
-        again |= _flow(condition, [*ins[:first], *carry], axes)[0][0]
-        return [out | again for out in _flow(body, [*ins[first:second], *carry], axes)[0]]
+        (again,) = _flow(params["cond_jaxpr"], [*operands[:first], *carry], axes)
+        _refuse(equation, again, axes, "a loop")
+        _write(again, operands)
+        return [result | again for result in _flow(params["body_jaxpr"], [*operands[first:second], *carry], axes)]
 
-    carry = _until_stable(once, ins[second:])
-    _refuse([condition, body], again, axes, "a loop")
-    return carry
-
-
-def _scan(eqn: Any, ins: list[Differs], axes: Differs) -> list[Differs]:
-    body, (consts, carried) = _jaxpr(eqn.params["jaxpr"]), scan_arguments(eqn.params)
-    end = consts + carried
-    return _until_stable(lambda carry: _flow(body, [*ins[:consts], *carry, *ins[end:]], axes)[0], ins[consts:end])
+    return _until_stable(once, list(operands[second:]), operands)
 
 
-def _until_stable(once: Any, carry: list[Differs]) -> list[Differs]:
+def _scan(equation: Equation, operands: Sequence[Differs], axes: frozenset[str]) -> list[Differs]:
+    start, carried = scan_arguments(equation)
+    end = start + carried
+
+    def once(carry: list[Differs]) -> list[Differs]:
+        return _flow(equation.params["jaxpr"], [*operands[:start], *carry, *operands[end:]], axes)
+
+    return _until_stable(once, list(operands[start:end]), operands)
+
+
+def _write(differs: Differs, operands: Sequence[Differs]) -> None:
+    for reference in operands:
+        if isinstance(reference, set):
+            reference.update(differs)
+
+
+def _until_stable(once: Callable, carry: list[Differs], operands: Sequence[Differs]) -> list[Differs]:
     """How the results of a loop differ: what it carries, and behind it what a scan stacks."""
-    while True:  # ends: each turn adds an axis somewhere, and there are one or two
-        outs = once(carry)
-        wider = [old | new for old, new in zip(carry, outs, strict=False)]
-        if wider == carry:
-            return carry + outs[len(carry) :]
+    while True:  # ends: each turn adds an axis to the carry or to a reference, and there are one or two
+        before = [frozenset(operand) for operand in operands]
+        results = once(carry)
+        wider = [old | new for old, new in zip(carry, results, strict=False)]
+        if wider == carry and before == list(operands):
+            return carry + results[len(carry) :]
         carry = wider
 
 
-def _refuse(jaxprs: list[Any], differs: Differs, axes: Differs, what: str) -> None:
-    for name, axis in (found for jaxpr in jaxprs if differs for found in collectives(jaxpr, axes)):
+def _refuse(equation: Equation, differs: Differs, axes: frozenset[str], what: str) -> None:
+    for collective in (found for body in bodies(equation) if differs for found in collectives(body, axes)):
+        line = source_line(collective)
+        name = "an exchange" if line.startswith(_PACKAGE_FOLDER) else f"`{collective.primitive.name}`"
         raise ValueError(
-            f"`{name}` over axis {axis!r} must not stand in {what} that differs between workers: those that skip it "
-            "leave the others waiting for ever. Decide alike on all workers, as by `jax.lax.pmin(ok, 'worker')`, or "
-            "put the condition around what does not communicate: `optax.apply_if_finite` around the optimizer inside "
-            "the algorithm, not around `as_optax`."
+            f"{name} over axis {min(axes_of(collective) & axes)!r} must not stand in {what} that differs between "
+            f"workers, as at {source_line(equation)}: those that skip it leave the others waiting for ever. Decide "
+            "alike on all workers, as by `jax.lax.pmin(ok, 'worker')`, or put the condition around what does not "
+            "communicate: `optax.apply_if_finite` around the optimizer inside the algorithm, not around `as_optax`."
         )
-
-
-def collectives(jaxpr: Any, axes: AbstractSet[str]) -> Iterator[tuple[str, str]]:
-    """Name and axis of each operation that communicates over `axes`."""
-    for eqn in jaxpr.eqns:
-        if eqn.primitive.name != "axis_index" and (over := axes_of(eqn.params) & axes):
-            yield eqn.primitive.name, min(over)
-        for inner in inner_jaxprs(eqn.params):
-            yield from collectives(inner, axes)
-
-
-def _jaxpr(program: Any) -> Any:
-    return getattr(program, "jaxpr", program)

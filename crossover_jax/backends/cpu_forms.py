@@ -6,20 +6,17 @@ with hundreds of operands, or for a thousand kernels that differ in an offset. O
 
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.extend.core import Primitive
-from jax.interpreters import ad, batching, mlir
 
-from crossover_jax.exchange.lowering import LARGEST_INDEX
+from crossover_jax._jaxpr.by_platform import Form, by_platform
 
-Form = Callable[..., list[jax.Array]]  # a function of arrays, which closes over none
+LARGEST_INDEX = np.iinfo(np.int32).max  # of an element of an array, where JAX is not told to use 64 bits
 
 # A concatenation of more operands copies memory. One of fewer is fused, and looks for the operand of each element.
 MAX_FUSED_OPERANDS = 8
@@ -32,7 +29,7 @@ def concatenate(vectors: Sequence[jax.Array]) -> jax.Array:
     >>> concatenate([jnp.zeros(1), jnp.ones(2)]).tolist()
     [0.0, 1.0, 1.0]
     """
-    (vector,) = _by_platform.bind(*vectors, default=_concatenate, cpu=_concatenate_on_cpu)
+    (vector,) = by_platform(*vectors, default=_concatenate, cpu=_concatenate_on_cpu)
     return vector
 
 
@@ -76,7 +73,7 @@ def split(vector: jax.Array, sizes: Sequence[int]) -> list[jax.Array]:
 def _unpack_by_platform(default: Form, vector: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[jax.Array]:
     if len(shapes) <= MAX_FUSED_OPERANDS or vector.size >= LARGEST_INDEX:
         return default(vector)
-    return _by_platform.bind(vector, default=default, cpu=partial(_unpack_on_cpu, shapes))
+    return by_platform(vector, default=default, cpu=partial(_unpack_on_cpu, shapes))
 
 
 def _unpack(shapes: Sequence[tuple[int, ...]], vector: jax.Array) -> list[jax.Array]:
@@ -89,9 +86,7 @@ def _unpack(shapes: Sequence[tuple[int, ...]], vector: jax.Array) -> list[jax.Ar
 
 
 def _unpack_on_cpu(shapes: Sequence[tuple[int, ...]], vector: jax.Array) -> list[jax.Array]:
-    # Leaves of one shape share a kernel if their offsets are known only at run time. XLA:CPU sees through a barrier,
-    # but not through a loop, and it does not copy a remainder into the kernels that read it.
-    start = lax.fori_loop(0, 2, lambda _, x: x >> 1, np.uint32(2))  # 0
+    start = _opaque_zero()
     limit = start + np.uint32(LARGEST_INDEX)
     leaves: list[jax.Array] = []
     for shape in shapes:
@@ -100,12 +95,31 @@ def _unpack_on_cpu(shapes: Sequence[tuple[int, ...]], vector: jax.Array) -> list
     return leaves
 
 
+def _opaque_zero() -> jax.Array:
+    """0, in a form that XLA:CPU cannot fold: it sees through a barrier, but not through a loop.
+
+    Leaves of one shape share a kernel if their offsets are known only at run time. If XLA learns to fold this loop,
+    only compile time suffers.
+    """
+    return lax.fori_loop(0, 2, lambda _, x: x >> 1, np.uint32(2))
+
+
 @partial(jax.jit, static_argnames="shape")
 def _next_leaf(
     vector: jax.Array, start: jax.Array, limit: jax.Array, shape: tuple[int, ...]
 ) -> tuple[jax.Array, jax.Array]:
     size = math.prod(shape)
+    # The remainder changes no offset, but XLA:CPU does not copy it into the kernels that read it, as it would a sum.
     return lax.dynamic_slice(vector, (start,), (size,)).reshape(shape), lax.rem(start + size, limit)
+
+
+def add_rows(x: jax.Array) -> jax.Array:
+    """`x.sum(0)`. XLA:CPU takes 8 times as long for that, or for a simulated `pmean`: it adds number by number."""
+
+    def add_in_turn(x: jax.Array) -> jax.Array:
+        return lax.fori_loop(1, len(x), lambda i, total: total + x[i], x[0])
+
+    return lax.platform_dependent(x, cpu=add_in_turn, default=lambda x: x.sum(0))
 
 
 def all_finite(leaves: Sequence[jax.Array]) -> jax.Array:
@@ -116,7 +130,7 @@ def all_finite(leaves: Sequence[jax.Array]) -> jax.Array:
     """
     if not leaves:
         return jnp.bool_(True)
-    (is_finite,) = _by_platform.bind(*leaves, default=_all_finite, cpu=_all_finite_on_cpu)
+    (is_finite,) = by_platform(*leaves, default=_all_finite, cpu=_all_finite_on_cpu)
     return is_finite
 
 
@@ -146,25 +160,3 @@ def _is_finite_on_cpu(leaf: jax.Array) -> jax.Array:
         (values <= largest, values >= -largest), (True, True), lambda a, b: (a[0] & b[0], a[1] & b[1]), (0,)
     )
     return (is_below & is_above)[None]
-
-
-# Unlike `lax.platform_dependent`, this leaves no conditional in the lowered program, and traces `cpu` only for CPUs.
-_by_platform = Primitive("by_platform")
-_by_platform.multiple_results = True
-_by_platform.def_impl(lambda *arrays, default, cpu: default(*arrays))
-_by_platform.def_abstract_eval(lambda *types, default, cpu: jax.make_jaxpr(default)(*types).out_avals)
-mlir.register_lowering(_by_platform, mlir.lower_fun(lambda *arrays, default, cpu: default(*arrays)))
-mlir.register_lowering(_by_platform, mlir.lower_fun(lambda *arrays, default, cpu: cpu(*arrays)), platform="cpu")
-
-
-def _batching_rule(arrays: Sequence[jax.Array], axes: Sequence[int | None], *, default: Form, cpu: Form) -> tuple:
-    results = _by_platform.bind(*arrays, default=jax.vmap(default, tuple(axes)), cpu=jax.vmap(cpu, tuple(axes)))
-    return results, [0] * len(results)
-
-
-def _jvp_rule(arrays: Sequence[jax.Array], tangents: Sequence[Any], *, default: Form, cpu: Form) -> tuple:
-    return jax.jvp(default, tuple(arrays), tuple(map(ad.instantiate_zeros, tangents)))
-
-
-batching.primitive_batchers[_by_platform] = _batching_rule
-ad.primitive_jvps[_by_platform] = _jvp_rule

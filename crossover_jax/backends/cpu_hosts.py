@@ -13,7 +13,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from crossover_jax._base.axes import holding
+from crossover_jax._base.axes import are_devices_shared, holding
 from crossover_jax._base.leaves import PyTree, travels
 
 _IS_IN_CONDITIONAL = contextvars.ContextVar("is_in_conditional", default=False)
@@ -30,7 +30,7 @@ def tracing_conditional() -> contextlib.AbstractContextManager[None]:
 
 def may_swap_by_sum() -> bool:
     """Not in a conditional, where that all-reduce could meet another one of the step, such as the mean of its loss."""
-    return are_in_use() and not _IS_IN_CONDITIONAL.get()
+    return are_in_use() and not _IS_IN_CONDITIONAL.get() and not are_devices_shared()
 
 
 class InTurn:

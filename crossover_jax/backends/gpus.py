@@ -14,11 +14,12 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 from jax.experimental.xla_metadata import set_xla_metadata
-from jax.extend.core import Jaxpr, get_opaque_trace_state, subjaxprs
 from jax.sharding import Mesh
 
-from crossover_jax._base.axes import holding
+from crossover_jax._base.axes import are_devices_shared, holding
 from crossover_jax._base.leaves import PyTree, travels
+from crossover_jax._jaxpr.reading import Program, equations
+from crossover_jax._jaxpr.tracing import current_trace, is_tracing
 
 OPTIONS = {
     "xla_gpu_enable_latency_hiding_scheduler": True,
@@ -64,7 +65,7 @@ class JitWithOverlap:
         self.eval_shape = self._plain.eval_shape
 
     def __call__(self, *args: Any, **kwargs: Any) -> PyTree:
-        if _is_tracing():  # JAX refuses options for an inner `jit`
+        if is_tracing():  # JAX refuses options for an inner `jit`
             return self._plain(*args, **kwargs)
         if self._chosen is None:
             self._chosen = self._choose(*args, **kwargs)
@@ -88,10 +89,10 @@ class JitWithOverlap:
         return (self._chosen or self._plain)._cache_size()
 
     def _choose(self, *args: Any, **kwargs: Any) -> Any:
-        return self._with_options if _sends_early(self._plain.trace(*args, **kwargs).jaxpr.jaxpr) else self._plain
+        return self._with_options if _sends_early(self._plain.trace(*args, **kwargs).jaxpr) else self._plain
 
 
-def with_late_batch(step: Jaxpr, arguments: list[jax.Array], num_own: int) -> list[jax.Array]:
+def with_late_batch(step: Program, arguments: list[jax.Array], num_own: int) -> list[jax.Array]:
     """The arguments of a traced step. If it overlaps, the scheduler is made to expect its batch late.
 
     Of two collectives, the scheduler starts that one first whose operand it expects first, and it takes loops to be
@@ -132,14 +133,14 @@ def beside_gradient(exchange: Callable[..., PyTree], *trees: PyTree, updates: Py
     # `apply_if_finite` takes the same maxima, so they are computed once.
     maxima = [jnp.max(jnp.abs(leaf), initial=0) for leaf in jax.tree.leaves(updates) if travels(leaf)]
     token = jnp.all(jnp.array([largest != -1 for largest in maxima]))  # XLA would see through a comparison with 0
-    with holding(_OVERLAP, _Overlap(token, get_opaque_trace_state())):
+    with holding(_OVERLAP, _Overlap(token, current_trace())):
         return exchange(*fenced(trees))
 
 
 def gradient_token() -> jax.Array | None:
     """Inside `beside_gradient`, a value that is always true but depends on the gradient; else None."""
     overlap = _OVERLAP.get()
-    if overlap is None or overlap.trace != get_opaque_trace_state():  # the cache of an inner `jit` would keep it
+    if overlap is None or overlap.trace != current_trace():  # the cache of an inner `jit` would keep it
         return None
     return overlap.token
 
@@ -157,17 +158,10 @@ def _after(token: jax.Array, x: jax.Array) -> jax.Array:
     return lax.select(token, x, jnp.zeros_like(x))
 
 
-def _sends_early(jaxpr: Jaxpr) -> bool:
-    if any(STREAM_ATTRIBUTE in (equation.ctx.xla_metadata or {}) for equation in jaxpr.eqns):
-        return True
-    return any(map(_sends_early, subjaxprs(jaxpr)))
-
-
-def _is_tracing() -> bool:
-    state = get_opaque_trace_state()
-    with jax.core.eval_context():
-        return state != get_opaque_trace_state()
+def _sends_early(program: Program) -> bool:
+    return any(STREAM_ATTRIBUTE in (equation.ctx.xla_metadata or {}) for equation in equations(program))
 
 
 def _are_in_use() -> bool:
-    return getattr(jax.sharding.get_abstract_mesh().abstract_device, "platform", None) == "gpu"
+    platform = getattr(jax.sharding.get_abstract_mesh().abstract_device, "platform", None)
+    return platform == "gpu" and not are_devices_shared()

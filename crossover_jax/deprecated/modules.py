@@ -77,6 +77,7 @@ MOVED = {
     "crossover_jax.trainer.huggingface.fields": "crossover_jax.trainer.models.language.fields",
     "crossover_jax.trainer.core.settings": "crossover_jax.trainer.settings.checks",
     "crossover_jax.trainer.core.convolutions": "crossover_jax._jaxpr.convolutions",
+    "crossover_jax.trainer.core.recipe": "crossover_jax.trainer.core.definitions",
     "crossover_jax.trainer.core.sizes": "crossover_jax.trainer.settings.sizes",
     "crossover_jax.trainer.core.link": "crossover_jax.trainer.settings.link",
     "crossover_jax.trainer.config_files": "crossover_jax.trainer.settings.files",
@@ -131,6 +132,12 @@ NAMES = {
         "NUM_PROCESSES PROCESS_ID RESUME_WORKERS WORKDIR parse_flags",
     )
     | _in("crossover_jax.trainer.loop", "goodness is_due"),
+    "crossover_jax.trainer.core.recipe": _in(
+        "crossover_jax.trainer.core.definitions", Recipe="AlgorithmDefinition", user_recipe="user_algorithm"
+    ),
+    "crossover_jax.trainer.core.algorithms": _in(
+        "crossover_jax.trainer.core.algorithms", Recipe="AlgorithmDefinition", recipe_of="algorithm_definition"
+    ),
     "crossover_jax.trainer.parsing": _in("crossover_jax.trainer.settings.loading", "CONFIGS MAY_BE_NONE"),
     "crossover_jax.trainer.train": _in("crossover_jax.trainer.cli.train", "main new_workdir"),
     "crossover_jax.trainer.island": _in("crossover_jax.trainer.cli.island", "main settings_of_flags"),

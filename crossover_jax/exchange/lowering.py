@@ -18,11 +18,10 @@ from jaxtyping import Array
 from crossover_jax._base.axes import checks_types
 from crossover_jax._base.leaves import widened
 from crossover_jax.backends import cpu_hosts, gpus
+from crossover_jax.backends.cpu_forms import LARGEST_INDEX
 from crossover_jax.exchange.wire import BLOCK, LARGEST, Seams, Wire, seams_of
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table
-
-LARGEST_INDEX = np.iinfo(np.int32).max  # of an element of an array, where JAX is not told to use 64 bits
 
 
 def row_at(table: Table, step: Any) -> Array:

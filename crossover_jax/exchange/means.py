@@ -10,7 +10,7 @@ from jaxtyping import Array
 
 from crossover_jax._base.axes import is_simulated, vary
 from crossover_jax._base.leaves import widened
-from crossover_jax.backends.cpu_forms import concatenate, split
+from crossover_jax.backends.cpu_forms import add_rows, concatenate, split
 from crossover_jax.exchange.wire import Wire, seams_of
 
 BUCKET_BYTES = 1 << 22  # of the leaves that travel together
@@ -61,17 +61,8 @@ def _buckets(parts: list[Array], limit: int) -> list[list[int]]:
 def _mean(leaf: Array, axis: str) -> Array:
     wide = leaf.astype(widened(leaf.dtype))
     if is_simulated(axis):
-        return (_add_rows(lax.all_gather(wide, axis)) / lax.axis_size(axis)).astype(leaf.dtype)
+        return (add_rows(lax.all_gather(wide, axis)) / lax.axis_size(axis)).astype(leaf.dtype)
     return vary(lax.pmean(wide, axis).astype(leaf.dtype), axis)
-
-
-def _add_rows(x: Array) -> Array:
-    """XLA:CPU takes 8 times as long for `sum`, or for a simulated `pmean`, because it adds number by number."""
-
-    def add_in_turn(x: Array) -> Array:
-        return lax.fori_loop(1, len(x), lambda i, total: total + x[i], x[0])
-
-    return lax.platform_dependent(x, cpu=add_in_turn, default=lambda x: x.sum(0))
 
 
 def _rounded_mean(leaf: Array, starts: list[int], axis: str, wire: Wire) -> tuple[Array, ...]:
@@ -87,7 +78,7 @@ def _rounded_mean(leaf: Array, starts: list[int], axis: str, wire: Wire) -> tupl
     decode = jax.vmap(lambda message, seams: wire._replace(seams=seams).decode(message, rows[0]).astype(wide))
     decode_own = jax.vmap(lambda message: own.decode(message, rows[0]).astype(wide))
     sent = lax.optimization_barrier(encode(rows, seams))  # or XLA:CPU encodes again for `decode(sent)`
-    exact = _add_rows(decode_own(lax.all_to_all(sent, axis, 0, 0)) / n)
+    exact = add_rows(decode_own(lax.all_to_all(sent, axis, 0, 0)) / n)
     mean = decode(lax.all_gather(own.encode(exact.astype(leaf.dtype)), axis), seams)
     # The second rounding costs all n workers the same. The one that made it takes all of that, so the sum is kept.
     mixed, me = rows.astype(wide) + (mean - decode(sent, seams)), lax.axis_index(axis)

@@ -1,6 +1,7 @@
 """The mesh: one axis of workers outside, any axes inside a worker."""
 
 import collections
+import dataclasses
 import math
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -13,7 +14,61 @@ from crossover_jax._base.axes import Axis, all_axes
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, as_spec, is_spec
 
-Workers = Mesh | int | np.integer | tuple[int, ...]  # a mesh of them, or how many one device simulates
+
+@dataclasses.dataclass(frozen=True)
+class SharedDevices:
+    """Several workers on each device, as `on_devices` makes them. The leading axis of their values is sharded.
+
+    >>> SharedDevices(make_mesh(2, devices=jax.devices()[:2]), num_workers=8).per_device
+    4
+    """
+
+    mesh: Mesh  # its one axis has the name of the workers' axis, and the size of the devices
+    num_workers: int
+
+    @property
+    def per_device(self) -> int:
+        return self.num_workers // self.mesh.size
+
+
+Workers = Mesh | SharedDevices | int | np.integer | tuple[int, ...]  # a number: how many one device simulates
+
+
+def on_devices(num_workers: int, devices: Sequence[jax.Device] | None = None, *, axis: str = "worker") -> Workers:
+    """Equally many workers on each device, for `per_worker`, `copies` and all else that takes a mesh of workers.
+
+    A device simulates a block of consecutive workers. Messages between them stay on it, and of the others each travels
+    once. With one device for each worker, the result is `make_mesh(num_workers)`.
+
+    Args:
+      num_workers: how many copies of the model train.
+      devices: the devices to use, also of several processes; by default all.
+      axis: the name of the workers' axis.
+
+    Raises `ValueError` if the number of devices does not divide `num_workers`.
+
+    >>> from crossover_jax import per_worker
+    >>> workers = on_devices(6, jax.devices()[:2])
+    >>> per_worker(lambda x: jax.lax.psum(x, "worker"), workers)(np.arange(6.0)).tolist()
+    [15.0, 15.0, 15.0, 15.0, 15.0, 15.0]
+    """
+    devices = jax.devices() if devices is None else devices
+    at_least(1, num_workers=num_workers, devices=len(devices))
+    if num_workers % len(devices):
+        most = max(count for count in range(1, len(devices)) if num_workers % count == 0)
+        raise ValueError(
+            f"`num_workers` must be a multiple of the {len(devices)} devices, got {num_workers}: pass "
+            f"`devices=jax.devices()[:{most}]`, or give each worker several devices by `make_mesh`."
+        )
+    mesh = make_mesh(len(devices), devices=devices, axis=axis)
+    return mesh if num_workers == len(devices) else SharedDevices(mesh, num_workers)
+
+
+def mesh_of(workers: Workers) -> Mesh | None:
+    """The mesh over which the workers' values are sharded. None if the default device simulates all of them."""
+    if isinstance(workers, SharedDevices):
+        return workers.mesh
+    return workers if isinstance(workers, Mesh) else None
 
 
 def make_mesh(
@@ -84,9 +139,9 @@ def _check_count(num_workers: int, each: int, found: int) -> None:
     needed = num_workers * each
     if needed > found:
         raise ValueError(
-            f"`num_workers` = {num_workers} with {each} device(s) each needs {needed} devices, got {found}: simulate "
-            f"them on one device, or on CPU set `jax.config.update('jax_num_cpu_devices', {needed})` before the first "
-            "use of JAX. On several hosts, first call `jax.distributed.initialize()`."
+            f"`num_workers` = {num_workers} with {each} device(s) each needs {needed} devices, got {found}: put "
+            f"several on each by `on_devices({num_workers})`, or on CPU set `jax.config.update('jax_num_cpu_devices', "
+            f"{needed})` before the first use of JAX. On several hosts, first call `jax.distributed.initialize()`."
         )
     if needed < found:
         raise ValueError(
@@ -119,6 +174,13 @@ def _check_cuts(num_workers: int, each: int, devices: list[jax.Device]) -> None:
 def axis_sizes(workers: Workers, axis: Axis) -> tuple[int, ...]:
     """How many workers there are along each axis."""
     names = all_axes(axis)
+    if isinstance(workers, SharedDevices):
+        if names != workers.mesh.axis_names:
+            raise ValueError(
+                f"`axis` must be {workers.mesh.axis_names[0]!r}, the one axis of workers that share devices, got "
+                f"{axis!r}: name it in `on_devices`, or use `make_mesh` for two levels."
+            )
+        return (workers.num_workers,)
     if isinstance(workers, Mesh):
         if missing := [name for name in names if name not in workers.shape]:
             raise ValueError(
@@ -134,5 +196,7 @@ def axis_sizes(workers: Workers, axis: Axis) -> tuple[int, ...]:
     return tuple(map(int, sizes))
 
 
-def shardings_of(mesh: Mesh, specs: PyTree, axis: Axis) -> PyTree:
+def shardings_of(workers: Workers, specs: PyTree, axis: Axis) -> PyTree:
+    mesh = mesh_of(workers)
+    assert mesh is not None
     return jax.tree.map(lambda spec: NamedSharding(mesh, P(axis, *(as_spec(spec) or ()))), specs, is_leaf=is_spec)

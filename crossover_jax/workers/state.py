@@ -25,7 +25,7 @@ from crossover_jax._base.leaves import (
     travels,
     unseal,
 )
-from crossover_jax.workers.mesh import Workers, axis_sizes, shardings_of
+from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, mesh_of, shardings_of
 
 
 def copies(
@@ -36,7 +36,7 @@ def copies(
     Args:
       tree: the state of one worker, or a function that makes it. A function is compiled so that its result is made in
         place: no device ever holds more than its part, and processes send nothing.
-      workers: a mesh, or the number of workers to simulate.
+      workers: a mesh, the number of workers to simulate, or `on_devices(num_workers)`.
       specs: PartitionSpecs that shard a copy inside its worker, or a prefix of such a tree. None: not sharded.
       axis: the mesh axis of the workers, or both axes of two levels.
 
@@ -50,10 +50,11 @@ def copies(
     (4, 3)
     """
     stack = partial(_stack, num_workers=math.prod(axis_sizes(workers, axis)))
-    shardings = None if not isinstance(workers, Mesh) else shardings_of(workers, specs, axis)
+    mesh = mesh_of(workers)
+    shardings = None if mesh is None else shardings_of(workers, specs, axis)
     if make := _function(tree):
         return jax.jit(lambda: stack(_checked(make())), out_shardings=shardings)()
-    everywhere = NamedSharding(workers, P()) if isinstance(workers, Mesh) else None
+    everywhere = None if mesh is None else NamedSharding(mesh, P())
     tree = jax.tree.map(lambda x: _put(x, everywhere), _checked(tree))
     return jax.jit(stack, out_shardings=shardings)(tree)
 
@@ -67,7 +68,7 @@ def abstract_copies(
 
     Args:
       tree: the arrays or shapes of one worker, or a function that makes them.
-      workers: a mesh, or the number of workers to simulate.
+      workers: a mesh, the number of workers to simulate, or `on_devices(num_workers)`.
       specs: PartitionSpecs that shard a copy inside its worker, or a prefix of such a tree. None: not sharded.
       axis: the mesh axis of the workers, or both axes of two levels.
 
@@ -76,7 +77,7 @@ def abstract_copies(
     """
     stack, make = partial(_stack, num_workers=math.prod(axis_sizes(workers, axis))), _function(tree)
     shapes = jax.eval_shape(lambda: stack(seal(make()))) if make else jax.eval_shape(stack, seal(tree))
-    shardings = shardings_of(workers, specs, axis) if isinstance(workers, Mesh) else jnp.zeros(()).sharding
+    shardings = jnp.zeros(()).sharding if mesh_of(workers) is None else shardings_of(workers, specs, axis)
 
     def place(sharding, below):
         return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), below)
@@ -148,9 +149,9 @@ def split(batch: PyTree, workers: Workers, spec: P | None = None, *, axis: Axis 
     (8, 4, 28, 28)
     """
     dealt = deal_out(batch, math.prod(axis_sizes(workers, axis)))
-    if not isinstance(workers, Mesh):
+    if mesh_of(workers) is None:
         return jax.device_put(dealt)
-    at = NamedSharding(workers, P(axis, *(spec or ())))
+    at = shardings_of(workers, spec, axis)
 
     def place(x):
         is_local = isinstance(x, np.ndarray) or (not isinstance(x, jax.core.Tracer) and x.is_fully_addressable)
@@ -176,7 +177,7 @@ def deal_out(batch: PyTree, num_workers: int) -> PyTree:
 
 
 def local_part(
-    shape: Sequence[int], workers: Mesh, spec: P | None = None, *, axis: Axis = "worker"
+    shape: Sequence[int], workers: Mesh | SharedDevices, spec: P | None = None, *, axis: Axis = "worker"
 ) -> tuple[slice, ...]:
     """The part of a global array of shape `[workers, ...]` that the devices of this process hold.
 
@@ -189,7 +190,7 @@ def local_part(
     (slice(0, 4, None), slice(0, 16, None))
     """
     shape = tuple(shape)
-    held = NamedSharding(workers, P(axis, *(spec or ()))).addressable_devices_indices_map(shape).values()
+    held = shardings_of(workers, spec, axis).addressable_devices_indices_map(shape).values()
     blocks = {tuple(s.indices(n)[:2] for s, n in zip(index, shape, strict=True)) for index in held if index}
     box = [(min(start), max(stop)) for start, stop in (zip(*ends, strict=True) for ends in zip(*blocks, strict=True))]
     if sum(_volume(block) for block in blocks) != _volume(box):
@@ -204,7 +205,7 @@ def _volume(box: Iterable[tuple[int, int]]) -> int:
     return math.prod(stop - start for start, stop in box)
 
 
-def from_local(batch: PyTree, workers: Mesh, spec: P | None = None, *, axis: Axis = "worker") -> PyTree:
+def from_local(batch: PyTree, workers: Mesh | SharedDevices, spec: P | None = None, *, axis: Axis = "worker") -> PyTree:
     """Global arrays `[workers, per worker, ...]`, made from the parts that the devices of each process hold.
 
     `batch` holds this process's `local_part` of every leaf as numpy arrays: with one process, the whole array. `spec`
@@ -214,7 +215,7 @@ def from_local(batch: PyTree, workers: Mesh, spec: P | None = None, *, axis: Axi
     >>> from_local(np.zeros((4, 16, 3)), mesh, P("data")).sharding.spec == P("worker", "data")
     True
     """
-    sharding = NamedSharding(workers, P(axis, *(spec or ())))
+    sharding = shardings_of(workers, spec, axis)
     with jax.transfer_guard_host_to_device("allow"):  # these transfers are intended
         return jax.tree.map(lambda x: jax.make_array_from_process_local_data(sharding, x), batch)
 

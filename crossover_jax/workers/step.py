@@ -1,4 +1,4 @@
-"""From the step of one worker to all workers: on a mesh, or simulated on one device."""
+"""From the step of one worker to all workers: its arguments, its checks and its compilation."""
 
 import math
 from collections import OrderedDict
@@ -7,20 +7,21 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.extend.core import jaxpr_as_fun
-from jax.sharding import AxisType, Mesh, NamedSharding
+from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base.axes import AROUND, Around, Axis, all_axes, holding, is_simulated
+from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, as_spec, flatten, fold_in, is_frozen, is_key, is_spec, seal, unseal
-from crossover_jax._jaxpr.chunks import in_chunks
+from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import SHARED, check_collectives, collectives, is_argument
 from crossover_jax.backends.gpus import JitWithOverlap, compiler_options, with_late_batch
+from crossover_jax.workers import mapping
 from crossover_jax.workers.arguments import BY_NAME, Arguments, Place, Role, Roles, parameters_of, takes
-from crossover_jax.workers.mesh import Workers, axis_sizes, shardings_of
+from crossover_jax.workers.mapping import Binding, ChunkSize
+from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, mesh_of, shardings_of
 from crossover_jax.workers.state import deal_out
 
 
@@ -34,13 +35,14 @@ def per_worker(
     donate: bool | Arguments = True,
     out_specs: PyTree = None,
     axis: Axis = "worker",
+    chunk_size: ChunkSize = "auto",
 ) -> jax.stages.Wrapped:
     """Compile the step of one worker, which sees values without a leading axis, into a step of all workers.
 
     Args:
       step: the step of one worker, which returns its new state. A step that updates objects in place needs `in_place`.
-      workers: a mesh (each worker is a slice of it; axes other than `axis` stay automatic) or the number of workers to
-        simulate on one device.
+      workers: a mesh (each worker is a slice of it; axes other than `axis` stay automatic), the number of workers to
+        simulate on one device, or several workers on each of several devices (`on_devices`).
       replicated: positions or names of arguments that are the same for all workers. All others, and all results, have a
         leading axis of workers. Random keys in replicated arguments are the exception: every worker gets its own.
         An array uint32[2] counts as an older key, as `PRNGKey` makes it: pass other pairs of integers as int32.
@@ -54,15 +56,15 @@ def per_worker(
         inner axes (None: not sharded), or a prefix of the result, `(state_specs, None)`.
       axis: the name of the workers' axis, or both names for two levels, `("worker", "fast")`: on a mesh that has both,
         or simulated with `workers=(4, 8)`. All values still have one leading axis, over all 32 workers.
+      chunk_size: how many of a device's workers compute their matmuls and convolutions at once; the others wait their
+        turn. "auto": as many as leave room for their activations, and on CPUs one if the step has convolutions. None:
+        all, by a plain `jax.vmap`.
 
     Equinox modules are taken whole. As in `filter_jit`, leaves that are not arrays are compile-time constants: make a
     number that changes an array, or each of its values compiles the step again.
 
     Collectives in `step` behave as under `jax.vmap` with a named axis, on a mesh too: a gradient taken through a `psum`
     or `pmean` is that of the worker's own value, summed over all workers that the value reaches.
-
-    Simulated workers compute their gradients a few at a time if the activations of all would take too much memory, and
-    on CPUs one at a time if the step has convolutions.
 
     On GPUs, a step with an overlapped exchange gets the compiler options that it needs. JAX takes options only from the
     outermost `jit`: if that is your own, give it `compiler_options=crossover_jax.gpus.compiler_options(mesh)`.
@@ -71,18 +73,21 @@ def per_worker(
     workers, for a step that returns nothing or loses what it changed in place, and for a collective that a worker may
     skip or choose based on its own values, which would hang on real links.
 
+    >>> import jax.numpy as jnp
     >>> total = per_worker(lambda x: jax.lax.psum(x, "worker"), 4)
     >>> total(jnp.arange(4.0)).tolist()
     [6.0, 6.0, 6.0, 6.0]
     """
     sizes = axis_sizes(workers, axis)
+    if chunk_size not in ("auto", None):
+        at_least(1, chunk_size=chunk_size)
     axes = all_axes(axis)
     if set(axes) & set(getattr(getattr(step, "step", step), "axes_of_workers", ())):
         raise ValueError("`step` must be that of one worker, got one that `per_worker` made: call `per_worker` once.")
     roles_for = partial(Roles, replicated=replicated, split=split, static=static)
     declared = roles_for(parameters_of(step))
     # The result needs the sharding of the given state: otherwise no buffer is reused, and the next call compiles again.
-    shardings = shardings_of(workers, out_specs, axis) if isinstance(workers, Mesh) else None
+    shardings = None if mesh_of(workers) is None else shardings_of(workers, out_specs, axis)
     is_sharded = any(any(as_spec(spec) or ()) for spec in jax.tree.leaves(out_specs, is_leaf=is_spec))
 
     def all_workers(*args, **kwargs):
@@ -101,10 +106,12 @@ def per_worker(
                     values[place] = _shared_inside(own[place], axes[0])
             return step(*(values[i] for i in range(len(args))), **{name: values[name] for name in kwargs})
 
-        one = partial(_one_worker, call, around=Around(axes, is_sharded))
+        one = partial(_one_worker, call, Around(axes, is_sharded))
         if isinstance(workers, Mesh):
-            return _on_mesh(one, own, shared, axes, workers, shares=bool(roles.keys(split)))
-        return _simulated(one, own, shared, axes, sizes)
+            return mapping.on_mesh(one, own, shared, axes, workers, has_batch=bool(roles.keys(split)))
+        if isinstance(workers, SharedDevices):
+            return mapping.on_shared_devices(one, own, shared, axes[0], workers, chunk_size)
+        return mapping.on_one_device(one, own, shared, axes, sizes, chunk_size)
 
     jit = partial(jax.jit, all_workers, out_shardings=shardings, **declared.options_of_jit(donate))
     if isinstance(workers, Mesh) and (options := compiler_options(workers)):
@@ -146,6 +153,7 @@ def in_place(step: Callable[..., Any]) -> Callable[..., tuple[PyTree, Any]]:
     Args:
       step: the step of one worker, as `train_step(model, optimizer, batch)`.
 
+    >>> import jax.numpy as jnp
     >>> def count(counter, more): counter["n"] += more
     >>> (counter,), _ = per_worker(in_place(count), 4)(({"n": jnp.zeros(4)},), jnp.arange(4.0))
     >>> counter["n"].tolist()
@@ -197,9 +205,9 @@ def _sealed(run: Any, roles: Roles, axes: tuple[str, ...]) -> jax.stages.Wrapped
     return wrapped
 
 
-def _one_worker(call: Callable[..., PyTree], own: PyTree, shared: PyTree, *, around: Around) -> PyTree:
+def _one_worker(call: Callable[..., PyTree], around: Around, binding: Binding, own: PyTree, shared: PyTree) -> PyTree:
     """One worker's step: trace it once, check it for collectives that would hang, and run it."""
-    me = lax.axis_index(around.axes)
+    me = binding.index()
     shared = jax.tree.map(lambda x: fold_in(x, me) if is_key(x) else x, shared)
     leaves, treedef = jax.tree.flatten((own, shared))
 
@@ -212,7 +220,7 @@ def _one_worker(call: Callable[..., PyTree], own: PyTree, shared: PyTree, *, aro
         returned = _returned(result) | before
         return seal((result, [x for x in jax.tree.leaves(objects) if id(x) not in returned]))
 
-    program, shape = jax.make_jaxpr(flat, return_shape=True)(*leaves)
+    program, shape = jax.make_jaxpr(flat, axis_env=binding.unbound_axes, return_shape=True)(*leaves)
     _check_kept(program.jaxpr, len(jax.tree.leaves(shape[0])))
     own_leaves = len(jax.tree.leaves(own))
     differs = [frozenset(around.axes) if i < own_leaves or is_key(x) else SHARED for i, x in enumerate(leaves)]
@@ -222,41 +230,12 @@ def _one_worker(call: Callable[..., PyTree], own: PyTree, shared: PyTree, *, aro
             f"`workers` must be a mesh where {jax.process_count()} processes train, as `make_mesh(8)`, got a number: "
             "each process would simulate all workers alone."
         )
-    if jax.debug_nans.value:  # then JAX runs the step again, one operation at a time, which this program would hide
+    # With this option JAX runs a failed step again, one operation at a time, which the traced program would hide.
+    if jax.debug_nans.value and not binding.unbound_axes:
         return flat(*leaves)[0]
-    if is_simulated(around.axes[0]):
-        program = in_chunks(program, around.axes)
+    program = binding.adapt(program)
     leaves = with_late_batch(program.jaxpr, leaves, own_leaves)
-    return jax.tree.unflatten(jax.tree.structure(shape), jaxpr_as_fun(program)(*leaves))[0]
-
-
-def _simulated(one, own: PyTree, shared: PyTree, names: tuple[str, ...], sizes: tuple[int, ...]) -> PyTree:
-    for name, size in reversed(list(zip(names, sizes, strict=True))):
-        one = jax.vmap(one, axis_name=name, axis_size=size, in_axes=(0, None))
-    own = jax.tree.map(lambda x: x.reshape(*sizes, *x.shape[1:]), own)
-    return jax.tree.map(lambda x: x.reshape(math.prod(sizes), *x.shape[len(sizes) :]), one(own, shared))
-
-
-def _on_mesh(one, own: PyTree, shared: PyTree, names: tuple[str, ...], mesh: Mesh, shares: bool) -> PyTree:
-    axis = names if len(names) > 1 else names[0]
-    own = _reshard(own, mesh, axis)
-    # `jax.make_mesh` makes Explicit axes, along which devices share a batch only if its type says so, and then many
-    # steps fail. So the axes inside a worker become automatic, unless the user's own types name them.
-    inner = {name for name in mesh.axis_names if name not in names}
-    specs = [jax.typeof(x).sharding.spec for x in jax.tree.leaves((own, shared))]
-    if shares and inner.isdisjoint(name for spec in specs for name in jax.tree.leaves(tuple(spec))):
-        one = jax.sharding.auto_axes(one, axes=tuple(inner), out_sharding=P())
-
-    def alone(own, shared):
-        result = one(jax.tree.map(lambda x: x[0], own), shared)
-        return jax.tree.map(lambda x: jnp.expand_dims(x, 0), result)
-
-    # With types that track which values vary between workers (`check_vma`), a mesh would differ from `vmap`: loops and
-    # conditionals that start from constants are errors there, and gradients of replicated values are summed.
-    on_mesh = jax.shard_map(
-        alone, mesh=mesh, in_specs=(P(axis), P()), out_specs=P(axis), axis_names=set(names), check_vma=False
-    )
-    return on_mesh(own, shared)
+    return jax.tree.unflatten(jax.tree.structure(shape), as_function(program)(*leaves))[0]
 
 
 def _shared_inside(batch: PyTree, axis: str) -> PyTree:
@@ -272,18 +251,6 @@ def _shared_inside(batch: PyTree, axis: str) -> PyTree:
         return lax.with_sharding_constraint(x, P(tuple(inner), *others)) if inner else x
 
     return unseal(jax.tree.map(share, seal(batch)))
-
-
-def _reshard(tree: PyTree, mesh: Mesh, axis: Axis) -> PyTree:
-    """On Explicit axes an argument's type must say where its workers lie, and the type of a numpy array does not."""
-    if AxisType.Explicit not in mesh.axis_types:
-        return tree
-
-    def place(x):
-        spec = jax.typeof(x).sharding.spec
-        return x if spec[0] in (axis, (axis,)) else jax.sharding.reshard(x, NamedSharding(mesh, P(axis, *spec[1:])))
-
-    return jax.tree.map(place, tree)
 
 
 def _objects(tree: PyTree) -> list[Any]:

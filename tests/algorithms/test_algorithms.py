@@ -16,6 +16,7 @@ import crossover_jax as cj
 from crossover_jax.algorithms.push_sum import PushSumState
 from crossover_jax.costs.compiled import collectives
 from crossover_jax.trainer.core.step import init_state, make_train_step
+from crossover_jax.workers.mesh import axis_sizes, mesh_of
 from examples.own_algorithm import elastic
 from tests.cases import slow_except
 from tests.oracles import mixed_by_matrices
@@ -158,7 +159,7 @@ def mesh():
 
 
 def place(tree, where):
-    return tree if isinstance(where, int) else jax.device_put(tree, NamedSharding(where, P("worker")))
+    return tree if isinstance(where, int) else jax.device_put(tree, NamedSharding(mesh_of(where), P("worker")))
 
 
 def random_params(dtype=np.float32):
@@ -204,7 +205,7 @@ def start(algorithm, where, dtype=np.float32):
 
 
 def train(name, where, steps, dtype=np.float32):
-    num_workers = where if isinstance(where, int) else where.shape["worker"]
+    (num_workers,) = axis_sizes(where, "worker")
     algorithm = ALGORITHMS[name].make(optimizer(), num_workers, random_params())
     state, step = start(algorithm, where, dtype), make_train_step(loss_fn, algorithm, where)
     for t in range(steps):
@@ -307,6 +308,18 @@ def test_mesh_is_simulation_in_float64_over_20_steps(name):
         simulated, _, _, _ = train(name, WORKERS, 20, np.float64)
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-9, atol=1e-9), on_mesh, simulated)
         assert jax.tree.leaves(on_mesh.params)[0].dtype == np.float64
+
+
+@pytest.mark.parametrize(
+    ("num_workers", "num_devices"),
+    [(8, 2), pytest.param(8, 4, marks=pytest.mark.slow), pytest.param(64, 8, marks=pytest.mark.slow)],
+)
+@pytest.mark.parametrize("name", slow_except(ALGORITHMS, "allreduce", "push_sum", "crossover_paper", "multi_gossip"))
+def test_several_workers_on_each_device_are_one_device_in_float64(name, num_workers, num_devices):
+    with jax.enable_x64(True):
+        shared = train(name, cj.on_devices(num_workers, jax.devices()[:num_devices]), 6, np.float64)[:2]
+        simulated = train(name, num_workers, 6, np.float64)[:2]
+        jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-9, atol=1e-9), shared, simulated)
 
 
 @pytest.mark.parametrize("name", ["crossover", "push_sum", "bfloat16"])

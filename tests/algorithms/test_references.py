@@ -96,7 +96,7 @@ def test_each_form_is_its_model_in_numpy_keeps_the_sum_and_resumes_to_the_same_b
 def test_without_renewals_only_permutes_are_sent(form):
     algorithm = FORMS[form]()
     traced = trace_worker(algorithm.update, FIRST, algorithm.init(FIRST), FIRST, np.int32(0), axes={"worker": WORKERS})
-    assert {name for name, _ in collectives(traced.jaxpr, {"worker"})} == {"ppermute"}
+    assert {x.primitive.name for x in collectives(traced.jaxpr, {"worker"})} == {"ppermute"}
 
 
 def distance_after_fine_tuning(algorithm):

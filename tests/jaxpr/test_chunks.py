@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from jax import lax
+from jax.experimental import io_callback
 
 import crossover_jax as cj
 from crossover_jax._base.axes import holding
@@ -89,9 +90,30 @@ def test_a_shared_condition_stays_shared_and_side_effects_happen_once():
     assert calls == [7]
 
 
+def printing(x):
+    jax.debug.print("{}", x.sum())
+    return x
+
+
+def logging(x):
+    io_callback(lambda _: None, None, lax.stop_gradient(x.sum()))
+    return x
+
+
+IN_THE_LOSS = {
+    "nothing": lambda x: x,
+    "a print": printing,
+    "a print inside jit": jax.jit(printing),
+    "a print inside checkpoint": jax.checkpoint(printing),
+    "a callback": logging,
+    "the worker's index": lambda x: x * (1 + lax.axis_index("worker")),
+}
+
+
 @pytest.mark.full_compilation
-def test_activations_that_would_not_fit_are_computed_in_chunks():
-    gradient = jax.grad(lambda w, x: jnp.tanh(jnp.tanh(jnp.tanh(x @ w) @ w.T) @ w).mean())
+@pytest.mark.parametrize("name", IN_THE_LOSS)
+def test_activations_that_would_not_fit_are_computed_in_chunks(name):
+    gradient = jax.grad(lambda w, x: IN_THE_LOSS[name](jnp.tanh(jnp.tanh(jnp.tanh(x @ w) @ w.T) @ w).mean()))
     arguments = normal(24, 4, 128), normal(24, 512, 4)
 
     def compiled_for(memory_bytes):
@@ -99,6 +121,19 @@ def test_activations_that_would_not_fit_are_computed_in_chunks():
             return cj.per_worker(gradient, 24, donate=False).lower(*arguments).compile()
 
     roomy, tight = compiled_for(1 << 30), compiled_for(24 << 20)
-    assert " while(" not in roomy.as_text()
     assert tight.memory_analysis().temp_size_in_bytes < 6 << 20 < roomy.memory_analysis().temp_size_in_bytes
-    np.testing.assert_allclose(tight(*arguments), jax.jit(jax.vmap(gradient))(*arguments), atol=1e-6)
+    np.testing.assert_allclose(
+        tight(*arguments), jax.jit(jax.vmap(gradient, axis_name="worker"))(*arguments), atol=1e-6
+    )
+
+
+@pytest.mark.parametrize(("chunk_size", "lengths"), [(None, []), (6, []), (4, ["2"]), (2, ["3"]), ("auto", ["6"])])
+def test_the_user_sets_the_size_of_chunks_or_turns_them_off(chunk_size, lengths):
+    step = cj.per_worker(plain, WORKERS, donate=False, chunk_size=chunk_size)
+    assert re.findall(r"length=(\d+)", str(jax.make_jaxpr(step)(FILTERS, IMAGES))) == lengths
+    np.testing.assert_allclose(step(FILTERS, IMAGES), jax.jit(jax.vmap(plain))(FILTERS, IMAGES), atol=1e-6)
+
+
+def test_a_chunk_has_at_least_one_worker():
+    with pytest.raises(ValueError, match="`chunk_size` must be at least 1, got 0"):
+        cj.per_worker(plain, WORKERS, chunk_size=0)

@@ -129,6 +129,8 @@ NOT_YET = pytest.mark.skipif(jax.__version_info__ >= (0, 12), reason="equinox 0.
 def test_values_and_gradients_are_the_same_on_a_mesh_and_simulated(name):
     on_mesh, simulated = (cj.per_worker(STEPS[name], where, donate=False)(X) for where in (mesh(), WORKERS))
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5, atol=1e-6), on_mesh, simulated)
+    shared = cj.per_worker(STEPS[name], cj.on_devices(WORKERS, jax.devices()[:2]), donate=False)(X)
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5, atol=1e-6), shared, simulated)
 
 
 def test_gradients_are_each_workers_own():

@@ -53,10 +53,6 @@ def algorithm_definition(config: ml_collections.ConfigDict) -> AlgorithmDefiniti
     return entry if isinstance(entry, AlgorithmDefinition) else AlgorithmDefinition(entry, acts_alone=True, cycle=None)
 
 
-recipe_of = algorithm_definition
-Recipe = AlgorithmDefinition
-
-
 def narrow_wire(config: ml_collections.ConfigDict) -> str | None:
     """The wire of the chosen algorithm if it rounds float32; else None."""
     wire = own_keys(config).get("wire")

@@ -9,11 +9,12 @@ import jax
 import jax.numpy as jnp
 import ml_collections
 import numpy as np
-from jax.extend import core
 
 import crossover_jax as cj
+from crossover_jax._jaxpr.evaluation import bind, evaluate
+from crossover_jax._jaxpr.reading import Equation, Program, axes_of, bodies, total
 from crossover_jax.costs import traced
-from crossover_jax.trainer.core.algorithms import own_keys, recipe_of
+from crossover_jax.trainer.core.algorithms import algorithm_definition, own_keys
 
 PyTree = Any
 FEWEST_ROUNDS = 8
@@ -26,7 +27,7 @@ def wire_bytes_per_step(algorithm: cj.Algorithm, params: PyTree, config: ml_coll
 
     Averages over at least eight rounds, and until a reference is renewed and every exchange period has ended.
     """
-    cycle = recipe_of(config).cycle
+    cycle = algorithm_definition(config).cycle
     if cycle is None:
         return float(bytes_by_step(algorithm, params, config.num_workers, NUM_STEPS).mean())
     every, period = cycle(own_keys(config))
@@ -34,7 +35,7 @@ def wire_bytes_per_step(algorithm: cj.Algorithm, params: PyTree, config: ml_coll
     return float(bytes_by_step(algorithm, params, config.num_workers, num_steps).mean())
 
 
-def traced_update(algorithm: cj.Algorithm, params: PyTree, num_workers: int) -> core.ClosedJaxpr:
+def traced_update(algorithm: cj.Algorithm, params: PyTree, num_workers: int) -> Program:
     """One worker's update on a mesh, with the step as its first argument. Byte counts and digests share this trace."""
     leaves, structure = jax.tree.flatten(params)
     shapes = tuple(jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves)
@@ -44,7 +45,7 @@ def traced_update(algorithm: cj.Algorithm, params: PyTree, num_workers: int) -> 
 @functools.lru_cache(maxsize=1)
 def _traced_update(
     init: Callable, update: Callable, structure: Any, shapes: tuple[jax.ShapeDtypeStruct, ...], num_workers: int
-) -> core.ClosedJaxpr:
+) -> Program:
     def step_first(step: jax.Array, params: PyTree, state: PyTree) -> PyTree:
         return update(params, state, params, step)
 
@@ -73,50 +74,42 @@ def bytes_by_step(algorithm: cj.Algorithm, params: PyTree, num_workers: int, num
 
 
 def _cost_and_outputs(
-    trace: core.ClosedJaxpr, arguments: Sequence[Any], cost: Callable[[traced.Equation], float]
+    program: Program, arguments: Sequence[Any], cost: Callable[[Equation], float]
 ) -> tuple[jax.Array | float, list[Any]]:
-    """Evaluates the part of `trace` that needs only the known arguments. None stands for a value that is unknown."""
-    jaxpr = trace.jaxpr
-    values = dict(zip([*jaxpr.constvars, *jaxpr.invars], [*trace.consts, *arguments], strict=True))
+    """Evaluates the part of `program` that needs only the known arguments. None stands for a value that is unknown."""
+    costs: list[Any] = [0.0]  # one is an array only if it depends on the step
 
-    def value_of(atom: Any) -> Any:
-        return atom.val if isinstance(atom, core.Literal) else values.get(atom)
+    def call(body: Program, inputs: Sequence[Any]) -> list[Any]:
+        return evaluate(body, inputs, apply)
 
-    total = 0.0  # an array only once it depends on the step
-    for equation in jaxpr.eqns:
-        inputs = [value_of(atom) for atom in equation.invars]
-        outputs = [None] * len(equation.outvars)
-        name = equation.primitive.name
-        is_local = not traced.axes_of(equation.params) and not list(traced.inner_jaxprs(equation.params))
+    def apply(equation: Equation, *inputs: Any) -> Sequence[Any]:
+        name, is_known = equation.primitive.name, all(value is not None for value in inputs)
         if name == "jit":
-            inner_cost, outputs = _cost_and_outputs(equation.params["jaxpr"], inputs, cost)
-            total += inner_cost
-        elif name == "cond":
-            index, *operands = inputs
-            costs = jnp.stack([_cost_and_outputs(branch, operands, cost)[0] for branch in equation.params["branches"]])
-            total += costs.max() if index is None else costs[index]
-        elif _is_short_loop(equation) and all(value is not None for value in inputs):  # as in `searchsorted`
-            num_constants = len(inputs) - len(outputs)
-            outputs = inputs[num_constants:]
+            return call(equation.params["jaxpr"], inputs)
+        if name == "optimization_barrier":
+            return inputs
+        if is_known and _is_short_loop(equation):  # as in `searchsorted`
+            num_constants = len(inputs) - len(equation.outvars)
+            carry = inputs[num_constants:]
             for _ in range(equation.params["length"]):
-                inner_cost, outputs = _cost_and_outputs(
-                    equation.params["jaxpr"], inputs[:num_constants] + outputs, cost
-                )
-                total += inner_cost
-        elif name == "optimization_barrier":
-            outputs = inputs
-        elif not is_local:
-            total += traced.total(jaxpr.replace(eqns=[equation]), cost)
-        elif not equation.effects and all(value is not None for value in inputs):
+                carry = call(equation.params["jaxpr"], [*inputs[:num_constants], *carry])
+            return carry
+        if name == "cond":
+            index, *operands = inputs
+            of_branches = jnp.stack([_cost_and_outputs(branch, operands, cost)[0] for branch in bodies(equation)])
+            costs.append(of_branches.max() if index is None else of_branches[index])
+        elif axes_of(equation) or bodies(equation):
+            costs.append(total(equation, cost))
+        elif is_known and not equation.effects:
             # The trace's shardings are of a mesh that does not exist.
-            params = {key: None if key.endswith("sharding") else value for key, value in equation.params.items()}
-            result = equation.primitive.bind(*inputs, **params)
-            outputs = result if equation.primitive.multiple_results else [result]
-        values.update(zip(equation.outvars, outputs, strict=True))
-    return total, [value_of(atom) for atom in jaxpr.outvars]
+            return bind(equation, *inputs, **{key: None for key in equation.params if key.endswith("sharding")})
+        return [None] * len(equation.outvars)
+
+    outputs = call(program, arguments)
+    return sum(costs), outputs
 
 
-def _is_short_loop(equation: traced.Equation) -> bool:
+def _is_short_loop(equation: Equation) -> bool:
     """Whether this is a `scan` of few steps that has only constants and a carry."""
     if equation.primitive.name != "scan" or equation.params["length"] > LONGEST_LOOP:
         return False

@@ -1,15 +1,15 @@
 """Draws the first variables of a small model. That runs once, so nearly all of its time is compilation."""
 
-import itertools
 from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.extend import core
-from jax.interpreters import partial_eval
 
+from crossover_jax._jaxpr.evaluation import bind, evaluate
+from crossover_jax._jaxpr.reading import Equation
+from crossover_jax._jaxpr.rewriting import without_dead_code
 from crossover_jax.trainer.task import Variables
 
 MANY_LEAVES = 128
@@ -32,21 +32,15 @@ def drawn_on_host(init: Callable[[], Variables], shapes: Variables) -> Variables
 
 def _operation_by_operation(init: Callable[[], Variables]) -> Variables:
     """Layers of one shape share their programs. What `jit` would drop, such as Linen's forward pass, does not run."""
-    trace, shapes = jax.make_jaxpr(init, return_shape=True)()
-    jaxpr, is_used, _ = partial_eval.dce_jaxpr_consts(trace.jaxpr, [True] * len(trace.jaxpr.outvars))
-    jaxpr = jaxpr.replace(eqns=[_with_dynamic_start(equation) for equation in jaxpr.eqns])
-    leaves = core.jaxpr_as_fun(core.ClosedJaxpr(jaxpr, list(itertools.compress(trace.consts, is_used))))()
+    program, shapes = jax.make_jaxpr(init, return_shape=True)()
+    leaves = evaluate(without_dead_code(program)[0], [], _with_dynamic_start)
     return jax.tree.unflatten(jax.tree.structure(shapes), map(jnp.asarray, leaves))  # a constant may be a number
 
 
-def _with_dynamic_start(equation: core.JaxprEqn) -> core.JaxprEqn:
+def _with_dynamic_start(equation: Equation, *operands: jax.Array) -> list[jax.Array]:
     """A static slice is compiled for each place, so `keys[i]` would be for each layer."""
     if equation.primitive is not lax.slice_p or set(equation.params["strides"] or ()) - {1}:
-        return equation
+        return bind(equation, *operands)
     starts = np.array(equation.params["start_indices"], np.int32)
     sizes = (equation.params["limit_indices"] - starts).tolist()
-    (operand,) = equation.invars
-    (dynamic,) = jax.make_jaxpr(lambda x: lax.dynamic_slice_p.bind(x, *starts, slice_sizes=tuple(sizes)))(
-        operand.aval
-    ).eqns
-    return dynamic.replace(invars=[operand, *dynamic.invars[1:]], outvars=equation.outvars)
+    return [lax.dynamic_slice_p.bind(*operands, *starts, slice_sizes=tuple(sizes))]

@@ -19,7 +19,13 @@ from crossover_jax._jaxpr.chunks import PLANNED_DEVICE, Device
 from crossover_jax.costs.compiled import collectives, in_flight, traffic
 from crossover_jax.costs.overlap import overlap
 from crossover_jax.costs.traced import operations
-from crossover_jax.trainer.core.algorithms import make_algorithm, narrow_wire, own_keys, recipe_of, sends_differences
+from crossover_jax.trainer.core.algorithms import (
+    algorithm_definition,
+    make_algorithm,
+    narrow_wire,
+    own_keys,
+    sends_differences,
+)
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_at
 from crossover_jax.trainer.core.program import (
@@ -129,9 +135,9 @@ def exchange(config: ml_collections.ConfigDict, program: Program, mesh: Mesh | i
     """One round of the config's algorithm alone, with an optimizer that returns its input."""
     specs = None if program.specs is None else program.specs.params
     shapes = program.shapes.params
-    recipe = recipe_of(config)
+    definition = algorithm_definition(config)
     # The optimizer has a state only if that travels: otherwise it would just take memory.
-    sends_momentum = recipe.sends_momentum(own_keys(config))
+    sends_momentum = definition.sends_momentum(own_keys(config))
     optimizer = make_optimizer(config, num_steps=1) if sends_momentum else optax.identity()
     idle = optax.GradientTransformation(optimizer.init, lambda updates, state, params=None: (updates, state))
     algorithm = make_algorithm(config, idle, shapes, specs, program.task)
@@ -140,7 +146,7 @@ def exchange(config: ml_collections.ConfigDict, program: Program, mesh: Mesh | i
     def mix(params, step):
         # Not constant zeros, which the compiler folds away. Integers, because algorithms check floats for NaN.
         zeros = jax.tree.map(lambda x: (0 * x).astype(np.int32), params)
-        updates = params if recipe.sends_gradients else zeros  # gradients travel only as floats
+        updates = params if definition.sends_gradients else zeros  # gradients travel only as floats
         return algorithm.update(updates, algorithm.init(params), params, step)
 
     return cj.per_worker(mix, mesh, replicated=(1,), out_specs=(specs, state_specs))

@@ -7,10 +7,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend import core
-from jax.interpreters import partial_eval
 
-from crossover_jax.costs.traced import contains
+from crossover_jax._jaxpr.reading import Program, equations
+from crossover_jax._jaxpr.rewriting import without_dead_code
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.data.examples import as_split
 from crossover_jax.trainer.data.split import Split, stacked
@@ -43,7 +42,7 @@ def completed(task: Task, rows: int) -> Task:
     trace, terms = jax.make_jaxpr(partial(_in_training, task), return_shape=True)(
         variables, train_data.shapes(rows), key
     )
-    _warn_of_fixed_noise(trace.jaxpr)
+    _warn_of_fixed_noise(trace)
     _check_state(variables.state, terms.state)
     if task.mean_weight is None:
         mean_weight = terms.value.size / rows
@@ -64,15 +63,15 @@ def _in_training(task: Task, variables: Variables, batch: PyTree, key: jax.Array
     return loss_terms(task.loss, variables, batch, key=key, train=True)
 
 
-def _warn_of_fixed_noise(jaxpr: core.Jaxpr) -> None:
+def _warn_of_fixed_noise(jaxpr: Program) -> None:
     """`jaxpr` is that of the loss, with the key as its last input."""
 
-    def draws(program: core.Jaxpr) -> bool:
-        return any(contains(equation, lambda inner: inner.primitive.name == "random_bits") for equation in program.eqns)
+    def draws(program: Program) -> bool:
+        return any(equation.primitive.name == "random_bits" for equation in equations(program))
 
     if not draws(jaxpr):
         return
-    needed, _, is_input_used = partial_eval.dce_jaxpr_consts(jaxpr, [True] * len(jaxpr.outvars))
+    needed, is_input_used = without_dead_code(jaxpr)
     if draws(needed) and not is_input_used[-1]:
         processes.say(
             "WARNING: the task's loss draws random numbers from a seed of its own, such as `nnx.Rngs(0)`. With a fixed "

@@ -6,14 +6,18 @@ by the specs of the weights and the batch, as it does any other task.
 """
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
 import jax
 import numpy as np
-from jax.extend import core
 from jax.sharding import AbstractMesh, NamedSharding
+
+from crossover_jax._jaxpr.evaluation import bind, evaluate
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, expanded, is_high_level, is_program, jaxpr_of
+from crossover_jax._jaxpr.rewriting import traced_body
+from crossover_jax.workers.mapping import under_axes
 
 PyTree = Any
 NO_MESH = AbstractMesh((), ())
@@ -47,14 +51,6 @@ def without_mesh(function: Callable, mesh: AbstractMesh, *, is_differentiable: b
     return replayed
 
 
-def under_axes(function: Callable[[], PyTree], names: Sequence[str]) -> PyTree:
-    """What `function` returns where these axis names are bound, each with size 1."""
-    if not names:
-        return function()
-    mapped = jax.vmap(partial(under_axes, function, names[1:]), axis_name=names[0], axis_size=1)
-    return jax.tree.map(lambda leaf: leaf[0], mapped())
-
-
 @contextlib.contextmanager
 def _using(mesh: AbstractMesh) -> Iterator[None]:
     with (
@@ -69,19 +65,9 @@ def _unsharded(aval: Any) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
 
 
-def _replay(trace: Any, mesh: AbstractMesh | None, *args: Any) -> list[Any]:
-    """Evaluate an open or closed jaxpr. `mesh` is that for derivative rules; None if none will be needed."""
-    jaxpr = getattr(trace, "jaxpr", trace)
-    constants = map(_constant, getattr(trace, "consts", ()), jaxpr.constvars)
-    values = dict(zip([*jaxpr.constvars, *jaxpr.invars], [*constants, *args], strict=True))
-
-    def read(variable: Any) -> Any:
-        return _constant(variable.val, variable) if isinstance(variable, core.Literal) else values[variable]
-
-    for equation in jaxpr.eqns:
-        outputs = _apply(equation, mesh, *map(read, equation.invars))
-        values.update(zip(equation.outvars, outputs, strict=True))
-    return [read(variable) for variable in jaxpr.outvars]
+def _replay(program: Program, mesh: AbstractMesh | None, *args: Any) -> list[Any]:
+    """`mesh` is that for derivative rules; None if none will be needed."""
+    return evaluate(program, args, lambda equation, *operands: _apply(equation, mesh, *operands), _constant)
 
 
 def _constant(value: Any, variable: Any) -> Any:
@@ -91,14 +77,16 @@ def _constant(value: Any, variable: Any) -> Any:
     return np.asarray(value, variable.aval.dtype)
 
 
-def _apply(equation: core.JaxprEqn, mesh: AbstractMesh | None, *operands: Any) -> list[Any]:
+def _apply(equation: Equation, mesh: AbstractMesh | None, *operands: Any) -> list[Any]:
     primitive = equation.primitive
     if primitive.name in IDENTITIES:
         return list(operands)
-    if primitive.name in WITH_OWN_DERIVATIVE and mesh is not None:
+    if (primitive.name in WITH_OWN_DERIVATIVE or is_high_level(equation)) and mesh is not None:
         return _with_derivative(equation, mesh)(*operands)
+    if is_high_level(equation):
+        return _replay(expanded(equation), mesh, *operands)
     if primitive.name in CALLS + WITH_OWN_DERIVATIVE:
-        body = equation.params.get("call_jaxpr") or equation.params["jaxpr"]
+        (body,) = bodies(equation)
         axes = equation.params["mesh"].axis_names if primitive.name == "shard_map" else ()
         return under_axes(partial(_replay, body, mesh, *operands), axes)
     if primitive.name == "pallas_call":
@@ -106,36 +94,31 @@ def _apply(equation: core.JaxprEqn, mesh: AbstractMesh | None, *operands: Any) -
             "a Pallas kernel cannot be moved from the model's mesh to a worker's: choose the model's plain JAX "
             "implementation, or build it and the task without a mesh and give each worker one device."
         )
-    outputs = primitive.bind(*operands, **{name: _parameter(value, mesh) for name, value in equation.params.items()})
-    return list(outputs) if primitive.multiple_results else [outputs]
+    params = {name: _parameter(value, equation, mesh) for name, value in equation.params.items()}
+    return bind(equation, *operands, **params)
 
 
-def _parameter(value: Any, mesh: AbstractMesh | None) -> Any:
+def _parameter(value: Any, equation: Equation, mesh: AbstractMesh | None) -> Any:
     if isinstance(value, NamedSharding):
         return None
     if type(value) is tuple:  # the branches of a conditional
-        return tuple(_parameter(item, mesh) for item in value)
+        return tuple(_parameter(item, equation, mesh) for item in value)
     if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return type(value)(*_parameter(tuple(value), mesh))
-    if isinstance(value, core.Jaxpr | core.ClosedJaxpr):
-        jaxpr: Any = getattr(value, "jaxpr", value)
-        trace = jax.make_jaxpr(partial(_replay, value, mesh))(*(_unsharded(operand.aval) for operand in jaxpr.invars))
-        return trace if isinstance(value, core.ClosedJaxpr) else trace.jaxpr
+        return type(value)(*_parameter(tuple(value), equation, mesh))
+    if is_program(value):
+        shapes = [_unsharded(operand.aval) for operand in jaxpr_of(value).invars]
+        return traced_body(equation, partial(_replay, value, mesh), shapes)
     return value
 
 
-def _with_derivative(equation: core.JaxprEqn, mesh: AbstractMesh) -> Callable:
+def _with_derivative(equation: Equation, mesh: AbstractMesh) -> Callable:
     """Derivative rules are the model's code too, and are traced only later. So they also need its mesh."""
-    primitive = equation.primitive
-
-    def original(*operands: Any) -> list[Any]:
-        return list(primitive.bind(*operands, **primitive.get_bind_params(equation.params)))
 
     def forward(*operands: Any) -> list[Any]:
         return _apply(equation, None, *operands)
 
     def backward(operands: tuple[Any, ...], cotangents: list[Any]) -> tuple[Any, ...]:
-        gradients = jax.vjp(original, *operands)[1](cotangents)
+        gradients = jax.vjp(partial(bind, equation), *operands)[1](cotangents)
         return tuple(None if gradient.dtype == jax.float0 else gradient for gradient in gradients)
 
     function = jax.custom_vjp(forward)

@@ -1,0 +1,47 @@
+"""Runs a traced program: as it is, or with a function in place of its equations."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from jax.extend import core
+
+from crossover_jax._jaxpr.reading import Equation, Program, is_literal, jaxpr_of, last_uses_of
+
+
+def as_function(program: Program) -> Callable[..., list[Any]]:
+    """The program as a function of arrays."""
+    return core.jaxpr_as_fun(core.ClosedJaxpr(jaxpr_of(program), getattr(program, "consts", [])))
+
+
+def bind(equation: Equation, *operands: Any, **params: Any) -> list[Any]:
+    """The results of an equation on these operands, with `params` in place of its own."""
+    primitive = equation.primitive
+    results = primitive.bind(*operands, **primitive.get_bind_params({**equation.params, **params}))
+    return list(results) if primitive.multiple_results else [results]
+
+
+def evaluate(
+    program: Program,
+    arguments: Sequence[Any],
+    apply: Callable[..., Sequence[Any]],
+    constant: Callable[[Any, Any], Any] = lambda value, variable: value,
+) -> list[Any]:
+    """The program's results if `apply(equation, *operands)` gives those of each equation. Values may be of any kind.
+
+    `constant(value, variable)` gives what stands for a literal or a constant; its value is None if it is not known.
+    """
+    jaxpr = jaxpr_of(program)
+    known = dict(zip(jaxpr.constvars, getattr(program, "consts", ()), strict=False))
+    values = {variable: constant(known.get(variable), variable) for variable in jaxpr.constvars}
+    values.update(zip(jaxpr.invars, arguments, strict=True))
+
+    def read(operand: Any) -> Any:
+        return constant(operand.val, operand) if is_literal(operand) else values[operand]
+
+    last_uses = last_uses_of(jaxpr)
+    for position, equation in enumerate(jaxpr.eqns):
+        values.update(zip(equation.outvars, apply(equation, *map(read, equation.invars)), strict=True))
+        for operand in equation.invars:
+            if not is_literal(operand) and last_uses[operand] == position:
+                values.pop(operand, None)  # an array's memory is freed
+    return [read(result) for result in jaxpr.outvars]

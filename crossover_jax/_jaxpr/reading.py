@@ -1,0 +1,120 @@
+"""What is in a traced program: the bodies of its equations, and the axes over which they communicate."""
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import jax
+from jax.extend import core, source_info_util
+
+# JAX's declared types know no shapes, and its releases differ in whether a jaxpr with constants is another class.
+Program = Any  # a `Jaxpr` or a `ClosedJaxpr`
+Equation = Any  # a `JaxprEqn`
+
+
+def jaxpr_of(program: Program) -> Any:
+    """The program without the values of its constants."""
+    return getattr(program, "jaxpr", program)
+
+
+def is_program(value: Any) -> bool:
+    return isinstance(value, core.Jaxpr | core.ClosedJaxpr)
+
+
+def is_literal(operand: Any) -> bool:
+    return isinstance(operand, core.Literal)
+
+
+def is_reference(variable: Any) -> bool:
+    return hasattr(variable.aval, "inner_aval")
+
+
+def is_high_level(equation: Equation) -> bool:
+    """Whether JAX expands this into plain equations only while lowering, as it does `checkpoint` under `jax_remat3`."""
+    return "_prim" in equation.params
+
+
+def expanded(equation: Equation, axes: Mapping[str, int] | None = None) -> Program:
+    """What a high-level equation computes, as a program of plainer ones. `axes` are those that nothing binds."""
+
+    def expand(*operands: Any) -> list[Any]:
+        return equation.primitive.to_lojax(*operands, **equation.params)
+
+    with equation.ctx.manager:
+        return jax.make_jaxpr(expand, axis_env=list((axes or {}).items()))(*(x.aval for x in equation.invars))
+
+
+def parameters(equation: Equation) -> dict[str, Any]:
+    """The equation's parameters. A high-level one keeps them in an object."""
+    return equation.params["_prim"].params if is_high_level(equation) else equation.params
+
+
+def bodies(equation: Equation) -> list[Program]:
+    """The programs inside a call, loop, conditional, kernel or function with custom rules, whatever their names.
+
+    Derivative rules are not among them: they are functions until somebody differentiates. Raises `ValueError` for a
+    high-level equation that shows no program and cannot be expanded, since it may hide a collective.
+    """
+    programs = []
+    for parameter in parameters(equation).values():
+        for value in parameter if isinstance(parameter, list | tuple) else [parameter]:
+            value = value.jaxpr if isinstance(value, jax.stages.Traced) else value
+            if is_program(value):
+                programs.append(value)
+    if programs or not is_high_level(equation):
+        return programs
+    try:
+        return [expanded(equation)]
+    except Exception as error:
+        raise ValueError(
+            f"`{type(equation.params['_prim']).__name__}` at {source_line(equation)} must show whether it communicates "
+            f"between workers, but expanding it fails ({error}): keep collectives outside of it."
+        ) from error
+
+
+def equations(program: Program) -> Iterator[Equation]:
+    """All equations of a program, also those inside others."""
+    for equation in program.eqns:
+        yield equation
+        for body in bodies(equation):
+            yield from equations(body)
+
+
+def contains(equation: Equation, matches: Callable[[Equation], bool]) -> bool:
+    """Whether the equation matches, or any inside it."""
+    return matches(equation) or any(matches(inner) for body in bodies(equation) for inner in equations(body))
+
+
+def last_uses_of(program: Program) -> dict[Any, int]:
+    """The position of the last equation that reads each variable. Results are read after all equations."""
+    readings = [*(equation.invars for equation in program.eqns), jaxpr_of(program).outvars]
+    return {x: position for position, operands in enumerate(readings) for x in operands if not is_literal(x)}
+
+
+def axes_of(equation: Equation) -> frozenset[str]:
+    """The named axes that the equation itself uses: those of its parameters, or of its effects if it has no body."""
+    names = equation.params.get("axes", equation.params.get("axis_name", ()))
+    names = names if isinstance(names, tuple) else (names,)
+    if equation.effects and not bodies(equation):
+        names += tuple(effect.name for effect in equation.effects if type(effect).__name__ == "NamedAxisEffect")
+    return frozenset(name for name in names if isinstance(name, str))
+
+
+def total(equation: Equation, cost: Callable[[Equation], float]) -> float:
+    """The cost of an equation with its bodies: a scan's as often as it runs, a conditional's most expensive one."""
+    inside = [sum(total(inner, cost) for inner in body.eqns) for body in bodies(equation)]
+    if equation.primitive.name == "cond":
+        return max(inside)
+    return cost(equation) + (sum(inside) * parameters(equation).get("length", 1) if inside else 0.0)
+
+
+def scan_arguments(equation: Equation) -> tuple[int, int]:
+    """How many of its first operands a scan only reads, and how many of the next ones it carries."""
+    if "num_carry" in equation.params:  # until JAX 0.10
+        return equation.params["num_consts"], equation.params["num_carry"]
+    read, carried, _ = equation.params["ft_in"].unpack()
+    return len(read), len(carried)
+
+
+def source_line(equation: Equation) -> str:
+    """The file, line and function outside of JAX that made the equation."""
+    return source_info_util.summarize(equation.source_info)

@@ -1,0 +1,100 @@
+"""Changes a traced program: replaces equations by functions, also inside calls, loops and conditionals."""
+
+import itertools
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import jax
+from jax.extend import core
+from jax.interpreters import partial_eval
+
+from crossover_jax._jaxpr.evaluation import as_function
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, contains, is_program, jaxpr_of
+
+# Those whose bodies are ordinary programs. Kernels, a `shard_map` and whatever JAX adds stay as they are.
+_REWRITABLE = (
+    *("jit", "closed_call", "eval_jaxpr", "remat2", "checkpoint"),
+    *("scan", "while", "cond", "custom_jvp_call", "custom_vjp_call"),
+)
+
+
+def with_equations(program: Program, equations: Sequence[Equation]) -> Program:
+    """The program with these equations in place of its own."""
+    jaxpr = jaxpr_of(program).replace(eqns=list(equations))
+    return core.ClosedJaxpr(jaxpr, program.consts) if isinstance(program, core.ClosedJaxpr) else jaxpr
+
+
+def subprogram(program: Program, equations: Sequence[Equation], results: Sequence[Any]) -> Program:
+    """Some equations of a program, as a program from what they read to `results`."""
+    written = {variable for equation in equations for variable in equation.outvars}
+    read = dict.fromkeys(x for equation in equations for x in equation.invars if isinstance(x, core.Var))
+    debug_info = jaxpr_of(program).debug_info.with_unknown_names()
+    return core.Jaxpr([], [x for x in read if x not in written], list(results), list(equations), debug_info=debug_info)
+
+
+def call_equation(function: Callable[..., Sequence[Any]], operands: Sequence[Any], results: Sequence[Any]) -> Any:
+    """One equation that sets the variables `results` to `function(*operands)`. None if JAX makes no such call."""
+    with jax.disable_jit(False):  # the call keeps the function's constants, which a body may have no place for
+        trace = jax.make_jaxpr(jax.jit(function))(*(operand.aval for operand in operands)).jaxpr
+    if [(call.invars, call.outvars) for call in trace.eqns] != [(trace.invars, trace.outvars)]:
+        return None
+    return trace.eqns[0].replace(invars=list(operands), outvars=list(results))
+
+
+def traced_body(equation: Equation, function: Callable[..., Sequence[Any]], shapes: Sequence[Any]) -> Program:
+    """The program of `function`, as a body for this equation. `checkpoint` has no place for constants: a call has."""
+    program = jax.make_jaxpr(function)(*shapes)
+    if program.consts and equation.primitive.name in ("remat2", "checkpoint"):
+        with jax.disable_jit(False):
+            program = jax.make_jaxpr(jax.jit(function))(*shapes)
+    return program if isinstance(bodies(equation)[0], core.ClosedJaxpr) else program.jaxpr
+
+
+def map_bodies(rewrite: Callable[[Program], Program], equation: Equation) -> Equation:
+    """A call, loop or conditional with its bodies rewritten. Any other equation stays as it is."""
+    if equation.primitive.name not in _REWRITABLE:
+        return equation
+
+    def rewritten(value: Any) -> Any:
+        if type(value) is tuple:
+            return tuple(map(rewritten, value))
+        return rewrite(value) if is_program(value) else value
+
+    return equation.replace(params={name: rewritten(value) for name, value in equation.params.items()})
+
+
+def replace(
+    program: Program, matches: Callable[[Equation], bool], replacement: Callable[..., Sequence[Any]]
+) -> Program:
+    """The program in which `replacement(equation, *operands)` gives the results of each equation that matches.
+
+    An equation that cannot be reached or replaced stays. A caller that needs it gone must look at the result.
+    """
+
+    def replaced(equation: Equation) -> Equation:
+        if matches(equation):
+            with equation.ctx.manager:
+                return call_equation(partial(replacement, equation), equation.invars, equation.outvars) or equation
+        if contains(equation, matches):
+            return map_bodies(partial(replace, matches=matches, replacement=replacement), equation)
+        return equation
+
+    return with_equations(program, [replaced(equation) for equation in program.eqns])
+
+
+def without_dead_code(program: Program) -> tuple[Program, list[bool]]:
+    """The program without what its results do not need, and which of its former arguments it still takes."""
+    jaxpr = jaxpr_of(program)
+    jaxpr, is_constant_used, is_used = partial_eval.dce_jaxpr_consts(jaxpr, [True] * len(jaxpr.outvars))
+    return core.ClosedJaxpr(jaxpr, list(itertools.compress(program.consts, is_constant_used))), list(is_used)
+
+
+def transformed(function: Callable, rewrite: Callable[[Program], Program]) -> Callable:
+    """A function of pytrees of arrays that runs the rewritten program of `function`."""
+
+    def run(*args: Any) -> Any:
+        program, shapes = jax.make_jaxpr(function, return_shape=True)(*args)
+        return jax.tree.unflatten(jax.tree.structure(shapes), as_function(rewrite(program))(*jax.tree.leaves(args)))
+
+    return run

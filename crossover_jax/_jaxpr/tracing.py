@@ -1,0 +1,54 @@
+"""Traces one worker's function without devices, and tells which trace is running."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+from jax.extend import core
+from jax.sharding import AbstractMesh
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax._jaxpr.reading import Program
+
+
+def trace_worker(function: Callable[..., Any], *args: Any, axes: dict[str, int]) -> Program:
+    """The jaxpr of `function` as one worker of a mesh runs it, with the arrays that it reads as its constants.
+
+    `axes` has the names and sizes of the axes that `function` expects around it. The devices need not exist.
+
+    >>> import jax.numpy as jnp
+    >>> traced = trace_worker(lambda x: jax.lax.pmean(x, "worker"), jnp.zeros(3), axes={"worker": 4})
+    >>> [eqn.primitive.name for eqn in traced.eqns]
+    ['psum', 'div']
+    """
+    if not axes:
+        return jax.make_jaxpr(function)(*args)
+    mesh = AbstractMesh((*axes.values(),), (*axes,))
+    # Only `shard_map` makes axes manual, by which an exchange tells a mesh from `vmap`. Without replication types, as
+    # in `per_worker`, a trace has no casts between them.
+    on_mesh = jax.shard_map(function, mesh=mesh, in_specs=P(), out_specs=P(), check_vma=False)
+    with jax.sharding.use_abstract_mesh(AbstractMesh((), ())):  # a mesh of the caller's (`set_mesh`) would be refused
+        outer = jax.make_jaxpr(on_mesh)(*jax.tree.map(_without_place, args))
+    (eqn,) = outer.eqns
+    # What the function closes over enters the body as arguments, which the outer jaxpr alone knows to be constants.
+    values = dict(zip(outer.jaxpr.constvars, outer.consts, strict=True))
+    held = {v: values[o] for v, o in zip(eqn.params["jaxpr"].invars, eqn.invars, strict=True) if o in values}
+    free = [v for v in eqn.params["jaxpr"].invars if v not in held]
+    return core.ClosedJaxpr(eqn.params["jaxpr"].replace(constvars=[*held], invars=free), [*held.values()])
+
+
+def _without_place(x: Any) -> Any:
+    if not hasattr(x, "sharding"):
+        return x
+    return jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=getattr(x, "weak_type", False))
+
+
+def current_trace() -> Any:
+    """A value that is equal for all code that runs in one trace, and differs inside a nested `jit`."""
+    return core.get_opaque_trace_state()
+
+
+def is_tracing() -> bool:
+    trace = current_trace()
+    with jax.core.eval_context():
+        return trace != current_trace()

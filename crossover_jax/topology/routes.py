@@ -1,0 +1,67 @@
+"""A permutation of workers as permutations of the devices that hold several workers each."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+
+class Route(NamedTuple):
+    """One permute of devices, in which each sends the messages of equally many of its workers."""
+
+    receive_from: np.ndarray  # [devices]
+    senders: np.ndarray  # [devices, messages]: whose messages a device sends, by their places on it
+    receivers: np.ndarray  # [devices, messages]: who gets those that a device receives
+
+    @property
+    def is_local(self) -> bool:
+        return bool((self.receive_from == np.arange(len(self.receive_from))).all())
+
+
+def routes(sources: Sequence[int], num_devices: int) -> list[Route]:
+    """The routes by which worker i gets the message of `sources[i]`. Each device has a block of consecutive workers.
+
+    Every message travels once, and none is padding. Each device sends as many messages as it receives, so they always
+    fall into permutations (König's theorem): two for a shift, and at most as many as a device has workers.
+
+    >>> [(route.receive_from.tolist(), route.senders[0].tolist()) for route in routes([5, 0, 1, 2, 3, 4], 2)]
+    [([1, 0], [2]), ([0, 1], [0, 1])]
+    """
+    per_device = len(sources) // num_devices
+    devices = np.arange(num_devices)
+    # For each receiving and sending device, the places of receiver and sender of each message.
+    waiting: list[list[list[tuple[int, int]]]] = [[[] for _ in devices] for _ in devices]
+    for receiver, sender in enumerate(sources):
+        waiting[receiver // per_device][sender // per_device].append((receiver % per_device, sender % per_device))
+    counts = np.array([list(map(len, row)) for row in waiting])
+
+    found = []
+    while counts.any():
+        receive_from = _matching(counts)
+        width = counts[devices, receive_from].min()
+        counts[devices, receive_from] -= width
+        places = np.array([[waiting[to][at].pop(0) for _ in range(width)] for to, at in enumerate(receive_from)])
+        found.append(Route(receive_from, places[np.argsort(receive_from), :, 1], places[:, :, 0]))
+    return sorted(found, key=lambda route: route.receivers[0, 0])
+
+
+def _matching(counts: np.ndarray) -> np.ndarray:
+    """For each device another source from which it awaits a message: a shift if one fits, else by augmenting paths."""
+    devices = np.arange(len(counts))
+    for distance in devices:  # the shift by 0 sends nothing
+        if counts[devices, shift := (devices - distance) % len(counts)].all():
+            return shift
+    receiver_of: dict[int, int] = {}
+
+    def assign(receiver: int, tried: set[int]) -> bool:
+        for source in np.flatnonzero(counts[receiver]).tolist():
+            if source not in tried:
+                tried.add(source)
+                if source not in receiver_of or assign(receiver_of[source], tried):
+                    receiver_of[source] = receiver
+                    return True
+        return False
+
+    for receiver in range(len(counts)):
+        assign(receiver, set())
+    return np.argsort([receiver_of[source] for source in range(len(counts))])

@@ -1,0 +1,156 @@
+"""The collectives of workers that share devices, as collectives of the devices and of the workers on each.
+
+The step is traced with one axis for all workers, as everywhere. It then runs under a `shard_map` over `DEVICE_AXIS` and
+a `vmap` over `LOCAL_AXIS`, so each of its collectives is replaced by the same one on these two.
+"""
+
+from collections.abc import Callable
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+from jax.custom_batching import custom_vmap
+
+from crossover_jax._base.axes import DEVICE_AXIS, LOCAL_AXIS
+from crossover_jax._jaxpr.evaluation import as_function, bind
+from crossover_jax._jaxpr.reading import (
+    Equation,
+    Program,
+    axes_of,
+    contains,
+    equations,
+    expanded,
+    is_high_level,
+    source_line,
+)
+from crossover_jax._jaxpr.rewriting import replace
+from crossover_jax.backends.cpu_forms import add_rows
+from crossover_jax.topology.routes import routes
+
+LARGE_SUM = 4096  # elements, from which a loop over a device's workers is faster on CPUs than a reduction
+
+
+def worker_index() -> jax.Array:
+    return lax.axis_index(DEVICE_AXIS) * lax.axis_size(LOCAL_AXIS) + lax.axis_index(LOCAL_AXIS)
+
+
+def on_two_axes(step: Program, axis: str) -> Program:
+    """The step without `axis`. Raises `ValueError` for a collective that cannot be replaced."""
+
+    def uses_axis(equation: Equation) -> bool:
+        return axis in axes_of(equation)
+
+    def is_replaced(equation: Equation) -> bool:
+        if is_high_level(equation):
+            return contains(equation, uses_axis)
+        return (
+            uses_axis(equation) and equation.primitive.name in _RULES and not equation.params.get("axis_index_groups")
+        )
+
+    def replacement(equation: Equation, *operands: jax.Array) -> list[jax.Array]:
+        if is_high_level(equation):
+            return as_function(on_two_axes(expanded(equation, {axis: num_workers}), axis))(*operands)
+        return [_RULES[equation.primitive.name](equation, axis, *operands)]
+
+    num_workers = lax.axis_size((DEVICE_AXIS, LOCAL_AXIS))
+    step = replace(step, is_replaced, replacement)
+    for equation in filter(uses_axis, equations(step)):
+        raise ValueError(
+            f"`{equation.primitive.name}` over axis {axis!r} at {source_line(equation)} must be one of "
+            f"{', '.join(_RULES)} where workers share devices, without `axis_index_groups` and outside of kernels: "
+            "give each worker a device of its own, by `make_mesh`."
+        )
+    return step
+
+
+def _reduce(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
+    others = tuple(name for name in equation.params["axes"] if name != axis)
+    if equation.primitive.name == "psum" and not others and x.size >= LARGE_SUM:
+        x = add_rows(lax.all_gather(x, LOCAL_AXIS))
+    else:
+        (x,) = bind(equation, x, axes=(*others, LOCAL_AXIS))
+    return bind(equation, x, axes=(DEVICE_AXIS,))[0]
+
+
+def _all_gather(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
+    rows = lax.all_gather(lax.all_gather(x, LOCAL_AXIS), DEVICE_AXIS, tiled=True)
+    return jnp.moveaxis(rows, 0, equation.params["all_gather_dimension"]).reshape(equation.outvars[0].aval.shape)
+
+
+def _all_to_all(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
+    """JAX traces this one as tiled: the parts of `split_axis` arrive along `concat_axis`."""
+    parts = lax.all_to_all(_by_receiver(x, equation.params["split_axis"]), DEVICE_AXIS, 0, 0)
+    parts = lax.all_to_all(parts, LOCAL_AXIS, 1, 1)
+    parts = parts.reshape(-1, *parts.shape[2:])
+    return jnp.moveaxis(parts, 0, equation.params["concat_axis"]).reshape(equation.outvars[0].aval.shape)
+
+
+def _reduce_scatter(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
+    parts = lax.psum(_by_receiver(x, equation.params["scatter_dimension"]), LOCAL_AXIS)
+    return lax.psum_scatter(parts, DEVICE_AXIS)[lax.axis_index(LOCAL_AXIS)].reshape(equation.outvars[0].aval.shape)
+
+
+def _by_receiver(x: jax.Array, dimension: int) -> jax.Array:
+    """`[devices, workers of each, ...]`: the equal parts of `x` along a dimension."""
+    sizes = (lax.axis_size(DEVICE_AXIS), lax.axis_size(LOCAL_AXIS))
+    parts = x.reshape(*x.shape[:dimension], *sizes, x.shape[dimension] // np.prod(sizes), *x.shape[dimension + 1 :])
+    return jnp.moveaxis(parts, (dimension, dimension + 1), (0, 1))
+
+
+def _permute(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
+    num_workers = lax.axis_size((DEVICE_AXIS, LOCAL_AXIS))
+    source_of = {receiver: sender for sender, receiver in equation.params["perm"]}
+    # In a partial permutation, those that send nothing are paired with those that get zeros.
+    silent = iter(sorted(set(range(num_workers)) - set(source_of.values())))
+    sources = [source_of[i] if i in source_of else next(silent) for i in range(num_workers)]
+    received = _on_rows(partial(_permute_rows, sources), x)
+    if len(source_of) == num_workers:
+        return received
+    has_source = jnp.asarray(np.isin(np.arange(num_workers), list(source_of)))[worker_index()]
+    return jnp.where(has_source, received, jnp.zeros_like(x))
+
+
+def _permute_rows(sources: list[int], rows: jax.Array) -> jax.Array:
+    """The messages for this device's workers, from those that they send: both are `[workers of the device, ...]`."""
+    all_routes = routes(sources, lax.axis_size(DEVICE_AXIS))
+    arrivals = []
+    for route in all_routes:
+        messages = _take_rows(rows, route.senders)
+        pairs = [(source, device) for device, source in enumerate(route.receive_from.tolist())]
+        arrivals.append(messages if route.is_local else lax.ppermute(messages, DEVICE_AXIS, pairs))
+    receivers = np.concatenate([route.receivers for route in all_routes], axis=1)
+    return _take_rows(jnp.concatenate(arrivals), np.argsort(receivers, axis=1))
+
+
+def _take_rows(rows: jax.Array, table: np.ndarray) -> jax.Array:
+    """`rows[table[device]]`. For a shift of the workers that is a slice, the same on all devices."""
+    start, width = int(table[0, 0]), table.shape[1]
+    if (table == start + np.arange(width)).all():
+        return rows[start : start + width]
+    return jnp.take(rows, jnp.asarray(table, jnp.int32)[lax.axis_index(DEVICE_AXIS)], axis=0, mode="clip")
+
+
+def _on_rows(function: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
+    """This worker's row of `function(rows)`, where `rows` has the `x` of all workers of the device."""
+
+    @custom_vmap
+    def own_row(_: jax.Array, x: jax.Array) -> jax.Array:
+        return x  # only its shape is used
+
+    @own_row.def_vmap
+    def all_rows(size: int, is_batched: list[bool], _: jax.Array, x: jax.Array) -> tuple[jax.Array, bool]:
+        return function(x if is_batched[1] else jnp.broadcast_to(x, (size, *x.shape))), True
+
+    return own_row(lax.axis_index(LOCAL_AXIS), x)  # the index makes `vmap` apply the rule to a shared `x` too
+
+
+_RULES: dict[str, Callable[..., jax.Array]] = {
+    **dict.fromkeys(("psum", "pmax", "pmin"), _reduce),
+    "all_gather": _all_gather,
+    "all_to_all": _all_to_all,
+    "reduce_scatter": _reduce_scatter,
+    "ppermute": _permute,
+    "axis_index": lambda equation, axis: worker_index(),
+}

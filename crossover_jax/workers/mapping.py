@@ -1,0 +1,133 @@
+"""Maps the step of one worker over all: by `shard_map` on a mesh, by `vmap` on one device, or by both."""
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Literal, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax._base.axes import DEVICE_AXIS, LOCAL_AXIS, Axis
+from crossover_jax._base.leaves import PyTree
+from crossover_jax._jaxpr.chunks import in_chunks
+from crossover_jax._jaxpr.evaluation import bind
+from crossover_jax._jaxpr.reading import Equation, Program, axes_of, contains
+from crossover_jax._jaxpr.rewriting import replace
+from crossover_jax.workers.collectives import on_two_axes, worker_index
+from crossover_jax.workers.mesh import SharedDevices
+
+ChunkSize = int | Literal["auto"] | None
+
+
+class Binding(NamedTuple):
+    """What one worker's step needs from the mapping around it."""
+
+    index: Callable[[], Any]  # of this worker
+    adapt: Callable[[Program], Program] = lambda step: step  # the traced step, as it is to run
+    unbound_axes: tuple[tuple[str, int], ...] = ()  # names and sizes of axes that exist only until then
+
+
+# (binding, arguments that differ between workers, shared arguments) -> results
+OneWorker = Callable[[Binding, PyTree, PyTree], PyTree]
+
+
+def on_mesh(step: OneWorker, own: PyTree, shared: PyTree, axes: tuple[str, ...], mesh: Mesh, has_batch: bool) -> PyTree:
+    """Each worker has devices of its own. `has_batch` says that they share one, which `per_worker` has split."""
+    one = partial(step, Binding(partial(lax.axis_index, axes)))
+    axis = axes if len(axes) > 1 else axes[0]
+    own = _reshard(own, mesh, axis)
+    # `jax.make_mesh` makes Explicit axes, along which devices share a batch only if its type says so, and then many
+    # steps fail. So the axes inside a worker become automatic, unless the user's own types name them.
+    inner = {name for name in mesh.axis_names if name not in axes}
+    specs = [jax.typeof(x).sharding.spec for x in jax.tree.leaves((own, shared))]
+    if has_batch and inner.isdisjoint(name for spec in specs for name in jax.tree.leaves(tuple(spec))):
+        one = jax.sharding.auto_axes(one, axes=tuple(inner), out_sharding=P())
+
+    def alone(own, shared):
+        result = one(jax.tree.map(lambda x: x[0], own), shared)
+        return jax.tree.map(lambda x: jnp.expand_dims(x, 0), result)
+
+    return _shard_map(alone, mesh, axis, set(axes))(own, shared)
+
+
+def on_one_device(
+    step: OneWorker, own: PyTree, shared: PyTree, axes: tuple[str, ...], sizes: tuple[int, ...], chunk_size: ChunkSize
+) -> PyTree:
+    """One device simulates all workers."""
+    if math.prod(sizes) == 1 and not jax.debug_nans.value:  # which runs the step again, with its axes
+        return _single_worker(step, own, shared, axes)
+    one = partial(step, Binding(partial(lax.axis_index, axes), partial(_in_chunks, axes, chunk_size)))
+    for name, size in reversed(list(zip(axes, sizes, strict=True))):
+        one = jax.vmap(one, axis_name=name, axis_size=size, in_axes=(0, None))
+    own = jax.tree.map(lambda x: x.reshape(*sizes, *x.shape[1:]), own)
+    return jax.tree.map(lambda x: x.reshape(math.prod(sizes), *x.shape[len(sizes) :]), one(own, shared))
+
+
+def on_shared_devices(
+    step: OneWorker, own: PyTree, shared: PyTree, axis: str, workers: SharedDevices, chunk_size: ChunkSize
+) -> PyTree:
+    """Each device simulates a block of the workers."""
+
+    def adapt(program: Program) -> Program:
+        return _in_chunks((LOCAL_AXIS,), chunk_size, on_two_axes(program, axis))
+
+    one = partial(step, Binding(worker_index, adapt, ((axis, workers.num_workers),)))
+    block = jax.vmap(one, axis_name=LOCAL_AXIS, axis_size=workers.per_device, in_axes=(0, None))
+    # Under the workers' own name, a collective that was not replaced would run, and silently miss most of them.
+    mesh = Mesh(workers.mesh.devices, (DEVICE_AXIS,))
+    with jax.sharding.use_abstract_mesh(AbstractMesh((), ())):  # a mesh of the caller's (`set_mesh`) would be refused
+        return _shard_map(block, mesh, DEVICE_AXIS, {DEVICE_AXIS})(own, shared)
+
+
+def _single_worker(step: OneWorker, own: PyTree, shared: PyTree, axes: tuple[str, ...]) -> PyTree:
+    """Only its collectives run under `vmap`, so the step may have operations that cannot, such as `ragged_dot`."""
+
+    def needs_axes(equation: Equation) -> bool:
+        is_call = equation.primitive.name in ("jit", "remat2", "checkpoint", "scan", "while", "cond")
+        return not is_call and contains(equation, lambda inner: not axes_of(inner).isdisjoint(axes))
+
+    def with_axes(equation: Equation, *operands: jax.Array) -> list[jax.Array]:
+        return under_axes(partial(bind, equation, *operands), axes)
+
+    adapt = partial(replace, matches=needs_axes, replacement=with_axes)
+    binding = Binding(lambda: 0, adapt, tuple((name, 1) for name in axes))
+    result = step(binding, jax.tree.map(lambda x: x[0], own), shared)
+    return jax.tree.map(lambda x: jnp.expand_dims(x, 0), result)
+
+
+def under_axes(function: Callable[[], PyTree], names: Sequence[str]) -> PyTree:
+    """What `function` returns where these axis names are bound, each with size 1."""
+    if not names:
+        return function()
+    mapped = jax.vmap(partial(under_axes, function, names[1:]), axis_name=names[0], axis_size=1)
+    return jax.tree.map(lambda leaf: leaf[0], mapped())
+
+
+def _in_chunks(axes: tuple[str, ...], chunk_size: ChunkSize, step: Program) -> Program:
+    if chunk_size is None:
+        return step
+    return in_chunks(step, axes, None if chunk_size == "auto" else chunk_size)
+
+
+def _shard_map(function: Callable, mesh: Mesh, axis: Axis, names: set[str]) -> Callable:
+    # With types that track which values vary between workers (`check_vma`), a mesh would differ from `vmap`: loops and
+    # conditionals that start from constants are errors there, and gradients of replicated values are summed.
+    return jax.shard_map(
+        function, mesh=mesh, in_specs=(P(axis), P()), out_specs=P(axis), axis_names=names, check_vma=False
+    )
+
+
+def _reshard(tree: PyTree, mesh: Mesh, axis: Axis) -> PyTree:
+    """On Explicit axes an argument's type must say where its workers lie, and the type of a numpy array does not."""
+    if AxisType.Explicit not in mesh.axis_types:
+        return tree
+
+    def place(x):
+        spec = jax.typeof(x).sharding.spec
+        return x if spec[0] in (axis, (axis,)) else jax.sharding.reshard(x, NamedSharding(mesh, P(axis, *spec[1:])))
+
+    return jax.tree.map(place, tree)
