@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any
 
+import cloudpickle
 import ml_collections
 
 # Frames below these folders are not the user's.
@@ -233,6 +234,7 @@ def run_file(path: pathlib.Path, key: str) -> ModuleType:
     module = ModuleType(f"crossover_jax_{key}_{path.stem}")
     module.__file__ = os.path.abspath(path)
     sys.modules[module.__name__] = module  # dataclasses look it up; the file's own name may be that of a library
+    cloudpickle.register_pickle_by_value(module)  # other processes, such as grain's, cannot import it by this name
     with located(f"importing --{key}={path}"):
         # Not from cached bytecode, which misses an edit of the same length within a second.
         exec(compile(path.read_bytes(), module.__file__, "exec"), vars(module))

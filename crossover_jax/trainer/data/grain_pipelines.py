@@ -1,17 +1,21 @@
 """The single examples of a grain pipeline. grain exports no classes of transformations, so they are known by name."""
 
-from collections.abc import Iterator
+import itertools
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import grain
 import jax
 import numpy as np
+from absl import flags
 
+from crossover_jax.trainer import processes
 from crossover_jax.trainer.data.containers import is_instance
 from crossover_jax.trainer.data.examples import Examples, Preprocess
 
 Pipeline = grain.MapDataset | grain.IterDataset
-BATCHES = ("BatchMapDataset", "BatchIterDataset")
+BATCHES = ("BatchMapDataset", "BatchIterDataset", "RebatchIterDataset")
+PREFETCHES = ("PrefetchIterDataset", "ThreadPrefetchIterDataset")
 FILTERS = ("FilterMapDataset", "FlatMapMapDataset")  # they give None where there is no example
 ENDLESS = 2**44  # `repeat()` has the length `sys.maxsize`, which batching and slicing divide
 
@@ -41,31 +45,67 @@ def has_random_access(pipeline: Pipeline) -> bool:
 
 
 def without_loading(pipeline: Any) -> Pipeline:
-    """The pipeline without the last stages that only stack and prefetch. The trainer does both itself."""
-    while is_instance(pipeline, "grain", "PrefetchIterDataset", "ThreadPrefetchIterDataset") or _only_stacks(pipeline):
+    """The pipeline without the last stages that only stack and prefetch. The trainer does both itself.
+
+    Only the last batches are taken apart. Earlier ones make an example, such as a window or a group of views.
+    """
+    while is_instance(pipeline, "grain", *PREFETCHES) or (_only_stacks(pipeline) and not is_batched(*pipeline.parents)):
         (pipeline,) = pipeline.parents
     return pipeline
+
+
+def as_in_version_2(source: Any, name: str) -> Any:
+    """A task's data as `config.task_version` 2 reads them: it undoes nested batches, but misses interleaved ones."""
+    stage = source
+    while is_instance(stage, "grain", *PREFETCHES) or _only_stacks(stage):
+        (stage,) = stage.parents
+    if not isinstance(stage, Pipeline) or not is_batched(stage) or _last_stage(stage, BATCHES, _parents) is not None:
+        return stage
+    processes.say(
+        f"WARNING: this run began by taking each of grain's batches in `{name}` for one example, and goes on so. A run "
+        "in another `workdir` takes them apart."
+    )
+    return lambda: stage
 
 
 def examples_of(pipeline: Any, epoch: int) -> Iterator[Any]:
     """One pass, with batches taken apart."""
     batch_stage = _last_stage(pipeline, BATCHES)
-    if batch_stage is not None and not _leading_sizes(_first(pipeline)) <= _leading_sizes(_first(batch_stage)):
-        raise ValueError(
-            "the arrays of a batched grain pipeline must keep the batch as their first axis, got the shapes "
-            f"{jax.tree.map(np.shape, _first(pipeline))}: leave out `batch`, since the trainer makes the batches."
-        )
+    if _last_stage(pipeline, ("ProcessPrefetchIterDataset",)) is not None:
+        flags.FLAGS.mark_as_parsed()  # beside JAX, grain reads a flag of its own, and fails outside of `app.run`
     if isinstance(pipeline, grain.MapDataset):
         indices = range(epoch * len(pipeline), (epoch + 1) * len(pipeline))
         pipeline = (element for element in map(pipeline.__getitem__, indices) if element is not None)
-    for element in pipeline:
+    for number, element in enumerate(pipeline):
+        if batch_stage is not None and number == 0:
+            _require_leading_batch(element, batch_stage)
         yield from [element] if batch_stage is None else _unbatched(element)
 
 
-def _last_stage(pipeline: Any, class_names: tuple[str, ...]) -> Any:
+def _require_leading_batch(first_batch: Any, batch_stage: Any) -> None:
+    sizes = _leading_sizes(first_batch)
+    if sizes != {(getattr(batch_stage, "_batch_size", None),)} and not sizes <= _leading_sizes(_first(batch_stage)):
+        raise ValueError(
+            "the arrays of a batched grain pipeline must keep the batch as their first axis, got the shapes "
+            f"{jax.tree.map(np.shape, first_batch)}: leave out `batch`, since the trainer makes the batches."
+        )
+
+
+def _parents(stage: Any) -> Sequence[Any]:
+    return getattr(stage, "parents", ())
+
+
+def _sources(stage: Any) -> Sequence[Any]:
+    """Interleaved data sets, as those of `mp_prefetch`, are no parents. They are alike, so one stands for all."""
+    if is_instance(stage, "grain", "InterleaveIterDataset"):
+        return list(itertools.islice(stage._datasets, 1))
+    return _parents(stage)
+
+
+def _last_stage(pipeline: Any, class_names: tuple[str, ...], sources: Callable = _sources) -> Any:
     if is_instance(pipeline, "grain", *class_names):
         return pipeline
-    stages = (_last_stage(parent, class_names) for parent in getattr(pipeline, "parents", ()))
+    stages = (_last_stage(source, class_names, sources) for source in sources(pipeline))
     return next((stage for stage in stages if stage is not None), None)
 
 

@@ -9,6 +9,7 @@ import ml_collections
 from crossover_jax.trainer import processes, user_code
 from crossover_jax.trainer.configs import default, fashion_mnist
 from crossover_jax.trainer.configs.config import recording_reads
+from crossover_jax.trainer.data.grain_pipelines import as_in_version_2
 from crossover_jax.trainer.data.pipelines import evaluation_split, training_split
 from crossover_jax.trainer.data.streams import Ordered
 from crossover_jax.trainer.processes import caller_mesh
@@ -29,14 +30,17 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
 
 
 def _with_splits(task: Task, config: ml_collections.ConfigDict) -> Task:
+    train_data, eval_data = task.train_data, task.eval_data
+    if config.task_version == 2:
+        train_data, eval_data = as_in_version_2(train_data, "train_data"), as_in_version_2(eval_data, "eval_data")
     has_steps = config.steps is not None
-    train_data = training_split(task.train_data, task.preprocess, batch_size=config.batch_size, has_steps=has_steps)
+    train_data = training_split(train_data, task.preprocess, batch_size=config.batch_size, has_steps=has_steps)
     if isinstance(train_data, Ordered) and config.on_nan == "rollback":
         raise ValueError(
-            "`config.on_nan` must not be 'rollback' where `train_data` is read in its own order, got it: the run would "
-            "meet the same batches again."
+            "`config.on_nan='rollback'` needs data that can be reshuffled, but `train_data` is read in its own order: "
+            "use `on_nan='stop'`."
         )
-    return dataclasses.replace(task, train_data=train_data, eval_data=evaluation_split(task.eval_data, task.preprocess))
+    return dataclasses.replace(task, train_data=train_data, eval_data=evaluation_split(eval_data, task.preprocess))
 
 
 def _load(config: ml_collections.ConfigDict) -> Task:

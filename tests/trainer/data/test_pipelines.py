@@ -111,6 +111,54 @@ def test_a_late_resume_reads_nothing_before_its_position(source):
     assert read(checked(source), 1, start_step=2**27).tolist() == list(range(2**30, 2**30 + BATCH))
 
 
+def interleaved(*pipelines):
+    return grain.experimental.InterleaveIterDataset(pipelines, cycle_length=2)
+
+
+BATCHED = {
+    "threads": grain.experimental.multithread_prefetch(NUMBERS.to_iter_dataset().batch(4), 2, 1),
+    "interleave": interleaved(NUMBERS.batch(4), NUMBERS[::-1].batch(4)).map(np.negative),
+    "rebatch": grain.experimental.RebatchIterDataset(NUMBERS.to_iter_dataset().batch(4), 6),
+    "windows": NUMBERS.batch(3).batch(4),
+}
+
+
+@pytest.mark.parametrize("name", BATCHED)
+def test_the_examples_are_those_of_grain_s_last_batches(name):
+    expected = np.concatenate(list(BATCHED[name]))
+    task = checked(BATCHED[name], BATCHED[name], task_version=3)
+    np.testing.assert_array_equal(read(task, len(expected) // BATCH), expected)
+    np.testing.assert_array_equal(task.eval_data.read(np.arange(len(expected)), None), expected)
+
+
+def test_a_run_of_version_0_5_keeps_its_reading_of_batches(capsys):
+    assert read(checked(BATCHED["windows"], task_version=2)).shape == (72,)
+    assert "WARNING" not in capsys.readouterr().out
+    assert read(checked(BATCHED["threads"], task_version=2)).shape == (72, 4)
+    assert "each of grain's batches in `train_data` for one example" in capsys.readouterr().out
+
+
+WITH_PROCESSES = """
+import grain
+from tests.trainer.data.test_pipelines import task_on
+
+def halved(number):
+    return number / 2
+
+def make_task():
+    batches = grain.MapDataset.range(24).map(halved).to_iter_dataset().batch(4)
+    return task_on(batches.mp_prefetch(grain.MultiprocessingOptions(num_workers=2)))
+"""
+
+
+@pytest.mark.slow
+def test_grain_s_processes_run_the_functions_of_a_task_s_file(tmp_path):
+    (tmp_path / "mine.py").write_text(WITH_PROCESSES)
+    task = tasks.make_task(config_of(task=str(tmp_path / "mine.py"), task_version=3))
+    expected = np.arange(24).reshape(3, 4, 2).transpose(0, 2, 1).ravel() / 2  # each process has every second example
+    np.testing.assert_array_equal(read(task, 3), expected)
+
+
 def test_a_filtered_pipeline_is_counted_for_epochs_and_evaluation():
     task = checked(SOME, SOME.to_iter_dataset().batch(4).map(np.negative), steps=None)
     assert len(task.train_data) == len(task.eval_data) == 19
@@ -250,7 +298,7 @@ def test_data_of_torch():
     [
         ({"train_data": MIX, "steps": None}, "pass --config.steps=N"),
         ({"train_data": reusing_its_array, "steps": None}, "pass --config.steps=N"),
-        ({"train_data": MIX, "on_nan": "rollback"}, "the same batches again"),
+        ({"train_data": MIX, "on_nan": "rollback"}, "needs data that can be reshuffled"),
         ({"train_data": Y, "eval_data": MIX}, "`eval_data` must end"),
         ({"train_data": Y, "eval_data": reusing_its_array}, "`eval_data` must end within 100 examples"),
         ({"train_data": reusing_its_array()}, "pass the function that makes it"),
