@@ -4,6 +4,7 @@ import collections
 import contextlib
 import copy
 import json
+import math
 import os
 import time
 from collections.abc import Callable
@@ -22,7 +23,7 @@ from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.sent_bytes import Traffic
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS, Row, rewrite, saying
-from crossover_jax.trainer.hooks import Step
+from crossover_jax.trainer.hooks import SAVE, Step
 from crossover_jax.trainer.reporting import report, tracking
 from crossover_jax.trainer.reporting.profiling import Profile
 from crossover_jax.trainer.reporting.utilization import Utilization
@@ -92,10 +93,12 @@ class Loop:
         self._before = position  # after the previous step
         self._is_evaluation_due = start.is_evaluation_due
         self._is_stopping = False
+        self._is_save_asked = False
         self._fingerprint = start.fingerprint
         self._shown_progress = int(position.progress)
         self.history = History.from_json(start.history)
         self._has_evaluated = False
+        self._non_finite_keys: set[str] = set()  # of which the user has been told
         self.window = Window(start.step, job.leaves, start.window)
         self._utilization = Utilization(job.task, config.batch_size // config.num_workers, config.micro_batches)
         self._save_timer = SaveTimer(60 * config.checkpoint.minutes)
@@ -146,7 +149,7 @@ class Loop:
         self._profile.end(number, metrics)
         self.window.add(metrics)
         if self._run.options.on_step is not None:
-            self._run.options.on_step(Step(number, metrics, began))
+            self._is_save_asked = self._run.options.on_step(Step(number, metrics, began)) is SAVE
         return state
 
     def after_step(self, position: Position, state: TrainState) -> Row | None:
@@ -224,9 +227,20 @@ class Loop:
             if scores is not None:
                 self._judge(position, scores, row["train/loss"])
             row |= scores or {}
+            self._name_non_finite(row)
             self.log.write(row)
             if self._run.options.on_metrics is not None:
                 self._run.options.on_metrics(copy.deepcopy(row))
+
+    def _name_non_finite(self, row: Row) -> None:
+        for key, value in row.items():
+            is_metric = key.startswith(("train/", "eval/mean/"))
+            if is_metric and not math.isfinite(value) and key not in self._non_finite_keys:
+                self._non_finite_keys.add(key)
+                processes.say(
+                    f"WARNING: the metric {key} is {value} at step {row['step']}. The loss is finite, so the run goes "
+                    "on: look for an example on which that metric is undefined."
+                )
 
     def _judge(self, position: Position, scores: Row, train_loss: float) -> None:
         criteria = self._job.criteria
@@ -239,13 +253,13 @@ class Loop:
         if self._checkpoints is None:
             return
         score = None if scores is None else goodness(scores, self._job.task.best)
-        is_best = score is not None and self._checkpoints.is_best(score)
+        is_best = score is not None and self._checkpoints.is_best(score, self.history.is_best(position.step))
         every = self._run.config.checkpoint.every
         if every == BY_TIME:
             is_regular = self._save_timer.is_due(self._checkpoints.save_seconds)
         else:
             is_regular = is_due(position.step, every, self._before.step)
-        is_needed = is_regular or position.is_last or self._is_stopping or self.stops_early
+        is_needed = is_regular or self._is_save_asked or position.is_last or self._is_stopping or self.stops_early
         if is_needed or (is_best and self._has_time_for_best(self._checkpoints.total_seconds)):
             self._save(position, state, score)
         elif is_best:
@@ -266,16 +280,17 @@ class Loop:
         self._save_timer.restart()
         log = self.window.state() | {"sent_bytes": dict(self._sent)}
         progress = {"log": log, "evaluation_due": self._is_evaluation_due, "history": self.history.as_json()}
+        wins_tie = self.history.is_best(position.step)
         with saying(METRICS):  # no checkpoint may be newer than its rows
             self.log.retry()
         self._run.storage.sync()
         if self._checkpoints.last == position.step:  # an earlier start has saved it, and left its evaluation
-            self._checkpoints.amend(position.step, progress, score=score)
+            self._checkpoints.amend(position.step, progress, score=score, wins_tie=wins_tie)
         else:
             record = self._job.record(position) | progress | {"directory": os.getcwd()}  # for relative paths
             record["given_values"] = given_values(self._run.config)
             record["fingerprint"] = self._fingerprint
-            self._checkpoints.save(position.step, state, record, score=score)
+            self._checkpoints.save(position.step, state, record, score=score, wins_tie=wins_tie)
 
     def _what_is_left(self, position: Position) -> str:
         cause = self._run.preemption.cause
@@ -327,8 +342,7 @@ def goodness(scores: Row, best: str | None = None) -> float:
     if best is None:
         best = "-bits_per_byte" if "bits_per_byte" in scores else "accuracy"
     name = best.removeprefix("-")
-    score = scores.get(f"eval/mean/{name}", scores.get(name))
-    assert score is not None
+    score = scores.get(f"eval/mean/{name}", scores.get(name, math.nan))
     return score if name == best else -score
 
 

@@ -6,6 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import jax
+import jax.numpy as jnp
+
+from crossover_jax._base.leaves import flatten
 
 PyTree = Any
 
@@ -24,12 +27,17 @@ class Loss(NamedTuple):
     value: jax.Array  # `[examples]`, or `[examples, ...]` for several terms of each, such as tokens
     weight: jax.Array | None = None  # of each term, 0 for one that does not count; None: all count alike
     metrics: Mapping[str, jax.Array] | None = None  # each of the shape of `value`; reported as weighted means
-    state: PyTree = None  # the new `Variables.state`; None: unchanged
+    # The new `Variables.state`; None: unchanged. A loss that also changes parameters, as by clipping, gives `Variables`
+    # of the changed ones and the state. The optimizer's step is then added to these.
+    state: PyTree = None
 
 
 class LossFunction(Protocol):
     def __call__(self, variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
-        """`key` differs between workers and steps in training, and is fixed in evaluation. An array is `Loss.value`."""
+        """`key` differs between workers and steps in training, and is the same in every evaluation.
+
+        An array is `Loss.value`. Collectives over the axis "worker" reach all workers in training.
+        """
 
 
 class Trained(NamedTuple):
@@ -62,6 +70,10 @@ class Task:
       frozen_digest: identifies `frozen` in checkpoints. None: a digest of all its bytes.
       specs: how a worker of several devices shards `params` and `frozen`: `Variables` of PartitionSpecs over the axes
         "fsdp" (or "data", "dp") and "tensor" (or "model", "tp"). None: large leaves are sharded over "fsdp".
+      axes: what other axis names in the loss or in `specs` stand for: "worker", "fsdp", "tensor" or None. A collective
+        over any but "worker" stays inside the worker, whose whole batch the loss sees.
+      couples_examples: whether an example's loss or metrics may depend on its batch, as a contrastive loss does. Then
+        evaluation neither splits nor pads the batches of `config.eval_batch_size`. None: read from the loss's trace.
       mean_weight: the mean over `train_data` of an example's summed `Loss.weight`. Each worker divides its summed loss
         by this constant times its examples, so the mean gradient weighs all terms alike. None: estimated from a sample.
       unit: what `Loss.weight` counts, such as "token"; rows then have `tokens_per_second`.
@@ -80,6 +92,8 @@ class Task:
     frozen: PyTree = None
     frozen_digest: str | None = None
     specs: Variables | None = None
+    axes: Mapping[str, str | None] | None = None
+    couples_examples: bool | None = None
     mean_weight: float | None = None
     unit: str | None = None
     scores: Callable[[Mapping[str, float]], Mapping[str, float]] | None = None
@@ -100,3 +114,23 @@ class Task:
 
 def language_model_of(task: Task | None) -> Any:
     return None if task is None else task.language_model
+
+
+def by_name(tree: PyTree) -> dict[str, Any]:
+    """The leaves of a tree by their paths.
+
+    >>> by_name(Variables({"head": {"bias": 0.0}}))
+    {'params/head/bias': 0.0}
+    """
+    names, leaves, _ = flatten(tree)
+    return dict(zip(names, leaves, strict=True))
+
+
+def replaced(tree: PyTree, given: Mapping[str, Any]) -> PyTree:
+    """The tree with the leaves that are `given` by name, in its own dtypes."""
+    if not given:
+        return tree
+    names, leaves, treedef = flatten(tree)
+    return treedef.unflatten(
+        jnp.asarray(given.get(name, leaf), jnp.result_type(leaf)) for name, leaf in zip(names, leaves, strict=True)
+    )

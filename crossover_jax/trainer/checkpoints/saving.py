@@ -23,6 +23,7 @@ from crossover_jax.trainer.checkpoints.reading import FORMAT, newest_whole, read
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.files.sharing import is_shared
 from crossover_jax.trainer.files.workdir import rewrite
 from crossover_jax.trainer.processes.log import log_traceback
 
@@ -108,12 +109,16 @@ class Checkpoints:
             return saving.done.result().seconds
         return self._last_seconds
 
-    def is_best(self, score: float) -> bool:
+    def is_best(self, score: float, wins_tie: bool = False) -> bool:
         """Whether a model with this score would be the best. One that could not be saved does not count."""
         self.wait()
-        return math.isfinite(score) and (self.best is None or score > self.best.score)
+        if not math.isfinite(score):
+            return False
+        return self.best is None or score > self.best.score or (wins_tie and score == self.best.score)
 
-    def save(self, step: int, state: PyTree, record: dict[str, Any], *, score: float | None = None) -> None:
+    def save(
+        self, step: int, state: PyTree, record: dict[str, Any], *, score: float | None = None, wins_tie: bool = False
+    ) -> None:
         """Begin to save the state after `step`. Waits for the previous save, and returns once the state is copied.
 
         `score` is that of the model, if it was evaluated. If a save fails, the run logs it and continues. If there is
@@ -121,7 +126,7 @@ class Checkpoints:
         saved; the same calls then raise `Diverged`.
         """
         self.wait()
-        best = self._best_with(step, score)
+        best = self._best_with(step, score, wins_tie)
         record = {**record, "best": best, "format": FORMAT, "step": step}
         inspected = inspect(state)
         # The loop donates the state to the next step. It continues at once if the writer has a copy on the devices,
@@ -132,10 +137,10 @@ class Checkpoints:
         if not is_copied:
             begun.exception()
 
-    def amend(self, step: int, changes: dict[str, Any], *, score: float | None = None) -> None:
+    def amend(self, step: int, changes: dict[str, Any], *, score: float | None = None, wins_tie: bool = False) -> None:
         """Change the record of the last checkpoint, which is of `step`: it has been evaluated after it was saved."""
         self.wait()
-        self.best = self._best_with(step, score)
+        self.best = self._best_with(step, score, wins_tie)
         if processes.is_first():
             record = read_record(self._workdir, step) | changes | {"best": self.best}
             del record["digest"]
@@ -183,8 +188,8 @@ class Checkpoints:
         """Let a save that is under way end. Does not wait for other processes, which may have failed."""
         self._thread.shutdown()
 
-    def _best_with(self, step: int, score: float | None) -> Best | None:
-        if score is not None and self.is_best(score):
+    def _best_with(self, step: int, score: float | None, wins_tie: bool) -> Best | None:
+        if score is not None and self.is_best(score, wins_tie):
             return Best(step, score)
         return self.best
 
@@ -199,7 +204,7 @@ class Checkpoints:
     def _begin(self, state: PyTree, record: dict[str, Any], inspected: tuple[jax.Array, ...]) -> _Begun:
         """Copy the state to the host. Each save has a checkpointer of its own, so that no error outlives it."""
         with jax.transfer_guard("allow"):  # the copy to the host is intended
-            record = record | _described_leaves(record["step"], state, inspected)
+            record = record | _described_leaves(record["step"], state, inspected, self._last_record)
             began = time.monotonic()  # after the checksums, which a first save has to compile
             record["omitted"] = omissions.omitted_leaves(record, self._last_record, _bytes_of(state))
             record["digest"] = record_digest(record)
@@ -313,15 +318,7 @@ def _make_shared_folder(workdir: pathlib.Path) -> None:
 
 def _require_shared(workdir: pathlib.Path) -> None:
     """Raise `NotSaved` on all processes if they do not share `workdir`: checkpoints would lack the parts of some."""
-    # A new name at each start: NFS remembers for a minute that a file was missing.
-    mark = workdir / f"shared.{processes.fetch(np.array([time.time()], np.uint32))[0]}"
-    if processes.is_first():
-        mark.touch()
-    processes.barrier()
-    is_missing = processes.any_process(not mark.exists())
-    if processes.is_first():
-        mark.unlink()
-    if is_missing:
+    if not is_shared(workdir):
         raise NotSaved(
             f"`workdir` must be one folder that all processes share, but some do not see in {workdir} what process 0 "
             "writes there: name a folder that all hosts mount, or one in a bucket."
@@ -344,12 +341,18 @@ def _copied(state: PyTree) -> PyTree:
     return jax.device_put(state, may_alias=False)
 
 
-def _described_leaves(step: int, state: PyTree, inspected: tuple[jax.Array, ...]) -> dict[str, Any]:
+def _described_leaves(
+    step: int, state: PyTree, inspected: tuple[jax.Array, ...], last_record: dict[str, Any] | None
+) -> dict[str, Any]:
     """Shape, dtype and checksum of every leaf by name, plus the checksums of every worker. Raises `Diverged`."""
     names, leaves, _ = flatten(state)
     of_leaves, of_workers, finite = processes.fetch(inspected)
+    if last_record is None:  # a model's state may be infinite from its start, as a mask or a running minimum is
+        unbounded = [name for name in itertools.compress(names, ~finite.all(1)) if name.startswith("model_state")]
+    else:
+        unbounded = last_record.get("unbounded", [])
     for name, workers in zip(names, finite, strict=True):
-        if not workers.all():
+        if not workers.all() and name not in unbounded:
             bad = np.flatnonzero(~workers)
             raise Diverged(
                 f"{name} of worker {bad[0]} is not finite after step {step} ({bad.size} of {workers.size} workers): "
@@ -359,4 +362,4 @@ def _described_leaves(step: int, state: PyTree, inspected: tuple[jax.Array, ...]
         name: {"array": [list(leaf.shape), str(leaf.dtype)], "sums": sums.tolist()}
         for name, leaf, sums in zip(names, leaves, of_leaves, strict=True)
     }
-    return {"leaves": found, "workers": of_workers.tolist()}
+    return {"leaves": found, "workers": of_workers.tolist()} | ({"unbounded": unbounded} if unbounded else {})

@@ -1,17 +1,17 @@
 """Loss and metrics of the averaged model and of the workers' own models.
 
 Only the mean crosses the links between workers. They share the examples for the averaged model, and each reads all of
-them for its own, or a sample.
+them for its own, or a sample. Where the loss couples its examples, they share whole batches, which nothing pads.
 """
 
 import contextlib
+import importlib
 import math
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Mapping
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import jax
-import jax.numpy as jnp
 import ml_collections
 import numpy as np
 from jax import lax
@@ -20,28 +20,26 @@ from jax.sharding import PartitionSpec as P
 
 from crossover_jax import Algorithm, per_worker
 from crossover_jax.algorithms.algorithm import params_as_they_are
-from crossover_jax.trainer import data, processes, user_code
+from crossover_jax.trainer import data, processes, tasks, user_code
 from crossover_jax.trainer.core.algorithms import narrow_wire
 from crossover_jax.trainer.core.averaging import Model, by_segment, mean_and_distances, shared_reference
-from crossover_jax.trainer.core.step import Diverged, TrainState, fetch
+from crossover_jax.trainer.core.step import Diverged, TrainState, platform_of, require_finite
+from crossover_jax.trainer.core.totals import Totals, added, reduced, totals
 from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE, Sample, estimated_totals, sample_for_workers
+from crossover_jax.trainer.data.batches import spans_of, whole_batches
 from crossover_jax.trainer.files.workdir import OF_SEGMENT
 from crossover_jax.trainer.hardware.memory import bytes_per_chip
 from crossover_jax.trainer.task import LossFunction, Task, Variables
-from crossover_jax.trainer.tasks import builtin
-from crossover_jax.trainer.tasks.loss import Totals, totals
-from crossover_jax.workers.mesh import shardings_of
+from crossover_jax.workers.mesh import Workers, axis_sizes, mesh_of, shardings_of
 from crossover_jax.workers.state import deal_out
 
 PyTree = Any
 Row = dict[str, float]
-# (params, model_state, images) -> logits
-Predict = Callable[[PyTree, PyTree, jax.Array], jax.Array]
 Scores = Callable[[Mapping[str, float]], Mapping[str, float]]
-# Yields batches on the devices, `(examples, mask)`, by the names of the stages that take them. With the argument k,
+# Yields batches on the devices, as `totals` takes them, by the names of the stages that take them. With the argument k,
 # those for "of_workers" consist of k equal parts, one for each of the workers that share a batch.
 Batches = Callable[[int], Generator[dict[str, PyTree], None, None]]
-CPU_BATCH_ELEMENTS = 256 * 28 * 28  # of its images: the activations of a larger batch leave the processor's cache
+CPU_BATCH_ELEMENTS = 200_704  # of its largest array: the activations of a larger batch leave the processor's cache
 MIN_CPU_BATCH = 8
 
 
@@ -76,20 +74,27 @@ class _WeightlessSample(Exception):
 
 
 class Evaluator:
-    """Evaluates a run's state on all of a data set."""
+    """Evaluates a run's state on all of a data set.
+
+    Workers split each batch of `batch_size`, and the last one is padded. With `is_whole`, each call of the loss gets a
+    batch of that size, or the shorter last one, in any layout.
+    """
 
     def __init__(
         self,
         stages: Stages,
-        workers: Mesh | int,
+        workers: Workers,
         dataset: data.Split,
         batch_size: int,
         num_threads: int | None,
         frozen: PyTree = None,
         scores: Scores | None = None,
+        is_whole: bool = False,
     ):
         self.stages = stages
-        self.sharding = _batch_sharding(workers)
+        self.sharding = batch_sharding(workers, is_whole)
+        self.num_parts = _num_parts(workers)
+        self.is_whole = is_whole
         self.dataset = dataset
         self.batch_size = batch_size
         self.num_threads = num_threads
@@ -107,7 +112,7 @@ class Evaluator:
         from rounded differences, for a quarter of the bytes, and the workers' own metrics are estimated from `sample`.
         """
         stages = self.stages._replace(rounded_average=None) if exact else self.stages
-        evaluate = partial(_evaluate, stages, step, state, frozen=self.frozen, scores=self.scores)
+        evaluate = partial(evaluate_state, stages, step, state, frozen=self.frozen, scores=self.scores)
         if not exact and self.sample is not None:
             with contextlib.suppress(_WeightlessSample):
                 return evaluate(partial(self._batches, between_batches, self.sample)) | {SAMPLE_SIZE: len(self.sample)}
@@ -120,7 +125,7 @@ class Evaluator:
             models = _first_worker(models)
         batches = self._read(between_batches, self.dataset, 1, "of_mean")
         sums = _summed({"of_mean": partial(self.stages.of_mean, models, self.frozen)}, batches)
-        of_mean = jax.tree.map(np.sum, sums["of_mean"])
+        of_mean = reduced(sums["of_mean"])
         _check_finite(0, of_mean, None)
         return _mean_row(of_mean, None)
 
@@ -143,8 +148,10 @@ class Evaluator:
         of_mean = of_workers = compiled(jitted.of_mean, mean, self.frozen, batch)
         if jitted.of_workers is not jitted.of_mean:
             of_workers = compiled(jitted.of_workers, models, self.frozen, batch)
-        self.stages = Stages(to_models, average, rounded_average, of_mean, of_workers)
-        return self.stages
+        stages = Stages(to_models, average, rounded_average, of_mean, of_workers)
+        # A shorter last batch needs programs of its own. For the full ones, `jit` finds those that were just compiled.
+        self.stages = stages._replace(of_mean=jitted.of_mean, of_workers=jitted.of_workers) if self.is_whole else stages
+        return stages
 
     def memory(self, state: TrainState) -> tuple[int, int]:
         """`compile`, and return a device's bytes at the peak: temporary ones, and all, with the state of the run."""
@@ -155,9 +162,16 @@ class Evaluator:
         return temporary, held + temporary
 
     def batch_shapes(self) -> PyTree:
-        """Shapes, dtypes and shardings of one batch and its mask."""
-        shapes = self.dataset.shapes(self.batch_size), jax.ShapeDtypeStruct((self.batch_size,), np.bool_)
-        return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=self.sharding), shapes)
+        """Shapes, dtypes and shardings of one batch, with its mask and, if it is whole, its places."""
+        size = self._whole_spans(self.dataset)[0][1] if self.is_whole else self.batch_size
+        shapes = [self.dataset.shapes(size), jax.ShapeDtypeStruct((size,), np.bool_)]
+        if self.is_whole:
+            shapes.append(jax.ShapeDtypeStruct((size,), np.int32))
+        return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=self.sharding), tuple(shapes))
+
+    def _whole_spans(self, examples: data.Split) -> list[tuple[range, int]]:
+        """Each span with the rows of one call of a stage, in which every worker of a mesh has a batch of its own."""
+        return [(span, self.num_parts * size) for span, size in spans_of(len(examples), self.batch_size)]
 
     def _batches(
         self, between_batches: Callable[[], object], sample: Sample | None, repeats: int
@@ -178,21 +192,24 @@ class Evaluator:
     def _read(
         self, between_batches: Callable[[], object], examples: data.Split, repeats: int, *stages: str
     ) -> Generator[dict[str, PyTree], None, None]:
-        size = self.batch_size // repeats
-        rows, places = np.unique(local_rows(self.sharding, self.batch_size) % size, return_inverse=True)
-        local = data.masked_batches(examples, batch_size=size, rows=rows, num_threads=self.num_threads)
-        with contextlib.closing(local):
-            for batch in local:
-                between_batches()
-                yield dict.fromkeys(stages, self._place(batch if repeats == 1 else _rows_of(batch, places)))
+        for span, num_rows in self._whole_spans(examples) if self.is_whole else [(None, self.batch_size)]:
+            size = num_rows // repeats
+            rows, places = np.unique(local_rows(self.sharding, num_rows) % size, return_inverse=True)
+            read = data.masked_batches if span is None else partial(whole_batches, span=span)
+            with contextlib.closing(read(examples, batch_size=size, rows=rows, num_threads=self.num_threads)) as local:
+                for batch in local:
+                    between_batches()
+                    yield dict.fromkeys(
+                        stages, self._place(batch if repeats == 1 else rows_of(batch, places), num_rows)
+                    )
 
-    def _place(self, batch: PyTree) -> PyTree:
+    def _place(self, batch: PyTree, num_rows: int) -> PyTree:
         sharding = self.sharding
         if sharding is None:
             return jax.device_put(batch)
 
         def place(x: np.ndarray) -> jax.Array:
-            return jax.make_array_from_process_local_data(sharding, x, (self.batch_size, *x.shape[1:]))
+            return jax.make_array_from_process_local_data(sharding, x, (num_rows, *x.shape[1:]))
 
         with jax.transfer_guard_host_to_device("allow"):  # these transfers are intended
             return jax.tree.map(place, batch)
@@ -201,7 +218,7 @@ class Evaluator:
 def make_evaluator(
     config: ml_collections.ConfigDict,
     program: Evaluable,
-    workers: Mesh | int,
+    workers: Workers,
     dataset: data.Split,
     *,
     frozen: PyTree = None,
@@ -212,30 +229,41 @@ def make_evaluator(
     `frozen` are the task's frozen variables on the devices, or their shapes if the evaluation is only compiled.
     """
     task = program.task
-    stages = _stages(task.loss, program.algorithm, workers, program.specs, each and config.eval_workers)
+    stages = make_stages(task.loss, program.algorithm, workers, program.specs, each and config.eval_workers)
     # We do not know the wire of a user's algorithm, but a reference serves only a narrow one.
     is_narrow = narrow_wire(config) is not None or user_code.is_user_code(config.algorithm)
     if is_narrow and stages.average is not None and shared_reference(program.shapes) is not None:
         stages = stages._replace(rounded_average=stages.average)
-    return Evaluator(stages, workers, dataset, config.eval_batch_size, config.dataset.num_threads, frozen, task.scores)
+    is_whole = bool(task.couples_examples)
+    multiple = 1 if is_whole else _num_parts(workers)  # workers that share a device need not divide the config's size
+    batch_size = multiple * math.ceil(config.eval_batch_size / multiple)
+    return Evaluator(stages, workers, dataset, batch_size, config.dataset.num_threads, frozen, task.scores, is_whole)
 
 
 def evaluator_for_training(
-    config: ml_collections.ConfigDict, program: Evaluable, workers: Mesh | int, frozen: PyTree
+    config: ml_collections.ConfigDict, program: Evaluable, workers: Workers, frozen: PyTree
 ) -> Evaluator:
     """`make_evaluator` with the savings that a plan cannot know, since it has neither the examples nor the devices."""
     task = program.task
     evaluator = make_evaluator(config, program, workers, task.eval_data, frozen=frozen)
     if config.eval_workers and config.sample_eval_workers:
-        evaluator.sample = sample_for_workers(task.eval_data, config.num_workers, task.mean_weight or 1)
-    # A user's loss may depend on its batch, as a contrastive one does.
-    if isinstance(workers, int) and jax.default_backend() == "cpu" and isinstance(task.loss, builtin.Classification):
-        num_images = CPU_BATCH_ELEMENTS // task.eval_data.shapes(1)["image"].size
-        evaluator.batch_size = min(evaluator.batch_size, max(num_images, MIN_CPU_BATCH))
-    if task.language_model is not None and config.task is None:
-        num_shards = 1 if isinstance(workers, int) else workers.size // workers.shape.get("tensor", 1)
+        unit = evaluator.batch_size if evaluator.is_whole else 1
+        evaluator.sample = sample_for_workers(task.eval_data, config.num_workers, task.mean_weight or 1, unit)
+    if not tasks.kind_of(config).is_user_code:  # our own losses give the same in batches of any size
+        num_shards = _num_parts(workers)
+        if isinstance(workers, Mesh):
+            num_shards = workers.size // workers.shape.get("tensor", 1)
+        elif platform_of(workers) == "cpu":
+            example_size = max(leaf.size for leaf in jax.tree.leaves(task.eval_data.shapes(1)))
+            in_cache = max(CPU_BATCH_ELEMENTS // example_size, MIN_CPU_BATCH)
+            evaluator.batch_size = min(evaluator.batch_size, num_shards * in_cache)
         evaluator.batch_size = _even_batch_size(len(task.eval_data), evaluator.batch_size, num_shards)
     return evaluator
+
+
+def _num_parts(workers: Workers) -> int:
+    """Of a batch: one for each worker, unless a single device evaluates their models in turn."""
+    return 1 if mesh_of(workers) is None else axis_sizes(workers, "worker")[0]
 
 
 def _even_batch_size(num_examples: int, limit: int, multiple: int) -> int:
@@ -246,53 +274,6 @@ def _even_batch_size(num_examples: int, limit: int, multiple: int) -> int:
     """
     num_batches = math.ceil(num_examples / limit)
     return multiple * math.ceil(num_examples / (num_batches * multiple))
-
-
-def make_evaluate(
-    predict: Predict, algorithm: Algorithm, workers: Mesh | int, specs: TrainState | None = None, *, each: bool = True
-) -> Callable[[int, TrainState, Iterable[PyTree]], Row]:
-    """For a classifier, a function `(step, state, batches) -> metrics`, with the keys of `metrics.jsonl`.
-
-    Batches are numpy arrays `image`, `label` and `mask` (which examples count), `[rows, ...]`, the same for all
-    workers. The averaged model has the averages of the workers' parameters and of their BatchNorm statistics. On a
-    mesh, the number of rows must be a multiple of the devices that share them; `specs` says how the state is sharded
-    inside a worker. `each=False` evaluates only the averaged model, which is faster by a factor of the number of
-    workers. The function raises `Diverged`, naming `step`.
-    """
-
-    def apply(params: PyTree, model_state: PyTree, image: jax.Array, **_: Any) -> tuple[jax.Array, PyTree]:
-        return predict(params, model_state, image), model_state
-
-    stages = _stages(builtin.Classification(apply), algorithm, workers, specs, each)
-    sharding = _batch_sharding(workers)
-    place = jax.device_put if sharding is None else partial(processes.place, sharding=sharding)
-
-    def evaluate(step: int, state: TrainState, batches: Iterable[PyTree]) -> Row:
-        def placed(repeats: int) -> Generator[dict[str, PyTree], None, None]:
-            for batch in batches:
-                masked = (batch, batch["mask"])
-                if repeats == 1:
-                    yield dict.fromkeys(("of_mean", "of_workers"), place(masked))
-                    continue
-                yield {"of_mean": place(masked)}
-                for rows in np.arange(len(batch["mask"])).reshape(repeats, -1):
-                    yield {"of_workers": place(_rows_of(masked, np.tile(rows, repeats)))}
-
-        return _evaluate(stages, step, state, placed)
-
-    return evaluate
-
-
-def on_split(evaluate: Callable, dataset: data.Dataset, batch_size: int) -> Callable[[int, TrainState], Row]:
-    """What `make_evaluate` returns, on all of `dataset`. For text, rows also have `bits_per_byte`."""
-
-    def evaluate_all(step: int, state: TrainState) -> Row:
-        row = evaluate(step, state, data.eval_batches(dataset, batch_size=batch_size))
-        if dataset.name == "text":
-            row |= builtin.bits_per_byte({"loss": row["eval/mean/loss"]})
-        return row
-
-    return evaluate_all
 
 
 def batch_axes(mesh: Mesh) -> tuple[str, ...]:
@@ -309,24 +290,28 @@ def local_rows(sharding: NamedSharding | None, batch_size: int) -> np.ndarray:
     return np.unique(np.concatenate([rows[index] for index in held]))
 
 
-def _batch_sharding(workers: Mesh | int) -> NamedSharding | None:
-    """All workers share a batch's examples. None where one device simulates them."""
-    if isinstance(workers, int):
+def batch_sharding(workers: Workers, is_whole: bool = False) -> NamedSharding | None:
+    """All workers share a batch's examples. None where one device simulates them.
+
+    The devices of a worker need not divide a whole batch, so each gets all of it, and they split it in the program.
+    """
+    mesh = mesh_of(workers)
+    if mesh is None:
         return None
-    return NamedSharding(workers, P(("worker", *batch_axes(workers))))
+    return NamedSharding(mesh, P("worker") if is_whole else P(("worker", *batch_axes(mesh))))
 
 
-def _rows_of(batch: PyTree, rows: np.ndarray) -> PyTree:
+def rows_of(batch: PyTree, rows: np.ndarray) -> PyTree:
     return jax.tree.map(lambda x: x[rows], batch)
 
 
-def _stages(
-    loss: LossFunction, algorithm: Algorithm, workers: Mesh | int, specs: TrainState | None, each: bool
+def make_stages(
+    loss: LossFunction, algorithm: Algorithm, workers: Workers, specs: TrainState | None, each: bool
 ) -> Stages:
     def model_of(state: TrainState) -> Model:
         return algorithm.model(state.params, state.algorithm), state.model_state
 
-    def of_model(model: Model, frozen: PyTree, batch: tuple[PyTree, jax.Array]) -> Totals:
+    def of_model(model: Model, frozen: PyTree, batch: tuple[PyTree, ...]) -> Totals:
         return totals(loss, Variables(*model, frozen), *batch)
 
     model_specs = None if specs is None else (specs.params, specs.model_state)
@@ -334,23 +319,24 @@ def _stages(
     if algorithm.model is not params_as_they_are:
         models = per_worker(model_of, workers, out_specs=model_specs, donate=False)
     average = partial(mean_and_distances, workers=workers, specs=specs)
-    if isinstance(workers, Mesh):
-        num_workers = workers.shape["worker"]
+    (num_workers,) = axis_sizes(workers, "worker")
+    if mesh_of(workers) is not None:
         average = jax.jit(average, out_shardings=shardings_of(workers, (model_specs, None), "worker"))
         of_mean = of_workers = jax.jit(partial(_on_parts, of_model, workers))
     else:
-        num_workers = workers
         average = jax.jit(average)
         of_mean = jax.jit(partial(_in_turn, of_model))
         of_workers = of_mean if workers == 1 else jax.jit(partial(_in_turn, of_model))
     return Stages(models, average if num_workers > 1 else None, None, of_mean, of_workers if each else None)
 
 
-def _on_parts(of_model: Callable, mesh: Mesh, models: Model, frozen: PyTree, batch: PyTree) -> Totals:
+def _on_parts(of_model: Callable, workers: Workers, models: Model, frozen: PyTree, batch: PyTree) -> Totals:
     """Every worker's totals on its part of the batch. Nothing leaves a worker."""
-    parts = deal_out(batch, mesh.shape["worker"])
+    mesh = mesh_of(workers)
+    assert mesh is not None
+    parts = deal_out(batch, _num_parts(workers))
     parts = lax.with_sharding_constraint(parts, NamedSharding(mesh, P("worker", batch_axes(mesh))))
-    return per_worker(of_model, mesh, replicated="frozen", donate=False)(models, frozen, parts)
+    return per_worker(of_model, workers, replicated="frozen", donate=False)(models, frozen, parts)
 
 
 def _in_turn(of_model: Callable, models: Model, frozen: PyTree, batch: PyTree) -> Totals:
@@ -374,11 +360,11 @@ def _summed(programs: Mapping[str, Callable], batches: Generator[dict[str, PyTre
             for name, program in programs.items():
                 if name in batch:
                     more = program(batch[name])
-                    sums[name] = _add(sums[name], more) if name in sums else more
+                    sums[name] = added(sums[name], more) if name in sums else more
     return processes.fetch(sums)
 
 
-def _evaluate(
+def evaluate_state(
     stages: Stages, step: int, state: TrainState, batches: Batches, frozen: PyTree = None, scores: Scores | None = None
 ) -> Row:
     """The metrics of `state`."""
@@ -397,17 +383,17 @@ def _evaluate(
         programs["of_workers"] = partial(stages.of_workers, models, frozen)
         repeats = _count(mean)
     sums = _summed(programs, batches(repeats))
-    of_mean = jax.tree.map(np.sum, sums["of_mean"])
+    of_mean = reduced(sums["of_mean"])
     of_each = None if stages.of_workers is None else sums.get("of_workers", sums["of_mean"])
     _check_finite(step, of_mean, of_each)
     if "of_mean_on_sample" in sums and of_each is not None:
-        on_sample = jax.tree.map(np.sum, sums["of_mean_on_sample"])
+        on_sample = reduced(sums["of_mean_on_sample"])
         if not on_sample.weight > 0:
             raise _WeightlessSample
         of_each = estimated_totals(of_each, on_sample, of_mean)
     row = _mean_row(of_mean, scores)
     if of_each is not None:
-        for name, each in _by_name(of_each).items():
+        for name, each in of_each.sums.items():
             row[f"eval/workers/{name}"] = float(each.mean() / of_mean.weight)
             row[f"eval/workers/{name}_min"] = float(each.min() / of_mean.weight)
             row[f"eval/workers/{name}_max"] = float(each.max() / of_mean.weight)
@@ -420,15 +406,11 @@ def _models_of(stages: Stages, state: TrainState) -> Model:
 
 
 def _mean_row(of_mean: Totals, scores: Scores | None) -> Row:
-    means = {name: float(total / of_mean.weight) for name, total in _by_name(of_mean).items()}
+    means = of_mean.means()
     row = {f"eval/mean/{name}": mean for name, mean in means.items()}
     if scores is not None:
         row |= {name: float(score) for name, score in scores(means).items()}
     return row
-
-
-def _by_name(sums: Totals) -> dict[str, Any]:
-    return {**sums.metrics, "loss": sums.loss}
 
 
 def _check_finite(step: int, of_mean: Totals, of_each: Totals | None) -> None:
@@ -436,21 +418,21 @@ def _check_finite(step: int, of_mean: Totals, of_each: Totals | None) -> None:
         raise ValueError(
             f"the held-out data must have a positive weight, got {of_mean.weight}: nothing in them counts."
         )
-    of_workers = of_mean if of_each is None else of_each
-    means: Any = {f"evaluation {name}": np.ravel(x) / of_mean.weight for name, x in _by_name(of_workers).items()}
-    fetch(step, [means])
-    if not np.isfinite(of_mean.loss):
+    losses = {"evaluation loss": np.reshape((of_each or of_mean).sums["loss"], (1, -1)) / of_mean.weight}
+    require_finite(step, losses, list(losses))
+    if not np.isfinite(loss := of_mean.sums["loss"]):
         raise Diverged(
-            f"evaluation loss of the averaged model is {of_mean.loss} at step {step}, but that of each worker is "
+            f"evaluation loss of the averaged model is {loss} at step {step}, but that of each worker is "
             "finite: the workers are too far apart; exchange more often, or lower `config.schedule.learning_rate`."
         )
 
 
 @jax.jit
-def _add(sums: PyTree, more: PyTree) -> PyTree:
-    return jax.tree.map(jnp.add, sums, more)
-
-
-@jax.jit
 def _first_worker(models: Model) -> Model:
     return jax.tree.map(lambda x: x[:1], models)
+
+
+def __getattr__(name: str) -> Any:
+    if name in ("make_evaluate", "on_split"):
+        return getattr(importlib.import_module("crossover_jax.trainer.core.classifier"), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,6 +1,7 @@
 """One training step of one worker, and the same step for all workers."""
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -9,19 +10,23 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from jax import lax
-from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
 
 from crossover_jax import Algorithm, per_worker
 from crossover_jax import period as period_of
 from crossover_jax._jaxpr.convolutions import with_channels_last
+from crossover_jax.algorithms.algorithm import params_as_they_are
 from crossover_jax.algorithms.optimizers import is_tracker
 from crossover_jax.backends.cpu_forms import concatenate
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.models.language import sharding
+from crossover_jax.trainer.task import Variables, by_name, replaced
+from crossover_jax.workers.mesh import Workers, mesh_of
 
 PyTree = Any
-# (params, model_state, batch, key) -> (loss, (model_state, metrics)); with frozen variables, also `frozen=`
+# (params, model_state, batch, key) -> (loss, (model_state, metrics)); with frozen variables, also `frozen=`.
+# A loss that also writes parameters returns `Variables` of these and the model state, as `Loss.state` may be.
 LossFn = Callable[..., tuple[jax.Array, tuple[PyTree, PyTree]]]
+VITAL = ("loss", "grad_norm", "update")  # a run cannot go on unless these metrics are finite
 
 
 class TrainState(NamedTuple):
@@ -46,36 +51,54 @@ def train_step(
     micro_batches: int = 1,
     specs: TrainState | None = None,
     is_cpu: bool = False,
+    conjugates: bool = True,
 ) -> tuple[TrainState, PyTree]:
     """One worker's step: gradients without communication, then the algorithm's update. Returns this worker's metrics.
 
     `micro_batches` is the paper's communication interval: the batch is processed in this many equal parts, whose
     gradients are averaged before a single optimizer step and round. Dropout keys differ between workers, steps and
     micro-batches. `specs.params` gives the sharding of gradients inside the worker. `is_cpu` says that the step is
-    compiled for CPUs. Raises `ValueError` if the batch cannot be divided.
+    compiled for CPUs. JAX's gradient of a complex parameter is the conjugate of the direction of ascent, so the step
+    `conjugates` it, except in runs that began before version 0.6. Raises `ValueError` if the batch cannot be divided.
     """
     params = algorithm.model(state.params, state.algorithm)
     key = jax.random.fold_in(jax.random.fold_in(jax.random.key(seed), step), lax.axis_index("worker"))
     gradients = jax.value_and_grad(loss_fn, has_aux=True)
 
-    def one(model_state, micro_batch, i):
-        (_, (model_state, metrics)), grads = gradients(params, model_state, micro_batch, jax.random.fold_in(key, i))
+    def one(written, micro_batch, i):
+        current = replaced(params, written.params)
+        (_, (new, metrics)), grads = gradients(current, written.state, micro_batch, jax.random.fold_in(key, i))
         if specs is not None:  # each device then reduces only its own part
             grads = jax.tree.map(lax.with_sharding_constraint, grads, specs.params)
-        return model_state, (grads, metrics)
+        new = new if isinstance(new, Variables) else Variables({}, new)
+        return Variables(by_name(new.params), new.state), (grads, metrics)
 
+    written = Variables({}, state.model_state)
     if micro_batches == 1:
-        model_state, (grads, metrics) = one(state.model_state, batch, 0)
+        written, (grads, metrics) = one(written, batch, 0)
     else:
-        model_state, (grads, metrics) = _accumulate(one, state.model_state, batch, micro_batches, is_cpu)
+        written, (grads, metrics) = _accumulate(one, params, written, batch, micro_batches, is_cpu)
+    if conjugates:
+        grads = jax.tree.map(lambda leaf: leaf.conj() if jnp.iscomplexobj(leaf) else leaf, grads)
     squares = concatenate([_squared_norm(leaf) for leaf in jax.tree.leaves(grads)])
     bad = ~jnp.isfinite(squares)
     metrics = {**metrics, "grad_norm": jnp.sqrt(squares.sum()), "bad_leaves": bad.sum(), "first_bad": bad.argmax()}
-    params, own = algorithm.update(grads, state.algorithm, state.params, step)
+    params, own = algorithm.update(grads, state.algorithm, _with_writes(algorithm, state, written.params), step)
     applied = [node.last_finite for node in jax.tree.leaves(own, is_leaf=is_tracker) if is_tracker(node)]
     if applied:  # no other metric shows a skipped update, so report NaN, which `fetch` detects
         metrics["update"] = jnp.where(jnp.stack(applied).all(), 0.0, jnp.nan)
-    return TrainState(params, model_state, own), metrics
+    return TrainState(params, written.state, own), metrics
+
+
+def _with_writes(algorithm: Algorithm, state: TrainState, written: Mapping[str, jax.Array]) -> PyTree:
+    """The state's parameters, changed so that the algorithm's model has the `written` leaves."""
+    if not written or algorithm.model is params_as_they_are:
+        return replaced(state.params, written)
+    # Push-sum keeps a multiple of the model, so a change of the model is scaled by the same factor.
+    ones = jax.tree.map(jnp.ones_like, state.params)
+    model, slopes = map(by_name, jax.jvp(lambda x: algorithm.model(x, state.algorithm), (state.params,), (ones,)))
+    kept = by_name(state.params)
+    return replaced(state.params, {name: kept[name] + (x - model[name]) / slopes[name] for name, x in written.items()})
 
 
 @partial(jax.jit, inline=True)  # traced once for each shape
@@ -84,50 +107,60 @@ def _squared_norm(leaf: jax.Array) -> jax.Array:
 
 
 def _accumulate(
-    one: Callable, model_state: PyTree, batch: PyTree, micro_batches: int, is_cpu: bool
-) -> tuple[PyTree, PyTree]:
+    one: Callable, params: PyTree, written: Variables, batch: PyTree, micro_batches: int, is_cpu: bool
+) -> tuple[Variables, PyTree]:
     size = len(jax.tree.leaves(batch)[0])
     if size % micro_batches:
         raise ValueError(f"`micro_batches` must divide each worker's batch of {size}, got {micro_batches}.")
     parts = jax.tree.map(lambda x: x.reshape(micro_batches, -1, *x.shape[1:]), batch)
-    # Examples go to their devices once, before the loop.
-    parts = jax.tree.map(lambda x: sharding.constrained(x, (), sharding.row_axes(x.shape[1])), parts)
+    parts = jax.tree.map(_on_their_devices, parts)  # once, before the loop
     # Summing from zeros keeps the model out of the program but for the loop. `jit` lets both uses share one trace.
     one = jax.jit(one, inline=True)
     numbers = jnp.arange(micro_batches)
-    _, shapes = jax.eval_shape(one, model_state, jax.tree.map(lambda x: x[0], parts), numbers[0])
+    changed, shapes = jax.eval_shape(one, written, jax.tree.map(lambda x: x[0], parts), numbers[0])
+    written = written._replace(params={name: leaf for name, leaf in by_name(params).items() if name in changed.params})
     total = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
     if is_cpu:
         one = with_channels_last(one)
 
     def add(carry, part):
-        model_state, total = carry
-        model_state, more = one(model_state, *part)
-        return (model_state, jax.tree.map(jnp.add, total, more)), None
+        written, total = carry
+        written, more = one(written, *part)
+        return (written, jax.tree.map(jnp.add, total, more)), None
 
-    (model_state, total), _ = lax.scan(add, (model_state, total), (parts, numbers))
-    return model_state, jax.tree.map(lambda x: x / micro_batches, total)
+    (written, total), _ = lax.scan(add, (written, total), (parts, numbers))
+    return written, jax.tree.map(lambda x: x / micro_batches, total)
+
+
+def _on_their_devices(parts: jax.Array) -> jax.Array:
+    """`[micro-batches, examples, ...]`, with the examples split over all axes of a worker but "tensor"."""
+    mesh = jax.sharding.get_abstract_mesh()
+    if not mesh.auto_axes:
+        return parts
+    axes = tuple(name for name in mesh.auto_axes if name != "tensor")
+    is_even = parts.shape[1] % math.prod(mesh.shape[name] for name in axes) == 0
+    return lax.with_sharding_constraint(parts, P((), axes if is_even else ()))
 
 
 def make_train_step(
     loss_fn: LossFn,
     algorithm: Algorithm,
-    workers: Mesh | int,
+    workers: Workers,
     *,
     seed: int | jax.Array = 0,
     micro_batches: int = 1,
     specs: TrainState | None = None,
     period: int = 1,
+    conjugates: bool = True,
 ) -> jax.stages.Wrapped:
     """All workers' `(state, batch, step) -> (state, metrics)`, jitted; metrics stay per worker, `[workers]`.
 
     With a `period`, one call makes that many steps, starting at `step`; metrics are `[workers, period, ...]`.
 
     `state` and `batch` have a leading axis of workers; `step` is one replicated integer; `state` is donated. `workers`
-    is a mesh, or the number of workers to simulate on one device. `specs` is the state's sharding inside a worker.
+    is as in `per_worker`. `specs` is the state's sharding inside a worker.
     A fourth argument, `frozen`, goes to `loss_fn`. It has no axis of workers, so a device holds it once.
     """
-    platform = workers.devices.flat[0].platform if isinstance(workers, Mesh) else jax.default_backend()
 
     def steps(state: TrainState, batch: PyTree, step: jax.Array, frozen: PyTree = None) -> tuple[TrainState, PyTree]:
         loss = loss_fn if frozen is None else partial(loss_fn, frozen=frozen)
@@ -138,7 +171,8 @@ def make_train_step(
             seed=seed,
             micro_batches=micro_batches,
             specs=specs,
-            is_cpu=platform == "cpu",
+            is_cpu=platform_of(workers) == "cpu",
+            conjugates=conjugates,
         )
         whole = one if period == 1 else period_of(one, period)
         return whole(state, batch, step)
@@ -146,8 +180,13 @@ def make_train_step(
     return per_worker(steps, workers, replicated=("step", "frozen"), out_specs=(specs, None))
 
 
+def platform_of(workers: Workers) -> str:
+    mesh = mesh_of(workers)
+    return jax.default_backend() if mesh is None else mesh.devices.flat[0].platform
+
+
 class Diverged(Exception):
-    """A metric of some worker is not finite."""
+    """The loss, gradient or state of some worker is not finite."""
 
 
 def fetch(
@@ -155,25 +194,35 @@ def fetch(
 ) -> dict[str, np.ndarray]:
     """Metrics of consecutive steps as numpy arrays `[steps, workers]`, on every process.
 
-    Raises `Diverged`, naming the first step and worker with a metric that is not finite. If `leaves` gives the names of
-    a gradient's leaves, the error also names the first bad leaf.
+    Raises `Diverged` as `require_finite` does, for the `VITAL` ones. A task's own metrics may be anything.
     """
     fetched = processes.fetch(metrics)
     # `[workers]` for a step, `[workers, steps]` for a period.
     by_step = [{name: x.reshape(len(x), -1).T for name, x in row.items()} for row in fetched]
     stacked = {name: np.concatenate([row[name] for row in by_step]) for name in by_step[0]}
-    for i in range(len(next(iter(stacked.values())))):
-        for name, values in stacked.items():
+    require_finite(first_step, stacked, [name for name in stacked if name in VITAL], leaves)
+    return stacked
+
+
+def require_finite(
+    first_step: int, metrics: Mapping[str, np.ndarray], names: Sequence[str], leaves: Sequence[str] | None = None
+) -> None:
+    """Raise `Diverged`, naming the first step and worker at which one of these `[steps, workers]` is not finite.
+
+    If `leaves` gives the names of a gradient's leaves, the error also names the first bad leaf.
+    """
+    for i in range(len(next(iter(metrics.values())))):
+        for name in names:
+            values = metrics[name]
             wrong = np.flatnonzero(~np.isfinite(values[i]))
             if wrong.size:
                 worker, detail = wrong[0], ""
-                if leaves and (count := stacked["bad_leaves"][i, worker]):
+                if leaves and (count := metrics["bad_leaves"][i, worker]):
                     detail = (
                         f"; its gradient is not finite in {count} of {len(leaves)} parameters, first in "
-                        f"{leaves[stacked['first_bad'][i, worker]]}"
+                        f"{leaves[metrics['first_bad'][i, worker]]}"
                     )
                 raise Diverged(
                     f"{name} of worker {worker} is {values[i, worker]} at step {first_step + i} ({wrong.size} of "
                     f"{values.shape[1]} workers){detail}: lower `config.schedule.learning_rate`, or look at the data."
                 )
-    return stacked

@@ -4,11 +4,10 @@ import dataclasses
 import math
 from typing import Any
 
-import jax
 import numpy as np
 
+from crossover_jax.trainer.core.totals import Totals
 from crossover_jax.trainer.data.split import Draw, Split
-from crossover_jax.trainer.tasks.loss import Totals
 
 PyTree = Any
 SAMPLE_SIZE = "eval/worker_sample_size"  # in the rows whose "eval/workers/..." are estimates
@@ -41,28 +40,39 @@ class Sample:
         return self.whole.read(self.places[places], draw)
 
 
-def sample_for_workers(examples: Split, num_workers: int, terms_per_example: float) -> Sample | None:
-    """A sample on which all workers together read about as much as the averaged model; None if that saves little.
+def sample_for_workers(
+    examples: Split, num_workers: int, terms_per_example: float, batch_size: int = 1
+) -> Sample | None:
+    """A sample on which all workers together read about as much as the averaged model; None if that saves little."""
+    size = math.ceil(max(len(examples) / num_workers, MIN_TERMS / terms_per_example, MIN_EXAMPLES))
+    sample = sample_of(examples, size, batch_size)
+    return sample if 2 * len(sample) < len(examples) else None
+
+
+def sample_of(examples: Split, size: int, batch_size: int = 1) -> Sample:
+    """At least `size` examples, in whole batches, or else all.
 
     It is random, because examples may be sorted by class, and the same in every process and evaluation.
     """
-    size = math.ceil(max(len(examples) / num_workers, MIN_TERMS / terms_per_example, MIN_EXAMPLES))
-    if 2 * size >= len(examples):
-        return None
-    order = np.random.RandomState(0).permutation(len(examples))  # its numbers are the same in all versions of numpy
-    return Sample(examples, np.sort(order[:size]))
+    num_batches = math.ceil(size / batch_size)
+    if num_batches * batch_size >= len(examples):
+        return Sample(examples, np.arange(len(examples)))
+    order = np.random.RandomState(0).permutation(len(examples) // batch_size)  # the same in all versions of numpy
+    return Sample(examples, np.add.outer(np.sort(order[:num_batches]) * batch_size, np.arange(batch_size)).ravel())
 
 
 def estimated_totals(workers_on_sample: Totals, mean_on_sample: Totals, mean_on_all: Totals) -> Totals:
     """Each worker's totals on all examples: the averaged model's, plus the difference between both on the sample.
 
-    The averaged model is a control variate. Without it, an easy sample would put all workers ahead of it.
+    The averaged model is a control variate. Without it, an easy sample would put all workers ahead of it. An estimate
+    stays within the values that single terms have had, so it is one that the metric can have.
     """
     scale = float(mean_on_all.weight) / float(mean_on_sample.weight)
-
-    def estimate(workers: np.ndarray, on_sample: np.ndarray, on_all: np.ndarray) -> np.ndarray:
-        totals = on_all + scale * (workers.astype(np.float64) - on_sample)
-        is_count = np.issubdtype(workers.dtype, np.integer)
-        return np.clip(totals, 0, mean_on_all.weight) if is_count else totals
-
-    return jax.tree.map(estimate, workers_on_sample, mean_on_sample, mean_on_all)
+    sums = {}
+    for name, of_workers in workers_on_sample.sums.items():
+        lowest = np.minimum(workers_on_sample.lowest[name], mean_on_all.lowest[name])
+        highest = np.maximum(workers_on_sample.highest[name], mean_on_all.highest[name])
+        with np.errstate(invalid="ignore"):  # a metric may be infinite
+            estimate = mean_on_all.sums[name] + scale * (of_workers.astype(np.float64) - mean_on_sample.sums[name])
+        sums[name] = np.clip(estimate, lowest * float(mean_on_all.weight), highest * float(mean_on_all.weight))
+    return workers_on_sample._replace(sums=sums, weight=mean_on_all.weight)

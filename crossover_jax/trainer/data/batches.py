@@ -91,6 +91,33 @@ def masked_batches(
     return _in_order(dataset, batch_size, rows, num_threads, lambda examples, mask: (examples, mask))
 
 
+def whole_batches(
+    dataset: Split, span: range, *, batch_size: int, rows: np.ndarray, num_threads: int | None = None
+) -> grain.DatasetIterator:
+    """As `masked_batches`, for the examples in `span`, as `(examples, mask, places)`.
+
+    The last batch is filled by beginning the span again. So if a batch consists of parts whose size divides the span,
+    each part is one that the data have, and counts wholly or not at all.
+    """
+
+    def read(batch: int, rows: np.ndarray) -> Piece:
+        positions = batch * batch_size + rows
+        places = span.start + positions % len(span)
+        return dataset.read(places, None), positions < len(span), places.astype(np.int32)
+
+    return _prefetched(dataset, read, rows, -(-len(span) // batch_size), num_threads)
+
+
+def spans_of(num_examples: int, batch_size: int) -> list[tuple[range, int]]:
+    """The places of all full batches, and those of a shorter last one, each with their size.
+
+    >>> spans_of(10, 4), spans_of(3, 4)
+    ([(range(0, 8), 4), (range(8, 10), 2)], [(range(0, 3), 3)])
+    """
+    end = num_examples - num_examples % batch_size
+    return [(span, min(batch_size, len(span))) for span in (range(end), range(end, num_examples)) if span]
+
+
 def _in_order(
     dataset: Split,
     batch_size: int,

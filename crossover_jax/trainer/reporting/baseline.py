@@ -3,6 +3,7 @@
 import math
 from typing import Any
 
+import jax
 import ml_collections
 
 from crossover_jax.trainer import data, processes, tasks
@@ -53,6 +54,8 @@ def criteria_of(
         exchange_advice=f"Exchange more often ({_exchange_flag(config)})",
         norm_advice=_norm_advice(config, task),
         chance_loss=_chance_loss(task),
+        has_state=bool(jax.tree.leaves(model_state)) and tasks.kind_of(config).is_user_code and not is_island,
+        averages_gradients=config.algorithm == "allreduce",
         has_batch_norm=has_batch_norm and tasks.kind_of(config).is_user_code and not is_island,
     )
 

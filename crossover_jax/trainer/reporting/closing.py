@@ -55,5 +55,7 @@ def say_verdict(lines: dict[str, str], history: History, step: int) -> None:
     """Print the table and, last so that they are seen, the warnings about the model after `step`."""
     if lines:
         processes.say(report.table(lines))
+    if note := history.note_of_progress():
+        processes.say(f"note: {note}")
     for warning in history.warnings_for(step):
         processes.say(f"WARNING: {warning}")

@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+from collections.abc import Generator
 from functools import partial
 from typing import Any
 
@@ -13,14 +14,15 @@ from tqdm import tqdm
 from crossover_jax.trainer import data
 from crossover_jax.trainer.checkpoints.averaging import Model, StoredModels
 from crossover_jax.trainer.core.step import Diverged
+from crossover_jax.trainer.core.totals import reduced, totals
 from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE
+from crossover_jax.trainer.data.batches import spans_of, whole_batches
 from crossover_jax.trainer.files.paths import RunPath
 from crossover_jax.trainer.files.workdir import METRICS, Row, read_rows, readable
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.reporting.summary import Figures
 from crossover_jax.trainer.task import Task, Variables, language_model_of
 from crossover_jax.trainer.tasks import variables
-from crossover_jax.trainer.tasks.loss import totals
 
 PyTree = Any
 # Per forward pass: a single device may export what many devices trained.
@@ -33,38 +35,42 @@ class HeldOut:
 
     def __init__(self, config: ml_collections.ConfigDict, task: Task, shapes: PyTree):
         fitting = EXAMPLES if language_model_of(task) is None else max(1, TOKENS // config.dataset.sequence)
-        size = min(fitting, config.eval_batch_size)
-        self._batches = partial(
-            data.masked_batches,
-            task.eval_data,
-            batch_size=size,
-            rows=np.arange(size),
-            num_threads=config.dataset.num_threads,
-        )
-        self._num_batches = math.ceil(len(task.eval_data) / size)
+        self._batch_size = config.eval_batch_size if task.couples_examples else min(fitting, config.eval_batch_size)
+        self._task = task
+        self._num_threads = config.dataset.num_threads
         self._frozen = jax.tree.map(lambda leaf: variables.place(leaf, variables.shape_of(leaf)), task.frozen)
 
-        def batch_totals(model: Variables, batch: PyTree, mask: jax.Array) -> PyTree:
-            return totals(task.loss, model._replace(params=in_dtypes(model.params, shapes)), batch, mask)
+        def batch_totals(model: Variables, *batch: PyTree) -> PyTree:
+            return totals(task.loss, model._replace(params=in_dtypes(model.params, shapes)), *batch)
 
         self._totals = jax.jit(batch_totals)
 
     def metrics(self, model: Model) -> Row:
         """The task's metrics by name, and last the loss. Raises `Diverged`."""
         placed = Variables(jax.device_put(model.params), jax.device_put(model.state), self._frozen)
+        num_batches = math.ceil(len(self._task.eval_data) / self._batch_size)
         with contextlib.closing(self._batches()) as batches:
-            shown = tqdm(batches, "evaluating", self._num_batches, leave=False, delay=5, disable=None)
+            shown = tqdm(batches, "evaluating", num_batches, leave=False, delay=5, disable=None)
             parts = [jax.device_get(self._totals(placed, *batch)) for batch in shown]
         for leaf in jax.tree.leaves(placed.params):  # JAX would let go of their memory only at its next call
             leaf.delete()
-        sums = jax.tree.map(lambda *terms: np.sum(terms, dtype=np.float64), *parts)
-        if not np.isfinite(sums.loss):
-            raise Diverged(f"the model's evaluation loss is {sums.loss}: name another --step, or one of --workers.")
-        return {name: float(total / sums.weight) for name, total in {**sums.metrics, "loss": sums.loss}.items()}
+        means = reduced(jax.tree.map(lambda *terms: np.array(terms, np.float64), *parts)).means()
+        if not math.isfinite(means["loss"]):
+            raise Diverged(f"the model's evaluation loss is {means['loss']}: name another --step, or one of --workers.")
+        return means
 
     def workers_row(self, models: StoredModels) -> Row:
         """Mean and range of the workers' own metrics, with the keys of metrics.jsonl."""
         return workers_row([self.metrics(models.read(i, with_distance=False)) for i in range(models.num_workers)])
+
+    def _batches(self) -> Generator[PyTree, None, None]:
+        examples = self._task.eval_data
+        is_whole = self._task.couples_examples
+        for span, size in spans_of(len(examples), self._batch_size) if is_whole else [(None, self._batch_size)]:
+            read = data.masked_batches if span is None else partial(whole_batches, span=span)
+            batches = read(examples, batch_size=size, rows=np.arange(size), num_threads=self._num_threads)
+            with contextlib.closing(batches):
+                yield from batches
 
 
 def in_dtypes(params: PyTree, shapes: PyTree) -> PyTree:

@@ -12,6 +12,7 @@ MUCH_WORSE = 0.25  # of the workers' own loss
 NEGLIGIBLE = 0.02  # of what training has gained: a loss near zero may double without any harm
 SETTLING_STEPS = 300  # after which a running average with flax's momentum of 0.99 has forgotten its start
 LARGE_GAP = 0.2  # standard deviations; the noise of a running mean over batches of eight is below 0.1
+STILL_GAINING = 0.1  # of all gain, in a run's second half. A cosine schedule has 0.18 of its area there.
 LEARNING_RATE = "--config.schedule.learning_rate"
 
 
@@ -33,6 +34,8 @@ class Criteria(NamedTuple):
     ends_with_mean: bool = False  # this evaluation of an island is of the mean of several
     statistics_gap: float = 0.0  # between BatchNorm's statistics at this site and in that mean, in standard deviations
     norm_advice: str = ""  # how this model does without the statistics of batches
+    has_state: bool = False  # of a user's model, which no exchange makes equal
+    averages_gradients: bool = False  # so workers differ only in what their losses write
 
     @property
     def metric(self) -> str:
@@ -60,8 +63,9 @@ class History:
     best: Evaluation | None = None
     last: Evaluation | None = None
     is_best_saved: bool = True
-    num_stale: int = 0  # evaluations since the best one
+    num_stale: int = 0  # evaluations since the score last improved
     warnings: list[str] = dataclasses.field(default_factory=list)  # about the last one
+    recent_losses: list[list[float]] = dataclasses.field(default_factory=list)  # [step, loss] in the run's second half
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any] | None) -> "History":
@@ -79,13 +83,18 @@ class History:
             comparable = self.last
             evaluation = evaluation._replace(workers_loss=self.last.figures["loss"])
         self.last = evaluation
+        self.recent_losses = [pair for pair in self.recent_losses if pair[0] >= evaluation.step / 2]
+        self.recent_losses.append([evaluation.step, evaluation.figures["loss"]])
         best_goodness = -math.inf if self.best is None else criteria.goodness(self.best.figures)
-        if criteria.goodness(evaluation.figures) > best_goodness:
-            self.best = evaluation
-            self.is_best_saved = True
+        goodness = criteria.goodness(evaluation.figures)
+        best_loss = -math.inf if self.best is None else self.best.figures["loss"]
+        if goodness > best_goodness:
             self.num_stale = 0
         elif self.best is not None:
             self.num_stale += 1
+        if goodness > best_goodness or (goodness == best_goodness and evaluation.figures["loss"] < best_loss):
+            self.best = evaluation
+            self.is_best_saved = True
         # Each would also cause the later ones, whose advice would then mislead.
         warning = (
             _of_sites(criteria)
@@ -96,13 +105,31 @@ class History:
         )
         self.warnings = [warning] if warning else []
 
+    def is_best(self, step: int) -> bool:
+        """Whether the model after `step` has the best score so far, and among equal scores the lowest loss."""
+        return self.best is not None and self.best.step == step
+
     def note_unsaved(self, step: int) -> None:
-        if self.best is not None and self.best.step == step:
+        if self.is_best(step):
             self.is_best_saved = False
 
     def is_exhausted(self, patience: int | None) -> bool:
         """Whether early stopping ends the run."""
         return patience is not None and self.num_stale >= patience
+
+    def note_of_progress(self) -> str | None:
+        """A sentence if the loss has fallen in the second half of the run as it does far from a minimum."""
+        if self.before is None or self.warnings or not self.recent_losses:
+            return None
+        (middle, middle_loss), (last, last_loss) = self.recent_losses[0], self.recent_losses[-1]
+        gain = self.before["loss"] - last_loss
+        is_lowest = all(last_loss <= loss for _, loss in self.recent_losses)
+        if not is_lowest or not 0 < STILL_GAINING * gain < middle_loss - last_loss:
+            return None
+        return (
+            f"the model was still improving fast: its held-out loss fell from {middle_loss:.4g} at step {middle} to "
+            f"{last_loss:.4g} at step {last}. For a new run, raise --config.epochs, --config.steps or {LEARNING_RATE}."
+        )
 
     def warnings_for(self, step: int, loss: float = math.nan) -> list[str]:
         """Those about the model after `step`. Empty if recalibration has since given it a much lower `loss`."""
@@ -140,10 +167,18 @@ def _of_average(before: Figures | None, last: Evaluation, criteria: Criteria) ->
     loss = last.figures["loss"]
     if last.workers_loss is None or not _is_higher(loss, last.workers_loss, MUCH_WORSE, before):
         return None
-    return (
+    sentences = [
         f"the averaged model is much worse than the workers' own models: its held-out loss is {loss:.4g}, against "
-        f"{last.workers_loss:.4g}. {criteria.exchange_advice}, or lower {LEARNING_RATE}."
-    )
+        f"{last.workers_loss:.4g}."
+    ]
+    if not criteria.averages_gradients:
+        sentences.append(f"{criteria.exchange_advice}, or lower {LEARNING_RATE}.")
+    if criteria.has_state or criteria.averages_gradients:
+        sentences.append(
+            "Each worker keeps what its own loss writes, such as state, and the mean of that may fit none: combine it "
+            'over the axis "worker" in the loss, or `export --workers=0`.'
+        )
+    return " ".join(sentences)
 
 
 def _of_overfitting(

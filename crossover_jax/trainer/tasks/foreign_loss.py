@@ -7,7 +7,7 @@ from typing import Any
 import jax
 
 from crossover_jax.trainer.task import Loss, LossFunction, Variables
-from crossover_jax.trainer.tasks.model_mesh import under_axes
+from crossover_jax.workers.mapping import under_axes
 
 PyTree = Any
 # For errors of JAX and Flax whose own advice does not hold inside the trainer.

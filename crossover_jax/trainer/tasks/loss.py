@@ -1,6 +1,6 @@
-"""From a task's loss of each example to the mean that is differentiated, and to the sums of an evaluation."""
+"""From a task's loss of each example to the mean that is differentiated."""
 
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -11,14 +11,6 @@ PyTree = Any
 WEIGHT = "weight"  # in a step's metrics: the batch's weight over the expected one
 # The step has metrics of its own by these names.
 RESERVED = ("loss", WEIGHT, "grad_norm", "bad_leaves", "first_bad", "update", "learning_rate")
-
-
-class Totals(NamedTuple):
-    """Weighted sums over the examples of an evaluation."""
-
-    metrics: dict[str, jax.Array]
-    loss: jax.Array
-    weight: jax.Array
 
 
 def loss_terms(loss: LossFunction, variables: Variables, batch: PyTree, *, key: jax.Array, train: bool) -> Loss:
@@ -42,10 +34,10 @@ def loss_terms(loss: LossFunction, variables: Variables, batch: PyTree, *, key: 
     for name, values in (result.metrics or {}).items():
         if name in RESERVED:
             raise ValueError(f"a metric's name must be none of {', '.join(RESERVED)}, got {name!r}: rename it.")
-        metrics[name] = _in_shape(values, shape, f"the metric {name!r}")
+        metrics[name] = in_shape(values, shape, f"the metric {name!r}")
     weight = None
     if result.weight is not None:
-        weight = _in_shape(result.weight, shape, "`Loss.weight`")
+        weight = in_shape(result.weight, shape, "`Loss.weight`")
     state = variables.state if result.state is None else result.state
     return Loss(result.value, weight, metrics, state)
 
@@ -65,22 +57,12 @@ def training_loss(
     else:
         assert task.mean_weight is not None
         expected = task.mean_weight * len(terms.value)
-        means = {name: _weighted_sum(values, terms.weight) / expected for name, values in each.items()}
+        means = {name: weighted_sum(values, terms.weight) / expected for name, values in each.items()}
         means[WEIGHT] = terms.weight.sum(dtype=jnp.float32) / expected
     return means["loss"], (terms.state, means)
 
 
-def totals(loss: LossFunction, variables: Variables, batch: PyTree, mask: jax.Array) -> Totals:
-    """The sums of one batch, over the examples that `mask` lets count."""
-    terms = loss_terms(loss, variables, batch, key=jax.random.key(0), train=False)
-    weight = _in_shape(mask, terms.value.shape, "the mask")
-    if terms.weight is not None:
-        weight = weight * terms.weight.astype(jnp.float32)
-    metrics = {name: _weighted_sum(values, weight) for name, values in (terms.metrics or {}).items()}
-    return Totals(metrics, _weighted_sum(terms.value, weight), weight.sum())
-
-
-def _weighted_sum(values: jax.Array, weight: jax.Array) -> jax.Array:
+def weighted_sum(values: jax.Array, weight: jax.Array) -> jax.Array:
     """A term without weight may be anything, also NaN. Counts stay integers, which are exact."""
     if values.dtype != bool:
         values = values.astype(jnp.float32)
@@ -89,7 +71,7 @@ def _weighted_sum(values: jax.Array, weight: jax.Array) -> jax.Array:
     return jnp.where(weight != 0, values, 0).sum()
 
 
-def _in_shape(values: Any, shape: tuple[int, ...], what: str) -> jax.Array:
+def in_shape(values: Any, shape: tuple[int, ...], what: str) -> jax.Array:
     """One value per example stands for all of its terms."""
     values = jnp.asarray(values)
     if not values.ndim or values.shape != shape[: values.ndim]:

@@ -6,13 +6,11 @@ from collections.abc import Mapping
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Sharding
 
-from crossover_jax._base.leaves import flatten
 from crossover_jax.trainer import models
-from crossover_jax.trainer.task import Task, Variables
+from crossover_jax.trainer.task import Task, Variables, by_name, replaced
 
 PyTree = Any
 
@@ -24,27 +22,11 @@ def first_variables(task: Task, seed: int | jax.Array, given: Mapping[str, jax.A
         made = Variables(made)
     if made.frozen is not None:
         raise ValueError("the task's `init` must make no frozen variables, got some: pass them as `Task.frozen`.")
-    variables = Variables(made.params, {} if made.state is None else made.state)
-    if not given:
-        return variables
-    names, leaves, treedef = flatten(variables)
-    return treedef.unflatten(
-        jnp.asarray(given.get(name, leaf), jnp.result_type(leaf)) for name, leaf in zip(names, leaves, strict=True)
-    )
+    return replaced(Variables(made.params, {} if made.state is None else made.state), given or {})
 
 
 def count_parameters(shapes: PyTree) -> int:
     return sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(shapes))
-
-
-def by_name(tree: PyTree) -> dict[str, Any]:
-    """The leaves of a tree by their paths.
-
-    >>> by_name(Variables({"head": {"bias": 0.0}}))
-    {'params/head/bias': 0.0}
-    """
-    names, leaves, _ = flatten(tree)
-    return dict(zip(names, leaves, strict=True))
 
 
 def shape_of(leaf: Any, sharding: Sharding | None = None) -> jax.ShapeDtypeStruct:

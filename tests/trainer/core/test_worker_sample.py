@@ -1,9 +1,10 @@
+import jax
 import numpy as np
 import pytest
 
 from crossover_jax import trainer
+from crossover_jax.trainer.core.totals import reduced, totals
 from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE, estimated_totals, sample_for_workers
-from crossover_jax.trainer.tasks.loss import Totals
 
 
 @pytest.mark.parametrize(
@@ -15,12 +16,25 @@ def test_a_sample_shrinks_with_the_workers_and_spreads_over_the_examples(num_wor
     assert sample is None or len(np.unique(sample.places // 2500)) == 4
 
 
-def test_an_estimated_accuracy_is_at_most_one():
-    def totals(correct, weight):
-        return Totals({"accuracy": np.array(correct)}, np.array(1.0), np.array(weight))
+def test_a_sample_for_a_loss_that_couples_examples_consists_of_its_batches():
+    batches = sample_for_workers(range(10_000), 8, 1, batch_size=128).places.reshape(-1, 128)
+    np.testing.assert_array_equal(batches - batches[:, :1], np.tile(np.arange(128), (10, 1)))
+    assert not (batches[:, 0] % 128).any()
 
-    estimate = estimated_totals(totals([8, 9, 10], 10), totals(9, 10), totals(95, 100))
-    assert estimate.metrics["accuracy"].tolist() == [85, 95, 100]
+
+@pytest.mark.parametrize(("dtype", "top"), [(bool, 1), (np.float32, 1), (np.float32, 100)])
+def test_an_estimate_is_a_value_that_its_metric_can_have(dtype, top):
+    def loss(variables, is_correct, **_):
+        return trainer.Loss(1.0 - is_correct, metrics={"accuracy": (top * is_correct).astype(dtype)})
+
+    def of_models(num_correct, size):
+        batches = np.arange(size)[None] < np.array(num_correct)[:, None]
+        each = jax.vmap(lambda batch: totals(loss, trainer.Variables(None), batch, np.ones(size, bool)))(batches)
+        return jax.device_get(each)
+
+    estimate = estimated_totals(of_models([8, 9, 10], 10), reduced(of_models([9], 10)), reduced(of_models([95], 100)))
+    assert estimate.sums["accuracy"].tolist() == [85 * top, 95 * top, 100 * top]
+    assert estimate.sums["loss"].tolist() == [15, 5, 0]
 
 
 @pytest.mark.parametrize("has_weight", [True, False])

@@ -122,6 +122,41 @@ def test_the_best_checkpoint_has_the_best_finite_score(missing, tmp_path):
     assert trainer.export(tmp_path / "run", tmp_path / "model", step="best").step == best["step"]
 
 
+def test_among_equal_scores_the_best_checkpoint_has_the_lowest_loss(tmp_path):
+    task = overshooting_task(scores=lambda means: {"f1": float(means["loss"] < 0.3)}, best="f1")
+    with pytest.raises(trainer.Preempted):
+        train(tmp_path / "run", task, epochs=12.0, rate=0.05, on_step=sigterm_at(9))
+    _, rows = train(tmp_path / "run", task, epochs=12.0, rate=0.05)
+    tied = [row for row in rows if row["f1"] == 1]
+    best = min(tied, key=lambda row: row["eval/mean/loss"])
+    assert tied[0]["step"] < 9 < best["step"]
+    assert trainer.export(tmp_path / "run", tmp_path / "model", step="best").step == best["step"]
+
+
+@pytest.mark.parametrize(("rate", "is_unfinished"), [(0.003, True), (0.2, False)])
+def test_a_run_that_ends_far_from_its_minimum_says_so(rate, is_unfinished, tmp_path, capsys):
+    _, rows = train(tmp_path, epochs=8.0, rate=rate)
+    assert (rows[-1]["eval/mean/loss"] > 0.5 * np.mean(task_with().eval_data["y"] ** 2)) == is_unfinished
+    assert ("note: the model was still improving fast" in capsys.readouterr().out) == is_unfinished
+
+
+def test_a_metric_that_is_not_finite_is_named_once_and_ends_nothing(tmp_path, capsys, pictures):
+    def loss(variables, batch, *, key, train):
+        errors = (variables.params - batch) ** 2
+        return trainer.Loss(errors, metrics={"accuracy": errors / batch, "ratio": batch / batch})
+
+    targets = np.arange(1280, dtype=np.float32) / 1280
+    task = trainer.Task(init=lambda _: jnp.ones(()), loss=loss, train_data=targets, eval_data=targets)
+    _, rows = train(tmp_path / "run", task, epochs=2.0, num_workers=4)
+    assert rows[-1]["eval/mean/loss"] == pytest.approx(targets.var(), rel=0.05)
+    assert trainer.export(tmp_path / "run", tmp_path / "model", task=task).accuracy == math.inf
+    assert "ratio" in page_of(tmp_path / "run")
+    named = [re.search(r"metric (\S+ is \w+)", warning)[1] for warning in warnings_in(capsys)]
+    assert sorted(named) == [
+        f"{part}/{x}" for part in ("eval/mean", "train") for x in ("accuracy is inf", "ratio is nan")
+    ]
+
+
 def test_progress_is_complete_only_after_the_last_evaluation(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(progress, "INTERVAL", 0.0)
     train(tmp_path)

@@ -1,0 +1,63 @@
+"""The sums of an evaluation: of one batch, and of several batches or workers together."""
+
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from crossover_jax.trainer.task import LossFunction, Variables
+from crossover_jax.trainer.tasks.loss import in_shape, loss_terms, weighted_sum
+from crossover_jax.workers.mapping import under_axes
+
+PyTree = Any
+
+
+class Totals(NamedTuple):
+    """The task's metrics and its "loss", by name, over the terms that count."""
+
+    sums: dict[str, Any]  # weighted
+    weight: Any
+    lowest: dict[str, Any]  # of any term, so no mean is lower
+    highest: dict[str, Any]
+
+    def means(self) -> dict[str, float]:
+        """Last the loss."""
+        return {name: float(self.sums[name] / self.weight) for name in sorted(self.sums, key="loss".__eq__)}
+
+
+def totals(
+    loss: LossFunction, variables: Variables, batch: PyTree, mask: jax.Array, places: jax.Array | None = None
+) -> Totals:
+    """Those of one batch, over the examples that `mask` lets count.
+
+    With the `places` of its examples in the held-out data, the batch is a whole one, as on a single device: it has a
+    key of its own, and the axis "worker" has size 1.
+    """
+    key = jax.random.key(0 if places is None else places[0])
+    call = partial(loss_terms, loss, variables, batch, key=key, train=False)
+    terms = under_axes(lambda: call()._replace(state=None), [] if places is None else ["worker"])
+    weight = in_shape(mask, terms.value.shape, "the mask")
+    if terms.weight is not None:
+        weight = weight * terms.weight.astype(jnp.float32)
+    values = {**(terms.metrics or {}), "loss": terms.value}
+    return Totals(
+        sums={name: weighted_sum(x, weight) for name, x in values.items()},
+        weight=weight.sum(),
+        lowest={name: jnp.where(weight != 0, x.astype(jnp.float32), np.inf).min() for name, x in values.items()},
+        highest={name: jnp.where(weight != 0, x.astype(jnp.float32), -np.inf).max() for name, x in values.items()},
+    )
+
+
+@jax.jit
+def added(first: Totals, second: Totals) -> Totals:
+    combine = (jnp.add, jnp.add, jnp.minimum, jnp.maximum)
+    return Totals(*map(jax.tree.map, combine, first, second))
+
+
+def reduced(parts: Totals) -> Totals:
+    """The totals of all parts along the first axis, on the host."""
+    combine = (np.sum, np.sum, np.min, np.max)
+    with np.errstate(invalid="ignore"):  # a metric may be infinite in both directions
+        return Totals(*map(jax.tree.map, combine, parts))
