@@ -9,10 +9,12 @@
 
 A task with an `export` of its own, such as a language model, writes other files. The host holds one model at a time.
 
-No worker ever ran the averaged model, so its BatchNorm statistics are recomputed unless --batch_norm=average.
+No worker ever ran the averaged model, so its BatchNorm statistics are recomputed unless --batch_norm=average. The new
+ones are kept if they score no worse on the held-out data.
 """
 
 import contextlib
+import dataclasses
 import itertools
 import math
 import os
@@ -47,10 +49,13 @@ from crossover_jax.trainer.checkpoints.averaging import Model, StoredModels
 from crossover_jax.trainer.checkpoints.model import Restored, at_step, restore, stored_models  # noqa: F401  # for callers
 from crossover_jax.trainer.checkpoints.saving import in_chunks
 from crossover_jax.trainer.core.step import Diverged
+from crossover_jax.trainer.core.worker_sample import sample_of
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.outputs import check_vacant, publish
 from crossover_jax.trainer.files.paths import RunPath, run_path
+from crossover_jax.trainer.files.workdir import Row
 from crossover_jax.trainer.hardware.memory import enlarge_pool
+from crossover_jax.trainer.loop import goodness
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.reporting import card, report
 from crossover_jax.trainer.reporting.figures import HeldOut, in_dtypes, make_figures, mean_metrics, row_at, workers_row
@@ -117,7 +122,7 @@ def export(
       merge: whether to fold a LoRA adapter into its base.
       dtype: of the exported parameters, such as "bfloat16". None: as they were trained.
       evaluate: "yes", "no", or "auto", with which a large model has the figures that the run has recorded.
-      batch_norm: "recalibrate" the statistics for this model, or "average" those of the workers.
+      batch_norm: "recalibrate" the statistics for this model if that scores no worse, or "average" the workers'.
       examples: how many training examples recalibrate them.
       data_dir: where the run's data are now.
       base: where the model that the run began from is now: a folder, or OWNER/MODEL@COMMIT.
@@ -207,11 +212,25 @@ def _export(
     statistics = _kept_statistics(model, config, task, request.worker)
     if task is not None and recalibrates:
         if recalibrated := _with_new_statistics(model, task, stored.shapes.params, config, request.examples):
-            model, statistics = recalibrated
+            judge = held_out or HeldOut(
+                config, _with_fewer_held_out(task, config, request.examples), stored.shapes.params
+            )
+            old, new = (_metrics_if_finite(judge, candidate) for candidate in (model, recalibrated[0]))
+            del judge
+            if objection := _objection(task, old, new):
+                processes.say(f"note: {objection}")
+                statistics += f" {objection}"
+            else:
+                model, statistics = recalibrated
+            if evaluates:
+                metrics = old if objection else new
+            elif objection and request.worker is None and request.gather is None:
+                metrics = mean_metrics(row)
         else:
             processes.say("note: the task's means and variances are no running averages, and are not recalibrated")
     if held_out is not None:
-        metrics = held_out.metrics(model)
+        if not (recalibrates and metrics):
+            metrics = held_out.metrics(model)
         computed = computed or workers_row([metrics])
         del held_out  # with its frozen weights
     figures = make_figures(record["step"], metrics, row, computed, model.consensus_distance)
@@ -316,12 +335,14 @@ def _with_new_statistics(
     params = jax.device_put(in_dtypes(model.params, shapes))
     frozen = jax.tree.map(lambda leaf: place(leaf, shape_of(leaf)), task.frozen)
 
-    def forward(state: PyTree, batch: PyTree) -> PyTree:
-        return loss_terms(task.loss, Variables(params, state, frozen), batch, key=jax.random.key(0), train=True).state
+    def forward(state: PyTree, numbered_batch: tuple[int, PyTree]) -> PyTree:
+        number, batch = numbered_batch
+        terms = loss_terms(task.loss, Variables(params, state, frozen), batch, key=jax.random.key(number), train=True)
+        return terms.state.state if isinstance(terms.state, Variables) else terms.state
 
     with contextlib.closing(batches):
         of_one_worker = (jax.tree.map(lambda x: x[0], batch) for batch in itertools.islice(batches, number))
-        state = recalibrate(forward, model.state, of_one_worker)
+        state = recalibrate(forward, model.state, enumerate(of_one_worker))
     if state is None:
         return None
     split = f"`{train_set.split}`" if isinstance(train_set, data.Dataset) else "the training data"
@@ -330,6 +351,36 @@ def _with_new_statistics(
         f"input over {number * size} examples of {split} without augmentation, in {number} "
         f"{'batch' if number == 1 else 'batches'} of {size} which the layers below normalise each by its own."
     )
+
+
+def _with_fewer_held_out(task: Task, config: ml_collections.ConfigDict, examples: int) -> Task:
+    """Enough to compare two models, where no evaluation is wanted."""
+    unit = config.eval_batch_size if task.couples_examples else 1
+    return dataclasses.replace(task, eval_data=sample_of(task.eval_data, examples, unit))
+
+
+def _objection(task: Task, old: Row, new: Row) -> str | None:
+    """A sentence if the `new` metrics, of the recalibrated model, have a higher loss or are worse by `Task.best`.
+
+    Recalibration runs the model as in training. Dropout below a BatchNorm, for one, then adds to its variance.
+    """
+    if task.scores is not None:
+        old, new = (metrics and {**task.scores(metrics), **metrics} for metrics in (old, new))
+    for best in ("-loss", task.best):
+        if math.isfinite(goodness(old, best)) and not goodness(new, best) >= goodness(old, best):
+            name = best.removeprefix("-")
+            return (
+                f"Recalibrated BatchNorm statistics were not kept, since their held-out {name} is "
+                f"{new.get(name, math.nan):.4g}, against {old[name]:.4g}."
+            )
+    return None
+
+
+def _metrics_if_finite(held_out: HeldOut, model: Model) -> Row:
+    try:
+        return held_out.metrics(model)
+    except Diverged:
+        return {}
 
 
 def _caveat(request: _Request, evaluates: bool, has_figures: bool) -> str:

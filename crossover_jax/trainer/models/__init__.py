@@ -109,9 +109,9 @@ def annotations(graphdef: nnx.GraphDef, params: PyTree, model_state: PyTree) -> 
 
 
 def recalibrate(
-    forward: Callable[[PyTree, jax.Array], PyTree],
+    forward: Callable[[PyTree, PyTree], PyTree],
     model_state: PyTree,
-    batches: Iterable[jax.Array],
+    batches: Iterable[PyTree],
     momentum: PyTree = MOMENTUM,
 ) -> PyTree:
     """Model state whose running statistics are those of each layer's inputs over all `batches` combined.

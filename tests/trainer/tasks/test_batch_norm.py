@@ -33,6 +33,31 @@ def test_an_export_has_the_statistics_of_the_data_unless_it_lacks_the_task(tmp_p
     assert "needs `task=`" in warnings_in(capsys)[0]
 
 
+@pytest.mark.parametrize("evaluate", [True, False])
+def test_statistics_that_score_worse_are_not_exported(evaluate, tmp_path, capsys):
+    """The held-out inputs are nearer to the running statistics, which lag, than to those of the training data."""
+    task = trainer.nnx_task(
+        lambda rngs: nnx.BatchNorm(8, rngs=rngs), lambda model, x: model(x) ** 2, train_data=X, eval_data=X / 10
+    )
+    state, rows = train(tmp_path / "run", task, rate=1e-4)
+    figures = trainer.export(tmp_path / "run", tmp_path / "model", task=task, evaluate=evaluate)
+    arrays = by_plain_orbax(tmp_path / "model/model")
+    np.testing.assert_array_equal(arrays["model_state/mean"], state.model_state["mean"][0])
+    assert figures.loss == pytest.approx(rows[-1]["eval/mean/loss"], rel=1e-5)
+    assert "statistics were not kept" in (tmp_path / "model/README.md").read_text()
+
+
+def test_each_batch_of_a_recalibration_has_its_own_dropout(tmp_path):
+    def make_model(rngs):
+        return nnx.Sequential(nnx.Dropout(0.5, broadcast_dims=(0,), rngs=rngs), nnx.BatchNorm(8, rngs=rngs))
+
+    task = trainer.nnx_task(make_model, lambda model, x: model(x) ** 2, train_data=X, eval_data=X)
+    train(tmp_path / "run", task, rate=1e-4, batch_size=2, epochs=0.02)
+    trainer.export(tmp_path / "run", tmp_path / "model", task=task)
+    mean = by_plain_orbax(tmp_path / "model/model")["model_state/layers/1/mean"]
+    np.testing.assert_allclose(mean, X.mean(0), rtol=0.3)  # with one mask for all, 0 or twice that
+
+
 @pytest.mark.parametrize("momentum", [0.0, 0.9, 0.999])
 def test_frozen_layers_and_other_state_stay(momentum):
     model = nn.Sequential([nn.BatchNorm(True), nn.BatchNorm(False, momentum=momentum)])
