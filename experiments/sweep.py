@@ -29,7 +29,7 @@ if not __package__:  # as a script
 import crossover_jax as cj
 from crossover_jax.trainer import data, processes
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.core.evaluate import make_evaluate, on_split
+from crossover_jax.trainer.core.classifier import make_evaluate, on_split
 from crossover_jax.trainer.core.program import make_program, steps_of, train_batches, wire_bytes_per_step
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files import csv_rows

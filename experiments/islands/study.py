@@ -23,7 +23,7 @@ import numpy as np
 import crossover_jax as cj
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs import lm
-from crossover_jax.trainer.core.evaluate import make_evaluate, on_split
+from crossover_jax.trainer.core.classifier import make_evaluate, on_split
 from crossover_jax.trainer.core.program import make_program, steps_of, train_batches
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.islands.program import make_island_program
