@@ -46,6 +46,7 @@ class Key:
       if_none: whether None is refused, turns something off, or leaves the value to the trainer.
       is_open: whether the default is only a suggestion. A rule may replace it, and a stored run keeps its own value.
       unrecorded: what runs did before the key existed, if that is not the default. Such a key must be open.
+      for_new_runs: the value that replaces an open default in new runs that read the key. Released defaults stay.
       on_resume: whether it must be the "same", is "free" to differ, or may differ with a "resize" (--resume_workers).
       is_layout: whether a resume on other devices chooses it anew.
       is_exchange: whether --link chooses it.
@@ -62,6 +63,7 @@ class Key:
     if_none: Literal["refused", "off", "chosen"] = "refused"
     is_open: bool = False
     unrecorded: Any = ABSENT
+    for_new_runs: Any = ABSENT
     on_resume: Literal["same", "free", "resize"] = "same"
     is_layout: bool = False
     is_exchange: bool = False

@@ -181,6 +181,7 @@ DATA = [
         (FILES._replace(is_strict=False),),
         is_open=True,
         unrecorded=1,
+        for_new_runs=3,
         scope="site",
     ),
     Key("dataset.augment", False, "random shifts or crops, and flips, for longer runs", read_by=(NO_TEXT, AUGMENTS)),
@@ -227,11 +228,13 @@ MODEL = [
     Key(
         "task_version",
         2,
-        "a stored run keeps its own; 1 ignores a task's sharding annotations, and reads its data only by index",
-        Check("1 or 2", lambda version: version in (1, 2)),
+        "a new run takes 3, and a stored run keeps its own; 2 adapts a task as version 0.5 did, and warns where that "
+        "is wrong; 1 also ignores its sharding annotations, and reads its data only by index",
+        Check("1, 2 or 3", lambda version: version in (1, 2, 3)),
         (Reader("a run with --task", "task"),),
         is_open=True,
         unrecorded=1,
+        for_new_runs=3,
         scope="site",
     ),
     Key(

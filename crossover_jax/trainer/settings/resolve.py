@@ -14,7 +14,7 @@ from crossover_jax.trainer.configs.config import as_given, basis, choose, is_giv
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS
 from crossover_jax.trainer.configs.values import require_json
-from crossover_jax.trainer.data.rules import LATEST, rules_of
+from crossover_jax.trainer.data.rules import rules_of
 from crossover_jax.trainer.settings.checks import (
     check_settings,
     check_values,
@@ -75,7 +75,7 @@ def apply_plain_rules(config: ConfigDict, recorded: Recorded = NEW_RUN) -> None:
     for key, value in flat_settings(config).items():
         require_json(key, value)
     keep_recorded(config, recorded)
-    _take_latest_reader(config)
+    _take_new_defaults(config)
     _keep_pins_of_repeated_run(config)
     _let_epochs_decide(config, recorded)
     _leave_other_dataset(config)
@@ -158,9 +158,11 @@ def _save_by_time(config: ConfigDict) -> None:
         choose(config, "checkpoint.every", BY_TIME)
 
 
-def _take_latest_reader(config: ConfigDict) -> None:
-    if config.dataset.name == tasks.FILES and is_open(config, "dataset.reader_version"):
-        choose(config, "dataset.reader_version", LATEST)
+def _take_new_defaults(config: ConfigDict) -> None:
+    values = flat_settings(config)
+    for name, key in KEYS.items():
+        if key.for_new_runs is not ABSENT and is_open(config, name) and not key.unmet_readers(values):
+            choose(config, name, key.for_new_runs)
 
 
 def _pin_date(config: ConfigDict) -> None:
