@@ -1,6 +1,7 @@
 """What the tests of the launch files share: stand-ins that record their calls, and readers of the files."""
 
 import json
+import os
 import pathlib
 import re
 import shutil
@@ -8,6 +9,7 @@ import socket
 import subprocess
 import sys
 import time
+import zipfile
 
 import yaml
 
@@ -37,6 +39,13 @@ def wait_for(condition, describe=lambda: ""):
     while not condition():
         assert time.monotonic() < deadline, describe()
         time.sleep(0.2)
+
+
+def readme_block(word):
+    """The README's commands that contain this word."""
+    blocks = re.findall(r"^```bash\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
+    [block] = [block for block in blocks if word in block]
+    return block
 
 
 # Stand-ins: each records how it was called
@@ -148,6 +157,8 @@ def kubernetes_island(stub, number=3):
 class Pod:
     """tpu_pod.sh with a stand-in for gcloud, whose hosts are empty home folders with the environments in `hosts`."""
 
+    enter = ()  # what comes before the script's command
+
     def __init__(self, folder, hosts, **variables):
         self.folder = folder
         folder.mkdir(exist_ok=True)
@@ -155,13 +166,20 @@ class Pod:
         stand_in = pathlib.Path(__file__).with_name("stand_in_gcloud.py")
         write_script(folder / "bin/gcloud", f'#!/bin/sh\nexec "{sys.executable}" -IS "{stand_in}" "{folder}" "$@"\n')
         write_script(folder / "bin/python3", f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
+        write_script(folder / ".ssh/google_compute_engine", "")
+        for name in ("ssh-keygen", "ssh-add"):  # the agent has that key
+            write_script(folder / "bin" / name, "#!/bin/sh\necho 3072 SHA256:made-up\n")
+        hosts_per_slice = len(hosts) // int(variables.get("SLICES", 1))
+        variables = {"HOME": str(folder), "HOSTS": str(hosts_per_slice)} | variables
         self.env = {"PROJECT": "p", "ZONE": "z", "NAME": "n", "PAUSE": "0.1", "SHARED": "/shared", **variables}
         self.env["PATH"] = f"{folder}/bin:/usr/bin:/bin"
 
     def __call__(self, *arguments, code=0, script=TEMPLATES / "tpu_pod.sh", **variables):
-        command = ["bash", script, *arguments]
+        command = [*self.enter, "bash", script, *arguments]
         env = self.env | variables
-        done = subprocess.run(command, env=env, cwd=self.folder, capture_output=True, text=True, timeout=1800)
+        done = subprocess.run(
+            command, env=env, cwd=self.folder, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=1800
+        )
         assert done.returncode == code, done.stdout + done.stderr
         return done
 
@@ -191,11 +209,33 @@ def copy_of_the_clone(folder):
     return folder
 
 
+def write_wheel(path, content=""):
+    """Stands in for a wheel of the package, with its constraints."""
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.write(ROOT / "constraints.txt", "crossover_jax/trainer/launch/constraints.txt")
+        archive.writestr("content", content)
+    return path
+
+
+def unpinned(python):
+    """The packages in an environment whose versions are not the tested ones."""
+    code = "import importlib.metadata as m; print(*(f'{d.name}=={d.version}' for d in m.distributions()))"
+    installed = subprocess.run([python, "-I", "-c", code], capture_output=True, text=True, check=True).stdout
+
+    def pins(text):
+        return set(re.findall(r"\S+==[^\s;]+", text.lower().replace("_", "-")))
+
+    others = pins(installed) - pins((ROOT / "constraints.txt").read_text())
+    return sorted(pin for pin in others if not pin.startswith(("crossover-jax==", "pip==", "setuptools==")))
+
+
 def python_of(version):
     """The interpreter of this version, if the machine has one, else the one that runs the tests."""
     command = shutil.which(f"python{version}")
     if command is not None:
-        done = subprocess.run([command, "-c", "import sys; print(sys.executable)"], capture_output=True, text=True)
-        if done.returncode == 0:  # pyenv has commands for versions that are not active
+        env = os.environ | {"PYENV_VERSION": version}  # pyenv has commands for versions that are not active
+        code = "import sys; print(sys.executable)"
+        done = subprocess.run([command, "-c", code], env=env, capture_output=True, text=True)
+        if done.returncode == 0:
             return pathlib.Path(done.stdout.strip())
     return pathlib.Path(sys.executable)

@@ -1,7 +1,8 @@
 """A stand-in for the commands of gcloud that tpu_pod.sh uses: `stand_in_gcloud.py FOLDER ARGUMENT...`.
 
-FOLDER/hosts.json lists the environment of each host of one slice. `create` gives each an empty home folder, in which
-`ssh` executes its command. Flags, their defaults and exit codes are those of the Google Cloud SDK 528.
+FOLDER/hosts.json lists the environment of each host, slice after slice. `create` gives each an empty home folder, in
+which `ssh` executes its command. Flags, defaults and exit codes are those of the Google Cloud SDK 588, and
+`test_launch_gcloud.py` compares them with the real one. Files in FOLDER bring faults: lost-SLICE, down-HOST, no-copies.
 """
 
 import argparse
@@ -13,6 +14,8 @@ import sys
 import urllib.error
 import urllib.parse
 import urllib.request
+
+BATCH = 64  # the most hosts at a time, whatever --batch-size says
 
 
 def parse(words):
@@ -34,7 +37,7 @@ def parse(words):
         of["create"].add_argument(flag, action="store_true")
     of["describe"].add_argument("--format", choices=["value(state.state)"], required=True)
     for verb in ("ssh", "scp"):
-        of[verb].add_argument("--node", choices=["0", "all"], default="0")
+        of[verb].add_argument("--node", default="0")
         of[verb].add_argument("--worker", default="0")
         of[verb].add_argument("--batch-size", type=int)
     of["ssh"].add_argument("--command", required=True)
@@ -45,6 +48,8 @@ def parse(words):
 def ssh(folder, hosts, workers, command):
     running = []
     for worker in workers:
+        if (folder / f"down-{worker}").exists():
+            continue
         print(f"SSH: Attempting to connect to worker {worker}...", file=sys.stderr)
         home = folder / f"home-{worker}"
         env = hosts[worker] | {"HOME": str(home)}
@@ -54,7 +59,41 @@ def ssh(folder, hosts, workers, command):
         output, errors = process.communicate()  # like ssh, waits for whatever keeps the connection's output open
         sys.stdout.write(output)
         sys.stderr.write(errors)
+    if len(running) < len(workers):
+        return 255
     return next((process.returncode for process in running if process.returncode), 0)
+
+
+def scp(folder, workers, source, target):
+    reached = [worker for worker in workers if not (folder / f"down-{worker}").exists()]
+    for worker in reached:
+        shutil.copy(source, folder / f"home-{worker}" / target)
+    return 0 if reached == workers else 255
+
+
+def chosen(flag, count):
+    return list(range(count)) if flag == "all" else [int(number) for number in flag.split(",")]
+
+
+def reach_hosts(folder, hosts, args):
+    """A slice that cannot be prepared is only a warning. A batch that fails ends the command."""
+    num_slices = int((folder / "slices").read_text())
+    per_slice = len(hosts) // num_slices
+    workers = []
+    for node in chosen(args.node, num_slices):
+        if (folder / f"lost-{node}").exists() or (args.verb == "scp" and (folder / "no-copies").exists()):
+            print("WARNING: Could not prepare all nodes, attempting to ssh into the rest.", file=sys.stderr)
+        else:
+            workers += [node * per_slice + worker for worker in chosen(args.worker, per_slice)]
+    for first in range(0, len(workers), BATCH):
+        batch = workers[first : first + BATCH]
+        if args.verb == "scp":
+            code = scp(folder, batch, args.source, args.name.partition(":")[2])
+        else:
+            code = ssh(folder, hosts, batch, args.command)
+        if code:
+            return code
+    return 0
 
 
 def cat(server, url):
@@ -79,6 +118,7 @@ def main(folder, words):
     states = folder / "states"  # those that `describe` is yet to report; the last one stays
     if args.verb == "create":
         states.write_text("WAITING_FOR_RESOURCES PROVISIONING ACTIVE")
+        (folder / "slices").write_text(args.node_count or "1")
         for worker in range(len(hosts)):
             (folder / f"home-{worker}").mkdir()
         return 0
@@ -96,12 +136,7 @@ def main(folder, words):
         for worker in range(len(hosts)):
             shutil.rmtree(folder / f"home-{worker}")
         return 0
-    workers = range(len(hosts)) if args.worker == "all" else [int(args.worker)]
-    if args.verb == "scp":
-        for worker in workers:
-            shutil.copy(args.source, folder / f"home-{worker}" / args.name.partition(":")[2])
-        return 0
-    return ssh(folder, hosts, workers, args.command)
+    return reach_hosts(folder, hosts, args)
 
 
 if __name__ == "__main__":

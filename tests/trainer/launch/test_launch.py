@@ -117,12 +117,11 @@ def by_hand(stub):
 
 
 def tpu_pod(stub, *, slices=3):
-    pod = Pod(pathlib.Path(tempfile.mkdtemp(dir=stub)), [{}], SLICES=str(slices))  # all hosts get the same command
+    pod = Pod(pathlib.Path(tempfile.mkdtemp(dir=stub)), [{}] * 64 * slices, SLICES=str(slices), HOSTS="")
     pod("create")
     pod("run", PYTHON=str(stub / "python"), **SUBMITTED)
-    for args in pod.asked()[1:]:  # all at once, or none can start
-        assert {"--node=all", "--worker=all", f"--batch-size={slices * 64}"} <= set(args)
-    [(name, args, env)] = recorded(stub)
+    (name, args, env), *others = recorded(stub)
+    assert [words for _, words, _ in others] == [args] * (64 * slices - 1)
     metadata = {"worker-network-endpoints": ",".join(f"::10.0.0.{i}" for i in range(64))}
     megascale = "MEGASCALE_COORDINATOR_ADDRESS: '10.0.0.0'\nMEGASCALE_NUM_SLICES: '{}'\nMEGASCALE_SLICE_ID: '{}'"
     return [
@@ -341,6 +340,20 @@ def test_a_clone_is_used_with_its_python_and_its_code_as_in_earlier_versions(nam
         assert env["PYTHONPATH"] == str(tmp_path)
     if name == "openmpi.sh":
         assert ("-x", "PYTHONPATH") in itertools.pairwise(words)
+
+
+@pytest.mark.parametrize("name", ON_THIS_MACHINE)
+@pytest.mark.parametrize("variable", ["VIRTUAL_ENV", "CONDA_PREFIX"])
+def test_an_active_environment_with_the_package_wins_over_a_venv_in_the_folder(name, variable, stub, tmp_path):
+    write_script(tmp_path / ".venv/bin/python", (stub / "python").read_text())
+
+    def python():
+        words, _ = started_by(ROOT / "experiments/launch" / name, stub, cwd=tmp_path, **{variable: f"{tmp_path}/env"})
+        return pathlib.Path(words[words.index("crossover_jax") - 2]).name
+
+    assert python() == "python"  # as under conda's base environment
+    write_script(tmp_path / "env/bin/crossover-jax", "")
+    assert python() == "python3"
 
 
 @pytest.mark.parametrize("name", SHELL)

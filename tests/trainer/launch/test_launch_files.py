@@ -19,8 +19,10 @@ from tests.trainer.launchers import (
     free_port,
     installer_settings,
     python_of,
+    unpinned,
     variables_of,
     write_script,
+    write_wheel,
 )
 
 SCRIPTS = {"by_hand.sh", "islands.sbatch", "openmpi.sh", "slurm.sbatch", "spot.sh", "tpu_pod.sh"}
@@ -108,10 +110,11 @@ def build(context, root, env, **build_arguments):
 def build_with_a_stand_in(tmp_path):
     """Builds with a pip that only records its arguments, and returns them."""
     write_script(tmp_path / "bin/pip", f'#!/bin/sh\necho "$@" > {tmp_path}/asked\n')
+    (tmp_path / "bin/python").symlink_to(sys.executable)
 
     def run(accelerator, *versions):
         for version in versions:
-            (tmp_path / f"crossover_jax-{version}-py3-none-any.whl").touch()
+            write_wheel(tmp_path / f"crossover_jax-{version}-py3-none-any.whl")
         build(tmp_path, tmp_path, {"PATH": f"{tmp_path}/bin:/usr/bin:/bin"}, ACCELERATOR=accelerator)
         return (tmp_path / "asked").read_text().split()
 
@@ -156,6 +159,7 @@ def test_the_commands_for_cpus_make_an_environment_in_which_a_pods_command_train
     run("crossover-jax", "launch-files", "launch")
     assert sorted(os.listdir(folder / "launch")) == files.available()
     run("python", "-c", "import cryptography, gcsfs")  # for keys and buckets
+    assert unpinned(tmp_path / "base/bin/python") == []
 
     (tmp_path / "shared").mkdir()
     (tmp_path / "shared/data").symlink_to(data_dir)

@@ -54,10 +54,10 @@ def container_of(name):
 def started(name, stub, *flags, **variables):
     """The trainer's flags, and the variables that reach it on another host."""
     if name == "tpu_pod.sh":
-        pod = Pod(stub / f"pod-{len(os.listdir(stub))}", [{}])
+        pod = Pod(stub / f"pod-{len(os.listdir(stub))}", [{}, {}])
         pod("create")
         pod("run", *flags, PYTHON=str(stub / "python"), **variables)
-        [(_, words, env)] = recorded(stub)
+        [(_, words, env), _] = recorded(stub)
     elif name in MANIFESTS:
         container = container_of(name)
         env = CLUSTER | variables_of(container) | variables | {"FLAGS": " ".join(flags)}

@@ -17,8 +17,10 @@ from tests.trainer.launchers import (
     free_port,
     installer_settings,
     python_of,
+    unpinned,
     wait_for,
     write_script,
+    write_wheel,
 )
 
 pytestmark = pytest.mark.tools
@@ -72,7 +74,7 @@ def pod_that(make_pod, tmp_path):
 @pytest.mark.parametrize("slices", [1, 2])
 @pytest.mark.parametrize("more", [[], ["--spot"], ["--reserved", "--network=a b"]])
 def test_create_asks_for_a_node_for_each_slice_and_passes_on_what_follows(slices, more, tmp_path):
-    pod = Pod(tmp_path, [{}], SLICES=str(slices))
+    pod = Pod(tmp_path, [{}] * slices, SLICES=str(slices))
     pod("create", *more)
     [args] = pod.asked()
     assert ("--node-id=n" in args) == (slices == 1)
@@ -92,6 +94,68 @@ def test_setup_waits_for_the_slices_and_installs_the_wheel_with_jax_for_tpus(mak
         assert wheel.read_text() == "a wheel"
         asked = (pod.home(worker) / "asked").read_text().splitlines()
         assert asked[-3:] == [f"crossover_jax[huggingface,gcs] @ file://{wheel}", "jax[tpu]", "wandb"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "variables", "released"),
+    [([], {}, []), (["wandb", "Optax>=0.2.9"], {"JAX": "jax[tpu]==0.12.0"}, ["jax", "jaxlib", "optax"])],
+)
+def test_setup_installs_the_tested_versions_except_where_others_are_asked_for(arguments, variables, released, make_pod):
+    pod = make_pod([{}])
+    uv = '#!/bin/bash\nfor word; do [[ $word != --constraint=* ]] || cp "${word#*=}" ~/pins; done\n'
+    write_script(pod.home(0) / "crossover/uv/bin/uv", uv)
+    pod("setup", write_wheel(pod.folder / "a.whl"), *arguments, **variables)
+    tested = (ROOT / "constraints.txt").read_text().splitlines()
+    expected = [line for line in tested if line.partition("==")[0] not in released]
+    assert (pod.home(0) / "pins").read_text().splitlines() == expected
+
+
+@pytest.mark.parametrize(
+    ("accelerator", "hosts"), [("v5litepod-8", 1), ("v5litepod-16", 4), ("v6e-32", 8), ("v4-8", 1), ("v5p-32", 4)]
+)
+def test_the_hosts_of_a_slice_follow_from_its_name(accelerator, hosts, make_pod):
+    pod = make_pod([{}] * hosts, HOSTS="", ACCELERATOR=accelerator)
+    assert pod("status").stdout.split() == [str(hosts), "idle"]
+
+
+@pytest.mark.parametrize("fault", ["lost-1", "down-2"])
+@pytest.mark.parametrize("command", ["setup a.whl", "run", "status", "stop"])
+def test_a_command_that_has_missed_a_host_fails_and_names_the_state(command, fault, make_pod):
+    pod = make_pod([{}] * 4, SLICES="2")
+    write_wheel(pod.folder / "a.whl")
+    (pod.folder / "states").write_text("ACTIVE")
+    (pod.folder / fault).touch()
+    assert re.search(r"[23] hosts have answered instead of 4 .* n is ACTIVE", pod(*command.split(), code=1).stderr)
+    assert not list(pod.folder.glob("home-*/*"))
+
+
+@pytest.mark.parametrize(
+    ("stale", "variables"),
+    [("crossover_config.py", {"CONFIG": "mine.py"}), (".crossover_hf_token", {"HF_TOKEN": "new"})],
+)
+def test_a_run_does_not_start_with_the_files_of_an_earlier_one(stale, variables, pod_that):
+    pod = pod_that("train", "train")
+    (pod.folder / "mine.py").write_text("new")
+    (pod.folder / "no-copies").touch()
+    for worker in (0, 1):
+        (pod.home(worker) / stale).write_text("old")
+    assert f"{stale} could not be copied" in pod("run", code=1, **variables).stderr
+    assert not list(pod.folder.glob("home-*/started"))
+
+
+@pytest.mark.parametrize(("slices", "hosts"), [(2, 64), (1, 128)])
+def test_a_host_that_is_down_hides_no_other_host_of_a_large_pod(slices, hosts, make_pod):
+    pod = make_pod([{}] * slices * hosts, SLICES=str(slices))
+    (pod.folder / "down-3").touch()
+    assert pod("stop", code=1).stdout.split() == ["127", "idle"]
+
+
+def test_a_run_that_loses_its_slice_while_it_starts_is_not_waited_for(make_pod, tmp_path):
+    python = write_script(tmp_path / "python", "#!/bin/sh\ntouch ../lost-0\nsleep 600\n")
+    pod = make_pod([{}], PYTHON=str(python))
+    (pod.folder / "states").write_text("SUSPENDED")
+    assert "n is SUSPENDED" in pod("run", code=1).stderr
+    assert "n is SUSPENDED" in pod("log", code=1).stderr
 
 
 def test_setup_builds_the_wheel_of_a_git_url_on_this_machine(make_pod, tmp_path):
@@ -226,7 +290,11 @@ def test_from_nothing_to_a_run_in_a_bucket_that_is_stopped_and_read(make_pod, bu
     variables |= {"HOSTS": "2", "WORKERS": "2", "BATCH_SIZE": "64", "PAUSE": "1"}
     pod = make_pod(bare_hosts(tmp_path, python), **variables, **installer_settings(os.environ))
 
-    pod("setup", copy_of_the_clone(tmp_path / "clone"))
+    clone = copy_of_the_clone(tmp_path / "clone")
+    write_script(clone / "build/lib/crossover_jax/removed_since.py", "")
+    pod("setup", clone)
+    assert unpinned(pod.home(0) / "crossover/venv/bin/python") == []
+    assert not list(pod.home(0).rglob("removed_since.py"))
     flags = [*TINY, "--config.steps=1000000", "--config.eval_every=10000", "--config.schedule.learning_rate=0.01"]
     started = pod("run", *flags).stdout
     [workdir] = (bucket / "runs").iterdir()

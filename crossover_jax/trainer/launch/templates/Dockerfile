@@ -18,9 +18,13 @@ RUN case "$ACCELERATOR" in \
 
 WORKDIR /opt/crossover
 COPY crossover_jax-*.whl ./
+# The wheel lists the tested version of every package.
 RUN set -- crossover_jax-*.whl \
     && if [ "$#" -ne 1 ]; then echo "The folder must have one wheel of crossover_jax, got $*." >&2; exit 2; fi \
-    && pip install --no-cache-dir "./$1[huggingface,gcs,islands]" "jax[$ACCELERATOR]"
+    && python -m zipfile --extract "$1" wheel \
+    && pip install --no-cache-dir --constraint wheel/crossover_jax/trainer/launch/constraints.txt \
+      "./$1[huggingface,gcs,islands]" "jax[$ACCELERATOR]" \
+    && rm -r wheel
 
 # GKE mounts NVIDIA's driver here, and leaves it to the image to look.
 ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64

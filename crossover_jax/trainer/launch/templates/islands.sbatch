@@ -30,8 +30,11 @@ set -euo pipefail
 
 : "${SHARED:?must name a folder that all nodes mount}"
 : "${KEYS:?must name the folder that crossover-jax islands keys has made}"
-# PYTHON has crossover_jax. By default it is that of a .venv in this folder or in the clone REPO, else the active one.
-if [ -z "${REPO:-}" ] && [ ! -d "$SLURM_SUBMIT_DIR/.venv" ]; then PYTHON="${PYTHON:-$(command -v python3)}"; fi
+# PYTHON has crossover_jax. By default it is that of the clone REPO's .venv, of the active environment, or of ./.venv.
+active="${VIRTUAL_ENV:-${CONDA_PREFIX:-}}"
+if [ -z "${REPO:-}" ] && { [ -x "$active/bin/crossover-jax" ] || [ ! -d "$SLURM_SUBMIT_DIR/.venv" ]; }; then
+  PYTHON="${PYTHON:-$(command -v python3)}"
+fi
 REPO="${REPO:-$SLURM_SUBMIT_DIR}"
 PYTHON="${PYTHON:-$REPO/.venv/bin/python}"
 export PYTHONPATH="$REPO${PYTHONPATH:+:$PYTHONPATH}"  # a clone need not be installed

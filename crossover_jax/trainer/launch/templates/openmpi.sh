@@ -19,8 +19,11 @@ set -euo pipefail
 : "${HOSTFILE:?must name a file with one host a line}"
 GPUS="${GPUS:-8}"                                           # per host
 PORT="${PORT:-8476}"                                        # any free port of the first host
-# PYTHON has crossover_jax. By default it is that of a .venv in this folder or in the clone REPO, else the active one.
-if [ -z "${REPO:-}" ] && [ ! -d "$PWD/.venv" ]; then PYTHON="${PYTHON:-$(command -v python3)}"; fi
+# PYTHON has crossover_jax. By default it is that of the clone REPO's .venv, of the active environment, or of ./.venv.
+active="${VIRTUAL_ENV:-${CONDA_PREFIX:-}}"
+if [ -z "${REPO:-}" ] && { [ -x "$active/bin/crossover-jax" ] || [ ! -d "$PWD/.venv" ]; }; then
+  PYTHON="${PYTHON:-$(command -v python3)}"
+fi
 REPO="${REPO:-$PWD}"
 PYTHON="${PYTHON:-$REPO/.venv/bin/python}"
 export PYTHONPATH="$REPO${PYTHONPATH:+:$PYTHONPATH}"  # a clone need not be installed
@@ -56,6 +59,7 @@ export NCCL_LAUNCH_ORDER_IMPLICIT="${NCCL_LAUNCH_ORDER_IMPLICIT:-1}"  # else an 
 # Process 0 writes the cache, all read it. By default it keeps only what took a second to compile.
 export JAX_COMPILATION_CACHE_DIR="${JAX_COMPILATION_CACHE_DIR:-$SHARED/jax-cache}"
 export JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS="${JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS:-0}"
+export CROSSOVER_JAX_GPUS="$GPUS"  # the trainer stops if a host has GPUs and JAX finds none
 # Models of the Hub are downloaded once for all hosts, unless you have a cache of them. A login stays where it is.
 hf_home="${XDG_CACHE_HOME:-${HOME:-}/.cache}/huggingface"
 if [[ -z "${HF_HOME:-}" && ! -d "$hf_home/hub" && "$SHARED" != *://* ]]; then

@@ -31,8 +31,11 @@ set -euo pipefail
 : "${KEYS:?must name the folder of this island\'s keys}"
 : "${NAME:?must name this island}"
 : "${ADDRESS:?must be the host:port of this machine at which the others reach it}"
-# PYTHON has crossover_jax. By default it is that of a .venv in this folder or in the clone REPO, else the active one.
-if [ -z "${REPO:-}" ] && [ ! -d "$PWD/.venv" ]; then PYTHON="${PYTHON:-$(command -v python3)}"; fi
+# PYTHON has crossover_jax. By default it is that of the clone REPO's .venv, of the active environment, or of ./.venv.
+active="${VIRTUAL_ENV:-${CONDA_PREFIX:-}}"
+if [ -z "${REPO:-}" ] && { [ -x "$active/bin/crossover-jax" ] || [ ! -d "$PWD/.venv" ]; }; then
+  PYTHON="${PYTHON:-$(command -v python3)}"
+fi
 REPO="${REPO:-$PWD}"
 PYTHON="${PYTHON:-$REPO/.venv/bin/python}"
 export PYTHONPATH="$REPO${PYTHONPATH:+:$PYTHONPATH}"  # a clone need not be installed

@@ -14,7 +14,9 @@
 # the prepared data in SHARED/data. CONFIG is the name of a config, or a file of this machine. It decides algorithm and
 # keys: with fashion_mnist, --config.crossover.during=True hides the messages behind the gradient.
 # HF_TOKEN, if it is set, is copied to the hosts, for gated models of the Hub.
-# gcloud reaches many hosts only after `ssh-add ~/.ssh/google_compute_engine`.
+# `setup` installs the tested versions, which the wheel lists, except where JAX or an argument names another.
+#
+# Every command fails unless SLICES x HOSTS hosts have answered. TPU7x and later need jobset_tpu.yaml.
 #
 # `run` with the same WORKDIR resumes from the last checkpoint, after `stop` or on new slices. There is no automatic
 # restart: exit code 75 means that the run was stopped by hand or has lost a slice.
@@ -29,11 +31,16 @@ set -euo pipefail
 
 : "${PROJECT:?}" "${ZONE:?}" "${NAME:?}"
 SLICES="${SLICES:-1}"
-HOSTS="${HOSTS:-64}"                                        # per slice: a v5e host has 4 chips
 ACCELERATOR="${ACCELERATOR:-v5litepod-256}"
+case "$ACCELERATOR" in                                      # hosts per slice; each has 4 chips, or all of a small one
+  v5litepod-* | v6e-*) HOSTS="${HOSTS:-$((${ACCELERATOR##*-} <= 8 ? 1 : ${ACCELERATOR##*-} / 4))}" ;;
+  v[234]-* | v5p-*) HOSTS="${HOSTS:-$((${ACCELERATOR##*-} / 8))}" ;;  # these names count cores, two to a chip
+  *) : "${HOSTS:?must be the number of hosts in a slice of $ACCELERATOR}" ;;
+esac
 RUNTIME="${RUNTIME:-v2-alpha-tpuv5-lite}"
 PYTHON_VERSION="${PYTHON_VERSION:-3.13}"                    # what `setup` installs; the runtime's own is too old
 JAX="${JAX:-jax[tpu]}"                                      # or one version, such as jax[tpu]==0.12.1
+CONSTRAINTS="${CONSTRAINTS:-}"                              # a file of pip's constraints, in place of the wheel's
 CONFIG="${CONFIG:-}"
 WORKERS="${WORKERS:-$SLICES}"                               # a worker is a slice; it can also be a host, or part of one
 BATCH_SIZE="${BATCH_SIZE:-}"                                # over all workers; a multiple of the number of chips
@@ -42,11 +49,19 @@ PAUSE="${PAUSE:-10}"                                        # seconds between tw
 
 # What the hosts do. Each starts in its home folder, and has its files in ~/crossover, its output in ~/crossover.out.
 
+host_check() {  # FILE CHECKSUM
+  if [ "$(cksum < "$1")" != "$2" ]; then
+    echo "$1 has not arrived on $(hostname)" >&2
+    return 1
+  fi
+}
+
 host_install() {  # PYTHON_VERSION WHEEL REQUIREMENT...
+  local pins=--constraint=crossover_constraints.txt
   # uv fetches a Python without root. --target leaves the system's packages alone.
-  [ -x crossover/uv/bin/uv ] || python3 -m pip install --quiet --target crossover/uv uv
+  [ -x crossover/uv/bin/uv ] || python3 -m pip install --quiet "$pins" --target crossover/uv uv
   crossover/uv/bin/uv venv --quiet --clear --python "$1" crossover/venv
-  crossover/uv/bin/uv pip install --quiet --python crossover/venv --refresh-package crossover_jax \
+  crossover/uv/bin/uv pip install --quiet "$pins" --python crossover/venv --refresh-package crossover_jax \
     "crossover_jax[huggingface,gcs] @ file://$PWD/$2" "${@:3}"
 }
 
@@ -97,49 +112,125 @@ queued() {  # COMMAND ARGUMENT...
   gcloud compute tpus queued-resources "$1" --project="$PROJECT" --zone="$ZONE" "${@:2}"
 }
 
-as_script() {  # COMMAND...: for the shell of a host, with the functions above
-  echo "set -e"
-  declare -f host_install host_start host_is_busy host_state host_signal host_errors
-  printf '%q ' "$@"
-}
-
-ALL=(--node=all --worker=all --batch-size="$((SLICES * HOSTS))")  # at once, not in gcloud's batches of 64
-
-on_all_hosts() {
-  queued ssh "$NAME" "${ALL[@]}" --command="$(as_script "$@")"
-}
-
-on_first_host() {
-  queued ssh "$NAME" --node=0 --worker=0 --command="$(as_script "$@")"
-}
-
 fail() {
   echo "tpu_pod.sh: $*" >&2
   exit 1
 }
 
-states() {  # one line for each host. gcloud's own lines, several for each, are shown only if it fails
-  on_all_hosts host_state 2> "$scratch/gcloud" || { cat "$scratch/gcloud" >&2; return 1; }
+prepare_key() {
+  # gcloud would make its key only at its first connection, and copies nothing if the agent holds only other keys.
+  local key=~/.ssh/google_compute_engine fingerprint
+  if [ ! -e "$key" ]; then
+    (umask 077 && mkdir -p ~/.ssh)
+    echo "making gcloud's key for ssh, $key" >&2
+    if [ -t 0 ]; then ssh-keygen -q -t rsa -f "$key"; else ssh-keygen -q -t rsa -f "$key" -N ''; fi
+  fi
+  fingerprint="$(ssh-keygen -l -f "$key" | cut -d ' ' -f 2)"
+  if [[ "$(ssh-add -l 2> /dev/null)" != *"$fingerprint"* ]]; then  # an agent for this command; yours stays as it is
+    eval "$(ssh-agent -s)" > /dev/null
+    own_agent="$SSH_AGENT_PID"
+    ssh-add -q "$key"
+  fi
+}
+
+queued_for_all() {  # COMMAND ARGUMENT...: gcloud's status says nothing, for it returns 0 even if it has reached no host
+  if [ "$((SLICES * HOSTS))" -le 64 ]; then
+    queued "$@" --node=all --worker=all || true
+    return
+  fi
+  # gcloud takes 64 hosts at a time, and after a failure leaves out the rest. So each 64 get a gcloud of their own.
+  local slice first last
+  for ((slice = 0; slice < SLICES; slice++)); do
+    for ((first = 0; first < HOSTS; first += 64)); do
+      last=$((first + 63 < HOSTS ? first + 63 : HOSTS - 1))
+      queued "$@" --node="$slice" --worker="$(seq "$first" "$last" | paste -s -d , -)" &
+    done
+  done
+  wait
+}
+
+as_script() {  # COMMAND...: for the shell of a host, with the functions above. Its last line is the host's receipt
+  declare -f host_check host_install host_start host_is_busy host_state host_signal host_errors
+  echo "(set -e; $(printf '%q ' "$@"))"
+  # shellcheck disable=SC2016  # expanded by the host
+  echo 'echo "crossover-receipt $? $(hostname):$PWD"'
+}
+
+require_receipts() {  # COUNT: prints what the hosts have said. Returns 1 unless so many have done the command
+  local num_hosts num_failed
+  sed -e '/^crossover-receipt /d' -e 's/crossover-receipt .*//' "$scratch/answers"
+  # Of distinct hosts: gcloud repeats a command whose connection broke.
+  num_hosts="$(sed -n 's/.*crossover-receipt [0-9]* //p' "$scratch/answers" | sort -u | grep -c .)" || true
+  num_failed="$(grep -c 'crossover-receipt [1-9]' "$scratch/answers")" || true
+  if [ "$num_hosts" -eq "$1" ] && [ "$num_failed" -eq 0 ]; then return; fi
+  grep -v 'Attempting to connect' "$scratch/errors" | awk '!seen[$0]++' >&2 || true
+  if [ "$num_hosts" -ne "$1" ]; then
+    echo "tpu_pod.sh: $num_hosts hosts have answered instead of $1 (SLICES=$SLICES, HOSTS=$HOSTS), and $NAME is" \
+      "$(resource_state || echo unknown). If it has lost a slice: \`$0 delete\`, then \`$0 create\` again." >&2
+  else
+    echo "tpu_pod.sh: the command has failed on $num_failed of $1 hosts." >&2
+  fi
+  return 1
+}
+
+on_all_hosts() {
+  queued_for_all ssh "$NAME" --command="$(as_script "$@")" > "$scratch/answers" 2> "$scratch/errors"
+  require_receipts "$((SLICES * HOSTS))"
+}
+
+on_first_host() {
+  queued ssh "$NAME" --node=0 --worker=0 --command="$(as_script "$@")" > "$scratch/answers" 2> "$scratch/errors" || true
+  require_receipts 1
+}
+
+copy_to_hosts() {  # FILE NAME_ON_HOSTS: a host may still have an older file of that name
+  queued_for_all scp "$1" "$NAME:$2" > "$scratch/copying" 2>&1
+  on_all_hosts host_check "$2" "$(cksum < "$1")" && return
+  grep -v 'Attempting to connect' "$scratch/copying" >&2 || true
+  fail "$2 could not be copied to all hosts."
 }
 
 require_idle_hosts() {
   local found
-  found="$(states)"
-  [ -n "$found" ] || fail "no host of $NAME answers: $(cat "$scratch/gcloud")"
+  found="$(on_all_hosts host_state)"
   if grep -q '^running' <<< "$found"; then fail "a run is under way on $NAME: end it first, with \`$0 stop\`."; fi
+}
+
+resource_state() {
+  queued describe "$NAME" --format='value(state.state)'
+}
+
+require_alive() {  # STATE
+  case "$1" in
+    FAILED | SUSPENDING | SUSPENDED | DELETING) fail "$NAME is $1: \`$0 delete\`, then \`$0 create\` again." ;;
+  esac
 }
 
 wait_for_slices() {
   local state
   while true; do
-    state="$(queued describe "$NAME" --format='value(state.state)')"
-    case "$state" in
-      ACTIVE) return ;;
-      FAILED | SUSPENDING | SUSPENDED | DELETING) fail "$NAME is $state: \`$0 delete\`, then \`$0 create\` again." ;;
-    esac
+    state="$(resource_state)"
+    [ "$state" != ACTIVE ] || return 0
+    require_alive "$state"
     echo "$NAME is $state; waiting"
     sleep "$PAUSE"
   done
+}
+
+constraints() {  # WHEEL REQUIREMENT...: the tested versions, without those that a requirement replaces
+  python3 - "$@" << 'END'
+import re, sys, zipfile
+wheel, *requirements = sys.argv[1:]
+def name(line): return re.match(r"[\w.-]*", line)[0].lower().replace("_", "-")
+replaced = {name(line) for line in requirements if re.search("[=<>@]", line)}
+if "jax" in replaced: replaced.add("jaxlib")
+try:
+    lines = zipfile.ZipFile(wheel).read("crossover_jax/trainer/launch/constraints.txt").decode().splitlines()
+except (KeyError, zipfile.BadZipFile):
+    print(f"WARNING: {wheel} lists no tested versions, so the hosts get the newest.", file=sys.stderr)
+    lines = []
+print(*(line for line in lines if name(line) not in replaced), sep="\n")
+END
 }
 
 give_up() {  # the other hosts would keep their chips while they wait for the one that has failed
@@ -164,15 +255,23 @@ setup() {
     if [ -d "$wheel" ]; then wheel="$(cd "$wheel" && pwd)"; fi  # pip would look for a bare name in its index
     [[ -e "$wheel" || "$wheel" == *://* ]] || fail "PACKAGE must be a wheel, a clone or a git URL, got $wheel."
     if [[ "$wheel" == *://* && "$wheel" != git+* && "$wheel" != *.whl ]]; then wheel="git+$wheel"; fi
-    python3 -m pip wheel --quiet --no-deps --ignore-requires-python --wheel-dir "$scratch" "$wheel"
+    printf '[build]\nbuild_base = %s\n' "$scratch/build" > "$scratch/setup.cfg"  # a clone's build/ has stale files
+    DIST_EXTRA_CONFIG="$scratch/setup.cfg" \
+      python3 -m pip wheel --quiet --no-deps --ignore-requires-python --wheel-dir "$scratch" "$wheel"
     wheel="$(echo "$scratch"/*.whl)"
   fi
   [ -f "$wheel" ] || fail "there is no wheel $wheel."
+  if [ -z "$CONSTRAINTS" ]; then
+    CONSTRAINTS="$scratch/constraints.txt"
+    constraints "$wheel" "$JAX" "${@:2}" > "$CONSTRAINTS"
+  fi
+  [ -f "$CONSTRAINTS" ] || fail "CONSTRAINTS must be a file, got $CONSTRAINTS."
   wait_for_slices
   require_idle_hosts
-  queued scp "$wheel" "$NAME:" "${ALL[@]}"
+  copy_to_hosts "$wheel" "$(basename "$wheel")"
+  copy_to_hosts "$CONSTRAINTS" crossover_constraints.txt
   on_all_hosts host_install "$PYTHON_VERSION" "$(basename "$wheel")" "$JAX" "${@:2}"
-  echo "installed $(basename "$wheel") on the hosts of $NAME"
+  echo "installed $(basename "$wheel") on the $((SLICES * HOSTS)) hosts of $NAME"
 }
 
 run() {
@@ -198,14 +297,15 @@ run() {
   if [ -n "${REPO:-}" ]; then
     command+=(-C "$REPO")
     PYTHON="${PYTHON:-$REPO/.venv/bin/python}"
-  elif [ -f "$CONFIG" ]; then
-    queued scp "$CONFIG" "$NAME:crossover_config.${CONFIG##*.}" "${ALL[@]}"
-    CONFIG="crossover_config.${CONFIG##*.}"
+  elif [ -f "${CONFIG%%:*}" ]; then
+    local file="${CONFIG%%:*}"  # an argument of the config may follow
+    copy_to_hosts "$file" "crossover_config.${file##*.}"
+    CONFIG="crossover_config.${file##*.}${CONFIG#"$file"}"
   fi
   if [ -n "$CONFIG" ]; then settings+=(--config="$CONFIG"); fi
   if [ -n "${HF_TOKEN:-}" ]; then  # as a file, because all users of a host can read a command line
     (umask 077 && echo "$HF_TOKEN" > "$scratch/token")
-    queued scp "$scratch/token" "$NAME:.crossover_hf_token" "${ALL[@]}"
+    copy_to_hosts "$scratch/token" .crossover_hf_token
     command+=("HF_TOKEN_PATH=~/.crossover_hf_token")
   fi
   if [[ "$SHARED" != *://* ]]; then command+=(HF_HUB_CACHE="$SHARED/huggingface/hub"); fi  # one download for all
@@ -234,15 +334,17 @@ run() {
 }
 
 wait_for_training() {
-  local found deadline=$((SECONDS + PATIENCE))
+  local found have_all_answered deadline=$((SECONDS + PATIENCE))
   while true; do
-    found="$(states)" || true  # a connection that breaks says nothing about the run
+    have_all_answered=true
+    # A connection that breaks says nothing about the run, but a lost slice does.
+    found="$(on_all_hosts host_state 2> /dev/null)" || { have_all_answered=false; require_alive "$(resource_state)"; }
     if grep -q '^ended with [1-9]' <<< "$found"; then
       give_up "a host has $(grep -m 1 '^ended with [1-9]' <<< "$found")."
-    elif grep -q 'trains$' <<< "$found"; then
+    elif $have_all_answered && grep -q 'trains$' <<< "$found"; then
       echo "started; logs of all processes in $WORKDIR/logs"
       return
-    elif grep -q '^ended with 0' <<< "$found" && ! grep -q '^running' <<< "$found"; then
+    elif $have_all_answered && ! grep -qv '^ended with 0' <<< "$found"; then
       echo "the run has already come to its end; logs of all processes in $WORKDIR/logs"
       return
     elif [ "$SECONDS" -ge "$deadline" ]; then
@@ -253,7 +355,7 @@ wait_for_training() {
 }
 
 status() {
-  states | sort | uniq -c
+  on_all_hosts host_state | sort | uniq -c
 }
 
 log() {
@@ -273,15 +375,16 @@ log() {
 }
 
 stop() {
-  local found deadline=$((SECONDS + PATIENCE))
-  on_all_hosts host_signal TERM
+  local found code=0 deadline=$((SECONDS + PATIENCE))
+  on_all_hosts host_signal TERM || code=1  # those that were reached tell the others
   while true; do  # `delete` would cut off a checkpoint that is still being written
-    found="$(states)"
+    found="$(on_all_hosts host_state)" || code=1
     grep -q '^running' <<< "$found" || break
     [ "$SECONDS" -lt "$deadline" ] || fail "hosts are still running after $PATIENCE s: see \`$0 log\`."
     sleep "$PAUSE"
   done
-  sort <<< "$found" | uniq -c
+  [ -z "$found" ] || sort <<< "$found" | uniq -c
+  return "$code"
 }
 
 delete() {
@@ -291,7 +394,9 @@ delete() {
 case "${1:-}" in
   create | setup | run | status | log | stop | delete)
     scratch="$(mktemp -d)"
-    trap 'rm -rf "$scratch"' EXIT
+    own_agent=""
+    trap 'rm -rf "$scratch"; [ -z "$own_agent" ] || kill "$own_agent"' EXIT
+    if [ "$1" != create ] && [ "$1" != delete ]; then prepare_key; fi
     "$@"
     ;;
   *)
