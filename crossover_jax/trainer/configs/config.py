@@ -23,6 +23,7 @@ from crossover_jax.trainer.user_code import ObjectName
 Origin = Literal["default", "preset", "chosen", "stored", "user"]
 PRECEDENCE = ("default", "preset", "chosen", "stored", "user")
 SIZES = keys_with(if_none="chosen")
+GROUPS = {key.rpartition(".")[0] for key in DEFAULTS}  # without those of options, whose value is a dict
 _Suggestion = Suggestion  # the name in pickles of version 0.4
 _read_keys: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("read_keys", default=None)
 
@@ -35,6 +36,7 @@ class Setting(NamedTuple):
     is_open: bool = False  # only suggested: a stored run's value or a rule may replace it
     depth: int = 0  # of a user's value: 0 for flags, arguments and assignments, 1 for the file under them, and so on
     replaced: "Setting | None" = None  # what was there before a rule wrote this
+    was_merged: bool = False  # a dict was assigned to its group, which before version 0.6 reset it to its default
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -48,10 +50,14 @@ class Basis(NamedTuple):
     preset: str | None = None  # the shipped config
     is_automatic: bool = False  # whether --task, --model and --data have chosen it
     repeated: Mapping[str, Any] | None = None  # the values in the config.json of a run
+    stored: Mapping[str, Any] = {}  # those of the run that is resumed
 
 
 class Group(ConfigDict):
-    """A `ConfigDict` in a config. It converts what is assigned to the key's type, and forgets the earlier origin."""
+    """A `ConfigDict` in a config. It converts what is assigned to the key's type, and forgets the earlier origin.
+
+    A dict that is assigned to a group of the trainer's keys sets those that it names, and leaves the others.
+    """
 
     _prefix: str | None = None  # of its keys; None while `ConfigDict` fills a copy
     _settings: dict[str, Setting]  # without their values; a key that is not here has been assigned
@@ -73,6 +79,9 @@ class Group(ConfigDict):
         is_option = (self._prefix or "").startswith(OPTION_GROUPS)
         if isinstance(value, dict | ConfigDict):
             if self._prefix is not None and not (isinstance(value, Group) and value._prefix == f"{name}."):
+                if name in GROUPS and key in self and isinstance(self[key], Group):
+                    self[key]._merge(value)
+                    return
                 value = Group(value, prefix=f"{name}.")
         elif (name in DEFAULTS or is_option) and not isinstance(value, FieldReference):
             value = typed(name, value)
@@ -84,6 +93,14 @@ class Group(ConfigDict):
         else:
             super().__setitem__(key, value)
         self._settings.pop(key, None)
+
+    def _merge(self, values: dict | ConfigDict) -> None:
+        for key, entry in settings(self).items():
+            put(self, key, entry._replace(was_merged=True))
+        fields = values.items(preserve_field_references=True) if isinstance(values, ConfigDict) else values.items()
+        with self.unlocked():  # a key of the user's own is named when the run starts
+            for key, value in fields:
+                self[key] = value
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ConfigDict) and self.eq_as_configdict(other)

@@ -81,6 +81,9 @@ class Key:
     def is_optional(self) -> bool:
         return self.default_value is None or self.if_none != "refused"
 
+    def accepts(self, value: Any) -> bool:
+        return self.check is None or value is None or self.check.holds(value)
+
     def unmet_readers(self, run: Mapping[str, Any]) -> list[Reader]:
         """The conditions that a run with these values and facts does not meet. An unknown fact counts as met."""
         return [reader for reader in self.read_by if reader.cause in run and not reader.reads(run[reader.cause])]

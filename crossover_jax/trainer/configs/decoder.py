@@ -42,5 +42,6 @@ def get_config() -> ml_collections.ConfigDict:
 
     config.schedule.learning_rate = 4e-3
     config.optimizer = "adamw"
+    config.adamw.b2 = 0.95
     config.adamw.weight_decay = 0.1
     return config

@@ -10,8 +10,6 @@ import ml_collections
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.config import preset
 
-HEAD_RATE = 1e-3  # a new head must learn within the hundred steps of a few hundred photos
-
 
 @preset
 def get_config() -> ml_collections.ConfigDict:
@@ -22,7 +20,7 @@ def get_config() -> ml_collections.ConfigDict:
     config.dataset.name = "files"
     config.dataset.held_out = 0.1
 
-    config.schedule.learning_rate = HEAD_RATE
+    config.schedule.learning_rate = 1e-3
     config.optimizer = "adamw"
     config.adamw.b2 = 0.999
     config.adamw.weight_decay = 0.01

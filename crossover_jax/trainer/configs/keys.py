@@ -4,14 +4,17 @@ Each algorithm and each optimizer reads only the group of keys that has its name
 type is None by default, and takes None on the command line too: `--config.crossover.wire=None`.
 """
 
+import math
 from functools import partial
 
 from crossover_jax.exchange.wire import WIRES
 from crossover_jax.trainer.configs.declaration import ABSENT, Check, Key, Reader, group, one_of
 
 COUNT = Check("at least 1", lambda value: value >= 1)
-POSITIVE = Check("positive", lambda value: value > 0)
+POSITIVE = Check("positive", lambda value: value > 0)  # as a limit or an interval, infinity means never
 NOT_NEGATIVE = Check("at least 0", lambda value: value >= 0)
+FACTOR = Check("finite and at least 0", lambda value: 0 <= value < math.inf)
+SCALE = Check("finite and positive", lambda value: 0 < value < math.inf)
 FRACTION = Check("from 0 to 1", lambda value: 0 <= value <= 1)
 BELOW_1 = Check("at least 0 and below 1", lambda value: 0 <= value < 1)
 PART = Check("above 0 and below 1", lambda value: 0 < value < 1)
@@ -63,7 +66,7 @@ _of_host = partial(Key, on_resume="free", scope="host")  # digests identify the 
 _exchange = partial(Key, is_exchange=True)
 
 GENERAL = [
-    Key("seed", 0, "for the initial weights, the order of the data and dropout"),
+    Key("seed", 0, "for the initial weights, the order of the data and dropout", NOT_NEGATIVE),
     Key("task", str, "--task: FILE:FUNCTION, which returns a `Task`, instead of a model and a data set", scope="site"),
     _size("num_workers", 8, "copies of the model; None: one per host or TPU slice", on_resume="resize", scope="run"),
     Key(
@@ -80,7 +83,7 @@ GENERAL = [
     Key("period", 1, "steps per compiled call; logs, checkpoints and SIGTERM come between calls", COUNT, (MESH,)),
     _size("micro_batches", 1, "steps of gradient accumulation; None: 2,048 tokens per device"),
     Key("label_smoothing", 0.0, "probability that is spread evenly over the other classes", BELOW_1),
-    Key("epochs", 10.0, "length of the run, unless you set `steps`", read_by=(NO_STEPS,)),
+    Key("epochs", 10.0, "length of the run, unless you set `steps`", FACTOR, (NO_STEPS,)),
     Key("steps", int, "length of the run; None: from `epochs`", COUNT),
     Key(
         "round_up_steps",
@@ -99,7 +102,7 @@ GENERAL = [
         on_resume="free",
     ),
     Key("log_every", 20, "steps", COUNT, scope="site"),
-    Key("eval_every", 1.0, "epochs", POSITIVE),
+    Key("eval_every", 1.0, "epochs; less if `early_stopping` could not act otherwise", POSITIVE, is_open=True),
     Key(
         "eval_workers",
         True,
@@ -215,7 +218,7 @@ MODEL = [
     _of_site("model.options.remat", ABSENT, "activation checkpointing, for language models"),
     _of_site("model.options.attention", ABSENT, "the attention kernel of a language model"),
     Key("lora.rank", int, "--lora; None: all weights are trained", COUNT, (FILES,), scope="terms"),
-    Key("lora.alpha", float, "adapters are scaled by alpha / rank; None: twice the rank", POSITIVE, (LORA,)),
+    Key("lora.alpha", float, "adapters are scaled by alpha / rank; None: twice the rank", SCALE, (LORA,)),
     Key("lora.targets", "all-linear", "or names with commas, such as q_proj,v_proj", read_by=(LORA,)),
     Key(
         "lora.check_end_of_turn",
@@ -248,26 +251,27 @@ MODEL = [
 ]
 
 SCHEDULE = [
-    Key("schedule.learning_rate", 0.1, "the peak", NOT_NEGATIVE),
+    Key("schedule.learning_rate", 0.1, "the peak", FACTOR),
     Key("schedule.warmup", 0.1, "fraction of all steps", FRACTION),
     Key("schedule.decay", "cosine", "after the warm-up", one_of("cosine", "polynomial")),
     *group("schedule.decay", "schedule.cosine", Key("end", 0.0, "fraction of the peak", FRACTION)),
     *group(
         "schedule.decay",
         "schedule.polynomial",
-        Key("power", 2.2, "of the fraction of steps that is left", NOT_NEGATIVE),
-        Key("end", 0.0025, "fraction of the peak", NOT_NEGATIVE),
-        Key("tail", 0.0, "fraction of all steps, the last ones, that stay at this end"),
+        Key("power", 2.2, "of the fraction of steps that is left", FACTOR),
+        Key("end", 0.0025, "fraction of the peak", FACTOR),
+        Key("tail", 0.0, "fraction of all steps, the last ones, that stay at this end", FRACTION),
     ),
 ]
 
 ADAMS = ("adamw", "gossip_adamw", "oracle_adamw")
 ADAM_KEYS = ("b1", "b2", "weight_decay")  # set for one of these optimizers, they hold for all
-_MOMENTUM = Key("momentum", 0.9, "decay of the momentum")
+_MOMENTUM = Key("momentum", 0.9, "decay of the momentum", FRACTION)
 _NESTEROV = Key("nesterov", False, "Nesterov momentum")
-_WEIGHT_DECAY = Key("weight_decay", 5e-4, "of matrices and filters only", read_by=(MATRICES,))
+_WEIGHT_DECAY = Key("weight_decay", 5e-4, "of matrices and filters only", FACTOR, (MATRICES,))
 _B1 = Key("b1", 0.9, "decay of Adam's first moment", BELOW_1)
-_b2 = partial(Key, "b2", help="decay of Adam's second moment", check=BELOW_1)
+_B2 = Key("b2", 0.95, "decay of Adam's second moment", BELOW_1)
+_SHARED_B2 = Key("b2", 0.99, "the same; unless you set it, a new run takes `adamw.b2`", BELOW_1)
 
 OPTIMIZERS = [
     Key("optimizer", "sgd", "or lars, adamw, gossip_adamw, oracle_adamw, muon", scope="terms"),
@@ -279,26 +283,37 @@ OPTIMIZERS = [
         is_open=True,
         unrecorded=False,
     ),
+    Key(
+        "step_factor",
+        1.0,
+        "multiplies those steps, and the head's; 10 is chosen for pretrained classifiers",
+        SCALE,
+        (Reader("a run with `config.relative_steps`", "relative_steps"),),
+        is_open=True,
+    ),
     *group("optimizer", "sgd", _MOMENTUM, _NESTEROV, _WEIGHT_DECAY),
     *group(
         "optimizer",
         "lars",
         *(_MOMENTUM, _NESTEROV, _WEIGHT_DECAY),
-        Key("coefficient", 0.0025, "the trust coefficient", read_by=(MATRICES,)),
+        Key("coefficient", 0.0025, "the trust coefficient", FACTOR, (MATRICES,)),
         Key("average_norms", False, "trust ratios from norms averaged over workers", read_by=(PEERS,)),
     ),
-    *group("optimizer", "adamw", _B1, _b2(0.95), _NESTEROV, _WEIGHT_DECAY),
-    *group("optimizer", "gossip_adamw", _B1, _b2(0.99), _WEIGHT_DECAY),
-    *group("optimizer", "oracle_adamw", _B1, _b2(0.99), _WEIGHT_DECAY),
-    *group("optimizer", "muon", Key("beta", 0.95, "decay of Muon's momentum", BELOW_1), _b2(0.95), _WEIGHT_DECAY),
+    *group("optimizer", "adamw", _B1, _B2, _NESTEROV, _WEIGHT_DECAY),
+    *group("optimizer", "gossip_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY),
+    *group("optimizer", "oracle_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY),
+    *group("optimizer", "muon", Key("beta", 0.95, "decay of Muon's momentum", BELOW_1), _B2, _WEIGHT_DECAY),
 ]
 
 _algorithm = partial(group, "algorithm", read_by=(PEERS,))
-_seed = partial(Key, "seed", 0, "for the choice of peers")
+_seed = partial(Key, "seed", 0, "for the choice of peers", NOT_NEGATIVE)
 _wire = partial(Key, "wire", str, "the dtype of messages; None: that of the parameters", WIRE)
 _rounds = partial(Key, "rounds", 1, "exchanges in a row, each with other peers", COUNT)
 _during = partial(Key, "during", False, "mix while the gradient is computed, not after the update")
-_OUTER_STEP = Key("learning_rate", 0.7, "of the outer step"), Key("momentum", 0.5, "of the outer step")
+_OUTER_STEP = (
+    Key("learning_rate", 0.7, "of the outer step", FACTOR),
+    Key("momentum", 0.5, "of the outer step", FRACTION),
+)
 
 ALGORITHMS = [
     _exchange("algorithm", "crossover", "or alone, allreduce, d_psgd, a group below, FILE:FUNCTION", read_by=(PEERS,)),

@@ -45,4 +45,5 @@ def get_config() -> ml_collections.ConfigDict:
     config.crossover.rounds = 3
     config.crossover.wire = "int8"
     config.leave_open("batch_size", "eval_batch_size")  # to be rounded up to what the devices can share
+    config.leave_open("eval_every")
     return config

@@ -19,7 +19,7 @@ def get_config() -> ml_collections.ConfigDict:
     config.eval_batch_size = 128
     config.dataset.augment = True  # the task's `preprocess` is given a random generator in training
 
-    config.schedule.learning_rate = 1e-3
+    config.schedule.learning_rate = 4e-3  # at 1e-3, ten epochs of a small data set end before it is learned
     config.optimizer = "adamw"
     config.adamw.b2 = 0.999
     config.adamw.weight_decay = 0.01

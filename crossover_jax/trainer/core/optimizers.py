@@ -83,17 +83,18 @@ def _chain(
         keys["num_workers"] = config.num_workers
     optimizer = definition.build(rate, **keys)
     if config.relative_steps:
-        optimizer = _with_relative_steps(optimizer)
+        optimizer = _with_relative_steps(optimizer, config.step_factor)
     return with_standard_promotion(optax.chain(*clip, optimizer, cj.track_finite()))
 
 
-def _with_relative_steps(optimizer: optax.GradientTransformation) -> optax.GradientTransformation:
-    """Multiplies steps by the root mean square of their leaf. The state stays the same, so that a run may switch."""
+def _with_relative_steps(optimizer: optax.GradientTransformation, factor: float) -> optax.GradientTransformation:
+    """Multiplies steps by `factor` and the root mean square of their leaf. The state stays, so a run may switch."""
     scale = optax.masked(optax.scale_by_param_block_rms(), outside_head)
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, PyTree]:
         steps, state = optimizer.update(updates, state, params)
-        return scale.update(steps, scale.init(params), params)[0], state
+        steps, _ = scale.update(steps, scale.init(params), params)
+        return steps if factor == 1 else optax.tree.scale(factor, steps), state
 
     return optax.GradientTransformation(optimizer.init, update)
 

@@ -60,7 +60,7 @@ def _choose_sgd(config: ConfigDict) -> None:
     """Adam scales each site's gradient differently, so opposite pulls do not cancel as they do in the pooled data."""
     name = config.model.name
     is_small_resnet = getattr(models.MODELS.get(name), "func", None) is small_resnet  # for which the rate is known
-    is_tuned = any(key.startswith((*ADAMS, "clip_norm")) for key in given_values(config))
+    is_tuned = any(key.startswith(ADAMS) for key in given_values(config))
     is_free = setting(config, "optimizer").origin == "chosen" and is_open(config, "schedule.learning_rate")
     if is_small_resnet and is_free and not is_tuned:
         choose(config, "optimizer", "sgd")

@@ -19,6 +19,7 @@ from crossover_jax.trainer.islands.objective import Member, Pace
 from crossover_jax.trainer.islands.program import IslandProgram, Rows, in_order, label_of, warmup_of
 from crossover_jax.trainer.islands.recipe import fitted_keys
 from crossover_jax.trainer.reporting.window import Metrics
+from crossover_jax.trainer.settings.length import warn_of_few_examples
 
 # An island joins again if it has missed this share of the run in one stall, and at least so many global batches.
 LARGEST_LAG = 0.25
@@ -313,10 +314,14 @@ class Sites:
             self._say_once("sites", f"examples: {sizes}; an epoch has {self.turn.epoch:,.0f}; weighting={weighting}")
         if fitted_keys(self._made.config) and not dropped:
             num_steps = round(self.turn.total / self.turn.batch_size)
+            config = self._made.config
+            if "epochs" in fitted_keys(config) and "recipe" not in self._said:
+                sizes = config.epochs, self.turn.epoch, self.turn.batch_size
+                warn_of_few_examples(*sizes, unit="examples", num_parts=config.num_workers, part="island")
             self._say_once(
                 "recipe",
                 f"recipe of all sites: epochs={self.turn.total / self.turn.epoch:.3g}, "
-                f"schedule.warmup={warmup_of(self._made.config, num_steps):g}: {self.turn.epoch:,.0f} examples make "
+                f"schedule.warmup={warmup_of(config, num_steps):g}: {self.turn.epoch:,.0f} examples make "
                 f"{num_steps:,} steps of {self.turn.batch_size:,.0f}",
             )
         if dropped and self.turn.total < self._total(members, ()):

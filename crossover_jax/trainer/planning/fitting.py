@@ -17,6 +17,7 @@ from crossover_jax.trainer.configs.keys import RUN_RECIPE, keys_with
 from crossover_jax.trainer.core.program import steps_of
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.islands.recipe import fitted_keys, stop_fitting, with_fitted_keys
+from crossover_jax.trainer.planning.few_examples import check_enough_examples
 from crossover_jax.trainer.planning.footprint import data_devices, workers_per_device
 from crossover_jax.trainer.planning.layout import best_layout, plain_sizes, planned_language_task, with_values
 from crossover_jax.trainer.processes.log import silence
@@ -25,6 +26,7 @@ from crossover_jax.trainer.task import Task
 
 SPARE_FACTOR = 4  # a batch grows beyond the preset's only while so many times the wanted steps are left
 TEXT_STEPS = 128  # wanted of an epoch of text; smaller steps cost no more tokens, unlike further epochs
+PATIENCES_PER_RUN = 10  # so that early stopping wastes at most a tenth of the run
 SHORTEST_SEQUENCE = 64
 LONGEST_SEQUENCE = 8192
 LONGEST_ON_CPU = 4096  # whose memory is not estimated
@@ -62,14 +64,27 @@ def fit_to_text(config: ConfigDict, cluster: Cluster) -> ConfigDict:
 
 
 def fit_to_examples(config: ConfigDict, num_examples: int, cluster: Cluster, fixed: Collection[str] = ()) -> ConfigDict:
-    """The resolved config of images or a user's task, fitted to their number. Other configs stay.
+    """The resolved config of images or a user's task, fitted to their number, and any config to early stopping.
 
     `fixed` are the keys that the task has read, and may rely on.
     """
-    if not _has_choices(config, cluster) or tasks.kind_of(config).is_language_model:
+    if _has_choices(config, cluster) and not tasks.kind_of(config).is_language_model:
+        task = None if cluster.pool_bytes is None else planned_language_task(config, cluster)
+        config = _fitted(config, num_examples, task, cluster, fixed)
+    return config if config.early_stopping is None else _with_enough_evaluations(config, num_examples, cluster)
+
+
+def _with_enough_evaluations(config: ConfigDict, num_examples: int, cluster: Cluster) -> ConfigDict:
+    """Early stopping needs one evaluation with the best score, and its patience after that, before the run ends."""
+    epochs = config.epochs if config.steps is None else config.steps * config.batch_size / num_examples
+    if (config.early_stopping + 1) * config.eval_every < epochs:
         return config
-    task = None if cluster.pool_bytes is None else planned_language_task(config, cluster)
-    return _fitted(config, num_examples, task, cluster, fixed)
+    eval_every = float(f"{epochs / (PATIENCES_PER_RUN * config.early_stopping):.2g}")
+    if _is_free(config, "eval_every", cluster):
+        processes.say(f"recipe: eval_every={eval_every:g}, so that early stopping can act")
+        return with_values(config, {"eval_every": eval_every})
+    processes.say(f"WARNING: too few evaluations for early stopping: pass --config.eval_every={eval_every:g}.")
+    return config
 
 
 def _has_choices(config: ConfigDict, cluster: Cluster) -> bool:
@@ -111,8 +126,11 @@ def _fitted(
             )
         return config
     if is_free("epochs"):
+        check_enough_examples(config, num_examples, cluster)
         epochs = math.ceil(fitted_epochs(config.epochs, num_examples, config.batch_size))
-        if is_free("eval_every"):  # short epochs would be evaluated after every step
+        if (
+            is_free("eval_every") and basis(config).preset == "finetune"
+        ):  # short epochs would be evaluated after every step
             choose(config, "eval_every", config.eval_every * epochs / config.epochs)
         choose(config, "epochs", epochs)
     num_steps = steps_of(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length

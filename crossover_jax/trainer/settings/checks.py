@@ -16,9 +16,19 @@ import numpy as np
 from crossover_jax.deprecated import configs as old_configs
 from crossover_jax.trainer import data, models, processes, tasks, user_code
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.configs.config import Config, Setting, choose, given_values, is_given, put, setting, settings
+from crossover_jax.trainer.configs.config import (
+    Config,
+    Setting,
+    basis,
+    choose,
+    given_values,
+    is_given,
+    put,
+    setting,
+    settings,
+)
 from crossover_jax.trainer.configs.declaration import ABSENT, Reader
-from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
+from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, key_in_effect, keys_with
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.definitions import load_function
 from crossover_jax.trainer.core.exchange_bytes import traced_update
@@ -135,13 +145,15 @@ def check_settings(config: ml_collections.ConfigDict) -> None:
 
 
 def check_values(config: ml_collections.ConfigDict) -> None:
-    """Raise `ValueError` for a value that its key cannot have, whatever the other keys are."""
+    """Raise `ValueError` for a value that its key cannot have, unless the run that is resumed has begun with it."""
+    stored = basis(config).stored
     for name, value in flat_settings(config).items():
         key = KEYS.get(name)
         if value is None and name in DEFAULTS and not KEYS[name].is_optional:
             raise ValueError(f"`config.{name}` must have a value, got None.")
-        if key is None or key.check is None or value is None or key.check.holds(value):
+        if key is None or key.accepts(value) or stored.get(key_in_effect(name, stored.get("optimizer", ""))) == value:
             continue
+        assert key.check is not None
         if key.check.choices:
             require_known(f"config.{name}", value, key.check.choices)
         none = "None or " if key.is_optional and key.if_none != "chosen" else ""
@@ -237,10 +249,7 @@ def _joint_requirements(config: ml_collections.ConfigDict) -> dict[str, tuple[bo
         ),
         "dataset.data_dir": (config.dataset.data_dir is not None or config.task is not None, "a path"),
         "epochs": (config.steps is not None or config.epochs > 0, "positive where `config.steps` is None"),
-        "schedule.polynomial.tail": (
-            0 <= schedule.polynomial.tail <= 1 - schedule.warmup,
-            "from 0 to 1 minus the warm-up",
-        ),
+        "schedule.polynomial.tail": (schedule.polynomial.tail <= 1 - schedule.warmup, "from 0 to 1 minus the warm-up"),
         "optimizer": (
             config.algorithm != "allreduce" or other is None,
             f"another, such as {other!r}, with --config.algorithm=allreduce, whose optimizer sees the average gradient",

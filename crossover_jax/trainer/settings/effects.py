@@ -109,6 +109,8 @@ def _choices(config: ConfigDict) -> Iterator[str]:
     repeated = basis(config).repeated or {}
     for key, entry in settings(config).items():
         before = entry.replaced
+        if key in KEYS and not KEYS[key].accepts(entry.value):
+            yield f"WARNING: this run keeps {key}={entry.value}, with which it began; a new run would refuse that."
         if before is None or key not in DEFAULTS:
             continue
         if KEYS[key].unmet_readers(values):
@@ -140,8 +142,8 @@ def _choices(config: ConfigDict) -> Iterator[str]:
     if config.relative_steps and settings(config)["relative_steps"].origin == "chosen":
         frozen = ", and BatchNorm keeps its statistics" if config.model.options.get("norm") == "frozen" else ""
         yield (
-            f"recipe: relative_steps=True: a step moves pretrained layers by at most about "
-            f"{config.schedule.learning_rate:g} of their weights' size{frozen}"
+            f"recipe: relative_steps=True, step_factor={config.step_factor:g}: a step moves the head by up to "
+            f"{config.step_factor * config.schedule.learning_rate:g}, other layers by that part of their size{frozen}"
         )
     plain = optimizer_definition(config).with_allreduce
     if plain is not None and settings(config)["optimizer"].origin == "chosen" and config.link is None:

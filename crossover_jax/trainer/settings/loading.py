@@ -23,6 +23,7 @@ from crossover_jax.trainer.configs.config import (
     basis,
     begin_layer,
     given_values,
+    is_open,
     put,
     set_basis,
     setting,
@@ -155,6 +156,8 @@ def _guess_origins(config: ml_collections.ConfigDict) -> None:
     """A run's config without its origins.json counts as the user's, but for defaults, commits and what --link chose."""
     set_basis(config, repeated=flat_settings(config))
     disown_defaults(config)
+    if config.relative_steps and is_open(config, "step_factor"):  # a run of version 0.5, which had no such key
+        config.step_factor = 1.0
     if config.steps is not None:
         put(config, "epochs", Setting(config.epochs, "preset"))
     for key in DEFAULTS:

@@ -5,9 +5,8 @@ Under gossip, plain AdamW divides by the noise of one worker's batch, so at AllR
 
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer import tasks
-from crossover_jax.trainer.configs.config import basis, choose, is_given, is_open, setting, undo
-from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS
+from crossover_jax.trainer.configs.config import choose, is_given, is_open, setting, undo
+from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, key_in_effect
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, own_keys
 from crossover_jax.trainer.core.optimizers import optimizer_definition, optimizer_for_allreduce
 from crossover_jax.trainer.settings.checks import drop_unread
@@ -20,11 +19,11 @@ def gossips_at_every_step(config: ConfigDict, num_workers: int) -> bool:
 
 
 def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -> None:
-    """Choose anew, for the config's present algorithm. A new run that fine-tunes, or has --link, gets its AdamW."""
+    """Choose anew, for the config's present algorithm. An open AdamW takes the form that suits it."""
     undo(config, ["optimizer", *(f"{name}.{key}" for name in ADAMS for key in ADAM_KEYS)])
     if is_open(config, "optimizer") and recorded.has("optimizer"):
         choose(config, "optimizer", recorded.values["optimizer"], "stored")
-    elif is_open(config, "optimizer") and config.optimizer in ADAMS and _follows_algorithm(config):
+    elif is_open(config, "optimizer") and config.optimizer in ADAMS:
         is_gossip = gossips_at_every_step(config, num_workers) and not config.adamw.nesterov
         choose(config, "optimizer", (is_gossip and optimizer_definition(config).with_gossip) or config["optimizer"])
     is_outranked = setting(config, "optimizer").rank < setting(config, "algorithm").rank
@@ -39,36 +38,30 @@ def share_hyperparameters(config: ConfigDict, recorded: Recorded) -> None:
     name = config["optimizer"]
     if name not in ADAMS:
         return
-    others = [other for other in ADAMS if other != name]
-    if name != "adamw" and all(config.adamw[key] == DEFAULTS[f"adamw.{key}"] for key in ADAM_KEYS):
-        others.remove("adamw")  # a config for version 0.4 had to restore the defaults of the group that it left
     for key in ADAM_KEYS:
         target = f"{name}.{key}"
-        source = max([target, *(f"{other}.{key}" for other in others)], key=lambda each: setting(config, each).rank)
+        others = [f"{other}.{key}" for other in ADAMS if other != name]
+        source = max([target, *others], key=lambda each: setting(config, each).rank)
+        if setting(config, source).origin == "default":  # the forms declare different ones
+            source = f"{ADAMS[0]}.{key}"
         if _keeps_stored(config, source, target, recorded):
             choose(config, target, recorded.values[f"{recorded.values['optimizer']}.{key}"], "stored")
         elif source != target:
             choose(config, target, config[source], setting(config, source).origin)
         for other in others:
-            choose(config, f"{other}.{key}", DEFAULTS[f"{other}.{key}"])
-
-
-def _follows_algorithm(config: ConfigDict) -> bool:
-    if config.link is not None:
-        return True
-    if config.task is not None:  # whatever it makes of --data
-        return basis(config).preset == "finetune"
-    return config.dataset.name == tasks.FILES
+            choose(config, other, DEFAULTS[other])
 
 
 def _keeps_stored(config: ConfigDict, source: str, target: str, recorded: Recorded) -> bool:
     """Whether a stored run's hyperparameter holds, instead of that in the key `source`."""
-    stored_key = f"{recorded.values.get('optimizer')}.{target.partition('.')[2]}"
+    stored_key = key_in_effect(target, recorded.values.get("optimizer", ""))
     if recorded.values.get("optimizer") not in ADAMS or not recorded.has(stored_key) or not recorded.has(source):
         return False
-    if is_given(config, source):  # version 0.4 took a value that equals the default for unset
-        is_default = source.startswith("gossip_adamw.") and config[source] == DEFAULTS[source]
-        return is_default and is_repeated(config, source, recorded)
-    # And it left the defaults to an optimizer that the user named.
+    if is_open(config, source) or setting(config, source).was_merged:
+        return True
+    if is_given(config, source):  # versions 0.4 and 0.5 took a value that equals the default for unset
+        was_shared = source != stored_key or not source.startswith(ADAMS[0])
+        return was_shared and config[source] == DEFAULTS[source] and is_repeated(config, source, recorded)
+    # And they left the defaults to an optimizer that the user named.
     had_default = source != stored_key and recorded.values[stored_key] == DEFAULTS[stored_key]
-    return is_open(config, source) or (had_default and stored_key not in (recorded.given or {}))
+    return had_default and stored_key not in (recorded.given or {})

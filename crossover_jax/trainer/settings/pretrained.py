@@ -9,16 +9,21 @@ from ml_collections import ConfigDict
 from crossover_jax.trainer import models, tasks
 from crossover_jax.trainer.configs.config import Setting, choose, is_open, put
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.images import HEAD_RATE
 from crossover_jax.trainer.configs.keys import ADAMS, NORM
+
+# The usual rate of fine-tuning. At ten times that, a new head learns within the hundred steps of a few hundred photos.
+RECIPE = {"schedule.learning_rate": 1e-4, "step_factor": 10.0}
 
 
 def protect_pretrained_layers(config: ConfigDict) -> None:
-    """Choose `relative_steps` for Adam at a head's rate, and then freeze BatchNorm. A lower rate is meant for all."""
+    """Choose `relative_steps` for AdamW, whatever the learning rate, and with them the recipe and frozen BatchNorm."""
     kind = tasks.kind_of(config)
     if not kind.has_head or config.model.name in models.MODELS:
         return
-    if is_open(config, "relative_steps") and config.optimizer in ADAMS and config.schedule.learning_rate >= HEAD_RATE:
+    if is_open(config, "relative_steps") and config.optimizer in ADAMS:
         choose(config, "relative_steps", True)
+    for key, value in RECIPE.items():
+        if config.relative_steps and is_open(config, key):
+            choose(config, key, value)
     if config.relative_steps and (norm := kind.fixed_norm(config)):
         put(config, NORM, Setting(norm, "chosen", replaced=Setting(ABSENT, "default")))

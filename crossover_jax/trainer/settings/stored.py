@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from ml_collections import ConfigDict
 
 from crossover_jax.deprecated.config_keys import todays_keys
-from crossover_jax.trainer.configs.config import Setting, choose, is_given, is_open, put, setting
+from crossover_jax.trainer.configs.config import Setting, choose, is_given, is_open, put, set_basis, setting
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.settings.checks import completed, device_counts
 from crossover_jax.trainer.user_code import ObjectName, without_arguments
@@ -63,12 +63,14 @@ def has_same_link(config: ConfigDict, recorded: Recorded) -> bool:
 def keep_recorded(config: ConfigDict, recorded: Recorded) -> None:
     """Give the open keys their stored values."""
     given_before = recorded.given or {}
+    set_basis(config, stored=recorded.values)
     for key in DEFAULTS:
         if key not in recorded.values or not has_same_causes(config, key, recorded.values):
             continue
         value = recorded.values[key]
         is_of_link = KEYS[key].is_exchange and has_same_link(config, recorded)
-        if (is_open(config, key) and recorded.has(key)) or (is_of_link and not is_given(config, key)):
+        was_reset = setting(config, key).was_merged and value == DEFAULTS[key]
+        if ((is_open(config, key) or was_reset) and recorded.has(key)) or (is_of_link and not is_given(config, key)):
             choose(config, key, value, "stored")
             if key in given_before:  # it stays the user's, though this command leaves it out
                 put(config, key, Setting(value, "stored", replaced=Setting(given_before[key], depth=1)))

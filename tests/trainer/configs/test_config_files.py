@@ -99,7 +99,7 @@ def test_a_mistake_in_a_file_is_one_line(name, content, message, tmp_path):
 @pytest.mark.parametrize(
     ("words", "name", "rate"),
     [
-        ("--task mine.py:make", "task", 1e-3),
+        ("--task mine.py:make", "task", 4e-3),
         ("--model=llama --data=a.jsonl", "finetune", 2e-5),
         ("--model=llama --data=a.jsonl --lora=4", "finetune", 2e-4),
         ("--config=finetune --data=a.jsonl --lora=4", "finetune", 2e-4),

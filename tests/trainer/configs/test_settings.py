@@ -109,7 +109,7 @@ def test_a_shipped_config_has_a_name(name):
     ("words", "expected"),
     [
         ("--config.steps=1e3 --config.checkpoint.every 2.5e2", {"steps": 1000, "checkpoint.every": 250}),
-        ("--config.model.options.width=1e1 --config.seed=-1", {"model.options.width": 10, "seed": -1}),
+        ("--config.model.options.width=1e1 --config.seed=0x10", {"model.options.width": 10, "seed": 16}),
         ("--config.crossover.during --noconfig.sgd.nesterov", {"crossover.during": True, "sgd.nesterov": False}),
         ("--config.steps=None --config.steps=3", {"steps": 3}),
         ("--config.seed=1 --config=lm --config.steps=None", {"seed": 1, "steps": None, "batch_size": 64}),

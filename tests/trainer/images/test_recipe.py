@@ -1,5 +1,7 @@
 """A pretrained classifier takes steps in proportion to its weights, and keeps its statistics."""
 
+import json
+
 import jax
 import numpy as np
 import pytest
@@ -7,7 +9,7 @@ import safetensors.numpy
 
 from crossover_jax import trainer
 from crossover_jax.trainer.core.optimizers import optimizer_at
-from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.checks import as_json, completed
 from tests.trainer.helpers import sigterm_at
 from tests.trainer.images import photos, resnets
 from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved
@@ -26,7 +28,7 @@ def files(tmp_path, monkeypatch):
         ({}, (True, "frozen")),
         ({"model.options.norm": "batch"}, (True, "batch")),
         ({"model.options.bn_groups": 2}, (True, None)),
-        ({"schedule.learning_rate": 1e-4}, (False, None)),
+        ({"schedule.learning_rate": 1e-5}, (True, "frozen")),
         ({"schedule.learning_rate": 1e-2}, (True, "frozen")),
         ({"schedule.learning_rate": 1e-4, "relative_steps": True}, (True, "frozen")),
         ({"optimizer": "sgd"}, (False, None)),
@@ -46,9 +48,24 @@ def test_a_run_from_before_the_key_goes_on_without_it(files):
     assert as_json(resolved(ONE_DEVICE, stored, **files)) == stored
 
 
-def test_adam_s_first_step_is_the_rate_times_the_size_of_the_weights(files):
+@pytest.mark.parametrize(
+    ("keys", "began_with"),
+    [
+        ({}, {"schedule.learning_rate": 1e-3, "step_factor": 1.0}),
+        ({"schedule.learning_rate": 1e-4}, {"relative_steps": False, "step_factor": 1.0}),
+    ],
+)
+def test_a_run_of_version_0_5_keeps_the_length_of_its_steps(keys, began_with, files, tmp_path):
+    expected = as_json(resolved(ONE_DEVICE, **files | keys | began_with))
+    stored = {key: value for key, value in expected.items() if key != "step_factor"}
+    assert as_json(resolved(ONE_DEVICE, completed(stored), **files | keys)) == expected
+    (tmp_path / "copy.json").write_text(json.dumps(stored))
+    assert as_json(resolved(ONE_DEVICE, config=tmp_path / "copy.json")) == expected
+
+
+def test_adam_s_first_step_is_ten_times_the_rate_times_the_size_of_the_weights(files):
     params = {"fc": {"kernel": np.full(4, 3.0)}, "stem": {"kernel": np.array([3.0, 4.0]), "bias": np.zeros(2)}}
-    optimizer = optimizer_at(resolved(ONE_DEVICE, **files), 0.1)
+    optimizer = optimizer_at(resolved(ONE_DEVICE, **files), 0.01)
     steps, _ = optimizer.update(jax.tree.map(np.ones_like, params), optimizer.init(params), params)
     np.testing.assert_allclose(steps["fc"]["kernel"], -0.1, rtol=1e-4)
     np.testing.assert_allclose(steps["stem"]["kernel"], -0.1 * np.sqrt(12.5), rtol=1e-4)

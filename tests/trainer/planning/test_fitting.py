@@ -4,6 +4,7 @@ import json
 from functools import partial
 
 import jax
+import numpy as np
 import pytest
 
 from crossover_jax import trainer
@@ -113,3 +114,22 @@ def test_rows_grow_only_as_far_as_memory_allows(with_documents):
     needed = best_layout(config, planned_language_task(config, full), full).estimated_bytes
     cluster = full._replace(pool_bytes=int(1.01 * needed / full.usable_bytes))
     assert fitting.fit_to_text(resolved(cluster, **keys), cluster).dataset.sequence == 2048
+
+
+def test_early_stopping_gets_the_evaluations_that_it_needs_on_a_stream(tmp_path, capsys):
+    def overshooting():  # the training examples pull the weight to 2, past the 1 of those that are held out
+        return trainer.Task(
+            init=lambda key: {"weight": jax.numpy.zeros(())},
+            loss=lambda variables, batch, **_: (variables.params["weight"] - batch["y"]) ** 2,
+            train_data=lambda: iter([{"y": 2.0}] * 64),
+            eval_data={"y": np.ones(8)},
+        )
+
+    keys = {"task": overshooting, "steps": 400, "batch_size": 4, "simulate": "yes", "schedule.learning_rate": 0.02}
+    _, rows = trainer.train(trainer.load_config(**keys, early_stopping=3), tmp_path)
+    assert rows[-1]["step"] < 200
+    assert min(row.get("eval/mean/loss", 1) for row in rows) < 0.02
+    stored = json.loads((tmp_path / "config.json").read_text())
+    assert resolved(ONE_DEVICE, stored, **keys).eval_every == stored["eval_every"]
+    fitting.fit_to_examples(resolved(ONE_DEVICE, **keys, early_stopping=3, eval_every=1), 4000, ONE_DEVICE)
+    assert "WARNING: too few evaluations for early stopping: pass --config.eval_every=0.013" in capsys.readouterr().out

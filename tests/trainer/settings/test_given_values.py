@@ -32,7 +32,7 @@ SMALL = {"task": line.make_task, "steps": 4, "num_workers": 2, "batch_size": 8, 
         (FINETUNE | {"gossip_adamw.b2": 0.99, "num_workers": 1}, ("adamw", 0.99, 0.0)),
         ({"data": "photos", "optimizer": "gossip_adamw"}, ("gossip_adamw", 0.999, 0.01)),
         ({"config": "lm", "optimizer": "gossip_adamw"}, ("gossip_adamw", 0.99, 0.1)),
-        ({"task": "mine.py", "data": "rows.csv"}, ("adamw", 0.999, 0.01)),
+        ({"task": "mine.py", "data": "rows.csv"}, ("gossip_adamw", 0.999, 0.01)),
     ],
 )
 def test_adam_has_the_same_hyperparameters_whoever_names_it(keys, expected):

@@ -1,5 +1,6 @@
 """Properties of the way from settings to a run, over all keys. Each way is the oracle of the others."""
 
+import functools
 import json
 import pathlib
 import random
@@ -9,8 +10,8 @@ import pytest
 import yaml
 
 from crossover_jax.trainer import load_config
-from crossover_jax.trainer.configs.config import settings
-from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, KEYS, SHORT
+from crossover_jax.trainer.configs.config import basis, settings
+from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, KEYS, SHORT, key_in_effect
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS
 from crossover_jax.trainer.settings.checks import as_json
@@ -28,6 +29,7 @@ STARTS = [
     {"model": "resnet", "data": "photos"},
     {"model": "llama", "data": "chat.jsonl"},
     {"model": "llama", "data": "chat.jsonl", "lora": 4},
+    {"config": "decoder"},
 ]
 TEXTS = {
     "algorithm": list(ALGORITHMS),
@@ -51,15 +53,16 @@ def draw(key, rng):
     return rng.choice([*values, declared.default_value or values[0]])
 
 
-def case_for(key):
+def case_for(key, rng):
     """A command, which mostly chooses the group of `key`, and a value for that key."""
-    rng = random.Random(key)
     start = dict(rng.choice(STARTS[:3] if key in CHOOSE_THE_PRESET else STARTS))
     for reader in KEYS[key].read_by:
         if reader.cause in ("algorithm", "optimizer", "schedule.decay") and "." in key and rng.random() < 0.8:
             start[reader.cause] = key.split(".")[-2]
     other = rng.choice(["seed", "clip_norm", "schedule.learning_rate", "num_workers", "steps", "epochs"])
     start[other] = draw(other, rng)
+    if key == "dataset.data_dir" and "model" in start:
+        start["dataset.name"] = "files"
     return {name: value for name, value in start.items() if SHORT.get(name, name) != key}, draw(key, rng)
 
 
@@ -76,33 +79,44 @@ def store(config):
     pathlib.Path("origins.json").write_text(origins_text(config))
 
 
-@pytest.mark.parametrize("key", slow_except(list(DEFAULTS), *list(DEFAULTS)[::6]))
-def test_all_ways_to_give_a_value_agree_and_it_is_kept_refused_or_named(key):
-    start, value = case_for(key)
-    if key == "dataset.data_dir" and "model" in start:
-        start["dataset.name"] = "files"
+def outcome_of_all_ways(start, key, value):
     keys = start | {key: value}
     expected = outcome(lambda: parsed(*as_flags(keys)))
 
-    def assigned():
+    def assigned(name, assigned_value):
         config = load_config(**start)
-        config.update_from_flattened_dict({key: value})
+        config.update_from_flattened_dict({name: assigned_value})
+        return config
+
+    def assigned_as_dict():
+        config = load_config(**start)
+        group, *names = key.split(".")
+        config[group] = functools.reduce(lambda inner, name: {name: inner}, reversed(names), value)
         return config
 
     in_file = {"base" if name == "config" else name: each for name, each in keys.items()}
     pathlib.Path("keys.yaml").write_text(yaml.safe_dump(in_file))
     store(load_config(**start))
     assert outcome(lambda: load_config(**keys)) == expected
-    assert outcome(assigned) == expected
+    assert outcome(lambda: assigned(key, value)) == expected
+    assert outcome(assigned_as_dict) == expected
     assert outcome(lambda: load_config("keys.yaml")) == expected
     assert outcome(lambda: parsed("--config=config.json", *as_flags({key: value}))) == expected
-    if expected != REFUSED:
-        config = resolved(load_config(**keys))
-        group, _, name = key.partition(".")
-        is_shared = group in ADAMS and config.optimizer in ADAMS and name in ADAM_KEYS
-        assert config[f"{config.optimizer}.{name}" if is_shared else key] == value
-        is_read = is_shared or not KEYS[key].unmet_readers(expected) or config.task is not None
-        assert is_read or key in without_effect(config, {})
+    return expected
+
+
+@pytest.mark.parametrize("key", slow_except(list(DEFAULTS), *list(DEFAULTS)[::6]))
+def test_all_ways_to_give_a_value_agree_and_it_is_kept_or_named(key):
+    rng = random.Random(key)
+    for _ in range(30):  # a refusal must be the same on all ways too, but says nothing about the value
+        start, value = case_for(key, rng)
+        if (expected := outcome_of_all_ways(start, key, value)) != REFUSED:
+            break
+    assert expected != REFUSED
+    config = resolved(load_config(**start | {key: value}))
+    read_key = key_in_effect(key, config.optimizer)
+    assert config[read_key] == value
+    assert not KEYS[read_key].unmet_readers(expected) or config.task is not None or key in without_effect(config, {})
 
 
 @pytest.mark.parametrize("hosts", [1, 3])
@@ -169,11 +183,20 @@ RELEASED = [json.loads(line) for line in (ROOT / "tests/released/resolved_0.4.js
 def test_shipped_configs_and_documented_commands_resolve_as_in_version_0_4(case):
     defaults = json.loads((ROOT / "tests/released/trainer_0.4.json").read_text())["config"]
     command, *words = shlex.split(case["command"])
-    values = values_of(parsed(*words), hosts=case["hosts"], is_island=command == "island")
+    config = parsed(*words)
+    values = values_of(config, hosts=case["hosts"], is_island=command == "island")
     defaults["checkpoint.every"] = -1  # a new default: by time, where nobody has set a number of steps
     if values["dataset.name"] == "files":
         defaults["dataset.reader_version"] = 3
     if "--model=resnet" in words:  # pretrained
-        defaults["model.options.norm"] = "frozen"
+        new_defaults = {"model.options.norm": "frozen", "schedule.learning_rate": 1e-4}
+    elif basis(config).preset == "task":
+        new_defaults = {"schedule.learning_rate": 4e-3}
+        if values["num_workers"] > 1:
+            new_defaults |= {"optimizer": "gossip_adamw", "gossip_adamw.b2": 0.999, "gossip_adamw.weight_decay": 0.01}
+            new_defaults |= {key: defaults[key] for key in ("adamw.b2", "adamw.weight_decay")}
+    else:
+        new_defaults = {}
     new_keys = DEFAULTS.keys() - defaults.keys()
-    assert {key: value for key, value in values.items() if key not in new_keys} == defaults | case["changes"]
+    expected = defaults | case["changes"] | new_defaults
+    assert {key: value for key, value in values.items() if key not in new_keys} == expected
