@@ -10,7 +10,13 @@ DATA = Flag("--data", "PATH", "a folder of images, files of text, or hf://datase
 EVAL_DATA = Flag("--eval_data", "PATH", "held-out data (default: a part of --data)", is_rare=True)
 LORA = Flag("--lora", "RANK", "train LoRA adapters of this rank, not all weights")
 LINK = Flag("--link", "RATE", "a worker's bandwidth, as 100mbit or auto: chooses exchange and optimizer")
-ALGORITHM = Flag("--algorithm", "NAME|FILE:FUNCTION", "crossover, allreduce, sgp, ..., or your own", is_rare=True)
+ALGORITHM = Flag(
+    "--algorithm",
+    "NAME",
+    "crossover (default), allreduce, sgp, d_psgd (a ring), local_sgd, multi_gossip, outer, alone, ..., or your own as "
+    "FILE:FUNCTION",
+)
+OPTIMIZER = Flag("--optimizer", "NAME", "sgd, adamw, muon, lars, another of optax, or your own as FILE:FUNCTION")
 OF_TASKS = (TASK, MODEL, DATA, EVAL_DATA, LORA)
 CONFIG = Flag("--config", "NAME|FILE", "a shipped config (lm, imagenet, ...) or a .py, .yaml, .toml or .json")
 CONFIG_KEY = Flag("--config.KEY", "VALUE", "set one key of the config, as in --config.num_workers=4")
@@ -73,8 +79,9 @@ TRAIN = Command(
         *OF_TASKS,
         LINK,
         ALGORITHM,
+        OPTIMIZER,
         CONFIG,
-        CONFIG_KEY,
+        CONFIG_KEY._replace(help=f"{CONFIG_KEY.help}; also batch_size, epochs, steps, seed, schedule.learning_rate"),
         WORKDIR,
         *(flag._replace(is_rare=True) for flag in (RESUME_WORKERS, ALLOW_CONFIG_CHANGE, PROFILE, WANDB)),
         *OF_PROCESSES,
@@ -119,7 +126,7 @@ ISLAND = Command(
         NAME._replace(required=True),
         KEYS,
         PLAIN_TEXT,
-        *(flag._replace(is_rare=True) for flag in OF_TASKS),
+        *(flag._replace(is_rare=True) for flag in (*OF_TASKS, OPTIMIZER)),
         CONFIG,
         CONFIG_KEY,
         WORKDIR._replace(help="folder or gs:// URL of this island alone (default: runs/island-NAME)"),
@@ -170,7 +177,7 @@ PREFLIGHT = Command(
     Exit code 0: it compiles and fits; 2: it does not fit; 1: anything else.""",
     (
         *(flag._replace(is_rare=True) for flag in OF_TASKS),
-        ALGORITHM,
+        *(flag._replace(is_rare=True) for flag in (ALGORITHM, OPTIMIZER)),
         CONFIG,
         CONFIG_KEY,
         PLATFORM,

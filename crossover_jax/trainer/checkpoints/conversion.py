@@ -31,9 +31,8 @@ class Conversion:
 
     def __init__(self, was: Mapping[str, Any], config: ConfigDict, program: Program, workers: Mesh | int):
         earlier = config.copy_and_resolve_references()
-        earlier.update_from_flattened_dict(
-            {key.name: was[key.name] for key in (*OPTIMIZERS, *ALGORITHMS) if key.name in DEFAULTS}
-        )
+        names = [key.name for key in (*OPTIMIZERS, *ALGORITHMS) if key.name in DEFAULTS]
+        earlier.update_from_flattened_dict({name: was[name] for name in names if was[name] != config[name]})
         self.earlier_program = program_of(earlier, program.task, workers, num_steps=1)
         self._algorithm = program.algorithm
         self._num_workers = was["num_workers"]

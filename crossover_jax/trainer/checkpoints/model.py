@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import jax
 import ml_collections
+import optax
 
 import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, data, processes, user_code
@@ -74,9 +75,14 @@ def stored_models(
     if record.get("model", {}).get("is_params") or "clock" in record:
         return StoredModels(leaves, num_workers, shapes)
     announce_import(config.algorithm, "algorithm")
-    algorithm = make_algorithm(config, make_optimizer(config, 1), shapes.params, task=task)
-    shapes = shapes._replace(algorithm=jax.eval_shape(algorithm.init, shapes.params))
     is_built_in = not user_code.is_user_code(config.algorithm)
+    if is_built_in and user_code.is_user_code(config.optimizer):
+        optimizer = optax.identity()  # the `model` of ours reads nothing of its state, so the user's code can stay away
+    else:
+        announce_import(config.optimizer, "optimizer")
+        optimizer = make_optimizer(config, 1)
+    algorithm = make_algorithm(config, optimizer, shapes.params, task=task)
+    shapes = shapes._replace(algorithm=jax.eval_shape(algorithm.init, shapes.params))
     if not is_built_in and task is not None:
         require_leaves(record, cj.abstract_copies(shapes, num_workers))
     return StoredModels(leaves, num_workers, shapes, algorithm, is_built_in=is_built_in)

@@ -27,7 +27,7 @@ def config_from(
     """The config of the run, with undivided batches in BatchNorm: evaluation does not need the division.
 
     `base` and `data_dir` say where the model that it began from and its data are now. With `no_user_code`, the
-    config cannot import the run's own task or algorithm.
+    config cannot import the run's own task, algorithm or optimizer.
 
     >>> config = config_from({"config": {"seed": 3, "model.options.bn_groups": 8, "data": "mnist"}})
     >>> config.seed, config.model.options.bn_groups
@@ -46,7 +46,7 @@ def config_from(
         if os.fspath(base) != config.model.name:
             config.model.revision = None
         config.model.name = os.fspath(base)
-    for key in ("task", "algorithm"):
+    for key in ("task", "algorithm", "optimizer"):
         if no_user_code and user_code.needs_import(config[key]):
             processes.say(f"--no_user_code: going by the run's config, without its {key} {one_line(config[key])}")
             config[key] = f"{user_code.FORBIDDEN}{config[key]}>"
@@ -177,6 +177,7 @@ def _find_files(config: ml_collections.ConfigDict, directory: str) -> None:
     if config.task is not None and is_available(config.task):
         source, function = user_code.split(config.task)
         config.task = f"{located(source)}:{function}"
-    if user_code.is_user_code(config.algorithm) and is_available(config.algorithm):
-        source, function = user_code.split(config.algorithm, "algorithm")
-        config.algorithm = f"{located(source)}:{function}"
+    for key in ("algorithm", "optimizer"):
+        if user_code.is_user_code(config[key]) and is_available(config[key]):
+            source, function = user_code.split(config[key], key)
+            config[key] = f"{located(source)}:{function}"

@@ -11,6 +11,7 @@ from crossover_jax.islands.transport import Transport
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.cli import flags, island_flags
+from crossover_jax.trainer.cli.folders import missing_folders, removed_if_refused
 from crossover_jax.trainer.hooks import StepHook
 from crossover_jax.trainer.island import train
 from crossover_jax.trainer.islands.settings import Settings, settings_from
@@ -63,15 +64,16 @@ def main(
         if workdir is None:
             workdir = pathlib.Path("runs") / f"island-{settings.name}"
             processes.say(f"island {settings.name} is in {workdir}; the same command resumes it")
-        train(
-            flags.CONFIG.value,
-            workdir,
-            settings,
-            resume=Resume(allow=flags.ALLOW_CONFIG_CHANGE.value),
-            profile=flags.PROFILE.value,
-            wandb=flags.WANDB.value,
-            on_step=on_step,
-        )
+        with removed_if_refused(missing_folders(workdir)):
+            train(
+                flags.CONFIG.value,
+                workdir,
+                settings,
+                resume=Resume(allow=flags.ALLOW_CONFIG_CHANGE.value),
+                profile=flags.PROFILE.value,
+                wandb=flags.WANDB.value,
+                on_step=on_step,
+            )
 
 
 if __name__ == "__main__":

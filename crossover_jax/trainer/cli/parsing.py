@@ -10,11 +10,12 @@ from ml_collections import config_flags
 
 from crossover_jax.deprecated import config_flags as old_flags
 from crossover_jax.deprecated import config_keys as old_keys
+from crossover_jax.trainer.configs.hints import key_advice
 from crossover_jax.trainer.configs.keys import DEFAULTS, SHORT
 from crossover_jax.trainer.configs.values import Word, spelled_out
 from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.settings import loading
-from crossover_jax.trainer.settings.loading import DEFAULT_CONFIG, SHIPPED, Overrides, key_advice
+from crossover_jax.trainer.settings.loading import DEFAULT_CONFIG, SHIPPED, Overrides
 
 CONFIG = config_flags.DEFINE_config_file(
     "config", None, f"A Python, YAML, TOML or JSON file, or one of {', '.join(SHIPPED)}; default {DEFAULT_CONFIG.stem}."

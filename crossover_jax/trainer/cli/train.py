@@ -11,9 +11,11 @@ from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.checkpoints import NotSaved
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.cli import flags, parsing
+from crossover_jax.trainer.cli.folders import missing_folders, removed_if_refused
 from crossover_jax.trainer.hooks import StepHook
 from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.run import as_command
+from crossover_jax.trainer.settings.checks import check_values
 from crossover_jax.trainer.train import train
 
 
@@ -44,18 +46,23 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
     with as_command(passing_code=processes.PREEMPTED if can_resume else 128 + signal.SIGTERM):
         flags.join_processes()
         workdir = flags.WORKDIR.value
+        new_folders = missing_folders(pathlib.Path("runs") if workdir is None else workdir)
+        if workdir is None or new_folders:  # a stored run may keep a value that is refused today
+            check_values(config)
         if workdir is None:
             tasks.require_outside_data(config, "runs")
             workdir = new_workdir(parsing.config_name())
+            new_folders.insert(0, workdir)
         try:
-            train(
-                config,
-                workdir,
-                resume=Resume(flags.RESUME_WORKERS.value, flags.ALLOW_CONFIG_CHANGE.value),
-                profile=flags.PROFILE.value,
-                wandb=flags.WANDB.value,
-                on_step=on_step,
-            )
+            with removed_if_refused(new_folders):
+                train(
+                    config,
+                    workdir,
+                    resume=Resume(flags.RESUME_WORKERS.value, flags.ALLOW_CONFIG_CHANGE.value),
+                    profile=flags.PROFILE.value,
+                    wandb=flags.WANDB.value,
+                    on_step=on_step,
+                )
         except (processes.Preempted, NotSaved) as error:
             if flags.WORKDIR.value is None:  # the same command alone would name a new folder
                 command = f"the same command with --workdir={for_shell(workdir)}"

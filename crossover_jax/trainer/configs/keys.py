@@ -250,10 +250,11 @@ MODEL = [
     ),
 ]
 
+DECAYS = ("cosine", "polynomial", "constant")
 SCHEDULE = [
     Key("schedule.learning_rate", 0.1, "the peak", FACTOR),
     Key("schedule.warmup", 0.1, "fraction of all steps", FRACTION),
-    Key("schedule.decay", "cosine", "after the warm-up", one_of("cosine", "polynomial")),
+    Key("schedule.decay", "cosine", "after the warm-up", one_of(*DECAYS)),
     *group("schedule.decay", "schedule.cosine", Key("end", 0.0, "fraction of the peak", FRACTION)),
     *group(
         "schedule.decay",
@@ -274,7 +275,8 @@ _B2 = Key("b2", 0.95, "decay of Adam's second moment", BELOW_1)
 _SHARED_B2 = Key("b2", 0.99, "the same; unless you set it, a new run takes `adamw.b2`", BELOW_1)
 
 OPTIMIZERS = [
-    Key("optimizer", "sgd", "or lars, adamw, gossip_adamw, oracle_adamw, muon", scope="terms"),
+    Key("optimizer", "sgd", "--optimizer: a group below, another of optax such as lion, FILE:FUNCTION", scope="terms"),
+    Key("optimizer_options", {}, "keyword arguments of optax's or your own: --config.optimizer_options.b1=0.95"),
     Key("clip_norm", float, "maximum gradient norm of a worker (allreduce: of the average); None: off", POSITIVE),
     Key(
         "relative_steps",
@@ -422,6 +424,7 @@ SHORT = {
     "lora": "lora.rank",
     "link": "link",
     "algorithm": "algorithm",
+    "optimizer": "optimizer",
 }
 
 

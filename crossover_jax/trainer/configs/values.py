@@ -45,7 +45,7 @@ def typed(key: str, value: Any, own_type: type = object) -> Any:
     """
     if value is None:
         return None
-    if key in ("task", "algorithm") and not isinstance(value, str):
+    if key in ("task", "algorithm", "optimizer") and not isinstance(value, str):
         return user_code.name_for(value, key)
     if key in DEFAULTS:
         return _converted(key, value, KEYS[key].value_type)

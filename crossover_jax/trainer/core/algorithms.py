@@ -14,7 +14,8 @@ from crossover_jax import topology
 from crossover_jax.trainer import models, user_code
 from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
 from crossover_jax.trainer.core import others
-from crossover_jax.trainer.core.definitions import AlgorithmDefinition, Keys, user_algorithm
+from crossover_jax.trainer.core.definitions import AlgorithmDefinition, Keys, load_function, user_algorithm
+from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import count_parameters
 
@@ -51,6 +52,25 @@ def algorithm_definition(config: ml_collections.ConfigDict) -> AlgorithmDefiniti
         return user_algorithm(name)
     entry = ALGORITHMS[name]  # a program may have put a bare function there
     return entry if isinstance(entry, AlgorithmDefinition) else AlgorithmDefinition(entry, acts_alone=True, cycle=None)
+
+
+def check_user_algorithm(config: ml_collections.ConfigDict) -> None:
+    """Raise `ValueError` for settings that only a user's algorithm may have, or that it cannot have."""
+    options = config.algorithm_options.to_dict()
+    if user_code.is_user_code(config.algorithm):
+        if config.link is not None:
+            raise ValueError(
+                f"`--link` must be left out beside --algorithm={config.algorithm}, got {config.link}: it would choose "
+                "another algorithm."
+            )
+        load_function(config["algorithm"], options)
+    elif options:
+        raise ValueError(
+            f"`config.algorithm_options` must be empty for {config.algorithm}, got {', '.join(options)}: they are "
+            f"for --algorithm=FILE:FUNCTION; ours have groups of their own, as in --config.crossover.wire."
+        )
+    elif config.optimizer == NO_OPTIMIZER:
+        raise ValueError(f"`config.optimizer` must name one for {config.algorithm}, got 'none': pass --optimizer=sgd.")
 
 
 def narrow_wire(config: ml_collections.ConfigDict) -> str | None:

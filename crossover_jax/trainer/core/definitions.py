@@ -45,7 +45,7 @@ class OptimizerDefinition:
     """How an optimizer is built, and where it can run. `configs/keys.py` declares its keys.
 
     Attributes:
-      build: `build(learning_rate, **keys)`. It gets `num_workers` too, if it has an argument of that name.
+      build: `build(learning_rate, **keys)`, or `build(learning_rate, num_workers, **keys)`.
       needs_schedule: whether `build` also takes `scheduled`, which makes the run's schedule for any peak.
       divisor: what it divides gradients by, for which an island's weight makes up. None: an island cannot run it.
       with_gossip: the optimizer that suits better where workers gossip at every step.
@@ -116,3 +116,61 @@ def _asked_for(function: Callable[..., Any]) -> list[str]:
     if "specs" in parameters or any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         names.append("specs")
     return names
+
+
+def optax_optimizers() -> dict[str, Callable[..., optax.GradientTransformation]]:
+    """The optimizers of `optax` and `optax.contrib`: their functions that take the learning rate first.
+
+    Schedule-free ones are left out, because the parameters that they train are not those to evaluate.
+
+    >>> "lion" in optax_optimizers(), "scale_by_learning_rate" in optax_optimizers()
+    (True, False)
+    """
+    functions = inspect.getmembers(optax.contrib, inspect.isfunction) + inspect.getmembers(optax, inspect.isfunction)
+    return {
+        name: function
+        for name, function in functions
+        if list(inspect.signature(function).parameters)[:1] == ["learning_rate"]
+        and not name.startswith(("_", "scale_by_", "schedule_free"))
+    }
+
+
+def foreign_optimizer(name: str) -> OptimizerDefinition:
+    """The record of an optimizer of optax, or of the user's function. Nothing is loaded until it is built."""
+
+    def build(learning_rate: Any, num_workers: int, /, **options: Any) -> optax.GradientTransformation:
+        function, offered = load_optimizer(name, options)
+        with user_code.located(f"the optimizer {name}"):
+            optimizer = function(learning_rate, **dict.fromkeys(offered, num_workers), **options)
+        if not isinstance(optimizer, optax.GradientTransformation | optax.MultiSteps):
+            raise ValueError(
+                f"the optimizer {name} must return an `optax.GradientTransformation`, got {type(optimizer).__name__}: "
+                "return one such as `optax.lion(learning_rate)`."
+            )
+        return optax.GradientTransformation(
+            user_code.locating(f"`init` of the optimizer {name}", optimizer.init),
+            user_code.locating(f"`update` of the optimizer {name}", optimizer.update),
+        )
+
+    return OptimizerDefinition(build)
+
+
+def load_optimizer(name: str, options: Keys) -> tuple[Callable[..., Any], list[str]]:
+    """The function, and what it asks for besides `options`. Raises `ValueError` unless it can be called with these."""
+    function = user_code.load(name, "optimizer") if user_code.is_user_code(name) else optax_optimizers()[name]
+    if not callable(function):
+        raise ValueError(
+            f"`optimizer` must be a function of the learning rate, got a {type(function).__name__}, which would ignore "
+            "`config.schedule`: pass `optax.lion`, or `lambda learning_rate: ...`."
+        )
+    signature = inspect.signature(function)
+    offered = ["num_workers"] if "num_workers" in signature.parameters else []
+    try:
+        signature.bind("learning_rate", **dict.fromkeys(offered), **options)
+    except TypeError as error:
+        taken = [argument for argument in list(signature.parameters)[1:] if argument not in offered]
+        raise ValueError(
+            f"the optimizer {name} must take the learning rate, and by name all of `config.optimizer_options` "
+            f"({error}): its options are {', '.join(taken) or 'none'}, and the rate is --config.schedule.learning_rate."
+        ) from None
+    return function, offered

@@ -13,17 +13,19 @@ from jax import lax
 
 import crossover_jax as cj
 from crossover_jax._base.promotion import with_standard_promotion
-from crossover_jax.trainer.core.definitions import OptimizerDefinition
+from crossover_jax.trainer import user_code
+from crossover_jax.trainer.core.definitions import OptimizerDefinition, foreign_optimizer, load_optimizer
 from crossover_jax.trainer.models import HEAD
 
 PyTree = Any
+NO_OPTIMIZER = "none"  # what a run records whose algorithm has an optimizer of its own
 ScalarOrSchedule = float | jax.Array | optax.Schedule
 
 
 def make_optimizer(
     config: ml_collections.ConfigDict, num_steps: int, learning_rate: jax.Array | None = None
 ) -> optax.GradientTransformation:
-    """The optimizer that `config.optimizer` names, with its own keys; weight decay applies to `matrices` only.
+    """The optimizer that `config.optimizer` names, with its keys. Ours decay the weights of `matrices` only.
 
     First, a gradient whose norm over all leaves exceeds `config.clip_norm` is scaled down to it. This applies to each
     worker's own gradient, but to the average if the algorithm averages gradients ("allreduce"). At the same limit,
@@ -32,7 +34,9 @@ def make_optimizer(
     The peak learning rate is `config.schedule.learning_rate`, or `learning_rate`, which may be traced.
     """
     scheduled = partial(make_schedule, config.schedule, num_steps)
-    if learning_rate is None:
+    if config.optimizer not in OPTIMIZERS and _is_constant(config.schedule):  # some of optax's take only a number
+        rate = config.schedule.learning_rate if learning_rate is None else learning_rate
+    elif learning_rate is None:
         rate = learning_rate_schedule(config, num_steps)
     else:
         shape = scheduled(1.0)
@@ -57,13 +61,42 @@ def optimizer_at(config: ml_collections.ConfigDict, rate: ScalarOrSchedule) -> o
 
 
 def optimizer_definition(config: ml_collections.ConfigDict) -> OptimizerDefinition:
-    """The record of the chosen optimizer."""
-    return OPTIMIZERS[config.optimizer]
+    """The record of the chosen optimizer: ours, optax's or the user's."""
+    name = config["optimizer"]
+    if name == NO_OPTIMIZER:
+        return OptimizerDefinition(lambda rate, num_workers: optax.identity())
+    return OPTIMIZERS.get(name) or foreign_optimizer(name)
+
+
+def check_foreign_optimizer(config: ml_collections.ConfigDict) -> None:
+    """Raise `ValueError` for options that the optimizer does not take, and for one of optax that cannot run here."""
+    name = config["optimizer"]
+    options = config.optimizer_options.to_dict()
+    if name in (*OPTIMIZERS, NO_OPTIMIZER):
+        if options:
+            raise ValueError(
+                f"`config.optimizer_options` must be empty for {name}, got {', '.join(options)}: ours have groups of "
+                "their own, as in --config.adamw.b2. --optimizer=optax:adamw takes all options of optax's."
+            )
+        return
+    function, _ = load_optimizer(name, options)
+    if user_code.is_user_code(name):
+        return
+    parameters = inspect.signature(function).parameters
+    if "Callable" not in str(parameters["learning_rate"].annotation) and not _is_constant(config.schedule):
+        raise ValueError(
+            f"`config.schedule` must be constant for {name}, which takes no schedule, got {config.schedule.decay} with "
+            f"a warm-up of {config.schedule.warmup}: pass --config.schedule.decay=constant --config.schedule.warmup=0."
+        )
+
+
+def _is_constant(schedule: ml_collections.ConfigDict) -> bool:
+    return schedule.decay == "constant" and schedule.warmup == 0
 
 
 def optimizer_for_allreduce(name: str) -> str:
     """The optimizer `name`, or the one that replaces it where it would see the average gradient."""
-    return OPTIMIZERS[name].with_allreduce or name
+    return (OPTIMIZERS[name].with_allreduce if name in OPTIMIZERS else None) or name
 
 
 def learning_rate_schedule(config: ml_collections.ConfigDict, num_steps: int) -> optax.Schedule:
@@ -72,16 +105,15 @@ def learning_rate_schedule(config: ml_collections.ConfigDict, num_steps: int) ->
 
 
 def _chain(
-    config: ml_collections.ConfigDict, rate: Callable, scheduled: Callable[[float], optax.Schedule] | None
+    config: ml_collections.ConfigDict, rate: ScalarOrSchedule, scheduled: Callable[[float], optax.Schedule] | None
 ) -> optax.GradientTransformation:
     clip = [] if config.clip_norm is None else [optax.clip_by_global_norm(config.clip_norm)]
     definition = optimizer_definition(config)
-    keys = dict(config[config.optimizer])
+    keys = dict(config[config.optimizer]) if config.optimizer in OPTIMIZERS else config.optimizer_options.to_dict()
     if definition.needs_schedule:
         keys["scheduled"] = scheduled
-    if "num_workers" in inspect.signature(definition.build).parameters:
-        keys["num_workers"] = config.num_workers
-    optimizer = definition.build(rate, **keys)
+    num_workers = [config.num_workers] if "num_workers" in inspect.signature(definition.build).parameters else []
+    optimizer = definition.build(rate, *num_workers, **keys)
     if config.relative_steps:
         optimizer = _with_relative_steps(optimizer, config.step_factor)
     return with_standard_promotion(optax.chain(*clip, optimizer, cj.track_finite()))
@@ -100,7 +132,7 @@ def _with_relative_steps(optimizer: optax.GradientTransformation, factor: float)
 
 
 def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float) -> optax.Schedule:
-    """Linear warm-up to `peak`, then a cosine to `cosine.end` of it, or (1 - t) to the power of `polynomial.power`.
+    """Linear warm-up to `peak`, then a constant, a cosine to `cosine.end` of it, or (1 - t) ** `polynomial.power`.
 
     `config` is `config.schedule`. The first of w warm-up steps uses 1 / (w + 1) of the peak. A polynomial decay ends at
     `polynomial.end` of the peak. `warmup` and `polynomial.tail`, the time at that end, are fractions of all steps.
@@ -116,8 +148,10 @@ def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float
     if config.decay == "cosine":
         end = config.cosine.end * peak
         return optax.schedules.warmup_cosine_decay_schedule(peak / (warmup + 1), peak, warmup, last, end)
-    own = config.polynomial
     rise = optax.schedules.linear_schedule(peak / (warmup + 1), peak, warmup)
+    if config.decay == "constant":
+        return rise
+    own = config.polynomial
     until = max(last - round(own.tail * num_steps), warmup + 1)
 
     def fall(count):
@@ -245,4 +279,3 @@ OPTIMIZERS: dict[str, OptimizerDefinition] = {
     "oracle_adamw": OptimizerDefinition(_oracle_adamw),  # it needs the gradients of all workers
     "muon": OptimizerDefinition(_muon, divisor="norm", own_leaves=matrices_of_layers),
 }
-DECAYS = ("cosine", "polynomial")

@@ -28,13 +28,20 @@ from crossover_jax.trainer.configs.config import (
     settings,
 )
 from crossover_jax.trainer.configs.declaration import ABSENT, Reader
-from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, key_in_effect, keys_with
-from crossover_jax.trainer.core.algorithms import ALGORITHMS
-from crossover_jax.trainer.core.definitions import load_function
+from crossover_jax.trainer.configs.hints import GUESSES
+from crossover_jax.trainer.configs.keys import DECAYS, DEFAULTS, KEYS, key_in_effect, keys_with
+from crossover_jax.trainer.core.algorithms import ALGORITHMS, check_user_algorithm
+from crossover_jax.trainer.core.definitions import optax_optimizers
 from crossover_jax.trainer.core.exchange_bytes import traced_update
-from crossover_jax.trainer.core.optimizers import DECAYS, OPTIMIZERS, optimizer_definition
+from crossover_jax.trainer.core.optimizers import (
+    NO_OPTIMIZER,
+    OPTIMIZERS,
+    check_foreign_optimizer,
+    optimizer_definition,
+)
 
 CHOICES = {"algorithm": ALGORITHMS, "optimizer": OPTIMIZERS, "schedule.decay": DECAYS}  # keys that choose a group
+NEVER_OF_TASK = ("dataset.augment", "dataset.num_threads", "algorithm_options.", "optimizer_options.")
 UNRECORDED = {name: key.unrecorded for name, key in KEYS.items() if key.unrecorded is not ABSENT}
 
 
@@ -77,7 +84,7 @@ def config_of(recorded: dict[str, Any]) -> ml_collections.ConfigDict:
     >>> config.seed, config.model.options.hidden, config.num_workers
     (3, [32], 8)
     """
-    nested: dict[str, Any] = {"model": {"options": {}}, "algorithm_options": {}}  # empty groups are not recorded
+    nested: dict[str, Any] = {"model": {"options": {}}, "algorithm_options": {}, "optimizer_options": {}}  # if empty
     for name, value in completed(recorded).items():
         *folders, key = name.split(".")
         reduce(lambda folder, name: folder.setdefault(name, {}), folders, nested)[key] = value
@@ -141,7 +148,8 @@ def check_settings(config: ml_collections.ConfigDict) -> None:
     _refuse_unread(config)
     if _is_builtin(config):  # other tasks check their own options
         _check_options(config)
-    _check_user_algorithm(config)
+    check_user_algorithm(config)
+    check_foreign_optimizer(config)
 
 
 def check_values(config: ml_collections.ConfigDict) -> None:
@@ -158,9 +166,10 @@ def check_values(config: ml_collections.ConfigDict) -> None:
             require_known(f"config.{name}", value, key.check.choices)
         none = "None or " if key.is_optional and key.if_none != "chosen" else ""
         raise ValueError(f"`config.{name}` must be {none}{key.check.requirement}, got {value!r}.")
-    for name in ("algorithm", "optimizer"):
-        if name == "optimizer" or not user_code.is_user_code(config[name]):
-            require_known(f"config.{name}", config[name], CHOICES[name])
+    if not user_code.is_user_code(config.algorithm):
+        require_known("config.algorithm", config.algorithm, [*ALGORITHMS, "FILE:FUNCTION"])
+    if config.optimizer not in (*OPTIMIZERS, NO_OPTIMIZER) and not user_code.is_user_code(config.optimizer):
+        require_known("config.optimizer", config.optimizer, [*OPTIMIZERS | optax_optimizers(), "FILE:FUNCTION"])
 
 
 def unread_keys(config: ml_collections.ConfigDict, **facts: bool) -> Iterator[tuple[str, Reader]]:
@@ -193,25 +202,9 @@ def _refuse_unread(config: ml_collections.ConfigDict) -> None:
 
 def is_left_to_task(config: ml_collections.ConfigDict, key: str) -> bool:
     """Whether only the user's task can give `key` a meaning."""
-    if config.task is None or key in ("dataset.augment", "dataset.num_threads") or key.startswith("algorithm_options."):
+    if config.task is None or key.startswith(NEVER_OF_TASK):
         return False
     return key.startswith(("dataset.", "model.", "lora.", "label_smoothing")) or key not in KEYS
-
-
-def _check_user_algorithm(config: ml_collections.ConfigDict) -> None:
-    if not user_code.is_user_code(config.algorithm):
-        if options := list(config.get("algorithm_options") or ()):
-            raise ValueError(
-                f"`config.algorithm_options` must be empty for {config.algorithm}, got {', '.join(options)}: they are "
-                f"for --algorithm=FILE:FUNCTION; ours have groups of their own, as in --config.crossover.wire."
-            )
-        return
-    if config.link is not None:
-        raise ValueError(
-            f"`--link` must be left out beside --algorithm={config.algorithm}, got {config.link}: it would choose "
-            "another algorithm."
-        )
-    load_function(config["algorithm"], config.algorithm_options.to_dict())
 
 
 def _is_builtin(config: ml_collections.ConfigDict) -> bool:
@@ -222,7 +215,7 @@ def require_known(key: str, name: str, names: Iterable[str]) -> None:
     """Raise `ValueError` with a suggestion if `name`, the value of `key`, is not one of `names`."""
     names = list(names)
     if name not in names:
-        near = difflib.get_close_matches(str(name), names, n=1)
+        near = [GUESSES[name]] if GUESSES.get(name) in names else difflib.get_close_matches(str(name), names, n=1)
         hint = f", did you mean {near[0]!r}?" if near else "."
         raise ValueError(f"`{key}` must be one of {', '.join(names)}, got {name!r}{hint}")
 

@@ -1,5 +1,6 @@
 """Says at the start of a run what became of its settings: which have no effect, and which the trainer has changed."""
 
+import importlib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
@@ -7,7 +8,7 @@ import jax
 from ml_collections import ConfigDict
 
 from crossover_jax.costs import plan
-from crossover_jax.trainer import models, processes, tasks
+from crossover_jax.trainer import configs, models, processes, tasks
 from crossover_jax.trainer.configs.config import basis, given_values, is_given, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS, OPTION_GROUPS, key_in_effect
@@ -145,6 +146,13 @@ def _choices(config: ConfigDict) -> Iterator[str]:
             f"recipe: relative_steps=True, step_factor={config.step_factor:g}: a step moves the head by up to "
             f"{config.step_factor * config.schedule.learning_rate:g}, other layers by that part of their size{frozen}"
         )
+    rate = "schedule.learning_rate"
+    if is_given(config, "optimizer") and settings(config)[rate].origin in ("default", "preset"):
+        tuned = (
+            importlib.import_module(f"{configs.__name__}.{basis(config).preset or 'default'}").get_config().optimizer
+        )
+        if key_in_effect(f"{tuned}.b1", config.optimizer) != f"{config.optimizer}.b1":
+            yield f"note: the learning rate {config[rate]:g} is meant for {tuned}; --config.{rate} sets another"
     plain = optimizer_definition(config).with_allreduce
     if plain is not None and settings(config)["optimizer"].origin == "chosen" and config.link is None:
         yield (

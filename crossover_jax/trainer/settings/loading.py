@@ -1,6 +1,5 @@
 """Makes a config of a shipped name or a file, and of the keys that change it: for the command and for Python."""
 
-import difflib
 import importlib
 import os
 import pathlib
@@ -29,6 +28,7 @@ from crossover_jax.trainer.configs.config import (
     setting,
 )
 from crossover_jax.trainer.configs.declaration import ABSENT
+from crossover_jax.trainer.configs.hints import key_advice
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
 from crossover_jax.trainer.configs.values import spelled_out, typed
 from crossover_jax.trainer.files.workdir import CONFIG, ORIGINS
@@ -78,7 +78,8 @@ def load_config(
       lora: the rank of adapters. None: all weights are trained.
       link: a worker's bandwidth, such as "100mbit" or "auto", from which `train` chooses the exchange.
       algorithm: one of ours by its name, a function that returns a `crossover_jax.Algorithm`, or "FILE:FUNCTION".
-      **keys: any other keys. Those of a group go into a dict, or have dotted names: `**{"lora.alpha": 32}`.
+      **keys: any other keys, such as `optimizer`, which may be a function too. Those of a group go into a dict,
+        or have dotted names: `**{"lora.alpha": 32}`.
 
     Returns:
       A locked `ConfigDict`, whose values can still be changed. `train` checks them, and chooses what is left open.
@@ -258,9 +259,7 @@ def _set(config: ml_collections.ConfigDict, key: str, value: Any) -> None:
         group is ABSENT or isinstance(group, ml_collections.ConfigDict)
     )
     if present is ABSENT and not is_option:
-        near = difflib.get_close_matches(key, flat_settings(config), n=1)
-        advice = key_advice(name) or (f"; did you mean {near[0]}?" if near else "")
-        raise ValueError(f"unknown key in --config: {key}{advice}")
+        raise ValueError(f"unknown key in --config: {key}{key_advice(key, flat_settings(config))}")
     value = typed(key, value, object if present is ABSENT else group.get_type(name))
     if value is None and key in DEFAULTS and key not in MAY_BE_NONE:
         raise ValueError(f"`config.{key}` must have a value, got None.")
@@ -272,14 +271,3 @@ def _set(config: ml_collections.ConfigDict, key: str, value: Any) -> None:
         put(config, key, Setting(value))
     except TypeError as error:  # of a key that the user's file has added
         raise ValueError(f"`config.{key}` must keep its type, got {value!r}: {error}") from None
-
-
-def key_advice(word: str) -> str:
-    """Which keys of the config have this name, for who has left out their group.
-
-    >>> key_advice("label_smoothing"), key_advice("data_dir"), key_advice("nonsense")
-    ('; write --config.label_smoothing', '; write --config.dataset.data_dir', '')
-    """
-    word = word.rpartition(".")[2]
-    found = [f"--config.{key}" for key in sorted(DEFAULTS) if key.rpartition(".")[2] == word]
-    return f"; write {' or '.join(found)}" if found else ""

@@ -8,6 +8,7 @@ from ml_collections import ConfigDict
 from crossover_jax.deprecated.config_keys import todays_keys
 from crossover_jax.trainer.configs.config import Setting, choose, is_given, is_open, put, set_basis, setting
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
+from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
 from crossover_jax.trainer.settings.checks import completed, device_counts
 from crossover_jax.trainer.user_code import ObjectName, without_arguments
 
@@ -42,6 +43,8 @@ def kept_settings(
     if resizes or record["provenance"].get("devices of each process", device_counts()) != device_counts():
         chosen_anew.update(keys_with(is_layout=True))
     values = completed(record["config"].get("given", record["config"]))
+    if values["optimizer"] == NO_OPTIMIZER:  # which only tracing the algorithm can confirm
+        chosen_anew.add("optimizer")
     return Recorded(values, record.get("given_values"), chosen_anew)
 
 

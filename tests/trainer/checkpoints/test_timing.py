@@ -48,7 +48,7 @@ def test_slow_saves_of_best_models_are_left_out_and_named(keys, expected, tmp_pa
     finish = checkpoints.Checkpoints._finish
     monkeypatch.setattr(checkpoints.Checkpoints, "_finish", lambda *args: finish(*args)._replace(seconds=40.0))
     monkeypatch.setattr(loop, "SaveTimer", functools.partial(SaveTimer, now=lambda: 0.0))
-    _, rows = train(tmp_path / "run", overshooting_task(), epochs=12.0, checkpoint__keep=20, **keys)
+    _, rows = train(tmp_path / "run", overshooting_task(), epochs=12.0, eval_every=1.0, checkpoint__keep=20, **keys)
     best = min(rows, key=lambda row: row["eval/mean/loss"])["step"]
     assert checkpoints.steps(tmp_path / "run") == (expected or [*range(0, best + 1, 2), 24])
     assert (f"step {best} was not saved" in capsys.readouterr().out) == bool(expected)

@@ -1,0 +1,45 @@
+"""Removes the new folder of a command that is refused before its run begins."""
+
+import contextlib
+import fcntl
+import os
+import pathlib
+import shutil
+from collections.abc import Iterator
+
+import jax
+
+from crossover_jax.trainer.files.paths import is_bucket, run_path
+from crossover_jax.trainer.files.storage import LOCK
+from crossover_jax.trainer.files.workdir import CONFIG
+from crossover_jax.trainer.run import MISTAKES
+
+
+def missing_folders(workdir: str | os.PathLike) -> list[pathlib.Path]:
+    """The folder and those above it that a run would create, from the inside out. Empty for a bucket."""
+    if is_bucket(run_path("workdir", workdir)):
+        return []
+    path = pathlib.Path(workdir)
+    return [folder for folder in (path, *path.parents) if not os.path.lexists(folder)]
+
+
+@contextlib.contextmanager
+def removed_if_refused(new_folders: list[pathlib.Path]) -> Iterator[None]:
+    """After a mistake, remove the `missing_folders` of a run. Several processes keep it: their logs tell who failed."""
+    try:
+        yield
+    except MISTAKES:
+        if new_folders and jax.process_count() == 1:
+            with contextlib.suppress(OSError):  # another run has taken the folder, or one above it
+                _remove(*new_folders)
+        raise
+
+
+def _remove(workdir: pathlib.Path, *parents: pathlib.Path) -> None:
+    with open(workdir / LOCK, "a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if (workdir / CONFIG).exists():  # the run has begun
+            return
+        shutil.rmtree(workdir)
+    for folder in parents:
+        folder.rmdir()

@@ -1,0 +1,32 @@
+"""Finds out whether a user's algorithm trains with the config's optimizer, or has put another in its place."""
+
+from functools import partial
+from typing import Any
+
+import jax
+from ml_collections import ConfigDict
+
+from crossover_jax.trainer.core.algorithms import make_algorithm
+from crossover_jax.trainer.core.exchange_bytes import traced_update
+from crossover_jax.trainer.core.optimizers import make_optimizer
+from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.tasks.variables import first_variables
+
+
+def calls_optimizer(config: ConfigDict, task: Task) -> bool:
+    """Whether the algorithm's `update` calls that of the optimizer while it is traced. True if it cannot be traced."""
+    optimizer = make_optimizer(config, num_steps=1)
+    is_called = False
+
+    def update(*args: Any, **kwargs: Any) -> Any:
+        nonlocal is_called
+        is_called = True
+        return optimizer.update(*args, **kwargs)
+
+    params = jax.eval_shape(partial(first_variables, task, config.seed)).params
+    try:
+        algorithm = make_algorithm(config, optimizer._replace(update=update), params, task=task)
+        traced_update(algorithm, params, config.num_workers)
+    except ValueError:  # it may need the specs of a mesh; any other mistake shows again when the step is built
+        return True
+    return is_called
