@@ -304,7 +304,21 @@ OPTIMIZERS = [
     *group("optimizer", "adamw", _B1, _B2, _NESTEROV, _WEIGHT_DECAY),
     *group("optimizer", "gossip_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY),
     *group("optimizer", "oracle_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY),
-    *group("optimizer", "muon", Key("beta", 0.95, "decay of Muon's momentum", BELOW_1), _B2, _WEIGHT_DECAY),
+    *group(
+        "optimizer",
+        "muon",
+        *(Key("beta", 0.95, "decay of Muon's momentum", BELOW_1), _B2, _WEIGHT_DECAY),
+        Key("include", str, "matrices for Muon besides the hidden ones, by names with commas and *: fc,embed*"),
+        Key("exclude", str, "hidden matrices that AdamW updates instead, named likewise"),
+        Key(
+            "version",
+            1,
+            "a new run takes 2, and a stored run keeps its own; 1 gives Muon only the scanned layers of a decoder",
+            Check("1 or 2", lambda version: version in (1, 2)),
+            is_open=True,
+            for_new_runs=2,
+        ),
+    ),
 ]
 
 _algorithm = partial(group, "algorithm", read_by=(PEERS,))

@@ -50,7 +50,7 @@ class OptimizerDefinition:
       divisor: what it divides gradients by, for which an island's weight makes up. None: an island cannot run it.
       with_gossip: the optimizer that suits better where workers gossip at every step.
       with_allreduce: the optimizer that must replace it where it would see the average gradient.
-      own_leaves: a tree that is None where it leaves a parameter to AdamW. None: it updates all.
+      describe: `describe(params, **keys)`, a line for the start of a run about what it does to which parameters.
     """
 
     build: Callable[..., optax.GradientTransformation]
@@ -58,7 +58,7 @@ class OptimizerDefinition:
     divisor: Literal["nothing", "norm", "second moment"] | None = None
     with_gossip: str | None = None
     with_allreduce: str | None = None
-    own_leaves: Callable[[PyTree], PyTree] | None = None
+    describe: Callable[..., str] | None = None
 
 
 def user_algorithm(name: str) -> AlgorithmDefinition:

@@ -14,6 +14,7 @@ from jax import lax
 import crossover_jax as cj
 from crossover_jax._base.promotion import with_standard_promotion
 from crossover_jax.trainer import user_code
+from crossover_jax.trainer.core import muon
 from crossover_jax.trainer.core.definitions import OptimizerDefinition, foreign_optimizer, load_optimizer
 from crossover_jax.trainer.models import HEAD
 
@@ -182,14 +183,12 @@ def _oracle_adamw(rate, *, b1, b2, weight_decay):
     )
 
 
-def _muon(rate, *, beta, b2, weight_decay):
-    # Scaled to the length of AdamW's steps (arXiv:2502.16982), so that one learning rate fits both. Weight decay
-    # applies to `matrices`; optax' own would also decay the scales of normalisation.
-    muon = optax.contrib.muon(
-        1.0, beta=beta, adam_b2=b2, muon_weight_dimension_numbers=matrices_of_layers, consistent_rms=0.2
-    )
+def _muon(rate, *, beta, b2, weight_decay, **choice):
+    # Weight decay applies to `matrices`; optax' own would also decay the scales of normalisation.
     decay = optax.add_decayed_weights(weight_decay, mask=matrices)
-    return optax.chain(muon, optax.scale(-1.0), decay, optax.scale_by_learning_rate(rate))
+    return optax.chain(
+        muon.unit_steps(beta, b2, **choice), optax.scale(-1.0), decay, optax.scale_by_learning_rate(rate)
+    )
 
 
 def matrices(params: PyTree) -> PyTree:
@@ -215,25 +214,6 @@ def outside_head(params: PyTree) -> PyTree:
     {'fc': {'bias': False}, 'stem': {'bias': True}}
     """
     return jax.tree.map_with_path(lambda path, _: jax.tree_util.keystr(path[:1], simple=True) != HEAD, params)
-
-
-def matrices_of_layers(params: PyTree) -> PyTree:
-    """Which axes of a decoder's scanned layers are a matrix's rows and columns, for Muon; None for all other leaves.
-
-    >>> matrices_of_layers({"layers": {"out": jnp.zeros((2, 4, 8, 32)), "norm": jnp.zeros((2, 32))}})["layers"]["out"]
-    MuonDimensionNumbers(reduction_axis=(1, 2), output_axis=(3,))
-    """
-
-    def axes(path: tuple, x: jax.Array) -> optax.contrib.MuonDimensionNumbers | None:
-        name = jax.tree_util.keystr(path, simple=True, separator="/")
-        if not name.startswith("layers/") or x.ndim < 3:
-            return None
-        first_of_output = x.ndim - 1 if name.endswith("out") else 2  # heads take two axes, after or before the width
-        return optax.contrib.MuonDimensionNumbers(
-            tuple(range(1, first_of_output)), tuple(range(first_of_output, x.ndim))
-        )
-
-    return jax.tree_util.tree_map_with_path(axes, params)
 
 
 lars = partial(cj.lars, mask=matrices)
@@ -277,5 +257,5 @@ OPTIMIZERS: dict[str, OptimizerDefinition] = {
         partial(cj.gossip_adamw, mask=matrices), divisor="second moment", with_allreduce="adamw"
     ),
     "oracle_adamw": OptimizerDefinition(_oracle_adamw),  # it needs the gradients of all workers
-    "muon": OptimizerDefinition(_muon, divisor="norm", own_leaves=matrices_of_layers),
+    "muon": OptimizerDefinition(_muon, divisor="norm", describe=muon.describe),
 }

@@ -18,6 +18,7 @@ from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.settings.checks import as_json, flat_settings, is_left_to_task
 from crossover_jax.trainer.settings.task_summary import report_task
 from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.tasks.variables import count_parameters
 
 PyTree = Any
 
@@ -162,21 +163,11 @@ def _choices(config: ConfigDict) -> Iterator[str]:
 
 
 def _partial_effects(config: ConfigDict, params: PyTree, num_steps: int | None) -> Iterator[str]:
-    leaves, structure = jax.tree.flatten(params)
-    total = sum(leaf.size for leaf in leaves)
-
-    def count(mask: PyTree) -> int:
-        return sum(leaf.size for leaf, is_in in zip(leaves, structure.flatten_up_to(mask), strict=True) if is_in)
-
-    own_leaves = optimizer_definition(config).own_leaves
-    num_weights = total if own_leaves is None else count(own_leaves(params))
-    if num_weights < total:
-        yield (
-            f"{'note' if num_weights else 'WARNING'}: {config.optimizer} updates only the matrices in a decoder's "
-            f"layers, here {num_weights:,} of {total:,} parameters; AdamW with Nesterov momentum updates the others"
-        )
+    if describe := optimizer_definition(config).describe:
+        yield describe(params, **config[config.optimizer])
     decay = f"{config.optimizer}.weight_decay"
-    num_weights = count(matrices(params))
+    total = count_parameters(params)
+    num_weights = count_parameters(jax.tree.map(lambda x, is_in: x if is_in else None, params, matrices(params)))
     if is_given(config, decay) and config.get(decay) and 0 < num_weights < total:
         yield f"note: {decay} applies to matrices and filters, {num_weights:,} of {total:,} parameters"
     for key in ("log_every", "checkpoint.every"):

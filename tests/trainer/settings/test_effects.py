@@ -58,7 +58,7 @@ def test_exactly_the_settings_without_effect_are_named(keys, unread, is_island, 
 @pytest.mark.parametrize(
     ("keys", "message"),
     [
-        ({"optimizer": "muon"}, "WARNING: muon updates only the matrices in a decoder's layers, here 0 of 24"),
+        ({"optimizer": "muon"}, "WARNING: muon updates 0 of 24 parameters"),
         ({"optimizer": "sgd"}, "not used of the config task: adamw.b2=0.999, adamw.weight_decay=0.01"),
         ({"algorithm": "outer"}, "WARNING: outer exchanges every 16 steps, so never in this run of 5"),
     ],
