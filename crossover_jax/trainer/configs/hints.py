@@ -31,6 +31,15 @@ _SPELLINGS = {
 GUESSES = {guess: name for name, guesses in _SPELLINGS.items() for guess in guesses.split()}
 
 
+def require_known(key: str, name: str, names: Iterable[str]) -> None:
+    """Raise `ValueError` with a suggestion if `name`, the value of `key`, is not one of `names`."""
+    names = list(names)
+    if name not in names:
+        near = [GUESSES[name]] if GUESSES.get(name) in names else difflib.get_close_matches(str(name), names, n=1)
+        hint = f", did you mean {near[0]!r}?" if near else "."
+        raise ValueError(f"`{key}` must be one of {', '.join(names)}, got {name!r}{hint}")
+
+
 def key_advice(word: str, keys: Iterable[str] = ()) -> str:
     """The end of an error about the unknown flag or key `word`. `keys` are those of which it may be a misspelling.
 

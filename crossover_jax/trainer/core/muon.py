@@ -135,8 +135,13 @@ def _outer_layers(shapes: Shapes) -> set[Names]:
     heads |= {names for names in outer if _has(_layer(names)[-1:], OUTER_HEAD)}
     dense = [names for names in (outer if embeddings else others) if len(shapes[names]) == 2]
     dense = [names for names in dense if not names[-1].lower().startswith("lora")]
+
+    def lateness(names: Names) -> tuple[int, bool, str]:
+        feeds_another = any(shapes[other][0] == shapes[names][1] for other in dense if other != names)
+        return -len(names), not feeds_another, _in_natural_order(names)
+
     if dense and not heads:
-        heads = {max(dense, key=lambda names: (-len(names), _in_natural_order(names)))}
+        heads = {max(dense, key=lateness)}
     return embeddings | heads
 
 

@@ -1,11 +1,10 @@
 """Checks of a config: its values by name, which of them are invalid, and what must be equal on all processes."""
 
-import difflib
 import importlib.metadata
 import inspect
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from functools import reduce
 from typing import Any
 
@@ -28,7 +27,7 @@ from crossover_jax.trainer.configs.config import (
     settings,
 )
 from crossover_jax.trainer.configs.declaration import ABSENT, Reader
-from crossover_jax.trainer.configs.hints import GUESSES
+from crossover_jax.trainer.configs.hints import require_known
 from crossover_jax.trainer.configs.keys import DECAYS, DEFAULTS, KEYS, key_in_effect, keys_with
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, check_user_algorithm
 from crossover_jax.trainer.core.definitions import optax_optimizers
@@ -209,15 +208,6 @@ def is_left_to_task(config: ml_collections.ConfigDict, key: str) -> bool:
 
 def _is_builtin(config: ml_collections.ConfigDict) -> bool:
     return config.task is None and config.dataset.name != tasks.FILES
-
-
-def require_known(key: str, name: str, names: Iterable[str]) -> None:
-    """Raise `ValueError` with a suggestion if `name`, the value of `key`, is not one of `names`."""
-    names = list(names)
-    if name not in names:
-        near = [GUESSES[name]] if GUESSES.get(name) in names else difflib.get_close_matches(str(name), names, n=1)
-        hint = f", did you mean {near[0]!r}?" if near else "."
-        raise ValueError(f"`{key}` must be one of {', '.join(names)}, got {name!r}{hint}")
 
 
 def _check_names(config: ml_collections.ConfigDict) -> None:

@@ -5,15 +5,12 @@ Under gossip, plain AdamW divides by the noise of one worker's batch, so at AllR
 
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.config import basis, choose, is_given, is_open, setting, undo
-from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, OPTIMIZERS, key_in_effect
+from crossover_jax.trainer.configs.config import choose, is_given, is_open, setting, undo
+from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, key_in_effect
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, own_keys
-from crossover_jax.trainer.core.optimizer_use import calls_optimizer
-from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, optimizer_definition, optimizer_for_allreduce
+from crossover_jax.trainer.core.optimizers import optimizer_definition, optimizer_for_allreduce
 from crossover_jax.trainer.settings.checks import drop_unread
 from crossover_jax.trainer.settings.stored import Recorded, is_repeated
-from crossover_jax.trainer.task import Task
 
 
 def gossips_at_every_step(config: ConfigDict, num_workers: int) -> bool:
@@ -34,21 +31,6 @@ def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -
         choose(config, "optimizer", optimizer_for_allreduce(config["optimizer"]))
     share_hyperparameters(config, recorded)
     drop_unread(config)
-
-
-def with_used_optimizer(config: ConfigDict, task: Task) -> ConfigDict:
-    """The config, or a copy that names no optimizer if the user's algorithm never calls the one that it is given."""
-    if config.algorithm in ALGORITHMS or config.optimizer == NO_OPTIMIZER or calls_optimizer(config, task):
-        return config
-    processes.say(
-        f"WARNING: the algorithm {config.algorithm} does not use the optimizer that it is given, so "
-        f"{config.optimizer}, `config.schedule` and `config.clip_norm` have no effect: pass yours as --optimizer."
-    )
-    config = config.copy_and_resolve_references()
-    if basis(config).stored.get("optimizer", NO_OPTIMIZER) == NO_OPTIMIZER:  # an older run keeps its record
-        for key in [key.name for key in OPTIMIZERS if key.name in DEFAULTS]:
-            choose(config, key, NO_OPTIMIZER if key == "optimizer" else DEFAULTS[key])
-    return config
 
 
 def share_hyperparameters(config: ConfigDict, recorded: Recorded) -> None:

@@ -34,7 +34,7 @@ def make_task():
     targets = {"y": np.tile(TARGET, (16, 1))}
     return trainer.Task(
         init=lambda key: {"x": jnp.full(6, 0.25)},
-        loss=lambda variables, batch, **_: ((variables.params["x"] - batch["y"]) ** 2).sum(-1),
+        loss=lambda variables, batch, **_: ((variables.params["x"][None] - batch["y"]) ** 2).sum(-1),
         train_data=targets,
         eval_data=targets,
     )

@@ -95,8 +95,7 @@ def test_the_hidden_matrices_of_nnx_models(make_model, expected):
 
 def test_the_hidden_matrices_of_a_linen_model():
     params = jax.eval_shape(Linen().init, jax.random.key(0), jnp.zeros((1, 5), int))["params"]
-    hidden = {"Dense_1" if params["Dense_0"]["kernel"].shape[1] == 30 else "Dense_0": (1, 12, 20)}
-    assert matrices_in(params) == attention("attention", 1) | hidden
+    assert matrices_in(params) == attention("attention", 1) | {"Dense_1": (1, 12, 20)}  # the head was made first
 
 
 def test_a_user_can_choose_otherwise():
