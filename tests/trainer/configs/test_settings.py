@@ -196,8 +196,7 @@ def test_a_choice_on_the_command_line_leaves_the_keys_of_the_old_choice_behind(g
         (["--num_workers=4"], "error: Unknown command line flag 'num_workers'; write --config.num_workers\n"),
         (
             ["--config.learning_rate=0.1"],
-            "error: unknown key in --config: learning_rate; write --config.noloco.learning_rate or "
-            "--config.outer.learning_rate or --config.schedule.learning_rate\n",
+            "error: unknown key in --config: learning_rate; write --config.schedule.learning_rate\n",
         ),
         (
             ["--config.crossover.during", "False"],

@@ -46,7 +46,7 @@ def plain_loop(optimizer, num_steps=6):
     for _ in range(num_steps):
         updates, state = optimizer.update(2 * (x - TARGET), state, x)
         x = x + updates
-    return x
+    return np.asarray(x)
 
 
 def config_with(**keys):

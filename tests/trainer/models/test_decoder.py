@@ -283,10 +283,10 @@ def test_adamw_is_its_equations():
 
 def test_an_unknown_optimizer_is_refused():
     config = small.get_config()
-    config.optimizer = "adam"
+    config.optimizer = "adamv"
     with pytest.raises(
         ValueError,
-        match=r"`config\.optimizer` must be one of sgd, lars, .*, oracle_adamw, muon, got 'adam', did you mean",
+        match=r"`config\.optimizer` must be one of sgd, lars, .*, oracle_adamw, muon, .*, got 'adamv', did you mean",
     ):
         check_settings(config)
 

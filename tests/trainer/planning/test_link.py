@@ -91,18 +91,18 @@ STUDIED = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True,
 @pytest.mark.parametrize(
     ("keys", "expected"),
     [
-        ({}, STUDIED | {"optimizer": "gossip_adamw", RATE: 1e-3}),
+        ({}, STUDIED | {"optimizer": "gossip_adamw", RATE: 4e-3}),
         ({"num_workers": 2}, STUDIED),
         ({"crossover.wire": "int8"}, STUDIED | {"crossover.wire": "int8"}),
         ({"link": "100kbit", "algorithm": "crossover"}, STUDIED | {"algorithm": "crossover"}),
         ({"link": "10kbit", "steps": 320}, {"algorithm": "outer", "outer.every": 16}),
         ({"algorithm": "sgp"}, {"algorithm": "sgp", "optimizer": "gossip_adamw"}),
         ({"adamw.b1": 0.5}, {"gossip_adamw.b1": 0.5, "gossip_adamw.b2": 0.999}),
-        ({"adamw.nesterov": True}, {"optimizer": "adamw", RATE: 2e-3}),
-        ({"optimizer": "adamw"}, {"optimizer": "adamw", RATE: 2e-3}),
+        ({"adamw.nesterov": True}, {"optimizer": "adamw", RATE: 8e-3}),
+        ({"optimizer": "adamw"}, {"optimizer": "adamw", RATE: 8e-3}),
         ({"optimizer": "adamw", RATE: 1e-3}, {"optimizer": "adamw", RATE: 1e-3}),
         ({"link": "10gbit", "adamw.b1": 0.5}, {"algorithm": "allreduce", "optimizer": "adamw", "adamw.b1": 0.5}),
-        ({"link": "100kbit"}, {"algorithm": "outer", "differences": True, "optimizer": "adamw", RATE: 1e-3}),
+        ({"link": "100kbit"}, {"algorithm": "outer", "differences": True, "optimizer": "adamw", RATE: 4e-3}),
         ({"link": "20mbit", "crossover.during": True}, STUDIED | {"crossover.during": True}),  # a CPU hides nothing
     ],
 )
