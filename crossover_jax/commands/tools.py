@@ -41,7 +41,7 @@ LAUNCH_FILES = Command(
 BATCH_NORM = ("recalibrate", "average")
 EVALUATE = ("auto", "yes", "no")
 EXPORT_DTYPES = ("float32", "bfloat16", "float16")
-NO_USER_CODE = switch("--no_user_code", "import no Python code that a run names as its task, algorithm or optimizer")
+NO_USER_CODE = switch("--no_user_code", "import no Python code that a run names, such as its task")
 EXPORT = Command(
     "export",
     "write one model of a run, for transformers and peft, or for flax and orbax",
