@@ -45,6 +45,7 @@ PAGES = [
     *sorted((ROOT / "benchmarks").rglob("README.md")),
 ]
 NEEDS = "# Needs"
+FREE_KEYS = ("model.options.", "algorithm_options.", "optimizer_options.")  # the user's own code declares these
 
 
 def name_of(page):
@@ -125,9 +126,7 @@ def test_modules_files_and_config_keys_exist(page):
     for path in re.findall(r"(?<![\w./])(?:crossover_jax|examples|experiments|benchmarks|docs|tests)/[\w./*]*\w", text):
         assert list(ROOT.glob(path)), path
     for key in re.findall(r"(?:--|`)config\.([a-z][\w.]*\w)", text):
-        if key != "json" and not key.startswith(
-            ("model.options.", "algorithm_options.")
-        ):  # a file, and keys that differ between models
+        if key != "json" and not key.startswith(FREE_KEYS):  # config.json is a file
             value = default.get_config()
             for name in key.split("."):
                 assert name in value, key
@@ -165,7 +164,7 @@ def test_the_config_files_of_a_page_have_known_keys(page, tmp_path):
     for block in blocks(page, "yaml"):
         (tmp_path / "config.yaml").write_text(block)
         keys = config_formats.read(tmp_path / "config.yaml")
-        assert {key for key in keys if not key.startswith(("model.options.", "algorithm_options."))} <= known
+        assert {key for key in keys if not key.startswith(FREE_KEYS)} <= known
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if "```python" in page.read_text()], ids=name_of)
