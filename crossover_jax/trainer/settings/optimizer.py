@@ -5,7 +5,7 @@ Under gossip, plain AdamW divides by the noise of one worker's batch, so at AllR
 
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer.configs.config import choose, is_given, is_open, setting, undo
+from crossover_jax.trainer.configs.config import choose, is_given, is_open, setting, settings, undo
 from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, key_in_effect
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, own_keys
 from crossover_jax.trainer.core.optimizers import optimizer_definition, optimizer_for_allreduce
@@ -61,7 +61,10 @@ def _keeps_stored(config: ConfigDict, source: str, target: str, recorded: Record
         return True
     if is_given(config, source):  # versions 0.4 and 0.5 took a value that equals the default for unset
         was_shared = source != stored_key or not source.startswith(ADAMS[0])
-        return was_shared and config[source] == DEFAULTS[source] and is_repeated(config, source, recorded)
+        # Once a dict had been assigned, they did not even record it as the user's.
+        was_forgotten = any((entry.replaced or entry).was_merged for entry in settings(config).values())
+        is_as_before = is_repeated(config, source, recorded) or (was_forgotten and source not in (recorded.given or {}))
+        return was_shared and config[source] == DEFAULTS[source] and is_as_before
     # And they left the defaults to an optimizer that the user named.
     had_default = source != stored_key and recorded.values[stored_key] == DEFAULTS[stored_key]
     return had_default and stored_key not in (recorded.given or {})

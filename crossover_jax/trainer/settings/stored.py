@@ -75,7 +75,7 @@ def keep_recorded(config: ConfigDict, recorded: Recorded) -> None:
         was_reset = setting(config, key).was_merged and value == DEFAULTS[key]
         if ((is_open(config, key) or was_reset) and recorded.has(key)) or (is_of_link and not is_given(config, key)):
             choose(config, key, value, "stored")
-            if key in given_before:  # it stays the user's, though this command leaves it out
+            if key in given_before and not was_reset:  # it stays the user's, though this command leaves it out
                 put(config, key, Setting(value, "stored", replaced=Setting(given_before[key], depth=1)))
         elif is_repeated(config, key, recorded):
             if is_of_link:  # version 0.4 let it replace the user's values

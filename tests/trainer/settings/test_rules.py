@@ -76,6 +76,7 @@ def test_an_assigned_dict_leaves_the_other_keys_of_its_group():
         ({"optimizer": "oracle_adamw"}, {}, {"oracle_adamw.b2": 0.99}),
         ({"optimizer": "gossip_adamw", "adamw.b2": 0.95}, {}, {"gossip_adamw.b2": 0.99}),
         ({"config": "lm"}, {"adamw": {"b1": 0.8}}, {"adamw.b2": 0.95, "adamw.weight_decay": 5e-4}),
+        ({"config": "lm", "adamw.b2": 0.9}, {"adamw": {"b1": 0.8}}, {"adamw.b2": 0.95}),
         ({"config": "lm"}, {"crossover": {"wire": "int4"}}, {"crossover.rounds": 1}),
         ({"data": "photos"}, {"adamw": {"b1": 0.8}}, {"gossip_adamw.b2": 0.99, "gossip_adamw.weight_decay": 5e-4}),
         (
@@ -85,7 +86,7 @@ def test_an_assigned_dict_leaves_the_other_keys_of_its_group():
             | {"gossip_adamw.b2": 0.99, "gossip_adamw.weight_decay": 5e-4, "task_version": 2},
         ),
     ],
-    ids=range(7),
+    ids=range(8),
 )
 def test_a_run_of_version_0_5_resumes_as_it_began(command, assigned, began_with):
     config = load_config(**command)
@@ -95,6 +96,14 @@ def test_a_run_of_version_0_5_resumes_as_it_began(command, assigned, began_with)
     stored = as_json(new) | began_with
     assert stored != as_json(new)
     assert as_json(resolved(config, recorded=Recorded(stored, given_values(new)))) == stored
+
+
+def test_a_default_that_version_0_5_forgot_beside_an_assigned_dict_stays_without_effect_on_resume():
+    stored = values_of(load_config(data="photos"), hosts=1)
+    config = load_config(data="photos", gossip_adamw={"b2": 0.99})
+    config.inner = {"tensor": 1}
+    assert resolved(config, hosts=1).adamw.b2 == 0.99
+    assert resolved(config, hosts=1, recorded=Recorded(stored, {})).adamw.b2 == 0.999
 
 
 NUMBERS = [key for key in DEFAULTS if KEYS[key].value_type in (int, float)]
