@@ -1,0 +1,74 @@
+"""Which results of a traced program are its arguments, unchanged.
+
+The transformations of flax.nnx return every variable of a module, whether it was written or not. So only the program
+tells a write from a copy. What this cannot follow counts as changed.
+"""
+
+from typing import Any, NamedTuple
+
+import jax
+
+from crossover_jax._jaxpr.evaluation import evaluate
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, is_high_level, jaxpr_of, scan_arguments
+
+_CALLS = ("jit", "closed_call", "eval_jaxpr", "remat2", "checkpoint", "custom_jvp_call", "custom_vjp_call")
+# They copy their first operand if they only add or remove dimensions of size 1.
+_COPIES = (
+    *("broadcast_in_dim", "squeeze", "reshape", "slice", "dynamic_slice"),
+    *("copy", "stop_gradient", "name", "sharding_constraint", "reshard", "pvary"),
+)
+
+
+class _Copy(NamedTuple):
+    argument: int
+    order: tuple[int, ...]  # of its dimensions above size 1
+
+
+def copied_arguments(program: Program) -> list[int | None]:
+    """For each result, the position of the argument that it equals, or None.
+
+    >>> copied_arguments(jax.make_jaxpr(lambda x, y: (jax.checkpoint(lambda: y)(), x + y, x))(1.0, 2.0))
+    [1, None, 0]
+    """
+    arguments = [_Copy(i, tuple(range(len(_sizes(x))))) for i, x in enumerate(jaxpr_of(program).invars)]
+    results = evaluate(program, arguments, _results, lambda value, variable: None)
+    return [copy.argument if copy and copy == arguments[copy.argument] else None for copy in results]
+
+
+def _sizes(variable: Any) -> list[int]:
+    return [size for size in getattr(variable.aval, "shape", ()) if size != 1]
+
+
+def _results(equation: Equation, *operands: _Copy | None) -> list[_Copy | None]:
+    if equation.primitive.name == "transpose" and operands[0]:
+        dimensions = [d for d, size in enumerate(equation.invars[0].aval.shape) if size != 1]
+        order = (operands[0].order[dimensions.index(d)] for d in equation.params["permutation"] if d in dimensions)
+        return [operands[0]._replace(order=tuple(order))]
+    return [None if source is None else operands[source] for source in _copied_operands(equation)]
+
+
+def _copied_operands(equation: Equation) -> list[int | None]:
+    name, params = equation.primitive.name, equation.params
+    if name in _COPIES and _sizes(equation.invars[0]) == _sizes(equation.outvars[0]):
+        return [0]
+    if name == "convert_element_type":  # weights of 4 bits may be kept in a wider dtype
+        dtype = params["new_dtype"]
+        return [0 if dtype == equation.invars[0].aval.dtype or jax.dtypes.itemsize_bits(dtype) < 8 else None]
+    if name in _CALLS or is_high_level(equation):
+        body, *others = bodies(equation)
+        if not others and len(jaxpr_of(body).invars) == len(equation.invars):
+            return copied_arguments(body)
+    if name == "cond":
+        of_results = zip(*map(copied_arguments, bodies(equation)), strict=True)
+        return [None if None in sources or len(set(sources)) > 1 else 1 + sources[0] for sources in of_results]
+    if name == "while":
+        num_read = params["body_nconsts"]
+        sources = enumerate(copied_arguments(params["body_jaxpr"]), num_read)
+        return [params["cond_nconsts"] + own if source == own else None for own, source in sources]
+    if name == "scan":
+        num_read, num_carried = scan_arguments(equation)
+        sources = copied_arguments(*bodies(equation))
+        carried = [own if source == own else None for own, source in enumerate(sources[:num_carried], num_read)]
+        stacked = range(num_read + num_carried, len(equation.invars))
+        return carried + [source if source in stacked else None for source in sources[num_carried:]]
+    return [None] * len(equation.outvars)

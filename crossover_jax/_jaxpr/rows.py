@@ -1,0 +1,115 @@
+"""Whether a function of a batch computes each example's results from that example alone.
+
+The function is traced for two batch sizes. A dimension that differs between the traces runs over examples, so no rule
+is needed to follow it through the program. What remains is to check that no equation moves values along it.
+"""
+
+import enum
+import math
+
+import numpy as np
+
+from crossover_jax._jaxpr.reading import Equation, Program, axes_of, bodies, is_high_level, is_literal, jaxpr_of
+
+# Code under `jax.named_scope(BY_ROW)` is known to treat each example alone, whatever its program shows.
+BY_ROW = "by_row"
+_WITH_BODIES = (
+    *("jit", "closed_call", "eval_jaxpr", "remat2", "checkpoint"),
+    *("scan", "while", "cond", "custom_jvp_call", "custom_vjp_call"),
+)
+# If their result has the examples' dimension, it is that of their operands.
+_HARMLESS = (
+    *("broadcast_in_dim", "transpose", "squeeze", "dot_general", "sharding_constraint", "argmax", "argmin"),
+    *("reduce_sum", "reduce_prod", "reduce_max", "reduce_min", "reduce_and", "reduce_or"),
+)
+_CUMULATIVE = ("cumsum", "cumprod", "cummax", "cummin", "cumlogsumexp")
+# For those that move values along some dimensions, the parameter that names these.
+_ALONG = {
+    **dict.fromkeys((*_CUMULATIVE, "split", "top_k", "stack"), "axis"),
+    **dict.fromkeys(("iota", "sort", "concatenate"), "dimension"),
+    "rev": "dimensions",
+}
+_OF_ELEMENTWISE = {"accuracy", "y", "new_dtype", "weak_type", "sharding", "out_dtype", "rounding_method", "name"}
+
+
+class Coupling(enum.IntEnum):
+    NONE = 0
+    POSSIBLE = 1  # such as by the batch's size, an example's position, or an unknown operation
+    CERTAIN = 2  # by a reduction or a sort over examples, an array of all pairs, or a collective
+
+
+def coupling(first: Program, second: Program, sizes: tuple[int, int]) -> Coupling:
+    """That of a function whose programs for batches of two coprime `sizes` above 1 are `first` and `second`.
+
+    >>> import jax
+    >>> def coupling_of(function):
+    ...     return coupling(*(jax.make_jaxpr(function)(np.ones((size, 4))) for size in (2, 3)), (2, 3)).name
+    >>> coupling_of(lambda x: x.sum(1)), coupling_of(lambda x: x[::-1]), coupling_of(lambda x: x - x.max())
+    ('NONE', 'POSSIBLE', 'CERTAIN')
+    """
+    ones, others = ([x for x in program.eqns if not _is_by_row(x)] for program in (first, second))
+    if [equation.primitive for equation in ones] != [equation.primitive for equation in others]:
+        return Coupling.POSSIBLE
+    constants = [[variable.aval.shape for variable in jaxpr_of(program).constvars] for program in (first, second)]
+    couplings = [_of_equation(one, other, sizes) for one, other in zip(ones, others, strict=True)]
+    has_own_code = len(ones) < len(first.eqns)  # whose constants may follow the batch
+    return max([*couplings, Coupling.NONE if has_own_code or constants[0] == constants[1] else Coupling.POSSIBLE])
+
+
+def _is_by_row(equation: Equation) -> bool:
+    return BY_ROW in str(equation.source_info.name_stack)
+
+
+def _of_equation(one: Equation, other: Equation, sizes: tuple[int, int]) -> Coupling:
+    variables = [[*equation.invars, *equation.outvars] for equation in (one, other)]
+    shapes, other_shapes = ([getattr(variable.aval, "shape", ()) for variable in each] for each in variables)
+    if list(map(len, shapes)) != list(map(len, other_shapes)):
+        return Coupling.POSSIBLE
+    dimensions = [np.flatnonzero(np.not_equal(*pair)).tolist() for pair in zip(shapes, other_shapes, strict=True)]
+    operands, results = dimensions[: len(one.invars)], dimensions[len(one.invars) :]
+    has_bodies = one.primitive.name in _WITH_BODIES or is_high_level(one)
+    is_reduction = any(operands) and not all(results) and not has_bodies
+    if axes_of(one) or is_reduction or any(len(each) > 1 for each in dimensions):
+        return Coupling.CERTAIN
+
+    for x, y, each in zip(*variables, dimensions, strict=True):
+        is_proportional = all(x.aval.shape[d] * sizes[1] == y.aval.shape[d] * sizes[0] for d in each)
+        is_same_literal = not is_literal(x) or (is_literal(y) and np.array_equal(x.val, y.val, equal_nan=True))
+        if not (is_proportional and is_same_literal):
+            return Coupling.POSSIBLE
+    if has_bodies:
+        inside = [coupling(*pair, sizes) for pair in zip(bodies(one), bodies(other), strict=True)]
+        is_loop_over_examples = one.params.get("length") != other.params.get("length")
+        return max([*inside, Coupling.POSSIBLE if is_loop_over_examples else Coupling.NONE])
+    if not any(results) or _keeps_rows(one, operands, results[0][0]):
+        return Coupling.NONE
+    return Coupling.CERTAIN if one.primitive.name in (*_CUMULATIVE, "sort", "top_k") else Coupling.POSSIBLE
+
+
+def _keeps_rows(equation: Equation, operands: list[list[int]], dimension: int) -> bool:
+    """`operands` has the examples' dimension of each operand, if any. `dimension` is that of the result."""
+    name, params = equation.primitive.name, equation.params
+    shapes = [operand.aval.shape for operand in equation.invars]
+    result_shape = equation.outvars[0].aval.shape
+    if name in _HARMLESS:
+        return True
+    if name in _ALONG:
+        return dimension not in np.ravel(params.get(_ALONG[name], len(result_shape) - 1)) % len(result_shape)
+    if name == "reshape":  # examples may merge only with the dimensions behind them
+        in_front = math.prod(shapes[0][: operands[0][0]])
+        return params["dimensions"] is None and in_front == math.prod(result_shape[:dimension])
+    if name == "conv_general_dilated":
+        return operands == [[params["dimension_numbers"].lhs_spec[0]], []]
+    if name == "gather":
+        return not set(operands[0]) & set(params["dimension_numbers"].start_index_map)
+    if name.startswith("scatter"):
+        return dimension not in params["dimension_numbers"].scatter_dims_to_operand_dims
+    if name.startswith("reduce_window"):
+        return params["window_dimensions"][dimension] == 1 and not any(params["padding"][dimension])
+    if name == "fft":
+        return dimension < len(result_shape) - len(params["fft_lengths"])
+    if name == "pad":
+        return not any(params["padding_config"][dimension])
+    if name in ("slice", "dynamic_slice", "dynamic_update_slice"):
+        return all(shape[dimension] == result_shape[dimension] for shape in shapes if shape)
+    return params.keys() <= _OF_ELEMENTWISE and all(len(shape) in (0, len(result_shape)) for shape in shapes)
