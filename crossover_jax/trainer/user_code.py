@@ -57,12 +57,12 @@ class ObjectName(str):
 
 
 def with_objects(
-    config: ml_collections.ConfigDict, *, task: Any = None, algorithm: Any = None
+    config: ml_collections.ConfigDict, *, task: Any = None, algorithm: Any = None, optimizer: Any = None
 ) -> ml_collections.ConfigDict:
-    """A copy of `config` with this task and this algorithm, each an object, a name, or None to keep the config's."""
+    """A copy of `config` with this task, algorithm and optimizer, each an object, a name, or None for the config's."""
     config = config.copy_and_resolve_references()
     with config.unlocked():
-        for key, value in {"task": task, "algorithm": algorithm}.items():
+        for key, value in {"task": task, "algorithm": algorithm, "optimizer": optimizer}.items():
             if value is not None:
                 del config[key]  # over a string, an assignment would store a plain one
                 config[key] = name_for(value, key)
@@ -73,7 +73,7 @@ def name_for(value: Any, key: str) -> str:
     """What a config holds under `key` for an object, a path or a name."""
     if isinstance(value, str | os.PathLike):
         return os.fspath(value)
-    return ObjectName(value, _name_of(value, with_variables=key == "algorithm"))  # those of a task are mostly its data
+    return ObjectName(value, _name_of(value, with_variables=key != "task"))  # those of a task are mostly its data
 
 
 def without_arguments(name: str) -> str:

@@ -7,9 +7,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from crossover_jax._jaxpr.axis_names import with_axis_of_one
 from crossover_jax.trainer.task import LossFunction, Variables
 from crossover_jax.trainer.tasks.loss import in_shape, loss_terms, weighted_sum
-from crossover_jax.workers.mapping import under_axes
 
 PyTree = Any
 
@@ -37,7 +37,7 @@ def totals(
     """
     key = jax.random.key(0 if places is None else places[0])
     call = partial(loss_terms, loss, variables, batch, key=key, train=False)
-    terms = under_axes(lambda: call()._replace(state=None), [] if places is None else ["worker"])
+    terms = call() if places is None else with_axis_of_one(call, "worker")
     weight = in_shape(mask, terms.value.shape, "the mask")
     if terms.weight is not None:
         weight = weight * terms.weight.astype(jnp.float32)

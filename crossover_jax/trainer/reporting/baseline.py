@@ -14,6 +14,7 @@ from crossover_jax.trainer.processes.log import log_traceback
 from crossover_jax.trainer.reporting.verdict import Criteria, History, figures_in
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks import batch_norm, builtin
+from crossover_jax.trainer.tasks.checks import require_best_among
 
 PyTree = Any
 
@@ -35,10 +36,13 @@ def with_baseline(start: Start, evaluator: Evaluator, task: Task) -> Start:
     figures = figures_in(row, metric)
     if task.scores is not None and metric not in figures:
         try:
-            figures = figures_in(row | {metric: float(task.scores(figures)[metric])}, metric)
+            scores = task.scores(figures)
         except (ValueError, KeyError) as error:  # such as a precision without any positives
             log_traceback(error)
             processes.say(f"the starting model has no {metric}", shown=False)
+        else:
+            require_best_among(task, [*(key.removeprefix("eval/mean/") for key in row), *scores])
+            figures = figures_in({name: float(score) for name, score in scores.items()} | row, metric)
     processes.say(f"before training, held out: {', '.join(f'{name} {x:.4f}' for name, x in figures.items())}")
     return start._replace(history=History(before=figures).as_json())
 

@@ -1,6 +1,10 @@
 """Checks a task by its shapes, before anything is compiled, and works out what it leaves to the trainer."""
 
+import contextlib
 import dataclasses
+import functools
+import itertools
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -8,23 +12,29 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.reading import Program, equations
 from crossover_jax._jaxpr.rewriting import without_dead_code
+from crossover_jax._jaxpr.rows import Coupling, coupling
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.data.batches import spans_of
 from crossover_jax.trainer.data.examples import as_split
-from crossover_jax.trainer.data.split import Split, stacked
-from crossover_jax.trainer.task import Loss, Task, Variables
+from crossover_jax.trainer.data.split import stacked
+from crossover_jax.trainer.task import Loss, Task, Variables, by_name
 from crossover_jax.trainer.tasks.loss import loss_terms
-from crossover_jax.trainer.tasks.variables import by_name, digest_of, first_variables, shape_of
+from crossover_jax.trainer.tasks.variables import digest_of, first_variables, on_host, shape_of
+from crossover_jax.trainer.tasks.writes import with_writes, written_names
 
 PyTree = Any
 SAMPLE = 1024  # examples from which the mean weight is estimated
+SINCE = ", as in all of this run so far. A run in another `workdir` does it right."
 
 
-def completed(task: Task, rows: int) -> Task:
+def completed(task: Task, rows: int, seed: int = 0, version: int = 3) -> Task:
     """The task with `Split`s as data, its mean weight and its frozen digest. Raises `ValueError` for a mistake.
 
-    `rows` is the number of examples in a call of its loss. Without data, only the variables are checked.
+    `rows` is the number of examples in a call of its loss. Without data, only the variables are checked. `seed` and
+    `version` are the config's `seed` and `task_version`.
     """
     variables = jax.eval_shape(partial(first_variables, task, 0))
     _check_variables(variables)
@@ -38,16 +48,16 @@ def completed(task: Task, rows: int) -> Task:
     task = dataclasses.replace(task, train_data=train_data, eval_data=eval_data, preprocess=None)
 
     variables = variables._replace(frozen=jax.tree.map(shape_of, task.frozen))
-    key = jax.eval_shape(jax.random.key, 0)
-    trace, terms = jax.make_jaxpr(partial(_in_training, task), return_shape=True)(
-        variables, train_data.shapes(rows), key
-    )
+    trace, terms = _traced(task, variables, train_data.shapes(rows), train=True)
     _warn_of_fixed_noise(trace)
-    _check_state(variables.state, terms.state)
+    new = terms.state if isinstance(terms.state, Variables) else Variables(None, terms.state)
+    _check_state(variables, new)
+    if any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(variables.params)) and version < 3:
+        processes.say(f"WARNING: complex parameters follow the conjugate of their gradient{SINCE}")
     if task.mean_weight is None:
         mean_weight = terms.value.size / rows
         if terms.weight is not None:
-            mean_weight = _estimated_weight(task, variables, train_data, rows)
+            mean_weight = _estimated_weight(task, variables, rows, seed, version)
         task = dataclasses.replace(task, mean_weight=mean_weight)
     assert task.mean_weight is not None
     if not 0 < task.mean_weight < np.inf:
@@ -55,12 +65,63 @@ def completed(task: Task, rows: int) -> Task:
             f"the mean weight of an example must be positive, got {task.mean_weight}: look at `Loss.weight`, or give "
             "`Task.mean_weight`."
         )
-    _check_best(task, terms)
-    return task
+    if task.scores is None:  # which the first evaluation checks
+        require_best_among(task, ["loss", *(terms.metrics or {})])
+    if not isinstance(terms.state, Variables):
+        return task
+    written = written_names(trace, variables, new)
+    if written and version < 3:
+        processes.say(f"WARNING: what the loss writes to {written[0].partition('/')[2]} is dropped{SINCE}")
+    return with_writes(task, written if version > 2 else [])
 
 
-def _in_training(task: Task, variables: Variables, batch: PyTree, key: jax.Array) -> Loss:
-    return loss_terms(task.loss, variables, batch, key=key, train=True)
+def with_coupling(task: Task, batch_size: int, *, num_workers: int, version: int) -> Task:
+    """The checked task of a user, with `couples_examples` read from the trace of its evaluation."""
+    if task.couples_examples is not None:
+        return task
+    variables = jax.eval_shape(partial(first_variables, task, 0))._replace(frozen=jax.tree.map(shape_of, task.frozen))
+
+    @functools.cache
+    def traced(rows: int) -> tuple[Program, list[bool]]:
+        return without_dead_code(_traced(task, variables, task.eval_data.shapes(rows), train=False)[0])
+
+    degree = Coupling.POSSIBLE
+    sizes = max(batch_size, 2), max(batch_size, 2) + 1
+    with contextlib.suppress(ValueError):  # from a loss that takes only some sizes
+        (first, is_used), (second, _) = map(traced, sizes)
+        degree = max(coupling(first, second, sizes), Coupling.POSSIBLE if is_used[-1] else Coupling.NONE)  # by its key
+    if version < 3 and degree == Coupling.CERTAIN and (num_workers > 1 or len(task.eval_data) % batch_size):
+        processes.say(f"WARNING: the loss couples examples, but evaluation pads and splits its batches{SINCE}")
+    if version < 3 or degree == Coupling.NONE:
+        return task
+    for _, size in spans_of(len(task.eval_data), batch_size):
+        try:
+            traced(size)
+        except ValueError as error:
+            processes.say(
+                f"WARNING: evaluation splits its batches and pads them with copies of an example, which changes a loss "
+                f"that couples examples, because for a whole batch of {size} {error}"
+            )
+            return task
+    return dataclasses.replace(task, couples_examples=True)
+
+
+def require_best_among(task: Task, names: Sequence[str]) -> None:
+    if task.best.removeprefix("-") not in names:
+        raise ValueError(
+            f"`Task.best` must be one of {', '.join(names)}, after a minus if lower is better, got {task.best!r}."
+        )
+
+
+def _traced(task: Task, variables: Variables, batch: PyTree, *, train: bool) -> tuple[Program, Loss]:
+    """The program of the loss, with the key as its last argument, and the shapes of its result."""
+
+    def terms(variables: Variables, batch: PyTree, key: jax.Array) -> Loss:
+        result = loss_terms(task.loss, variables, batch, key=key, train=train)
+        return result if train else result._replace(state=None)
+
+    key = jax.eval_shape(jax.random.key, 0)
+    return jax.make_jaxpr(terms, axis_env=[("worker", 1)], return_shape=True)(variables, batch, key)
 
 
 def _warn_of_fixed_noise(jaxpr: Program) -> None:
@@ -117,37 +178,42 @@ def _check_pretrained(pretrained: Variables | None, variables: Variables) -> Non
             )
 
 
-def _check_state(before: PyTree, after: PyTree) -> None:
+def _check_state(before: Variables, after: Variables) -> None:
     old, new = ({name: f"{x.dtype}{list(x.shape)}" for name, x in by_name(tree).items()} for tree in (before, after))
     for name in {**old, **new}:
-        if old.get(name) != new.get(name):
+        part, _, path = name.partition("/")
+        is_allowed = part != "state" and (name not in new or old.get(name, "").endswith(new[name].partition("[")[2]))
+        if old.get(name) != new.get(name) and not is_allowed:
             raise ValueError(
-                f"`Loss.state` must be like the state that `init` makes, where {name or 'it'} is "
+                f"`Loss.state` must be like the {part} that `init` makes, where {path or 'it'} is "
                 f"{old.get(name, 'absent')}, got {new.get(name, 'none')}."
             )
 
 
-def _check_best(task: Task, terms: Loss) -> None:
-    names = ["loss", *(terms.metrics or {})]
-    if task.scores is not None:
-        names += task.scores(dict.fromkeys(names, 0.5))
-    if task.best.removeprefix("-") not in names:
-        raise ValueError(
-            f"`Task.best` must be one of {', '.join(names)}, after a minus if lower is better, got {task.best!r}."
-        )
+def _estimated_weight(task: Task, variables: Variables, rows: int, seed: int, version: int) -> float:
+    """The mean weight of examples that are the same on all processes, under the initial variables."""
 
-
-def _estimated_weight(task: Task, variables: Variables, train_data: Split, rows: int) -> float:
-    """The mean weight of examples that are the same on all processes. The compiler drops the model from this."""
-
-    @jax.jit
-    def weights(batch: PyTree) -> jax.Array:
-        zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), variables)
-        weight = _in_training(task, zeros, batch, jax.random.key(0)).weight
+    def weights(variables: Variables, batch: PyTree, key: jax.Array) -> jax.Array:
+        weight = loss_terms(task.loss, variables, batch, key=key, train=True).weight
         assert weight is not None
         return weight.reshape(rows, -1).sum(1, dtype=jnp.float32)
 
-    sample = np.random.default_rng(0).choice(len(train_data), min(SAMPLE, len(train_data)), replace=False)
-    batches = np.resize(sample, (-(-len(sample) // rows), rows))
-    found = [np.asarray(weights(stacked(train_data.read(places, None)))) for places in batches]
-    return float(np.concatenate(found)[: len(sample)].mean(dtype=np.float64))
+    trace = jax.make_jaxpr(weights)(variables, task.train_data.shapes(rows), jax.eval_shape(jax.random.key, 0))
+    program, is_used = without_dead_code(trace)  # which drops the model, so that its weights need not be read
+    needed = {name: leaf for name, leaf in itertools.compress(by_name(variables).items(), is_used)}
+    if needed and version < 3:
+        processes.say(f"WARNING: the mean of `Loss.weight` is estimated with zeros for {next(iter(needed))}{SINCE}")
+        values = [np.zeros(leaf.shape, leaf.dtype) for leaf in needed.values()]
+    else:
+        given = by_name((task.pretrained or Variables(None))._replace(frozen=task.frozen))
+        made = jax.jit(lambda: [x for name, x in by_name(first_variables(task, seed)).items() if name in needed])()
+        initial = dict(zip(needed, made, strict=False)) | {name: on_host(given[name]) for name in needed.keys() & given}
+        values = [jnp.asarray(initial[name], leaf.dtype) for name, leaf in needed.items()]
+
+    run = jax.jit(as_function(program))
+    sample = np.random.default_rng(0).choice(len(task.train_data), min(SAMPLE, len(task.train_data)), replace=False)
+    sums = []
+    for number, places in enumerate(np.resize(sample, (-(-len(sample) // rows), rows))):
+        others = jax.tree.leaves((stacked(task.train_data.read(places, None)), jax.random.key(number * (version > 2))))
+        sums += run(*values, *itertools.compress(others, is_used[-len(others) :]))
+    return float(np.concatenate(sums)[: len(sample)].mean(dtype=np.float64))

@@ -34,8 +34,8 @@ def fingerprint_of(task: Task, rows: int, *, augments: bool) -> Fingerprint:
         return loss_terms(task.loss, variables, batch, key=jax.random.key(0), train=True)
 
     fields = {
-        "init": _of_function(init),
-        "loss": _of_function(terms, variables, task.train_data.shapes(rows)),
+        "init": digest_of_function(init),
+        "loss": digest_of_function(terms, variables, task.train_data.shapes(rows)),
         "pretrained": _of_arrays(task.pretrained),
         "best": task.best,
         "classes": digest(repr(list(task.classes)).encode()),
@@ -64,7 +64,7 @@ def describe_change(name: str, fields: list[str], before: Fingerprint, now: Fing
     return sentence
 
 
-def _of_function(function: Callable, *arguments: PyTree) -> str:
+def digest_of_function(function: Callable, *arguments: PyTree) -> str:
     traced = jax.make_jaxpr(function)(*arguments)
     # Addresses and places in the source differ between two starts of one program.
     text = re.sub(r"0x[0-9a-f]+| at \S+:\d+", "", str(traced))

@@ -1,15 +1,22 @@
-"""Adapts a loss that was written for another training loop, or says what to change in it."""
+"""Gives a loss that was written for another training loop the axes that it names, or says what to change in it."""
 
+import contextvars
 import re
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 import jax
 
+from crossover_jax._base.axes import holding
+from crossover_jax._jaxpr.axis_names import users_of, with_aliases, with_axis_of_one
+from crossover_jax.trainer import processes
 from crossover_jax.trainer.task import Loss, LossFunction, Variables
 from crossover_jax.workers.mapping import under_axes
 
 PyTree = Any
+# `config.task_version` while a user's loss runs. The loss of `nnx_task` may lie inside any wrapper of the user's.
+VERSION = contextvars.ContextVar("task_version", default=3)
 # For errors of JAX and Flax whose own advice does not hold inside the trainer.
 ADVICE = {
     r"mesh passed to shard_map": (
@@ -30,26 +37,57 @@ ADVICE = {
 }
 
 
-def adapted(loss: LossFunction) -> LossFunction:
-    """The loss with the axes of `pmap` that it names, such as BatchNorm's `axis_name`.
+def adapted(loss: LossFunction, axes: Mapping[str, str | None], *, num_workers: int, version: int) -> LossFunction:
+    """The loss with its axes bound. Raises `ValueError` for a name whose meaning the user must give in `axes`.
 
-    They have size 1, since the loss sees the whole batch of a worker. Only JAX's error tells their names.
+    Any but "worker" and its aliases have size 1, and so has "worker" outside of a step. Only JAX's error tells them.
     """
+    aliases = [name for name, role in axes.items() if role == "worker"]
+    known_names = set(axes)
 
     def adapted_loss(variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
-        axes: list[str] = []
-        while True:
-            try:
-                return under_axes(partial(loss, variables, batch, key=key, train=train), axes)
-            except NameError as error:
-                unbound = re.search(r"unbound axis name: ([\w-]+)", str(error))
-                if unbound is None or unbound[1] in ("worker", *axes):
+        call = partial(with_aliases, partial(loss, variables, batch, key=key, train=train), aliases, "worker")
+        local_names: list[str] = []
+        with holding(VERSION, version):
+            while True:
+                try:
+                    result = under_axes(call, local_names)
+                    break
+                except NameError as error:
+                    unbound = re.search(r"unbound axis name: ([\w-]+)", str(error))
+                    if unbound is None or unbound[1] in local_names:
+                        raise
+                    if unbound[1] == "worker" and call.func is not with_axis_of_one:
+                        call = partial(with_axis_of_one, call, "worker")
+                    else:
+                        local_names.append(unbound[1])
+                except (ValueError, TypeError, RuntimeError) as error:
+                    for pattern, advice in ADVICE.items():
+                        if re.search(pattern, str(error), re.IGNORECASE):
+                            raise ValueError(advice).with_traceback(error.__traceback__) from error
                     raise
-                axes.append(unbound[1])
-            except (ValueError, TypeError, RuntimeError) as error:
-                for pattern, advice in ADVICE.items():
-                    if re.search(pattern, str(error), re.IGNORECASE):
-                        raise ValueError(advice).with_traceback(error.__traceback__) from error
-                raise
+            for name in local_names:
+                if name not in known_names and num_workers > 1:
+                    _check_local_axis(call, name, local_names, version)
+                    known_names.add(name)
+        return result
 
     return adapted_loss
+
+
+def _check_local_axis(call: Callable[[], Any], name: str, names: list[str], version: int) -> None:
+    users = users_of(jax.make_jaxpr(call, axis_env=[(each, 1) for each in names])(), name)
+    places = [f" at {line}" for calls, line in users.items() if "BatchNorm" not in calls] if users else [""]
+    mapping = f'`axes={{"{name}": "worker"}}`'
+    if not places:
+        processes.say(f"note: BatchNorm's axis {name!r} is one worker's batch; the task's {mapping} takes all workers'")
+    elif version < 3:
+        processes.say(
+            f"WARNING: the collective over {name!r}{places[0]} stays inside each worker, as it has since this run "
+            f"began. With the task's {mapping}, it reaches all workers."
+        )
+    else:
+        raise ValueError(
+            f'a collective must name the axis "worker", got {name!r}{places[0]}: rename it, or give the task '
+            f'{mapping} to reach all workers, or `axes={{"{name}": None}}` to stay inside each'
+        )

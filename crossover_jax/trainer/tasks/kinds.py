@@ -16,7 +16,7 @@ from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks import builtin, own
-from crossover_jax.trainer.tasks.checks import completed
+from crossover_jax.trainer.tasks.checks import completed, with_coupling
 from crossover_jax.trainer.tasks.master_weights import with_master_weights
 
 FILES = "files"  # `config.dataset.name` for --data
@@ -86,7 +86,8 @@ def without_user_task(config: ConfigDict) -> ConfigDict:
 def _checked(task: Task, config: ConfigDict) -> Task:
     with recording_reads():  # apart from those of the task itself
         rows = max(1, config.batch_size // config.num_workers // config.micro_batches)
-    return completed(task, rows=rows)
+        seed, version = config.seed, config.task_version
+    return completed(task, rows=rows, seed=seed, version=version)
 
 
 # A user's task
@@ -95,6 +96,8 @@ def _checked(task: Task, config: ConfigDict) -> Task:
 def _make_own(config: ConfigDict, *, with_data: bool) -> Task:
     del with_data  # the user's function decides what it reads
     task = _checked(own.make_task(config), config)
+    with recording_reads():
+        task = with_coupling(task, config.eval_batch_size, num_workers=config.num_workers, version=config.task_version)
     widened = with_master_weights(task) if config.master_weights else task
     if widened is not task:
         processes.say("note: the task's 16-bit parameters have float32 master weights, which are trained and sent")

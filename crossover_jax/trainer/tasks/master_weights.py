@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from crossover_jax.trainer.task import Loss, LossFunction, Task, Variables
+from crossover_jax.trainer.task import Loss, LossFunction, Task, Variables, by_name
 from crossover_jax.trainer.tasks.variables import first_variables
 
 PyTree = Any
@@ -23,7 +23,12 @@ class _NarrowLoss(NamedTuple):
         return jax.tree.map(lambda leaf, like: leaf.astype(like.dtype), params, self.shapes)
 
     def __call__(self, variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
-        return self.loss(variables._replace(params=self.narrowed(variables.params)), batch, key=key, train=train)
+        terms = self.loss(variables._replace(params=self.narrowed(variables.params)), batch, key=key, train=train)
+        if not isinstance(terms, Loss) or not isinstance(terms.state, Variables):
+            return terms
+        masters = by_name(variables.params)  # a value that the loss writes back unchanged keeps its low bits
+        written = {name: _unless_equal(leaf, masters[name]) for name, leaf in terms.state.params.items()}
+        return terms._replace(state=terms.state._replace(params=written))
 
 
 def with_master_weights(task: Task) -> Task:
@@ -43,6 +48,10 @@ def with_master_weights(task: Task) -> Task:
 def in_task_dtypes(task: Task, params: PyTree) -> PyTree:
     """Trained parameters as the user's model takes them."""
     return task.loss.narrowed(params) if isinstance(task.loss, _NarrowLoss) else params
+
+
+def _unless_equal(written: jax.Array, master: jax.Array) -> jax.Array:
+    return jnp.where(written == master.astype(written.dtype), master, written.astype(master.dtype))
 
 
 def _is_narrow(leaf: Any) -> bool:

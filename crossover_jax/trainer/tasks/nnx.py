@@ -14,6 +14,8 @@ from jax.experimental import multihost_utils
 from jax.sharding import AbstractMesh
 
 from crossover_jax.trainer.task import Loss, Task, Variables
+from crossover_jax.trainer.tasks.fingerprint import digest_of_function
+from crossover_jax.trainer.tasks.foreign_loss import VERSION
 from crossover_jax.trainer.tasks.model_mesh import mesh_of, without_mesh
 from crossover_jax.trainer.tasks.sharding import AnnotatedTask, axis_roles
 from crossover_jax.trainer.tasks.variables import by_name, digest_of, shape_of
@@ -21,6 +23,7 @@ from crossover_jax.trainer.tasks.variables import by_name, digest_of, shape_of
 PyTree = Any
 # What a module changes by itself and keeps. Its random streams are drawn anew for each step instead.
 STATE = nnx.Not(nnx.Any(nnx.Param, nnx.RngState, nnx.Intermediate))
+MODES = ("deterministic", "use_running_average")  # the attributes that `train()` and `eval()` set
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -28,6 +31,7 @@ class ModuleTask(AnnotatedTask):
     __name__ = "Task"  # what checkpoints call a task that was passed as an object
 
     trains_lora_base: bool = False  # without the user having asked for it
+    layers_in_eval_mode: tuple[str, ...] = ()  # as the user has built them
 
 
 class _Parts(NamedTuple):
@@ -54,12 +58,13 @@ def nnx_task(
     Args:
       make_model: a module, whose weights are the initial ones and which is not changed; or a class or function that
         builds one from `rngs`. Variables other than parameters, such as BatchNorm's statistics, are the task's state.
-      loss: `loss(model, batch)`, with the module in its `train()` or `eval()` mode. It may also require `rngs`, an
-        `nnx.Rngs`, and `train`, a bool. `rngs` and the module's own streams differ on each worker and at each step.
+      loss: `loss(model, batch)`, with the module in its `train()` or `eval()` mode; a layer that was built in the
+        latter stays so. It may also require `rngs`, an `nnx.Rngs`, and `train`, a bool. `rngs` and the module's own
+        streams differ on each worker and at each step. What it writes to variables in training is kept.
       wrt: a filter for what is trained, as in `nnx.Optimizer`. None: every `nnx.Param`. The other parameters are
         frozen: never sent or saved. They must be the same in every run, so a function is then given `nnx.Rngs(0)`.
-      axes: for axis names in the module's sharding annotations or in `specs`, the trainer's: "fsdp", "tensor" or None.
-        By default "data" and "dp" are "fsdp", and "model" and "tp" are "tensor".
+      axes: for axis names in the module's collectives, its sharding annotations or `specs`, the trainer's: "worker",
+        "fsdp", "tensor" or None. For sharding, "data" and "dp" are "fsdp" by default, and "model" and "tp" "tensor".
       **fields: the other fields of `Task`, such as `train_data` and `eval_data`.
 
     Raises:
@@ -88,12 +93,15 @@ def nnx_task(
         model_fields["frozen"] = jax.tree.map(_in_usable_dtype, frozen)
     adapters, base = nnx.split_state(parts.params, nnx.LoRAParam, ...)
     annotated = parts._replace(params=nnx.get_partition_spec(parts.params), frozen=nnx.get_partition_spec(parts.frozen))
+    axis_roles(axes)  # refuses a mistake in the caller's own line
+    modes = _attributes(nnx.merge(*parts)).items()
     return ModuleTask(
         loss=_loss_of_variables(loss, parts, trained, mesh),
         annotations=annotated.variables()._replace(state=None),
         shapes=jax.tree.map(shape_of, parts.variables()._replace(state=None)),
-        axes=axis_roles(axes or {}),
+        axes=axes,
         trains_lora_base=wrt is None and bool(adapters) and bool(base),
+        layers_in_eval_mode=tuple(dict.fromkeys(path for (path, name), value in modes if name in MODES and value)),
         **fields | model_fields,
     )
 
@@ -137,6 +145,18 @@ def _split(model: nnx.Module, trained: Any) -> _Parts:
         model = nnx.clone(model)
         nnx.pop(model, nnx.Intermediate)
     return _Parts(*nnx.split(model, trained, nnx.Param, STATE, nnx.RngState))
+
+
+def _attributes(model: nnx.Module) -> dict[tuple[str, str], Any]:
+    """The Python numbers and flags of all layers, by the layer's path and their name."""
+    layers = ((".".join(["model", *map(str, path)]), layer) for path, layer in nnx.iter_modules(model))
+    return {(path, name): x for path, layer in layers for name, x in vars(layer).items() if isinstance(x, int | float)}
+
+
+def _set_attributes(model: nnx.Module, attributes: Mapping[tuple[str, str], Any]) -> None:
+    layers = {".".join(["model", *map(str, path)]): layer for path, layer in nnx.iter_modules(model)}
+    for (path, name), value in attributes.items():
+        setattr(layers[path], name, value)
 
 
 def _traced(make_model: Callable[..., nnx.Module], mesh: AbstractMesh) -> tuple[_Parts, dict[str, Any]]:
@@ -187,7 +207,10 @@ def _loss_of_variables(loss: Callable, parts: _Parts, trained: Any, mesh: Abstra
     streams = nnx.to_pure_dict(parts.streams)
     extra_arguments = _extra_arguments(loss)
 
-    def call(variables: Variables, batch: PyTree, key: jax.Array, train: bool) -> Loss | jax.Array:
+    def call(
+        variables: Variables, batch: PyTree, key: jax.Array, train: bool, attributes: Mapping, changes: dict
+    ) -> Any:
+        """The loss of a module with these `attributes`. Those that it changes are put into `changes`."""
         arguments: dict[str, Any] = {}
         if "train" in extra_arguments:
             arguments["train"] = train
@@ -197,20 +220,44 @@ def _loss_of_variables(loss: Callable, parts: _Parts, trained: Any, mesh: Abstra
         frozen = jax.tree.map(jnp.asarray, variables.frozen, frozen_dtypes) if frozen_dtypes else {}
         # Copy, because flax does not allow changing variables at another trace level than the one that created them.
         model = nnx.merge(graphdef, variables.params, frozen, variables.state, _reseeded(streams, key), copy=True)
+        given_modes = {place: True for place, value in _attributes(model).items() if place[1] in MODES and value}
+        _set_attributes(model, attributes)
         if train:
             model.train()
         else:
             model.eval()
+        _set_attributes(model, given_modes if VERSION.get() > 2 else {})
+        old_attributes = _attributes(model)
+        old_params = by_name(nnx.state(model, nnx.Any(trained, nnx.Param)))
         result = loss(model, batch, **arguments)
-        if isinstance(result, jax.Array):
-            result = Loss(result)
-        if isinstance(result, Loss):
-            return result._replace(state=nnx.to_pure_dict(nnx.state(model, nnx.All(STATE, nnx.Not(trained)))))
-        return result  # the trainer says what is wrong with it
+        changes.update({place: x for place, x in _attributes(model).items() if old_attributes.get(place, x) != x})
+        if not isinstance(result, Loss | jax.Array):
+            return result  # the trainer says what is wrong with it
+
+        def is_changed(path: tuple, node: Any) -> bool:
+            leaves = by_name(nnx.from_flat_state({path: node}))
+            return any(old_params.get(name, leaf) is not leaf for name, leaf in leaves.items())
+
+        parts = nnx.state(model, nnx.All(trained, is_changed), nnx.All(STATE, nnx.Not(trained)), is_changed)
+        new = Variables(*map(nnx.to_pure_dict, parts))
+        terms = result if isinstance(result, Loss) else Loss(result)
+        return terms._replace(state=new if new.params or new.frozen else new.state)
 
     def loss_of_variables(variables: Variables, batch: PyTree, *, key: jax.Array, train: bool) -> Loss | jax.Array:
+        def step(attributes: Mapping, changes: dict) -> Callable:
+            return without_mesh(functools.partial(call, train=train, attributes=attributes, changes=changes), mesh)
+
+        first_changes: dict = {}
+        second_changes: dict = {}
         with nnx.use_eager_sharding(False):
-            return without_mesh(functools.partial(call, train=train), mesh)(variables, batch, key)
+            result = step({}, first_changes)(variables, batch, key)
+            if train and first_changes and VERSION.get() > 2:  # in a plain loop, the next step would see them
+                steps = step({}, {}), step(first_changes, second_changes)
+                first, second = (digest_of_function(each, variables, batch, key) for each in steps)
+                if first != second or not second_changes.items() <= first_changes.items():
+                    name = ".".join(next(iter(second_changes or first_changes)))
+                    raise ValueError(f"a step must not change a Python value, got {name}: make it an `nnx.Variable`")
+        return result
 
     return loss_of_variables
 

@@ -16,6 +16,7 @@ from crossover_jax.trainer.processes import caller_mesh
 from crossover_jax.trainer.task import Task, language_model_of
 from crossover_jax.trainer.tasks.foreign_loss import adapted
 from crossover_jax.trainer.tasks.gathers import with_local_gathers
+from crossover_jax.trainer.tasks.nnx import ModuleTask
 from crossover_jax.trainer.tasks.sharding import with_worker_axes
 from crossover_jax.trainer.user_code import located, split
 
@@ -25,7 +26,7 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
     with caller_mesh.restored():
         task = _load(config)
     with recording_reads():  # apart from those of the task itself
-        task = with_worker_axes(task, config.task_version)
+        task = _located(with_worker_axes(_adapted(task, config), config.task_version))
         return _with_splits(task, config) if config.task_version > 1 else task
 
 
@@ -68,8 +69,22 @@ def _load(config: ml_collections.ConfigDict) -> Task:
         processes.say(f"note: the task is given as an object, so the trainer itself does not read {', '.join(flags)}")
     if task.train_data is None or task.eval_data is None:
         raise ValueError(f"{origin} must give `train_data` and `eval_data`, got None: hold a part out.")
-    if language_model_of(task) is None:  # ours is written for workers
-        task = dataclasses.replace(task, loss=with_local_gathers(adapted(task.loss)))
+    return task
+
+
+def _adapted(task: Task, config: ml_collections.ConfigDict) -> Task:
+    if isinstance(task, ModuleTask) and (layers := task.layers_in_eval_mode):
+        names = layers[0] + (f" and {len(layers) - 1} more" if len(layers) > 1 else "")
+        if config.task_version > 2:
+            processes.say(f"note: in evaluation mode, as built, also in training: {names}; `model.train()` ends that")
+        else:
+            processes.say(f"WARNING: built in evaluation mode, but in training mode since this run began: {names}.")
+    loss = adapted(task.loss, task.axes or {}, num_workers=config.num_workers, version=config.task_version)
+    is_for_workers = language_model_of(task) is not None
+    return dataclasses.replace(task, loss=loss if is_for_workers else with_local_gathers(loss))
+
+
+def _located(task: Task) -> Task:
     locating: dict[str, Any] = {}
     for field in ("init", "loss", "preprocess", "scores", "export"):
         if getattr(task, field) is not None:

@@ -15,7 +15,7 @@ from crossover_jax.workers.specs import fsdp_specs
 
 PyTree = Any
 Roles = Mapping[str, str | None]  # for a model's axis names, the worker's
-ROLES: Roles = {"fsdp": "fsdp", "data": "fsdp", "dp": "fsdp", "tensor": "tensor", "model": "tensor", "tp": "tensor"}
+ROLES = {"fsdp": "fsdp", "data": "fsdp", "dp": "fsdp", "tensor": "tensor", "model": "tensor", "tp": "tensor"}
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -24,12 +24,11 @@ class AnnotatedTask(Task):
 
     annotations: Variables | None  # a spec for each trained and frozen leaf
     shapes: Variables  # of these leaves
-    axes: Roles
 
     def specs_for(self, *, fsdp: int, tensor: int) -> Variables | None:
         if self.specs is not None or not axis_names(self.annotations):
             return self.specs
-        annotations = renamed(self.annotations, self.axes)
+        annotations = renamed(self.annotations, axis_roles(self.axes))
         if tensor > 1 and "tensor" not in axis_names(annotations):
             raise ValueError(
                 f"`config.inner.tensor` must be 1 unless the model's sharding annotations name that axis, got {tensor} "
@@ -47,12 +46,14 @@ class AnnotatedTask(Task):
         return specs._replace(frozen=specs.frozen or None)  # `Task.frozen` need not come from the model
 
 
-def axis_roles(axes: Roles) -> Roles:
-    """The user's `axes`, and the usual names."""
-    for name, role in axes.items():
-        if role not in ("fsdp", "tensor", None):
-            raise ValueError(f'`axes` must map each name to "fsdp", "tensor" or None, got {role!r} for {name!r}.')
-    return {**ROLES, **axes}
+def axis_roles(axes: Roles | None) -> Roles:
+    """For sharding, the usual names and the user's `axes`."""
+    for name, role in (axes or {}).items():
+        if role not in ("worker", "fsdp", "tensor", None):
+            raise ValueError(
+                f'`axes` must map each name to "worker", "fsdp", "tensor" or None, got {role!r} for {name!r}.'
+            )
+    return ROLES | {name: None if role == "worker" else role for name, role in (axes or {}).items()}
 
 
 def with_worker_axes(task: Task, version: int) -> Task:
@@ -61,7 +62,7 @@ def with_worker_axes(task: Task, version: int) -> Task:
     if specs is not None and not isinstance(specs, Variables):  # those of a whole model
         specs = Variables(specs, frozen=specs if isinstance(task, AnnotatedTask) else None)
     if version > 1:
-        specs = renamed(specs, task.axes if isinstance(task, AnnotatedTask) else ROLES)
+        specs = renamed(specs, axis_roles(task.axes))
     elif isinstance(task, AnnotatedTask):
         task = dataclasses.replace(task, annotations=None)
     return dataclasses.replace(task, specs=specs)
@@ -92,7 +93,7 @@ def unknown_axes(task: Task) -> list[str]:
     """The names in the specs or annotations of a checked task that stand for no axis of a worker."""
     specs = task.specs
     if specs is None and isinstance(task, AnnotatedTask):
-        specs = renamed(task.annotations, task.axes)
+        specs = renamed(task.annotations, axis_roles(task.axes))
     return [name for name in axis_names(specs) if name not in ("fsdp", "tensor")]
 
 

@@ -14,7 +14,7 @@ import crossover_jax as cj
 from crossover_jax.costs.compiled import traffic
 from crossover_jax.trainer import data
 from crossover_jax.trainer.configs import decoder
-from crossover_jax.trainer.core.evaluate import make_evaluate
+from crossover_jax.trainer.core.classifier import make_evaluate
 from crossover_jax.trainer.core.program import make_program, place_workers
 
 WORKERS, BATCH, STEPS = 4, 16, 3

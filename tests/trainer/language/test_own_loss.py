@@ -7,6 +7,8 @@ import numpy as np
 import pytest
 
 from crossover_jax import trainer
+from crossover_jax.trainer import tasks
+from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.tasks import language
 from tests.trainer.helpers import changed
 from tests.trainer.language import tiny
@@ -36,6 +38,16 @@ def test_the_model_without_adapters_is_the_base(tmp_path):
     task = trainer.language_task(config_of("decoder"), loss=change, with_data=False)
     with pytest.raises(ValueError, match="add --lora"):
         jax.eval_shape(lambda: mean_loss(task, task.init(KEY), tiny.packed()))
+
+
+def test_workers_split_an_evaluation_unless_the_loss_itself_couples_rows(config):
+    def centered(model, batch, **options):
+        terms = language.next_token_loss(model, batch, **options)
+        return terms._replace(value=terms.value - terms.value.mean())
+
+    config = changed(config, task_version=3)
+    for task, is_coupled in [(str(EXAMPLE), False), (trainer.language_task(config, loss=centered), True)]:
+        assert bool(tasks.make_task(with_arguments(config, task=task, algorithm=None)).couples_examples) == is_coupled
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ import crossover_jax as cj
 from crossover_jax.trainer import data, models, train
 from crossover_jax.trainer.configs import decoder as small
 from crossover_jax.trainer.configs import decoder_1b as large
-from crossover_jax.trainer.core.evaluate import make_evaluate
+from crossover_jax.trainer.core.classifier import make_evaluate
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.step import TrainState, init_state, train_step
 from crossover_jax.trainer.models.decoder import layer, rms_norm

@@ -36,7 +36,7 @@ def task_of(model, loss=loss, **arguments):
 def config_of(**changes):
     config = task_config.get_config()
     config.update(num_workers=2, batch_size=BATCH, eval_batch_size=32, steps=STEPS, log_every=1, eval_every=100.0)
-    config.update(optimizer="sgd", algorithm="allreduce")
+    config.update(optimizer="sgd", algorithm="allreduce", task_version=3)
     config.sgd.update(momentum=0.0, weight_decay=0.0)
     config.schedule.update(learning_rate=RATE, warmup=0.0)
     config.schedule.cosine.end = 1.0
@@ -141,7 +141,7 @@ def test_the_loss_is_given_only_what_it_requires():
         return loss(model, batch, None)
 
     set_up(task_of(modules.Plain, recording))
-    assert seen == [(3, True)]
+    assert set(seen) == {(3, True), (3, False)}
 
 
 @pytest.mark.parametrize(

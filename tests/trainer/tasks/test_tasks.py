@@ -323,7 +323,7 @@ def returning(make):
         ({"init": lambda key: {"count": jnp.zeros(2, int)}}, "floating-point, got params/count of int32"),
         ({"pretrained": Variables({"other": FIRST})}, "only leaves that `init` makes, .* got params/other"),
         ({"pretrained": Variables({"change": FIRST.T})}, r"shape that `init` makes, \(8, 6\), got \(6, 8\)"),
-        ({"best": "accuracy"}, "`Task.best` must be one of loss, near, rmse, .* got 'accuracy'"),
+        ({"best": "accuracy", "scores": None}, "`Task.best` must be one of loss, near, .* got 'accuracy'"),
         ({"train_data": iter(ROWS)}, "`train_data` must be readable more than once, .* got a list_iterator"),
         ({"eval_data": []}, "`eval_data` must hold at least one example"),
         ({"eval_data": TRAIN | {"y": HELD_OUT["y"]}}, "one row for each example, got .*'y': 21"),

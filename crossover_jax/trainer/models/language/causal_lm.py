@@ -13,6 +13,7 @@ from flax import nnx
 from jax import lax
 from jax.typing import DTypeLike
 
+from crossover_jax._jaxpr.rows import BY_ROW
 from crossover_jax.trainer.models.language import rope
 from crossover_jax.trainer.models.language.architecture import Architecture
 from crossover_jax.trainer.models.language.attention import Visible
@@ -66,6 +67,7 @@ class CausalLM(nnx.Module):
         """`[vocabulary, width]`."""
         return self.embed_tokens[...] if self.architecture.tie_word_embeddings else self.lm_head[...]
 
+    @jax.named_scope(BY_ROW)
     def __call__(
         self, tokens: jax.Array, positions: jax.Array, segments: jax.Array, *, dropout_key: jax.Array | None = None
     ) -> jax.Array:
@@ -83,6 +85,7 @@ class CausalLM(nnx.Module):
         logits = jnp.einsum("...w,vw->...v", hidden, self.head.astype(self.dtype), preferred_element_type=jnp.float32)
         return capped(logits, self.architecture.final_logit_softcapping)
 
+    @jax.named_scope(BY_ROW)
     def cross_entropy(self, hidden: jax.Array, labels: jax.Array) -> tuple[jax.Array, jax.Array]:
         """Minus each label's log-probability, and 1 where it is the likeliest token. It never holds all logits."""
         return cross_entropy(hidden, self.head, labels, self.architecture.final_logit_softcapping)

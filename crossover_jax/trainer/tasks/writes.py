@@ -1,0 +1,70 @@
+"""Keeps what a loss writes to parameters. Frozen ones that it writes, such as a target network, become state."""
+
+import dataclasses
+from typing import Any
+
+import jax
+from flax.traverse_util import flatten_dict, unflatten_dict
+
+from crossover_jax._jaxpr.dataflow import copied_arguments
+from crossover_jax._jaxpr.reading import Program
+from crossover_jax.trainer.task import Loss, Task, Variables, by_name, replaced
+from crossover_jax.trainer.tasks.variables import shape_of
+
+PyTree = Any
+
+
+def written_names(program: Program, variables: Variables, new: Variables) -> list[str]:
+    """Of the parameters that a loss changes. Its `program` takes `variables` first, and returns `new` last."""
+    positions = {name: position for position, name in enumerate(by_name(variables))}
+    sources = copied_arguments(program)[::-1]
+    pairs = zip(reversed(by_name(new)), sources, strict=False)
+    return sorted(name for name, source in pairs if source != positions[name] and not name.startswith("state"))
+
+
+def with_writes(task: Task, written: list[str]) -> Task:
+    """The task whose loss returns only the `written` parameters, by name, and has the frozen ones in its state."""
+    moved = set()
+    if any(name.startswith("frozen") for name in written):
+        if not isinstance(task.frozen, dict):
+            raise ValueError(f"the task's loss must not change `frozen`, got {written[0]}: keep it in the state.")
+        leaves = flatten_dict(task.frozen).items()
+        moved = {path for path, leaf in leaves if by_name(unflatten_dict({("frozen", *path): leaf})).keys() & written}
+
+    def loss(variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
+        given = variables
+        if moved:
+            state, frozen = _partition(variables.state, moved)
+            given = Variables(variables.params, state, _union(variables.frozen, frozen))
+        terms = task.loss(given, batch, key=key, train=train)
+        if not isinstance(terms, Loss):
+            return terms
+        new = terms.state if isinstance(terms.state, Variables) else Variables(None, terms.state)
+        state = replaced(variables.state, by_name(new.state) | by_name(new.frozen)) if moved else new.state
+        params = {name: leaf for name, leaf in by_name(new.params).items() if f"params/{name}".strip("/") in written}
+        state = variables.state if state is None else state
+        return terms._replace(state=Variables(params, state) if params else state)
+
+    if not moved:
+        return dataclasses.replace(task, loss=loss)
+    frozen, initial = _partition(task.frozen, moved)
+
+    def init(key: jax.Array) -> Variables:
+        made = task.init(key)
+        params, state, _ = made if isinstance(made, Variables) else Variables(made)
+        return Variables(params, _union(state, jax.tree.map(lambda x: jax.numpy.zeros_like(shape_of(x)), initial)))
+
+    params, state, _ = task.pretrained or Variables(None)
+    pretrained = Variables(params, _union(state, initial))
+    return dataclasses.replace(task, init=init, loss=loss, pretrained=pretrained, frozen=frozen or None)
+
+
+def _partition(tree: PyTree, paths: set[tuple]) -> tuple[PyTree, PyTree]:
+    """Nested dicts without the leaves at `paths`, and with only these."""
+    leaves = flatten_dict(tree)
+    others = {path: leaf for path, leaf in leaves.items() if path not in paths}
+    return unflatten_dict(others), unflatten_dict({path: leaves[path] for path in paths})
+
+
+def _union(first: PyTree | None, second: PyTree) -> PyTree:
+    return unflatten_dict(flatten_dict(first or {}) | flatten_dict(second))
