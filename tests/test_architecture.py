@@ -135,7 +135,7 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
     {"hooks", "run"},
     {"loop"},
     {"islands"},
-    {"planning"},
+    {"planning", "sweep"},
     {"train", "island", "export", "generate", "preflight", "launch", "cli"},
 ]
 OUTER_LAYERS = ["crossover_jax", "benchmarks", "experiments"]

@@ -36,7 +36,7 @@ from crossover_jax.trainer.core.rounding import RoundingWatch
 from crossover_jax.trainer.core.sent_bytes import Traffic, traffic_of
 from crossover_jax.trainer.core.step import Diverged, TrainState
 from crossover_jax.trainer.data.streams import Ordered
-from crossover_jax.trainer.files.workdir import METRICS, Row, read_rows, saying
+from crossover_jax.trainer.files.workdir import DIVERGED, FINISHED, METRICS, Row, read_rows, record_outcome, saying
 from crossover_jax.trainer.hardware.announcement import announce
 from crossover_jax.trainer.hardware.cluster import Cluster, survey
 from crossover_jax.trainer.hardware.environment import prepare_gpus
@@ -153,6 +153,7 @@ def train(
                 return train_from(run, job, start)
             except Diverged as error:
                 if not may_roll_back(run, job):
+                    record_outcome(run.storage.local, DIVERGED, job.task.best)
                     raise
                 processes.say(f"WARNING: {error}")
             gc.collect()  # the error's traceback kept the diverged state in memory
@@ -186,6 +187,7 @@ def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list
                 rounding.look(state.params, scores["consensus_distance"])
         loop.log.end()
         loop.end()
+    record_outcome(run.storage.local, FINISHED, job.task.best)
     # Empty on the other processes if the run had already ended; without evaluation if `steps` was lowered to its end.
     rows = loop.log.rows
     if rows and "eval/mean/loss" in rows[-1]:

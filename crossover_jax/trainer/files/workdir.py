@@ -17,6 +17,7 @@ METRICS = "metrics.jsonl"
 CONFIG = "config.json"
 ORIGINS = "origins.json"
 STATUS = "status.json"
+FINISHED, DIVERGED = "finished", "diverged"  # the `outcome` in the status of a run that has one
 WANDB_ID = "wandb_id"  # a resumed run continues the same run of Weights & Biases
 OF_SEGMENT = "eval/consensus/"  # how the key of a segment's consensus distance begins
 
@@ -82,3 +83,11 @@ def rewrite(path: pathlib.Path, text: str) -> None:
     new = path.with_suffix(".new")
     new.write_text(text)
     new.replace(path)
+
+
+def record_outcome(workdir: pathlib.Path, outcome: str, best: str) -> None:
+    """Add to the status how the run has ended, and its `Task.best`. The next start of the run drops both."""
+    if processes.is_first():
+        with saying(STATUS):
+            status = json.loads((workdir / STATUS).read_text())
+            rewrite(workdir / STATUS, json.dumps(status | {"outcome": outcome, "best": best}))
