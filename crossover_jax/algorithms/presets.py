@@ -22,7 +22,7 @@ from crossover_jax.exchange.mixing import Mix, TableOrFunction, average, every, 
 from crossover_jax.exchange.packing import Leaves
 from crossover_jax.topology import tables
 from crossover_jax.topology.graphs import exponential, ring
-from crossover_jax.topology.pool import Pool
+from crossover_jax.topology.pool import Pool, check_pool
 from crossover_jax.topology.random import advised_pool_size, balanced, latin, pull
 from crossover_jax.topology.tables import cycle, rotate, sample
 
@@ -83,6 +83,7 @@ def crossover(
     if pool is None:
         segments = cut.num_segments if cut is not None and cut.is_equal else None
         pool = latin(num_workers, advised_pool_size(num_workers, segments), seed)
+    check_pool(pool)
     if pool.num_workers != num_workers:
         raise ValueError(f"`pool` must be for `num_workers` = {num_workers} workers, got one for {pool.num_workers}.")
     cut = by_size(stream * pool.num_rounds) if cut is None else cut
@@ -256,6 +257,7 @@ def sgp(
     if pool is not None and peers != 1:
         raise ValueError(f"`peers` must be left out beside a `pool`, which has its own, got {peers}.")
     pool = exponential(num_workers, peers) if pool is None else pool
+    check_pool(pool)
     if pool.keeps_agreement and pool.keeps_mass:
         return mix_after(optimizer, gossip(pool, whole(), cycle, axis, specs=specs))
     return push_sum(optimizer, pool, whole(), cycle, axis=axis, specs=specs)

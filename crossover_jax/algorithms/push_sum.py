@@ -17,7 +17,7 @@ from crossover_jax.exchange.cuts import Cut
 from crossover_jax.exchange.lowering import Pieces, row_at
 from crossover_jax.exchange.mixing import TableOrFunction, by_segment, exchange, make_table
 from crossover_jax.exchange.packing import Leaves, map_packed
-from crossover_jax.topology.pool import Pool
+from crossover_jax.topology.pool import Pool, check_pool
 from crossover_jax.topology.tables import shuffle
 
 
@@ -61,6 +61,7 @@ def push_sum(
     >>> x.sum().item(), state.weights[0].sum().item()
     (6.0, 4.0)
     """
+    check_pool(pool)
     if not pool.keeps_mass:
         raise ValueError("`pool` must keep mass (columns of W sum to 1) for push-sum, this one does not: transpose it?")
     optimizer, table = as_optimizer(optimizer), make_table(table, pool, cut)

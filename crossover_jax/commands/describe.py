@@ -1,26 +1,20 @@
 """`describe`: what a topology promises."""
 
 import argparse
-import difflib
-import inspect
 import json
-from collections.abc import Callable
 
 from crossover_jax import topology
 from crossover_jax.commands.declaration import Command, Flag, path, switch
 from crossover_jax.commands.outputs import writable
 from crossover_jax.topology.describe import as_text, describe, draw
-
-PLANNED = (topology.base, topology.complete, topology.exponential, topology.hypercube, topology.ring)
-DRAWN = (topology.balanced, topology.derangements, topology.latin, topology.pull, topology.symmetric)
-TOPOLOGIES: dict[str, Callable[..., topology.Pool]] = dict(sorted((make.__name__, make) for make in PLANNED + DRAWN))
+from crossover_jax.topology.names import TOPOLOGIES, options_of, pool_of
 
 COMMAND = Command(
     "describe",
     "print what a topology promises",
     "Print how fast a topology brings workers to agree, and how many messages leave workers, hosts and slices.",
     (
-        Flag("name", "NAME", ", ".join(TOPOLOGIES)),
+        Flag("name", "NAME", ", ".join(TOPOLOGIES) + ", or the file of a matrix or an edge list"),
         Flag("--workers", "N", "how many copies of the model gossip", int, required=True),
         Flag("--pool-size", "N", "rounds of a drawn pool (default: as many as in training)", int),
         Flag("--peers", "N", "peers per round of exponential and base (default: 1)", int),
@@ -43,14 +37,9 @@ def run(args: argparse.Namespace) -> str:
 
 
 def _pool(args: argparse.Namespace) -> topology.Pool:
-    if args.name not in TOPOLOGIES:
-        near = difflib.get_close_matches(args.name, TOPOLOGIES, n=1, cutoff=0.4)
-        advice = f"did you mean {near[0]!r}?" if near else f"choose from {', '.join(TOPOLOGIES)}."
-        raise ValueError(f"{args.name!r} is not a topology; {advice}")
-    takes = inspect.signature(TOPOLOGIES[args.name]).parameters
+    taken = options_of(args.name)
     given = {name: getattr(args, name) for name in ("peers", "seed", "pool_size") if getattr(args, name) is not None}
     for name, value in given.items():
-        if name not in takes:
+        if name not in taken:
             raise ValueError(f"{args.name!r} takes no `--{name.replace('_', '-')}`, got {value}.")
-    options = {"pool_size": topology.advised_pool_size(args.workers), "slices": args.slices} | given
-    return TOPOLOGIES[args.name](args.workers, **{name: value for name, value in options.items() if name in takes})
+    return pool_of(args.name, args.workers, slices=args.slices, **given)

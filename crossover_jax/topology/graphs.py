@@ -10,6 +10,7 @@ import numpy as np
 from jaxtyping import Int
 
 from crossover_jax._base.checks import at_least
+from crossover_jax.topology.matrices import metropolis
 from crossover_jax.topology.pool import Pool
 
 
@@ -24,6 +25,38 @@ def ring(num_workers: int, directed: bool = False) -> Pool:
     at_least(1, num_workers=num_workers)
     # Two workers are each other's left and right neighbour: [1, -1] would weigh that one peer twice, 2/3 to 1/3.
     return _circulant(num_workers, [[1]] if directed or num_workers == 2 else [[1, -1]])
+
+
+def torus(num_workers: int) -> Pool:
+    """A grid that wraps around, as square as `num_workers` allows, with equal weights for a worker and its neighbours.
+
+    Workers are numbered row by row. Raises `ValueError` for a prime number above 3, whose only grid is a ring.
+
+    >>> torus(9).matrix(0)[4]
+    array([0. , 0.2, 0. , 0.2, 0.2, 0.2, 0. , 0.2, 0. ])
+    """
+    at_least(1, num_workers=num_workers)
+    rows = max(size for size in range(1, math.isqrt(num_workers) + 1) if num_workers % size == 0)
+    if rows == 1 and num_workers > 3:
+        raise ValueError(
+            f"`num_workers` of a torus must be rows times columns, got the prime {num_workers}: use a ring."
+        )
+    grid = np.arange(num_workers).reshape(rows, -1)
+    # Along a side of two, both neighbours are one worker.
+    shifts = [(shift, side) for side, size in enumerate(grid.shape) for shift in (1, -1)[: size - 1]] or [(0, 0)]
+    receive_from = np.stack([np.roll(grid, shift, side).ravel() for shift, side in shifts])
+    return Pool.from_peers(receive_from[None], 1 / (len(shifts) + 1))
+
+
+def star(num_workers: int) -> Pool:
+    """Worker 0 exchanges with all others, with weights 1/n. So it sends n − 1 messages, and each other worker one.
+
+    >>> star(4).matrix(0)[1]
+    array([0.25, 0.75, 0.  , 0.  ])
+    """
+    at_least(1, num_workers=num_workers)
+    is_hub = np.arange(num_workers) == 0
+    return Pool.from_matrix(metropolis(is_hub[:, None] != is_hub))
 
 
 def exponential(num_workers: int, peers: int = 1) -> Pool:

@@ -4,6 +4,10 @@ import dataclasses
 
 import numpy as np
 from jaxtyping import Float, Int
+from numpy.typing import ArrayLike
+
+from crossover_jax.topology.matrices import MAX_PEERS, as_rounds, require_consensus
+from crossover_jax.topology.permutations import permutations_of
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -59,6 +63,37 @@ class Pool:
         heard = np.broadcast_to(share, receive_from.shape)
         return cls(receive_from, np.concatenate([1 - heard.sum(1, keepdims=True), heard], axis=1))
 
+    @classmethod
+    def from_matrix(cls, matrix: ArrayLike, *, strict: bool = True) -> "Pool":
+        """The pool whose round is x <- W x, with as few permutes as the busiest worker needs.
+
+        Row i of `matrix` holds the weights that worker i gives to each worker. A stack `[rounds, workers, workers]`
+        makes a graph that varies in time. For an adjacency matrix, pass `metropolis(adjacency)`. A weight of 0 sends
+        nothing, unless a worker of a directed graph sends and receives unequally many messages.
+
+        Raises `ValueError` for negative weights, and for more than 4096 workers or 256 peers of one worker. If
+        `strict`, also for columns that do not sum to 1, which lose the mean, and for a disconnected or periodic graph.
+
+        >>> pool = Pool.from_matrix([[0.75, 0.25, 0], [0.25, 0.5, 0.25], [0, 0.25, 0.75]])
+        >>> pool.num_peers, pool.apply(0, np.array([4.0, 0.0, 8.0]))
+        (2, array([3., 3., 6.]))
+        """
+        rounds = as_rounds(matrix)
+        if strict:
+            require_consensus(rounds)
+        workers = np.arange(rounds.shape[1])
+        hears = (rounds > 0) & (workers[:, None] != workers)
+        num_peers = int(max(hears.sum(1).max(), hears.sum(2).max(), 1))
+        if num_peers > MAX_PEERS:
+            raise ValueError(f"a worker must have at most {MAX_PEERS} peers, got {num_peers}: use a sparser graph.")
+        receive_from = np.stack([permutations_of(links, num_peers) for links in hears])
+        share = np.empty((len(rounds), 1 + num_peers, len(workers)))
+        for p, unsent in enumerate(rounds):
+            for k, sources in enumerate([workers, *receive_from[p]]):
+                share[p, k] = unsent[workers, sources]
+                unsent[workers, sources] = 0  # a pair that comes again only fills up its permutation
+        return cls(receive_from, share)
+
     @property
     def num_rounds(self) -> int:
         return self.receive_from.shape[0]
@@ -100,3 +135,12 @@ class Pool:
     def keeps_mass(self) -> bool:
         """Columns of every W sum to 1: the sum over workers, hence the average, is kept."""
         return self.transpose().keeps_agreement
+
+
+def check_pool(pool: object) -> None:
+    """Raise `ValueError` for anything but a `Pool`."""
+    if not isinstance(pool, Pool):
+        raise ValueError(
+            f"`pool` must be a `Pool`, as `topology.ring(8)`, got {type(pool).__name__}: make one of a mixing matrix "
+            "by `topology.Pool.from_matrix(W)`."
+        )

@@ -1,0 +1,250 @@
+"""Reads a graph as people save it: a mixing matrix, an adjacency matrix or an edge list, as text or `.npy`."""
+
+import ast
+import codecs
+import csv
+import os
+import pathlib
+import re
+from typing import NamedTuple
+
+import numpy as np
+from jaxtyping import Float
+
+from crossover_jax.topology.matrices import MAX_WORKERS, ROUNDING, metropolis
+from crossover_jax.topology.pool import Pool
+
+MAX_BYTES = 2**28
+SOURCES = ("source", "src", "from", "u", "i", "node1", "sender")
+TARGETS = ("target", "dst", "to", "v", "j", "node2", "receiver", "destination")
+WEIGHTS = ("weight", "weights", "w")
+FORMATS = "a square matrix, or an edge list with two workers on each line"
+
+
+class Line(NamedTuple):
+    number: int
+    cells: list[str]
+
+
+def read(path: str | os.PathLike, num_workers: int) -> Pool:
+    """The pool of the graph in a file, by `Pool.from_matrix`.
+
+    The file is `.npy`, or text with commas, semicolons, tabs or spaces, with or without a header. It holds one of:
+
+    * a mixing matrix, or in `.npy` a stack of them, which are the rounds;
+    * an adjacency matrix of 0 and 1, which gets the weights of `metropolis`;
+    * an undirected edge list, as networkx or pandas write it. Workers are its nodes in sorted order. It gets the
+      weights of `metropolis` too, unless a third column has the mixing weights.
+
+    Raises `ValueError`, which names the file and the cause.
+    """
+    try:
+        matrix = _matrix_in(pathlib.Path(path).expanduser(), num_workers)
+        if matrix.ndim == 2 and np.isin(matrix, (0, 1)).all():
+            matrix = metropolis(matrix)
+        pool = Pool.from_matrix(matrix)
+        _require_size(pool.num_workers, num_workers)
+    except OSError as error:
+        raise ValueError(f"the graph {path} cannot be read: {error.strerror}.") from None
+    except (ValueError, EOFError, csv.Error) as error:
+        raise ValueError(f"in {path}, {error}") from None
+    return pool
+
+
+def _matrix_in(path: pathlib.Path, num_workers: int) -> np.ndarray:
+    if (size := path.stat().st_size) > MAX_BYTES:
+        raise ValueError(f"a graph must take at most {MAX_BYTES >> 20} MiB, got {size >> 20}: save its edge list.")
+    content = path.read_bytes()
+    if content.startswith(b"\x93NUMPY"):
+        array = np.load(path, allow_pickle=False)
+        if array.ndim != 2 or (array.shape[0] == array.shape[1] and not _could_be_edges(array)):
+            return array
+        rows = array.T if array.shape[0] == 2 < array.shape[1] else array  # the `edge_index` of graph networks
+        lines = [Line(number, list(map(str, row))) for number, row in enumerate(rows.tolist(), start=1)]
+        return _matrix_of_edges(lines, num_workers)
+    lines = _lines(_decoded(content))
+    if not lines:
+        raise ValueError(f"there must be {FORMATS}, got nothing.")
+    matrix = _matrix_of_table(lines)
+    return _matrix_of_edges(lines, num_workers) if matrix is None else matrix
+
+
+def _require_size(size: int, num_workers: int) -> None:
+    if size != num_workers:
+        raise ValueError(f"the graph must have a node for each of the {num_workers} workers, got {size} nodes.")
+
+
+# From bytes to cells
+
+
+def _decoded(content: bytes) -> str:
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return content.decode("utf-16")
+    if b"\0" in content or content.lstrip().startswith(b"<"):
+        raise ValueError("the format must be text or .npy: save it as CSV, by `numpy.save` or by `write_edgelist`.")
+    try:
+        return content.decode("utf-8-sig")
+    except UnicodeDecodeError:
+        return content.decode("cp1252", errors="replace")
+
+
+def _lines(text: str) -> list[Line]:
+    """The cells of all lines but comments and empty ones."""
+    texts = {number: line.partition("#")[0] for number, line in enumerate(text.splitlines(), start=1)}
+    texts = {number: line for number, line in texts.items() if line.strip(' \t,;|"\x1a')}
+    # networkx writes attributes as a dict, and the nodes of a grid as tuples. Both hold commas and spaces.
+    group = r"\{.*\}|\([^()]*\)"
+    bare = [re.sub(rf'{group}|"[^"]*"', "x", line) for line in texts.values()]
+    separator = next((mark for mark in ";\t|," if 2 * sum(mark in line for line in bare) > len(bare)), None)
+    lines = []
+    for number, line in texts.items():
+        line = re.sub(rf'"[^"]*"|({group})', lambda match: f'"{match[0]}"' if match[1] else match[0], line)
+        if separator is None:
+            line = " ".join(line.split())
+        (cells,) = csv.reader([line], delimiter=separator or " ", skipinitialspace=separator != "\t")
+        cells = [cell.strip() for cell in cells]
+        while cells and not cells[-1]:
+            cells.pop()
+        lines.append(Line(number, cells))
+    lines = [line for line in lines if line.cells]
+    margin = min((next(i for i, cell in enumerate(line.cells) if cell) for line in lines), default=0)
+    return [Line(line.number, line.cells[margin:]) for line in lines]
+
+
+def _number(cell: str) -> float | None:
+    """A number such as 0.25, 0,25 or 1/4. None for other text."""
+    numerator, _, denominator = {"true": "1", "false": "0"}.get(cell.lower(), cell).replace(",", ".").partition("/")
+    try:
+        return float(numerator) / float(denominator or 1)
+    except (ValueError, ZeroDivisionError):
+        return None
+
+
+def _is_text(line: Line) -> bool:
+    return all(_number(cell) is None for cell in line.cells)
+
+
+# Matrices
+
+
+def _matrix_of_table(lines: list[Line]) -> Float[np.ndarray, "workers workers"] | None:
+    """The square of numbers below any header, and right of any column of names. None for an edge list."""
+    width = len(lines[-1].cells)
+    if any(_edge_columns(line) for line in lines[:-1]):
+        return None
+    for size in (width, width - 1):
+        above, body = lines[:-size], lines[-size:]
+        if size < 2 or len(body) < size or any(len(line.cells) != width for line in body):
+            continue
+        values = [[_number(cell) for cell in line.cells[-size:]] for line in body]
+        if any(None in row for row in values) or _could_be_edges(np.array(values)):
+            continue
+        row_names = [line.cells[0] for line in body]
+        column_names = above[-1].cells[-size:] if above else []
+        counts = [[str(first + i) for i in range(size)] for first in (0, 1)]
+        is_header = not above or column_names in counts or _is_text(above[-1]) or not above[-1].cells[0]
+        if not is_header or not all(map(_is_text, above[:-1])):
+            continue
+        if size == width:
+            return np.array(values)
+        if sorted(row_names) == sorted(column_names):
+            return np.array(values)[:, [column_names.index(name) for name in row_names]]
+        if row_names in counts or all(_number(name) is None for name in row_names):
+            return np.array(values)
+    return None
+
+
+def _could_be_edges(square: np.ndarray) -> bool:
+    """Two or three edges can form a square too, but then it has the number of a third worker, and no weight is 2."""
+    return len(square) <= 3 and square.dtype.kind in "iuf" and bool((square >= 2).any())
+
+
+# Edge lists
+
+
+def _edge_columns(line: Line) -> list[int]:
+    """Where a header has source, target and any weight. Empty if the line is no such header."""
+    names = [re.sub(r"[\W_]", "", cell.lower()) for cell in line.cells]
+    columns = [[i for i, name in enumerate(names) if name in known] for known in (SOURCES, TARGETS, WEIGHTS)]
+    return [places[0] for places in columns if places] if columns[0] and columns[1] else []
+
+
+def _without_header(lines: list[Line]) -> list[Line]:
+    """Lines of source, target and any weight."""
+    has_numbers = _number(lines[-1].cells[0]) is not None
+    for place, line in enumerate(lines):
+        columns = _edge_columns(line)
+        if columns and (has_numbers or len(line.cells[columns[0]]) > 1):  # u and v may be nodes
+            body = lines[place + 1 :]
+            return [Line(number, [cells[i] if i < len(cells) else "" for i in columns]) for number, cells in body]
+    while len(lines) > 1 and _is_text(lines[0]) and (has_numbers or len(lines[0].cells) == 1):
+        header, *lines = lines
+        if not header.cells[0]:  # above the index of a data frame
+            lines = [Line(number, cells[1:]) for number, cells in lines]
+    return lines
+
+
+def _matrix_of_edges(lines: list[Line], num_workers: int) -> Float[np.ndarray, "workers workers"]:
+    """The adjacency matrix, or the mixing matrix if the edges have weights."""
+    edges: dict[tuple[str, str], float] = {}
+    for line in _without_header(lines):
+        source, target, weight = _edge(line)
+        if edges.get((source, target), edges.get((target, source), weight)) != weight:
+            raise ValueError(f"line {line.number} gives {source} and {target} a second weight: save a mixing matrix.")
+        edges[source, target] = weight
+    links = {pair: weight for pair, weight in edges.items() if pair[0] != pair[1]}
+    one_way = [pair for pair in links if pair[::-1] not in links]
+    if 0 < len(one_way) < len(links):
+        twice = next(pair for pair in links if pair[::-1] in links)
+        raise ValueError(
+            f"an edge list must be undirected, got {' '.join(twice)} in both directions and {' '.join(one_way[0])} in "
+            "one: list each link once, or save a directed graph as a mixing matrix."
+        )
+    worker_of = _workers({node for pair in edges for node in pair}, num_workers)
+    weights = np.zeros((num_workers, num_workers))
+    for (source, target), weight in links.items():
+        weights[worker_of[source], worker_of[target]] = weights[worker_of[target], worker_of[source]] = weight
+    if set(links.values()) <= {0, 1}:
+        return weights
+    for node, worker in worker_of.items():
+        total = weights[worker].sum()
+        if total > 1 + ROUNDING or abs(total + edges.get((node, node), 1 - total) - 1) > ROUNDING:
+            raise ValueError(
+                f"the weights of a node must leave it the rest to 1, got {total + edges.get((node, node), 0):.6g} in "
+                f"all for node {node}: if they are no mixing weights, leave them out, as by `data=False` in networkx."
+            )
+    return weights + np.diag(np.maximum(1 - weights.sum(1), 0))
+
+
+def _edge(line: Line) -> tuple[str, str, float]:
+    refusal = f"there must be {FORMATS}, got {' '.join(line.cells)[:60]!r} in line {line.number}"
+    if len(line.cells) not in (2, 3) or not all(line.cells):
+        raise ValueError(f"{refusal}. A matrix needs a number in every cell, and as many rows as columns.")
+    nodes = []
+    for cell in line.cells[:2]:
+        number = _number(cell)
+        if number is not None and not number.is_integer():
+            raise ValueError(f"{refusal}: {cell} is no worker.")
+        nodes.append(cell if number is None else str(int(number)))
+    weight = line.cells[2] if len(line.cells) == 3 else "1"
+    if weight.startswith("{"):
+        try:
+            weight = str(ast.literal_eval(re.sub(r"np\.\w+\(", "(", weight)).get("weight", 1))
+        except (ValueError, SyntaxError, AttributeError):
+            raise ValueError(f"{refusal}: leave out the attributes, by `data=False` in networkx.") from None
+    if (number := _number(weight)) is None:
+        raise ValueError(f"{refusal}: {weight} is no weight.")
+    return nodes[0], nodes[1], number
+
+
+def _workers(nodes: set[str], num_workers: int) -> dict[str, int]:
+    """The worker of each node. They are sorted as numbers are, so that gpu2 comes before gpu10."""
+    if num_workers > MAX_WORKERS:
+        raise ValueError(f"a graph must have at most {MAX_WORKERS} workers, got {num_workers}.")
+    if str(num_workers - 1) in nodes and all(node.isdecimal() and int(node) < num_workers for node in nodes):
+        return {
+            node: int(node) for node in sorted(nodes, key=int)
+        }  # one that is missing has no link, which is named later
+    _require_size(len(nodes), num_workers)
+    ordered = sorted(nodes, key=lambda node: (re.sub(r"\d+", lambda digits: digits[0].zfill(20), node), node))
+    return {node: worker for worker, node in enumerate(ordered)}

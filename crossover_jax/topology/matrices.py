@@ -1,0 +1,101 @@
+"""Mixing matrices: the weights of a graph, and the faults that keep workers from reaching their mean."""
+
+import numpy as np
+from jaxtyping import Bool, Float, Int
+from numpy.typing import ArrayLike
+
+MAX_WORKERS = 4096  # the matrix is dense
+MAX_PEERS = 256  # each is a permute in the compiled step
+ROUNDING = 1e-5  # of a sum of weights that were saved in float32, or with six digits
+
+
+def metropolis(adjacency: ArrayLike) -> Float[np.ndarray, "workers workers"]:
+    """The mixing matrix of an undirected graph: W[i, j] = 1 / (1 + the larger degree of i and j) for each link.
+
+    Each worker keeps what is left to 1, so W is symmetric and doubly stochastic. Any entry of `adjacency` but 0 is a
+    link, and its diagonal does not count. Raises `ValueError` for a link that has only one direction.
+
+    >>> metropolis([[0, 1, 0], [1, 0, 1], [0, 1, 0]]).round(2)
+    array([[0.67, 0.33, 0.  ],
+           [0.33, 0.33, 0.33],
+           [0.  , 0.33, 0.67]])
+    """
+    links = _square("adjacency", adjacency, ranks=(2,)) != 0
+    np.fill_diagonal(links, False)
+    for i, j in np.argwhere(links & ~links.T)[:1]:
+        raise ValueError(
+            f"an adjacency matrix must be symmetric, got a link at [{i}, {j}] and none at [{j}, {i}]: give a directed "
+            "graph as a mixing matrix, whose rows and columns sum to 1."
+        )
+    degree = links.sum(1)
+    weights = links / (1 + np.maximum.outer(degree, degree))
+    return weights + np.diag(1 - weights.sum(1))
+
+
+def as_rounds(matrix: ArrayLike) -> Float[np.ndarray, "pool workers workers"]:
+    """One matrix or several as a checked stack, in which rows that sum to 1 but for rounding do so exactly."""
+    rounds = _square("matrix", matrix, ranks=(2, 3))
+    rounds = rounds.reshape(-1, *rounds.shape[-2:])
+    diagonal = np.arange(rounds.shape[1])
+    rounds[(rounds < 0) & (rounds > -1e-12)] = 0  # what float64 leaves of 1 minus the other weights
+    for p, i, j in np.argwhere(~np.isfinite(rounds) | (rounds < 0))[:1]:
+        raise ValueError(f"weights must be finite and not negative, got {rounds[p, i, j]} in row {i}, column {j}.")
+    for weights in rounds:
+        if np.abs(weights.sum(1) - 1).max() <= ROUNDING:  # or every step would scale the model
+            weights[diagonal, diagonal] = 0
+            weights /= np.maximum(weights.sum(1, keepdims=True), 1)
+            left = 1 - weights.sum(1)
+            weights[diagonal, diagonal] = np.where(left > 1e-12, left, 0)
+    return rounds
+
+
+def require_consensus(rounds: Float[np.ndarray, "pool workers workers"]) -> None:
+    """Raise `ValueError` for weights that lose the mean, and for a graph on which workers never agree."""
+    sums = rounds.sum(1)
+    for p, j in np.argwhere(np.abs(sums - 1) > ROUNDING)[:1]:
+        advice = "for a graph, take the weights of `topology.metropolis`, or save its edge list"
+        if np.abs(sums - 1).max() < 0.02:
+            advice = "if the weights were rounded, save them with more digits"
+        raise ValueError(
+            f"the weights lose the workers' mean: each column must sum to 1, got {sums[p, j]:.6g} for column {j}"
+            f"{f' of matrix {p}' if len(rounds) > 1 else ''}; {advice}."
+        )
+    hears = rounds.sum(0) > 0
+    hops = _hops_from_first(hears)
+    for distance, fault in ((hops, "nothing of worker 0 reaches"), (_hops_from_first(hears.T), "worker 0 never hears")):
+        if apart := np.flatnonzero(distance < 0).tolist():
+            listed = ", ".join(map(str, apart[:8])) + (f" and {len(apart) - 8} more" if len(apart) > 8 else "")
+            raise ValueError(
+                f"the graph is disconnected: {fault} worker{'s' * (len(apart) > 1)} {listed}, so they never agree. "
+                "Add a link between the parts."
+            )
+    receivers, senders = np.nonzero(hears)
+    if (period := np.gcd.reduce(hops[senders] + 1 - hops[receivers])) > 1:
+        raise ValueError(
+            f"the graph is periodic: values come back every {period} rounds, and workers never agree. Let workers keep "
+            "a share of their own, as in (W + I) / 2."
+        )
+
+
+def _hops_from_first(hears: Bool[np.ndarray, "workers workers"]) -> Int[np.ndarray, "workers"]:
+    """After how many rounds each worker has heard of worker 0; −1: never."""
+    hops = np.full(len(hears), -1)
+    reached = np.arange(len(hears)) == 0
+    while reached.any():
+        hops[reached] = hops.max() + 1
+        reached = hears[:, reached].any(1) & (hops < 0)
+    return hops
+
+
+def _square(name: str, values: ArrayLike, ranks: tuple[int, ...]) -> np.ndarray:
+    array = np.asarray(values)
+    if array.dtype.kind not in "biufV" or array.dtype.names:  # bfloat16 is of the kind V
+        raise ValueError(
+            f"`{name}` must be a dense array of real numbers, got {type(values).__name__} of {array.dtype}: convert a "
+            "graph by `networkx.to_numpy_array`, and a sparse matrix by `toarray`."
+        )
+    if array.ndim not in ranks or array.shape[-1] != array.shape[-2] or not array.size:
+        raise ValueError(f"`{name}` must have a row and a column for each worker, got the shape {array.shape}.")
+    if array.shape[-1] > MAX_WORKERS:
+        raise ValueError(f"`{name}` must be for at most {MAX_WORKERS} workers, got {array.shape[-1]}.")
+    return array.astype(np.float64)

@@ -1,0 +1,39 @@
+"""Topologies by name or by file, as `describe` and the trainer take them."""
+
+import difflib
+import inspect
+import os
+from collections.abc import Callable
+
+from crossover_jax.topology import files
+from crossover_jax.topology.graphs import base, complete, exponential, hypercube, ring, star, torus
+from crossover_jax.topology.pool import Pool
+from crossover_jax.topology.random import advised_pool_size, balanced, derangements, latin, pull, symmetric
+
+PLANNED = (base, complete, exponential, hypercube, ring, star, torus)
+DRAWN = (balanced, derangements, latin, pull, symmetric)
+TOPOLOGIES: dict[str, Callable[..., Pool]] = dict(sorted((make.__name__, make) for make in PLANNED + DRAWN))
+
+
+def options_of(name: str) -> list[str]:
+    """The arguments of a topology besides the number of workers. Raises `ValueError` unless it is a name or a file."""
+    if name in TOPOLOGIES:
+        return list(inspect.signature(TOPOLOGIES[name]).parameters)[1:]
+    if "." in name or os.sep in name or os.path.isfile(name):
+        return []
+    near = difflib.get_close_matches(name, TOPOLOGIES, n=1, cutoff=0.4)
+    advice = f"did you mean {near[0]!r}?" if near else f"choose from {', '.join(TOPOLOGIES)}."
+    raise ValueError(f"{name!r} is not a topology; {advice}")
+
+
+def pool_of(name: str, num_workers: int, **options: int) -> Pool:
+    """The pool of a name or a file, with those `options` that it takes.
+
+    >>> pool_of("exponential", 9, peers=2).num_rounds
+    2
+    """
+    taken = options_of(name)
+    if name not in TOPOLOGIES:
+        return files.read(name, num_workers)
+    options = {"pool_size": advised_pool_size(num_workers), "slices": 1} | options
+    return TOPOLOGIES[name](num_workers, **{option: value for option, value in options.items() if option in taken})

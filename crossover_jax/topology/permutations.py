@@ -1,0 +1,64 @@
+"""Splits the messages of a graph into as few permutations as there can be."""
+
+import collections
+
+import numpy as np
+from jaxtyping import Bool, Int
+
+
+def permutations_of(hears: Bool[np.ndarray, "workers workers"], num_peers: int) -> Int[np.ndarray, "peers workers"]:
+    """Permutations in which worker i receives from j at least once wherever `hears[i, j]`, whose diagonal is False.
+
+    `num_peers` must be at least the most messages that one worker sends or receives. That many suffice, by Kőnig's
+    theorem: a bipartite graph with equal degrees is a union of perfect matchings. Degrees are made equal by fixed
+    points, which send nothing. Only a worker that sends and receives unequally many needs messages to fill up.
+
+    >>> path = np.array([[0, 1, 0], [1, 0, 1], [0, 1, 0]], bool)
+    >>> sorted(permutations_of(path, 2).tolist())
+    [[0, 2, 1], [1, 0, 2]]
+    """
+    workers = np.arange(len(hears))
+    sources = [collections.Counter(np.flatnonzero(row).tolist()) for row in hears]
+    free_to_receive, free_to_send = num_peers - hears.sum(1), num_peers - hears.sum(0)
+    idle = np.minimum(free_to_receive, free_to_send)
+    receivers = np.repeat(workers, idle).tolist() + np.repeat(workers, free_to_receive - idle).tolist()
+    senders = np.repeat(workers, idle).tolist() + np.repeat(workers, free_to_send - idle).tolist()
+    for receiver, sender in zip(receivers, senders, strict=True):
+        sources[receiver][sender] += 1
+    permutations = []
+    for _ in range(num_peers):
+        permutations.append(_perfect_matching(sources))
+        for unused, sender in zip(sources, permutations[-1], strict=True):
+            unused[sender] -= 1
+            if not unused[sender]:
+                del unused[sender]
+    return np.array(permutations)
+
+
+def _perfect_matching(sources: list[collections.Counter[int]]) -> list[int]:
+    """A different sender for each receiver, out of its `sources`, by augmenting paths."""
+    sender_of = [-1] * len(sources)
+    receiver_of: dict[int, int] = {}
+    for newcomer in range(len(sources)):
+        sender, wanted_by = _free_sender(newcomer, sources, receiver_of)
+        while sender >= 0:  # each receiver on the path takes another sender, and frees its own for the one before
+            receiver = wanted_by[sender]
+            receiver_of[sender] = receiver
+            sender_of[receiver], sender = sender, sender_of[receiver]
+    return sender_of
+
+
+def _free_sender(
+    newcomer: int, sources: list[collections.Counter[int]], receiver_of: dict[int, int]
+) -> tuple[int, dict[int, int]]:
+    """The nearest sender without a receiver, and the receiver by which the search came to each sender."""
+    wanted_by: dict[int, int] = {}
+    queue = collections.deque([newcomer])
+    while True:
+        receiver = queue.popleft()
+        for sender in sources[receiver]:
+            if sender not in wanted_by:
+                wanted_by[sender] = receiver
+                if sender not in receiver_of:
+                    return sender, wanted_by
+                queue.append(receiver_of[sender])
