@@ -80,6 +80,7 @@ class Task:
       scores: further figures for an evaluation's row, such as a perplexity, from its mean loss and metrics by name.
       best: the metric or score that is highest for the best checkpoint, or after a minus the one that is lowest.
       classes: the names of the model's outputs, in order. Islands with other ones refuse each other.
+      label: the name of an example's class, or its place in a tuple, by which `config.dataset.partition` splits.
       export: writes the files of `crossover-jax export`. None: the variables as an orbax checkpoint, and a model card.
     """
 
@@ -99,6 +100,7 @@ class Task:
     scores: Callable[[Mapping[str, float]], Mapping[str, float]] | None = None
     best: str = "-loss"
     classes: Sequence[str] = ()
+    label: str | int = "label"
     export: Callable[[Trained], None] | None = None
 
     def specs_for(self, *, fsdp: int, tensor: int) -> Variables | None:

@@ -23,6 +23,7 @@ from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, first_or_restored
 from crossover_jax.trainer.core.evaluate import Evaluator, evaluator_for_training
 from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step
+from crossover_jax.trainer.core.graph_gossip import busiest_bytes
 from crossover_jax.trainer.core.optimizers import learning_rate_schedule
 from crossover_jax.trainer.core.program import (
     Program,
@@ -35,6 +36,7 @@ from crossover_jax.trainer.core.program import (
 from crossover_jax.trainer.core.rounding import RoundingWatch
 from crossover_jax.trainer.core.sent_bytes import Traffic, traffic_of
 from crossover_jax.trainer.core.step import Diverged, TrainState
+from crossover_jax.trainer.data.partition import Partition
 from crossover_jax.trainer.data.streams import Ordered
 from crossover_jax.trainer.files.workdir import DIVERGED, FINISHED, METRICS, Row, read_rows, record_outcome, saying
 from crossover_jax.trainer.hardware.announcement import announce
@@ -67,6 +69,7 @@ from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.stored import kept_settings, open_layout
 from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.tasks.partitioning import partition_of, write_partition
 
 PyTree = Any
 
@@ -138,7 +141,9 @@ def train(
         processes.say(f"{many}set up in {run.setup_seconds:.0f} s; training {work}")
         if is_complete and continuation.warn_of_unused_changes(start, run.storage.root, tasks.kind_of(run.config)):
             return start.state, read_rows(run.storage.local, start.step) if processes.is_first() else []
-        if not isinstance(task.train_data, Ordered):
+        if job.partition is not None:
+            write_partition(run.storage.local, job.partition, task)
+        elif not isinstance(task.train_data, Ordered):
             continuation.warn_of_unread_examples(
                 start,
                 num_steps=job.num_steps,
@@ -212,6 +217,7 @@ class MeshJob:
     wire_bytes: float  # that a worker sends per step
     traffic: Traffic
     provenance: dict[str, Any]  # versions, and digests of what the settings produced
+    partition: Partition | None = None  # None: the workers are IID
     rollbacks: int = 0  # so far; each draws another order of the data
 
     @property
@@ -230,12 +236,18 @@ class MeshJob:
     def criteria(self) -> Criteria:
         return criteria_of(self.config, self.task, self.program.shapes.model_state)
 
+    @functools.cached_property
+    def busiest_bytes(self) -> dict[str, float]:
+        return busiest_bytes(self.config, self.wire_bytes)
+
     def position(self, step: int) -> Position:
         return Position(step, progress=step, is_last=step == self.num_steps)
 
     def batches(self, first_step: int) -> Generator[PyTree, None, None]:
         """The batches of each period after `first_step`, on the devices."""
-        single = train_batches(self.config, self.task.train_data, self.program.batch_part, first_step, self.rollbacks)
+        single = train_batches(
+            self.config, self.task.train_data, self.program.batch_part, first_step, self.rollbacks, self.partition
+        )
         with contextlib.closing(single):
             while True:
                 yield self.program.place_batch(list(itertools.islice(single, self.config.period)))
@@ -252,6 +264,7 @@ class MeshJob:
             "learning_rate": learning_rate,
             "examples_per_second": summary.steps_per_second * config.batch_size,
             "wire_bytes_per_step": self.wire_bytes,
+            **self.busiest_bytes,
         }
         unit, per_example = self.task.unit, self.task.mean_weight
         if unit is not None and per_example is not None:
@@ -304,6 +317,8 @@ def set_up(config: ml_collections.ConfigDict, task: Task, workers: Mesh | int) -
         report_settings(config, task, program.shapes.params, num_steps=num_steps, is_island=False)
         train_batches(config, task.train_data, program.batch_part).close()  # refuses a batch that cannot be made
         fields |= fingerprint(config, program) | {"data": tasks.digests(task)}
+        if (partition := partition_of(config, task)) is not None:
+            fields["the partition of the data"] = partition.digest
     state = cj.abstract_copies(program.shapes, workers, specs=program.specs)
     batch = abstract_batch(config, task.train_data, workers)
     with processes.busy_with("reading the frozen weights"):
@@ -321,6 +336,7 @@ def set_up(config: ml_collections.ConfigDict, task: Task, workers: Mesh | int) -
         frozen=frozen,
         step=step,
         evaluator=evaluator,
+        partition=partition,
         learning_rate=jax.jit(learning_rate_schedule(config, num_steps)),
         num_steps=num_steps,
         wire_bytes=wire_bytes_per_step(program.algorithm, program.shapes.params, config),

@@ -132,6 +132,7 @@ WIRE_BYTES = {
     "allreduce": lambda: 2 * (N - 1) / N * MODEL_BYTES,
     "local_sgd": lambda: 2 * (N - 1) / N * MODEL_BYTES,
     "d_psgd": lambda: 2 * MODEL_BYTES,  # both neighbours
+    "gossip": lambda: 2 * MODEL_BYTES,  # a ring
     "sgp": lambda: MODEL_BYTES,
     "crossover": lambda: 4 * 7 * math.ceil(sum(SEGMENTS) / 7),  # 7 equal segments, the last one padded
     "crossover_phases": lambda: 4 * 3 * math.ceil(sum(SEGMENTS) / 3),

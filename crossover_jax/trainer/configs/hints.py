@@ -24,6 +24,7 @@ _SPELLINGS = {
     "dataset.name": "dataset",
     "dataset.sequence": "seq_len max_length max_seq_length block_size",
     "d_psgd": "ring dpsgd",
+    "gossip": "torus star hypercube complete",
     "sgp": "exponential push_sum",
     "allreduce": "ddp",
     "local_sgd": "fedavg",

@@ -46,6 +46,9 @@ ISLANDS = Reader("an island", "is_island")
 PEERS = Reader("a run of several workers", "has_peers")
 NO_STEPS = Reader("a run with --config.steps=None", "steps", lambda steps: steps is None)
 NO_EVAL_DATA = Reader("a run without --eval_data", "dataset.eval_data", lambda path: path is None)
+DIRICHLET = Reader(
+    "a run with --config.dataset.partition=dirichlet", "dataset.partition", lambda kind: kind == "dirichlet"
+)
 IMAGES = Reader("a run on images", "has_text", lambda has_text: not has_text)
 AUGMENTS = Reader("a run on images, or a task with `preprocess`,", "can_augment")
 TEXT = Reader("a run on text", "has_text")
@@ -186,6 +189,16 @@ DATA = [
         unrecorded=1,
         for_new_runs=3,
         scope="site",
+    ),
+    Key(
+        "dataset.partition",
+        "iid",
+        "dirichlet and by_label give each worker a fixed share of the examples, by their classes",
+        one_of("iid", "dirichlet", "by_label"),
+        (MESH,),
+    ),
+    Key(
+        "dataset.alpha", 0.1, "Dirichlet concentration: the smaller, the fewer classes per worker", SCALE, (DIRICHLET,)
     ),
     Key("dataset.augment", False, "random shifts or crops, and flips, for longer runs", read_by=(NO_TEXT, AUGMENTS)),
     Key("dataset.sequence", 256, "tokens per example; bytes for the data set text", COUNT, (SEQUENCES, TEXT)),
@@ -374,6 +387,14 @@ ALGORITHMS = [
         _exchange("momentum_rounds", int, "exchanges of the momentum; None: it stays local", COUNT, (MESH,)),
         Key("renew_every", int, "steps per reference, from which deltas are sent; None: off", COUNT, (MESH,)),
         _during(read_by=(MESH,), is_exchange=True),
+    ),
+    *_algorithm(
+        "gossip",
+        Key("topology", "ring", "torus, exponential or another that `describe` knows, or the file of a graph"),
+        _during(),
+        Key("drop", 0.0, "probability that a message is lost; the workers' mean is kept", BELOW_1),
+        _wire(),
+        Key("seed", 0, "for a random topology, and for lost messages", NOT_NEGATIVE),
     ),
     *_algorithm("crossover_phases", _during()),
     *_algorithm(

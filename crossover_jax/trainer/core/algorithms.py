@@ -15,6 +15,7 @@ from crossover_jax.trainer import models, user_code
 from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
 from crossover_jax.trainer.core import others
 from crossover_jax.trainer.core.definitions import AlgorithmDefinition, Keys, load_function, user_algorithm
+from crossover_jax.trainer.core.graph_gossip import graph_gossip
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import count_parameters
@@ -331,6 +332,7 @@ ALGORITHMS: dict[str, AlgorithmDefinition] = {
     "sgp": AlgorithmDefinition(
         lambda optimizer, n, params, specs, **keys: cj.sgp(optimizer, n, specs=specs, **keys), gossips=_always
     ),
+    "gossip": AlgorithmDefinition(graph_gossip, gossips=_always),
     "crossover": AlgorithmDefinition(
         _crossover,
         gossips=lambda keys: keys["local_steps"] == 1,

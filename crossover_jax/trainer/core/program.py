@@ -22,6 +22,7 @@ from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step  # noq
 from crossover_jax.trainer.core.initialization import drawn_on_host
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.step import TrainState, init_state, make_train_step
+from crossover_jax.trainer.data.partition import Partition
 from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.tasks import builtin, variables
 from crossover_jax.trainer.tasks.loss import training_loss
@@ -203,6 +204,7 @@ def train_batches(
     part: Callable[[tuple[int, int]], tuple[slice, slice]],
     start_step: int = 0,
     rollbacks: int = 0,
+    partition: Partition | None = None,
 ) -> grain.DatasetIterator:
     """This process's part of each batch, as numpy arrays `[local workers, local examples of each, ...]`.
 
@@ -217,6 +219,7 @@ def train_batches(
         augment=config.dataset.augment,
         part=part((config.num_workers, config.batch_size // config.num_workers)),
         num_threads=config.dataset.num_threads,
+        partition=partition,
     )
 
 

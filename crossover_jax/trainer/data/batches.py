@@ -14,6 +14,7 @@ from crossover_jax.trainer.data import augment as augmentation
 from crossover_jax.trainer.data.datasets import Arrays, Dataset
 from crossover_jax.trainer.data.grain_pipelines import Epochs
 from crossover_jax.trainer.data.host import available_cores
+from crossover_jax.trainer.data.partition import Partition
 from crossover_jax.trainer.data.prefetch import PIECE, Piece, Prefetched
 from crossover_jax.trainer.data.split import Draw, Split
 from crossover_jax.trainer.data.streams import Ordered, Stream
@@ -31,6 +32,7 @@ def train_batches(
     augment: bool = True,
     start_step: int = 0,
     num_threads: int | None = None,
+    partition: Partition | None = None,
 ) -> grain.DatasetIterator:
     """Endless training batches of one process, from `start_step` on.
 
@@ -38,7 +40,8 @@ def train_batches(
     permutations in one continuous stream. The batch of step t holds its examples `t * batch_size` to
     `(t + 1) * batch_size`, so it may straddle two epochs and nothing is dropped. Worker w gets the w-th part. A process
     reads `part` of `[workers, per worker]`, what its devices hold (`crossover_jax.local_part`; None: all). The global
-    batch is therefore the same array, augmentation included, for any number of workers and processes.
+    batch is therefore the same array, augmentation included, for any number of workers and processes. With a
+    `partition`, each worker has such a stream of its own share instead.
 
     The iterator is grain's. Its state is `{"next_index": step}`, and `set_state` resumes a run at any step, even with
     another number of workers; `close` ends its threads. Images on disk are decoded on `num_threads` threads (None: one
@@ -54,7 +57,13 @@ def train_batches(
     read_places = dataset.reader() if isinstance(dataset, Stream) else dataset.read
 
     def read(step: int, rows: np.ndarray) -> Piece:  # a pure function, so reading can start anywhere
-        places = _places(dataset, step * batch_size + rows, seed)
+        if partition is None:
+            places = _places(dataset, step * batch_size + rows, seed)
+        else:
+            workers, within = np.divmod(rows, batch_size // num_workers)
+            places, epochs = partition.places(workers, step * (batch_size // num_workers) + within, seed)
+            if isinstance(dataset, Epochs):
+                places += epochs * len(dataset)
         return read_places(places, Draw(seed, step, rows, batch_size) if augment else None)
 
     iterator = _prefetched(dataset, read, rows, None, num_threads)

@@ -89,6 +89,12 @@ class Dataset:
             found.update(str((info.full_name, self.split, info.splits["all"].shard_lengths)).encode())
         return f"{self.name}[{self.split}]:{len(self)}:{found.hexdigest()[:12]}"
 
+    def labels(self) -> np.ndarray:
+        """The class of every image. Encoded ones are all read for it, but not decoded."""
+        if self.in_memory:
+            return self.source.label
+        return np.concatenate([self._records(place)[1] for place in np.arange(len(self))[:, None]])
+
     def shapes(self, rows: int) -> dict[str, jax.ShapeDtypeStruct]:
         return {
             "image": jax.ShapeDtypeStruct((rows, *self.image_shape), np.uint8),

@@ -32,6 +32,7 @@ from crossover_jax.trainer.configs.keys import DECAYS, DEFAULTS, KEYS, key_in_ef
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, check_user_algorithm
 from crossover_jax.trainer.core.definitions import optax_optimizers
 from crossover_jax.trainer.core.exchange_bytes import traced_update
+from crossover_jax.trainer.core.graph_gossip import check_topology
 from crossover_jax.trainer.core.optimizers import (
     NO_OPTIMIZER,
     OPTIMIZERS,
@@ -40,7 +41,8 @@ from crossover_jax.trainer.core.optimizers import (
 )
 
 CHOICES = {"algorithm": ALGORITHMS, "optimizer": OPTIMIZERS, "schedule.decay": DECAYS}  # keys that choose a group
-NEVER_OF_TASK = ("dataset.augment", "dataset.num_threads", "algorithm_options.", "optimizer_options.")
+OF_PARTITION = ("dataset.partition", "dataset.alpha")
+NEVER_OF_TASK = (*OF_PARTITION, "dataset.augment", "dataset.num_threads", "algorithm_options.", "optimizer_options.")
 UNRECORDED = {name: key.unrecorded for name, key in KEYS.items() if key.unrecorded is not ABSENT}
 
 
@@ -148,6 +150,7 @@ def check_settings(config: ml_collections.ConfigDict) -> None:
     if _is_builtin(config):  # other tasks check their own options
         _check_options(config)
     check_user_algorithm(config)
+    check_topology(config)
     check_foreign_optimizer(config)
 
 
@@ -175,7 +178,8 @@ def unread_keys(config: ml_collections.ConfigDict, **facts: bool) -> Iterator[tu
     """The keys that must have their defaults in this run but do not, each with the reader that is missing."""
     run = flat_settings(config) | facts
     for key, unchanged in DEFAULTS.items():
-        if run[key] != unchanged and not (config.task is not None and key.startswith(("dataset.", "lora."))):
+        is_of_task = config.task is not None and key.startswith(("dataset.", "lora.")) and key not in OF_PARTITION
+        if run[key] != unchanged and not is_of_task:
             yield from ((key, reader) for reader in KEYS[key].unmet_readers(run) if reader.is_strict)
 
 

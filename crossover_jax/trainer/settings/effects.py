@@ -13,6 +13,7 @@ from crossover_jax.trainer.configs.config import basis, given_values, is_given, 
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS, OPTION_GROUPS, key_in_effect
 from crossover_jax.trainer.core.algorithms import algorithm_definition, own_keys, sends_differences
+from crossover_jax.trainer.core.graph_gossip import describe_graph
 from crossover_jax.trainer.core.optimizers import matrices, optimizer_definition
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.settings.checks import as_json, flat_settings, is_left_to_task
@@ -165,6 +166,7 @@ def _choices(config: ConfigDict) -> Iterator[str]:
 def _partial_effects(config: ConfigDict, params: PyTree, num_steps: int | None) -> Iterator[str]:
     if describe := optimizer_definition(config).describe:
         yield describe(params, **config[config.optimizer])
+    yield from describe_graph(config)
     decay = f"{config.optimizer}.weight_decay"
     total = count_parameters(params)
     num_weights = count_parameters(jax.tree.map(lambda x, is_in: x if is_in else None, params, matrices(params)))

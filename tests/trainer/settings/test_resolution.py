@@ -33,6 +33,7 @@ STARTS = [
 ]
 TEXTS = {
     "algorithm": list(ALGORITHMS),
+    "gossip.topology": ["torus", "graph.csv"],
     "optimizer": list(OPTIMIZERS),
     "model.name": ["mlp", "resnet20"],
     "dataset.name": ["mnist", "cifar10"],

@@ -40,6 +40,9 @@ class Images:
     def __len__(self) -> int:
         return len(self._examples)
 
+    def labels(self) -> np.ndarray:
+        return self._labels
+
     def shapes(self, rows: int) -> dict[str, jax.ShapeDtypeStruct]:
         return {
             "image": jax.ShapeDtypeStruct((rows, *self.preprocessing.shape), np.uint8),

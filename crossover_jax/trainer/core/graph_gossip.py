@@ -1,0 +1,81 @@
+"""`--algorithm=gossip`: the whole model travels along a graph that has a name or lies in a file."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import ml_collections
+import numpy as np
+import optax
+
+import crossover_jax as cj
+from crossover_jax import topology
+from crossover_jax.exchange.failures import lossy_gossip
+from crossover_jax.topology.names import DRAWN, TOPOLOGIES, options_of, pool_of
+
+PyTree = Any
+NAME = "gossip"
+
+
+def graph_gossip(
+    optimizer: optax.GradientTransformation, num_workers: int, params: PyTree, specs: PyTree, **keys: Any
+) -> cj.Algorithm:
+    """The algorithm of the config's group `gossip`. Drawn pools take their rounds at random, and all others in turn."""
+    del params
+    pool = _pool(keys["topology"], num_workers, keys["seed"])
+    table = _table(keys["topology"], pool, keys["seed"])
+    if keys["drop"]:
+        mix = lossy_gossip(pool, keys["drop"], table, seed=keys["seed"], specs=specs, wire=keys["wire"])
+    else:
+        mix = cj.gossip(pool, cj.whole(), table, specs=specs, wire=keys["wire"])
+    return (cj.mix_during if keys["during"] else cj.mix_after)(optimizer, mix)
+
+
+def check_topology(config: ml_collections.ConfigDict) -> None:
+    """Raise `ValueError` for a topology that is neither one of ours nor like the name of a file."""
+    if config.algorithm == NAME:
+        options_of(config.gossip.topology)
+
+
+def messages_per_step(config: ml_collections.ConfigDict) -> np.ndarray:
+    """How many models each worker sends in a step, on average."""
+    keys = config.gossip
+    pool = _pool(keys.topology, config.num_workers, keys.seed)
+    # A permutation that anybody listens to is sent whole, also where it only fills up.
+    is_sent = pool.share[:, 1:].any(-1, keepdims=True) & (pool.receive_from != np.arange(pool.num_workers))
+    return is_sent.sum(1)[_table(keys.topology, pool, keys.seed)[:, 0]].mean(0)
+
+
+def busiest_bytes(config: ml_collections.ConfigDict, mean_bytes: float) -> dict[str, float]:
+    """The bytes per step of the worker that sends most, as an entry of a row. Nothing for other algorithms."""
+    if config.algorithm != NAME or not mean_bytes:
+        return {}
+    messages = messages_per_step(config)
+    return {"busiest_wire_bytes_per_step": float(mean_bytes * messages.max() / messages.mean())}
+
+
+def describe_graph(config: ml_collections.ConfigDict) -> Iterator[str]:
+    """Lines for the start of a run."""
+    if config.algorithm != NAME or config.num_workers == 1:
+        return
+    name, messages = config.gossip.topology, messages_per_step(config)
+    yield f"topology {name}: models sent per step, mean {messages.mean():.3g}, busiest worker {messages.max():.3g}"
+    if not _pool(name, config.num_workers, config.gossip.seed).keeps_mass:
+        yield f"WARNING: the weights of {name} lose the workers' mean: their columns do not sum to 1."
+
+
+def _pool(name: str, num_workers: int, seed: int) -> topology.Pool:
+    pool = pool_of(name, num_workers, seed=seed)
+    if not pool.keeps_agreement:
+        sums = pool.share.sum(1)
+        p, i = np.unravel_index(np.abs(sums - 1).argmax(), sums.shape)
+        raise ValueError(
+            f"in {name}, each row must sum to 1, got {sums[p, i]:.6g} for row {i}: weights of which only the columns "
+            "sum to 1 need push-sum, `sgp(optimizer, n, pool=topology.read(FILE, n))`, in --algorithm=FILE:FUNCTION."
+        )
+    return pool
+
+
+def _table(name: str, pool: topology.Pool, seed: int) -> np.ndarray:
+    if TOPOLOGIES.get(name) in DRAWN:
+        return topology.shuffle(1, pool.num_rounds, seed=seed)
+    return topology.cycle(1, pool.num_rounds)

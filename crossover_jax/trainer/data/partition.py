@@ -1,0 +1,93 @@
+"""Non-IID workers: each has a fixed share of the training examples, chosen by their labels.
+
+Shares are equally large, up to one example. So an epoch is one pass for every worker, and the mean of the workers'
+losses is the loss on all data.
+"""
+
+import functools
+import hashlib
+
+import numpy as np
+from jaxtyping import Int
+
+PARTITION, ORDER = 101, 102  # keep these draws apart from others with the same seed
+
+
+class Partition:
+    """The examples of each worker, and the order in which it reads them.
+
+    Attributes:
+      shares: for each worker, the places of its examples in the data set.
+      classes: the labels that occur, sorted.
+      counts: `[workers, classes]`, how many examples of each class a worker has.
+
+    >>> Partition(np.array([7, 3, 7, 3]), num_workers=2, alpha=None, seed=0).counts
+    array([[2, 0],
+           [0, 2]])
+    """
+
+    def __init__(self, labels: Int[np.ndarray, "examples"], *, num_workers: int, alpha: float | None, seed: int):
+        """With `alpha`, each worker's classes follow a Dirichlet distribution. With None, examples are cut by label."""
+        if len(labels) < num_workers:
+            raise ValueError(
+                f"`config.num_workers` must be at most the {len(labels)} examples to partition, got {num_workers}."
+            )
+        rng = np.random.default_rng((seed, PARTITION))
+        self.classes, labels, class_sizes = np.unique(labels, return_inverse=True, return_counts=True)
+        share_sizes = (len(labels) + np.arange(num_workers)[::-1]) // num_workers
+        if alpha is None:
+            owners = np.repeat(np.arange(num_workers), share_sizes)
+        else:
+            counts = _dirichlet_counts(rng, share_sizes, class_sizes, alpha)
+            owners = np.repeat(np.tile(np.arange(num_workers), len(class_sizes)), counts.T.ravel())
+        by_class = np.lexsort((rng.permutation(len(labels)), labels))  # at random within a class
+        self.shares = np.split(by_class[np.argsort(owners, kind="stable")], np.cumsum(share_sizes)[:-1])
+        self.counts = np.stack([np.bincount(labels[share], minlength=len(class_sizes)) for share in self.shares])
+        self._shuffled = functools.lru_cache(maxsize=2 * num_workers)(self._shuffle)  # a batch can span two epochs
+
+    @property
+    def digest(self) -> str:
+        """Identifies the shares: another version of numpy may draw others from the same seed."""
+        return hashlib.sha256(np.concatenate(self.shares).astype("<i8").tobytes()).hexdigest()[:12]
+
+    def places(
+        self, workers: Int[np.ndarray, "rows"], positions: Int[np.ndarray, "rows"], seed: int
+    ) -> tuple[Int[np.ndarray, "rows"], Int[np.ndarray, "rows"]]:
+        """The examples at `positions` of each worker's endless stream of permutations, and the epochs of these."""
+        places, epochs = np.empty_like(positions), np.empty_like(positions)
+        for worker in np.unique(workers).tolist():
+            rows = np.flatnonzero(workers == worker)
+            epochs[rows], within = np.divmod(positions[rows], len(self.shares[worker]))
+            for epoch in np.unique(epochs[rows]).tolist():
+                is_in_epoch = epochs[rows] == epoch
+                places[rows[is_in_epoch]] = self._shuffled(worker, epoch, seed)[within[is_in_epoch]]
+        return places, epochs
+
+    def _shuffle(self, worker: int, epoch: int, seed: int) -> np.ndarray:
+        return np.random.default_rng((seed, ORDER, worker, epoch)).permutation(self.shares[worker])
+
+
+def _dirichlet_counts(
+    rng: np.random.Generator,
+    share_sizes: Int[np.ndarray, "workers"],
+    class_sizes: Int[np.ndarray, "classes"],
+    alpha: float,
+) -> Int[np.ndarray, "workers classes"]:
+    """Each worker draws proportions from Dir(α K p), for K classes with frequencies p, and then its examples by those.
+
+    With equal classes that is Dir(α, ..., α). A class that runs out is shared among all who asked for it, and they
+    draw again among the classes that are left.
+    """
+    concentration = alpha * class_sizes / class_sizes.mean()
+    shape = (len(share_sizes), len(class_sizes))
+    # Gamma(a) is Gamma(a + 1) U^(1/a). In logarithms, a small α does not round all but one class to zero.
+    logits = np.log(rng.gamma(concentration + 1, size=shape)) - rng.exponential(size=shape) / concentration
+    counts = np.zeros(shape, np.int64)
+    while (left := class_sizes - counts.sum(0)).any():
+        available = np.flatnonzero(left)
+        weights = np.exp(logits[:, available] - logits[:, available].max(1, keepdims=True))
+        asked = rng.multinomial(share_sizes - counts.sum(1), weights / weights.sum(1, keepdims=True))
+        for column in np.flatnonzero(asked.sum(0) > left[available]):
+            asked[:, column] = rng.multivariate_hypergeometric(asked[:, column], left[available[column]])
+        counts[:, available] += asked
+    return counts

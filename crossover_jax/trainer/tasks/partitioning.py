@@ -1,0 +1,69 @@
+"""The partition that a config asks for, from the labels of a task's training data."""
+
+import json
+import pathlib
+
+import ml_collections
+import numpy as np
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.data.datasets import Dataset
+from crossover_jax.trainer.data.images.split import Images
+from crossover_jax.trainer.data.partition import Partition
+from crossover_jax.trainer.data.split import stacked
+from crossover_jax.trainer.data.streams import Ordered
+from crossover_jax.trainer.files.workdir import rewrite, saying
+from crossover_jax.trainer.task import Task, by_name
+
+FILE = "partition.json"
+CHUNK = 256  # examples that are read at once for their labels
+MAX_COUNTS = 2**24  # workers times classes
+
+
+def partition_of(config: ml_collections.ConfigDict, task: Task) -> Partition | None:
+    """None for IID workers. Raises `ValueError` for data without one class per example, and for streams."""
+    kind = config.dataset.partition
+    if kind == "iid":
+        return None
+    refusal = f"`config.dataset.partition={kind}` needs"
+    if isinstance(task.train_data, Ordered):
+        raise ValueError(f"{refusal} data with `len` and indexing, but `train_data` is read in its own order.")
+    with processes.busy_with("reading the labels"):
+        labels = _labels(task, refusal)
+    if labels.dtype.kind == "f" and (fractions := labels[labels != np.round(labels)]).size:
+        raise ValueError(f"{refusal} classes, but {task.label!r} holds {fractions[0]:g}: add a column of its bins.")
+    if (num_classes := len(np.unique(labels))) < 2 or num_classes * config.num_workers > MAX_COUNTS:
+        raise ValueError(
+            f"{refusal} from 2 to {MAX_COUNTS // config.num_workers:,} classes, but {task.label!r} has {num_classes:,}."
+        )
+    alpha = config.dataset.alpha if kind == "dirichlet" else None
+    partition = Partition(labels.astype(np.int64), num_workers=config.num_workers, alpha=alpha, seed=config.seed)
+    largest = (partition.counts.max(1) / partition.counts.sum(1)).mean()
+    processes.say(
+        f"partition {kind}: {len(labels) // config.num_workers:,} examples per worker, on average {largest:.0%} of "
+        f"them in one of the {num_classes:,} classes"
+    )
+    return partition
+
+
+def write_partition(workdir: pathlib.Path, partition: Partition, task: Task) -> None:
+    """Record the names of the classes, and each worker's number of examples in each."""
+    name_of = dict(enumerate(task.classes))
+    names = [str(name_of.get(label, label)) for label in partition.classes.tolist()]
+    if processes.is_first():
+        with saying(FILE):
+            rewrite(workdir / FILE, json.dumps({"classes": names, "counts": partition.counts.tolist()}))
+
+
+def _labels(task: Task, refusal: str) -> np.ndarray:
+    examples, name = task.train_data, str(task.label)
+    shapes = by_name(examples.shapes(1))
+    if name not in shapes or shapes[name].size != 1:
+        scalars = [key for key, shape in shapes.items() if shape.size == 1]
+        arrays = ", ".join(f"{key!r} {list(shape.shape[1:])}" for key, shape in shapes.items())
+        advice = f"name it, as in `Task(label={scalars[-1]!r})`" if scalars else "add one, and name it in `Task.label`"
+        raise ValueError(f"{refusal} one class for each example, as {name!r}, but they hold {arrays}: {advice}.")
+    if name == "label" and isinstance(examples, Dataset | Images):  # these need not decode their images
+        return examples.labels()
+    chunks = np.split(np.arange(len(examples)), range(CHUNK, len(examples), CHUNK))
+    return np.concatenate([by_name(stacked(examples.read(places, None)))[name].ravel() for places in chunks])
