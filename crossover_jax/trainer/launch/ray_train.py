@@ -3,6 +3,7 @@
 import logging
 import os
 import socket
+import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +13,10 @@ from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume
 from crossover_jax.trainer.files.paths import RunPath, run_path
 from crossover_jax.trainer.files.workdir import Row
+from crossover_jax.trainer.hardware.environment import prepare_gpus
+from crossover_jax.trainer.hardware.grant import require_granted_accelerators
 from crossover_jax.trainer.hooks import StepHook
+from crossover_jax.trainer.launch.ray_reports import Reporter
 from crossover_jax.trainer.reporting.figures import row_at
 from crossover_jax.trainer.train import train
 from crossover_jax.trainer.user_code import ObjectName, with_objects
@@ -37,23 +41,25 @@ def ray_trainer(
 ) -> "JaxTrainer":
     """A `JaxTrainer` whose `fit()` calls `train` on each of Ray's workers. It needs the extra `ray`.
 
-    Ray gets each record of metrics, and after each save a checkpoint with its `checkpoint_step`. That checkpoint is the
-    whole workdir, STORAGE_PATH/NAME/workdir, which `export` takes. Nothing is copied for it.
+    Ray gets each evaluation, the newest record of metrics every few seconds, and after each save a checkpoint with its
+    `checkpoint_step`. That checkpoint is the whole workdir, STORAGE_PATH/NAME/workdir, which `export` takes and whose
+    `metrics.jsonl` has all records. Nothing is copied for it. At Ray's notice of a preemption, the run saves once.
 
     Args:
       config: from `load_config`. A task or an algorithm that it holds as an object is pickled.
-      scaling_config: Ray's workers, one for each host.
+      scaling_config: Ray's workers. Each is one process, with the GPUs that Ray reserves for it.
       run_config: the run's name, its shared storage, and how often Ray restarts it. The same name resumes it.
       resume: how this run may differ from the stored one.
       profile: whether to record steps 10 to 15 in `workdir/profile`.
       wandb: a project of Weights & Biases that gets the metrics too.
       on_step: as for `train`, on every worker.
-      should_stop: likewise. Ray counts the stop as a failure.
+      should_stop: likewise. Ray counts the stop as a failure, unless it has announced the loss of a node.
 
     Raises:
       ValueError: if Ray is missing, or `run_config` has storage or a `checkpoint_config` that the trainer cannot use.
     """
     try:
+        from ray import cloudpickle
         from ray.train import RunConfig
         from ray.train.v2.jax import JaxTrainer
     except ImportError as error:
@@ -64,14 +70,21 @@ def ray_trainer(
     objects = {key: config[key].target for key in ("task", "algorithm") if isinstance(config.get(key), ObjectName)}
     directory = os.getcwd()
     options = {"resume": resume, "profile": profile, "wandb": wandb, "on_step": on_step, "should_stop": should_stop}
+    # Unpickling the user's objects may start JAX, which must first be told its devices and peers.
+    pickled = cloudpickle.dumps((config, objects, options))
 
     def train_on_worker() -> Row:
         if os.path.isdir(directory):  # relative paths are the caller's, and Ray has moved to a folder of its own
             os.chdir(directory)
         for name in ("absl", "jax"):  # Ray shows the level INFO, at which orbax logs pages for each save
             logging.getLogger(name).setLevel(logging.WARNING)
-        if not scaling_config.use_gpu and not scaling_config.use_tpu:
+        if scaling_config.use_gpu:
+            _take_reserved_gpus()
+        elif not scaling_config.use_tpu:
             _join_on_cpus()
+        prepare_gpus()
+        require_granted_accelerators()
+        config, objects, options = cloudpickle.loads(pickled)
         return _train_and_report(with_objects(config, **objects), workdir, options)
 
     return JaxTrainer(train_on_worker, scaling_config=scaling_config, run_config=run_config)
@@ -106,29 +119,30 @@ def _join_on_cpus() -> None:
     processes.join(coordinator, context.get_world_size(), context.get_world_rank())
 
 
+def _take_reserved_gpus() -> None:
+    """Ray shows each worker the node's first GPUs, whichever it has reserved for it. Call this before JAX starts."""
+    import ray
+
+    os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, ray.get_gpu_ids()))
+
+
 def _train_and_report(config: ml_collections.ConfigDict, workdir: RunPath, options: dict[str, Any]) -> Row:
-    """Returns the last record. Ray's `report` waits for all workers, and the hooks are called on all alike."""
-    import ray.train
-
-    storage = ray.train.get_context().get_storage()
-    records: list[Row] = []
-    saved_steps: list[int] = []
-
-    def report_metrics(record: Row) -> None:
-        records.append(record)
-        ray.train.report(record)
-
-    def report_checkpoint(step: int, _: RunPath) -> None:
-        saved_steps.append(step)
-        record = next((record for record in reversed(records) if record["step"] <= step), {})
-        # Not the step's own folder: Ray refuses to resume once a checkpoint that it knows has been deleted.
-        checkpoint = ray.train.Checkpoint(f"{storage.experiment_fs_path}/{WORKDIR}", storage.storage_filesystem)
-        mode = ray.train.CheckpointUploadMode.NO_UPLOAD
-        ray.train.report(record | {"checkpoint_step": step}, checkpoint, checkpoint_upload_mode=mode)
-
-    train(config, workdir, on_metrics=report_metrics, on_checkpoint=report_checkpoint, **options)
-    if not saved_steps and (steps := checkpoints.steps(workdir)):  # an earlier start may have died before its report
-        if not records and (record := row_at(workdir, steps[-1])):
-            records.append(record)
-        report_checkpoint(steps[-1], workdir)
-    return records[-1] if records else {}
+    """Returns the last record."""
+    reporter = Reporter(WORKDIR, options["on_step"])
+    hooks = {"on_step": reporter.on_step, "on_metrics": reporter.on_metrics, "on_checkpoint": reporter.on_checkpoint}
+    try:
+        train(config, workdir, **options | hooks)
+    except Exception as error:
+        have_all_stopped = isinstance(error, processes.Preempted) and error.__cause__ is None
+        if reporter.has_notice or (have_all_stopped and reporter.look_for_notice()):
+            # An error would count towards `max_failures`. One that has another cause recurs after the restart.
+            processes.say(f"waiting for Ray to restart the run without the node that it loses, after: {error}")
+            threading.Event().wait()
+        raise
+    reporter.flush()
+    # An earlier start may have died before its report.
+    if not reporter.has_saved and (steps := checkpoints.steps(workdir)):
+        if not reporter.records and (record := row_at(workdir, steps[-1])):
+            reporter.records.append(record)
+        reporter.on_checkpoint(steps[-1], workdir)
+    return reporter.records[-1] if reporter.records else {}

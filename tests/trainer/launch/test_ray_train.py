@@ -28,9 +28,10 @@ def isolated_python(tmp_path):
         unavailable("a local Ray needs iproute2, and the right to make namespaces")
     shutil.copy(pathlib.Path(__file__).with_name("ray_driver.py"), tmp_path)
 
-    def run(*words):
+    def run(*words, **variables):
         with tempfile.TemporaryDirectory() as scratch:  # the path of a socket must be short
             env = os.environ | {"RAY_USAGE_STATS_ENABLED": "0", "RAY_TMPDIR": scratch, "HOME": scratch}
+            env |= variables
             env["RAY_worker_niceness"] = "0"  # else they starve beside other tests
             return subprocess.run([*ISOLATED, sys.executable, *words], cwd=tmp_path, env=env).returncode
 
@@ -53,9 +54,6 @@ def test_two_workers_survive_sigkill_of_one_with_the_bits_of_an_undisturbed_run(
     assert (record["num_workers"], record["leaves"]) == (2, expected["leaves"])  # with the checksum of each
 
     reports = read_lines(tmp_path / "undisturbed.jsonl")
-    assert [report for report in reports if "checkpoint_step" not in report] == read_lines(
-        undisturbed / "metrics.jsonl"
-    )
     assert [report["checkpoint_step"] for report in reports if "checkpoint_step" in report] == [0, 10, 20, 30, 40]
     (result,) = read_lines(tmp_path / "SIGKILL.json")
     assert result["metrics"] == read_lines(killed / "metrics.jsonl")[-1] | {"checkpoint_step": 40}
@@ -68,6 +66,45 @@ def test_a_single_worker_saves_at_sigterm_and_a_complete_run_gives_its_result_ag
     saves = [report for report in read_lines(tmp_path / "SIGTERM.jsonl") if "checkpoint_step" in report]
     assert 25 <= saves[3]["checkpoint_step"] < 30
     assert saves[-2] == saves[-1] == read_lines(tmp_path / "SIGTERM.json")[0]["metrics"]
+
+
+@pytest.mark.tools
+def test_each_worker_sees_the_gpus_that_ray_reserved_for_it(isolated_python, tmp_path):
+    """Ray is told of three GPUs, and sets JAX up for CUDA. JAX finds none, and takes the CPU."""
+    assert isolated_python("ray_driver.py", "2", "gpus", JAX_PLATFORMS="cpu,cuda", CUDA_VISIBLE_DEVICES="4,5,6") == 0
+    workers = [read_lines(tmp_path / f"gpus-{index}.json")[0] for index in range(2)]
+    assert [[worker["visible"]] for worker in workers] == [worker["reserved"] for worker in workers]
+    assert sorted(worker["visible"] for worker in workers) == ["5", "6"]
+
+
+@pytest.mark.tools
+def test_a_worker_whose_jax_finds_no_gpu_names_the_install_line(isolated_python, capfd):
+    assert isolated_python("ray_driver.py", "1", "gpus", JAX_PLATFORMS="cuda") == 1
+    assert "finds no GPU or TPU: pip install 'crossover_jax[cuda12]'" in capfd.readouterr().err
+
+
+@pytest.mark.tools
+def test_ray_gets_every_evaluation_and_a_sample_of_the_other_records(isolated_python, tmp_path):
+    assert isolated_python("ray_driver.py", "2", "records") == 0
+    records = read_lines(tmp_path / "records/workdir/metrics.jsonl")
+    reports = [report for report in read_lines(tmp_path / "records.jsonl") if "checkpoint_step" not in report]
+    assert len(records) == 100
+    assert reports == [record for record in records if record in reports]
+    assert [report["step"] for report in reports if "eval/mean/loss" in report] == [40, 80, 100]
+    assert len(reports) < len(records)  # each takes Ray two seconds
+
+
+@pytest.mark.tools
+@pytest.mark.parametrize("trial", ["preempted", "stopped"])
+def test_a_notice_of_preemption_gives_one_save_and_costs_no_failure(trial, isolated_python, tmp_path):
+    """`max_failures` is 0. In the trial "stopped", the user's `should_stop` reacts to the notice too."""
+    assert isolated_python("ray_driver.py", "2", trial) == 0
+    saves = [
+        report["checkpoint_step"] for report in read_lines(tmp_path / f"{trial}.jsonl") if "checkpoint_step" in report
+    ]
+    [first, at_notice, last] = saves
+    assert (first, last) == (0, 400)
+    assert read_lines(tmp_path / trial / "workdir/status.json")[0]["start"] == at_notice >= 5
 
 
 @pytest.mark.tools

@@ -1,0 +1,102 @@
+"""What a worker of Ray Train tells Ray and asks of it, without making the training wait.
+
+Each of these calls is a barrier of all workers, and Ray takes one report every two seconds. So a worker talks to Ray
+only every few seconds, after a step that process 0 has named in advance.
+"""
+
+import time
+from typing import TYPE_CHECKING
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.files.paths import RunPath
+from crossover_jax.trainer.files.workdir import Row
+from crossover_jax.trainer.hooks import SAVE, Step, StepHook
+
+if TYPE_CHECKING:
+    from ray.train import Checkpoint
+
+LOOK_SECONDS = 2  # between two looks for a notice of preemption, which may come only 30 s ahead
+REPORT_SECONDS = 5  # after which a record without an evaluation is reported
+
+
+class Reporter:
+    """The hooks of `train`, which calls them on all workers alike. `folder` is the workdir's name in Ray's run."""
+
+    def __init__(self, folder: str, on_step: StepHook | None):
+        import ray.train
+
+        storage = ray.train.get_context().get_storage()
+        # Not a step's own folder: Ray refuses to resume once a checkpoint that it knows has been deleted.
+        self._checkpoint = ray.train.Checkpoint(f"{storage.experiment_fs_path}/{folder}", storage.storage_filesystem)
+        self._users_hook = on_step
+        self.records: list[Row] = []
+        self.has_saved = False
+        self.has_notice = False
+        self._unreported: Row | None = None
+        self._steps_since_look = 0
+        self._steps_between_looks = 1
+        self._looked_at = self._reported_at = time.monotonic()
+
+    def on_step(self, step: Step) -> object:
+        if self._users_hook is not None:
+            self._users_hook(step)
+        self._steps_since_look += 1
+        if self._steps_since_look < self._steps_between_looks:
+            return None
+        if self._plan_next_look():
+            self.flush()
+        if self.has_notice or not self.look_for_notice():
+            return None
+        processes.say(f"Ray will lose a node of this run: saving step {step.number}, and training on until then")
+        return SAVE
+
+    def on_metrics(self, record: Row) -> None:
+        self.records.append(record)
+        self._unreported = record
+        if "eval/mean/loss" in record:
+            self.flush()
+
+    def on_checkpoint(self, step: int, _: RunPath) -> None:
+        self.has_saved = True
+        record = next((record for record in reversed(self.records) if record["step"] <= step), {})
+        self._report(record | {"checkpoint_step": step}, self._checkpoint)
+
+    def flush(self) -> None:
+        """Report the newest record, unless Ray has it."""
+        if self._unreported is not None:
+            self._report(self._unreported)
+            self._unreported = None
+
+    def look_for_notice(self) -> bool:
+        """Whether a node of this run is about to be taken away."""
+        import ray.train
+
+        self.has_notice = ray.train.get_preemption_info() is not None
+        return self.has_notice
+
+    def _plan_next_look(self) -> bool:
+        """Take from process 0 the number of steps until then. Returns whether a report is due by its clock."""
+        import ray.train.collective
+
+        now = time.monotonic()
+        at_this_pace = int(self._steps_since_look * LOOK_SECONDS / max(now - self._looked_at, 1e-6))
+        # It only doubles: the first steps are dispatched faster than they are computed.
+        num_steps = max(1, min(at_this_pace, 2 * self._steps_since_look))
+        plan = (num_steps, now - self._reported_at >= REPORT_SECONDS)
+        self._steps_between_looks, is_report_due = ray.train.collective.broadcast_from_rank_zero(plan)
+        self._steps_since_look = 0
+        self._looked_at = now
+        return is_report_due
+
+    def _report(self, metrics: Row, checkpoint: "Checkpoint | None" = None) -> None:
+        import ray.train
+
+        # Only in this mode does a report wait for Ray in another thread. Nothing is to be uploaded, or deleted.
+        ray.train.report(
+            metrics,
+            checkpoint,
+            checkpoint_upload_mode=ray.train.CheckpointUploadMode.ASYNC,
+            checkpoint_upload_fn=lambda checkpoint, _: checkpoint,
+            delete_local_checkpoint_after_upload=False,
+        )
+        self._reported_at = time.monotonic()
