@@ -1,4 +1,4 @@
-"""A real Slurm of two nodes for one test: munge, a controller and two slurmd, in namespaces of their own.
+"""A real Slurm for one test: munge, a controller and a slurmd for each node, in namespaces of their own.
 
 They have one loopback device as their network, and their own host name and /etc/hosts. All processes end with them.
 """
@@ -22,7 +22,7 @@ NAMESPACES = ("--net", "--uts", "--mount", "--pid")
 PATH = f"{pathlib.Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
 
 # Addresses that are reserved for examples. Islands refuse to name 127.0.0.1 to others.
-HOSTS = "127.0.0.1 localhost\n192.0.2.1 node-a\n192.0.2.2 node-b\n"
+ADDRESSES = {f"node-{letter}": f"192.0.2.{number}" for number, letter in enumerate("abcd", 1)}
 
 # A job of the partition `urgent` preempts the others. They get SIGTERM, and GraceTime seconds to end.
 CONFIGURATION = """
@@ -44,8 +44,8 @@ KillWait=5
 MinJobAge=3600
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
-NodeName=node-a Port=7001 CPUs=1
-NodeName=node-b Port=7002 CPUs=1
+GresTypes=gpu
+{nodes}
 PartitionName=usual Nodes=ALL Default=YES PriorityTier=1 GraceTime=600
 PartitionName=urgent Nodes=ALL PriorityTier=2
 """
@@ -53,20 +53,19 @@ PartitionName=urgent Nodes=ALL PriorityTier=2
 DAEMONS = """
 set -e
 ip link set lo up
-ip address add 192.0.2.1/32 dev lo
-ip address add 192.0.2.2/32 dev lo
+for address in $(grep -o '^192[0-9.]*' hosts); do ip address add "$address/32" dev lo; done
 hostname node-a
 mount --bind hosts /etc/hosts
 # The path of a socket has at most 107 bytes, too few for a test's own folder.
 mount -t tmpfs none /run
+for number in {0..7}; do mknod "/run/gpu$number" c 1 3; done
 mungekey --create --keyfile=munge.key
 # --force: munged dislikes the permissions of temporary folders.
 munged --foreground --force --socket=/run/munge.socket --key-file="$PWD/munge.key" \
   --pid-file="$PWD/munge.pid" --seed-file="$PWD/munge.seed" &
 until [ -S /run/munge.socket ]; do sleep 0.1; done
 slurmctld -D &
-slurmd -D -N node-a &
-slurmd -D -N node-b &
+for node in $(grep -o 'node-.' hosts); do slurmd -D -N "$node" & done
 touch started
 wait
 """
@@ -107,7 +106,8 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def started(shared):
+def started(shared, *, num_nodes=2, has_gpus=False):
+    """With `has_gpus`, each node claims 64 CPUs and eight GPUs, whose device files are copies of /dev/null."""
     missing = [name for name in PROGRAMS if shutil.which(name, path=PATH) is None]
     if missing:
         unavailable(f"a real Slurm needs {', '.join(missing)}: {PACKAGES}")
@@ -117,8 +117,12 @@ def started(shared):
 
     folder = shared / "slurm"
     (folder / "state").mkdir(parents=True)
-    (folder / "hosts").write_text(HOSTS)
-    (folder / "slurm.conf").write_text(CONFIGURATION.format(folder=folder))
+    names = list(ADDRESSES)[:num_nodes]
+    (folder / "hosts").write_text("127.0.0.1 localhost\n" + "".join(f"{ADDRESSES[name]} {name}\n" for name in names))
+    resources = "CPUs=64 Gres=gpu:8" if has_gpus else "CPUs=1"
+    nodes = "\n".join(f"NodeName={name} Port={port} {resources}" for port, name in enumerate(names, 7001))
+    (folder / "slurm.conf").write_text(CONFIGURATION.format(folder=folder, nodes=nodes))
+    (folder / "gres.conf").write_text("Name=gpu File=/run/gpu[0-7]\n" if has_gpus else "")
     env = {"PATH": PATH, "HOME": str(shared), "SLURM_CONF": str(folder / "slurm.conf"), "PYTHONPATH": str(ROOT)}
     env |= {"JAX_PLATFORMS": "cpu", "GRPC_DNS_RESOLVER": "native"}
     with open(folder / "daemons.log", "w") as log:
@@ -129,7 +133,7 @@ def started(shared):
         [first_process] = psutil.Process(daemons.pid).children()
         cluster = Cluster(shared, first_process.pid, env)
         idle = ("sinfo", "--noheader", "--partition=usual", "--states=idle", "--format=%D")
-        cluster.wait_for(lambda: cluster.run(*idle) == "2")
+        cluster.wait_for(lambda: cluster.run(*idle) == str(num_nodes))
         yield cluster
     finally:
         daemons.kill()

@@ -2,6 +2,8 @@
 
 import json
 import re
+import shutil
+import sys
 
 import jax
 import numpy as np
@@ -12,7 +14,16 @@ from crossover_jax.__main__ import main
 from crossover_jax.trainer.launch import files
 from tests.trainer import slurm_cluster
 from tests.trainer.helpers import read_rows
-from tests.trainer.launchers import TINY, asked_of_slurm, make_stub, slurm_calls, slurm_island, write_script
+from tests.trainer.launchers import (
+    ROOT,
+    TINY,
+    asked_of_slurm,
+    make_stub,
+    readme_block,
+    slurm_calls,
+    slurm_island,
+    write_script,
+)
 
 pytestmark = pytest.mark.tools
 
@@ -187,3 +198,28 @@ def test_a_killed_island_comes_back_alone(slurm, tmp_path):
     assert len({row["life"] for row in rows(0)}) == 1
     output = (tmp_path / f"islands-{array}-1.out").read_text()
     assert "island-0" in re.findall(r"begins from (.*), at", output)[-1]
+
+
+def test_the_readmes_job_trains_but_not_on_cpus_unless_it_is_told_to(tmp_path, data_dir):
+    """Its words run in a clone whose .venv has this interpreter, and a pip that installs nothing.
+
+    The nodes' GPUs are only files. To spare memory, this site's sbatch starts one task on each node, not eight.
+    """
+    (tmp_path / "experiments").symlink_to(ROOT / "experiments")
+    shutil.copytree(data_dir, tmp_path / "crossover/data")
+    write_script(tmp_path / ".venv/bin/activate", f'PATH="{tmp_path}/.venv/bin:$PATH"')
+    write_script(tmp_path / ".venv/bin/python", f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
+    write_script(tmp_path / ".venv/bin/pip", '#!/bin/sh\necho "$@" > installed\n')
+    write_script(tmp_path / ".venv/bin/sbatch", '#!/bin/sh\nexec /usr/bin/sbatch --parsable --ntasks-per-node=1 "$@"\n')
+    block = ("bash", "-e", "-c", readme_block("sbatch"))
+    with slurm_cluster.started(tmp_path, num_nodes=4, has_gpus=True) as slurm:
+        job = slurm.run("env", "--unset=JAX_PLATFORMS", *block).split()[-1]
+        assert "cuda12" in (tmp_path / "installed").read_text()
+        slurm.wait_for(lambda: slurm.show(job)["JobState"] == "FAILED" or (tmp_path / "crossover/runs").exists())
+        output = (tmp_path / f"crossover-{job}.out").read_text()
+        assert len(re.findall(r"given this job GPUs \(SLURM_GPUS_ON_NODE=8\).*pip install", output)) == 4, output
+        assert slurm.show(job)["Restarts"] == "0"
+
+        job = slurm.run(*block).split()[-1]
+        slurm.wait_for(lambda: rows_so_far(tmp_path / f"crossover/runs/crossover-{job}"), job)
+        assert "devices: 4 x CPU in 4 processes" in (tmp_path / f"crossover-{job}.out").read_text()

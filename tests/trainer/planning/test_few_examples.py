@@ -1,0 +1,53 @@
+"""Too few examples for a run's batch are named at the start. The oracle of the advice is to follow it."""
+
+import re
+
+import pytest
+
+from crossover_jax.trainer.planning import fitting
+from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved, with_documents  # noqa: F401
+
+ADVICE = r"WARNING: [\d,]+ \w+ are too few for (\d+) ([\w ]+)s: .* (\d+) \2s? would do"
+
+
+def cluster_of(num_devices):
+    devices_per_host = min(num_devices, 8)
+    return ONE_DEVICE._replace(num_hosts=num_devices // devices_per_host, devices_per_host=devices_per_host)
+
+
+@pytest.mark.parametrize(("num_devices", "epochs"), [(64, 5), (256, 17)])
+def test_a_thousand_chats_are_too_few_for_the_launch_files_devices(num_devices, epochs, with_documents, capsys):  # noqa: F811
+    keys = with_documents([60] * 1050) | {"simulate": "no"}  # one row each, of which 5 % are held out
+
+    def fitted_epochs(count):
+        return fitting.fit_to_text(resolved(cluster_of(count), **keys), cluster_of(count)).epochs
+
+    assert fitted_epochs(num_devices) == epochs
+    [(given, part, advised)] = re.findall(ADVICE, capsys.readouterr().out)
+    assert (int(given), part) == (num_devices, "device")
+    assert fitted_epochs(int(advised)) <= 3
+    assert "WARNING" not in capsys.readouterr().out
+    assert fitted_epochs(2 * int(advised)) > 3
+
+
+@pytest.mark.parametrize(
+    ("key", "count", "part"), [(None, 512, "device"), ("num_workers", 64, "worker"), ("batch_size", 256, "batch row")]
+)
+def test_images_name_what_makes_their_batch_large(key, count, part, capsys):
+    def fitted_epochs(count):
+        cluster = ONE_DEVICE if key else cluster_of(count)
+        return fitting.fit_to_examples(
+            resolved(cluster, config="images", **({key: count} if key else {})), 300, cluster
+        ).epochs
+
+    assert fitted_epochs(count) > 30
+    [(given, named, advised)] = re.findall(ADVICE, capsys.readouterr().out)
+    assert (int(given), named) == (count, part)
+    assert fitted_epochs(int(advised)) <= 30
+    assert "WARNING" not in capsys.readouterr().out
+
+
+def test_epochs_of_the_users_and_a_single_device_get_no_warning(capsys):
+    fitting.fit_to_examples(resolved(cluster_of(512), config="images", epochs=100), 300, cluster_of(512))
+    assert fitting.fit_to_examples(resolved(ONE_DEVICE, config="images"), 10, ONE_DEVICE).epochs > 30
+    assert "WARNING" not in capsys.readouterr().out
