@@ -94,6 +94,10 @@ def with_coupling(task: Task, batch_size: int, *, num_workers: int, version: int
         processes.say(f"WARNING: the loss couples examples, but evaluation pads and splits its batches{SINCE}")
     if version < 3 or degree == Coupling.NONE:
         return task
+    if degree == Coupling.CERTAIN and num_workers > 1:
+        processes.say(
+            'note: the loss couples examples; in training, those of one worker, unless it gathers over "worker"'
+        )
     for _, size in spans_of(len(task.eval_data), batch_size):
         try:
             traced(size)
