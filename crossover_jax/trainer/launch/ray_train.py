@@ -46,7 +46,7 @@ def ray_trainer(
     `metrics.jsonl` has all records. Nothing is copied for it. At Ray's notice of a preemption, the run saves once.
 
     Args:
-      config: from `load_config`. A task or an algorithm that it holds as an object is pickled.
+      config: from `load_config`. A task, algorithm or optimizer that it holds as an object is pickled.
       scaling_config: Ray's workers. Each is one process, with the GPUs that Ray reserves for it.
       run_config: the run's name, its shared storage, and how often Ray restarts it. The same name resumes it.
       resume: how this run may differ from the stored one.
@@ -67,7 +67,8 @@ def ray_trainer(
     run_config = run_config or RunConfig()
     workdir = _workdir_of(run_config)
     # A pickled config keeps only their names.
-    objects = {key: config[key].target for key in ("task", "algorithm") if isinstance(config.get(key), ObjectName)}
+    keys = ("task", "algorithm", "optimizer")
+    objects = {key: config[key].target for key in keys if isinstance(config.get(key), ObjectName)}
     directory = os.getcwd()
     options = {"resume": resume, "profile": profile, "wandb": wandb, "on_step": on_step, "should_stop": should_stop}
     # Unpickling the user's objects may start JAX, which must first be told its devices and peers.
