@@ -33,7 +33,8 @@ from crossover_jax.backends import gpus
 from crossover_jax.costs import plan
 from crossover_jax.deprecated import names as _old_names
 from crossover_jax.exchange.cuts import Cut, by_module, by_rows, by_size, whole
-from crossover_jax.exchange.mixing import Mix, average, chain, every, gossip, is_channels, repeat
+from crossover_jax.exchange.mixing import Mix, average, chain, every, gossip, repeat
+from crossover_jax.exchange.rounds import is_channels
 from crossover_jax.workers.consensus import check_copies, consensus_distance
 from crossover_jax.workers.mesh import SharedDevices, make_mesh, on_devices
 from crossover_jax.workers.periods import period
@@ -49,6 +50,6 @@ from crossover_jax.workers.state import (
 )
 from crossover_jax.workers.step import in_place, per_worker
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 _old_names.install()  # last, because it builds on all of the above

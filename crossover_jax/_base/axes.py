@@ -84,6 +84,11 @@ def is_simulated(axis: str) -> bool:
     return axis not in jax.sharding.get_abstract_mesh().manual_axes
 
 
+def mesh_platform() -> str | None:
+    """The platform of the mesh around the running trace. None where there is none, or it has no devices."""
+    return getattr(jax.sharding.get_abstract_mesh().abstract_device, "platform", None)
+
+
 def are_devices_shared() -> bool:
     """Whether each of several devices holds several workers."""
     return DEVICE_AXIS in jax.sharding.get_abstract_mesh().manual_axes

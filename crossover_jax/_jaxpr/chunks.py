@@ -80,7 +80,11 @@ def _default_device() -> Device:
 
 def _is_local(equation: Equation) -> bool:
     """Whether it needs no other worker, and has no side effect but to print."""
-    return not _is_callback(equation) and _may_only_print(equation) and not contains(equation, axes_of)
+    return not _is_callback(equation) and _may_only_print(equation) and not contains(equation, _uses_an_axis)
+
+
+def _uses_an_axis(equation: Equation) -> bool:
+    return bool(axes_of(equation))
 
 
 def _may_only_print(equation: Equation) -> bool:

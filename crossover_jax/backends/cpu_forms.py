@@ -6,8 +6,9 @@ with hundreds of operands, or for a thousand kernels that differ in an offset. O
 
 import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -120,6 +121,47 @@ def add_rows(x: jax.Array) -> jax.Array:
         return lax.fori_loop(1, len(x), lambda i, total: total + x[i], x[0])
 
     return lax.platform_dependent(x, cpu=add_in_turn, default=lambda x: x.sum(0))
+
+
+def stored(function: Callable[..., Any], *args: Any) -> Any:
+    """`function(*args)` of pytrees of arrays, computed once and stored, where XLA would fuse it into each reader.
+
+    XLA:CPU removes barriers before it fuses. But it fuses nothing across a conditional, even if that is always taken.
+
+    >>> stored(jnp.add, jnp.ones(2), jnp.ones(2)).tolist()
+    [2.0, 2.0]
+    """
+    arrays, structure = jax.tree.flatten(args)
+    function = jax.jit(function, inline=True)  # traced once
+    shapes, result_structure = jax.tree.flatten(jax.eval_shape(function, *args))
+
+    def flat(*arrays: jax.Array) -> list[jax.Array]:
+        return jax.tree.leaves(function(*structure.unflatten(arrays)))
+
+    def on_cpu(*arrays: jax.Array) -> list[jax.Array]:
+        return lax.cond(_opaque_zero() == 0, flat, lambda *_: [jnp.zeros(x.shape, x.dtype) for x in shapes], *arrays)
+
+    return result_structure.unflatten(by_platform(*arrays, default=flat, cpu=on_cpu))
+
+
+def largest_magnitudes(rows: jax.Array) -> jax.Array:
+    """`abs(rows).max(1)` of finite values.
+
+    >>> largest_magnitudes(jnp.array([[1.0, -2.0], [0.5, 0.0]])).tolist()
+    [2.0, 0.5]
+    """
+    (largest,) = by_platform(rows, default=lambda rows: [jnp.abs(rows).max(1)], cpu=_largest_magnitudes_on_cpu)
+    return largest
+
+
+def _largest_magnitudes_on_cpu(rows: jax.Array) -> list[jax.Array]:
+    # Magnitudes are in the order of their bits. As in `_is_finite_on_cpu`, a reduction of two values stores nothing.
+    bits = lax.bitcast_convert_type(jnp.abs(rows), jnp.dtype(f"int{8 * rows.dtype.itemsize}"))
+    zero = np.zeros((), bits.dtype)
+    largest, same = lax.reduce(
+        (bits, bits), (zero, zero), lambda a, b: (lax.max(a[0], b[0]), lax.max(a[1], b[1])), (1,)
+    )
+    return [lax.bitcast_convert_type(lax.max(largest, same), rows.dtype)]
 
 
 def all_finite(leaves: Sequence[jax.Array]) -> jax.Array:

@@ -16,7 +16,7 @@ from jax import lax
 from jax.experimental.xla_metadata import set_xla_metadata
 from jax.sharding import Mesh
 
-from crossover_jax._base.axes import are_devices_shared, holding
+from crossover_jax._base.axes import are_devices_shared, holding, mesh_platform
 from crossover_jax._base.leaves import PyTree, travels
 from crossover_jax._jaxpr.reading import Program, equations
 from crossover_jax._jaxpr.tracing import current_trace, is_tracing
@@ -163,5 +163,4 @@ def _sends_early(program: Program) -> bool:
 
 
 def _are_in_use() -> bool:
-    platform = getattr(jax.sharding.get_abstract_mesh().abstract_device, "platform", None)
-    return platform == "gpu" and not are_devices_shared()
+    return mesh_platform() == "gpu" and not are_devices_shared()

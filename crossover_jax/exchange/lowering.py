@@ -19,7 +19,7 @@ from crossover_jax._base.axes import checks_types
 from crossover_jax._base.leaves import widened
 from crossover_jax.backends import cpu_hosts, gpus
 from crossover_jax.backends.cpu_forms import LARGEST_INDEX
-from crossover_jax.exchange.wire import BLOCK, LARGEST, Seams, Wire, seams_of
+from crossover_jax.exchange.wire import BLOCK, LARGEST, Rounded, Seams, Wire, seams_of
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table
 
@@ -222,31 +222,50 @@ def exchange_by_index(
 
     A batched `ppermute` would read element by element on a CPU. `may_skip` says whether `row` can hold −1.
     """
-    me = lax.axis_index(axis)
-    # XLA copies the average into each leaf's kernel, so what is constant here shortens the compilation of all.
-    is_uniform = (pool.share == pool.share[:1, :, :1]).all()
 
     def mix_segment(segment: Any, part: Array) -> Array:
-        round_ = jnp.maximum(row[segment], 0)
-        if is_uniform:
-            share = pool.share[0, :, 0].tolist()
-        else:
-            share = jnp.asarray(pool.share, widened(part.dtype))[round_, :, me]
-        sources = jnp.asarray(pool.receive_from)[round_, :, me]
-        sent = wire_of([(segment, 1)]).quantize(part)
-        everyone = lax.all_gather(sent, axis)
-        received = [jnp.take(everyone, j, axis=0, mode="clip") for j in sources]
-        if is_uniform and sent is part:  # XLA would turn x / 2 + y / 2 into (x + y) / 2, whose sum can overflow
-            received = [-message for message in received]
-            share = [share[0], *(-of_peer for of_peer in share[1:])]
-        mixed = _average(part, sent, received, share)
-        return jnp.where(row[segment] < 0, part, mixed) if may_skip else mixed
+        wire = wire_of([(segment, 1)])
+        message = wire.rounded(part)
+        received = read_messages(message, row[segment], pool, axis)
+        return average_rounded(part, message, received, row[segment], pool, axis, may_skip, wire.is_narrower(part))
 
     _, bounds = pieces[0]
     if len(arrays) == 1 and arrays[0].ndim == 1 and len(set(np.diff(bounds))) == 1:  # one kernel for all segments
         mixed = jax.vmap(mix_segment)(jnp.arange(len(row)), arrays[0].reshape(len(row), bounds[1]))
         return [mixed.reshape(-1)]
     return _join(arrays, pieces, [mix_segment(s, _take(arrays, pieces, [(s, 1)])) for s in range(len(row))])
+
+
+def read_messages(message: Rounded, round_: Array, pool: Pool, axis: str) -> list[Rounded]:
+    """The messages of a simulated worker's peers in this round."""
+    sources = jnp.asarray(pool.receive_from)[jnp.maximum(round_, 0), :, lax.axis_index(axis)]
+    everyone = lax.all_gather(message, axis)
+    return [jax.tree.map(partial(jnp.take, indices=j, axis=0, mode="clip"), everyone) for j in sources]
+
+
+def average_rounded(
+    x: Array,
+    message: Rounded,
+    received: list[Rounded],
+    round_: Array,
+    pool: Pool,
+    axis: str,
+    may_skip: bool,
+    is_rounded: bool,
+) -> Array:
+    """`_average` for a round that is known only at run time."""
+    sent = message.values_like(x) if is_rounded else x
+    of_peers = [each.values_like(x) for each in received]
+    # XLA copies the average into each leaf's kernel, so what is constant here shortens the compilation of all.
+    if (pool.share != pool.share[:1, :, :1]).any():
+        share = jnp.asarray(pool.share, widened(x.dtype))[jnp.maximum(round_, 0), :, lax.axis_index(axis)]
+    else:
+        share = pool.share[0, :, 0].tolist()
+        if sent is x:  # XLA would turn x / 2 + y / 2 into (x + y) / 2, whose sum can overflow
+            of_peers = [-values for values in of_peers]
+            share = [share[0], *(-of_peer for of_peer in share[1:])]
+    mixed = _average(x, sent, of_peers, share)
+    return jnp.where(round_ < 0, x, mixed) if may_skip else mixed
 
 
 def _join(arrays: list[Array], pieces: Pieces, vectors: list[Array]) -> list[Array]:
@@ -265,8 +284,8 @@ def _receive(x: Array, pool: Pool, p: int, axis: str, wire: Wire, token: Array |
     """The decoded messages of a round, from one `ppermute` for each peer index that any worker listens to."""
     message = wire.encode(x)
     sources = [pool.receive_from[p, k].tolist() for k in _peers(pool, p)]
-    permutes = [partial(_permute, axis=axis, sources=of_peer) for of_peer in sources if x.size]
-    return [wire.decode(gpus.send_early(permute, message, token), x) for permute in permutes]
+    permutes = [partial(permute, axis=axis, sources=of_peer) for of_peer in sources if x.size]
+    return [wire.decode(gpus.send_early(send, message, token), x) for send in permutes]
 
 
 def is_sent_as_sums(sources: Sequence[int]) -> bool:
@@ -278,7 +297,7 @@ def is_sent_as_sums(sources: Sequence[int]) -> bool:
     return cpu_hosts.may_swap_by_sum() and all(j != i and sources[j] == i for i, j in enumerate(sources))
 
 
-def _permute(message: Array, axis: str, sources: list[int]) -> Array:
+def permute(message: Array, axis: str, sources: list[int]) -> Array:
     # Fixed points are pairs too: vmap refuses partial permutations, and on GPUs partial ones can hang.
     pairs = [(j, i) for i, j in enumerate(sources)]
     # No integer holds a complex number's bits, and JAX has no sums over groups where it checks types.

@@ -6,33 +6,32 @@ It runs wherever the axis of the workers has a name: inside `jax.shard_map` over
 
 import dataclasses
 from collections.abc import Callable, Sequence
-from functools import partial
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array
 
-from crossover_jax._base.axes import Axis, all_axes, axis_or_default, check_axis, is_simulated, same_on_all_workers
+from crossover_jax._base.axes import (
+    Axis,
+    all_axes,
+    axis_or_default,
+    check_axis,
+    mesh_platform,
+)
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, flatten
 from crossover_jax.backends.cpu_hosts import InTurn
-from crossover_jax.backends.gpus import gradient_token
 from crossover_jax.exchange.cuts import Cut, check_cut
 from crossover_jax.exchange.intervals import Step, after_each
 from crossover_jax.exchange.lowering import (
     LARGEST_INDEX,
     Pieces,
-    exchange_by_channels,
-    exchange_by_index,
-    exchange_by_switch,
     row_at,
-    static_channels,
-    traced_channels,
-    wire_of_message,
 )
 from crossover_jax.exchange.means import means, rounded_means
-from crossover_jax.exchange.packing import Leaves, map_packed, map_packed_leaves, map_parts
+from crossover_jax.exchange.packing import Leaves, map_packed, map_parts
+from crossover_jax.exchange.rounds import Rounds, is_channels
 from crossover_jax.exchange.wire import Wire, check_wire
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table, shuffle
@@ -141,29 +140,7 @@ def exchange(
         raise ValueError(f"`in_flight` must be None or at least 1, got {in_flight}.")
     # With an own share of ½ or more, rounding to nearest keeps the sign of x; below ½ only rounding toward zero does.
     coding = Wire(wire, toward_zero=bool(pool.share[:, 0].min() < 0.5))
-
-    def mix(tree: PyTree, step: Step) -> PyTree:
-        along = axis_or_default(axis)
-        check_axis(along, pool.num_workers)
-        is_static = isinstance(step, int | np.integer)
-        # The step is an argument of the nested `shard_map`, which may not close over values that are traced outside.
-        traced = () if is_static else (same_on_all_workers(step),)
-        fixed = table[int(step) % len(table)] if is_static else table[0] if _is_constant(table) else None
-        in_turn = InTurn()  # each dtype has switches of its own
-
-        def mix_packed(
-            arrays: list[Array], pieces: Pieces, starts: tuple[int, ...], token: Array | None, *traced: Array
-        ) -> list[Array]:
-            wire_of = partial(wire_of_message, coding, arrays, pieces, starts)
-            if is_simulated(along):
-                row = row_at(table, *traced) if fixed is None else jnp.asarray(fixed)
-                return exchange_by_index(arrays, pieces, row, pool, along, wire_of, may_skip=bool(table.min() < 0))
-            if fixed is not None or is_channels(table, cut):
-                channels = traced_channels(table, *traced) if fixed is None else static_channels(fixed)
-                return exchange_by_channels(arrays, pieces, channels, pool, along, wire_of, in_flight, token)
-            return in_turn(exchange_by_switch, arrays, pieces, row_at(table, *traced), table, pool, along, wire_of)
-
-        return map_packed_leaves(mix_packed, tree, cut, along, leaves, specs, gradient_token(), *traced)
+    rounds = Rounds(pool, cut, table, axis, leaves, specs, coding, in_flight)
 
     def stays(tree: PyTree, step: Step) -> PyTree:
         def fill(arrays: list[Array], pieces: Pieces, row: Array) -> list[Array]:
@@ -173,7 +150,7 @@ def exchange(
         filled = map_packed(fill, tree, cut, axis_or_default(axis), leaves, specs, row_at(table, jnp.asarray(step)))
         return jax.tree.map(lambda x: x != 0, filled)
 
-    return Mix(mix, axis, leaves, specs, is_channels(table, cut), stays if (table < 0).any() else None, (wire,))
+    return Mix(rounds, axis, leaves, specs, is_channels(table, cut), stays if (table < 0).any() else None, (wire,))
 
 
 def by_segment(values: Array, like: Array, dimension: int, bounds: tuple[int, ...]) -> Array:
@@ -184,21 +161,6 @@ def by_segment(values: Array, like: Array, dimension: int, bounds: tuple[int, ..
     else:  # `repeat` would number the elements
         along = jnp.concatenate([jnp.full(n, values[s]) for s, n in enumerate(np.diff(bounds).tolist()) if n])
     return jnp.broadcast_to(jnp.expand_dims(along, [d for d in range(like.ndim) if d != dimension]), like.shape)
-
-
-def is_channels(table: Table, cut: Cut) -> bool:
-    """Whether `gossip` compiles without a conditional: every row uses each round as often as the first row does.
-
-    >>> from crossover_jax import by_size
-    >>> from crossover_jax.topology import sample, shuffle
-    >>> [is_channels(table, by_size(8)) for table in (shuffle(8, 4), shuffle(8, 7), sample(8, 4))]
-    [True, False, False]
-    """
-    return _is_constant(table) or (cut.is_equal and _is_constant(np.sort(table, axis=1)))
-
-
-def _is_constant(table: Table) -> bool:
-    return bool((table == table[0]).all())
 
 
 def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = None, wire: str | None = None) -> Mix:
@@ -270,6 +232,9 @@ def repeat(k: int, mix: AnyMix) -> Mix:
     mix = as_mix(mix)
 
     def mix_again(tree: PyTree, step: Step) -> PyTree:
+        # TPUs keep one packing for each round: only that program has been compiled for them.
+        if isinstance(mix.function, Rounds) and mesh_platform() != "tpu":
+            return mix.function.at_steps(tree, [k * step + i for i in range(k)])
         in_turn = InTurn(not mix.can_overlap)
         for i in range(k):
             tree = in_turn(mix, tree, k * step + i)

@@ -10,6 +10,7 @@ from jax import lax
 from jaxtyping import Array
 
 from crossover_jax._base.leaves import widened
+from crossover_jax.backends.cpu_forms import largest_magnitudes, stored
 
 WIRES = ("float32", "bfloat16", "float16", "int8", "int4")
 BLOCK = 256  # integers that share a scale
@@ -70,6 +71,20 @@ def _after_seams(seams: Seams) -> Array:
     return (lane <= lanes) & (lanes < ends)
 
 
+class Rounded(NamedTuple):
+    """A message that stays in memory: its values, or integers `[blocks, BLOCK]` with a scale for each block."""
+
+    values: Array
+    scales: Array | None = None
+
+    def values_like(self, x: Array) -> Array:
+        """Q(x), for a vector of the size of `x`."""
+        if self.scales is None:
+            return self.values
+        wide = widened(x.dtype)
+        return (self.values.astype(wide) * self.scales[:, None].astype(wide)).reshape(-1)[: x.size]
+
+
 class Wire(NamedTuple):
     """The dtype of messages, and whether Q(x) lies between 0 and x (`toward_zero`) or is the nearest value.
 
@@ -100,6 +115,17 @@ class Wire(NamedTuple):
             and x.size > 0
         )
 
+    def has_blocks(self, x: Array | jax.ShapeDtypeStruct) -> bool:
+        """Whether the vector `x` is sent as integers, with a scale for each block of them."""
+        return self.name in LARGEST and self.is_narrower(x)
+
+    def rounded(self, x: Array) -> "Rounded":
+        """Q(x) in as few bytes as a message has, without packing them into one."""
+        if not self.has_blocks(x) or self.seams is not None:
+            return Rounded(self.quantize(x))
+        most = LARGEST[str(self.name)]
+        return Rounded(*stored(lambda x: self._round(_finite_blocks(x), most), x))
+
     def encode(self, x: Array) -> Array:
         """What is sent for the vector `x`: itself or, because a CPU would send a bfloat16 as a float32, its bits.
 
@@ -121,10 +147,7 @@ class Wire(NamedTuple):
         return bits
 
     def _encode_blocks(self, x: Array, most: int) -> Array:
-        wide = widened(x.dtype)
-        blocks = jnp.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK).astype(wide)
-        # One number that is not finite must not spoil the scale of the 255 around it.
-        blocks = jnp.where(jnp.isfinite(blocks), blocks, 0)
+        blocks = _finite_blocks(x)
         if self.seams is None:
             whole, scale = self._round(blocks, most)
         else:
@@ -139,7 +162,7 @@ class Wire(NamedTuple):
     def _round(self, blocks: Array, most: int) -> tuple[Array, Array]:
         """Integers from −`most` to `most`, and the scale of each row."""
         wide = blocks.dtype
-        largest = jnp.minimum(jnp.abs(blocks).max(1) / most, jnp.asarray(jnp.finfo(jnp.float32).max / most, wide))
+        largest = jnp.minimum(largest_magnitudes(blocks) / most, jnp.asarray(jnp.finfo(jnp.float32).max / most, wide))
         scale = largest.astype(jnp.float32)
         if self.toward_zero:
             scale = scale * jnp.float32(1 - 2**-22)  # `most` such scales do not exceed the largest magnitude
@@ -176,6 +199,12 @@ class Wire(NamedTuple):
     def quantize(self, x: Array) -> Array:
         """Q(x), the vector that a message of `x` decodes to: `x` itself if nothing is lost."""
         return self.decode(self.encode(x), x) if self.is_narrower(x) else x
+
+
+def _finite_blocks(x: Array) -> Array:
+    blocks = jnp.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK).astype(widened(x.dtype))
+    # One number that is not finite must not spoil the scale of the 255 around it.
+    return jnp.where(jnp.isfinite(blocks), blocks, 0)
 
 
 def _halved(whole: Array) -> Array:

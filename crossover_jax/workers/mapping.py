@@ -37,7 +37,7 @@ OneWorker = Callable[[Binding, PyTree, PyTree], PyTree]
 
 def on_mesh(step: OneWorker, own: PyTree, shared: PyTree, axes: tuple[str, ...], mesh: Mesh, has_batch: bool) -> PyTree:
     """Each worker has devices of its own. `has_batch` says that they share one, which `per_worker` has split."""
-    one = partial(step, Binding(partial(lax.axis_index, axes)))
+    one: Any = partial(step, Binding(partial(lax.axis_index, axes)))
     axis = axes if len(axes) > 1 else axes[0]
     own = _reshard(own, mesh, axis)
     # `jax.make_mesh` makes Explicit axes, along which devices share a batch only if its type says so, and then many

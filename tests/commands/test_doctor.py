@@ -15,7 +15,7 @@ import crossover_jax as cj
 from crossover_jax.__main__ import main
 from crossover_jax.commands import device_checks
 from crossover_jax.costs import plan, profiles
-from crossover_jax.exchange import mixing
+from crossover_jax.exchange import rounds
 from crossover_jax.trainer.launch import local
 
 GOOD = {
@@ -62,7 +62,7 @@ def test_every_kind_of_exchange_is_its_matrices_and_channels_are_permutes(report
 
 
 def test_an_exchange_that_does_not_exchange_is_found(monkeypatch):
-    monkeypatch.setattr(mixing, "exchange_by_channels", lambda arrays, *args: arrays)
+    monkeypatch.setattr(rounds, "exchange_by_channels", lambda arrays, *args: arrays)
     monkeypatch.setattr(device_checks.Trial, "beside", lambda *args: {"hidden": 1.0})
     said = [
         *device_checks.findings(

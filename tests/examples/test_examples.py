@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from crossover_jax import islands
-from crossover_jax.exchange import mixing
+from crossover_jax.exchange.rounds import Rounds
 from tests.cases import slow_except
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
@@ -101,8 +101,7 @@ def test_the_step_compiles_once(name):
 def test_workers_exchange(name, monkeypatch):
     """Compared with the same program in which every exchange returns its input."""
     together = apart(ran(name)[1])
-    for form in ("channels", "index", "switch"):
-        monkeypatch.setattr(mixing, f"exchange_by_{form}", lambda arrays, *args, **kwargs: arrays)
+    monkeypatch.setattr(Rounds, "at_steps", lambda self, tree, steps: tree)
     exchange = islands.Island.exchange
     monkeypatch.setattr(
         islands.Island, "exchange", lambda self, params, state: exchange(self, params, state) and params

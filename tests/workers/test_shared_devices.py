@@ -135,3 +135,12 @@ def callback(x):
 def test_a_single_worker_runs_what_vmap_cannot_map(step):
     x = X[:1, :, :6].reshape(1, 3, 4)
     np.testing.assert_allclose(cj.per_worker(step, 1, donate=False)(x), cj.per_worker(step, shared(1, 1))(x))
+
+
+def test_a_bad_update_harms_no_other_worker_of_its_device():
+    algorithm = cj.crossover_sgd(optax.sgd(1.0), 8)
+    x = np.random.default_rng(0).normal(size=(8, 70)).astype(np.float32)
+    step = cj.per_worker(lambda x, g: algorithm.update(g, algorithm.init(x), x, 0)[0], shared(2, 8), donate=False)
+    bad, skipped = np.ones_like(x), np.ones_like(x)
+    bad[5, 3], skipped[5] = np.nan, 0
+    np.testing.assert_array_equal(step(x, bad), step(x, skipped))
