@@ -101,6 +101,10 @@ def _in(module: str, names: str = "", **renamed: str) -> dict[str, str]:
 NAMES = {
     "experiments.algorithms": _in("crossover_jax.trainer.core.optimizers", "make_optimizer make_schedule")
     | _in("crossover_jax.trainer.settings.checks", "require_known"),
+    "experiments.evaluate": _in("crossover_jax.trainer.core.classifier", "Predict make_evaluate on_split"),
+    "crossover_jax.trainer.core.evaluate": _in(
+        "crossover_jax.trainer.core.classifier", "Predict make_evaluate on_split"
+    ),
     "experiments.export": _in("crossover_jax.trainer.reporting.card", "config_text how_to_call versions_table"),
     "experiments.island": _in(
         "crossover_jax.trainer.cli.island_flags",

@@ -41,6 +41,7 @@ from crossover_jax.trainer.islands.program import check_island_settings
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.planning import storage, verdicts
 from crossover_jax.trainer.planning.admission import make_fitted_task
+from crossover_jax.trainer.planning.devices import usable_devices
 from crossover_jax.trainer.planning.fitting import fit_to_sites, fit_to_text
 from crossover_jax.trainer.planning.layout import KEYS, choose_sizes
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit, exchange, of_compiled, of_evaluation  # noqa: F401  # for callers
@@ -81,6 +82,8 @@ def preflight(
     """
     if island and exchange_only:
         raise ValueError("--exchange_only must be left out with --island, whose exchange is no compiled program.")
+    if not island:
+        devices = usable_devices(config, devices)
     cluster = cluster_of(devices, available_memory(devices[0]), is_island=island)
     config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster))
     if island:

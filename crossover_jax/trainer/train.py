@@ -14,7 +14,6 @@ from typing import Any
 import jax
 import ml_collections
 import numpy as np
-from jax.sharding import Mesh
 
 import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, processes, tasks
@@ -45,11 +44,14 @@ from crossover_jax.trainer.hardware.environment import prepare_gpus
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.loop import Loop, Position, title
 from crossover_jax.trainer.planning.admission import admit, check_step
+from crossover_jax.trainer.planning.cores import avoid_cache_for, num_cores, on_cores
+from crossover_jax.trainer.planning.devices import usable_devices
 from crossover_jax.trainer.planning.layout import choose_sizes
 from crossover_jax.trainer.processes import (
     Preempted,  # noqa: F401  # what `train` raises, for its callers
     changes,
 )
+from crossover_jax.trainer.processes.spare_devices import own_devices
 from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.reporting.baseline import criteria_of, with_baseline
 from crossover_jax.trainer.reporting.closing import results, say_verdict
@@ -70,8 +72,10 @@ from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.stored import kept_settings, open_layout
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.partitioning import partition_of, write_partition
+from crossover_jax.workers.mesh import Workers
 
 PyTree = Any
+CORES = "cores that share the workers"  # in the provenance of a checkpoint
 
 
 @changes.scope()
@@ -118,7 +122,7 @@ def train(
       NotSaved, report.Unwritten, BucketError: if the results would be lost.
     """
     prepare_gpus()  # in time unless the program has used JAX before
-    devices = jax.devices() if devices is None else devices
+    devices = own_devices() if devices is None else devices
     config = with_arguments(config, task=task, algorithm=algorithm)
     options = Options(resume, profile, wandb, on_step, on_metrics, on_checkpoint, should_stop)
     with Run(config, options) as run:
@@ -126,8 +130,7 @@ def train(
             announce(devices)
             resumes = "" if config.checkpoint.every is None else f"; --workdir={for_shell(workdir)} resumes it"
             processes.say(f"this run is in {workdir}{resumes}")
-            cluster = survey(devices)
-            run.config, task, workers = settle_config(run, cluster, devices)
+            run.config, task, workers, cluster = settle_config(run, devices)
             job = set_up(run.config, task, workers)
             check_step(job.step, run.config, task, cluster)
             resume = resume._replace(allow=[*resume.allow, *open_layout(config)])
@@ -207,7 +210,7 @@ class MeshJob:
     """Everything that a run on a mesh needs besides its state."""
 
     config: ml_collections.ConfigDict
-    workers: Mesh | int
+    workers: Workers
     program: Program
     frozen: PyTree  # the task's, on the devices
     step: jax.stages.Compiled
@@ -283,17 +286,21 @@ class MeshJob:
         }
 
 
-def settle_config(
-    run: Run, cluster: Cluster, devices: Sequence[jax.Device]
-) -> tuple[ml_collections.ConfigDict, Task, Mesh | int]:
-    """The config with nothing left to choose, its task and its workers: first resolved, then measured."""
+def settle_config(run: Run, devices: Sequence[jax.Device]) -> tuple[ml_collections.ConfigDict, Task, Workers, Cluster]:
+    """The config with nothing left to choose, its task, its workers and the devices that they use."""
     resume = run.options.resume
     with processes.agreement():
         if processes.is_first():
             require_no_orphaned_rows(run)
         record = newest_record(run)
     recorded = kept_settings(record, may_change=resume.allow, resizes=resume.matrix is not None)
-    config = resolve(run.config, choose_sizes=partial(choose_sizes, cluster=cluster), recorded=recorded)
+    with processes.agreement() as fields:
+        devices = usable_devices(run.config, devices, recorded)
+        fields["devices that the workers fit"] = len(devices)
+    cluster = survey(devices)
+    config = resolve(
+        run.config, choose_sizes=partial(choose_sizes, cluster=cluster, recorded=recorded), recorded=recorded
+    )
     with processes.agreement() as fields:
         fields |= run_identity(config)
         if config.link is not None:
@@ -306,10 +313,11 @@ def settle_config(
     if config.link is not None:
         with processes.busy_with("choosing the exchange for the link"):
             config = with_exchange(config, task, workers, recorded)
-    return config, task, workers
+    stored_cores = record["provenance"].get(CORES, 1) if record else None
+    return config, task, on_cores(config, task, cluster, workers, stored_cores), cluster
 
 
-def set_up(config: ml_collections.ConfigDict, task: Task, workers: Mesh | int) -> MeshJob:
+def set_up(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> MeshJob:
     """The job, with its step and evaluation compiled. All processes must agree on what the settings produce."""
     with processes.busy_with("tracing the optimizer and the exchange"), processes.agreement() as fields:
         num_steps = steps_of(config, task.train_data)
@@ -324,7 +332,9 @@ def set_up(config: ml_collections.ConfigDict, task: Task, workers: Mesh | int) -
     with processes.busy_with("reading the frozen weights"):
         frozen = program.place_frozen()
     with processes.busy_with("compiling the training step"):
-        step = program.step.lower(state, batch, program.place_step(0), frozen).compile()
+        traced = program.step.trace(state, batch, program.place_step(0), frozen)
+        avoid_cache_for(traced, workers)
+        step = traced.lower().compile()
     with processes.busy_with("compiling the evaluation"):
         evaluator = evaluator_for_training(config, program, workers, frozen)
         evaluator.compile(state)  # if it does not fit into memory, that shows now and not after an epoch
@@ -341,7 +351,7 @@ def set_up(config: ml_collections.ConfigDict, task: Task, workers: Mesh | int) -
         num_steps=num_steps,
         wire_bytes=wire_bytes_per_step(program.algorithm, program.shapes.params, config),
         traffic=traffic,
-        provenance={**versions(), **fields, "devices of each process": device_counts()},
+        provenance={**versions(), **fields, "devices of each process": device_counts(), CORES: num_cores(workers)},
     )
 
 

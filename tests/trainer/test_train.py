@@ -439,7 +439,7 @@ def test_an_earlier_run_is_not_written_over(config, tmp_path):
         (dict(dataset__name="text"), "`config.model.name` must be 'decoder' for the data set 'text', got 'mlp'"),
         (dict(model__name="decoder"), "must be another than 'decoder' for the data set 'fashion_mnist', got 'decoder'"),
         (dict(dataset__name="fashionmnist"), "`config.dataset.name` must .* did you mean 'fashion_mnist'"),
-        (dict(simulate="no", num_workers=128), "`config.num_workers` must divide the number of devices, 64, got 128: "),
+        (dict(simulate="no", num_workers=128), "`config.num_workers` must divide the number of devices, 64, got 128. "),
         (dict(simulate="no"), "`config.eval_batch_size` must be a multiple of the 64 devices that share it, got 200"),
         (dict(simulate="no", inner__fsdp=3), "must divide the 8 devices of a worker, got 3 and 1"),
         (dict(inner__fsdp=2), "must be 1 where workers are simulated, got 2 and 1"),
@@ -466,7 +466,7 @@ def test_settings_that_do_not_fit_are_one_sentence(changes, message, config):
     ("changes", "message"),
     [
         (dict(log_every=0), "`config.log_every` must be at least 1, got 0"),
-        (dict(simulate="no", num_workers=128), "`config.num_workers` must divide the number of devices, 64, got 128: "),
+        (dict(simulate="no", num_workers=128), "`config.num_workers` must divide the number of devices, 64, got 128. "),
         (dict(micro_batches=3), "`micro_batches` must divide each worker's batch of 8, got 3"),
         (dict(batch_size=60), "`batch_size` must be a multiple of `num_workers`, got 60 and 8; .* 56 or 64"),
         (dict(crossover__during=True, crossover__momentum_rounds=2), "must be None beside `during`, got 2"),

@@ -6,7 +6,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
-from jax.sharding import Mesh
 from ml_collections import ConfigDict
 
 from crossover_jax.algorithms.adam import ScaleByGossipAdamState
@@ -15,6 +14,7 @@ from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_for_
 from crossover_jax.trainer.core.program import Program, program_of
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.user_code import is_user_code
+from crossover_jax.workers.mesh import Workers
 
 PyTree = Any
 
@@ -29,7 +29,7 @@ def can_convert(was: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
 class Conversion:
     """From the state of a run with the settings `was` to that of `program`, which `config` describes."""
 
-    def __init__(self, was: Mapping[str, Any], config: ConfigDict, program: Program, workers: Mesh | int):
+    def __init__(self, was: Mapping[str, Any], config: ConfigDict, program: Program, workers: Workers):
         earlier = config.copy_and_resolve_references()
         names = [key.name for key in (*OPTIMIZERS, *ALGORITHMS) if key.name in DEFAULTS]
         earlier.update_from_flattened_dict({name: was[name] for name in names if was[name] != config[name]})

@@ -10,7 +10,7 @@ import jax
 import numpy as np
 import orbax.checkpoint as ocp
 from etils import epath
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base.leaves import flatten
@@ -26,6 +26,7 @@ from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 from crossover_jax.trainer.files.workdir import read_rows
 from crossover_jax.trainer.settings.checks import completed
+from crossover_jax.workers.mesh import Workers, mesh_of
 
 PyTree = Any
 T = TypeVar("T")
@@ -188,20 +189,21 @@ def _rows(workdir: RunPath, last_step: int) -> list[dict[str, Any]]:
         return []
 
 
-def spread(states: PyTree, workers: Mesh | int) -> PyTree:
+def spread(states: PyTree, workers: Workers) -> PyTree:
     """The shapes `[workers, ...]` for another number of workers, each sharded along an axis other than the workers'.
 
     The state can then be resized in place, in the memory that one state takes. Only leaves without a dimension that the
     number of devices divides are replicated on every device.
     """
-    if isinstance(workers, int):
+    mesh = mesh_of(workers)
+    if mesh is None:
         return states
 
     def place(x):
         axes = [None] * x.ndim
-        if fits := [d for d in range(1, x.ndim) if x.shape[d] and x.shape[d] % workers.size == 0]:
-            axes[fits[0]] = workers.axis_names
-        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(workers, P(*axes)))
+        if fits := [d for d in range(1, x.ndim) if x.shape[d] and x.shape[d] % mesh.size == 0]:
+            axes[fits[0]] = mesh.axis_names
+        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(mesh, P(*axes)))
 
     return jax.tree.map(place, states)
 

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 import jax
 import ml_collections
 import numpy as np
-from jax.sharding import Mesh
 
 import crossover_jax as cj
 from crossover_jax.deprecated.config_keys import todays_keys
@@ -24,6 +23,7 @@ from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 from crossover_jax.trainer.processes.log import log_traceback
 from crossover_jax.trainer.settings.checks import as_json, completed
+from crossover_jax.workers.mesh import Workers
 
 MATRICES = {"overlap": cj.overlap_matrix, "average": cj.average_matrix}
 OF_SCHEDULE = ("steps", "epochs", "schedule.")
@@ -62,7 +62,7 @@ def first_or_restored(
     workdir: RunPath,
     config: ml_collections.ConfigDict,
     program: Program,
-    workers: Mesh | int,
+    workers: Workers,
     provenance: dict[str, Any],
     resume: Resume,
 ) -> Start:
@@ -119,7 +119,7 @@ def first_or_restored(
     )
 
 
-def _first(program: Program, workers: Mesh | int) -> Start:
+def _first(program: Program, workers: Workers) -> Start:
     state = first_state(program, workers)
     cj.check_copies(state)
     return Start(state)
@@ -245,8 +245,10 @@ def _warn_of_differences(now: dict[str, Any], provenance: dict[str, Any], record
         processes.say(f"{key} is {now.get(key)}, and was {was.get(key)}{effect}")
     if "num_workers" in changed:
         return
+    has_other_code = record["provenance"].get("code") != provenance.get("code")
+    is_other_version = has_other_code or record["format"] != checkpoints.FORMAT
     for name, value in provenance.items():
-        if name == "data" or (name in TRACED and (changed or record["format"] != checkpoints.FORMAT)):
+        if name == "data" or (name in TRACED and (changed or is_other_version)):
             continue  # other settings or another version explain it, and are named
         if (before := record["provenance"].get(name, value)) != value:
             what = TRACED.get(name, name)
@@ -309,7 +311,7 @@ def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, re
     )
 
 
-def _like(old: int, new: int, program: Program, workers: Mesh | int) -> TrainState:
+def _like(old: int, new: int, program: Program, workers: Workers) -> TrainState:
     """Shapes and placement of the state of `old` workers, which is spread over the devices of the `new` ones."""
     if old == new:
         return cj.abstract_copies(program.shapes, workers, specs=program.specs)

@@ -2,7 +2,7 @@
 
 import pathlib
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from absl import flags
@@ -76,8 +76,8 @@ def _without_effect(command: Command | None) -> Iterator[tuple[str, str]]:
         yield "--coordinator", "with --distributed=no this process trains alone"
 
 
-def join_processes() -> None:
-    """Join the other processes as the flags say, before the first use of JAX."""
+def join_processes(before_start: Callable[[], object] = lambda: None) -> None:
+    """Join the other processes as the flags say, and call `before_start` while JAX has no devices yet."""
     processes.join(
         COORDINATOR.value,
         NUM_PROCESSES.value,
@@ -86,5 +86,6 @@ def join_processes() -> None:
         initialization_timeout=INITIALIZATION_TIMEOUT.value,
         heartbeat_timeout=HEARTBEAT_TIMEOUT.value,
     )
+    before_start()
     processes.avoid_cache_on_cpus()
     processes.compile_alike_on_cpus()

@@ -75,7 +75,7 @@ GENERAL = [
     Key(
         "simulate",
         "auto",
-        "yes: all workers on one device; no: a mesh; auto: yes where there is one device",
+        "yes: all workers on one device; no: no two on a device; auto: several on each if devices are too few",
         one_of("auto", "yes", "no"),
         on_resume="resize",
         scope="site",

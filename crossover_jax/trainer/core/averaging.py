@@ -17,6 +17,7 @@ from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.algorithms.outer_steps import RelativeOuterState
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.models.segments import fine
+from crossover_jax.workers.mesh import Workers, mesh_of
 
 PyTree = Any
 Model = tuple[PyTree, PyTree]  # parameters and model state
@@ -49,13 +50,13 @@ def mean_on_worker(model: Model, reference: PyTree | None, specs: PyTree = None)
 
 
 def mean_and_distances(
-    models: Model, reference: PyTree | None, *, workers: Mesh | int, specs: TrainState | None
+    models: Model, reference: PyTree | None, *, workers: Workers, specs: TrainState | None
 ) -> tuple[Model, jax.Array]:
     """The averaged model, and each worker's squared distances to it, `[workers, parameters]`.
 
     On a mesh every worker holds the mean. Simulated workers share one, with a leading axis of 1.
     """
-    if isinstance(workers, Mesh):
+    if mesh_of(workers) is not None:
         out_specs = None if specs is None else (specs.params, specs.model_state)
         on_worker = partial(mean_on_worker, specs=None if specs is None else specs.params)
         mean = cj.per_worker(on_worker, workers, out_specs=out_specs, donate=False)(models, reference)

@@ -5,7 +5,6 @@ them for its own, or a sample. Where the loss couples its examples, they share w
 """
 
 import contextlib
-import importlib
 import math
 from collections.abc import Callable, Generator, Mapping
 from functools import partial
@@ -430,9 +429,3 @@ def _check_finite(step: int, of_mean: Totals, of_each: Totals | None) -> None:
 @jax.jit
 def _first_worker(models: Model) -> Model:
     return jax.tree.map(lambda x: x[:1], models)
-
-
-def __getattr__(name: str) -> Any:
-    if name in ("make_evaluate", "on_split"):
-        return getattr(importlib.import_module("crossover_jax.trainer.core.classifier"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -26,6 +26,7 @@ from crossover_jax.trainer.data.partition import Partition
 from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.tasks import builtin, variables
 from crossover_jax.trainer.tasks.loss import training_loss
+from crossover_jax.workers.mesh import Workers, mesh_of
 
 PyTree = Any
 
@@ -38,7 +39,7 @@ class Program(NamedTuple):
     leaves: list[str]  # names of the parameters, and so of a gradient's leaves
     init: Callable[..., TrainState]  # the first state of one worker; it takes pretrained leaves by name
     shapes: TrainState  # of one worker's state
-    specs: TrainState | None  # how it is sharded inside a worker; None if workers are simulated
+    specs: TrainState | None  # how it is sharded inside a worker; None if workers have no devices of their own
     frozen: PyTree  # shapes and shardings of the task's frozen variables
     step: jax.stages.Wrapped  # all workers' (state, batch, step, frozen) -> (state, metrics), of `config.period` steps
     batch_part: Callable[[tuple[int, int]], tuple[slice, slice]]  # the part of [workers, per worker] for this process
@@ -61,7 +62,7 @@ class Program(NamedTuple):
 
 
 def make_program(
-    config: ml_collections.ConfigDict, dataset: data.Dataset, workers: Mesh | int, num_steps: int, **overrides: Any
+    config: ml_collections.ConfigDict, dataset: data.Dataset, workers: Workers, num_steps: int, **overrides: Any
 ) -> Program:
     """`program_of` the config's built-in model on `dataset`, which need not hold its examples."""
     return program_of(config, builtin.task_on(config, dataset, dataset), workers, num_steps, **overrides)
@@ -70,7 +71,7 @@ def make_program(
 def program_of(
     config: ml_collections.ConfigDict,
     task: Task,
-    workers: Mesh | int,
+    workers: Workers,
     num_steps: int,
     *,
     seed: int | jax.Array | None = None,
@@ -89,6 +90,8 @@ def program_of(
     if isinstance(workers, Mesh):
         of_params, _, of_frozen = variable_specs(config, task, workers, Variables(params, frozen=frozen))
         frozen = jax.tree.map(lambda x, spec: variables.shape_of(x, NamedSharding(workers, spec)), frozen, of_frozen)
+    elif isinstance(workers, cj.SharedDevices):
+        frozen = jax.tree.map(partial(variables.shape_of, sharding=NamedSharding(workers.mesh, P())), frozen)
     if optimizer is None:
         optimizer = make_optimizer(config, num_steps, learning_rate)
     algorithm = make_algorithm(config, optimizer, params, of_params, task)
@@ -104,6 +107,7 @@ def program_of(
         micro_batches=config.micro_batches,
         specs=specs,
         period=config.period,
+        conjugates=config.task is None or config.task_version > 2,
     )
     names, _, _ = flatten(params)
 
@@ -115,7 +119,7 @@ def program_of(
 
 
 @processes.busy_with("initializing the weights")
-def first_state(program: Program, workers: Mesh | int) -> TrainState:
+def first_state(program: Program, workers: Workers) -> TrainState:
     """All workers' state before the first step, with the task's pretrained variables."""
     given = program.task.pretrained
     if given is None:
@@ -127,18 +131,18 @@ def first_state(program: Program, workers: Mesh | int) -> TrainState:
 
 
 def pretrained_shapes(
-    program: Program, workers: Mesh | int, given: Variables | None = None
+    program: Program, workers: Workers, given: Variables | None = None
 ) -> dict[str, jax.ShapeDtypeStruct]:
     """How the `given` or else the pretrained leaves lie on the devices while the first state is made, by name."""
     specs = {} if program.specs is None else variables.by_name(Variables(program.specs.params))
-    shapes = {}
+    mesh, shapes = mesh_of(workers), {}
     for name, leaf in variables.by_name(given or program.task.pretrained).items():
-        sharding = NamedSharding(workers, specs.get(name, P())) if isinstance(workers, Mesh) else None
+        sharding = None if mesh is None else NamedSharding(mesh, specs.get(name, P()))
         shapes[name] = variables.shape_of(leaf, sharding)
     return shapes
 
 
-def state_loader(program: Program, workers: Mesh | int, like: TrainState) -> jax.stages.Wrapped:
+def state_loader(program: Program, workers: Workers, like: TrainState) -> jax.stages.Wrapped:
     """The program that makes all workers' first state, placed as `like`, from the pretrained leaves."""
 
     def copies(given: Mapping[str, jax.Array]) -> TrainState:  # as arguments: constants would be part of the program
@@ -228,12 +232,12 @@ def order_seed(seed: int, rollbacks: int) -> int:
     return int(np.random.SeedSequence((seed, rollbacks)).generate_state(1)[0]) if rollbacks else seed
 
 
-def place_workers(config: ml_collections.ConfigDict, devices: Sequence[jax.Device]) -> Mesh | int:
-    """A mesh of workers, or their number if one device simulates them all.
+def place_workers(config: ml_collections.ConfigDict, devices: Sequence[jax.Device]) -> Workers:
+    """A mesh of workers, several workers on each device, or their number if one device simulates them all.
 
     A worker has `config.inner.fsdp` × `config.inner.tensor` devices, times a remaining factor for data parallelism.
-    Axes of size one are left out. Raises `ValueError` if the workers do not divide the devices, the inner axes do not
-    divide a worker's devices, or the devices that share a batch do not divide it.
+    Axes of size one are left out. Raises `ValueError` if neither of the numbers of workers and devices divides
+    the other, the inner axes do not divide a worker's devices, or the devices that share a batch do not divide it.
     """
     fsdp, tensor = config.inner.fsdp, config.inner.tensor
     if config.simulate == "yes" or (config.simulate == "auto" and len(devices) == 1):
@@ -245,11 +249,14 @@ def place_workers(config: ml_collections.ConfigDict, devices: Sequence[jax.Devic
                 f"{tensor}."
             )
         return config.num_workers
+    may_share = config.simulate == "auto" and fsdp * tensor == 1
+    if may_share and config.num_workers > len(devices) and config.num_workers % len(devices) == 0:
+        return cj.on_devices(config.num_workers, devices)
     each, left = divmod(len(devices), config.num_workers)
     if left:
         raise ValueError(
-            f"`config.num_workers` must divide the number of devices, {len(devices)}, got {config.num_workers}: pass "
-            "--config.simulate=yes, or on CPU set JAX_NUM_CPU_DEVICES to the number of workers."
+            f"`config.num_workers` must divide the number of devices, {len(devices)}, got {config.num_workers}. A "
+            "multiple of it needs `config.simulate` = 'auto', and 1 for `config.inner.fsdp` and `config.inner.tensor`."
         )
     shared, left = divmod(each, fsdp * tensor)
     if left:
@@ -267,7 +274,7 @@ def place_workers(config: ml_collections.ConfigDict, devices: Sequence[jax.Devic
     return cj.make_mesh(config.num_workers, {k: v for k, v in inner.items() if v > 1}, devices=devices)
 
 
-def placements(workers: Mesh | int, period: int = 1) -> tuple[Callable, Callable, Callable]:
+def placements(workers: Workers, period: int = 1) -> tuple[Callable, Callable, Callable]:
     """The part of `[workers, per worker]` that this process reads, and functions that place batches and the step."""
 
     def together(batches: Sequence[PyTree]) -> PyTree:
@@ -275,16 +282,17 @@ def placements(workers: Mesh | int, period: int = 1) -> tuple[Callable, Callable
             return batches[0]
         return jax.tree.map(lambda *x: np.stack(x, 1), *batches)  # [workers, period, per worker, ...]
 
-    if isinstance(workers, int):
+    mesh = mesh_of(workers)
+    if mesh is None:
         return (
             lambda shape: (slice(0, shape[0]), slice(0, shape[1])),
             lambda batches: jax.device_put(together(batches)),
             lambda t: jax.device_put(np.int32(t)),
         )
-    spec, everywhere = P(batch_axes(workers)), NamedSharding(workers, P())
+    spec, everywhere = P(batch_axes(mesh)), NamedSharding(mesh, P())
     return (
-        partial(cj.local_part, workers=workers, spec=spec),
-        lambda batches: cj.from_local(together(batches), workers=workers, spec=batch_spec(workers, period)),
+        partial(cj.local_part, workers=mesh, spec=spec),
+        lambda batches: cj.from_local(together(batches), workers=mesh, spec=batch_spec(mesh, period)),
         lambda t: processes.place(np.int32(t), everywhere),
     )
 
@@ -294,10 +302,10 @@ def batch_spec(mesh: Mesh, period: int) -> P:
     return P(batch_axes(mesh)) if period == 1 else P(None, batch_axes(mesh))
 
 
-def abstract_batch(config: ml_collections.ConfigDict, dataset: data.Split, workers: Mesh | int) -> PyTree:
+def abstract_batch(config: ml_collections.ConfigDict, dataset: data.Split, workers: Workers) -> PyTree:
     """Shapes and sharding of what `Program.place_batch` gives, to compile for without reading an example."""
     batch = data.batch_shapes(dataset, config.batch_size // config.num_workers)
     if config.period > 1:
         batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((config.period, *x.shape), x.dtype), batch)
-    specs = None if isinstance(workers, int) else batch_spec(workers, config.period)
+    specs = batch_spec(workers, config.period) if isinstance(workers, Mesh) else None
     return cj.abstract_copies(batch, workers, specs=specs)

@@ -1,4 +1,4 @@
-"""What the host allows this process: processor cores and open files."""
+"""What the host allows this process: processor cores, memory and open files."""
 
 import math
 import os
@@ -33,19 +33,28 @@ def _processes_on_host() -> int:
     return 1
 
 
+def memory_limit() -> int:
+    """The bytes that this process may use: the host's memory, or its container's or job's limit."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    for folder in _control_groups():
+        texts = (_read(folder / name).strip() for name in ("memory.max", "memory.limit_in_bytes"))
+        limits += [int(text) for text in texts if text.isdecimal()]
+    return min(limits)
+
+
 def _quotas() -> Iterator[float]:
     """The limits, in cores, of this process's control group and of the groups that contain it."""
+    for folder in _control_groups():
+        of_version_1 = _read(folder / "cpu.cfs_quota_us") + " " + _read(folder / "cpu.cfs_period_us")
+        if found := re.match(r"(\d+)\s+(\d+)", _read(folder / "cpu.max") or of_version_1):  # not "max" or "-1"
+            yield int(found[1]) / int(found[2])
+
+
+def _control_groups() -> Iterator[pathlib.Path]:
     for line in _read(OWN_CGROUPS).splitlines():
         _, controllers, name = line.split(":", 2)
         group = pathlib.PurePosixPath(name.lstrip("/"))
-        for level in (group, *group.parents):
-            folder = CGROUPS / controllers / level
-            if controllers:  # version 1
-                limit = _read(folder / "cpu.cfs_quota_us") + " " + _read(folder / "cpu.cfs_period_us")
-            else:
-                limit = _read(folder / "cpu.max")
-            if found := re.match(r"(\d+)\s+(\d+)", limit):  # "max" and "-1" mean no limit
-                yield int(found[1]) / int(found[2])
+        yield from (CGROUPS / controllers / level for level in (group, *group.parents))
 
 
 def _read(path: pathlib.Path) -> str:

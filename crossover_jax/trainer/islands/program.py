@@ -9,7 +9,6 @@ import grain
 import jax
 import ml_collections
 import numpy as np
-from jax.sharding import Mesh
 
 import crossover_jax as cj
 from crossover_jax.trainer import data, processes, tasks
@@ -32,6 +31,7 @@ from crossover_jax.trainer.settings.checks import as_json, check_settings, unrea
 from crossover_jax.trainer.settings.length import fitted_epochs, fitted_warmup
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import by_name
+from crossover_jax.workers.mesh import Workers
 
 PyTree = Any
 MOST_STEPS = 2**31 - 1  # that a schedule can count
@@ -94,7 +94,7 @@ def check_island_settings(config: ml_collections.ConfigDict) -> None:
 
 def make_island_program(
     config: ml_collections.ConfigDict,
-    workers: Mesh | int = 1,
+    workers: Workers = 1,
     *,
     task: Task | None = None,
     run_batch_size: int | None = None,

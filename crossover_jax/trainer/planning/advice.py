@@ -42,7 +42,8 @@ def alternatives(
     if "evaluation" in too_large and config.eval_batch_size > cluster.num_devices:
         changes.append(f"lower `config.eval_batch_size` from {config.eval_batch_size}")
     if workers_per_device(config, cluster) > 1:
-        changes.append(f"--config.num_workers=1: this device holds all {config.num_workers} workers")
+        count = workers_per_device(config, cluster)
+        changes.append(f"--config.num_workers={config.num_workers // count}: a device holds {count} workers")
     if tasks.kind_of(config).is_language_model:
         changes += _for_language_model(config, task, cluster, (needs or {}).get("step", 0))
     elif too_large != ["evaluation"] or not changes:

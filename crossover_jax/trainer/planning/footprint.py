@@ -39,7 +39,9 @@ def is_simulated(config: ml_collections.ConfigDict, cluster: Cluster) -> bool:
 
 
 def workers_per_device(config: ml_collections.ConfigDict, cluster: Cluster) -> int:
-    return config.num_workers if is_simulated(config, cluster) and not cluster.is_island else 1
+    if cluster.is_island:
+        return 1
+    return max(1, config.num_workers // (1 if is_simulated(config, cluster) else cluster.num_devices))
 
 
 def data_devices(config: ml_collections.ConfigDict, cluster: Cluster) -> int:

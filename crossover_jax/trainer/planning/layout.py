@@ -10,9 +10,17 @@ from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.configs.config import choose, is_open
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import planning
-from crossover_jax.trainer.planning.footprint import Footprint, data_devices, is_simulated, rows_per_device
+from crossover_jax.trainer.planning.devices import with_preset_sizes
+from crossover_jax.trainer.planning.footprint import (
+    Footprint,
+    data_devices,
+    is_simulated,
+    rows_per_device,
+    workers_per_device,
+)
 from crossover_jax.trainer.settings.checks import check_settings
 from crossover_jax.trainer.settings.sizes import TOKENS_AT_A_TIME, rows_at_a_time, sized, sized_for_islands
+from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded
 from crossover_jax.trainer.task import Task
 
 KEYS = ("num_workers", "inner.fsdp", "inner.tensor", "batch_size", "micro_batches", "eval_batch_size")
@@ -24,11 +32,15 @@ class Layout(NamedTuple):
     estimated_bytes: float  # per device
 
 
-def choose_sizes(config: ml_collections.ConfigDict, cluster: Cluster) -> ml_collections.ConfigDict:
+def choose_sizes(
+    config: ml_collections.ConfigDict, cluster: Cluster, recorded: Recorded = NEW_RUN
+) -> ml_collections.ConfigDict:
     """The config with a value for each open size. All processes must call this; it prints and refuses nothing.
 
     Where memory is known, a language model gets its `best_layout`, and none of its weights is downloaded for that.
     """
+    if not cluster.is_island:
+        config = with_preset_sizes(config, cluster.num_devices, recorded)
     plain = plain_sizes(config, cluster)
     if cluster.pool_bytes is None:
         return plain
@@ -86,6 +98,8 @@ def describe_layout(config: ml_collections.ConfigDict, cluster: Cluster) -> str:
     text = ", ".join(f"{key}={config[key]}" for key in KEYS)
     if not cluster.is_island and config.num_workers < cluster.num_hosts:
         text += f"; a worker spans {cluster.num_hosts // config.num_workers} hosts, which need a fast network"
+    if cluster.num_devices > 1 and (count := workers_per_device(config, cluster)) > 1 and config.simulate != "yes":
+        text += f"; {count} workers on each device"
     return text
 
 

@@ -43,6 +43,7 @@ from crossover_jax.trainer.islands.program import of_one_island
 from crossover_jax.trainer.planning.footprint import island_buffers
 from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.tasks.variables import by_name
+from crossover_jax.workers.mesh import Workers, mesh_of
 
 PyTree = Any
 
@@ -69,7 +70,7 @@ class AbstractRun:
     ):
         self.config = of_one_island(config) if is_island else config
         self.workers = place_workers(self.config, devices)
-        self.mesh = self.workers if isinstance(self.workers, Mesh) else cj.make_mesh(1, devices=devices[:1])
+        self.mesh = mesh_of(self.workers) or cj.make_mesh(1, devices=devices[:1])
         optimizer = optimizer_at(config, config.schedule.learning_rate) if is_island else None
         self.program = program_of(self.config, task, self.workers, num_steps, optimizer=optimizer)
         self.state = self._placed(cj.abstract_copies(self.program.shapes, self.workers, specs=self.program.specs))
@@ -125,13 +126,13 @@ class AbstractRun:
 
     def _placed(self, shapes: PyTree) -> PyTree:
         """Simulated workers lie on this process's default device, which need not be the one that is compiled for."""
-        if isinstance(self.workers, Mesh):
+        if mesh_of(self.workers) is not None:
             return shapes
         sharding = jax.sharding.make_single_device_sharding(self.mesh.devices.flat[0])
         return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding), shapes)
 
 
-def exchange(config: ml_collections.ConfigDict, program: Program, mesh: Mesh | int) -> jax.stages.Wrapped:
+def exchange(config: ml_collections.ConfigDict, program: Program, mesh: Workers) -> jax.stages.Wrapped:
     """One round of the config's algorithm alone, with an optimizer that returns its input."""
     specs = None if program.specs is None else program.specs.params
     shapes = program.shapes.params

@@ -12,6 +12,7 @@ from typing import NoReturn
 import jax
 
 from crossover_jax.trainer.processes import changes
+from crossover_jax.trainer.processes.spare_devices import own_devices
 from crossover_jax.trainer.quoting import for_terminal
 
 TPUS = ("/dev/accel*", "/dev/vfio/[0-9]*")
@@ -145,10 +146,11 @@ def keep_xla_caches_off_buckets() -> None:
 def avoid_cache_on_cpus() -> None:
     """Turn JAX's compilation cache off if this run has several CPU devices. Call it before the first compilation.
 
-    A CPU program that is read from the cache may run its collectives in another order than the devices that it meets,
-    and hang. This was seen with jaxlib 0.10.2.
+    XLA:CPU orders collectives by a resource that they all use. In a program that is read from the cache, those inside a
+    loop or conditional get another one (jaxlib 0.10.2), so they can meet the wrong partner, and hang or abort. A run on
+    spare devices looks at its own step instead: see `planning.cores`.
     """
-    if jax.default_backend() == "cpu" and jax.device_count() > 1:
+    if jax.default_backend() == "cpu" and len(own_devices()) > 1:
         changes.set_jax_option("jax_enable_compilation_cache", False)
 
 

@@ -39,6 +39,7 @@ from crossover_jax.trainer.core.optimizers import (
     check_foreign_optimizer,
     optimizer_definition,
 )
+from crossover_jax.trainer.processes.spare_devices import own_devices
 
 CHOICES = {"algorithm": ALGORITHMS, "optimizer": OPTIMIZERS, "schedule.decay": DECAYS}  # keys that choose a group
 OF_PARTITION = ("dataset.partition", "dataset.alpha")
@@ -287,7 +288,7 @@ def device_counts() -> str:
     '64 cpu'
     """
     counts = [0] * jax.process_count()
-    for device in jax.devices():
+    for device in own_devices():
         counts[device.process_index] += 1
     return f"{', '.join(map(str, counts))} {jax.devices()[0].platform}"
 

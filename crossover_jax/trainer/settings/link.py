@@ -23,6 +23,7 @@ from crossover_jax.trainer.settings.checks import check_settings, drop_unread
 from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step
 from crossover_jax.trainer.settings.stored import Recorded, has_same_link
 from crossover_jax.trainer.task import Task
+from crossover_jax.workers.mesh import Workers
 
 UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 LATENCY = 1e-4  # seconds, as inside a data centre
@@ -49,7 +50,7 @@ def parse_link(text: str) -> plan.Link | None:
 
 
 def with_exchange(
-    config: ml_collections.ConfigDict, task: Task, workers: Mesh | int, recorded: Recorded
+    config: ml_collections.ConfigDict, task: Task, workers: Workers, recorded: Recorded
 ) -> ml_collections.ConfigDict:
     """The config with the exchange for its link. All processes must call this, and all get the same.
 
@@ -67,7 +68,7 @@ def with_exchange(
         return config
     if link is None and not isinstance(workers, Mesh):
         raise ValueError(
-            "`--link` must be a rate where one device simulates the workers, got auto: there is no link to measure. "
+            "`--link` must be a rate where workers share devices, got auto: there is no link to measure. "
             "Write --link=100mbit, or leave it out."
         )
     num_params, seconds = measure(config, task, workers)
@@ -126,7 +127,7 @@ def keys_of(advice: plan.Advice, config: ml_collections.ConfigDict) -> dict[str,
     return {key: value for key, value in keys.items() if not is_given(config, key)}
 
 
-def measure(config: ml_collections.ConfigDict, task: Task, workers: Mesh | int) -> tuple[int, float]:
+def measure(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> tuple[int, float]:
     """The number of trained parameters, and the slowest process's seconds for a step without an exchange."""
     alone = _with_keys(config, {"algorithm": "alone", "differences": None, "period": 1})
     with processes.agreement():

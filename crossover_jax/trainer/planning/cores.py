@@ -1,0 +1,65 @@
+"""Whether simulated workers are spread over the cores of a CPU, and over how many."""
+
+import jax
+from jax.experimental.compilation_cache.compilation_cache import reset_cache
+from ml_collections import ConfigDict
+
+import crossover_jax as cj
+from crossover_jax._base.axes import DEVICE_AXIS
+from crossover_jax._jaxpr.guard import collectives
+from crossover_jax._jaxpr.reading import bodies, equations
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.core.program import steps_of
+from crossover_jax.trainer.data.host import available_cores, memory_limit
+from crossover_jax.trainer.hardware.cluster import Cluster
+from crossover_jax.trainer.planning.footprint import Footprint
+from crossover_jax.trainer.processes import changes
+from crossover_jax.trainer.processes.spare_devices import request_spare_devices, spare_devices
+from crossover_jax.trainer.task import Task
+from crossover_jax.workers.mesh import Workers
+
+MIN_EXAMPLES = 50_000  # of a whole run; with fewer, the longer compilation takes what the steps save
+
+
+def request_cores(config: ConfigDict) -> None:
+    """Call this before JAX starts. The number of workers may yet change, so it asks for a device for each core."""
+    if config.simulate == "auto" and (config.num_workers or 1) > 1:
+        request_spare_devices(min(available_cores(), config.num_workers))
+
+
+def on_cores(config: ConfigDict, task: Task, cluster: Cluster, workers: Workers, stored_cores: int | None) -> Workers:
+    """Simulated `workers`, on as many spare devices as pay and fit. Other workers stay as they are.
+
+    A stored run has `stored_cores`. It keeps them if it can, since another number rounds differently.
+    """
+    if not isinstance(workers, int) or not spare_devices():
+        return workers
+    counts = [count for count in range(1 + len(spare_devices()), 1, -1) if workers % count == 0]
+    if stored_cores is not None:
+        counts = [count for count in counts if count <= stored_cores]
+    elif steps_of(config, task.train_data) * config.batch_size < MIN_EXAMPLES:
+        return workers
+    footprint = Footprint(config, task, cluster)
+    peak, frozen = footprint.estimate(1, config.micro_batches), footprint.held(1).frozen
+    for count in counts:
+        if peak + (count - 1) * frozen <= memory_limit() / 2:  # the other half is for activations and data
+            processes.say(f"cores: {workers // count} worker(s) on each of {count}; --config.simulate=yes takes one")
+            return cj.SharedDevices(cj.make_mesh(count, devices=jax.devices()[:count]), workers)
+    return workers
+
+
+def num_cores(workers: Workers) -> int:
+    """Over how many cores `on_cores` has spread the workers."""
+    return workers.mesh.size if isinstance(workers, cj.SharedDevices) and spare_devices() else 1
+
+
+def avoid_cache_for(step: jax.stages.Traced, workers: Workers) -> None:
+    """Turn the compilation cache off if the step would not survive it (`processes.avoid_cache_on_cpus` says why)."""
+    if num_cores(workers) == 1:
+        return
+    nested = (
+        body for x in equations(step.jaxpr) if x.primitive.name in ("cond", "while", "scan") for body in bodies(x)
+    )
+    if any(next(collectives(body, {DEVICE_AXIS}), None) for body in nested):
+        changes.set_jax_option("jax_enable_compilation_cache", False)
+        reset_cache()

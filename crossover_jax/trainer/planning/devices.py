@@ -1,0 +1,117 @@
+"""Fits a number of workers to the devices at hand: a preset's number follows them, and a user's takes those it can."""
+
+import collections
+import math
+from collections.abc import Sequence
+
+import jax
+from ml_collections import ConfigDict
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs.config import choose, is_open, setting
+from crossover_jax.trainer.settings.resolve import with_plain_rules
+from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded
+
+SIZES = ("num_workers", "batch_size", "eval_batch_size")
+
+
+def usable_devices(config: ConfigDict, devices: Sequence[jax.Device], recorded: Recorded = NEW_RUN) -> list[jax.Device]:
+    """The most of `devices` that the config's workers fit, equally many of each process. Says what has to yield.
+
+    If they fit none, it returns all, and placing the workers names the cause.
+    """
+    given = with_plain_rules(config, recorded)
+    by_process = collections.defaultdict(list)
+    for device in devices:
+        by_process[device.process_index].append(device)
+    for per_process in range(min(map(len, by_process.values())), 0, -1):
+        count = per_process * len(by_process)
+        fitted = with_preset_sizes(given, count, recorded)
+        if _fits(fitted, count) and _cuts_processes_evenly(fitted, count, per_process):
+            break
+    else:
+        return list(devices)
+    changes = [
+        f"config.{key} is {fitted[key]} in place of the preset's {given[key]}"
+        for key in ("num_workers", "batch_size")
+        if setting(fitted, key).origin == "chosen"
+    ]
+    if changes:
+        processes.say(f"{', and '.join(changes)}, so that {count} device(s) get equal shares")
+    if per_process == min(map(len, by_process.values())):
+        return list(devices)
+    processes.say(
+        f"WARNING: using {count} of {len(devices)} devices, the most that {fitted.num_workers} workers with these "
+        "batches fit. To use all, make `config.num_workers` a multiple or a divisor of their number, and the batches "
+        "a multiple of both."
+    )
+    return [device for of_process in by_process.values() for device in of_process[:per_process]]
+
+
+def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: Recorded = NEW_RUN) -> ConfigDict:
+    """The config in which the workers and batches of a preset are the nearest that fit these devices, if any do.
+
+    A stored run keeps the sizes that it began with, and only its evaluation follows the devices.
+    """
+    free = [key for key in SIZES if setting(config, key).origin in ("default", "preset") and not is_open(config, key)]
+    if not free or config.num_workers is None:
+        return config
+    config = config.copy_and_resolve_references()
+    if recorded.values and ("num_workers" not in recorded.may_change or _has_chosen(recorded, "num_workers")):
+        for key in {"num_workers", "batch_size"}.intersection(free):
+            if _has_chosen(recorded, key):
+                choose(config, key, recorded.values[key], "stored")
+    if recorded.values:
+        free = [key for key in free if key == "eval_batch_size"]
+    counts = [config.num_workers]
+    if "num_workers" in free and not _has_layout(config, config.num_workers, num_devices):
+        counts = list(range(2, 2 * max(config.num_workers, num_devices))) if num_devices > 1 else [1]
+    for num_workers in sorted(counts, key=lambda count: abs(math.log(max(1, count) / max(1, config.num_workers)))):
+        if not _has_layout(config, num_workers, num_devices):
+            continue
+        fitted = config.copy_and_resolve_references()
+        choose(fitted, "num_workers", num_workers)
+        for key, multiple in _multiples(fitted, num_devices).items():
+            if key in free:
+                choose(fitted, key, multiple * max(1, round(config[key] / multiple)))
+        if _fits(fitted, num_devices):
+            return fitted
+    return config
+
+
+def _has_chosen(recorded: Recorded, key: str) -> bool:
+    """Whether the stored run's user left `key` to the trainer. Before version 0.5, that is not known."""
+    return recorded.given is not None and key not in recorded.given and key in recorded.values
+
+
+def _fits(config: ConfigDict, num_devices: int) -> bool:
+    if config.num_workers is None:  # one for each host
+        return True
+    return _has_layout(config, config.num_workers, num_devices) and all(
+        is_open(config, key) or config[key] % multiple == 0 for key, multiple in _multiples(config, num_devices).items()
+    )
+
+
+def _has_layout(config: ConfigDict, num_workers: int, num_devices: int) -> bool:
+    """Whether each worker can have equally many devices, or each device equally many workers."""
+    inner = config.inner.fsdp * config.inner.tensor
+    if min(num_workers, inner) < 1:
+        return False
+    can_share = config.simulate != "no" and inner == 1 and num_workers % num_devices == 0
+    return config.simulate == "yes" or can_share or num_devices % (num_workers * inner) == 0
+
+
+def _multiples(config: ConfigDict, num_devices: int) -> dict[str, int]:
+    """What each batch must be a multiple of."""
+    has_own_devices = config.simulate != "yes" and num_devices >= config.num_workers
+    shares = num_devices // config.inner.tensor if has_own_devices else config.num_workers
+    return {
+        "batch_size": shares * max(1, config.micro_batches or 1),
+        "eval_batch_size": shares if has_own_devices else 1,
+    }
+
+
+def _cuts_processes_evenly(config: ConfigDict, num_devices: int, per_process: int) -> bool:
+    """A worker is a part of one process's devices, or has all of several."""
+    each = max(1, num_devices // (config.num_workers or num_devices))
+    return config.simulate == "yes" or per_process % each == 0 or each % per_process == 0
