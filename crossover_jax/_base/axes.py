@@ -148,6 +148,11 @@ def same_on_all_workers(step: Any) -> Any:
     return _same_on_all_workers(step)
 
 
+@jax.jit
+def must_begin_equal(leaves: list[jax.Array]) -> None:
+    """Marks values in a traced step, so that `per_worker` names them if they differ. No compiled program has it."""
+
+
 def message_of_step(axes: frozenset[str]) -> str:
     return (
         f"`step` must be the same on all workers, but it varies over axis {', '.join(sorted(axes))!r}: pass one "

@@ -8,9 +8,9 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
-from crossover_jax._base.axes import SAME, message_of_step
+from crossover_jax._base.axes import SAME, message_of_step, must_begin_equal
 from crossover_jax._jaxpr.evaluation import evaluate
 from crossover_jax._jaxpr.reading import (
     Equation,
@@ -25,11 +25,16 @@ from crossover_jax._jaxpr.reading import (
 )
 
 # The axes of workers along which a value may differ. That of a reference is a `set`, which grows with every write.
-Differs = AbstractSet[str]
-SHARED: frozenset[str] = frozenset()
+Differs = AbstractSet[Any]
+SHARED: frozenset[Any] = frozenset()
 # Collectives whose result is the same for all who take part.
 REDUCTIONS = ("psum", "pmax", "pmin", "all_gather")
 _PACKAGE_FOLDER = os.path.dirname(os.path.dirname(__file__)) + os.sep
+
+
+class _Walk(NamedTuple):
+    axes: frozenset[str]  # of the workers
+    marked: set[Any]  # how the marked values differ, so far
 
 
 def check_collectives(step: Program, differs: Sequence[Differs], axes: Iterable[str]) -> None:
@@ -37,7 +42,22 @@ def check_collectives(step: Program, differs: Sequence[Differs], axes: Iterable[
 
     `step` is that of one worker; `differs` tells along which axes each of its arguments differs.
     """
-    _flow(step, differs, frozenset(axes))
+    _flow(step, differs, _Walk(frozenset(axes), set()))
+
+
+def origins_of_marked(step: Program, labels: Sequence[Differs], axes: Iterable[str]) -> set[Any]:
+    """The labels of the arguments from which a checked step computes the values that `must_begin_equal` has marked.
+
+    What comes from a worker's index has the names of `axes` as its labels. What all workers have reduced has none.
+    """
+    walk = _Walk(frozenset(axes), set())
+    if any(map(_is_mark, equations(step))):
+        _flow(step, labels, walk)
+    return walk.marked
+
+
+def _is_mark(equation: Equation) -> bool:
+    return equation.params.get("name") == must_begin_equal.__name__
 
 
 def collectives(program: Program, axes: AbstractSet[str]) -> Iterator[Equation]:
@@ -53,7 +73,7 @@ def depends_on_arguments(program: Program, first: int = 0) -> list[bool]:
 def depends_on(program: Program, is_chosen: Sequence[bool]) -> list[bool]:
     """For each result of a traced program, whether it depends on the values of the chosen arguments."""
     differs = [frozenset({"argument"}) if chosen else SHARED for chosen in is_chosen]
-    return [bool(result) for result in _flow(program, differs, SHARED)]
+    return [bool(result) for result in _flow(program, differs, _Walk(SHARED, set()))]
 
 
 def is_argument(program: Program, variable: Any) -> bool:
@@ -69,10 +89,10 @@ def is_argument(program: Program, variable: Any) -> bool:
     return bool(given) and is_argument(jaxpr, given[0])
 
 
-def _flow(program: Program, arguments: Sequence[Differs], axes: frozenset[str]) -> list[Differs]:
+def _flow(program: Program, arguments: Sequence[Differs], walk: _Walk) -> list[Differs]:
     """How the program's results differ. Literals and constants are the same on all workers."""
     arguments = list(map(_held_by, arguments, jaxpr_of(program).invars))
-    return evaluate(program, arguments, partial(_results, axes), lambda _, variable: _held_by(SHARED, variable))
+    return evaluate(program, arguments, partial(_results, walk), lambda _, variable: _held_by(SHARED, variable))
 
 
 def _held_by(differs: Differs, variable: Any) -> Differs:
@@ -81,57 +101,59 @@ def _held_by(differs: Differs, variable: Any) -> Differs:
     return differs if isinstance(differs, set) else set(differs)
 
 
-def _results(axes: frozenset[str], equation: Equation, *operands: Differs) -> list[Differs]:
+def _results(walk: _Walk, equation: Equation, *operands: Differs) -> list[Differs]:
     rule = {"cond": _cond, "while": _while, "scan": _scan}.get(equation.primitive.name, _any_other)
-    return list(map(_held_by, rule(equation, operands, axes), equation.outvars))
+    return list(map(_held_by, rule(equation, operands, walk), equation.outvars))
 
 
-def _any_other(equation: Equation, operands: Sequence[Differs], axes: frozenset[str]) -> list[Differs]:
+def _any_other(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
     name, count = equation.primitive.name, len(equation.outvars)
     if equation.params.get("name") == SAME and operands[0]:
         raise ValueError(message_of_step(frozenset(operands[0])))
     together = SHARED.union(*operands)
-    if over := axes_of(equation) & axes:
+    if _is_mark(equation):
+        walk.marked.update(together)
+    if over := axes_of(equation) & walk.axes:
         is_shared = name.startswith(REDUCTIONS) and equation.params.get("axis_index_groups") is None
-        return [together - over if is_shared else together | over] * count
+        return [together & (walk.axes - over) if is_shared else together | over] * count
     inner = [jaxpr_of(body) for body in bodies(equation)]
     if len(inner) == 1 and len(inner[0].invars) == len(operands) and len(inner[0].outvars) == count:
         # `jit`, `checkpoint`, custom derivatives, a nested `shard_map`, or a loop that carries only references.
-        return _until_stable(lambda _: _flow(inner[0], operands, axes), [], operands)
+        return _until_stable(lambda _: _flow(inner[0], operands, walk), [], operands)
     for body in inner:  # an unknown operation: whatever its programs read may be any of its operands
-        together = together.union(*_flow(body, [together] * len(body.invars), axes))
+        together = together.union(*_flow(body, [together] * len(body.invars), walk))
     if name != "get":
         _write(together, operands)
     return [together] * count
 
 
-def _cond(equation: Equation, operands: Sequence[Differs], axes: frozenset[str]) -> list[Differs]:
+def _cond(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
     chosen, *operands = operands
-    _refuse(equation, chosen, axes, "a condition")
+    _refuse(equation, chosen, walk.axes, "a condition")
     _write(chosen, operands)
-    results = [_flow(branch, operands, axes) for branch in equation.params["branches"]]
+    results = [_flow(branch, operands, walk) for branch in equation.params["branches"]]
     return [SHARED.union(chosen, *each) for each in zip(*results, strict=True)]
 
 
-def _while(equation: Equation, operands: Sequence[Differs], axes: frozenset[str]) -> list[Differs]:
+def _while(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
     params = equation.params
     first, second = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
 
     def once(carry: list[Differs]) -> list[Differs]:
-        (again,) = _flow(params["cond_jaxpr"], [*operands[:first], *carry], axes)
-        _refuse(equation, again, axes, "a loop")
+        (again,) = _flow(params["cond_jaxpr"], [*operands[:first], *carry], walk)
+        _refuse(equation, again, walk.axes, "a loop")
         _write(again, operands)
-        return [result | again for result in _flow(params["body_jaxpr"], [*operands[first:second], *carry], axes)]
+        return [result | again for result in _flow(params["body_jaxpr"], [*operands[first:second], *carry], walk)]
 
     return _until_stable(once, list(operands[second:]), operands)
 
 
-def _scan(equation: Equation, operands: Sequence[Differs], axes: frozenset[str]) -> list[Differs]:
+def _scan(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
     start, carried = scan_arguments(equation)
     end = start + carried
 
     def once(carry: list[Differs]) -> list[Differs]:
-        return _flow(equation.params["jaxpr"], [*operands[:start], *carry, *operands[end:]], axes)
+        return _flow(equation.params["jaxpr"], [*operands[:start], *carry, *operands[end:]], walk)
 
     return _until_stable(once, list(operands[start:end]), operands)
 
@@ -144,7 +166,7 @@ def _write(differs: Differs, operands: Sequence[Differs]) -> None:
 
 def _until_stable(once: Callable, carry: list[Differs], operands: Sequence[Differs]) -> list[Differs]:
     """How the results of a loop differ: what it carries, and behind it what a scan stacks."""
-    while True:  # ends: each turn adds an axis to the carry or to a reference, and there are one or two
+    while True:  # ends: each turn adds an axis or a label to the carry or to a reference
         before = [frozenset(operand) for operand in operands]
         results = once(carry)
         wider = [old | new for old, new in zip(carry, results, strict=False)]

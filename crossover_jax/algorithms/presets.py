@@ -3,12 +3,11 @@
 `axis` and `specs` mean the same as in `gossip`: the axis of the workers, and how leaves lie inside a worker.
 """
 
-from typing import Any
-
 import jax
 import optax
 from jax.typing import DTypeLike
 
+from crossover_jax._base.axes import must_begin_equal
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, holds, is_key, is_own_gradient
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, mix_after, mix_during, mix_relative
@@ -17,7 +16,7 @@ from crossover_jax.algorithms.outer_steps import outer
 from crossover_jax.algorithms.push_sum import push_sum
 from crossover_jax.algorithms.references import check_reference_dtype
 from crossover_jax.costs.plan import Advice
-from crossover_jax.exchange.cuts import Cut, by_size, check_cut, whole
+from crossover_jax.exchange.cuts import Cut, check_cut, whole
 from crossover_jax.exchange.mixing import Mix, TableOrFunction, average, every, gossip, repeat
 from crossover_jax.exchange.packing import Leaves
 from crossover_jax.topology import tables
@@ -86,7 +85,7 @@ def crossover(
     check_pool(pool)
     if pool.num_workers != num_workers:
         raise ValueError(f"`pool` must be for `num_workers` = {num_workers} workers, got one for {pool.num_workers}.")
-    cut = by_size(stream * pool.num_rounds) if cut is None else cut
+    cut = Cut(stream * pool.num_rounds, may_pad=stream == 1) if cut is None else cut
     table = tables.stream(cut.num_segments, pool.num_rounds, stream, seed=seed) if table is None else table
     return gossip(pool, cut, table, axis, leaves=leaves, specs=specs, wire=wire, in_flight=in_flight)
 
@@ -97,9 +96,20 @@ def crossover_sgd(
     *,
     relative: bool = False,
     reference_dtype: DTypeLike | None = None,
-    **of_crossover: Any,
+    pool: Pool | None = None,
+    cut: Cut | None = None,
+    table: TableOrFunction | None = None,
+    wire: str | None = None,
+    stream: int = 1,
+    in_flight: int | None = None,
+    seed: int = 0,
+    axis: str | None = None,
+    leaves: Leaves = None,
+    specs: PyTree = None,
 ) -> Algorithm:
     """Crossover-SGD: x <- W_s(x + u), `mix_after(optimizer, crossover(num_workers, ...))`, arXiv:2012.15198.
+
+    Its segments are equal, and its permutations are shifts. `crossover_sgd_paper` is the paper's exact algorithm.
 
     Args:
       optimizer: any optimizer of optax, with its schedule and clipping.
@@ -126,7 +136,19 @@ def crossover_sgd(
     dtype(bfloat16)
     """
     check_reference_dtype(reference_dtype, relative=relative)
-    mix = crossover(num_workers, **of_crossover)
+    mix = crossover(
+        num_workers,
+        pool=pool,
+        cut=cut,
+        table=table,
+        wire=wire,
+        stream=stream,
+        in_flight=in_flight,
+        seed=seed,
+        axis=axis,
+        leaves=leaves,
+        specs=specs,
+    )
     if relative:
         return mix_relative(optimizer, mix, reference_dtype=reference_dtype)
     return mix_after(optimizer, mix)
@@ -283,7 +305,8 @@ def allreduce_sgd(optimizer: Optimizer, axis: str | None = None, *, specs: PyTre
 
     `init` raises `ValueError` for optimizers whose steps would differ between workers, because they draw random numbers
     or search along a line: workers would drift apart for ever. It also raises it for `gossip_adamw`, which needs a
-    worker's own gradient, unless `axis` is given (that of a group).
+    worker's own gradient, unless `axis` is given (that of a group). `per_worker` warns if workers begin with different
+    parameters, which would stay so.
 
     >>> import jax, jax.numpy as jnp, optax
     >>> algorithm, x, grads = allreduce_sgd(optax.sgd(1.0)), jnp.zeros(4), jnp.arange(4.0)
@@ -307,6 +330,8 @@ def allreduce_sgd(optimizer: Optimizer, axis: str | None = None, *, specs: PyTre
         return state
 
     def update(grads, state, params, step, **extra):
+        if axis is None:  # groups may differ
+            must_begin_equal([leaf for leaf in jax.tree.leaves(params) if isinstance(leaf, jax.core.Tracer)])
         updates, new = optimizer.update(mean(grads, step), state, params, **extra)
         return apply_if_finite(params, updates, new, state)
 

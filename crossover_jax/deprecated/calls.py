@@ -34,7 +34,8 @@ KEYWORDS = {
     "exchange.mixing.exchange": {"where": "leaves"},
     "exchange.mixing.gossip": {"where": "leaves"},
     "exchange.mixing.map_packed": {"where": "leaves"},
-    "algorithms.presets.crossover": {"where": "leaves"},  # `crossover_sgd` hands its keywords to it
+    "algorithms.presets.crossover": {"where": "leaves"},
+    "algorithms.presets.crossover_sgd": {"where": "leaves"},
     "algorithms.push_sum.push_sum": {"where": "leaves"},
     "topology.graphs.base": {"max_degree": "peers"},
     "exchange.wire.check_wire": {"wire": "name"},

@@ -49,6 +49,7 @@ class Cut:
     segment_of_name: Callable[[str], int] | None = None
     align: int = 1024
     by_rows: bool = False
+    may_pad: bool = False  # whether a tree may have fewer elements than there are segments, as a single scalar has
 
     @property
     def is_equal(self) -> bool:
@@ -59,7 +60,7 @@ class Cut:
         """One `Packing` per dtype. Raises `ValueError` if a whole tree has fewer elements than there are segments."""
         sizes = [math.prod(np.shape(leaf)) for leaf in leaves]
         total = sum(sizes)
-        if total and self.num_segments > total and not is_part:
+        if total and self.num_segments > total and not (is_part or self.may_pad):
             raise ValueError(
                 f"`cut` must make at most as many segments as elements travel (from each device), {total}, but it "
                 f"makes {self.num_segments}: pass `cut=by_size(k)` with fewer, or `whole()`."

@@ -23,7 +23,8 @@ from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, first_
 from crossover_jax.trainer.core.evaluate import Evaluator, evaluator_for_training
 from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step
 from crossover_jax.trainer.core.graph_gossip import busiest_bytes
-from crossover_jax.trainer.core.optimizers import learning_rate_schedule
+from crossover_jax.trainer.core.optimizer_use import with_used_optimizer
+from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, learning_rate_schedule
 from crossover_jax.trainer.core.program import (
     Program,
     abstract_batch,
@@ -269,6 +270,8 @@ class MeshJob:
             "wire_bytes_per_step": self.wire_bytes,
             **self.busiest_bytes,
         }
+        if config.optimizer == NO_OPTIMIZER:
+            del row["learning_rate"]
         unit, per_example = self.task.unit, self.task.mean_weight
         if unit is not None and per_example is not None:
             row[f"{unit}s_per_second"] = row["examples_per_second"] * per_example
@@ -308,6 +311,7 @@ def settle_config(run: Run, devices: Sequence[jax.Device]) -> tuple[ml_collectio
         place_workers(config, devices)  # and so a layout
     config, task = admit(config, cluster, devices)
     with processes.agreement() as fields:
+        config = with_used_optimizer(config, task)
         workers = place_workers(config, devices)
         fields |= tasks.device_choices(task)
     if config.link is not None:
@@ -332,9 +336,10 @@ def set_up(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> M
     with processes.busy_with("reading the frozen weights"):
         frozen = program.place_frozen()
     with processes.busy_with("compiling the training step"):
-        traced = program.step.trace(state, batch, program.place_step(0), frozen)
-        avoid_cache_for(traced, workers)
-        step = traced.lower().compile()
+        arguments = state, batch, program.place_step(0), frozen
+        if num_cores(workers) > 1:
+            avoid_cache_for(program.step.trace(*arguments))
+        step = program.step.lower(*arguments).compile()
     with processes.busy_with("compiling the evaluation"):
         evaluator = evaluator_for_training(config, program, workers, frozen)
         evaluator.compile(state)  # if it does not fit into memory, that shows now and not after an epoch

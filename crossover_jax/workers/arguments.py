@@ -2,11 +2,12 @@
 
 import enum
 import inspect
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 Place = int | str  # the position of an argument, or its name
 Arguments = int | str | Sequence[int | str]  # one or several
+Batches = Arguments | Mapping[Any, int]  # or a dict that gives each its dimension of examples
 BY_POSITION = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 BY_NAME = (inspect.Parameter.KEYWORD_ONLY,)
 
@@ -28,10 +29,11 @@ class Roles:
     ['own', 'split', 'replicated']
     """
 
-    def __init__(self, names: Sequence[str], *, replicated: Arguments, split: Arguments, static: Arguments) -> None:
+    def __init__(self, names: Sequence[str], *, replicated: Arguments, split: Batches, static: Arguments) -> None:
         self.names = list(names)
         self._replicated = self.keys(replicated)
         self._split = self.keys(split)
+        self._dimensions = {self.key(place): split[place] for place in split} if isinstance(split, Mapping) else {}
         self._static = self.keys(static)
 
     def key(self, place: Place) -> Place:
@@ -40,7 +42,7 @@ class Roles:
             return self.names[place]
         return place
 
-    def keys(self, places: Arguments) -> set[Place]:
+    def keys(self, places: Batches) -> set[Place]:
         if isinstance(places, int | str):
             return {self.key(places)}
         return {self.key(place) for place in places}
@@ -54,6 +56,10 @@ class Roles:
         if key in self._split:
             return Role.SPLIT
         return Role.OWN
+
+    def dimension(self, place: Place) -> int:
+        """That of the examples, in an argument that is split."""
+        return self._dimensions.get(self.key(place), 0)
 
     def check(self, keywords: Collection[str]) -> None:
         """Raise `ValueError` for a name that is neither a parameter nor in `keywords`, and for contradicting roles."""

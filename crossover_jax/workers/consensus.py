@@ -70,10 +70,19 @@ def check_copies(tree: PyTree) -> None:
 
     >>> check_copies({"w": jnp.ones((4, 2))})
     """
+    if found := first_difference(tree):
+        raise ValueError(
+            f"the workers' copies must start equal, but leaf {found[0]!r} of worker {found[1]} differs "
+            "from worker 0's: initialise every worker from one seed, or with `copies`."
+        )
+
+
+def first_difference(tree: PyTree) -> tuple[str, int] | None:
+    """The name of the first leaf, keys apart, in which a worker differs from worker 0, and that worker."""
     names, leaves, _ = flatten(on_automatic_axes(stacked(tree)))
     alike = [(name, leaf) for name, leaf in zip(names, leaves, strict=True) if not is_key(leaf, leading=1)]
     if not alike:
-        return
+        return None
     leaves = [leaf for _, leaf in alike]
     if jax.process_count() > 1:
         firsts = jax.device_get(_first_with_other_checksum(leaves))
@@ -81,9 +90,4 @@ def check_copies(tree: PyTree) -> None:
         firsts = [_first_that_differs(jax.device_get(leaf)) for leaf in leaves]
     else:
         firsts = jax.device_get(stacked_results(jax.jit(_first_that_differs), leaves))
-    for (name, _), first in zip(alike, firsts, strict=True):
-        if first:
-            raise ValueError(
-                f"the workers' copies must start equal, but leaf {name!r} of worker {first} differs "
-                "from worker 0's: initialise every worker from one seed, or with `copies`."
-            )
+    return next(((name, int(first)) for (name, _), first in zip(alike, firsts, strict=True) if first), None)

@@ -49,7 +49,7 @@ def on_devices(num_workers: int, devices: Sequence[jax.Device] | None = None, *,
 
     >>> from crossover_jax import per_worker
     >>> workers = on_devices(6, jax.devices()[:2])
-    >>> per_worker(lambda x: jax.lax.psum(x, "worker"), workers)(np.arange(6.0)).tolist()
+    >>> per_worker(lambda x: jax.lax.psum(x, "worker"), workers, donate=False)(np.arange(6.0)).tolist()
     [15.0, 15.0, 15.0, 15.0, 15.0, 15.0]
     """
     devices = jax.devices() if devices is None else devices

@@ -164,16 +164,26 @@ def split(batch: PyTree, workers: Workers, spec: P | None = None, *, axis: Axis 
         return jax.tree.map(place, dealt)
 
 
-def deal_out(batch: PyTree, num_workers: int) -> PyTree:
-    """`[batch, ...]` as `[workers, per worker, ...]`. Raises `ValueError` for a remainder."""
+def deal_out(batch: PyTree, num_workers: int, dimension: int = 0, argument: str = "`batch`") -> PyTree:
+    """The batch as `[workers, ...]`, with a part of `dimension` for each. Raises `ValueError` for a remainder."""
     names, leaves, treedef = flatten(batch)
+    parts = []
     for name, leaf in zip(names, leaves, strict=True):
-        if not np.ndim(leaf) or len(leaf) % num_workers:
+        shape = np.shape(leaf)
+        if not -len(shape) <= dimension < len(shape) or shape[dimension] % num_workers:
             raise ValueError(
-                f"leaf {name!r} must have a first dimension of examples that {num_workers} workers divide, got shape "
-                f"{np.shape(leaf)}: drop the remainder, or pass what has no examples as another argument."
+                f"{describe_leaf(name, argument)} must have examples that {num_workers} workers divide in dimension "
+                f"{dimension}, got shape {shape}: drop the remainder, name another dimension as in `split={{'x': 1}}`, "
+                "or pass what has no examples as another argument."
             )
-    return treedef.unflatten([x.reshape(num_workers, len(x) // num_workers, *x.shape[1:]) for x in leaves])
+        at = dimension % len(shape)
+        dealt = leaf.reshape(*shape[:at], num_workers, shape[at] // num_workers, *shape[at + 1 :])
+        parts.append(jnp.moveaxis(dealt, at, 0) if at else dealt)
+    return treedef.unflatten(parts)
+
+
+def describe_leaf(name: str, argument: str) -> str:
+    return f"leaf {name!r} of {argument}" if name else argument
 
 
 def local_part(

@@ -19,10 +19,11 @@ from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import SHARED, check_collectives, collectives, is_argument
 from crossover_jax.backends.gpus import JitWithOverlap, compiler_options, with_late_batch
 from crossover_jax.workers import mapping
-from crossover_jax.workers.arguments import BY_NAME, Arguments, Place, Role, Roles, parameters_of, takes
+from crossover_jax.workers.arguments import BY_NAME, Arguments, Batches, Place, Role, Roles, parameters_of, takes
+from crossover_jax.workers.initial_weights import Weight, warn_if_unequal, weights_in
 from crossover_jax.workers.mapping import Binding, ChunkSize
 from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, mesh_of, shardings_of
-from crossover_jax.workers.state import deal_out
+from crossover_jax.workers.state import deal_out, describe_leaf
 
 
 def per_worker(
@@ -30,7 +31,7 @@ def per_worker(
     workers: Workers,
     replicated: Arguments = (),
     *,
-    split: Arguments = (),
+    split: Batches = (),
     static: Arguments = (),
     donate: bool | Arguments = True,
     out_specs: PyTree = None,
@@ -49,7 +50,8 @@ def per_worker(
       split: positions or names of arguments that hold the batch of all workers, `[batch, ...]`: each gets its part,
         which the devices of a worker share if they can do so evenly. For this, Explicit axes inside a worker become
         automatic in the step: use `with_sharding_constraint` there. If the types of the state name these axes, nothing
-        is shared: pass `cj.split(batch, mesh, P("data"))`, and no `split=`.
+        is shared: pass `cj.split(batch, mesh, P("data"))`, and no `split=`. A dict gives another dimension of
+        examples: `split={"x": 1}` for `[micro-batches, batch, ...]`.
       static: positions or names of arguments that are compile-time constants, such as flags.
       donate: whether the first argument, the state, is donated (then use the returned one), or which arguments are.
       out_specs: needed if the state is sharded inside its worker: how the result is sharded, as PartitionSpecs over the
@@ -90,6 +92,8 @@ def per_worker(
     shardings = None if mesh_of(workers) is None else shardings_of(workers, out_specs, axis)
     is_sharded = any(any(as_spec(spec) or ()) for spec in jax.tree.leaves(out_specs, is_leaf=is_spec))
 
+    weights: list[Weight] = []  # of an AllReduce, once the step is traced
+
     def all_workers(*args, **kwargs):
         given: dict[Place, Any] = {**dict(enumerate(args)), **kwargs}
         roles = declared
@@ -103,10 +107,16 @@ def per_worker(
             values = {**given, **own, **shared}
             for place in own:
                 if roles.of(place) is Role.SPLIT:
-                    values[place] = _shared_inside(own[place], axes[0])
+                    values[place] = _shared_inside(own[place], axes[0], roles.dimension(place))
             return step(*(values[i] for i in range(len(args))), **{name: values[name] for name in kwargs})
 
-        one = partial(_one_worker, call, Around(axes, is_sharded))
+        def note_weights(positions: list[int]) -> None:
+            leaves = [
+                Weight(place, roles.key(place), i) for place in own for i in range(len(jax.tree.leaves(own[place])))
+            ]
+            weights[:] = [leaves[position] for position in positions if roles.of(leaves[position].place) is Role.OWN]
+
+        one = partial(_one_worker, call, Around(axes, is_sharded), note_weights)
         if isinstance(workers, Mesh):
             return mapping.on_mesh(one, own, shared, axes, workers, has_batch=bool(roles.keys(split)))
         if isinstance(workers, SharedDevices):
@@ -115,8 +125,8 @@ def per_worker(
 
     jit = partial(jax.jit, all_workers, out_shardings=shardings, **declared.options_of_jit(donate))
     if isinstance(workers, Mesh) and (options := compiler_options(workers)):
-        return _sealed(JitWithOverlap(jit, options), declared, axes)
-    return _sealed(jit(), declared, axes)
+        return _sealed(JitWithOverlap(jit, options), declared, axes, weights)
+    return _sealed(jit(), declared, axes, weights)
 
 
 def _check_static(given: dict[Place, Any], roles: Roles, declared: Roles) -> None:
@@ -137,9 +147,9 @@ def _traced_arguments(given: dict[Place, Any], roles: Roles, num_workers: int) -
         if role is Role.REPLICATED:
             shared[place] = given[place]
         elif role is Role.SPLIT:
-            own[place] = deal_out(given[place], num_workers)
+            own[place] = deal_out(given[place], num_workers, roles.dimension(place), f"argument {roles.key(place)!r}")
         elif role is Role.OWN:
-            _check_leading_axis(given[place], num_workers, f"argument {place!r}")
+            _check_leading_axis(given[place], num_workers, f"argument {roles.key(place)!r}")
             own[place] = given[place]
     return own, shared
 
@@ -184,7 +194,7 @@ class _InPlace(NamedTuple):
         return state, self.step(**state, **dict(zip(others, args, strict=True)), **kwargs)
 
 
-def _sealed(run: Any, roles: Roles, axes: tuple[str, ...]) -> jax.stages.Wrapped:
+def _sealed(run: Any, roles: Roles, axes: tuple[str, ...], weights: list[Weight]) -> jax.stages.Wrapped:
     """`run` for Equinox modules too: `jax.jit` takes no functions, and would make arrays of their flags."""
 
     def seal_traced(place, arg):
@@ -198,14 +208,31 @@ def _sealed(run: Any, roles: Roles, axes: tuple[str, ...]) -> jax.stages.Wrapped
 
         return call
 
-    wrapped: Any = sealed(run)
+    is_checked = False
+
+    def checked_once(*args, **kwargs):
+        nonlocal is_checked
+        if not is_checked:  # before the call, which donates them
+            run.trace(*args, **kwargs)
+            warn_if_unequal({**dict(enumerate(args)), **kwargs}, weights)
+            is_checked = True
+        return run(*args, **kwargs)
+
+    wrapped: Any = sealed(checked_once)
     wrapped.axes_of_workers = axes
     for name in ("trace", "lower", "eval_shape", "clear_cache", "_cache_size"):
         setattr(wrapped, name, sealed(getattr(run, name)))
     return wrapped
 
 
-def _one_worker(call: Callable[..., PyTree], around: Around, binding: Binding, own: PyTree, shared: PyTree) -> PyTree:
+def _one_worker(
+    call: Callable[..., PyTree],
+    around: Around,
+    note_weights: Callable[[list[int]], None],
+    binding: Binding,
+    own: PyTree,
+    shared: PyTree,
+) -> PyTree:
     """One worker's step: trace it once, check it for collectives that would hang, and run it."""
     me = binding.index()
     shared = jax.tree.map(lambda x: fold_in(x, me) if is_key(x) else x, shared)
@@ -225,6 +252,7 @@ def _one_worker(call: Callable[..., PyTree], around: Around, binding: Binding, o
     own_leaves = len(jax.tree.leaves(own))
     differs = [frozenset(around.axes) if i < own_leaves or is_key(x) else SHARED for i, x in enumerate(leaves)]
     check_collectives(program.jaxpr, differs, around.axes)
+    note_weights(weights_in(program, leaves, own_leaves, around.axes))
     if jax.process_count() > 1 and is_simulated(around.axes[0]) and any(collectives(program.jaxpr, {*around.axes})):
         raise ValueError(
             f"`workers` must be a mesh where {jax.process_count()} processes train, as `make_mesh(8)`, got a number: "
@@ -238,17 +266,18 @@ def _one_worker(call: Callable[..., PyTree], around: Around, binding: Binding, o
     return jax.tree.unflatten(jax.tree.structure(shape), as_function(program)(*leaves))[0]
 
 
-def _shared_inside(batch: PyTree, axis: str) -> PyTree:
+def _shared_inside(batch: PyTree, axis: str, dimension: int) -> PyTree:
     """One worker's examples, shared by its devices along as many automatic axes as divide them."""
     mesh = jax.sharding.get_abstract_mesh()
 
     def share(x):
         # The compiler splits no work on its own: without this, each device would compute with all examples.
         inner = [] if is_simulated(axis) else list(mesh.auto_axes)
-        while len(x) % math.prod(mesh.shape[name] for name in inner):
+        while x.shape[dimension] % math.prod(mesh.shape[name] for name in inner):
             inner.pop()
-        others = [P.UNCONSTRAINED] * (x.ndim - 1)  # they may be sharded too, as long sequences are
-        return lax.with_sharding_constraint(x, P(tuple(inner), *others)) if inner else x
+        spec: list[Any] = [P.UNCONSTRAINED] * x.ndim  # other dimensions may be sharded too, as long sequences are
+        spec[dimension] = tuple(inner)
+        return lax.with_sharding_constraint(x, P(*spec)) if inner else x
 
     return unseal(jax.tree.map(share, seal(batch)))
 
@@ -300,5 +329,6 @@ def _check_leading_axis(tree: PyTree, num_workers: int, what: str) -> None:
             advice = f"stack a state with `copies`; a batch needs a multiple of {num_workers} examples, and its name "
             advice += "in `split`; name in `replicated` only what is the same for all workers."
         raise ValueError(
-            f"leaf {name!r} of {what} must have a leading axis of {num_workers} workers, got shape {shape}: {advice}"
+            f"{describe_leaf(name, what)} must have a leading axis of {num_workers} workers, got shape {shape}: "
+            f"{advice}"
         )

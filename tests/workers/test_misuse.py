@@ -751,7 +751,7 @@ def test_names_of_arguments_are_checked_and_one_needs_no_list():
         return x * scale if is_training else x
 
     x = cj.copies(jnp.ones(3), WORKERS)
-    with pytest.raises(ValueError, match=r"of argument 1 must have .* got shape .*: name a flag in `static`"):
+    with pytest.raises(ValueError, match=r"argument '\w+' must have .* got shape .*: name a flag in `static`"):
         cj.per_worker(step, WORKERS, donate=False)(x, True)
     for option in ("replicated", "split", "static"):
         with pytest.raises(ValueError, match=rf"`{option}` must name arguments of `step`, .* got 'training'"):
@@ -900,7 +900,8 @@ def test_a_flat_batch_is_dealt_out(where):
     if not isinstance(where, int):
         assert dealt["x"].sharding.is_equivalent_to(NamedSharding(where, P("worker", *(spec or ()))), 3)
     with pytest.raises(
-        ValueError, match=r"leaf 'x' must have a first dimension of examples that 8 workers divide, got shape \(30, 3\)"
+        ValueError,
+        match=r"leaf 'x' of `batch` must have examples that 8 workers divide in dimension 0, got shape \(30, 3\)",
     ):
         cj.split({"x": np.zeros((30, 3))}, where)
     with pytest.raises(
@@ -972,12 +973,14 @@ def test_specs_that_are_forgotten_are_asked_for():
     cj.per_worker(cj.crossover(WORKERS), where, (1,), donate=False)(cj.copies(params, where), jnp.int32(0))
 
 
-def test_a_model_of_two_numbers_names_the_cut():
+def test_a_model_of_two_numbers_names_the_cut_that_was_given():
     with pytest.raises(
         ValueError,
         match=r"`cut` must make at most as many segments as elements travel .*, 2, but it makes 7: pass `cut=by_size",
     ):
-        cj.per_worker(cj.crossover(WORKERS), WORKERS, (1,))({"a": jnp.zeros(8), "b": jnp.zeros(8)}, jnp.int32(0))
+        cj.per_worker(cj.crossover(WORKERS, cut=cj.by_size(7)), WORKERS, (1,))(
+            {"a": jnp.zeros(8), "b": jnp.zeros(8)}, jnp.int32(0)
+        )
 
 
 # --- old names
@@ -1034,7 +1037,7 @@ def test_a_step_takes_the_batch_of_all_workers(where, named):
     if not isinstance(where, int):
         (_, of_x, *_), _ = step.lower(state, x, y, 2.0).compile().input_shardings
         assert of_x.shard_shape(x.shape)[0] <= 4
-    with pytest.raises(ValueError, match="leaf '' must have a first dimension of examples that 8 workers divide"):
+    with pytest.raises(ValueError, match="argument 'x' must have examples that 8 workers divide in dimension 0"):
         step(state, x[:30], y, 2.0)
     with pytest.raises(ValueError, match=r"`split` must name arguments of `step`, \['state', 'x', 'y', 't'\], got 'z'"):
         cj.per_worker(one, where, split=("x", "z"))(state, x, y, 2.0)

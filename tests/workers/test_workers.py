@@ -294,7 +294,7 @@ def test_mistakes_are_one_sentence():
         cj.make_mesh(4, {"worker": 2})
     step = lambda x: x
     with pytest.raises(
-        ValueError, match=r"leaf 'b' of argument 0 must have a leading axis of 8 workers, got shape \(3,\)"
+        ValueError, match=r"leaf 'b' of argument .* must have a leading axis of 8 workers, got shape \(3,\)"
     ):
         cj.per_worker(step, 8)({"a": jnp.zeros((8, 2)), "b": jnp.zeros(3)})
     with pytest.raises(ValueError, match=r"must have a leading axis of 8 workers, got shape \(\)"):

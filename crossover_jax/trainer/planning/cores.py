@@ -53,10 +53,8 @@ def num_cores(workers: Workers) -> int:
     return workers.mesh.size if isinstance(workers, cj.SharedDevices) and spare_devices() else 1
 
 
-def avoid_cache_for(step: jax.stages.Traced, workers: Workers) -> None:
+def avoid_cache_for(step: jax.stages.Traced) -> None:
     """Turn the compilation cache off if the step would not survive it (`processes.avoid_cache_on_cpus` says why)."""
-    if num_cores(workers) == 1:
-        return
     nested = (
         body for x in equations(step.jaxpr) if x.primitive.name in ("cond", "while", "scan") for body in bodies(x)
     )

@@ -10,6 +10,7 @@ import numpy as np
 import optax
 import pytest
 
+import crossover_jax as cj
 from crossover_jax import trainer
 from crossover_jax.trainer.core.definitions import optax_optimizers
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS, make_optimizer
@@ -127,3 +128,18 @@ def test_an_island_refuses_an_optimizer_s_file_without_running_it():
     with pytest.raises(ValueError, match="one that an island can run alone"):
         check_island_settings(config_with(optimizer="mine.py:make"))
     assert not pathlib.Path("ran").exists()
+
+
+def with_lion(optimizer):
+    return cj.allreduce_sgd(optax.lion(0.01))
+
+
+def test_a_run_records_no_optimizer_that_its_algorithm_has_dropped(capsys):
+    config = config_with(algorithm=with_lion, adamw={"b1": 0.5})
+    with pytest.raises(trainer.Preempted):
+        trainer.train(config, "run", on_step=sigterm_at(2))
+    assert "does not use the optimizer that it is given, so adamw" in capsys.readouterr().out
+    state, rows = trainer.train(config, "run")
+    np.testing.assert_allclose(state.params["x"][0], plain_loop(optax.lion(0.01)), atol=1e-6)
+    assert json.loads(pathlib.Path("run/config.json").read_text())["optimizer"] == "none"
+    assert "learning_rate" not in rows[-1]

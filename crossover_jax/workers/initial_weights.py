@@ -1,0 +1,54 @@
+"""Names weights that AllReduce would keep apart: it gives all workers the same steps, wherever they begin."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+
+from crossover_jax._base.checks import warn_caller
+from crossover_jax._base.leaves import PyTree, flatten, is_key, travels
+from crossover_jax._jaxpr.guard import origins_of_marked
+from crossover_jax._jaxpr.reading import Program
+from crossover_jax.workers.arguments import Place
+from crossover_jax.workers.consensus import first_difference
+from crossover_jax.workers.state import describe_leaf
+
+_PROBLEM = "AllReduce keeps workers as far apart as they begin, and"
+
+
+class Weight(NamedTuple):
+    """A leaf of a step's argument."""
+
+    place: Place  # how the argument was passed
+    name: Place
+    leaf: int
+
+
+def weights_in(step: Program, arguments: Sequence[Any], num_own: int, axes: tuple[str, ...]) -> list[int]:
+    """Those of a traced step's first `num_own` arguments from which it takes the parameters of an AllReduce.
+
+    Warns if it draws them from a worker's own random key.
+    """
+    labels = [{*axes} if is_key(x) else {i} if i < num_own else set() for i, x in enumerate(arguments)]
+    origins = origins_of_marked(step, [frozenset(label) for label in labels], axes)
+    if not origins.isdisjoint(axes):
+        warn_caller(
+            f"{_PROBLEM} this step draws its parameters from a key or an index that differs between workers. Draw them "
+            "from a key that the step makes of a seed, `jax.random.key(seed)`, or before the step, and pass `copies`."
+        )
+    return sorted(i for i in origins if isinstance(i, int))
+
+
+def warn_if_unequal(arguments: Mapping[Place, PyTree], positions: Sequence[Weight]) -> None:
+    """Compare the workers' values of these leaves of a call's arguments."""
+    flat = {place: flatten(arguments[place]) for place in {position.place for position in positions}}
+    weights = {
+        describe_leaf(flat[place][0][i], f"argument {name!r}"): flat[place][1][i]
+        for place, name, i in positions
+        if travels(flat[place][1][i])
+    }
+    if not any(isinstance(leaf, jax.core.Tracer) for leaf in weights.values()) and (found := first_difference(weights)):
+        warn_caller(
+            f"{_PROBLEM} {found[0]} differs between workers 0 and {found[1]}. Initialize one worker and pass "
+            "`copies` of it, or `copies(mean_over_workers(state), workers)`."
+        )
