@@ -14,7 +14,6 @@ import pickle
 import subprocess
 import sys
 
-import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -96,7 +95,9 @@ def call_with_every_parameter(function, name, old):
         "specs": None,
         "wire": None,
     }
-    parameters = [p for p in old.parameters.values() if p.kind != p.VAR_POSITIONAL]
+    parameters = [p for p in old.parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+    if "of_crossover" in old.parameters:  # it stood for all keywords of `crossover`
+        parameters += [p for p in inspect.signature(cj.crossover).parameters.values() if p.kind == p.KEYWORD_ONLY]
     given = {p.name: values[p.name] if p.default is p.empty else p.default for p in parameters}
     bound = old.bind(**given)
     required = {p.name: given[p.name] for p in parameters if p.default is p.empty}
@@ -359,6 +360,7 @@ def test_the_first_program_of_the_readme_of_0_1_learns(monkeypatch):
     monkeypatch.setattr(jax, "devices", functools.partial(list, jax.devices()[:8]))  # its machine has eight
     images = np.random.default_rng(0).normal(size=(8, 16, 5)).astype(np.float32)
     batch = {"image": images, "label": (images[..., 0] > 0).astype(np.int32)}
+    nn = pytest.importorskip("flax.linen")
     net = nn.Dense(2, kernel_init=nn.initializers.zeros)
     names = run("readme_0.1_train_state", net=net, params=net.init(jax.random.key(0), images), batches=[batch] * 5)
     assert names["loss"].max() < np.log(2)

@@ -225,6 +225,7 @@ def crossover_sgd_paper(
     `cut=whole()` sends all segments to the same peer. Reference: arXiv:2012.15198, Algorithms 1 and 2.
 
     >>> import jax, jax.numpy as jnp, optax
+    >>> from crossover_jax import by_size
     >>> paper, x = crossover_sgd_paper(optax.sgd(0.0), 2, by_size(2)), jnp.array([[0.0, 2.0], [4.0, 6.0]])
     >>> jax.vmap(lambda x: paper.update(x, paper.init(x), x, 0)[0], axis_name="worker")(x).tolist()
     [[2.0, 4.0], [2.0, 4.0]]

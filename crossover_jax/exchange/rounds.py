@@ -32,7 +32,7 @@ from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table
 
 
-@dataclasses.dataclass(frozen=True, eq=False)
+@dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class Rounds:
     """The function of a gossip `Mix`. The fields are the checked arguments of `gossip`."""
 

@@ -244,6 +244,7 @@ def workers_apart():
 
 
 @every_algorithm
+@pytest.mark.filterwarnings("ignore:AllReduce keeps workers as far apart")  # which this test shows
 def test_mean_or_mass_is_preserved_and_workers_agree_after_a_while_at_learning_rate_zero(name):
     tree = workers_apart()
     (early, _), (after, model) = mixed_only(name, (10, 40), tree)

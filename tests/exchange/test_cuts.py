@@ -3,7 +3,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from flax import nnx
 
 import crossover_jax as cj
 
@@ -80,6 +79,7 @@ def test_each_dtype_is_packed_by_itself_and_integers_do_not_travel():
 
 
 def test_names_are_the_same_for_nnx_states_and_plain_dicts():
+    nnx = pytest.importorskip("flax.nnx")
     state = nnx.state(nnx.Linear(2, 3, rngs=nnx.Rngs(0)), nnx.Param)
     cut = cj.by_module({"body": nnx.to_pure_dict(state)}, lambda name: name)
     np.testing.assert_array_equal(cut.segment_of({"body": state})["body"]["kernel"].get_value(), np.ones((2, 3)))

@@ -1,6 +1,5 @@
 """`train` end to end, on made-up images."""
 
-import contextlib
 import errno
 import json
 import math
@@ -261,13 +260,6 @@ def test_a_step_is_waited_for_while_the_next_runs_and_metrics_are_read_for_rows_
     monkeypatch.setattr(jax, "block_until_ready", waited)
     train.train(changed(config, log_every=2), tmp_path)
     assert events == [("run", 1), ("run", 2), ("wait", 1), ("read", 1, 2), ("run", 3), ("read", 3, 1)]
-
-
-def test_a_hidden_transfer_in_the_loop_is_an_error_under_the_caller_s_guard(config, tmp_path, monkeypatch):
-    part, place_batch, _ = program.placements(N)
-    monkeypatch.setattr(program, "placements", lambda workers, period: (part, place_batch, lambda step: step))
-    with contextlib.ExitStack() as stack, pytest.raises(Exception, match="Disallowed host-to-device transfer"):
-        train.train(config, tmp_path, on_step=lambda _: stack.enter_context(jax.transfer_guard("disallow")))
 
 
 # ---- the same run, elsewhere ----

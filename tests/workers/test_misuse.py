@@ -687,7 +687,7 @@ OF_ANOTHER_KIND = {
 OF_VERSION_0_1 = {
     "cj.mean": "`crossover_jax.mean` is the name of version 0.1: use `crossover_jax.mean_over_workers`.",
     "cj.average(where=None)": "`average(where=...)` is the name of version 0.1: pass `leaves`.",
-    "cj.crossover_sgd(adam, 8, where=None)": "`crossover(where=...)` is the name of version 0.1: pass `leaves`.",
+    "cj.crossover_sgd(adam, 8, where=None)": "`crossover_sgd(where=...)` is the name of version 0.1: pass `leaves`.",
     "cj.crossover_sgd(adam, 8, during=True)": "is of version 0.1: compose `crossover(n)` with `mix_during`",
 }
 
