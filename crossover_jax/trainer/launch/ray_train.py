@@ -130,9 +130,9 @@ def _take_reserved_gpus() -> None:
 def _train_and_report(config: ml_collections.ConfigDict, workdir: RunPath, options: dict[str, Any]) -> Row:
     """Returns the last record."""
     reporter = Reporter(WORKDIR, options["on_step"])
-    hooks = {"on_step": reporter.on_step, "on_metrics": reporter.on_metrics, "on_checkpoint": reporter.on_checkpoint}
+    options = options | {"on_step": reporter.on_step}
     try:
-        train(config, workdir, **options | hooks)
+        train(config, workdir, on_metrics=reporter.on_metrics, on_checkpoint=reporter.on_checkpoint, **options)
     except Exception as error:
         have_all_stopped = isinstance(error, processes.Preempted) and error.__cause__ is None
         if reporter.has_notice or (have_all_stopped and reporter.look_for_notice()):
