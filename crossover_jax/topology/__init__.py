@@ -7,6 +7,7 @@ It imports `_base`, of which it takes only the checks of arguments.
 from crossover_jax.topology.files import read
 from crossover_jax.topology.graphs import base, complete, exponential, hypercube, ring, star, torus
 from crossover_jax.topology.matrices import metropolis
+from crossover_jax.topology.names import pool_of
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.random import advised_pool_size, balanced, derangements, latin, pull, symmetric
 from crossover_jax.topology.spectral import (

@@ -6,6 +6,7 @@ import csv
 import os
 import pathlib
 import re
+import unicodedata
 from typing import NamedTuple
 
 import numpy as np
@@ -37,6 +38,12 @@ def read(path: str | os.PathLike, num_workers: int) -> Pool:
       weights of `metropolis` too, unless a third column has the mixing weights.
 
     Raises `ValueError`, which names the file and the cause.
+
+    >>> import tempfile
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     _ = pathlib.Path(folder, "path.csv").write_text("source,target\\na,b\\nb,c")
+    ...     read(f"{folder}/path.csv", 3).num_peers
+    2
     """
     try:
         matrix = _matrix_in(pathlib.Path(path).expanduser(), num_workers)
@@ -62,7 +69,7 @@ def _matrix_in(path: pathlib.Path, num_workers: int) -> np.ndarray:
         rows = array.T if array.shape[0] == 2 < array.shape[1] else array  # the `edge_index` of graph networks
         lines = [Line(number, list(map(str, row))) for number, row in enumerate(rows.tolist(), start=1)]
         return _matrix_of_edges(lines, num_workers)
-    lines = _lines(_decoded(content))
+    lines = _lines(unicodedata.normalize("NFKC", _decoded(content)))
     if not lines:
         raise ValueError(f"there must be {FORMATS}, got nothing.")
     matrix = _matrix_of_table(lines)
@@ -90,7 +97,7 @@ def _decoded(content: bytes) -> str:
 
 def _lines(text: str) -> list[Line]:
     """The cells of all lines but comments and empty ones."""
-    texts = {number: line.partition("#")[0] for number, line in enumerate(text.splitlines(), start=1)}
+    texts = {number: re.split("#|```", line)[0] for number, line in enumerate(text.splitlines(), start=1)}
     texts = {number: line for number, line in texts.items() if line.strip(' \t,;|"\x1a')}
     # networkx writes attributes as a dict, and the nodes of a grid as tuples. Both hold commas and spaces.
     group = r"\{.*\}|\([^()]*\)"
@@ -130,7 +137,7 @@ def _is_text(line: Line) -> bool:
 def _matrix_of_table(lines: list[Line]) -> Float[np.ndarray, "workers workers"] | None:
     """The square of numbers below any header, and right of any column of names. None for an edge list."""
     width = len(lines[-1].cells)
-    if any(_edge_columns(line) for line in lines[:-1]):
+    if any(map(_edge_columns, lines)):
         return None
     for size in (width, width - 1):
         above, body = lines[:-size], lines[-size:]
@@ -146,12 +153,36 @@ def _matrix_of_table(lines: list[Line]) -> Float[np.ndarray, "workers workers"] 
         if not is_header or not all(map(_is_text, above[:-1])):
             continue
         if size == width:
+            _require_ascending(column_names)
             return np.array(values)
-        if sorted(row_names) == sorted(column_names):
+        if sorted(set(row_names)) == sorted(column_names):
             return np.array(values)[:, [column_names.index(name) for name in row_names]]
         if row_names in counts or all(_number(name) is None for name in row_names):
             return np.array(values)
+    if width > 3 + (not lines[0].cells[0]):  # edges may follow the index of a data frame, whose header is empty
+        raise ValueError(_fault_of_table(lines))
     return None
+
+
+def _require_ascending(column_names: list[str]) -> None:
+    """Rows without names may belong to numbered columns by their place or by their number."""
+    is_numbered = len({re.sub(r"\d+", "0", name) for name in column_names}) == 1
+    if is_numbered and column_names != sorted(column_names, key=_natural_order):
+        raise ValueError(
+            f"numbered columns must be in order, got {', '.join(column_names[:8])}: sort them, or name the rows too."
+        )
+
+
+def _fault_of_table(lines: list[Line]) -> str:
+    rows = [line for line in lines if not _is_text(line)]
+    has_names = all(_number(line.cells[0]) is None for line in rows)
+    has_numbered_header = bool(rows) and rows[0] == lines[0] and rows[0].cells[:2] in (["", "0"], ["", "1"])
+    for number, cells in rows[has_numbered_header:]:
+        for column, cell in enumerate(cells[has_names:], start=1 + has_names):
+            if _number(cell) is None:
+                return f"a matrix must hold only numbers, got {cell[:30]!r} in line {number}, column {column}."
+    widths = " or ".join(map(str, sorted({len(line.cells) - has_names for line in rows}))) or "no"
+    return f"there must be {FORMATS}, got {len(rows)} lines of {widths} numbers."
 
 
 def _could_be_edges(square: np.ndarray) -> bool:
@@ -217,9 +248,9 @@ def _matrix_of_edges(lines: list[Line], num_workers: int) -> Float[np.ndarray, "
 
 
 def _edge(line: Line) -> tuple[str, str, float]:
-    refusal = f"there must be {FORMATS}, got {' '.join(line.cells)[:60]!r} in line {line.number}"
+    refusal = f"line {line.number} is neither an edge nor a row of a square matrix"
     if len(line.cells) not in (2, 3) or not all(line.cells):
-        raise ValueError(f"{refusal}. A matrix needs a number in every cell, and as many rows as columns.")
+        raise ValueError(f"{refusal}: it has {sum(map(bool, line.cells))} filled cells of {len(line.cells)}.")
     nodes = []
     for cell in line.cells[:2]:
         number = _number(cell)
@@ -232,13 +263,13 @@ def _edge(line: Line) -> tuple[str, str, float]:
             weight = str(ast.literal_eval(re.sub(r"np\.\w+\(", "(", weight)).get("weight", 1))
         except (ValueError, SyntaxError, AttributeError):
             raise ValueError(f"{refusal}: leave out the attributes, by `data=False` in networkx.") from None
-    if (number := _number(weight)) is None:
+    if (number := _number(weight)) is None or not np.isfinite(number):
         raise ValueError(f"{refusal}: {weight} is no weight.")
     return nodes[0], nodes[1], number
 
 
 def _workers(nodes: set[str], num_workers: int) -> dict[str, int]:
-    """The worker of each node. They are sorted as numbers are, so that gpu2 comes before gpu10."""
+    """The worker of each node."""
     if num_workers > MAX_WORKERS:
         raise ValueError(f"a graph must have at most {MAX_WORKERS} workers, got {num_workers}.")
     if str(num_workers - 1) in nodes and all(node.isdecimal() and int(node) < num_workers for node in nodes):
@@ -246,5 +277,9 @@ def _workers(nodes: set[str], num_workers: int) -> dict[str, int]:
             node: int(node) for node in sorted(nodes, key=int)
         }  # one that is missing has no link, which is named later
     _require_size(len(nodes), num_workers)
-    ordered = sorted(nodes, key=lambda node: (re.sub(r"\d+", lambda digits: digits[0].zfill(20), node), node))
-    return {node: worker for worker, node in enumerate(ordered)}
+    return {node: worker for worker, node in enumerate(sorted(nodes, key=_natural_order))}
+
+
+def _natural_order(name: str) -> tuple[str, str]:
+    """A key by which gpu2 comes before gpu10."""
+    return re.sub(r"\d+", lambda digits: digits[0].zfill(20), name), name

@@ -10,7 +10,7 @@ import hashlib
 import numpy as np
 from jaxtyping import Int
 
-PARTITION, ORDER = 101, 102  # keep these draws apart from others with the same seed
+SHARES, ORDER = 101, 102  # keep these draws apart from others with the same seed
 
 
 class Partition:
@@ -32,7 +32,7 @@ class Partition:
             raise ValueError(
                 f"`config.num_workers` must be at most the {len(labels)} examples to partition, got {num_workers}."
             )
-        rng = np.random.default_rng((seed, PARTITION))
+        rng = np.random.default_rng((seed, SHARES))
         self.classes, labels, class_sizes = np.unique(labels, return_inverse=True, return_counts=True)
         share_sizes = (len(labels) + np.arange(num_workers)[::-1]) // num_workers
         if alpha is None:
