@@ -24,6 +24,8 @@ def results(
     if has_peers:
         lines["consensus distance"] = f"{row['consensus_distance']:.4f}"
         lines["sent per worker and step"] = f"{row['wire_bytes_per_step'] / 1e6:.3f} MB"
+        if (busiest := row.get("busiest_wire_bytes_per_step", 0)) > 1.001 * row["wire_bytes_per_step"]:
+            lines["sent per worker and step"] += f" on average, {busiest / 1e6:.3f} MB by the busiest"
         lines |= described(row)
     if "wire_bytes_per_token" in row:
         if has_peers:
