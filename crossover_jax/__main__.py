@@ -17,7 +17,7 @@ from types import ModuleType
 from typing import NoReturn
 
 from crossover_jax import __version__
-from crossover_jax.commands import describe, doctor, inspection, islands, plan, tools, training
+from crossover_jax.commands import describe, doctor, inspection, islands, plan, sweep, tools, training
 from crossover_jax.commands.declaration import Command
 from crossover_jax.commands.describe import TOPOLOGIES  # noqa: F401  # for callers
 from crossover_jax.commands.extra import require_trainer
@@ -121,7 +121,7 @@ def _generate(command: Command, words: list[str]) -> int:
 
 
 def _report(args: argparse.Namespace) -> str:
-    return _trainer("reporting.report_page").run(args)
+    return _trainer("cli.report").run(args)
 
 
 def _write_launch_files(args: argparse.Namespace) -> str:
@@ -131,6 +131,7 @@ def _write_launch_files(args: argparse.Namespace) -> str:
 
 COMMANDS: dict[Command, Callable[[Command, list[str]], int]] = {
     training.TRAIN: partial(_run_under_absl, "cli.train"),
+    sweep.COMMAND: partial(_run_main, "cli.sweep"),
     training.ISLAND: partial(_run_under_absl, "cli.island"),
     inspection.COMMAND: partial(_run_under_absl, "cli.inspection"),
     tools.LAUNCH: partial(_run_main, "launch.local"),
@@ -149,6 +150,7 @@ COMMANDS: dict[Command, Callable[[Command, list[str]], int]] = {
 # The commands that need the extra `trainer`.
 OF_TRAINER = (
     training.TRAIN,
+    sweep.COMMAND,
     training.ISLAND,
     training.PREFLIGHT,
     inspection.COMMAND,

@@ -36,6 +36,7 @@ OTHERS = {
 CONTENTS = {
     "Use it": [
         "trainer",
+        "sweeps",
         "gpus",
         "python",
         "tasks",
@@ -45,6 +46,7 @@ CONTENTS = {
         "export",
         "start",
         "algorithms",
+        "topologies",
         "scaling",
         "cluster",
         "islands",

@@ -29,6 +29,8 @@ from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting.intervals import paired
 from crossover_jax.trainer.settings import files as config_formats
 from crossover_jax.trainer.settings.checks import flat_settings
+from crossover_jax.trainer.sweep.arms import make_plan
+from crossover_jax.trainer.sweep.grid import read_grid
 from experiments.finetuning import report
 from experiments.frontier import final_bits
 from experiments.paper import tables
@@ -164,6 +166,9 @@ def test_the_config_files_of_a_page_have_known_keys(page, tmp_path):
     for block in blocks(page, "yaml"):
         (tmp_path / "config.yaml").write_text(block)
         keys = config_formats.read(tmp_path / "config.yaml")
+        if "seeds" in keys:  # a sweep's, whose plan refuses unknown keys
+            assert make_plan(read_grid(tmp_path / "config.yaml")).arms
+            continue
         assert {key for key in keys if not key.startswith(FREE_KEYS)} <= known
 
 
@@ -207,9 +212,9 @@ NOT_RUN = ("pip", "make", "pytest", "export")  # what they name must exist
 
 
 def commands(block):
-    """The words of each line of a shell block, without comments and environment variables."""
+    """The words of each line of a shell block, without comments, redirection and environment variables."""
     for line in block.replace("\\\n", "").splitlines():
-        words = shlex.split(line, comments=True)
+        words = shlex.split(re.sub(r" > \S+$", "", line), comments=True)
         while words and re.fullmatch(r"[A-Z_]+=.*", words[0]):
             words.pop(0)
         if words:
@@ -308,7 +313,7 @@ def short_form(words):
     if words[0] == "python":
         return [sys.executable, *words[1:]]
     short = []
-    if words[1] in ("train", "island", "launch"):
+    if words[1] in ("train", "sweep", "island", "launch"):
         short = ["--config.steps=2", "--config.eval_batch_size=64"]
         if not any(word.startswith(("--data=", "--task=")) for word in words):  # these have no splits of TFDS
             short.append("--config.dataset.eval_split=test[:64]")

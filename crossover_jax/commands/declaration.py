@@ -17,6 +17,7 @@ class Flag(NamedTuple):
     nargs: str | None = None  # as in argparse
     required: bool = False
     is_rare: bool = False  # --help only names it, --helpfull explains it
+    is_repeated: bool = False  # its value is the list of all that were given, or None
 
     @property
     def is_positional(self) -> bool:

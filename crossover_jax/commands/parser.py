@@ -73,7 +73,8 @@ def _options(flag: Flag) -> dict[str, Any]:
         return {"action": "store_true"}
     options = {"metavar": flag.metavar, "type": flag.type, "choices": flag.choices, "nargs": flag.nargs}
     if not flag.is_positional:
-        return options | {"default": flag.default, "required": flag.required}
+        action = "append" if flag.is_repeated else "store"
+        return options | {"action": action, "default": flag.default, "required": flag.required}
     if flag.nargs == "*":
         return options | {"default": []}  # without one, argparse lists it among the required arguments
     return options

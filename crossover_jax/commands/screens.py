@@ -53,9 +53,9 @@ def _usage(command: Command) -> str:
 
 def _with_value(flag: Flag) -> str:
     value = flag.metavar
-    if flag.nargs is not None:
+    if flag.nargs in ("*", "+"):
         value += " ..."
-    if flag.nargs == "*":
+    if flag.nargs in ("*", "?"):
         value = f"[{value}]"
     if flag.is_positional:
         return value

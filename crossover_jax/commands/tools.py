@@ -115,11 +115,14 @@ GENERATE = Command(
 
 REPORT = Command(
     "report",
-    "write one HTML page about one or several runs",
+    "write one HTML page about one or several runs, or about a sweep",
     """Write one self-contained HTML page about runs: results, curves, which workers exchange, and settings. A run in
-    progress is shown up to its latest row.""",
+    progress is shown up to its latest row.
+
+    Of a sweep it shows means over seeds and paired differences, also while cells are missing. Beside the page it writes
+    the table as CSV and the curves as CSV and PDF.""",
     (
-        Flag("workdirs", "WORKDIR", "folder or gs:// URL of a run, an island, or several of them", path, nargs="+"),
+        Flag("workdirs", "WORKDIR", "folder or gs:// URL of runs or islands; or a sweep's folder", path, nargs="+"),
         Flag("--out", "FILE", "the page, a file or gs:// URL (default: report.html in the first WORKDIR)", path),
     ),
     ("runs/first", "runs/crossover runs/allreduce --out=~/both.html"),

@@ -13,8 +13,8 @@ LINK = Flag("--link", "RATE", "a worker's bandwidth, as 100mbit or auto: chooses
 ALGORITHM = Flag(
     "--algorithm",
     "NAME",
-    "crossover (default), allreduce, sgp, d_psgd (a ring), local_sgd, multi_gossip, outer, alone, ..., or your own as "
-    "FILE:FUNCTION",
+    "crossover (default), allreduce, sgp, gossip (any graph), d_psgd (a ring), local_sgd, multi_gossip, outer, "
+    "..., or your own as FILE:FUNCTION",
 )
 OPTIMIZER = Flag("--optimizer", "NAME", "sgd, adamw, muon, lars, another of optax, or your own as FILE:FUNCTION")
 OF_TASKS = (TASK, MODEL, DATA, EVAL_DATA, LORA)

@@ -28,7 +28,7 @@ def parse_flags(argv: Sequence[str]) -> list[str]:
     global _chosen
     try:
         words = flags.FLAGS.read_flags_from_files(argv[1:])
-        source, overrides, others = _split(words)
+        source, overrides, others = split_flags(words)
         argv = flags.FLAGS([argv[0], *others])
         if argv[1:]:  # absl takes `--switch False` for `--switch=True` and a word of its own
             sys.exit(f"error: {argv[1]!r} belongs to no flag: write --flag=value, without spaces.")
@@ -53,10 +53,10 @@ def config_name() -> str:
     return _chosen
 
 
-def _split(words: Sequence[str]) -> tuple[str | None, Overrides, list[str]]:
+def split_flags(words: Sequence[str]) -> tuple[str | None, Overrides, list[str]]:
     """The value of `--config`, its overrides, and all other words.
 
-    >>> _split(["--config", "lm", "--config.seed", "1", "--noconfig.sgd.nesterov", "--profile"])
+    >>> split_flags(["--config", "lm", "--config.seed", "1", "--noconfig.sgd.nesterov", "--profile"])
     ('lm', [('seed', '1'), ('sgd.nesterov', 'false')], ['--profile'])
     """
     defaults = {**DEFAULTS, **old_keys.DEFAULTS}

@@ -16,6 +16,7 @@ Row = dict[str, Any]
 METRICS = "metrics.jsonl"
 CONFIG = "config.json"
 ORIGINS = "origins.json"
+PARTITION = "partition.json"
 STATUS = "status.json"
 FINISHED, DIVERGED = "finished", "diverged"  # the `outcome` in the status of a run that has one
 WANDB_ID = "wandb_id"  # a resumed run continues the same run of Weights & Biases
@@ -34,7 +35,7 @@ def readable(workdir: RunPath) -> Iterator[pathlib.Path]:
         children = buckets.children(workdir)
         is_run = any(child.name == METRICS for child in children)
         for run in [workdir] if is_run else children:
-            for name in (METRICS, CONFIG, STATUS):
+            for name in (METRICS, CONFIG, STATUS, PARTITION):
                 buckets.download(run / name, copy / run.relative_to(workdir) / name)
         yield copy
 

@@ -28,6 +28,7 @@ TAGS = {  # TensorBoard and other tools group tags by the part before the first 
     "examples_per_second": "progress/examples_per_second",
     "tokens_per_second": "progress/tokens_per_second",
     "wire_bytes_per_step": "sent/wire_bytes_per_step",
+    "busiest_wire_bytes_per_step": "sent/busiest_wire_bytes_per_step",
     "wire_bytes_per_token": "sent/wire_bytes_per_token",
     "bits_per_byte": "eval/mean/bits_per_byte",
     "consensus_distance": "eval/workers/consensus_distance",

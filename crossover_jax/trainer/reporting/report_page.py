@@ -31,7 +31,17 @@ from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.sent_bytes import PURPOSES
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
-from crossover_jax.trainer.files.workdir import CONFIG, METRICS, OF_SEGMENT, STATUS, Row, all_rows, read_rows, readable
+from crossover_jax.trainer.files.workdir import (
+    CONFIG,
+    METRICS,
+    OF_SEGMENT,
+    PARTITION,
+    STATUS,
+    Row,
+    all_rows,
+    read_rows,
+    readable,
+)
 from crossover_jax.trainer.reporting import report, svg
 from crossover_jax.trainer.reporting.mixing_pattern import STEPS, exchanges
 from crossover_jax.trainer.reporting.svg import Line
@@ -65,6 +75,7 @@ class Run(NamedTuple):
     config: dict[str, Any]  # by dotted names; empty if it was not recorded
     num_steps: int | None  # planned steps; None: unknown
     history: History | None = None
+    partition: dict[str, Any] | None = None  # the names of the classes, and each worker's counts of them
 
     @property
     def has_peers(self) -> bool:
@@ -99,7 +110,12 @@ def read_run(workdir: RunPath, name: str, copy: pathlib.Path | None = None) -> R
     history = History.from_json(status.get("history"))
     if "clock" in rows[-1]:  # an island that restarts counts some of its steps again
         return Run(name, list(all_rows(files)), config.get("given", config), None, history)
-    return Run(name, migrated_rows(rows, config), config, status.get("num_steps"), history)
+    return Run(name, migrated_rows(rows, config), config, status.get("num_steps"), history, read_partition(files))
+
+
+def read_partition(workdir: pathlib.Path) -> dict[str, Any] | None:
+    """None for a run whose workers all draw from the same data."""
+    return json.loads((workdir / PARTITION).read_text()) if (workdir / PARTITION).is_file() else None
 
 
 def recorded_config(workdir: RunPath, files: pathlib.Path) -> dict[str, Any]:
@@ -133,18 +149,23 @@ def page(runs: Sequence[Run]) -> str:
     if len(of_text) > 1:
         raise ValueError("`WORKDIR` must name runs of text or runs of images, got both: they share no axis.")
     title = runs[0].name if len(runs) == 1 else f"{len(runs)} {'runs' if meshes else 'islands'}"
-    head = '<meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">'
-    body = [f"<h1>crossover_jax: {html.escape(title)}</h1>", *map(warnings_of, runs)]
+    body = list(map(warnings_of, runs))
     if meshes:
         body += [legend(meshes), results(meshes), charts(meshes, *of_text)]
     if any(run.has_peers for run in meshes):
-        body += [segments(meshes), *patterns(meshes)]
+        body += [classes({run.name: run.partition for run in meshes}), segments(meshes), *patterns(meshes)]
     if islands:
         body += ["<h2>Islands</h2>", legend(islands), island_results(islands), island_charts(islands), errors(islands)]
     body += [settings(runs), *map(details, runs)]
+    return document(title, body)
+
+
+def document(title: str, body: Iterable[str]) -> str:
+    head = '<meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">'
     return (
         f'<!doctype html><html lang="en"><head>{head}<title>{html.escape(title)}</title>'
-        f"<style>{STYLE.read_text()}</style></head><body>{''.join(body)}</body></html>\n"
+        f"<style>{STYLE.read_text()}</style></head>"
+        f"<body><h1>crossover_jax: {html.escape(title)}</h1>{''.join(body)}</body></html>\n"
     )
 
 
@@ -211,6 +232,8 @@ def results_of(run: Run, has_peers: bool = True) -> dict[str, str]:
     if not has_peers:
         return found
     found["MB sent by a worker per step"] = f"{last['wire_bytes_per_step'] / 1e6:.4g}"
+    if "busiest_wire_bytes_per_step" in last:
+        found["MB sent by the busiest worker per step"] = f"{last['busiest_wire_bytes_per_step'] / 1e6:.4g}"
     found["MB sent by a worker in all"] = f"{megabytes(run.rows)[-1]:.4g}"
     for purpose, label in PURPOSES.items():
         if f"sent_bytes/{purpose}" in last:
@@ -297,6 +320,21 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
 def figure(name: str, caption: str, lines: Sequence[Line], unit: str, **scales: bool) -> str:
     chart = svg.chart(lines, name, unit, **scales)
     return f"<figure><h3>{html.escape(name)}</h3>{chart}<figcaption>{html.escape(caption)}</figcaption></figure>"
+
+
+def classes(partitions: Mapping[str, dict[str, Any] | None]) -> str:
+    """One picture for each distinct partition, under the names of all runs that have it."""
+    names: dict[str, list[str]] = {}
+    for name, partition in partitions.items():
+        if partition is not None:
+            names.setdefault(json.dumps([partition["counts"], partition["classes"]]), []).append(name)
+    drawn = []
+    for content, sharing in names.items():
+        bars = svg.stacked_bars(*json.loads(content))
+        drawn.append(f"<figure>{bars}<figcaption>{html.escape('; '.join(sharing))}</figcaption></figure>")
+    about = "A bar is a worker's training examples, and a colour a class."
+    head = f'<h2>Classes of each worker</h2><p class="quiet">{about}</p>'
+    return f'{head}<div class="charts">{"".join(drawn)}</div>' if drawn else ""
 
 
 def segments(runs: Sequence[Run]) -> str:

@@ -16,6 +16,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 POINTS = 1000  # per line: more would not be visible
+MOST_PARTS = 30  # of a stacked bar: more colours could not be told apart
 NAMESPACES = ' xmlns="http://www.w3.org/2000/svg" xmlns:xlink="http://www.w3.org/1999/xlink"'
 # matplotlib knows no CSS variables. It draws in these stand-ins, which `chart` replaces, so that dark pages work too.
 VARIABLES = ("quiet", "rule", *(f"c{i}" for i in range(8)))  # defined in report_page.css
@@ -69,10 +70,19 @@ def clean(line: Line, is_log: bool) -> Line:
     return line._replace(x=x, y=y, low=band[0] if band else None, high=band[1] if band else None)
 
 
+def draw_band(axes: Axes, line: Line, colour: str) -> None:
+    """If the line has one. At a single point it is a bar."""
+    if line.low is None or line.high is None:
+        return
+    if len(line.x) == 1:
+        axes.vlines(line.x, line.low, line.high, color=colour, alpha=0.3, linewidth=4)
+    else:
+        axes.fill_between(line.x, line.low, line.high, color=colour, alpha=0.16, linewidth=0)
+
+
 def _draw_line(axes: Axes, line: Line) -> None:
     colour = STAND_INS[f"c{line.colour}"]
-    if line.low is not None and line.high is not None:
-        axes.fill_between(line.x, line.low, line.high, color=colour, alpha=0.16, linewidth=0)
+    draw_band(axes, line, colour)
     if line.is_thin and len(line.x) > 1:  # a single value shows as a point only
         axes.plot(line.x, line.y, color=colour, linewidth=0.8, alpha=0.65)
     else:
@@ -159,4 +169,23 @@ def matrix(shares: Float[np.ndarray, "workers workers"], label: str) -> str:
     for k in (0, n - 1):
         place = (k + 0.5) * cell
         parts.append(f'<text x="{place:.2f}" y="-2">{k}</text><text x="-5" y="{place + 3:.2f}">{k}</text>')
+    return "".join([*parts, "</svg>"])
+
+
+def stacked_bars(counts: Sequence[Sequence[int]], classes: Sequence[str]) -> str:
+    """A bar for each worker, with a part for each class. Of very many classes, neighbours share a part."""
+    starts = range(0, len(classes), math.ceil(len(classes) / MOST_PARTS))
+    sizes = np.add.reduceat(np.asarray(counts), starts, axis=1)
+    tops = sizes.cumsum(axis=1)
+    width, unit = 240 / len(sizes), 100 / max(tops.max(), 1)
+    parts = ['<svg class="bars" viewBox="0 -10 240 120" role="img" aria-label="classes of each worker">']
+    parts.append(f'<text y="-3">up to {tops.max():,} examples</text>')
+    for i, k in np.argwhere(sizes).tolist():
+        names = classes[starts[k] : starts[k] + starts.step]
+        name = html.escape(names[0] if len(names) == 1 else f"{names[0]} to {names[-1]}")
+        place = f'x="{i * width:.2f}" y="{100 - tops[i, k] * unit:.2f}" width="{0.9 * width:.2f}"'
+        colour = f"hsl({360 * k // len(starts)} 60% {45 + 20 * (k % 2)}%)"
+        told = f"<title>worker {i} has {sizes[i, k]} of class {name}</title>"
+        parts.append(f'<rect {place} height="{sizes[i, k] * unit:.2f}" fill="{colour}">{told}</rect>')
+    parts.append(f'<text y="108">worker 0</text><text x="240" y="108" text-anchor="end">{len(sizes) - 1}</text>')
     return "".join([*parts, "</svg>"])

@@ -24,15 +24,20 @@ def is_config_file(source: str) -> bool:
 
 def read(path: pathlib.Path) -> dict[str, Any]:
     """The file's values by their dotted keys. Raises `ValueError` and `OSError`."""
+    values = by_dotted_keys(read_nested(path), str(path))
+    if path.suffix.lower() == ".toml":  # which has no null
+        return {key: None if value == "None" else value for key, value in values.items()}
+    return values
+
+
+def read_nested(path: pathlib.Path) -> dict[str, Any]:
+    """The file's values as it nests them. Raises `ValueError` and `OSError`."""
     content = _parsed(path, _text(path))
     if content is None:  # YAML with comments alone
         return {}
     if not isinstance(content, dict):
         raise ValueError(f"{path} must map keys to values, as in `batch_size: 64`, got {type(content).__name__}.")
-    values = by_dotted_keys(content, str(path))
-    if path.suffix.lower() == ".toml":  # which has no null
-        return {key: None if value == "None" else value for key, value in values.items()}
-    return values
+    return content
 
 
 def by_dotted_keys(content: Mapping[str, Any], origin: str) -> dict[str, Any]:

@@ -1,0 +1,37 @@
+"""The command `sweep`."""
+
+from crossover_jax.commands import training
+from crossover_jax.commands.declaration import Command, Flag, path, switch
+
+OF_TRAIN = (*training.OF_TASKS, training.LINK, training.ALGORITHM, training.OPTIMIZER, training.CONFIG)
+
+COMMAND = Command(
+    "sweep",
+    "train a grid of settings with several seeds, and compare them on one page",
+    """Train each combination of the grid's values with each seed, on all cores or GPUs of this machine. Each cell is an
+    ordinary run of `train`, whose flags hold for all. The same command resumes, also with more values or seeds. It
+    ends with a page of means, paired differences and curves.""",
+    (
+        Flag("file", "FILE", "the sweep as YAML, TOML or JSON, which may also name its arms", path, nargs="?"),
+        Flag("--grid", "KEY=A,B", "the values of a config key; repeat it for more keys", is_repeated=True),
+        Flag("--seeds", "N", "how many seeds each combination gets (default: 3)", int),
+        Flag("--tune", "RATE,RATE", "first choose each one's learning rate from these, on validation data"),
+        training.CONFIG_KEY._replace(help="set one key for all cells, as in --config.num_workers=4"),
+        Flag("--workdir", "DIR", "folder for the cells and the page (default: one in runs/)", path),
+        Flag("--jobs", "N", "cells at a time (default: one for each GPU, or else each core)", int),
+        switch("--commands", "train nothing, and print the command of each missing cell, as for a Slurm array"),
+        Flag("--tuning_seeds", "N", "seeds for each rate of --tune (default: 1)", int, is_rare=True),
+        Flag(
+            "--validation",
+            "KEY=VALUE",
+            "a key that gives the runs of --tune their validation data; repeat it for more keys",
+            is_repeated=True,
+            is_rare=True,
+        ),
+        *(flag._replace(is_rare=True) for flag in OF_TRAIN),
+    ),
+    (
+        "--grid algorithm=allreduce,sgp,crossover --grid num_workers=8,32",
+        "--task=my_task.py:make_task --grid optimizer=sgd,adamw --tune=0.001,0.01,0.1",
+    ),
+)

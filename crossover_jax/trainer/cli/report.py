@@ -1,0 +1,25 @@
+"""`crossover-jax report`, on runs or on a sweep."""
+
+import argparse
+import os
+import pathlib
+
+from crossover_jax.commands.outputs import writable
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.reporting import report_page
+from crossover_jax.trainer.sweep.page import write_report
+from crossover_jax.trainer.sweep.plan import PLAN, read_sweep
+
+
+def run(args: argparse.Namespace) -> str:
+    """Write the page and return its path, for a sweep below its table. Raises `ValueError` and `OSError`."""
+    sweeps = [pathlib.Path(name) for name in args.workdirs if os.path.isfile(os.path.join(name, PLAN))]
+    if not sweeps:
+        return report_page.run(args)
+    if len(args.workdirs) > 1:
+        raise ValueError(
+            f"`WORKDIR` must be one sweep, or runs, got the sweep {sweeps[0]} among others: name it alone."
+        )
+    processes.take_cpu()
+    out = writable("--out", args.out or str(sweeps[0] / "report.html"))
+    return f"{write_report(read_sweep(sweeps[0]), out)}\n{out}"

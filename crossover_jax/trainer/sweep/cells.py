@@ -1,0 +1,64 @@
+"""A cell of a sweep is an ordinary run. Its folder tells how far it is, whoever has trained it."""
+
+import json
+import pathlib
+import re
+import sys
+from typing import Any, NamedTuple
+
+from crossover_jax.commands.screens import PROGRAM
+from crossover_jax.trainer.files.workdir import DIVERGED, FINISHED, METRICS, STATUS, Row, read_rows
+from crossover_jax.trainer.quoting import for_shell
+
+SHOWN_CHARACTERS = 600  # of the error that has ended a cell
+
+
+class Cell(NamedTuple):
+    """One run of `crossover-jax train`."""
+
+    name: str
+    flags: tuple[str, ...]  # all but --workdir
+    workdir: pathlib.Path
+
+    @property
+    def log(self) -> pathlib.Path:
+        """What the run printed when a sweep last started it."""
+        return self.workdir.with_name(f"{self.workdir.name}.log")
+
+    def command(self, *more_flags: str) -> str:
+        """For a shell."""
+        return " ".join(map(for_shell, (PROGRAM, "train", *self.flags, *more_flags)))
+
+    def status(self) -> dict[str, Any]:
+        """The run's status.json; empty before its first step."""
+        try:
+            return json.loads((self.workdir / STATUS).read_text())
+        except (FileNotFoundError, ValueError):  # the latter after a power cut; the next start writes it again
+            return {}
+
+    def has_ended(self) -> bool:
+        """Whether it has a result. To diverge is one, since the same command would diverge again."""
+        return self.status().get("outcome") in (FINISHED, DIVERGED)
+
+    def is_finished(self) -> bool:
+        return self.status().get("outcome") == FINISHED
+
+    def rows(self) -> list[Row]:
+        return read_rows(self.workdir, sys.maxsize) if (self.workdir / METRICS).exists() else []
+
+    def printed_lines(self) -> list[str]:
+        return self.log.read_text(errors="replace").splitlines() if self.log.exists() else []
+
+    def error(self) -> str:
+        """Why its last start has failed; empty if it has not."""
+        errors = [line for line in self.printed_lines() if re.match(r"error: |[\w.]+(Error|Exception)\b", line)]
+        return errors[-1].removeprefix("error: ")[:SHOWN_CHARACTERS] if errors else ""
+
+
+def folder_name(name: str) -> str:
+    """A name that any file system and shell take.
+
+    >>> folder_name("my/rule.py:make alpha=0.1")
+    'my-rule.py-make-alpha-0.1'
+    """
+    return re.sub(r"[^\w.]+", "-", name, flags=re.ASCII).strip("-.")[:100]

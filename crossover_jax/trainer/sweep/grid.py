@@ -1,0 +1,175 @@
+"""What a user asks of a sweep, in a file and by flags. Every value is held as the text of a flag of `train`."""
+
+import argparse
+import dataclasses
+import math
+import pathlib
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from crossover_jax.trainer.configs.keys import DEFAULTS, SHORT
+from crossover_jax.trainer.configs.values import Word, spelled_out, typed
+from crossover_jax.trainer.settings import files
+from crossover_jax.trainer.settings.loading import Overrides
+
+Settings = dict[str, str]  # by dotted keys
+LEARNING_RATE = "schedule.learning_rate"
+
+
+@dataclasses.dataclass
+class Grid:
+    """Each of `arms` is combined with each combination of `axes`."""
+
+    base: str | None = None  # the value of --config
+    shared: Settings = dataclasses.field(default_factory=dict)
+    arms: dict[str, Settings] = dataclasses.field(default_factory=dict)
+    axes: dict[str, list[Settings]] = dataclasses.field(default_factory=dict)  # one key may imply another, as --data
+    num_seeds: int | None = None
+    rates: list[float] = dataclasses.field(default_factory=list)  # from which each arm's learning rate is chosen
+    num_tuning_seeds: int = 1
+    validation: Settings = dataclasses.field(default_factory=dict)  # of tuning runs only
+
+
+def read_grid(path: pathlib.Path) -> Grid:
+    """The grid of a YAML, TOML or JSON file. Raises `ValueError` and `OSError`."""
+    if not files.is_config_file(path.name):
+        raise ValueError(
+            f"FILE must end with one of {', '.join(files.ENDINGS)}, got {path}: a config is --config=FILE."
+        )
+    content = dict(files.read_nested(path))
+    grid = Grid()
+    if (base := content.pop("base", None)) is not None:
+        grid.base = str(base)
+    for name, keys in _mapping(content.pop("arms", {}), f"`arms` of {path}").items():
+        grid.arms[str(name)] = _settings_in(keys, f"the arm `{name}` of {path}")
+    origin = f"`grid` of {path}"
+    for key, values in files.by_dotted_keys(_mapping(content.pop("grid", {}), origin), origin).items():
+        _add_axis(grid, key, values)
+    if "seeds" in content:
+        grid.num_seeds = _count(f"`seeds` of {path}", content.pop("seeds"))
+    if "tuning_seeds" in content:
+        grid.num_tuning_seeds = _count(f"`tuning_seeds` of {path}", content.pop("tuning_seeds"))
+    if "tune" in content:
+        grid.rates = _rates(f"`tune` of {path}", content.pop("tune"))
+    grid.validation = _settings_in(content.pop("validation", {}), f"`validation` of {path}")
+    grid.shared = _settings_in(content, str(path))
+    return grid
+
+
+def add_flags(grid: Grid, args: argparse.Namespace, base: str | None, overrides: Overrides) -> None:
+    """The flags of `sweep`, and those of `train` as `base` and `overrides`. They replace what the file has."""
+    grid.base = base or grid.base
+    flag_settings = _settings(overrides)
+    grid.shared |= flag_settings
+    grid.axes = {key: values for key, values in grid.axes.items() if key not in flag_settings}
+    flag_axes = set()
+    for name, text in (_key_and_text("--grid", word) for word in args.grid or ()):
+        key = _add_axis(grid, name, Word(text))
+        if key in flag_axes or key in flag_settings:
+            raise ValueError(f"`{key}` must be set by one flag, got two: list all its values in one --grid.")
+        flag_axes.add(key)
+        grid.shared.pop(key, None)
+    pairs = (_key_and_text("--validation", word) for word in args.validation or ())
+    grid.validation |= _settings((key, Word(text)) for key, text in pairs)
+    if args.seeds is not None:
+        grid.num_seeds = _count("--seeds", args.seeds)
+    if args.tuning_seeds is not None:
+        grid.num_tuning_seeds = _count("--tuning_seeds", args.tuning_seeds)
+    if args.tune is not None:
+        grid.rates = _rates("--tune", Word(args.tune))
+
+
+def split_values(text: str) -> list[str]:
+    """Cut at the commas that are in no brackets or quotes.
+
+    >>> split_values("(64,), (128,128),'a,b',train[:10%]")
+    ['(64,)', '(128,128)', "'a,b'", 'train[:10%]']
+    """
+    values, depth = [""], 0
+    for token in re.findall(r"""'[^']*'|"[^"]*"|.""", text, re.DOTALL):
+        depth += (token in ("(", "[", "{")) - (token in (")", "]", "}"))
+        if token == "," and depth <= 0:
+            values.append("")
+        else:
+            values[-1] += token
+    return [value.strip() for value in values]
+
+
+def _add_axis(grid: Grid, name: str, values: Any) -> str:
+    name = _without_prefix(name)
+    key = SHORT.get(name, name)
+    choices = [_settings([(name, value)]) for value in _listed(f"the grid's `{key}`", values, key in DEFAULTS)]
+    texts = [choice[key] for choice in choices]
+    if len(set(texts)) < len(texts):
+        raise ValueError(f"the grid's `{key}` must list each value once, got {', '.join(texts)}.")
+    grid.axes[key] = choices
+    return key
+
+
+def _listed(origin: str, values: Any, unquotes: bool = False) -> Sequence[Any]:
+    if isinstance(values, Word):
+        words = split_values(values)
+        values = [Word(re.sub(r"""^(['"])(.*)\1$""", r"\2", word) if unquotes else word) for word in words]
+    if not isinstance(values, list) or not values or "" in values:
+        raise ValueError(f"{origin} must be a list without empty values, as A,B or in a file [A, B], got {values!r}.")
+    return values
+
+
+def _settings_in(content: Any, origin: str) -> Settings:
+    return _settings(files.by_dotted_keys(_mapping(content, origin), origin).items())
+
+
+def _settings(pairs: Iterable[tuple[str, Any]]) -> Settings:
+    spelled = (pair for name, value in pairs for pair in spelled_out(_without_prefix(name), value))
+    return {key: _flag_text(key, value) for key, value in spelled}
+
+
+def _flag_text(key: str, value: Any) -> str:
+    """The text from which `train` makes this value.
+
+    >>> _flag_text("steps", Word("1e3")), _flag_text("model.options.mode", "no"), _flag_text("model.options.x", [1])
+    ('1000', "'no'", '(1,)')
+    """
+    if key not in DEFAULTS and isinstance(value, Word):  # only the config knows its type
+        return str(value)
+    try:
+        value = typed(key, value)
+    except ValueError as error:
+        advice = (
+            " To try several values, name the key in the grid." if "," in str(value) or isinstance(value, list) else ""
+        )
+        raise ValueError(f"{error}{advice}") from None
+    return str(value) if key in DEFAULTS or typed(key, Word(value)) == value else repr(value)
+
+
+def _without_prefix(name: str) -> str:
+    return name.lstrip("-").removeprefix("config.")
+
+
+def _key_and_text(flag: str, word: str) -> tuple[str, str]:
+    key, _, text = word.partition("=")
+    if not key or not text:
+        raise ValueError(f"{flag} must be a key, = and what it takes, as in batch_size=64, got {word!r}.")
+    return key, text
+
+
+def _mapping(content: Any, origin: str) -> Mapping[str, Any]:
+    if content is not None and not isinstance(content, dict):
+        raise ValueError(f"{origin} must map names to values, as in `batch_size: 64`, got {type(content).__name__}.")
+    return content or {}
+
+
+def _count(origin: str, value: Any) -> int:
+    if not re.fullmatch(r"[1-9]\d{0,8}", str(value)):
+        raise ValueError(
+            f"{origin} must be a number of seeds, at least 1, got {value!r}: list seeds as the grid's `seed`."
+        )
+    return int(value)
+
+
+def _rates(origin: str, values: Any) -> list[float]:
+    rates = sorted({typed(LEARNING_RATE, value) or 0.0 for value in _listed(origin, values)})
+    if len(rates) < 2 or not all(0 < rate < math.inf for rate in rates):
+        raise ValueError(f"{origin} must list at least two positive learning rates, as 0.05,0.1 does, got {values}.")
+    return rates

@@ -1,0 +1,112 @@
+"""The cells of a sweep: first those that choose each arm's learning rate, then the final ones.
+
+WORKDIR/sweep.json           the plan, as the latest command has made it
+WORKDIR/ARM-DIGEST/seed0/    an ordinary run. The digest is of its settings, so no other run is ever taken for it.
+"""
+
+import json
+import math
+import pathlib
+import statistics
+from typing import NamedTuple
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.files.workdir import rewrite
+from crossover_jax.trainer.loop import goodness
+from crossover_jax.trainer.sweep.cells import Cell, folder_name
+from crossover_jax.trainer.sweep.grid import LEARNING_RATE
+
+PLAN = "sweep.json"
+FORMAT = 1
+
+
+class Arm(NamedTuple):
+    """One of the compared variants. Its final cells differ only in their seed."""
+
+    name: str
+    flags: list[str]  # of `train`
+    digest: str
+    baseline: str  # the arm that it is paired with, or itself
+    is_tuned: bool
+    validation_flags: list[str]  # empty if tuning has no other data than the final cells' held-out ones
+    is_simulated: bool  # else a cell takes all devices
+
+    @property
+    def folder(self) -> str:
+        return folder_name(self.name) + "-" + folder_name(self.digest)
+
+
+class Plan(NamedTuple):
+    """All that is needed to find the cells, so a report runs none of the user's code."""
+
+    arms: list[Arm]
+    seeds: list[int]
+    rates: list[float]  # ascending
+    tuning_seeds: list[int]
+
+
+class Sweep(NamedTuple):
+    """A plan in its folder."""
+
+    plan: Plan
+    workdir: pathlib.Path
+
+    def write(self) -> None:
+        self.workdir.mkdir(parents=True, exist_ok=True)
+        content = {"format": FORMAT, **self.plan._asdict(), "arms": [arm._asdict() for arm in self.plan.arms]}
+        rewrite(self.workdir / PLAN, json.dumps(content, indent=1))
+
+    def missing_cells(self) -> list[Cell]:
+        """Those that can be trained now. All arms get a seed before any gets the next, so early results are paired."""
+        tuning = [cell for arm in self.plan.arms for cells in self.tuning_cells(arm).values() for cell in cells]
+        final = [self.final_cells(arm) for arm in self.plan.arms]
+        by_seed = [cells[seed] for seed in self.plan.seeds for cells in final if cells]
+        return [cell for cell in tuning + by_seed if not cell.has_ended()]
+
+    def tuning_cells(self, arm: Arm) -> dict[float, list[Cell]]:
+        """By learning rate."""
+        rates = self.plan.rates if arm.is_tuned else []
+        return {
+            rate: [self._cell(arm, seed, rate, is_tuning=True) for seed in self.plan.tuning_seeds] for rate in rates
+        }
+
+    def final_cells(self, arm: Arm) -> dict[int, Cell]:
+        """By seed. Empty until the arm has a learning rate."""
+        rate = self.chosen_rate(arm)
+        if arm.is_tuned and rate is None:
+            return {}
+        return {seed: self._cell(arm, seed, rate) for seed in self.plan.seeds}
+
+    def chosen_rate(self, arm: Arm) -> float | None:
+        """The best one at which no seed has diverged. None if there is none, or while a tuning cell has no result."""
+        by_rate = self.tuning_cells(arm)
+        if not all(cell.has_ended() for cells in by_rate.values() for cell in cells):
+            return None
+        scores = {rate: statistics.fmean(map(_score, cells)) for rate, cells in by_rate.items()}
+        return max((rate for rate in scores if math.isfinite(scores[rate])), key=scores.__getitem__, default=None)
+
+    def _cell(self, arm: Arm, seed: int, rate: float | None, *, is_tuning: bool = False) -> Cell:
+        name, folder, flags = f"seed {seed}", f"seed{seed}", [f"--config.seed={seed}"]
+        if rate is not None:
+            name, folder = f"rate {rate:g}, {name}", f"rate{rate}-{folder}"
+            flags.insert(0, f"--config.{LEARNING_RATE}={rate}")
+        if is_tuning:
+            name, folder = f"tuning, {name}", f"tuning-{processes.digest(repr(arm.validation_flags).encode())}-{folder}"
+            flags = [*arm.validation_flags, *flags]
+        return Cell(f"{arm.name}, {name}", (*arm.flags, *flags), self.workdir / arm.folder / folder_name(folder))
+
+
+def read_sweep(workdir: pathlib.Path) -> Sweep:
+    """Raises `ValueError` and `OSError`."""
+    try:
+        content = json.loads((workdir / PLAN).read_text())
+        if content["format"] == FORMAT:
+            arms = [Arm(**arm) for arm in content["arms"]]
+            return Sweep(Plan(arms, content["seeds"], content["rates"], content["tuning_seeds"]), workdir)
+    except (ValueError, KeyError, TypeError):
+        pass
+    raise ValueError(f"{workdir / PLAN} is damaged, or of a later version: the sweep's own command writes it again.")
+
+
+def _score(cell: Cell) -> float:
+    return goodness(cell.rows()[-1], cell.status()["best"]) if cell.is_finished() else -math.inf

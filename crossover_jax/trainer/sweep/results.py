@@ -1,0 +1,175 @@
+"""The numbers of a sweep: each arm's means over its seeds, and its paired differences to its baseline."""
+
+import collections
+import csv
+import io
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from crossover_jax.trainer.files.workdir import FINISHED, Row
+from crossover_jax.trainer.reporting import report
+from crossover_jax.trainer.reporting.intervals import Interval, interval, paired
+from crossover_jax.trainer.reporting.report_page import megabytes
+from crossover_jax.trainer.sweep.cells import Cell
+from crossover_jax.trainer.sweep.plan import Arm, Sweep
+
+MEGABYTES = "megabytes_sent"  # by a worker, in all
+OF_TRAFFIC = ("wire_bytes_per_step", "busiest_wire_bytes_per_step")
+
+
+class Result(NamedTuple):
+    """What an arm has so far."""
+
+    arm: Arm
+    rate: float | None  # that tuning has chosen
+    cells: dict[int, Cell]  # the final ones, by seed
+    states: dict[int, str]  # of all its seeds
+    curves: dict[int, list[Row]]  # of the finished seeds: the `figures` of each evaluation
+
+    def final(self, metric: str) -> dict[int, float]:
+        """By seed."""
+        return {seed: curve[-1][metric] for seed, curve in self.curves.items() if metric in curve[-1]}
+
+
+def results_of(sweep: Sweep) -> dict[str, Result]:
+    """By the arms' names."""
+    results = {}
+    for arm in sweep.plan.arms:
+        cells = sweep.final_cells(arm)
+        states = {seed: state_of(cells[seed]) if cells else "missing" for seed in sweep.plan.seeds}
+        curves = {seed: figures(cells[seed]) for seed, state in states.items() if state == FINISHED}
+        results[arm.name] = Result(arm, sweep.chosen_rate(arm), cells, states, curves)
+    return results
+
+
+def state_of(cell: Cell) -> str:
+    """One of finished, diverged, failed and missing."""
+    return cell.status().get("outcome") or ("failed" if cell.error() else "missing")
+
+
+def figures(cell: Cell) -> list[Row]:
+    """The step and the metrics of each evaluation of a finished cell. Plain names are the averaged model's."""
+    rows = cell.rows()
+    scores = ("bits_per_byte", cell.status()["best"].removeprefix("-"))  # `Task.scores` have no prefix in a row
+    evaluations = []
+    for row, sent in zip(rows, megabytes(rows), strict=True):
+        if names := report.evaluated(row):
+            values = {name: row[name] for name in ("step", *scores) if name in row}
+            values |= {name: row[f"eval/mean/{name}"] for name in names}
+            values |= {f"workers_{name}": row.get(f"eval/workers/{name}") for name in names}
+            values |= {"consensus_distance": row.get("consensus_distance"), MEGABYTES: sent}
+            values |= {name: row.get(name) for name in OF_TRAFFIC}
+            evaluations.append({name: value for name, value in values.items() if value is not None})
+    return evaluations
+
+
+def metrics_of(results: Mapping[str, Result]) -> list[str]:
+    """All that some finished cell has. The first is the one by which the task chooses its best model."""
+    finished = [(result.cells[seed], curve) for result in results.values() for seed, curve in result.curves.items()]
+    names = dict.fromkeys(name for _, curve in finished for name in curve[-1] if name != "step")
+    best = finished[0][0].status()["best"].removeprefix("-") if finished else None
+    return sorted(names, key=lambda name: name != best)
+
+
+def mean(result: Result, metric: str) -> Interval | None:
+    values = list(result.final(metric).values())
+    return interval(values) if values else None
+
+
+def difference(results: Mapping[str, Result], result: Result, metric: str) -> Interval | None:
+    """To the arm's baseline, over the seeds that both have finished."""
+    baseline = results[result.arm.baseline]
+    scores, baseline_scores = result.final(metric), baseline.final(metric)
+    return paired(scores, baseline_scores) if baseline is not result and scores.keys() & baseline_scores else None
+
+
+def table(results: Mapping[str, Result], metric: str) -> list[list[str]]:
+    """A head, and a row of text for each arm."""
+    rows = [["arm", "learning rate", "seeds", label(metric), "paired difference", "to", "MB sent by a worker"]]
+    for name, result in results.items():
+        counts = collections.Counter(result.states.values())
+        seeds = ", ".join([str(counts.pop(FINISHED, 0)), *(f"{count} {state}" for state, count in counts.items())])
+        gap, sent = difference(results, result, metric), mean(result, MEGABYTES)
+        rate = "" if result.rate is None else f"{result.rate:g}"
+        scores = [shown(mean(result, metric), metric), shown(gap, metric, sign="+"), result.arm.baseline if gap else ""]
+        rows.append([name, rate, seeds, *scores, f"{sent.mean:.4g}" if sent else ""])
+    filled = [index for index in range(len(rows[0])) if any(row[index] for row in rows[1:])]
+    return [[row[index] for index in filled] for row in rows]
+
+
+def scale(metric: str) -> float:
+    return 100.0 if metric in ("accuracy", "workers_accuracy") else 1.0
+
+
+def label(metric: str) -> str:
+    return metric.replace("workers_", "workers' ").replace("_", " ") + (", %" if scale(metric) == 100 else "")
+
+
+def shown(value: Interval | None, metric: str, sign: str = "") -> str:
+    """A single seed has no interval.
+
+    >>> shown(Interval(0.9123, 0.004), "accuracy"), shown(Interval(0.25, math.inf), "loss", sign="+")
+    ('91.23 ± 0.40', '+0.2500')
+    """
+    if value is None:
+        return ""
+    factor = scale(metric)
+    spec = ".2f" if factor == 100 else ".2e" if 0 < abs(value.mean) < 0.001 else ".4f"
+    half = f" ± {factor * value.half:{spec}}" if math.isfinite(value.half) else ""
+    return f"{factor * value.mean:{sign}{spec}}{half}"
+
+
+def notes(sweep: Sweep, results: Mapping[str, Result]) -> list[str]:
+    """What a reader must know before trusting the table."""
+    rates = sweep.plan.rates
+    causes: dict[str, list[str]] = collections.defaultdict(list)
+    for name, result in results.items():
+        tuning = [cell for cells in sweep.tuning_cells(result.arm).values() for cell in cells]
+        if tuning and not result.arm.validation_flags:
+            causes["Tuned on the final cells' own held-out data, since --validation names no other"].append(name)
+        if result.rate is not None and result.rate in (rates[0], rates[-1]):
+            end = "lowest" if result.rate == rates[0] else "highest"
+            causes[f"Best at the {end} learning rate, so add one beyond it to --tune"].append(name)
+        if tuning and result.rate is None and all(cell.has_ended() for cell in tuning):
+            causes["Diverged at every learning rate, so add lower ones to --tune"].append(name)
+        if result.curves and "diverged" in result.states.values():
+            causes["The mean leaves out seeds that have diverged, and so flatters the arm"].append(name)
+    return [f"{cause}: {'; '.join(names)}." for cause, names in causes.items()]
+
+
+def arms_csv(results: Mapping[str, Result]) -> str:
+    """A row for each arm. A column that ends with `_ci95` has half the width of the 95 % interval."""
+    rows = []
+    metrics = metrics_of(results)
+    for name, result in results.items():
+        states = list(result.states.values())
+        row: dict[str, Any] = {"arm": name, "baseline": result.arm.baseline, "tuned_learning_rate": result.rate}
+        row |= {state: states.count(state) for state in (FINISHED, "diverged", "failed", "missing")}
+        for metric in metrics:
+            columns = {metric: mean(result, metric), f"{metric}_difference": difference(results, result, metric)}
+            for column, value in columns.items():
+                row[column] = value.mean if value else None
+                row[f"{column}_ci95"] = value.half if value and math.isfinite(value.half) else None
+        rows.append(row)
+    return _csv(rows)
+
+
+def cells_csv(results: Mapping[str, Result]) -> str:
+    """A row for each evaluation of each finished final cell."""
+    return _csv(
+        [
+            {"arm": name, "seed": seed, **row}
+            for name, result in results.items()
+            for seed, curve in result.curves.items()
+            for row in curve
+        ]
+    )
+
+
+def _csv(rows: Sequence[Row]) -> str:
+    text = io.StringIO()
+    writer = csv.DictWriter(text, list(dict.fromkeys(name for row in rows for name in row)), lineterminator="\n")
+    writer.writeheader()
+    writer.writerows(rows)
+    return text.getvalue()

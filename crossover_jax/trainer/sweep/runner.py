@@ -1,0 +1,206 @@
+"""Trains cells side by side, each by `crossover-jax train` in a process of its own."""
+
+import contextlib
+import fcntl
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from typing import IO, NamedTuple
+
+from tqdm import tqdm
+
+from crossover_jax.trainer import checkpoints
+from crossover_jax.trainer.data.host import available_cores, memory_limit
+from crossover_jax.trainer.files.storage import LOCK
+from crossover_jax.trainer.files.workdir import DIVERGED, METRICS
+from crossover_jax.trainer.quoting import for_terminal
+from crossover_jax.trainer.sweep.cells import Cell
+
+TRAIN = (sys.executable, "-P", "-m", "crossover_jax", "train")
+POLL_SECONDS = 0.2
+CELL_BYTES = 2**31  # of memory that a cell on a CPU is assumed to need
+HUGE_PAGES = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}  # glibc maps the workers' buffers anew at every step
+FIND_DEVICES = """
+import jax
+from crossover_jax.trainer import processes
+processes.choose_platform()
+print(jax.default_backend(), jax.local_device_count())
+"""
+Slot = Mapping[str, str]  # the environment variables that give a cell its part of this machine
+
+
+class Ending(NamedTuple):
+    """A cell whose process has ended."""
+
+    cell: Cell
+    seconds: float
+    failure: str  # empty if the cell has a result
+
+
+def slots_of_machine(num_jobs: int | None = None) -> Sequence[Slot]:
+    """One for each GPU or core, or `num_jobs`; never more than there are GPUs. A host's TPUs serve one process.
+
+    No cell is bound to its core: XLA splits sums by the cores that it sees, so the cell would round unlike `train`.
+    """
+    backend, num_devices = _find_devices()
+    if backend == "gpu":
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+        gpus = visible.split(",") if visible else map(str, range(num_devices))
+        return [{"CUDA_VISIBLE_DEVICES": gpu} for gpu in gpus][:num_devices][:num_jobs]
+    if backend != "cpu":
+        return [{}]
+    return [{}] * (num_jobs or max(1, min(available_cores(), int(memory_limit() // CELL_BYTES))))
+
+
+def train_cells(missing_cells: Callable[[], Sequence[Cell]], slots: Sequence[Slot]) -> Generator[Ending, None, None]:
+    """Start each missing cell once, and yield it when it ends. If this is closed early, running cells save and end.
+
+    `missing_cells` is asked again after each ending, so later cells may depend on earlier results.
+    """
+    jobs: dict[int, _Job] = {}
+    started: set[Cell] = set()
+    said_warnings: set[str] = set()
+    num_ended = 0
+    bar_format = "{percentage:3.0f}%|{bar}| {desc} [{elapsed}<{remaining}]"
+    with _signals_as_interrupt(), tqdm(bar_format=bar_format, smoothing=0, leave=False, disable=None) as bar:
+        try:
+            while (waiting := [cell for cell in missing_cells() if cell not in started]) or jobs:
+                bar.total = len(started) + len(waiting)
+                bar.desc = f"{num_ended} of {bar.total} cells"
+                for index, cell in zip([i for i in range(len(slots)) if i not in jobs], waiting, strict=False):
+                    jobs[index] = _Job(cell, slots[index])
+                    started.add(cell)
+                while (index := next((i for i, job in jobs.items() if job.poll()), None)) is None:
+                    bar.n = num_ended + sum(job.fraction() for job in jobs.values())
+                    bar.refresh()
+                    time.sleep(POLL_SECONDS)
+                ending = jobs.pop(index).close()
+                num_ended += 1
+                lines = [f"{num_ended}/{bar.total} {_line(ending)}", *_new_warnings(ending.cell, said_warnings)]
+                bar.write(for_terminal("\n    ".join(lines)))
+                sys.stdout.flush()
+                yield ending
+        finally:
+            for job in jobs.values():
+                job.terminate()
+            for job in jobs.values():
+                job.close()
+
+
+class _Job:
+    """A cell in progress. Its process inherits a lock on its log, and so keeps it even if the sweep is killed."""
+
+    def __init__(self, cell: Cell, slot: Slot):
+        self._cell = cell
+        self._slot = slot
+        self._began = time.perf_counter()
+        self._process: subprocess.Popen | None = None
+        self._has_waited = False
+        cell.workdir.mkdir(parents=True, exist_ok=True)
+        self._log = open(cell.log, "a")  # noqa: SIM115  # until `close`
+
+    def poll(self) -> bool:
+        """Whether it has ended. Starts it once no other process trains it."""
+        if self._process is not None:
+            return self._process.poll() is not None
+        with open(self._cell.workdir / LOCK, "a") as run_lock:
+            is_free = _try_lock(self._log) and _try_lock(run_lock)
+        if not is_free:
+            if not self._has_waited:
+                tqdm.write(for_terminal(f"waiting for {self._cell.name}, which another process trains"))
+            self._has_waited = True
+            return False
+        if self._cell.has_ended():
+            return True
+        self._start()
+        return False
+
+    def fraction(self) -> float:
+        status = self._cell.status()
+        return status.get("step", 0) / (status.get("num_steps") or 1)
+
+    def terminate(self) -> None:
+        if self._process is not None:
+            self._process.terminate()
+
+    def close(self) -> Ending:
+        code = 0 if self._process is None else self._process.wait()
+        self._log.close()
+        failure = "" if self._cell.has_ended() else self._cell.error() or f"its exit code was {code}."
+        return Ending(self._cell, time.perf_counter() - self._began, failure)
+
+    def _start(self) -> None:
+        workdir = self._cell.workdir
+        if not checkpoints.steps(workdir):  # it begins again, and `train` would not write over its rows
+            (workdir / METRICS).unlink(missing_ok=True)
+        self._log.truncate(0)
+        self._process = subprocess.Popen(
+            [*TRAIN, *self._cell.flags, f"--workdir={workdir}", "--distributed=no"],
+            env={**_environment(), **self._slot},
+            stdin=subprocess.DEVNULL,
+            stdout=self._log,
+            stderr=self._log,
+            start_new_session=True,  # so that Ctrl-C reaches it once, from us, and it saves its state
+        )
+
+
+def _environment() -> dict[str, str]:
+    """In which a child imports what this process does."""
+    return {**HUGE_PAGES, **os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
+
+
+def _find_devices() -> tuple[str, int]:
+    """In another process, since this one must hold no accelerator."""
+    if os.environ.get("JAX_PLATFORMS") == "cpu":
+        return "cpu", 1
+    environment = _environment() | {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}
+    done = subprocess.run([sys.executable, "-P", "-c", FIND_DEVICES], env=environment, capture_output=True, text=True)
+    if done.returncode:
+        cause = " ".join(done.stderr.splitlines()[-1:])
+        raise ValueError(f"JAX must find this machine's devices, got: {cause} JAX_PLATFORMS=cpu trains on the CPU.")
+    backend, count = done.stdout.split()[-2:]
+    return backend, int(count)
+
+
+def _try_lock(file: IO[str]) -> bool:
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:  # any other comes from a file system without locks, of which `train` warns
+        return not isinstance(error, BlockingIOError)
+    return True
+
+
+@contextlib.contextmanager
+def _signals_as_interrupt() -> Iterator[None]:
+    """Cells have sessions of their own, so they must hear of these from us. One that is ignored, as by nohup, stays."""
+    signals = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) == signal.SIG_DFL]
+    for number in signals:
+        signal.signal(number, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        for number in signals:
+            signal.signal(number, signal.SIG_DFL)
+
+
+def _line(ending: Ending) -> str:
+    cell = ending.cell
+    if ending.failure:
+        return f"{cell.name} FAILED: {ending.failure} ({cell.log})"
+    if cell.status()["outcome"] == DIVERGED:
+        return f"{cell.name} diverged, {ending.seconds:.0f} s"
+    last = cell.rows()[-1]
+    scores = [f"{name} {last[key]:.4f}" for name in ("accuracy", "loss") if (key := f"eval/mean/{name}") in last]
+    return f"{cell.name}: {', '.join(scores)}, {ending.seconds:.0f} s"
+
+
+def _new_warnings(cell: Cell, said: set[str]) -> Iterator[str]:
+    """The cell's warnings, but for those that another cell has given with other numbers."""
+    for line in cell.printed_lines():
+        if line.startswith("WARNING") and (pattern := re.sub(r"\d+", "", line)) not in said:
+            said.add(pattern)
+            yield line

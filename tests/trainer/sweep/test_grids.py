@@ -1,0 +1,157 @@
+"""From flags and files to the commands of a sweep's cells. Nothing is trained."""
+
+import shlex
+
+import pytest
+
+from crossover_jax.__main__ import main
+from crossover_jax.trainer.cli.parsing import split_flags
+from crossover_jax.trainer.settings import loading
+from crossover_jax.trainer.sweep.plan import read_sweep
+
+FILES = {
+    "a.yaml": """
+steps: 4
+model: mlp
+arms:
+  paper 1.0: {algorithm: sgp, sgp: {peers: 2}}
+  plain:
+grid:
+  model.options.hidden: [[8], [8, 8]]
+  schedule: {learning_rate: [1e-2]}
+seeds: 1
+""",
+    "a.toml": """
+steps = 4
+model = "mlp"
+seeds = 1
+[arms]
+"paper 1.0" = {algorithm = "sgp", sgp.peers = 2}
+plain = {}
+[grid]
+model.options.hidden = [[8], [8, 8]]
+schedule.learning_rate = [0.01]
+""",
+    "a.json": """{"config.steps": 4, "model": "mlp", "seeds": 1,
+"arms": {"paper 1.0": {"algorithm": "sgp", "sgp.peers": 2}, "plain": {}},
+"grid": {"model.options.hidden": [[8], [8, 8]], "schedule.learning_rate": [0.01]}}""",
+}
+
+
+@pytest.fixture
+def configs(tmp_path, monkeypatch, capsys):
+    """The configs that `train` makes of the commands that a sweep prints."""
+    monkeypatch.chdir(tmp_path)
+
+    def of(line):
+        assert main(["sweep", "--commands", "--workdir=sweep", *shlex.split(line)]) == 0
+        commands = [shlex.split(command)[2:] for command in capsys.readouterr().out.splitlines()]
+        return [loading.load(*split_flags(words)[:2]).config for words in commands]
+
+    return of
+
+
+def test_each_combination_gets_each_seed_and_one_device(configs, tmp_path):
+    cells = configs("--grid algorithm=allreduce,sgp --grid num_workers=2,4 --seeds=2 --config.seed=5 --config.steps=9")
+    assert [(c.seed, c.algorithm, c.num_workers) for c in cells] == [
+        (seed, algorithm, n) for seed in (5, 6) for algorithm in ("allreduce", "sgp") for n in (2, 4)
+    ]
+    assert {(c.steps, c.simulate) for c in cells} == {(9, "yes")}
+    baselines = {arm.name: arm.baseline for arm in read_sweep(tmp_path / "sweep").plan.arms}
+    assert baselines["sgp num_workers=4"] == "allreduce num_workers=4"
+
+
+@pytest.mark.parametrize("flag", ["--config.simulate=auto", "--config.inner.fsdp=2"])
+def test_a_cell_that_asks_for_a_mesh_is_not_simulated(flag, configs):
+    assert [c.simulate for c in configs(f"--seeds=1 {flag}")] == ["auto"]
+
+
+def test_the_option_of_a_choice_goes_only_to_the_arms_that_make_it(configs):
+    cells = configs("--grid algorithm=allreduce,sgp,outer --grid sgp.peers=1,2 --config.outer.every=5 --grid seed=7")
+    assert [(c.algorithm, c.sgp.peers, c.outer.every, c.seed) for c in cells] == [
+        ("allreduce", 1, 16, 7),
+        ("sgp", 1, 16, 7),
+        ("sgp", 2, 16, 7),
+        ("outer", 1, 5, 7),
+    ]
+
+
+def test_values_keep_their_commas_and_types(configs):
+    cells = configs("--seeds=1 --model=mlp --grid 'model.options.hidden=(8,), (8,8)' --grid clip_norm=None,1e0")
+    assert [(c.model.options.hidden, c.clip_norm) for c in cells] == [(h, x) for h in ((8,), (8, 8)) for x in (None, 1)]
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_a_file_names_arms_and_flags_replace_its_values(name, configs, tmp_path):
+    (tmp_path / name).write_text(FILES[name])
+    cells = configs(name)
+    assert [(c.algorithm, c.sgp.peers, c.model.options.hidden) for c in cells] == [
+        (*arm, hidden) for arm in (("sgp", 2), ("crossover", 1)) for hidden in ((8,), (8, 8))
+    ]
+    assert {(c.steps, c.model.name, c.schedule.learning_rate) for c in cells} == {(4, "mlp", 0.01)}
+    cells = configs(f"{name} --grid steps=1,2 '--config.model.options.hidden=(3,)'")
+    assert [(c.steps, c.model.options.hidden) for c in cells] == [(1, (3,)), (2, (3,))] * 2
+
+
+@pytest.mark.parametrize(
+    ("flags", "splits"),
+    [
+        ("", ("train[:90%]", "train[90%:100%]")),
+        ("--config=lm --config.dataset.eval_split=test[:5%]", ("train", "validation[:5%]")),
+        ("--validation dataset.eval_split=train[-9:]", ("train", "train[-9:]")),
+    ],
+)
+def test_tuning_has_seeds_and_data_of_its_own(flags, splits, configs):
+    cells = configs(f"--tune=0.2,0.1 {flags}")
+    assert [(c.schedule.learning_rate, c.seed) for c in cells] == [(0.1, 1000), (0.2, 1000)]
+    assert {(c.dataset.train_split, c.dataset.eval_split) for c in cells} == {splits}
+
+
+def test_cells_of_edited_code_or_configs_are_not_taken_for_the_new_ones(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    commands = []
+    for code, config in [("a = 1", "steps: 1"), ("a = 2", "steps: 1"), ("a = 2", "steps: 2"), ("a = 1", "steps: 1")]:
+        (tmp_path / "task.py").write_text(code)
+        (tmp_path / "config.yaml").write_text(config)
+        main(["sweep", "--task=task.py:make", "--config=config.yaml", "--seeds=1", "--commands", "--workdir=sweep"])
+        commands.append(capsys.readouterr().out)
+    assert len(set(commands)) == 3
+    assert commands[0] == commands[3]
+
+
+@pytest.mark.parametrize(
+    ("line", "content", "said"),
+    [
+        ("", "", "needs a FILE, --grid"),
+        ("--grid algorithm", "", "--grid must be a key, ="),
+        ("--grid algoritm=sgp", "", "unknown key in --config: algoritm"),
+        ("--grid algorithm=sgp,crosover", "", "'crosover'"),
+        ("--grid steps=1,,2", "", "without empty values"),
+        ("--grid steps=10,1e1", "", "each value once"),
+        ("--grid steps=1 --grid steps=2", "", "set by one flag"),
+        ("--seeds=2 --config.steps=1,2", "", "name the key in the grid"),
+        ("--grid algorithm=allreduce,sgp --config.outer.every=2", "", "`config.outer.every` must be read by some arm"),
+        ("--grid seed=1,2 --seeds=2", "", "got both"),
+        ("--grid seed=1,-2", "", "`config.seed` must be at least 0"),
+        ("--seeds=0", "", "at least 1"),
+        ("--seeds=1 --jobs=0", "", "`--jobs` must be at least 1"),
+        ("--seeds=10001", "", "at most 1,000 arms and 10,000 cells, got 1 and 10,001"),
+        ("--tune=0.1", "", "at least two positive"),
+        ("--tune=1,2 --config.schedule.learning_rate=1", "", "left out where `tune` chooses"),
+        ("--seeds=1 --workdir=gs://bucket/sweep", "", "a path of this machine"),
+        ("a.py", "", "must end with one of"),
+        ("b.yaml", "", "No such file"),
+        ("a.yaml", "grid: [1]", "`grid` of a.yaml must map names to values"),
+        ("a.yaml", "grid: {steps: []}", "must be a list"),
+        ("a.yaml", "seeds: [0, 1]", "list seeds as the grid's `seed`"),
+        ("a.yaml", "steps: [1, 2]", "name the key in the grid"),
+        ("a.yaml", "arms: {a: {steps: 1}}\ngrid: {steps: [2]}", "the arm `a` must not set `steps`"),
+        ("a.yaml", "grid:\n" + "".join(f"  k{i}: [0, 1]\n" for i in range(40)), "got 1,099,511,627,776 and"),
+    ],
+)
+def test_a_mistake_is_named_before_anything_is_written(line, content, said, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "a.yaml").write_text(content)
+    assert main(["sweep", "--commands", *line.split()]) == 2
+    assert said in capsys.readouterr().err
+    assert [path.name for path in tmp_path.iterdir()] == ["a.yaml"]
