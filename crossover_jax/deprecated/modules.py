@@ -126,7 +126,6 @@ NAMES = {
         "Arm FIRST_TUNING_SEED HELD_OUT TUNING WIDER grid_of",
         chosen="select_arms",
         config_of="run_config",
-        grouped="groups_of",
         missing="missing_runs",
         tuned="tuning_scores",
     ),

@@ -5,13 +5,13 @@ Only runs without a row in --results are trained, so the same command resumes.
 
 import argparse
 import os
-import signal
 import sys
 from collections.abc import Sequence
 
 import filelock
 
 from crossover_jax.trainer.files.paths import local_path
+from crossover_jax.trainer.sweep.runner import slots_of_machine
 from experiments.paper import arms, page, tables, training
 from experiments.studies.study import RESULTS, missing_runs
 
@@ -54,7 +54,7 @@ def _train_and_draw(args: argparse.Namespace) -> None:
     study = arms.make_study(problem)
     out.mkdir(parents=True, exist_ok=True)
     if not args.draw and missing_runs(study, training.stored_rows(problem, study, results)):
-        slots = training.slots_of_machine()[: args.jobs]
+        slots = slots_of_machine(args.jobs)
         data_dir = args.data_dir if "://" in args.data_dir else os.path.abspath(os.path.expanduser(args.data_dir))
         with filelock.FileLock(out / ".lock", timeout=0):
             print(f"training {len(study.arms)} arms in {out}, {len(slots)} at a time; rows go to {results}", flush=True)
@@ -73,7 +73,4 @@ def _positive(text: str) -> int:
 
 
 if __name__ == "__main__":
-    for ending in (signal.SIGTERM, signal.SIGHUP):  # the runs must end too
-        if signal.getsignal(ending) != signal.SIG_IGN:  # as under nohup
-            signal.signal(ending, signal.default_int_handler)
     sys.exit(main(sys.argv[1:]))

@@ -10,16 +10,15 @@ Nothing is tuned if arms use learning rates from another study, or if there is o
 """
 
 import importlib.util
-import itertools
 import pathlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import ml_collections
 import numpy as np
 
 from crossover_jax.trainer.files import csv_rows
-from crossover_jax.trainer.settings.checks import flat_settings, upgraded
+from crossover_jax.trainer.settings.checks import upgraded
 
 Row = dict[str, Any]
 TUNING, FINAL = "tuning", "final"
@@ -57,7 +56,7 @@ class Study(NamedTuple):
     learning_rates: Sequence[float]  # ascending; with a single one, all arms use it
     tuning_seeds: int = 3
     seeds: int = 10  # for final runs
-    curve: int = 5  # rows per run; only the first run of each arm and rate keeps more than the last
+    curve: int = 5  # rows of the training loss; only the first run of each arm and rate keeps more than the last
     rates_of: str | None = None  # the study whose results give the learning rates of arms with the same names
 
 
@@ -130,18 +129,24 @@ def grid_of(study: Study, rows: Sequence[Row], problem: str) -> list[float]:
 
 
 def tuning_scores(rows: Sequence[Row], arm: str) -> dict[float, float]:
-    """An arm's score by learning rate, higher is better: accuracy, or for text minus the bits per byte.
+    """An arm's score by learning rate, higher is better: accuracy, or else minus the bits per byte or the loss.
 
-    Means over the tuning seeds. A run that diverged has accuracy zero, or for text infinitely many bits.
+    Means over the tuning seeds. A run that diverged has accuracy zero, or else an infinite loss.
     """
-    of_text = any(row.get("bits_per_byte") for row in rows)
+    column = score_column(rows)
     found: dict[float, dict[int, float]] = {}
     for row in rows:  # the last row of a run wins
         if (row["arm"], row["stage"]) == (arm, TUNING):
             found.setdefault(row["learning_rate"], {})[row["seed"]] = (
-                -(row.get("bits_per_byte") or np.inf) if of_text else row.get("accuracy") or 0.0
+                (row.get(column) or 0.0) if column == "accuracy" else -(row.get(column) or np.inf)
             )
     return {rate: float(np.mean(list(of_seeds.values()))) for rate, of_seeds in found.items()}
+
+
+def score_column(rows: Sequence[Row]) -> str:
+    """Bits per byte for text, else accuracy, and the loss for a task without one."""
+    columns = (column for column in ("bits_per_byte", "accuracy", "loss") if any(row.get(column) for row in rows))
+    return next(columns, "accuracy")
 
 
 def final_rate(study: Study, rows: Sequence[Row], arm: str) -> float:
@@ -172,27 +177,24 @@ def final_rows(rows: Sequence[Row]) -> dict[str, dict[int, Row]]:
     return found
 
 
-def groups_of(study: Study, runs: Sequence[Run]) -> Iterator[list[Run]]:
-    """Groups of runs that one compiled program can train."""
-
-    def program_of(run: Run) -> str:
-        return run.stage + str(sorted(flat_settings(run_config(study, run)).items(), key=str))
-
-    for _, group in itertools.groupby(sorted(runs, key=program_of), key=program_of):
-        yield list(group)
-
-
 def run_config(study: Study, run: Run) -> ml_collections.ConfigDict:
     """The config of a run, without its seed and learning rate. Raises `KeyError` for an unknown key."""
     config = study.config.copy_and_resolve_references()
     config.simulate, config.period = "yes", 1
     config.update_from_flattened_dict(dict(study.arms[run.arm].overrides))
     config = upgraded(config)
-    if run.stage == TUNING and config.dataset.name == "text":  # `eval_split` is a part of "test"
+    if run.stage != TUNING or not has_splits(config):
+        return config
+    if config.dataset.name == "text":  # `eval_split` is a part of "test"
         config.dataset.eval_split = config.dataset.eval_split.replace("test", "validation")
-    elif run.stage == TUNING:
+    else:
         config.dataset.train_split, config.dataset.eval_split = f"train[:-{HELD_OUT}]", f"train[-{HELD_OUT}:]"
     return config
+
+
+def has_splits(config: ml_collections.ConfigDict) -> bool:
+    """Whether tuning can have data of its own. A task and --data have one set of held-out data."""
+    return config.task is None and config.dataset.name != "files"
 
 
 def is_first(run: Run) -> bool:

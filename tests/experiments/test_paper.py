@@ -13,10 +13,12 @@ import pytest
 
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.settings.checks import check_settings
+from crossover_jax.trainer.sweep import runner
 from experiments.paper import arms, candidates, claims, gap, plots, tables, training
 from experiments.paper.__main__ import main
 from experiments.studies.study import FINAL, RESULTS, TUNING, Run, missing_runs, run_config
 from tests.trainer.helpers import read_rows
+from tests.trainer.sweep import stand_in_train
 
 TINY = arms.PROBLEMS["fashion_mnist"]._replace(
     model_options={"stem_stride": 2, "width": 2},
@@ -29,30 +31,14 @@ TINY = arms.PROBLEMS["fashion_mnist"]._replace(
     seeds=2,
     closes_gap=False,
 )
-STAND_IN = """
-import json, os, sys
-keys = dict(word.removeprefix("--").removeprefix("config.").split("=", 1) for word in sys.argv[1:])
-if os.environ.get("FAILING") == keys["algorithm"]:
-    sys.exit("error: the disk is full")
-rate = float(keys["schedule.learning_rate"])
-if rate > 2:
-    sys.exit("error: loss is nan: lower `config.schedule.learning_rate`, or look at the data.")
-cost = {"allreduce": 0, "crossover_paper": 1, "sgp": 3}[keys["algorithm"]] * int(keys["num_workers"])
-accuracy = (80 + rate - cost + int(keys["seed"]) % 10) / 100
-os.makedirs(keys["workdir"], exist_ok=True)
-with open(keys["workdir"] + "/metrics.jsonl", "w") as file:
-    print(json.dumps({"step": 1, "eval/mean/accuracy": accuracy, "eval/workers/accuracy": accuracy / 2}), file=file)
-"""
 
 
 @pytest.fixture
 def study(tmp_path, data_dir, monkeypatch):
     """Runs the command with the stand-in, and returns its exit code and all rows."""
-    (tmp_path / "train.py").write_text(STAND_IN)
     monkeypatch.setitem(arms.PROBLEMS, "fashion_mnist", TINY)
-    monkeypatch.setattr(training, "TRAIN", str(tmp_path / "train.py"))
-    monkeypatch.setattr(training, "POLL_SECONDS", 0.02)
-    monkeypatch.setattr(training, "slots_of_machine", lambda: [(), ()])
+    monkeypatch.setattr(runner, "TRAIN", stand_in_train.COMMAND)
+    monkeypatch.setattr(runner, "POLL_SECONDS", 0.02)
 
     def run(*flags):
         code = main([f"--out={tmp_path}", f"--results={tmp_path / 'rows.csv'}", f"--data_dir={data_dir}", *flags])
@@ -99,7 +85,7 @@ def test_a_study_resumes_after_a_failure_tunes_without_the_test_set_and_judges(s
     ]
     assert of_paper.lines[1].get_ydata()[-1] == 74.0555
 
-    monkeypatch.setattr(training, "slots_of_machine", pytest.fail)
+    monkeypatch.setattr(runner, "_find_devices", pytest.fail)
     assert study() == (0, rows)
     monkeypatch.setitem(arms.PROBLEMS, "fashion_mnist", TINY._replace(epochs=3.0))
     assert study() == (1, rows)
@@ -146,7 +132,7 @@ def train_one_arm(tmp_path, data_dir, rate):
     results = tmp_path / "rows.csv"
     one_arm = study._replace(arms={name: study.arms[name]})
     training.train_missing(
-        problem, one_arm, training.slots_of_machine(), results=results, folder=tmp_path, data_dir=data_dir
+        problem, one_arm, runner.slots_of_machine(), results=results, folder=tmp_path, data_dir=data_dir
     )
     (row,) = csv_rows.read(results)
     return row

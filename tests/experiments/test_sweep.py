@@ -1,16 +1,13 @@
 """Which runs a study still needs, and that each run equals that of `train.py`."""
 
-import csv
-import itertools
 import resource
-import types
 
-import numpy as np
 import pytest
 
 from crossover_jax.trainer import data, train
 from crossover_jax.trainer.configs import fashion_mnist, lm
 from crossover_jax.trainer.files import csv_rows
+from crossover_jax.trainer.sweep import runner
 from experiments import sweep
 from experiments.studies import study as study_module
 from experiments.studies.study import (
@@ -22,12 +19,13 @@ from experiments.studies.study import (
     Run,
     Study,
     final_rate,
-    groups_of,
     missing_runs,
     run_config,
     tuning_scores,
 )
 from tests.trainer.helpers import changed
+from tests.trainer.sweep import stand_in_train
+from tests.trainer.sweep.test_sweeps import TASK
 
 STEPS = 6
 STUDY = """
@@ -37,6 +35,14 @@ from tests.experiments.test_sweep import small_config
 def get_study():
     arms = {name: Arm("all", {"algorithm": name}) for name in ("crossover", "allreduce")}
     return Study(small_config(), arms, learning_rates=(0.01, 0.02, 1e6), tuning_seeds=1, seeds=2, curve=2)
+"""
+STUDY_OF_TASK = """
+from crossover_jax.trainer import load_config
+from experiments.studies.study import Arm, Study
+
+def get_study():
+    config = load_config(task=make, steps=8, log_every=2, batch_size=16, **{"checkpoint.every": None})
+    return Study(config, {"a": Arm("all", {"num_workers": 2})}, learning_rates=(0.05,), seeds=1, curve=2)
 """
 
 
@@ -101,24 +107,6 @@ def test_a_run_that_diverged_counts_as_nothing_right(study):
     assert tuning_scores(rows, "a") == {0.1: 40.0}
 
 
-@pytest.mark.parametrize(("skipped", "accuracy"), [(None, 90.0), (0, None), (3, None)])
-def test_a_run_that_skipped_an_update_has_diverged_wherever_that_was(skipped, accuracy, monkeypatch):
-    """The rows are written after steps 2, 4 and 6."""
-    trainer = types.SimpleNamespace(
-        num_steps=STEPS,
-        config=small_config(),
-        train_set=range(100),
-        wire_bytes=0,
-        init=lambda seeds: np.zeros(1),
-        batches=lambda seed: itertools.repeat(np.zeros(1)),
-        step=lambda state, batch, step, *_: (state, np.array([np.nan if step == skipped else 1.0])),
-        evaluate=lambda *_, **__: {"eval/mean/accuracy": 0.9, "eval/mean/loss": 1.0, "consensus_distance": 0.0},
-    )
-    study = Study(trainer.config, {"a": Arm("p", {})}, learning_rates=(0.1, 0.2), curve=3)
-    rows = sweep.train(study, trainer, [Run("a", TUNING, 0.1, FIRST_TUNING_SEED)])
-    assert (rows[-1]["step"], rows[-1].get("accuracy")) == (STEPS, accuracy)
-
-
 def test_text_is_judged_by_its_bits_per_byte():
     found = [(0.1, 0, 2.5), (0.1, 1, 2.7), (0.2, 0, 2.4), (0.2, 1, ""), (0.4, 0, 2.3), (0.4, 1, 3.0)]
     rows = [
@@ -156,59 +144,28 @@ def test_an_arm_that_was_not_tuned_has_no_learning_rate(study):
         final_rate(study, tuned({"a": 0.2})([Run("a", TUNING, 0.2, 1000)]), "d")
 
 
-def test_runs_of_one_program_are_one_group(study):
-    groups = list(groups_of(study, missing_runs(study, [])))
-    assert sorted(len(group) for group in groups) == [6, 12]  # a and c set nothing, so they share a group
-    assert all(len({run.arm for run in group} & {"b"}) in (0, 1) for group in groups)
-
-
-@pytest.mark.parametrize("lanes", [pytest.param(1, marks=pytest.mark.slow), 2])
-def test_a_run_is_that_of_train_py(lanes, data_dir, tmp_path):
-    study = Study(small_config(), {"a": Arm("p", {"algorithm": "crossover"})}, learning_rates=(0.1, 0.2), curve=1)
-    study.config.dataset.data_dir = str(data_dir)
-    runs = [Run("a", FINAL, 0.1, 0), Run("a", FINAL, 0.2, 7)]
-    trainer = sweep.Trainer(study, runs[0])
-    rows = [row for i in range(0, 2, lanes) for row in sweep.train(study, trainer, runs[i : i + lanes])]
-    for run, row in zip(runs, rows, strict=True):
-        config = run_config(study, run)
-        config.seed, config.schedule.learning_rate = run.seed, run.learning_rate
-        config.checkpoint.every, config.log_every = None, STEPS
-        _, found = train.train(config, tmp_path / str(run.seed))
-        last = found[-1]
-        assert (row["step"], row["seed"]) == (STEPS, run.seed)
-        assert row["train_loss"] == pytest.approx(last["train/loss"], abs=2e-5)
-        assert row["loss"] == pytest.approx(last["eval/mean/loss"], abs=2e-5)
-        assert row["accuracy"] == pytest.approx(100 * last["eval/mean/accuracy"], abs=0.011)
-        assert row["workers_accuracy_min"] == pytest.approx(100 * last["eval/workers/accuracy_min"], abs=0.011)
-        assert float(row["consensus_distance"]) == pytest.approx(last["consensus_distance"], rel=1e-2)
-        assert row["wire_bytes_per_step"] == round(last["wire_bytes_per_step"])
-
-
-def test_a_study_from_the_command_line_and_what_is_there_is_not_run_again(data_dir, tmp_path, capsys, monkeypatch):
-    path, out = tmp_path / "study.py", tmp_path / "results" / "out.csv"
-    path.write_text(STUDY)
-    monkeypatch.setattr(study_module, "WIDER", 0)
-    monkeypatch.setattr(study_module, "HELD_OUT", 1000)
-    argv = [str(path), f"--out={out}", f"--data_dir={data_dir}", "--lanes=2"]
+def test_a_study_trains_its_task_as_train_does_and_nothing_twice(tmp_path, capsys, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "study.py").write_text(TASK + STUDY_OF_TASK)
+    argv = ["study.py", "--out=results/out.csv", "--lanes=2"]
     assert sweep.main(argv) == 0
-    printed = capsys.readouterr().out
-    assert printed.count("tuning lr") == 6
-    assert printed.count("of 2 seeds") == 2
-    with open(out, newline="") as file:
-        rows = list(csv.DictReader(file))
-    diverged = [row for row in rows if row["stage"] == TUNING and float(row["learning_rate"]) == 1e6]
-    assert [row["accuracy"] for row in diverged if int(row["step"]) == STEPS] == ["", ""]
-    final = [row for row in rows if row["stage"] == FINAL]
-    assert {row["learning_rate"] for row in final} <= {"0.01", "0.02"}
-    assert all((row["accuracy"] != "") == (int(row["step"]) == STEPS) for row in final)  # test set: once, at the end
-    assert len(final) == 2 * (2 + 1)  # a curve of the first seed only
-    assert all(row["workers_accuracy"] == "" for row in rows if row["stage"] == TUNING)
-    before = out.read_bytes()
+    assert "of 1 seeds" in capsys.readouterr().out
+    config = run_config(study_module.load_study(tmp_path / "study.py"), Run("a", FINAL, 0.05, 0))
+    config.schedule.learning_rate = 0.05
+    _, expected = train.train(config, tmp_path / "run")
+    rows = csv_rows.read(tmp_path / "results/out.csv")
+    assert [(row["step"], row["loss"]) for row in rows] == [(4, ""), (8, round(expected[-1]["eval/mean/loss"], 5))]
+    assert [path.name for path in (tmp_path / "results").iterdir()] == ["out.csv"]
+    monkeypatch.setattr(runner, "TRAIN", None)
     assert sweep.main(argv) == 0
-    assert out.read_bytes() == before
-    monkeypatch.setattr(sweep, "train", None)
+    assert csv_rows.read(tmp_path / "results/out.csv") == rows
     assert sweep.main([*argv, "--arms=nobody"]) == 1
-    assert "must be among crossover, allreduce" in capsys.readouterr().err
+    assert "must be among a" in capsys.readouterr().err
+
+
+def test_a_task_without_an_accuracy_is_judged_by_its_loss():
+    rows = [Run("a", TUNING, rate, 0)._asdict() | {"loss": loss} for rate, loss in ((1, 0.5), (2, 0.25), (4, ""))]
+    assert tuning_scores(rows, "a") == {1: -0.5, 2: -0.25, 4: -float("inf")}
 
 
 @pytest.mark.parametrize("given", [None, "elsewhere"])
@@ -228,33 +185,32 @@ def test_data_are_read_where_the_study_says_unless_the_command_line_does(given, 
 
 @pytest.fixture
 def on_text(tmp_path, monkeypatch):
-    """A study of two texts, `a` and `b`, whose runs are not trained but only noted."""
+    """A study of two texts, `a` and `b`, whose runs are those of a stand-in."""
     for name in "ab":
         (tmp_path / name).write_text(name * 999)
-    config, trained = lm.get_config(), []
+    config = lm.get_config()
     config.dataset.update(data_dir=str(tmp_path / "a"), sequence=8, eval_split="test")
-    monkeypatch.setattr(sweep, "Trainer", lambda *_: None)
+    monkeypatch.setattr(runner, "TRAIN", stand_in_train.COMMAND)
+    monkeypatch.setattr(runner, "POLL_SECONDS", 0.01)
+    return Study(config, {"x": Arm("p", {}), "y": Arm("p", {})}, learning_rates=(0.1,), seeds=2, curve=1)
 
-    def train_none(study, trainer, runs):
-        trained.extend(runs)
-        return [{**run._asdict(), "seconds": 0.0, "bits_per_byte": 2.0} for run in runs]
 
-    monkeypatch.setattr(sweep, "train", train_none)
-    return Study(config, {"x": Arm("p", {}), "y": Arm("p", {})}, learning_rates=(0.1,), seeds=2), trained
+def num_starts(out):
+    return len((out.parent / "out.csv.runs/starts").read_text().splitlines())
 
 
 def test_rows_of_other_settings_or_data_are_not_taken_for_those_of_a_study(on_text, tmp_path):
-    (study, trained), out = on_text, tmp_path / "out.csv"
+    study, out = on_text, tmp_path / "out.csv"
 
     def edited(**changes):
         return study._replace(config=changed(study.config, **changes))
 
-    sweep.run_missing(study, out, 1)
+    sweep.run_missing(study, "study.py", out, 1)
     arms = {**study.arms, "z": Arm("p", {"steps": 9})}
     (tmp_path / "a").rename(tmp_path / "moved")
     moved = edited(dataset__data_dir=str(tmp_path / "moved"), seed=3)
-    sweep.run_missing(moved._replace(arms=arms, seeds=3), out, 1)  # the same text and more runs
-    assert len(trained) == len(set(trained)) == 9
+    sweep.run_missing(moved._replace(arms=arms, seeds=3), "study.py", out, 1)  # the same text and more runs
+    assert num_starts(out) == 9
     before = out.read_bytes()
     other_text = {"dataset__data_dir": str(tmp_path / "b")}
     others = [edited(**other_text)._replace(seeds=4), edited(**other_text, steps=9)]
@@ -264,30 +220,30 @@ def test_rows_of_other_settings_or_data_are_not_taken_for_those_of_a_study(on_te
         with pytest.raises(
             ValueError, match=rf"^`--out` must hold runs of this study, but '{arm}' was trained with ot"
         ):
-            sweep.run_missing(other, out, 1)
+            sweep.run_missing(other, "study.py", out, 1)
     assert out.read_bytes() == before
 
 
 def test_a_complete_study_needs_no_data(on_text, tmp_path, monkeypatch):
-    (study, _), out = on_text, tmp_path / "out.csv"
-    rows = sweep.run_missing(study, out, 1)
+    study, out = on_text, tmp_path / "out.csv"
+    rows = sweep.run_missing(study, "study.py", out, 1)
 
     def fail(*_):
         raise data.DataMissing("no text")
 
     monkeypatch.setattr(sweep, "digest_of_data", fail)
-    assert len(sweep.run_missing(study, out, 1)) == len(rows) == 4
+    assert len(sweep.run_missing(study, "study.py", out, 1)) == len(rows) == 4
     with pytest.raises(ValueError, match="trained with other settings"):
-        sweep.run_missing(study._replace(config=changed(study.config, steps=9)), out, 1)
+        sweep.run_missing(study._replace(config=changed(study.config, steps=9)), "study.py", out, 1)
     with pytest.raises(data.DataMissing):
-        sweep.run_missing(study._replace(seeds=3), out, 1)
+        sweep.run_missing(study._replace(seeds=3), "study.py", out, 1)
 
 
 def test_a_file_from_before_that_check_stays_without(on_text, tmp_path):
-    (study, trained), out = on_text, tmp_path / "out.csv"
+    study, out = on_text, tmp_path / "out.csv"
     csv_rows.append(out, [{**Run("x", FINAL, 0.1, 0)._asdict()}], sweep.COLUMNS[:-1])
-    sweep.run_missing(study, out, 1)
-    assert len(trained) == 3
+    sweep.run_missing(study, "study.py", out, 1)
+    assert num_starts(out) == 3
     assert len(csv_rows.read(out)) == 4
     assert "made_with" not in out.read_text()
 
