@@ -12,6 +12,7 @@ from crossover_jax.algorithms.algorithm import (
     mix_relative,
     mix_with_momentum,
 )
+from crossover_jax.algorithms.diloco import diloco
 from crossover_jax.algorithms.lars import lars, scale_by_trust_ratio
 from crossover_jax.algorithms.optimizers import TrackFiniteState, apply_if_finite, track_finite
 from crossover_jax.algorithms.outer_steps import outer

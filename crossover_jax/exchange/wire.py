@@ -11,16 +11,19 @@ from jaxtyping import Array
 
 from crossover_jax._base.leaves import widened
 from crossover_jax.backends.cpu_forms import largest_magnitudes, stored
+from crossover_jax.exchange import signs
 
 WIRES = ("float32", "bfloat16", "float16", "int8", "int4")
 BLOCK = 256  # integers that share a scale
 LARGEST = {"int8": 127, "int4": 7}  # the integers go from minus this to this
+SIGN_BITS = {"int2": 2, "int1": 1}  # these wires shrink what they send, so they need error feedback
+FEEDBACK_WIRES = (*WIRES, *SIGN_BITS)
 
 
-def check_wire(name: str | None) -> None:
+def check_wire(name: str | None, known: Sequence[str] = WIRES) -> None:
     """Raise `ValueError` for an unknown wire."""
-    if name not in (None, *WIRES):
-        raise ValueError(f"`wire` must be None or one of {', '.join(WIRES)}, got {name!r}.")
+    if name not in (None, *known):
+        raise ValueError(f"`wire` must be None or one of {', '.join(known)}, got {name!r}.")
 
 
 class Seams(NamedTuple):
@@ -111,7 +114,7 @@ class Wire(NamedTuple):
         return (
             self.name is not None
             and jnp.issubdtype(x.dtype, jnp.floating)
-            and jnp.dtype(self.name).itemsize < x.dtype.itemsize
+            and (1 if self.name in SIGN_BITS else jnp.dtype(self.name).itemsize) < x.dtype.itemsize
             and x.size > 0
         )
 
@@ -130,13 +133,15 @@ class Wire(NamedTuple):
         """What is sent for the vector `x`: itself or, because a CPU would send a bfloat16 as a float32, its bits.
 
         int8: a byte per value, then a float32 scale for every `BLOCK` values, their largest magnitude / 127. int4: half
-        a byte per value, with the second half of the values in the upper bits; the scale is the magnitude / 7. The
-        scales of `seams` come last.
+        a byte per value, with the second half of the values in the upper bits; the scale is the magnitude / 7. int2
+        and int1 are as `signs` packs them. The scales of `seams` come last.
         """
         if not self.is_narrower(x):
             return x
         if self.name in LARGEST:
             return self._encode_blocks(x, LARGEST[self.name])
+        if self.name in SIGN_BITS:
+            return self._encode_signs(x, SIGN_BITS[self.name])
         kind = jnp.finfo(self.name)
         x = jnp.clip(x, *(jnp.asarray(end, x.dtype) for end in (kind.min, kind.max)))
         # A conversion alone is not enough: the compiler may drop one there and back ("excess precision").
@@ -173,6 +178,30 @@ class Wire(NamedTuple):
             whole = jnp.where(too_large, whole - jnp.sign(whole), whole)
         return whole.astype(jnp.int8), scale
 
+    def _encode_signs(self, x: Array, bits: int) -> Array:
+        blocks = _finite_blocks(x)
+        is_value = _in_blocks(jnp.ones(x.shape, bool))  # padding would lower the mean magnitudes
+        if self.seams is None:
+            codes, magnitudes = signs.to_codes(blocks, is_value, bits)
+        else:
+            at = self.seams.block
+            codes, magnitudes = signs.to_codes(blocks, is_value & _before_seams(self.seams, len(blocks)), bits)
+            later_codes, later_magnitudes = signs.to_codes(blocks[at], is_value[at] & _after_seams(self.seams), bits)
+            codes = codes.at[at].add(later_codes)
+            magnitudes = jnp.concatenate([magnitudes, later_magnitudes])
+        return signs.packed(codes.reshape(-1)[: x.size], magnitudes, bits)
+
+    def _decode_signs(self, message: Array, x: Array | jax.ShapeDtypeStruct, bits: int) -> Array:
+        codes, magnitudes = signs.unpacked(message, x.size, bits)
+        codes = _in_blocks(codes)
+        magnitudes = magnitudes.astype(widened(x.dtype))
+        values = signs.from_codes(codes, magnitudes[: len(codes)])
+        if self.seams is not None:
+            at = self.seams.block
+            later = jnp.where(_after_seams(self.seams), signs.from_codes(codes[at], magnitudes[len(codes) :]), 0)
+            values = jnp.where(_before_seams(self.seams, len(codes)), values, 0).at[at].add(later)
+        return values.reshape(-1)[: x.size]
+
     def decode(self, message: Array, x: Array | jax.ShapeDtypeStruct) -> Array:
         """The vector Q(x) that a message stands for; `x` has the dtype and size of the encoded vector.
 
@@ -182,6 +211,8 @@ class Wire(NamedTuple):
         """
         if not self.is_narrower(x):
             return message
+        if self.name in SIGN_BITS:
+            return self._decode_signs(message, x, SIGN_BITS[self.name])
         if self.name not in LARGEST:
             return lax.bitcast_convert_type(message, jnp.dtype(self.name))
         size = -(-x.size // 2) if self.name == "int4" else x.size
@@ -201,8 +232,12 @@ class Wire(NamedTuple):
         return self.decode(self.encode(x), x) if self.is_narrower(x) else x
 
 
+def _in_blocks(x: Array) -> Array:
+    return jnp.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK)
+
+
 def _finite_blocks(x: Array) -> Array:
-    blocks = jnp.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK).astype(widened(x.dtype))
+    blocks = _in_blocks(x).astype(widened(x.dtype))
     # One number that is not finite must not spoil the scale of the 255 around it.
     return jnp.where(jnp.isfinite(blocks), blocks, 0)
 
