@@ -186,7 +186,8 @@ class Loop:
     def _maybe_evaluate(self, position: Position, state: TrainState) -> Row | None:
         """The scores, if an evaluation is due. It may take longer than a scheduler's notice, so SIGTERM puts it off."""
         every = self._run.config.eval_every * self._job.steps_per_epoch
-        if position.is_last or is_due(position.progress, every, self._before.progress):
+        now, before = map(self._job.evaluator.latest_occasion, (position.progress, self._before.progress))
+        if position.is_last or is_due(now, every, before):
             self._is_evaluation_due = True
         if not self._is_evaluation_due:
             return None

@@ -30,7 +30,8 @@ class Contract(NamedTuple):
     permutes: int = 0  # in the compiled program of 8 workers, one dtype
     conditionals: int = 0
     all_reduces: int = 0
-    all_gathers: int = 0  # push-sum weights, a few numbers
+    all_gathers: int = 0  # push-sum weights, a few numbers; or the quantized means of `diloco`
+    all_to_alls: int = 0
     keeps_mean: bool = True
     contracts: bool = True
 
@@ -67,6 +68,12 @@ def from_zero(algorithm):
         return state._replace(reference=optax.tree.zeros_like(state.reference))
 
     return algorithm._replace(init=init)
+
+
+def diloco(optimizer, num_workers, params, **options):
+    """Workers of the contract begin apart, but must share φ."""
+    algorithm = cj.diloco(optimizer, optax.sgd(1.0), every=2, **options)
+    return algorithm._replace(init=lambda params: algorithm.init(optax.tree.zeros_like(params)))
 
 
 def messages(pool):
@@ -129,7 +136,9 @@ ALGORITHMS = {
     "shared_momentum": Contract(lambda o, n, p: cj.mix_with_momentum(o, cj.crossover(n)), permutes=14),
     "outer": Contract(lambda o, n, p: outer(o, n), permutes=7, conditionals=1),
     "outer_overlap": Contract(lambda o, n, p: outer(o, n, overlap=True), permutes=7, conditionals=1),
-    "diloco": Contract(lambda o, n, p: cj.outer(o, None, cj.average(), every=2), conditionals=1, all_reduces=1),
+    "outer_average": Contract(lambda o, n, p: cj.outer(o, None, cj.average(), every=2), conditionals=1, all_reduces=1),
+    "diloco": Contract(functools.partial(diloco, wire=None), conditionals=1, all_reduces=1),
+    "diloco_int2": Contract(diloco, conditionals=1, all_gathers=1, all_to_alls=1, keeps_mean=False),
     "elastic": Contract(lambda o, n, p: elastic(o, cj.crossover(n)), permutes=7),  # written as a user would
     "two_rounds": Contract(lambda o, n, p: cj.mix_after(o, cj.repeat(2, cj.crossover(n))), permutes=14),
     "multi_gossip": Contract(lambda o, n, p: cj.mix_after(o, cj.multi_gossip(n)), permutes=9),
@@ -272,6 +281,8 @@ def test_identical_workers_stay_identical_bit_for_bit(name):
     if name == "push_sum":  # x_i += u is not scaled by w_i: equal updates push unequal weights apart, as in the paper
         assert cj.consensus_distance(state.params) > 0
         return
+    if name == "diloco_int2":  # each worker keeps the error of another segment's mean
+        state = optax.tree.set(state, error=None)
     cj.check_copies(state)
 
 
@@ -299,6 +310,7 @@ def test_one_compilation_donated_state_and_the_promised_collectives(name):
     assert found.pop("conditional", 0) == contract.conditionals
     assert found.pop("collective-permute", 0) == contract.permutes
     assert found.pop("all-gather", 0) == contract.all_gathers
+    assert found.pop("all-to-all", 0) == contract.all_to_alls
     assert not found
 
 

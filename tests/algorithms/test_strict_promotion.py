@@ -57,6 +57,7 @@ ALGORITHMS = {
     "outer": lambda: cj.outer(SGD, None, cj.average(), every=2),
     "outer overlap": lambda: cj.outer(SGD, None, crossover(wire="int8"), every=2, overlap=True, relative=True),
     "outer stream": lambda: cj.outer(SGD, None, crossover(stream=2), 1, relative=True, reference_dtype="bfloat16"),
+    "diloco": lambda: cj.diloco(SGD, every=2),
     "noloco": lambda: others.noloco(SGD, crossover(), 2, 0.7, 0.5),
     "des_loc": lambda: others.des_loc(of_trainer("adamw"), crossover(), 1, 2, 3),
 }

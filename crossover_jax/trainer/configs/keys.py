@@ -7,7 +7,7 @@ type is None by default, and takes None on the command line too: `--config.cross
 import math
 from functools import partial
 
-from crossover_jax.exchange.wire import WIRES
+from crossover_jax.exchange.wire import FEEDBACK_WIRES, WIRES
 from crossover_jax.trainer.configs.declaration import ABSENT, Check, Key, Reader, group, one_of
 
 COUNT = Check("at least 1", lambda value: value >= 1)
@@ -422,6 +422,16 @@ ALGORITHMS = [
         _wire(is_exchange=True),
         _rounds(is_exchange=True),
         _seed(read_by=(GOSSIP,)),
+    ),
+    *_algorithm(
+        "diloco",
+        Key(
+            "every", 10, "inner steps, after which Nesterov's momentum takes an outer step on their mean change", COUNT
+        ),
+        Key("learning_rate", 0.7, "of the outer step", FACTOR),
+        Key("momentum", 0.7, "of the outer step", FRACTION),
+        Key("wire", "int2", "the encoding of messages; float32: exact", one_of(*FEEDBACK_WIRES)),
+        Key("error_decay", 0.9, "the share of the quantization error that is sent later; 0: none", FRACTION),
     ),
     *_algorithm(
         "noloco",

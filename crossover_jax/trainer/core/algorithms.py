@@ -267,6 +267,21 @@ def _outer(
     return cj.outer(optimizer, outer_optimizer, exchange, 1 if stream else every, overlap=overlap, **of_reference)
 
 
+def _diloco(
+    optimizer: optax.GradientTransformation,
+    num_workers: int,
+    params: PyTree,
+    specs: PyTree,
+    *,
+    learning_rate: float,
+    momentum: float,
+    **keys: Any,
+) -> cj.Algorithm:
+    del num_workers, params
+    outer_optimizer = optax.sgd(learning_rate, momentum=momentum or None, nesterov=True)
+    return cj.diloco(optimizer, outer_optimizer, specs=specs, **keys)
+
+
 def _noloco(
     optimizer: optax.GradientTransformation,
     num_workers: int,
@@ -343,6 +358,12 @@ ALGORITHMS: dict[str, AlgorithmDefinition] = {
     "multi_gossip": AlgorithmDefinition(_multi_gossip, gossips=_always),
     "crossover_paper": AlgorithmDefinition(_crossover_paper, gossips=_always),
     "outer": AlgorithmDefinition(_outer, acts_alone=True, cycle=_outer_cycle),
+    "diloco": AlgorithmDefinition(
+        _diloco,
+        acts_alone=True,
+        cycle=lambda keys: (keys["every"], keys["every"]),
+        agrees_every=lambda keys: keys["every"],
+    ),
     "noloco": AlgorithmDefinition(_noloco, acts_alone=True, cycle=lambda keys: (keys["every"], keys["every"])),
     "des_loc": AlgorithmDefinition(
         _des_loc,

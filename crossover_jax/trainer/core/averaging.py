@@ -1,7 +1,7 @@
 """The averaged model of an evaluation, and the workers' distances to it, from one mean over the links."""
 
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -25,6 +25,10 @@ Model = tuple[PyTree, PyTree]  # parameters and model state
 WIRE = "int8"
 
 
+class Agreement(NamedTuple):
+    """In place of a reference: all workers have the same parameters, so only the model state needs a mean."""
+
+
 def shared_reference(state: TrainState) -> PyTree | None:
     """The parameters to which the algorithm sends differences; None unless it keeps them for every averaged leaf."""
 
@@ -41,6 +45,8 @@ def mean_on_worker(model: Model, reference: PyTree | None, specs: PyTree = None)
     """One worker's part in the mean. With a `reference`, parameters travel as differences to it, rounded to `WIRE`."""
     params, model_state = model
     model_state = cj.average(specs=P())(model_state, 0)
+    if isinstance(reference, Agreement):
+        return params, model_state
     if reference is None:
         return cj.average(specs=specs)(params, 0), model_state
     with_mean = cj.average(specs=specs, wire=WIRE).with_mean

@@ -27,6 +27,8 @@ class AlgorithmDefinition:
       sends_momentum: whether, with these keys, the optimizer's state travels too.
       cycle: for these keys, the steps from one exchange to the next, and those after which the bytes sent repeat.
         None: only the traced program tells.
+      agrees_every: for these keys, the steps after which all workers have the same parameters again, bit for bit.
+        Evaluations wait for those steps, and then send no parameters. None: every evaluation takes a mean.
     """
 
     build: Callable[..., cj.Algorithm]
@@ -35,6 +37,7 @@ class AlgorithmDefinition:
     sends_gradients: bool = False
     sends_momentum: Callable[[Keys], bool] = lambda keys: False
     cycle: Callable[[Keys], tuple[int, int]] | None = lambda keys: (1, 1)
+    agrees_every: Callable[[Keys], int | None] = lambda keys: None
 
     def __call__(self, *args: Any, **keys: Any) -> cj.Algorithm:
         return self.build(*args, **keys)

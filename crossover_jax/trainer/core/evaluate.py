@@ -20,8 +20,8 @@ from jax.sharding import PartitionSpec as P
 from crossover_jax import Algorithm, per_worker
 from crossover_jax.algorithms.algorithm import params_as_they_are
 from crossover_jax.trainer import data, processes, tasks, user_code
-from crossover_jax.trainer.core.algorithms import narrow_wire
-from crossover_jax.trainer.core.averaging import Model, by_segment, mean_and_distances, shared_reference
+from crossover_jax.trainer.core.algorithms import algorithm_definition, narrow_wire, own_keys
+from crossover_jax.trainer.core.averaging import Agreement, Model, by_segment, mean_and_distances, shared_reference
 from crossover_jax.trainer.core.step import Diverged, TrainState, platform_of, require_finite
 from crossover_jax.trainer.core.totals import Totals, added, reduced, totals
 from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE, Sample, estimated_totals, sample_for_workers
@@ -66,6 +66,7 @@ class Stages(NamedTuple):
     rounded_average: Any  # the same of (models, reference), in a run that sends differences on a narrow wire
     of_mean: Any  # (averaged model, frozen, (examples, mask)) -> totals, with a leading axis
     of_workers: Any  # the same for the workers' models, if they are evaluated; on a mesh the same program
+    agreed_average: Any = None  # `average` of (models, Agreement()), for the steps at which all workers agree
 
 
 class _WeightlessSample(Exception):
@@ -76,7 +77,8 @@ class Evaluator:
     """Evaluates a run's state on all of a data set.
 
     Workers split each batch of `batch_size`, and the last one is padded. With `is_whole`, each call of the loss gets a
-    batch of that size, or the shorter last one, in any layout.
+    batch of that size, or the shorter last one, in any layout. After every `agrees_every` steps, all workers have the
+    same parameters.
     """
 
     def __init__(
@@ -89,6 +91,7 @@ class Evaluator:
         frozen: PyTree = None,
         scores: Scores | None = None,
         is_whole: bool = False,
+        agrees_every: int | None = None,
     ):
         self.stages = stages
         self.sharding = batch_sharding(workers, is_whole)
@@ -99,6 +102,7 @@ class Evaluator:
         self.num_threads = num_threads
         self.frozen = frozen
         self.scores = scores
+        self.agrees_every = agrees_every
         self.sample: Sample | None = None
 
     def __call__(
@@ -111,11 +115,17 @@ class Evaluator:
         from rounded differences, for a quarter of the bytes, and the workers' own metrics are estimated from `sample`.
         """
         stages = self.stages._replace(rounded_average=None) if exact else self.stages
+        if self.agrees_every is None or step % self.agrees_every:
+            stages = stages._replace(agreed_average=None)
         evaluate = partial(evaluate_state, stages, step, state, frozen=self.frozen, scores=self.scores)
         if not exact and self.sample is not None:
             with contextlib.suppress(_WeightlessSample):
                 return evaluate(partial(self._batches, between_batches, self.sample)) | {SAMPLE_SIZE: len(self.sample)}
         return evaluate(partial(self._batches, between_batches, None))
+
+    def latest_occasion(self, progress: float) -> float:
+        """The latest step up to `progress` at which an evaluation should be: one at which workers agree, if they do."""
+        return progress if self.agrees_every is None else progress - progress % self.agrees_every
 
     def at_start(self, state: TrainState, between_batches: Callable[[], object] = lambda: None) -> Row:
         """The metrics "eval/mean/..." of workers that are still equal, so that no mean is sent."""
@@ -143,11 +153,12 @@ class Evaluator:
         models = (state.params, state.model_state) if to_models is None else to_models.out_info
         average = compiled(jitted.average, models, None)
         rounded_average = compiled(jitted.rounded_average, models, shared_reference(state))
+        agreed_average = compiled(jitted.agreed_average, models, Agreement())
         mean = models if average is None else average.out_info[0]
         of_mean = of_workers = compiled(jitted.of_mean, mean, self.frozen, batch)
         if jitted.of_workers is not jitted.of_mean:
             of_workers = compiled(jitted.of_workers, models, self.frozen, batch)
-        stages = Stages(to_models, average, rounded_average, of_mean, of_workers)
+        stages = Stages(to_models, average, rounded_average, of_mean, of_workers, agreed_average)
         # A shorter last batch needs programs of its own. For the full ones, `jit` finds those that were just compiled.
         self.stages = stages._replace(of_mean=jitted.of_mean, of_workers=jitted.of_workers) if self.is_whole else stages
         return stages
@@ -233,10 +244,15 @@ def make_evaluator(
     is_narrow = narrow_wire(config) is not None or user_code.is_user_code(config.algorithm)
     if is_narrow and stages.average is not None and shared_reference(program.shapes) is not None:
         stages = stages._replace(rounded_average=stages.average)
+    agrees_every = algorithm_definition(config).agrees_every(own_keys(config))
+    if agrees_every is not None:
+        agrees_every = math.lcm(agrees_every, config.period)  # the loop sees no step inside a period
+        stages = stages._replace(agreed_average=stages.average)
     is_whole = bool(task.couples_examples)
     multiple = 1 if is_whole else _num_parts(workers)  # workers that share a device need not divide the config's size
     batch_size = multiple * math.ceil(config.eval_batch_size / multiple)
-    return Evaluator(stages, workers, dataset, batch_size, config.dataset.num_threads, frozen, task.scores, is_whole)
+    num_threads = config.dataset.num_threads
+    return Evaluator(stages, workers, dataset, batch_size, num_threads, frozen, task.scores, is_whole, agrees_every)
 
 
 def evaluator_for_training(
@@ -370,7 +386,9 @@ def evaluate_state(
     mean = models = _models_of(stages, state)
     squares = np.zeros(len(jax.tree.leaves(models[0])))
     if stages.average is not None:
-        if stages.rounded_average is None:
+        if stages.agreed_average is not None:
+            mean, distances = stages.agreed_average(models, Agreement())
+        elif stages.rounded_average is None:
             mean, distances = stages.average(models, None)
         else:
             mean, distances = stages.rounded_average(models, shared_reference(state))

@@ -26,7 +26,8 @@ class RoundingWatch:
 
     def __init__(self, config: ml_collections.ConfigDict, task: Task):
         has_reference = sends_differences(config, task) or own_keys(config).get("renew_every")
-        self._wire = None if has_reference else narrow_wire(config)
+        agrees = algorithm_definition(config).agrees_every(own_keys(config))  # on any wire
+        self._wire = None if has_reference or agrees else narrow_wire(config)
         sends_momentum = algorithm_definition(config).sends_momentum(own_keys(config))
         can_send_differences = config.algorithm in WITH_DIFFERENCES and not sends_momentum
         self._remedy = (

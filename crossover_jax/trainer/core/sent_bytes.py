@@ -12,7 +12,7 @@ import ml_collections
 import numpy as np
 
 from crossover_jax.costs.traced import wire_bytes
-from crossover_jax.trainer.core.averaging import mean_on_worker, shared_reference
+from crossover_jax.trainer.core.averaging import Agreement, mean_on_worker, shared_reference
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.exchange_bytes import bytes_by_step
 from crossover_jax.trainer.core.probe import probe_bytes
@@ -40,6 +40,7 @@ class Traffic(NamedTuple):
     set_up: float
     logging: float  # per step
     checkpoint: int  # to storage, before compression
+    agrees_every: int | None = None  # evaluations wait for a multiple of so many steps
 
     def of_steps(self, start: int, stop: int) -> dict[str, float]:
         """The bytes by purpose after step `start` and up to step `stop`, without evaluations."""
@@ -54,7 +55,7 @@ class Traffic(NamedTuple):
     def of_run(self, config: ml_collections.ConfigDict, steps_per_epoch: float) -> dict[str, int]:
         """The figures of the last row of a whole run."""
         num_steps = len(self.exchange)
-        intervals = np.arange(0, num_steps, config.period) // (config.eval_every * steps_per_epoch)
+        intervals = np.arange(0, num_steps, self.agrees_every or config.period) // (config.eval_every * steps_per_epoch)
         evaluations = {"evaluation": int(np.count_nonzero(np.diff(intervals))) * self.evaluation, "end": self.end}
         return self.row(self.of_steps(0, num_steps) | evaluations)
 
@@ -75,6 +76,9 @@ def traffic_of(config: ml_collections.ConfigDict, program: Program, evaluator: E
     exact = rounded = wire_bytes(mean_on_worker, model, None, num_workers=num_workers)
     if evaluator.stages.rounded_average is not None:
         rounded = wire_bytes(mean_on_worker, model, shared_reference(state), num_workers=num_workers)
+    if evaluator.agrees_every is not None:
+        rounded = wire_bytes(mean_on_worker, model, Agreement(), num_workers=num_workers)
+        exact = exact if num_steps % evaluator.agrees_every else rounded
     num_params = sum(leaf.size for leaf in jax.tree.leaves(state.params))
     probe = probe_bytes(num_params) if config.link == "auto" else 0
     return Traffic(
@@ -84,6 +88,7 @@ def traffic_of(config: ml_collections.ConfigDict, program: Program, evaluator: E
         set_up=AGREEMENTS * SUMMARY_BYTES * (num_workers - 1) + probe,
         logging=METRIC_BYTES * (num_workers - 1),
         checkpoint=checkpoint,
+        agrees_every=evaluator.agrees_every,
     )
 
 

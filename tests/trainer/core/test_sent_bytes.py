@@ -13,7 +13,9 @@ from flax import nnx
 
 import crossover_jax as cj
 from crossover_jax import trainer
-from crossover_jax.trainer import tasks
+from crossover_jax.trainer import checkpoints, tasks
+from crossover_jax.trainer.checkpoints.model import stored_models
+from crossover_jax.trainer.checkpoints.stored_run import config_from
 from crossover_jax.trainer.core.evaluate import make_evaluator
 from crossover_jax.trainer.core.program import place_workers, program_of
 from crossover_jax.trainer.core.sent_bytes import traffic_of
@@ -25,6 +27,7 @@ INPUTS = np.random.default_rng(0).normal(size=(3328, 8))
 LABELS = (INPUTS[:, 0] * INPUTS[:, 1] > 0).astype(int)
 RUN = {"batch_size": 32, "epochs": 1.0, "eval_every": 0.25, "optimizer": "adamw"}  # 100 steps
 QUARTER = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True}
+DILOCO = {"algorithm": "diloco"}
 SMALL_BYTES = 4 * (9 * 64 + 65 * 64 + 65 * 2)
 
 
@@ -98,6 +101,21 @@ def test_the_last_mean_is_exact_and_a_rounded_one_errs_by_a_hundredth_of_the_way
     assert rounded["consensus_distance"] == pytest.approx(np.hypot(exact["consensus_distance"], error), rel=1e-4)
 
 
+@pytest.mark.parametrize(("simulate", "steps"), [("no", 60), ("yes", 64)])
+def test_diloco_evaluates_where_workers_agree_and_sends_a_mean_only_if_it_ends_elsewhere(simulate, steps, tmp_path):
+    config = configured({"algorithm": "diloco", "simulate": simulate, "steps": steps})
+    state, rows = trainer.train(config, tmp_path, devices=jax.devices()[:4])
+    evaluations = [row for row in rows if "eval/mean/loss" in row and row["step"]]
+    assert [row["step"] for row in evaluations] == [30, 50, steps]  # due at 25 and 50
+    assert [row["consensus_distance"] > 0 for row in evaluations] == [False, False, steps == 64]
+    last = rows[-1]
+    assert (last["sent_bytes/evaluation"], last["sent_bytes/end"]) == (0, 1.5 * SMALL_BYTES * (steps == 64))
+    evaluator, program, _ = evaluator_of(config, jax.devices()[:4])
+    assert traffic_of(config, program, evaluator, steps).of_run(config, 100).items() <= last.items()
+    by_mean = evaluator(1, state)  # a step at which workers need not agree
+    assert last["eval/mean/loss"] == pytest.approx(by_mean["eval/mean/loss"], rel=1e-6)
+
+
 def test_an_algorithm_of_a_user_is_counted_in_the_steps_in_which_it_sends(tmp_path):
     def seldom(optimizer):
         return cj.mix_relative(optimizer, cj.every(30, cj.average()))
@@ -136,12 +154,18 @@ def launched(folder, keys, *flags):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
-    [QUARTER, {"algorithm": "allreduce", "epochs": 0.3}, {"algorithm": "outer", "outer.wire": "int8"}],
-    ids=["quarter", "allreduce", "outer"],
+    [QUARTER, {"algorithm": "allreduce", "epochs": 0.3}, {"algorithm": "outer", "outer.wire": "int8"}, DILOCO],
+    ids=["quarter", "allreduce", "outer", "diloco"],
 )
 def test_the_kernel_counts_what_a_mesh_reports(keys, tmp_path):
     (row,), counted = launched(tmp_path / "run", keys, "--processes=4", "--devices-per-process=1")
     assert 4 * row["sent_bytes/total"] == pytest.approx(counted, rel=0.1)
+    if keys is DILOCO:
+        assert row["sent_bytes/evaluation"] == row["sent_bytes/end"] == 0
+        record = checkpoints.read_record(tmp_path / "run", 100)
+        config = config_from(record)
+        models = stored_models(tmp_path / "run", record, config, tasks.make_task(config))
+        assert models.read().consensus_distance == 0  # each process has written its own worker
     if keys is QUARTER:
         assert counted <= 2 * 4 * row["sent_bytes/exchange"]
         trainer.export(tmp_path / "run", tmp_path / "model", step="last")

@@ -146,6 +146,8 @@ def test_every_algorithm_trains_a_task_alike_on_a_mesh_and_simulated(name, confi
     config = config_of(algorithm=name, optimizer="adamw", sgd__momentum=0.9, sgd__weight_decay=5e-4)
     if name == "multi_gossip":  # float32's rounding can tip a value to the next of int8; its contract is in float64
         config = changed(config, multi_gossip__wire="float32")
+    if name == "diloco":
+        config = changed(config, diloco__wire="float32", diloco__every=2)
     simulated, rows = train.train(config, tmp_path / "simulated")
     on_mesh, _ = train.train(changed(config, simulate="no"), tmp_path / "mesh", devices=jax.devices()[:4])
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-5), simulated.params, on_mesh.params)
