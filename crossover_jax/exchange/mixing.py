@@ -33,7 +33,7 @@ from crossover_jax.exchange.means import means, rounded_means
 from crossover_jax.exchange.packing import Leaves, map_packed, map_parts
 from crossover_jax.exchange.rounds import Rounds, is_channels
 from crossover_jax.exchange.wire import Wire, check_wire
-from crossover_jax.topology.pool import Pool
+from crossover_jax.topology.pool import Pool, check_pool
 from crossover_jax.topology.tables import Table, shuffle
 
 # A table, or a function that makes it from the number of segments and the size of the pool.
@@ -125,6 +125,7 @@ def gossip(
     >>> bool(jnp.allclose(y.mean(0), x.mean(0)))
     True
     """
+    check_pool(pool)
     if not pool.keeps_agreement:
         raise ValueError("`pool` must keep agreement (rows of W sum to 1); this one does not: use `push_sum` with it.")
     return exchange(pool, cut, table, axis, leaves, specs, wire, in_flight)
