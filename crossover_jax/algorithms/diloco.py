@@ -85,17 +85,17 @@ def _average_changes(
     def init(params: PyTree) -> ErrorFeedbackState:
         return ErrorFeedbackState(optax.tree.zeros_like(params) if has_feedback else None)
 
-    def update(changes: PyTree, state: ErrorFeedbackState, params: PyTree = None) -> tuple[PyTree, ErrorFeedbackState]:
+    def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, ErrorFeedbackState]:
         del params
-        values = jax.tree.map(lambda x: x.astype(widened(x.dtype)), changes)
+        values = jax.tree.map(lambda x: x.astype(widened(x.dtype)), updates)
         if has_feedback:
             values = jax.tree.map(lambda x, error: x + error_decay * error.astype(x.dtype), values, state.error)
         is_finite = all_finite(jax.tree.leaves(values))
         values = jax.tree.map(lambda x: jnp.where(is_finite, x, 0), values)
         if wire is None:
-            return _cast_like(average(axis, specs=specs)(values, 0), changes), state
+            return _cast_like(average(axis, specs=specs)(values, 0), updates), state
         mean, error = mean_and_error(values, axis, specs, Wire(wire))
-        return _cast_like(mean, changes), ErrorFeedbackState(_cast_like(error, changes) if has_feedback else None)
+        return _cast_like(mean, updates), ErrorFeedbackState(_cast_like(error, updates) if has_feedback else None)
 
     return optax.GradientTransformation(init, update)
 

@@ -47,7 +47,7 @@ GROUPS = {name: choice for choice, names in settings.CHOICES.items() for name in
 KEYS = {key: value for key, value in settings.flat_settings(default.get_config()).items() if group_of(key) in GROUPS}
 OTHER_WORDS = {"crossover.pool": "balanced", "crossover.cut": "rows", "crossover.wire": "int8"}
 OTHER_WORDS |= {"outer.mix": "average", "outer.wire": "int8", "des_loc.wire": "int8", "multi_gossip.wire": "int4"}
-OTHER_WORDS |= {"gossip.topology": "torus", "gossip.wire": "int8", "muon.version": 2}
+OTHER_WORDS |= {"gossip.topology": "torus", "gossip.wire": "int8", "diloco.wire": "int1", "muon.version": 2}
 
 
 def another(key):
