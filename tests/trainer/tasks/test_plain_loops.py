@@ -27,19 +27,20 @@ LAYOUTS = {  # devices and settings
     "one worker": (1, {"num_workers": 1}),
     "mesh": (4, {}),
     "simulated": (1, {}),
+    "shared devices": (2, {}),
     "sharded": (8, {"inner__fsdp": 2}),
 }
 IN_CI = {
     ("target network", "mesh"),
     ("spectral norm", "one worker"),
     ("dropout turned off", "one worker"),
-    ("codebook over a mapped axis", "mesh"),
     ("in-batch negatives", "sharded"),
     ("running minimum", "simulated"),
     ("infinite metric", "one worker"),
     ("rematerialized adapters", "one worker"),
     ("complex fit", "one worker"),
     ("frozen experts", "one worker"),
+    ("codebook over a mapped axis", "shared devices"),
 }
 CASES = sorted(IN_CI | {(name, layout) for name in MODELS for layout in ("one worker", "mesh")})
 
@@ -321,6 +322,15 @@ def test_a_loss_for_one_batch_size_is_evaluated_as_far_as_it_can_be(capsys):
 
 
 # Stored runs
+
+
+def test_a_run_of_version_0_5_keeps_its_direction_for_complex_parameters(tmp_path):
+    old, new = (
+        train(tmp_path / str(version), MODELS["complex fit"].task(), num_workers=1, steps=1, task_version=version)[0]
+        for version in (2, 3)
+    )
+    assert new.params["slope"].imag > 0
+    np.testing.assert_allclose(old.params["slope"], new.params["slope"].conj())
 
 
 @pytest.mark.parametrize(
