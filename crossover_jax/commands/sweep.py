@@ -14,7 +14,7 @@ COMMAND = Command(
     (
         Flag("file", "FILE", "the sweep as YAML, TOML or JSON, which may also name its arms", path, nargs="?"),
         Flag("--grid", "KEY=A,B", "the values of a config key; repeat it for more keys", is_repeated=True),
-        Flag("--seeds", "N", "how many seeds each combination gets (default: 3)", int),
+        Flag("--seeds", "N|A,B", "how many seeds each combination gets, or which (default: 3)"),
         Flag("--tune", "RATE,RATE", "first choose each one's learning rate from these, on validation data"),
         training.CONFIG_KEY._replace(help="set one key for all cells, as in --config.num_workers=4"),
         Flag("--workdir", "DIR", "folder for the cells and the page (default: one in runs/)", path),

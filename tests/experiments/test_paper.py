@@ -125,6 +125,14 @@ def test_a_study_without_rows_is_drawn_as_not_run(study, capsys):
     assert capsys.readouterr().out.count("not run") == 2 * len(claims.claims_of(TINY))
 
 
+def test_the_quick_form_trains_each_arm_once_without_the_test_set(study, tmp_path, monkeypatch):
+    monkeypatch.setitem(arms.PROBLEMS, "fashion_mnist", TINY._replace(closes_gap=True))
+    code, rows = study("--quick")
+    assert (code, len({row["arm"] for row in rows}), len(rows)) == (0, 12, 12)
+    assert not any("=test" in row["flags"] for row in rows)
+    assert "not run" not in (tmp_path / "index.html").read_text()
+
+
 def train_one_arm(tmp_path, data_dir, rate):
     problem = TINY._replace(learning_rates=(rate,), seeds=1)
     study = arms.make_study(problem)

@@ -28,8 +28,6 @@ def main(words: Sequence[str]) -> int:
         base, overrides, others = split_flags(words)
         args = parse(declaration.COMMAND, others)
         require("jobs", args.jobs, args.jobs is None or args.jobs >= 1, "be at least 1")
-        if args.file is None and args.grid is None and args.seeds is None and args.tune is None:
-            raise ValueError("a sweep needs a FILE, --grid, --seeds or --tune, as in --grid algorithm=allreduce,sgp.")
         grid = Grid() if args.file is None else read_grid(local_path("FILE", args.file))
         add_flags(grid, args, base, overrides)
         sweep = _open(make_plan(grid), args.workdir)

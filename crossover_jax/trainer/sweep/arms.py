@@ -93,8 +93,6 @@ def _require_distinct_keys(grid: Grid) -> None:
             raise ValueError(f"the arm `{name}` must not set `{min(twice)}`, which the sweep varies.")
     if twice := grid.shared.keys() & grid.axes.keys():
         raise ValueError(f"`{min(twice)}` must be set for all cells or be in the grid, got both.")
-    if grid.num_seeds is not None and "seed" in grid.axes:
-        raise ValueError("seeds must be counted by `seeds` or listed as the grid's `seed`, got both.")
     if grid.rates and LEARNING_RATE in grid.shared.keys() | grid.axes.keys():
         raise ValueError(f"`{LEARNING_RATE}` must be left out where `tune` chooses it.")
     if not grid.rates and (grid.validation or grid.num_tuning_seeds != 1):

@@ -47,7 +47,7 @@ def read_grid(path: pathlib.Path) -> Grid:
     for key, values in files.by_dotted_keys(_mapping(content.pop("grid", {}), origin), origin).items():
         _add_axis(grid, key, values)
     if "seeds" in content:
-        grid.num_seeds = _count(f"`seeds` of {path}", content.pop("seeds"))
+        _set_seeds(grid, f"`seeds` of {path}", content.pop("seeds"))
     if "tuning_seeds" in content:
         grid.num_tuning_seeds = _count(f"`tuning_seeds` of {path}", content.pop("tuning_seeds"))
     if "tune" in content:
@@ -61,6 +61,9 @@ def add_flags(grid: Grid, args: argparse.Namespace, base: str | None, overrides:
     """The flags of `sweep`, and those of `train` as `base` and `overrides`. They replace what the file has."""
     grid.base = base or grid.base
     flag_settings = _settings(overrides)
+    for name, settings in grid.arms.items():
+        if twice := settings.keys() & flag_settings.keys():
+            raise ValueError(f"`{min(twice)}` must be set by a flag or by the arm `{name}`, got both.")
     grid.shared |= flag_settings
     grid.axes = {key: values for key, values in grid.axes.items() if key not in flag_settings}
     flag_axes = set()
@@ -73,11 +76,17 @@ def add_flags(grid: Grid, args: argparse.Namespace, base: str | None, overrides:
     pairs = (_key_and_text("--validation", word) for word in args.validation or ())
     grid.validation |= _settings((key, Word(text)) for key, text in pairs)
     if args.seeds is not None:
-        grid.num_seeds = _count("--seeds", args.seeds)
+        if "seed" not in flag_axes:
+            grid.axes.pop("seed", None)
+        _set_seeds(grid, "--seeds", Word(args.seeds))
+    elif "seed" in flag_axes:
+        grid.num_seeds = None
     if args.tuning_seeds is not None:
         grid.num_tuning_seeds = _count("--tuning_seeds", args.tuning_seeds)
     if args.tune is not None:
         grid.rates = _rates("--tune", Word(args.tune))
+    if not (grid.arms or grid.axes or grid.num_seeds or grid.rates):
+        raise ValueError("a sweep needs arms, a grid, seeds or rates to tune, as in --grid algorithm=allreduce,sgp.")
 
 
 def split_values(text: str) -> list[str]:
@@ -105,6 +114,16 @@ def _add_axis(grid: Grid, name: str, values: Any) -> str:
         raise ValueError(f"the grid's `{key}` must list each value once, got {', '.join(texts)}.")
     grid.axes[key] = choices
     return key
+
+
+def _set_seeds(grid: Grid, origin: str, seeds: Any) -> None:
+    """By their number, or as a list."""
+    if "seed" in grid.axes:
+        raise ValueError(f"seeds must be given by {origin} or as the grid's `seed`, got both.")
+    if isinstance(seeds, list) or "," in str(seeds):
+        _add_axis(grid, "seed", seeds)
+    else:
+        grid.num_seeds = _count(origin, seeds)
 
 
 def _listed(origin: str, values: Any, unquotes: bool = False) -> Sequence[Any]:
@@ -161,11 +180,10 @@ def _mapping(content: Any, origin: str) -> Mapping[str, Any]:
 
 
 def _count(origin: str, value: Any) -> int:
-    if not re.fullmatch(r"[1-9]\d{0,8}", str(value)):
-        raise ValueError(
-            f"{origin} must be a number of seeds, at least 1, got {value!r}: list seeds as the grid's `seed`."
-        )
-    return int(value)
+    number = re.fullmatch(r"([1-9]\d{0,8})(\.0)?", str(value))
+    if number is None:
+        raise ValueError(f"{origin} must be a number of seeds, at least 1, got {value!r}.")
+    return int(number[1])
 
 
 def _rates(origin: str, values: Any) -> list[float]:

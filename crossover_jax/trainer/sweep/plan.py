@@ -33,7 +33,7 @@ class Arm(NamedTuple):
 
     @property
     def folder(self) -> str:
-        return folder_name(self.name) + "-" + folder_name(self.digest)
+        return f"{folder_name(self.name) or 'arm'}-{folder_name(self.digest)}"
 
 
 class Plan(NamedTuple):

@@ -106,7 +106,10 @@ class _Job:
     def poll(self) -> bool:
         """Whether it has ended. Starts it once no other process trains it."""
         if self._process is not None:
-            return self._process.poll() is not None
+            code = self._process.poll()
+            if code is not None and not self._cell.has_ended() and not self._cell.error():  # killed, or out of memory
+                print(f"\nerror: the process ended with the code {code}.", file=self._log, flush=True)
+            return code is not None
         with open(self._cell.workdir / LOCK, "a") as run_lock:
             is_free = _try_lock(self._log) and _try_lock(run_lock)
         if not is_free:
@@ -128,9 +131,10 @@ class _Job:
             self._process.terminate()
 
     def close(self) -> Ending:
-        code = 0 if self._process is None else self._process.wait()
+        if self._process is not None:
+            self._process.wait()
         self._log.close()
-        failure = "" if self._cell.has_ended() else self._cell.error() or f"its exit code was {code}."
+        failure = "" if self._cell.has_ended() else self._cell.error()
         return Ending(self._cell, time.perf_counter() - self._began, failure)
 
     def _start(self) -> None:

@@ -3,6 +3,7 @@
 import json
 import os
 import pathlib
+import signal
 import sys
 
 COMMAND = (sys.executable, "-S", __file__)
@@ -17,6 +18,8 @@ def main():
     algorithm, rate = keys.get("algorithm", "crossover"), float(keys.get("schedule.learning_rate", 1))
     if os.environ.get("FAILING") == algorithm:
         sys.exit("error: the disk is full")
+    if os.environ.get("KILLED") == algorithm:
+        os.kill(os.getpid(), signal.SIGKILL)
     print(f"WARNING: seed {keys['seed']} is only a stand-in")
     status = {"step": 2, "num_steps": 2, "outcome": "finished", "best": "accuracy"}
     if rate > 2 or os.environ.get("DIVERGING") == f"{algorithm} {keys['seed']}":

@@ -76,6 +76,21 @@ def test_the_option_of_a_choice_goes_only_to_the_arms_that_make_it(configs):
     ]
 
 
+@pytest.mark.parametrize(
+    ("content", "flag", "seeds"),
+    [
+        ("seeds: 2.0", "", [0, 1]),
+        ("seeds: [4, 2]", "", [4, 2]),
+        ("seeds: [4, 2]", "--seeds=1", [0]),
+        ("seeds: 3", "--seeds=7,9", [7, 9]),
+        ("seeds: 3", "--grid=seed=7", [7]),
+    ],
+)
+def test_seeds_are_counted_or_listed(content, flag, seeds, configs, tmp_path):
+    (tmp_path / "a.yaml").write_text(content)
+    assert [c.seed for c in configs(f"a.yaml {flag}")] == seeds
+
+
 def test_values_keep_their_commas_and_types(configs):
     cells = configs("--seeds=1 --model=mlp --grid 'model.options.hidden=(8,), (8,8)' --grid clip_norm=None,1e0")
     assert [(c.model.options.hidden, c.clip_norm) for c in cells] == [(h, x) for h in ((8,), (8, 8)) for x in (None, 1)]
@@ -122,7 +137,8 @@ def test_cells_of_edited_code_or_configs_are_not_taken_for_the_new_ones(tmp_path
 @pytest.mark.parametrize(
     ("line", "content", "said"),
     [
-        ("", "", "needs a FILE, --grid"),
+        ("", "", "a sweep needs arms, a grid"),
+        ("a.yaml", "", "a sweep needs arms, a grid"),
         ("--grid algorithm", "", "--grid must be a key, ="),
         ("--grid algoritm=sgp", "", "unknown key in --config: algoritm"),
         ("--grid algorithm=sgp,crosover", "", "'crosover'"),
@@ -143,7 +159,7 @@ def test_cells_of_edited_code_or_configs_are_not_taken_for_the_new_ones(tmp_path
         ("b.yaml", "", "No such file"),
         ("a.yaml", "grid: [1]", "`grid` of a.yaml must map names to values"),
         ("a.yaml", "grid: {steps: []}", "must be a list"),
-        ("a.yaml", "seeds: [0, 1]", "list seeds as the grid's `seed`"),
+        ("a.yaml --config.steps=2", "arms: {a: {steps: 1}}", "by a flag or by the arm `a`"),
         ("a.yaml", "steps: [1, 2]", "name the key in the grid"),
         ("a.yaml", "arms: {a: {steps: 1}}\ngrid: {steps: [2]}", "the arm `a` must not set `steps`"),
         ("a.yaml", "grid:\n" + "".join(f"  k{i}: [0, 1]\n" for i in range(40)), "got 1,099,511,627,776 and"),

@@ -96,6 +96,13 @@ def test_a_failed_cell_is_tried_again_and_a_diverged_one_is_a_result(sweep, tmp_
     assert (float(row["accuracy_difference"]), row["accuracy_difference_ci95"]) == (pytest.approx(-0.03), "")
 
 
+def test_a_cell_that_is_killed_without_a_word_has_failed(sweep, tmp_path, monkeypatch):
+    monkeypatch.setenv("KILLED", "crossover")
+    assert sweep("--seeds=1") == 1
+    assert table(tmp_path)["all"]["failed"] == "1"
+    assert "the process ended with the code -9" in (tmp_path / "report.html").read_text()
+
+
 def test_final_cells_take_the_best_rate_that_has_not_diverged(sweep, tmp_path, capsys):
     assert sweep("--tune=1,2,4", "--seeds=1") == 0
     cells = {
