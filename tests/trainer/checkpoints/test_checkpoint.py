@@ -597,8 +597,8 @@ def at_step(monkeypatch, step, act):
     """Call `act` when the batch of `step` is read."""
     read = train.train_batches
 
-    def batches(config, dataset, part, first=0, rollbacks=0):
-        read_ahead = read(config, dataset, part, first, rollbacks)  # refuses at once, not at the first batch
+    def batches(config, dataset, part, first=0, rollbacks=0, partition=None):
+        read_ahead = read(config, dataset, part, first, rollbacks, partition)  # refuses at once, not at the first batch
         numbered = enumerate(read_ahead, start=first + 1)
         return ((act(batch, rollbacks) if i == step else None) or batch for i, batch in numbered)
 
