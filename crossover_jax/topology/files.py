@@ -208,11 +208,20 @@ def _without_header(lines: list[Line]) -> list[Line]:
         if columns and (has_numbers or len(line.cells[columns[0]]) > 1):  # u and v may be nodes
             body = lines[place + 1 :]
             return [Line(number, [cells[i] if i < len(cells) else "" for i in columns]) for number, cells in body]
-    while len(lines) > 1 and _is_text(lines[0]) and (has_numbers or len(lines[0].cells) == 1):
+    while len(lines) > 1 and _is_above_edges(lines[0], lines[-1]):
         header, *lines = lines
         if not header.cells[0]:  # above the index of a data frame
             lines = [Line(number, cells[1:]) for number, cells in lines]
     return lines
+
+
+def _is_above_edges(line: Line, last: Line) -> bool:
+    """Whether a line is a title or a header. pandas numbers the columns that have no names."""
+    if line.cells[:3] == ["", "0", "1"]:
+        return True
+    if len(line.cells) == 1 or _number(last.cells[0]) is not None:
+        return _is_text(line)
+    return line.cells[:2] == ["0", "1"]
 
 
 def _matrix_of_edges(lines: list[Line], num_workers: int) -> Float[np.ndarray, "workers workers"]:
@@ -250,7 +259,7 @@ def _matrix_of_edges(lines: list[Line], num_workers: int) -> Float[np.ndarray, "
 def _edge(line: Line) -> tuple[str, str, float]:
     refusal = f"line {line.number} is neither an edge nor a row of a square matrix"
     if len(line.cells) not in (2, 3) or not all(line.cells):
-        raise ValueError(f"{refusal}: it has {sum(map(bool, line.cells))} filled cells of {len(line.cells)}.")
+        raise ValueError(f"{refusal}: an edge is two workers and perhaps a weight, got {line.cells[:5]}.")
     nodes = []
     for cell in line.cells[:2]:
         number = _number(cell)

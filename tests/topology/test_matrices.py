@@ -106,6 +106,8 @@ TEXTS = {
     "weighted edges": edges("{i} {j} {w}"),
     "edges from 1": "first;second\n" + edges("{one};{other}"),
     "edges of pandas": ",source,target,weight\n" + edges("{k},{i},{j},1.0"),
+    "edges of pandas without names": ",0,1\n" + edges("{k},{i},{j}"),
+    "named nodes under numbers": "0,1\n" + edges("n{i},n{j}"),
     "edges in both directions": edges("{i} {j}\n{j} {i}"),
     "named nodes": "From,To\n" + edges("gpu{i}0,gpu{j}0").replace("gpu00", "gpu9"),
 }

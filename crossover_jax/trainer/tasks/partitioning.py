@@ -12,10 +12,9 @@ from crossover_jax.trainer.data.images.split import Images
 from crossover_jax.trainer.data.partition import Partition
 from crossover_jax.trainer.data.split import stacked
 from crossover_jax.trainer.data.streams import Ordered
-from crossover_jax.trainer.files.workdir import rewrite, saying
+from crossover_jax.trainer.files.workdir import PARTITION, rewrite, saying
 from crossover_jax.trainer.task import Task, by_name
 
-FILE = "partition.json"
 CHUNK = 256  # examples that are read at once for their labels
 MAX_COUNTS = 2**24  # workers times classes
 
@@ -51,8 +50,8 @@ def write_partition(workdir: pathlib.Path, partition: Partition, task: Task) -> 
     name_of = dict(enumerate(task.classes))
     names = [str(name_of.get(label, label)) for label in partition.classes.tolist()]
     if processes.is_first():
-        with saying(FILE):
-            rewrite(workdir / FILE, json.dumps({"classes": names, "counts": partition.counts.tolist()}))
+        with saying(PARTITION):
+            rewrite(workdir / PARTITION, json.dumps({"classes": names, "counts": partition.counts.tolist()}))
 
 
 def _labels(task: Task, refusal: str) -> np.ndarray:
