@@ -33,7 +33,7 @@ def isolated_python(tmp_path):
             env = os.environ | {"RAY_USAGE_STATS_ENABLED": "0", "RAY_TMPDIR": scratch, "HOME": scratch}
             env |= variables
             env["RAY_worker_niceness"] = "0"  # else they starve beside other tests
-            env["RAY_raylet_start_wait_time_s"] = "600"
+            env |= {"RAY_raylet_start_wait_time_s": "300", "RAY_agent_register_timeout_ms": "300000"}
             return subprocess.run([*ISOLATED, sys.executable, *words], cwd=tmp_path, env=env).returncode
 
     return run
