@@ -16,18 +16,21 @@ from benchmarks.network.defaults.results import medians
 from benchmarks.speed import command, in_torch, updates
 from benchmarks.tables import markdown_table
 from crossover_jax.trainer.files import csv_rows
+from crossover_jax.trainer.processes import allocator
 
 # A line of the table: what is timed, its figure, the peer, and the peer's figure.
 LINES = [
     ("a step of the default run", "run/step", "PyTorch, eight models", "torch/step"),
-    ("`crossover-jax train`, from start to end", "run/total", "version 0.4", "released_run/total"),
-    ("a resumed run, until its first step", "resume/first_step", "version 0.4", "released_resume/first_step"),
-    ("an update of 64 workers with `crossover_sgd`", "updates/crossover", "optax alone", "updates/optax"),
-    ("the same with three exchanges in int8", "updates/int8", "optax alone", "updates/optax"),
+    ("`crossover-jax train`, from start to end", "run/total", "version 0.5", "released_run/total"),
+    ("the same with 64 workers and `multi_gossip`, one epoch", "many/total", "version 0.5", "released_many/total"),
+    ("a resumed run, until its first step", "resume/first_step", "version 0.5", "released_resume/first_step"),
+    ("an update of 64 workers with `crossover_sgd`", "updates/crossover", "its floor", "updates/floor"),
+    ("the same with `multi_gossip`", "updates/multi_gossip", "its floor", "updates/floor_in_int8"),
     ("compiling the update with `crossover_sgd`", "updates/crossover_compile", "optax alone", "updates/optax_compile"),
     ("the same for 1,000 leaves", "leaves/crossover_compile", "optax alone", "leaves/optax_compile"),
     ("a step of `crossover(8)` between hosts, 20 MB", "network/crossover", "Decent-DP", "network/decent"),
 ]
+MANY = ("--config.num_workers=64", "--algorithm=multi_gossip", "--config.epochs=1")
 
 
 def parts(out: pathlib.Path) -> dict[str, Callable[[], dict[str, float]]]:
@@ -37,7 +40,9 @@ def parts(out: pathlib.Path) -> dict[str, Callable[[], dict[str, float]]]:
         "leaves": updates.of_many_leaves,
         "torch": in_torch.step,
         "run": command.whole_run,
-        "released_run": partial(command.whole_run, command.RELEASE),
+        "released_run": partial(command.whole_run, commit=command.RELEASE),
+        "many": partial(command.whole_run, *MANY),
+        "released_many": partial(command.whole_run, *MANY, commit=command.RELEASE),
         "resume": command.resumed_run,
         "released_resume": partial(command.resumed_run, command.RELEASE),
         "network": partial(network_steps, out),
@@ -71,6 +76,8 @@ def main(argv: Sequence[str]) -> None:
     parser.add_argument("--out", type=pathlib.Path, required=True, help="folder of speed.csv; its rows are kept")
     parser.add_argument("--parts", nargs="+", choices=parts(pathlib.Path()), help="measure only these")
     args = parser.parse_args(argv)
+    allocator.use_one_arena()  # as the command does, for updates and their floors alike
+    allocator.keep_freed_memory()
     args.out.mkdir(parents=True, exist_ok=True)
     path = args.out / "speed.csv"
     finished = {row["part"] for row in csv_rows.read(path)}

@@ -1,4 +1,4 @@
-"""`crossover-jax train` as a new user starts it: in an empty folder, with an empty cache."""
+"""`crossover-jax train` as a new user starts it: in an empty folder, with an empty cache of programs."""
 
 import contextlib
 import json
@@ -12,17 +12,19 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
+from crossover_jax.trainer.data import builders
 from crossover_jax.trainer.files import cache
 
 ROOT = pathlib.Path(__file__).parents[2]
-RELEASE = "9c21214"  # version 0.4
+RELEASE = "b77b073"  # version 0.5
 BATCH_SIZE = 256
 
 
-def whole_run(commit: str = "HEAD") -> dict[str, float]:
+def whole_run(*flags: str, commit: str = "HEAD") -> dict[str, float]:
     with _checked_out(commit) as folder:
+        builders.prepare("fashion_mnist", data_dir=ROOT / "data")  # so that no download is timed
         began = time.perf_counter()
-        with _training(folder) as process:
+        with _training(folder, *flags) as process:
             if process.wait():
                 raise RuntimeError(f"the run of {commit} ended with exit code {process.returncode}.")
         seconds = time.perf_counter() - began
@@ -64,6 +66,7 @@ def _checked_out(commit: str) -> Iterator[pathlib.Path]:
 @contextlib.contextmanager
 def _training(folder: pathlib.Path, *flags: str) -> Iterator[subprocess.Popen]:
     command = [sys.executable, "-m", "crossover_jax", "train", "--workdir=run", *flags]
+    command.append(f"--config.dataset.data_dir={ROOT / 'data'}")
     with subprocess.Popen(command, cwd=folder, env=os.environ | {cache.VARIABLE: str(folder / "cache")}) as process:
         try:
             yield process

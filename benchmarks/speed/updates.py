@@ -1,6 +1,5 @@
 """Optimizer and exchange alone, without a gradient, for 64 simulated workers."""
 
-import statistics
 import time
 from typing import Any
 
@@ -9,16 +8,16 @@ import numpy as np
 import optax
 
 import crossover_jax as cj
+from benchmarks.speed import floor
 from crossover_jax.trainer import models
 
 PyTree = Any
-WORKERS = 64
-REPEATS = 100
+WORKERS = floor.WORKERS
 
 
 def of_resnet() -> dict[str, float]:
     shapes = jax.eval_shape(lambda: models.build("resnet8", num_classes=10, image_shape=(28, 28, 1), seed=0)[1])
-    return _timed("optax", shapes) | _timed("crossover", shapes) | _timed("int8", shapes)
+    return _timed("optax", shapes) | _timed("crossover", shapes) | _timed("multi_gossip", shapes) | floor.updates()
 
 
 def of_many_leaves() -> dict[str, float]:
@@ -30,8 +29,8 @@ def _optimizer(name: str) -> optax.GradientTransformation:
     sgd = optax.sgd(0.1, momentum=0.9)
     if name == "crossover":
         return cj.as_optax(cj.crossover_sgd(sgd, WORKERS))
-    if name == "int8":
-        return cj.as_optax(cj.mix_after(sgd, cj.repeat(3, cj.crossover(WORKERS, wire="int8"))))
+    if name == "multi_gossip":
+        return cj.as_optax(cj.mix_after(sgd, cj.multi_gossip(WORKERS)))
     return sgd
 
 
@@ -54,9 +53,4 @@ def _timed(name: str, shapes: PyTree) -> dict[str, float]:
     began = time.perf_counter()
     step = cj.per_worker(update, WORKERS).lower(state, grads).compile()
     compile_seconds = time.perf_counter() - began
-    seconds = []
-    for _ in range(REPEATS):
-        began = time.perf_counter()
-        state = jax.block_until_ready(step(state, grads))
-        seconds.append(time.perf_counter() - began)
-    return {name: statistics.median(seconds), f"{name}_compile": compile_seconds}
+    return {name: floor.seconds_per_call(step, state, grads), f"{name}_compile": compile_seconds}

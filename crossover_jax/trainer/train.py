@@ -45,7 +45,7 @@ from crossover_jax.trainer.hardware.environment import prepare_gpus
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.loop import Loop, Position, title
 from crossover_jax.trainer.planning.admission import admit, check_step
-from crossover_jax.trainer.planning.cores import avoid_cache_for, num_cores, on_cores
+from crossover_jax.trainer.planning.cores import avoid_cache_for, avoid_page_faults, num_cores, on_cores
 from crossover_jax.trainer.planning.devices import usable_devices
 from crossover_jax.trainer.planning.layout import choose_sizes
 from crossover_jax.trainer.processes import (
@@ -340,6 +340,7 @@ def set_up(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> M
         if num_cores(workers) > 1:
             avoid_cache_for(program.step.trace(*arguments))
         step = program.step.lower(*arguments).compile()
+        avoid_page_faults(step, workers)
     with processes.busy_with("compiling the evaluation"):
         evaluator = evaluator_for_training(config, program, workers, frozen)
         evaluator.compile(state)  # if it does not fit into memory, that shows now and not after an epoch

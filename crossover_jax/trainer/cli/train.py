@@ -14,7 +14,7 @@ from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.cli import flags, parsing
 from crossover_jax.trainer.cli.folders import missing_folders, removed_if_refused
 from crossover_jax.trainer.hooks import StepHook
-from crossover_jax.trainer.planning.cores import request_cores
+from crossover_jax.trainer.planning.cores import prepare_simulation
 from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.run import as_command
 from crossover_jax.trainer.settings.checks import check_values
@@ -46,7 +46,7 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
     config = flags.CONFIG.value
     can_resume = config.checkpoint.every is not None  # otherwise no launcher may start it again
     with as_command(passing_code=processes.PREEMPTED if can_resume else 128 + signal.SIGTERM):
-        flags.join_processes(before_start=partial(request_cores, config))
+        flags.join_processes(before_start=partial(prepare_simulation, config))
         workdir = flags.WORKDIR.value
         new_folders = missing_folders(pathlib.Path("runs") if workdir is None else workdir)
         if workdir is None or new_folders:  # a stored run may keep a value that is refused today

@@ -271,7 +271,7 @@ def evaluator_for_training(
         elif platform_of(workers) == "cpu":
             example_size = max(leaf.size for leaf in jax.tree.leaves(task.eval_data.shapes(1)))
             in_cache = max(CPU_BATCH_ELEMENTS // example_size, MIN_CPU_BATCH)
-            evaluator.batch_size = min(evaluator.batch_size, num_shards * in_cache)
+            evaluator.batch_size = num_shards * min(config.eval_batch_size, in_cache)  # they take turns
         evaluator.batch_size = _even_batch_size(len(task.eval_data), evaluator.batch_size, num_shards)
     return evaluator
 

@@ -1,4 +1,4 @@
-"""Whether simulated workers are spread over the cores of a CPU, and over how many."""
+"""How a CPU runs simulated workers: on how many cores, with which allocator, and with or without the cache."""
 
 import jax
 from jax.experimental.compilation_cache.compilation_cache import reset_cache
@@ -14,6 +14,8 @@ from crossover_jax.trainer.data.host import available_cores, memory_limit
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.planning.footprint import Footprint
 from crossover_jax.trainer.processes import changes
+from crossover_jax.trainer.processes.allocator import keep_freed_memory, use_one_arena
+from crossover_jax.trainer.processes.join import has_accelerator
 from crossover_jax.trainer.processes.spare_devices import request_spare_devices, spare_devices
 from crossover_jax.trainer.task import Task
 from crossover_jax.workers.mesh import Workers
@@ -21,9 +23,17 @@ from crossover_jax.workers.mesh import Workers
 MIN_EXAMPLES = 50_000  # of a whole run; with fewer, the longer compilation takes what the steps save
 
 
-def request_cores(config: ConfigDict) -> None:
-    """Call this before JAX starts. The number of workers may yet change, so it asks for a device for each core."""
-    if config.simulate == "auto" and (config.num_workers or 1) > 1:
+def prepare_simulation(config: ConfigDict) -> None:
+    """Set this process up for workers that its CPU may simulate. Call it before JAX starts."""
+    if (
+        config.simulate == "no"
+        or (config.num_workers or 1) == 1
+        or has_accelerator()
+        or jax.distributed.is_initialized()
+    ):
+        return
+    use_one_arena()
+    if config.simulate == "auto":  # the number of workers may yet change, so each core gets a device
         request_spare_devices(min(available_cores(), config.num_workers))
 
 
@@ -51,6 +61,13 @@ def on_cores(config: ConfigDict, task: Task, cluster: Cluster, workers: Workers,
 def num_cores(workers: Workers) -> int:
     """Over how many cores `on_cores` has spread the workers."""
     return workers.mesh.size if isinstance(workers, cj.SharedDevices) and spare_devices() else 1
+
+
+def avoid_page_faults(step: jax.stages.Compiled, workers: Workers) -> None:
+    """Keep the memory of the step's temporaries between steps, if the host has plenty beside them."""
+    memory = step.memory_analysis()
+    if memory is not None and 16 * num_cores(workers) * memory.temp_size_in_bytes <= memory_limit():
+        keep_freed_memory()
 
 
 def avoid_cache_for(step: jax.stages.Traced) -> None:

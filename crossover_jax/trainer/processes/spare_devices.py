@@ -16,7 +16,7 @@ def request_spare_devices(count: int) -> None:
     """Ask for `count` CPU devices in all, unless the user has set their number or JAX has started."""
     global _num_requested
     is_set = jax.config.values["jax_num_cpu_devices"] > 0 or "device_count" in os.environ.get("XLA_FLAGS", "")
-    if count > 1 and not is_set and not jax.distributed.is_initialized():
+    if count > 1 and not is_set:
         with contextlib.suppress(RuntimeError):
             jax.config.update("jax_num_cpu_devices", count)
             _num_requested = count

@@ -1,0 +1,32 @@
+"""Makes glibc keep the memory that a step frees.
+
+XLA:CPU allocates a program's temporaries at every call. glibc maps large blocks anew each time, so that every page of
+them faults again, which can take as long as the exchange of simulated workers does.
+"""
+
+import ctypes
+import os
+import platform
+
+M_TRIM_THRESHOLD, M_MMAP_MAX, M_ARENA_MAX = -1, -4, -8
+KEPT_BYTES = 2**31 - 1  # free memory beyond this goes back to the system
+
+_has_one_arena = False
+
+
+def use_one_arena() -> None:
+    """Call this before JAX starts its threads, whose own arenas could keep no block of more than 64 MiB.
+
+    It leaves an allocator alone that the user has set up.
+    """
+    global _has_one_arena
+    is_set_up = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
+    if platform.libc_ver()[0] == "glibc" and not is_set_up:
+        _has_one_arena = bool(ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1))
+
+
+def keep_freed_memory() -> None:
+    """From now on, after `use_one_arena`. The heap then holds a few times the largest temporaries."""
+    if _has_one_arena:
+        ctypes.CDLL(None).mallopt(M_MMAP_MAX, 0)
+        ctypes.CDLL(None).mallopt(M_TRIM_THRESHOLD, KEPT_BYTES)
