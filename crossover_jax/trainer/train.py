@@ -132,7 +132,7 @@ def train(
             resumes = "" if config.checkpoint.every is None else f"; --workdir={for_shell(workdir)} resumes it"
             processes.say(f"this run is in {workdir}{resumes}")
             run.config, task, workers, cluster = settle_config(run, devices)
-            job = set_up(run.config, task, workers)
+            job = set_up_on_cores(run.config, task, workers)
             check_step(job.step, run.config, task, cluster)
             resume = resume._replace(allow=[*resume.allow, *open_layout(config)])
             start = starting_point(run, job, resume)
@@ -319,6 +319,17 @@ def settle_config(run: Run, devices: Sequence[jax.Device]) -> tuple[ml_collectio
             config = with_exchange(config, task, workers, recorded)
     stored_cores = record["provenance"].get(CORES, 1) if record else None
     return config, task, on_cores(config, task, cluster, workers, stored_cores), cluster
+
+
+def set_up_on_cores(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> MeshJob:
+    """`set_up`. A step that cannot be spread over the cores, such as one with an ordered callback, takes one device."""
+    if num_cores(workers) > 1:
+        try:
+            return set_up(config, task, workers)
+        except (ValueError, NotImplementedError) as error:
+            processes.say(f"cores: trying one device instead, after: {error}")
+            workers = config.num_workers
+    return set_up(config, task, workers)
 
 
 def set_up(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> MeshJob:

@@ -112,3 +112,28 @@ def test_the_command_spreads_a_long_run_over_the_cores(algorithm, is_cached, dat
     np.testing.assert_allclose(*losses, rtol=1e-2)
     assert bool(list((tmp_path / "cache of long").glob("compiled-*/jit_all_workers*"))) == is_cached
     assert json.loads((tmp_path / "long" / "config.json").read_text())["num_workers"] == 8
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(available_cores() < 2, reason="needs two cores")
+def test_a_step_that_cannot_be_spread_over_the_cores_takes_one_device(tmp_path):
+    (tmp_path / "task.py").write_text(
+        """
+import jax, numpy as np
+from crossover_jax import trainer
+
+def loss(variables, batch, *, key, train):
+    jax.debug.callback(lambda: None, ordered=True)
+    return ((batch - variables.params) ** 2).sum(1)
+
+def make_task(config):
+    data = np.ones((64, 8), np.float32)
+    return trainer.Task(init=lambda key: jax.numpy.zeros(8), loss=loss, train_data=data, eval_data=data)
+"""
+    )
+    flags = ["--task=task.py:make_task", "--config.num_workers=4", "--config.batch_size=64", "--config.steps=800"]
+    environment = {key: value for key, value in os.environ.items() if key != "JAX_NUM_CPU_DEVICES"}
+    command = [sys.executable, "-m", "crossover_jax", "train", "--workdir=run", *flags]
+    printed = subprocess.check_output(command, env=environment, cwd=tmp_path, text=True)
+    assert "cores: trying one device instead" in printed
+    assert read_rows(tmp_path / "run")[-1]["eval/mean/loss"] < 0.5
