@@ -5,6 +5,12 @@
 
 An interrupted save leaves no checkpoint (`folders.py`). Reads are checked too: a checkpoint is restored only if every
 leaf of every worker has the checksum that it had on the devices.
+
+A checkpoint carries what the verdict needs: the starting, the best and the last evaluation. So every process, a resumed
+run and `export` come to the same verdict without reading `metrics.jsonl`, which has no record for step 0.
+
+An export reads chunks through tensorstore, because orbax restores only whole leaves of all workers. The checksums of
+pieces add up to that of their leaf.
 """
 
 # ruff: noqa: F401  # imported for callers

@@ -1,4 +1,10 @@
-"""Running many processes: how they find each other, agree before the first step, and end together."""
+"""Running many processes: how they find each other, agree before the first step, and end together.
+
+Processes agree on `should_stop` by a collective, because JAX's service for SIGTERM fires only once in a process. Ray's
+checkpoint is the whole workdir, because Ray refuses to resume once a folder that it knows has been deleted.
+
+Changes to the whole process go through `processes/changes.py`, which undoes them when a call from Python returns.
+"""
 
 # ruff: noqa: F401  # imported for callers
 
