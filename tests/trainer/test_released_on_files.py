@@ -100,11 +100,20 @@ def test_it_exports_what_that_version_did(name, record):
     figures = export.export("run", "again")
     arrays, expected = arrays_in(pathlib.Path("again")), arrays_in(pathlib.Path("exported"))
     assert arrays.keys() == expected.keys()
+    # Those versions kept recomputed BatchNorm statistics even where the workers' average is better.
+    keeps_average = "statistics were not kept" in pathlib.Path("again/README.md").read_text()
+    if keeps_average:
+        state = make.by_plain_orbax(RUN / f"checkpoints/{record['step']}/state")
+        expected |= {key: state[key].mean(0) for key in expected if key.startswith("model_state/")}
     for key, array in arrays.items():
         np.testing.assert_allclose(array, expected[key], rtol=1e-4, atol=1e-6 * np.abs(array).max(), err_msg=key)
     on_card = re.search(r"\| loss \| (\S+) \| (\S+),", pathlib.Path("exported/README.md").read_text())
-    losses = [figures.loss, figures.workers["eval/workers/loss"]]
-    assert losses == pytest.approx([float(loss) for loss in on_card.groups()], abs=2e-4)
+    loss, loss_of_workers = map(float, on_card.groups())
+    assert figures.workers["eval/workers/loss"] == pytest.approx(loss_of_workers, abs=2e-4)
+    if keeps_average:
+        assert figures.loss < loss
+    else:
+        assert figures.loss == pytest.approx(loss, abs=2e-4)
 
 
 @pytest.mark.parametrize("name", ON_A_MESH)
