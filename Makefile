@@ -70,7 +70,7 @@ gpu-compiler: .venv/for-gpu-compiler
 	.venv/newest/bin/python -m pip install --quiet --disable-pip-version-check --requirement constraints-newest.txt
 	@touch $@
 
-# What the command trains without flags. One device simulates the eight workers, and several form a mesh.
+# What the command trains without flags. Its workers share the devices or cores that it finds.
 train: RUN := fashion_mnist
 train: .venv/for-training
 	$(BIN)/crossover-jax train --config=fashion_mnist --workdir=$(WORKDIR)

@@ -153,6 +153,9 @@ def must_begin_equal(leaves: list[jax.Array]) -> None:
     """Marks values in a traced step, so that `per_worker` names them if they differ. No compiled program has it."""
 
 
+BEGIN_EQUAL = "must_begin_equal"  # likewise its name in a traced program
+
+
 def message_of_step(axes: frozenset[str]) -> str:
     return (
         f"`step` must be the same on all workers, but it varies over axis {', '.join(sorted(axes))!r}: pass one "

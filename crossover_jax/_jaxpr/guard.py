@@ -10,7 +10,7 @@ from collections.abc import Set as AbstractSet
 from functools import partial
 from typing import Any, NamedTuple
 
-from crossover_jax._base.axes import SAME, message_of_step, must_begin_equal
+from crossover_jax._base.axes import BEGIN_EQUAL, SAME, message_of_step
 from crossover_jax._jaxpr.evaluation import evaluate
 from crossover_jax._jaxpr.reading import (
     Equation,
@@ -57,7 +57,7 @@ def origins_of_marked(step: Program, labels: Sequence[Differs], axes: Iterable[s
 
 
 def _is_mark(equation: Equation) -> bool:
-    return equation.params.get("name") == must_begin_equal.__name__
+    return equation.params.get("name") == BEGIN_EQUAL
 
 
 def collectives(program: Program, axes: AbstractSet[str]) -> Iterator[Equation]:
