@@ -24,7 +24,7 @@ UNITS = {"step": "step", MEGABYTES: "MB sent by a worker"}
 METHOD = (
     "Means over the finished seeds at their last step, ± half the width of Student's 95 % interval. A difference is "
     "paired by seed, and the intervals are not corrected for the number of comparisons. Scores are those of the "
-    "averaged model on held-out data, unless they are the workers'."
+    "averaged model on held-out data, unless they are the workers'. The MB sent include those of evaluations."
 )
 
 
@@ -43,7 +43,7 @@ def write_report(sweep: Sweep, out: pathlib.Path) -> str:
 
 
 def _page(sweep: Sweep, results: Mapping[str, Result], file_names: Sequence[str]) -> str:
-    metrics = [metric for metric in numbers.metrics_of(results) if metric not in (MEGABYTES, *numbers.OF_TRAFFIC)]
+    metrics = [metric for metric in numbers.metrics_of(results) if metric != MEGABYTES]
     first, *others = metrics or ["loss"]
     links = ", ".join(f'<a href="./{html.escape(name)}">{html.escape(name)}</a>' for name in file_names)
     body = [f"<p><b>Note:</b> {html.escape(note)}</p>" for note in numbers.notes(sweep, results)]
@@ -56,7 +56,7 @@ def _page(sweep: Sweep, results: Mapping[str, Result], file_names: Sequence[str]
     first_cells = [result.cells[sweep.plan.seeds[0]] for result in results.values() if result.cells]
     body.append(report_page.classes({cell.name: report_page.read_partition(cell.workdir) for cell in first_cells}))
     body += [_tuning(sweep, results), _cells(sweep, results)]
-    return report_page.document(f"sweep {sweep.workdir.resolve().name}", body)
+    return report_page.document(sweep.workdir.resolve().name, body)
 
 
 def _groups(results: Mapping[str, Result]) -> list[list[Result]]:
@@ -83,8 +83,9 @@ def _line(colour: int, result: Result, metric: str, x: str) -> svg.Line:
 
 def _charts(group: Sequence[Result], metrics: Sequence[str]) -> str:
     items = (f'<li class="c{i}"><span>{html.escape(result.arm.name)}</span></li>' for i, result in enumerate(group))
+    first, *others = (metric for metric in metrics if metric not in numbers.OF_TRAFFIC)
     figures = []
-    for metric, x in [(metrics[0], "step"), (metrics[0], MEGABYTES), *((metric, "step") for metric in metrics[1:])]:
+    for metric, x in [(first, "step"), (first, MEGABYTES), *((metric, "step") for metric in others)]:
         lines = [_line(colour, result, metric, x) for colour, result in enumerate(group)]
         caption = "mean over seeds, with its 95 % interval"
         is_percent = numbers.scale(metric) == 100

@@ -115,7 +115,12 @@ def shown(value: Interval | None, metric: str, sign: str = "") -> str:
     if value is None:
         return ""
     factor = scale(metric)
-    spec = ".2f" if factor == 100 else ".2e" if 0 < abs(value.mean) < 0.001 else ".4f"
+    if metric in OF_TRAFFIC:
+        spec = ",.0f"
+    elif factor == 100:
+        spec = ".2f"
+    else:
+        spec = ".2e" if 0 < abs(value.mean) < 0.001 else ".4f"
     half = f" ± {factor * value.half:{spec}}" if math.isfinite(value.half) else ""
     return f"{factor * value.mean:{sign}{spec}}{half}"
 
