@@ -36,13 +36,15 @@ def exchanges(config: ml_collections.ConfigDict, count: int) -> list[Exchange]:
     one = {f"layer{i}/kernel": jnp.zeros((ROWS, n)) for i in range(LAYERS)}
     config = config.copy_and_resolve_references()
     config.differences = None  # they change only the rounding, and need workers that begin equal
+    if config.algorithm == "diloco":  # the mean itself, without rounding or a longer outer step
+        config.diloco.update(wire="float32", learning_rate=1.0, momentum=0.0)
     algorithm = make_algorithm(config, optax.adam(0.0), one)  # with all momenta that may travel
 
     def exchange(params: PyTree, step: jax.Array) -> PyTree:
         zeros = jax.tree.map(jnp.zeros_like, params)
-        # A shared reference must start equal on all workers; outer steps start from a worker's parameters.
+        # A shared reference must start equal on all workers, as must DiLoCo's φ; `outer` starts from a worker's own.
         is_relative = config.algorithm == "crossover" and config.crossover.renew_every is not None
-        state = algorithm.init(zeros if is_relative else params)
+        state = algorithm.init(zeros if is_relative or config.algorithm == "diloco" else params)
         return algorithm.update(zeros, state, params, step)[0]
 
     apart = jax.tree.map(lambda x: jnp.broadcast_to(jnp.eye(n)[:, None], (n, *x.shape)), one)
