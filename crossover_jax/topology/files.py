@@ -19,6 +19,7 @@ MAX_BYTES = 2**28
 SOURCES = ("source", "src", "from", "u", "i", "node1", "sender")
 TARGETS = ("target", "dst", "to", "v", "j", "node2", "receiver", "destination")
 WEIGHTS = ("weight", "weights", "w")
+COMMENT = r"^#| #|```"  # not the #N/A of a spreadsheet, or a colour among the attributes of an edge
 FORMATS = "a square matrix, or an edge list with two workers on each line"
 
 
@@ -97,7 +98,7 @@ def _decoded(content: bytes) -> str:
 
 def _lines(text: str) -> list[Line]:
     """The cells of all lines but comments and empty ones."""
-    texts = {number: re.split("#|```", line)[0] for number, line in enumerate(text.splitlines(), start=1)}
+    texts = {number: re.split(COMMENT, line)[0] for number, line in enumerate(text.splitlines(), start=1)}
     texts = {number: line for number, line in texts.items() if line.strip(' \t,;|"\x1a')}
     # networkx writes attributes as a dict, and the nodes of a grid as tuples. Both hold commas and spaces.
     group = r"\{.*\}|\([^()]*\)"
