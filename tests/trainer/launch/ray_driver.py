@@ -158,3 +158,4 @@ if __name__ == "__main__":
         ray.init(address="local", num_cpus=2, num_gpus=3, include_dashboard=False, object_store_memory=STORE_BYTES)
     for name in names:
         TRIALS[name](name, num_workers)
+    os._exit(0)  # Ray's own shutdown of several nodes may fail. Its processes end with the namespace
