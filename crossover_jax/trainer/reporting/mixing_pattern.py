@@ -32,6 +32,8 @@ def exchanges(config: ml_collections.ConfigDict, count: int) -> list[Exchange]:
     Every worker starts with a different vector, and the algorithm mixes them at learning rate zero. Raises `ValueError`
     for config keys that do not fit together.
     """
+    if config.algorithm == "allreduce":  # it sends only gradients, and warns of workers that begin apart
+        return []
     n = config.num_workers
     one = {f"layer{i}/kernel": jnp.zeros((ROWS, n)) for i in range(LAYERS)}
     config = config.copy_and_resolve_references()
