@@ -12,7 +12,7 @@ from typing import NoReturn
 import jax
 
 from crossover_jax.trainer.processes import changes
-from crossover_jax.trainer.processes.spare_devices import own_devices
+from crossover_jax.trainer.processes.spare_devices import spare_devices
 from crossover_jax.trainer.quoting import for_terminal
 
 TPUS = ("/dev/accel*", "/dev/vfio/[0-9]*")
@@ -150,7 +150,7 @@ def avoid_cache_on_cpus() -> None:
     loop or conditional get another one (jaxlib 0.10.2), so they can meet the wrong partner, and hang or abort. A run on
     spare devices looks at its own step instead: see `planning.cores`.
     """
-    if jax.default_backend() == "cpu" and len(own_devices()) > 1:
+    if jax.default_backend() == "cpu" and jax.device_count() > 1 and not spare_devices():
         changes.set_jax_option("jax_enable_compilation_cache", False)
 
 
