@@ -228,7 +228,7 @@ def test_every_program_is_in_the_table():
 
 
 def test_the_reference_says_how_many_lines_each_needs():
-    page = (FOLDER.parents[1] / "docs" / "loop_reference.md").read_text()
+    page = (FOLDER.parents[2] / "docs" / "loop_reference.md").read_text()
     said = dict(re.findall(r"^\| \[`(\w+)`\]\(\.\./tests/examples/trainers/.*\| (\d+) \|$", page, re.MULTILINE))
     assert said == {name: str(shape.lines) for name, shape in SHAPES.items()}
 

@@ -247,6 +247,7 @@ def test_a_step_is_waited_for_while_the_next_runs_and_metrics_are_read_for_rows_
                 made.append(metrics)
                 return state, metrics
 
+            run.memory_analysis = self.compiled.memory_analysis
             return run
 
     make_train_step, fetch, wait = program.make_train_step, window.fetch, jax.block_until_ready

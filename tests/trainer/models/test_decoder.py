@@ -464,7 +464,7 @@ def test_no_more_than_two_batches_of_an_evaluation_are_under_way(monkeypatch):
             yield {"image": TOKENS, "label": TOKENS.astype(np.int32), "mask": np.ones(len(TOKENS), bool)}
 
     evaluate(1, state, batches())
-    both = 6  # three sums of the averaged model, three of the workers' own
+    both = 14  # the seven leaves of the averaged model's `Totals`, and seven of the workers' own
     assert events[:8] == ["batch 0", 0, "batch 1", both, "batch 2", both, "batch 3", both]
 
 
