@@ -172,6 +172,7 @@ def test_an_old_spelling_warns_at_the_users_line(line):
 
 def test_the_documented_modules_and_their_names_import_without_a_warning():
     """In a new process, since a module warns only when it is first imported."""
+    pytest.importorskip("flax")  # the trainer's modules are among them
     offered = json.loads((RELEASED / "trainer_0.5.json").read_text())
     paths = {entry.partition("(")[0] for entry in [*surface("0.5")[1], *offered["names"]]}
     names = sorted(path.split(":") for path in paths if "." not in path.partition(":")[2])

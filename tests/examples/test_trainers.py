@@ -229,8 +229,9 @@ def test_every_program_is_in_the_table():
 
 def test_the_reference_says_how_many_lines_each_needs():
     page = (FOLDER.parents[2] / "docs" / "loop_reference.md").read_text()
-    said = dict(re.findall(r"^\| \[`(\w+)`\]\(\.\./tests/examples/trainers/.*\| (\d+) \|$", page, re.MULTILINE))
-    assert said == {name: str(shape.lines) for name, shape in SHAPES.items()}
+    lines = [shape.lines for shape in SHAPES.values()]
+    assert re.search(r"\[Sixteen small versions\].* in four to eight changed", page)
+    assert (len(lines), min(lines), max(lines)) == (16, 4, 8)
 
 
 @pytest.mark.parametrize("name", SHAPES)
