@@ -1,5 +1,6 @@
-"""LARS for workers with different gradients: trust ratios from a worker's own norms, or from their average."""
+"""LARS for workers with different gradients: trust ratios from own norms, averaged ones, or the mean gradient's."""
 
+import itertools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -8,15 +9,24 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from crossover_jax._base.leaves import PyTree
+from crossover_jax._base.axes import check_num_workers
+from crossover_jax._base.checks import at_least
+from crossover_jax._base.leaves import OwnGradient, PyTree
 from crossover_jax._base.promotion import with_standard_promotion
 
 ScalarOrSchedule = float | jax.Array | optax.Schedule
 Mask = Callable[[PyTree], PyTree]  # params -> which leaves have a trust ratio and weight decay
+COSINE_DECAY = 0.7  # of its moving average
 
 
 class TrustRatioState(NamedTuple):
     count: jax.Array  # shape=(), dtype=int32
+
+
+class GossipTrustRatioState(NamedTuple):
+    count: jax.Array  # shape=(), dtype=int32
+    cosines: tuple[jax.Array, ...]  # a moving average for each leaf with a trust ratio, shape=(), dtype=float32
+    last: OwnGradient  # the previous gradient
 
 
 def matrices(params: PyTree) -> PyTree:
@@ -59,6 +69,58 @@ def lars(
     return with_standard_promotion(chained)
 
 
+def gossip_lars(
+    learning_rate: ScalarOrSchedule,
+    num_workers: int,
+    *,
+    momentum: float = 0.9,
+    weight_decay: ScalarOrSchedule = 0.0,
+    coefficient: float = 0.001,
+    eps: float = 1e-9,
+    nesterov: bool = False,
+    mask: Mask = matrices,
+) -> optax.GradientTransformationExtraArgs:
+    """`lars` whose trust ratios are those of the mean gradient of `num_workers`, estimated without communication.
+
+    A worker's own gradient is up to √n times as long as the mean of n, so under gossip `lars` takes too short steps.
+    With independent noise, |mean g|² = |g|² (1/n + (1 − 1/n) r), where r = |E g|² / |g|². Two batches have only E g in
+    common, so r is estimated by a moving average of the cosine between a leaf's consecutive gradients. Its magnitude is
+    taken, because E g may flip between steps. The state keeps the previous gradient: one model more than that of LARS.
+
+    Use it with `mix_after(opt, multi_gossip(n))`, at AllReduce's learning rate. With one worker it is `lars`, whose
+    arguments it has. The estimate is wrong if the workers' gradients differ by more than batch noise (non-IID data).
+    `allreduce_sgd`, whose optimizer sees the mean gradient, refuses it.
+    Raises `ValueError` for `num_workers` below 1, and in a step of several workers with another number.
+
+    >>> from crossover_jax import mix_after, multi_gossip
+    >>> algorithm = mix_after(gossip_lars(8.0, num_workers=64, momentum=0.96), multi_gossip(64))
+    >>> state = algorithm.init({"w": jnp.ones((100, 100))})
+    """
+    at_least(1, num_workers=num_workers)
+
+    def init(params: PyTree) -> GossipTrustRatioState:
+        # flax would shard a scalar in a parameter's place like the parameter, so the scalars have a tuple of their own.
+        cosines = tuple(jnp.ones((), jnp.float32) for _ in _masked(params, params, mask))
+        return GossipTrustRatioState(jnp.zeros((), jnp.int32), cosines, OwnGradient(optax.tree.zeros_like(params)))
+
+    def update(updates: PyTree, state: Any, params: PyTree = None) -> tuple[PyTree, GossipTrustRatioState]:
+        check_num_workers(num_workers)
+        weights, grads, lasts = (_masked(tree, params, mask) for tree in (params, updates, state.last.tree))
+        cosines = tuple(map(_moved_cosine, state.cosines, grads, lasts))
+        shares = [jnp.sqrt(1 / num_workers + (1 - 1 / num_workers) * jnp.abs(cosine)) for cosine in cosines]
+        norms = [(_norm(w), share * _norm(g)) for w, g, share in zip(weights, grads, shares, strict=True)]
+        decay = weight_decay(state.count) if callable(weight_decay) else weight_decay
+        new = GossipTrustRatioState(jnp.asarray(optax.safe_increment(state.count)), cosines, OwnGradient(updates))
+        return _with_trust_ratios(updates, params, mask, norms, coefficient, decay, eps), new
+
+    chained = optax.chain(
+        optax.GradientTransformation(init, update),
+        optax.scale_by_learning_rate(learning_rate),
+        optax.trace(decay=momentum, nesterov=nesterov),
+    )
+    return with_standard_promotion(chained)
+
+
 def scale_by_trust_ratio(
     coefficient: float = 0.001,
     *,
@@ -89,25 +151,50 @@ def scale_by_trust_ratio(
         return TrustRatioState(jnp.zeros((), jnp.int32))
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, TrustRatioState]:
-        if params is None:
-            raise ValueError("`params` must be passed to `update`, as `tx.update(grads, state, params)`, got None.")
+        norms = _norms(list(zip(_masked(params, params, mask), _masked(updates, params, mask), strict=True)), axis)
         decay = weight_decay(state.count) if callable(weight_decay) else weight_decay
-        grads, treedef = jax.tree.flatten(updates)
-        own, masked = treedef.flatten_up_to(params), treedef.flatten_up_to(mask(params))
-        scaled = [i for i, is_scaled in enumerate(masked) if is_scaled]
-        norms = _norms([(own[i], grads[i]) for i in scaled], axis)
-        for i, (of_param, of_grad) in zip(scaled, norms, strict=True):
-            ratio = coefficient * of_param / (of_grad + decay * of_param + eps)
-            ratio = jnp.where((of_param == 0) | (of_grad == 0), 1, ratio)
-            grads[i] = (ratio * (grads[i] + decay * own[i])).astype(grads[i].dtype)
-        return treedef.unflatten(grads), TrustRatioState(jnp.asarray(optax.safe_increment(state.count)))
+        scaled = _with_trust_ratios(updates, params, mask, norms, coefficient, decay, eps)
+        return scaled, TrustRatioState(jnp.asarray(optax.safe_increment(state.count)))
 
     return with_standard_promotion(optax.GradientTransformation(init, update))
+
+
+def _masked(tree: PyTree, params: PyTree, mask: Mask) -> list[jax.Array]:
+    """The leaves of `tree` whose parameters have a trust ratio."""
+    if params is None:
+        raise ValueError("`params` must be passed to `update`, as `tx.update(grads, state, params)`, got None.")
+    leaves, treedef = jax.tree.flatten(tree)
+    return list(itertools.compress(leaves, treedef.flatten_up_to(mask(params))))
+
+
+def _with_trust_ratios(
+    updates: PyTree, params: PyTree, mask: Mask, norms: Any, coefficient: float, decay: Any, eps: float
+) -> PyTree:
+    """`norms` has a pair for each masked leaf: the norm of its weights, and that of the gradient."""
+    grads, treedef = jax.tree.flatten(updates)
+    weights = treedef.flatten_up_to(params)
+    places = itertools.compress(range(len(grads)), treedef.flatten_up_to(mask(params)))
+    for i, (weight_norm, grad_norm) in zip(places, norms, strict=True):
+        ratio = coefficient * weight_norm / (grad_norm + decay * weight_norm + eps)
+        ratio = jnp.where((weight_norm == 0) | (grad_norm == 0), 1, ratio)
+        grads[i] = (ratio * (grads[i] + decay * weights[i])).astype(grads[i].dtype)
+    return treedef.unflatten(grads)
+
+
+def _moved_cosine(average: jax.Array, grad: jax.Array, last: jax.Array) -> jax.Array:
+    """The moving average after one more pair of gradients. It stays if one is zero, as before the first step."""
+    lengths = _norm(grad) * _norm(last)
+    cosine = jnp.sum(grad.astype(jnp.float32) * last.astype(jnp.float32)) / lengths
+    return jnp.where(lengths > 0, COSINE_DECAY * average + (1 - COSINE_DECAY) * cosine, average)
+
+
+def _norm(leaf: jax.Array) -> jax.Array:
+    return optax.tree.norm(leaf.astype(jnp.float32))
 
 
 def _norms(pairs: list[tuple[Any, Any]], axis: str | None) -> jax.Array | list:
     """Norms of the parameter and the gradient in each pair, `[pairs, 2]`."""
     if not pairs:
         return []
-    norms = jnp.stack([jnp.stack([optax.tree.norm(x.astype(jnp.float32)) for x in pair]) for pair in pairs])
+    norms = jnp.stack([jnp.stack([_norm(x) for x in pair]) for pair in pairs])
     return norms if axis is None else lax.pmean(norms, axis)

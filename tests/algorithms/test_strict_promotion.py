@@ -35,6 +35,7 @@ def crossover(**options):
 OPTIMIZERS = {
     "lars": lambda: cj.lars(0.1, weight_decay=0.1),
     "lars with schedules": lambda: cj.lars(SCHEDULE, weight_decay=SCHEDULE, nesterov=True, axis="worker"),
+    "gossip_lars": lambda: cj.gossip_lars(SCHEDULE, WORKERS, weight_decay=SCHEDULE),
     "lars with an array": lambda: cj.lars(0.1, weight_decay=jnp.float32(0.1)),
     "gossip_adamw": lambda: optax.chain(cj.gossip_adamw(SCHEDULE, WORKERS), cj.track_finite()),
     **{f"the trainer's {name}": lambda name=name: of_trainer(name) for name in optimizers.OPTIMIZERS},

@@ -9,6 +9,7 @@ import optax
 from ml_collections import ConfigDict
 
 from crossover_jax.algorithms.adam import ScaleByGossipAdamState
+from crossover_jax.algorithms.lars import GossipTrustRatioState, TrustRatioState
 from crossover_jax.trainer.configs.keys import ALGORITHMS, DEFAULTS, OPTIMIZERS
 from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_for_allreduce
 from crossover_jax.trainer.core.program import Program, program_of
@@ -49,13 +50,15 @@ class Conversion:
 
         params = self.earlier_program.algorithm.model(state.params, state.algorithm)
         optimizer_state = next(filter(is_optimizer, jax.tree.leaves(state.algorithm, is_leaf=is_optimizer)))
-        optimizer_state = jax.tree.map(self._as_adam, optimizer_state, is_leaf=_is_gossip_adam)
+        optimizer_state = jax.tree.map(self._as_plain, optimizer_state, is_leaf=_is_of_gossip)
         structure = jax.tree.structure(jax.eval_shape(self._algorithm.init, params))  # only the optimizer's state
         return state._replace(params=params, algorithm=structure.unflatten(jax.tree.leaves(optimizer_state)))
 
-    def _as_adam(self, node: PyTree) -> PyTree:
-        """The second moment becomes that of the average gradient, as `scale_by_gossip_adam` estimates it."""
-        if not _is_gossip_adam(node):
+    def _as_plain(self, node: PyTree) -> PyTree:
+        """Adam's second moment becomes that of the average gradient, as `scale_by_gossip_adam` estimates it."""
+        if isinstance(node, GossipTrustRatioState):
+            return TrustRatioState(node.count)
+        if not isinstance(node, ScaleByGossipAdamState):
             return node
         noise_share = 1 / self._num_workers
 
@@ -70,5 +73,5 @@ class Conversion:
         return optax.ScaleByAdamState(node.count, node.mu, nu)
 
 
-def _is_gossip_adam(node: PyTree) -> bool:
-    return isinstance(node, ScaleByGossipAdamState)
+def _is_of_gossip(node: PyTree) -> bool:
+    return isinstance(node, ScaleByGossipAdamState | GossipTrustRatioState)

@@ -279,10 +279,15 @@ SCHEDULE = [
 ]
 
 ADAMS = ("adamw", "gossip_adamw", "oracle_adamw")
-ADAM_KEYS = ("b1", "b2", "weight_decay")  # set for one of these optimizers, they hold for all
+ADAM_KEYS = ("b1", "b2", "weight_decay")
+FAMILIES = {  # the forms of an optimizer, the plain one first; set for one of them, these keys hold for all
+    ADAMS: ADAM_KEYS,
+    ("lars", "gossip_lars"): ("momentum", "nesterov", "weight_decay", "coefficient"),
+}
 _MOMENTUM = Key("momentum", 0.9, "decay of the momentum", FRACTION)
 _NESTEROV = Key("nesterov", False, "Nesterov momentum")
 _WEIGHT_DECAY = Key("weight_decay", 5e-4, "of matrices and filters only", FACTOR, (MATRICES,))
+_LARS = (_MOMENTUM, _NESTEROV, _WEIGHT_DECAY, Key("coefficient", 0.0025, "the trust coefficient", FACTOR, (MATRICES,)))
 _B1 = Key("b1", 0.9, "decay of Adam's first moment", BELOW_1)
 _B2 = Key("b2", 0.95, "decay of Adam's second moment", BELOW_1)
 _SHARED_B2 = Key("b2", 0.99, "the same; unless you set it, a new run takes `adamw.b2`", BELOW_1)
@@ -310,10 +315,10 @@ OPTIMIZERS = [
     *group(
         "optimizer",
         "lars",
-        *(_MOMENTUM, _NESTEROV, _WEIGHT_DECAY),
-        Key("coefficient", 0.0025, "the trust coefficient", FACTOR, (MATRICES,)),
+        *_LARS,
         Key("average_norms", False, "trust ratios from norms averaged over workers", read_by=(PEERS,)),
     ),
+    *group("optimizer", "gossip_lars", *_LARS),
     *group("optimizer", "adamw", _B1, _B2, _NESTEROV, _WEIGHT_DECAY),
     *group("optimizer", "gossip_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY),
     *group("optimizer", "oracle_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY),
@@ -480,7 +485,13 @@ def key_in_effect(key: str, optimizer: str) -> str:
     ('gossip_adamw.b2', 'adamw.b2')
     """
     prefix, _, name = key.partition(".")
-    return f"{optimizer}.{name}" if prefix in ADAMS and optimizer in ADAMS and name in ADAM_KEYS else key
+    forms = forms_of(optimizer)
+    return f"{optimizer}.{name}" if prefix in forms and name in FAMILIES[forms] else key
+
+
+def forms_of(optimizer: str) -> tuple[str, ...]:
+    """The optimizer's family, if it has one."""
+    return next((forms for forms in FAMILIES if optimizer in forms), ())
 
 
 def keys_with(**fields: object) -> list[str]:

@@ -40,6 +40,8 @@ def get_config() -> ml_collections.ConfigDict:
     config.optimizer = "adamw"
     config.adamw.b2 = 0.99
     config.adamw.weight_decay = 0.1
+    config.suggest("muon.b2", 0.99)  # the same for --optimizer=muon
+    config.suggest("muon.weight_decay", 0.1)
     config.clip_norm = 1.0
 
     config.crossover.rounds = 3

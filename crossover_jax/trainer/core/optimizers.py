@@ -175,6 +175,12 @@ def _lars(rate, *, scheduled, weight_decay, average_norms, **own):
     return lars(rate, weight_decay=scheduled(weight_decay), axis="worker" if average_norms else None, **own)
 
 
+def _gossip_lars(
+    rate: ScalarOrSchedule, num_workers: int, *, scheduled: Callable, weight_decay: float, **keys: Any
+) -> optax.GradientTransformation:
+    return cj.gossip_lars(rate, num_workers, weight_decay=scheduled(weight_decay), mask=matrices, **keys)
+
+
 def _oracle_adamw(rate, *, b1, b2, weight_decay):
     return optax.chain(
         scale_by_oracle_adam(b1, b2),
@@ -250,6 +256,7 @@ def scale_by_oracle_adam(b1: float, b2: float, eps: float = 1e-8, axis: str = "w
 OPTIMIZERS: dict[str, OptimizerDefinition] = {
     "sgd": OptimizerDefinition(_sgd, divisor="nothing"),
     "lars": OptimizerDefinition(_lars, needs_schedule=True),
+    "gossip_lars": OptimizerDefinition(_gossip_lars, needs_schedule=True, with_allreduce="lars"),
     "adamw": OptimizerDefinition(
         partial(optax.adamw, mask=matrices), divisor="second moment", with_gossip="gossip_adamw"
     ),

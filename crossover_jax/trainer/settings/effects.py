@@ -11,7 +11,7 @@ from crossover_jax.costs import plan
 from crossover_jax.trainer import configs, models, processes, tasks
 from crossover_jax.trainer.configs.config import basis, given_values, is_given, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS, OPTION_GROUPS, key_in_effect
+from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS, OPTION_GROUPS, forms_of, key_in_effect
 from crossover_jax.trainer.core.algorithms import algorithm_definition, own_keys, sends_differences
 from crossover_jax.trainer.core.graph_gossip import describe_graph
 from crossover_jax.trainer.core.optimizers import matrices, optimizer_definition
@@ -119,6 +119,7 @@ def _choices(config: ConfigDict) -> Iterator[str]:
         if KEYS[key].unmet_readers(values):
             if (
                 before.origin == "preset"
+                and not (before.is_open and key.startswith("muon."))  # suggested in case the user takes Muon
                 and before.value != entry.value
                 and key_in_effect(key, config.optimizer) == key
             ):
@@ -153,7 +154,8 @@ def _choices(config: ConfigDict) -> Iterator[str]:
         tuned = (
             importlib.import_module(f"{configs.__name__}.{basis(config).preset or 'default'}").get_config().optimizer
         )
-        if key_in_effect(f"{tuned}.b1", config.optimizer) != f"{config.optimizer}.b1":
+        # Muon's steps are scaled to the length of AdamW's.
+        if config.optimizer not in (tuned, *forms_of(tuned)) and (tuned, config.optimizer) != ("adamw", "muon"):
             yield f"note: the learning rate {config[rate]:g} is meant for {tuned}; --config.{rate} sets another"
     plain = optimizer_definition(config).with_allreduce
     if plain is not None and settings(config)["optimizer"].origin == "chosen" and config.link is None:

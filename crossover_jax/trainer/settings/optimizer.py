@@ -1,4 +1,4 @@
-"""Chooses the form of AdamW that suits the algorithm, and gives all forms the same hyperparameters.
+"""Chooses the form of AdamW that suits the algorithm, and gives an optimizer's forms the same hyperparameters.
 
 Under gossip, plain AdamW divides by the noise of one worker's batch, so at AllReduce's rate its steps are too short.
 """
@@ -6,7 +6,7 @@ Under gossip, plain AdamW divides by the noise of one worker's batch, so at AllR
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer.configs.config import choose, is_given, is_open, setting, settings, undo
-from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, key_in_effect
+from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, FAMILIES, forms_of, key_in_effect
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, own_keys
 from crossover_jax.trainer.core.optimizers import optimizer_definition, optimizer_for_allreduce
 from crossover_jax.trainer.settings.checks import drop_unread
@@ -20,7 +20,8 @@ def gossips_at_every_step(config: ConfigDict, num_workers: int) -> bool:
 
 def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -> None:
     """Choose anew, for the config's present algorithm. An open AdamW takes the form that suits it."""
-    undo(config, ["optimizer", *(f"{name}.{key}" for name in ADAMS for key in ADAM_KEYS)])
+    shared_keys = [f"{name}.{key}" for forms, keys in FAMILIES.items() for name in forms for key in keys]
+    undo(config, ["optimizer", *shared_keys])
     if is_open(config, "optimizer") and recorded.has("optimizer"):
         choose(config, "optimizer", recorded.values["optimizer"], "stored")
     elif is_open(config, "optimizer") and config.optimizer in ADAMS:
@@ -34,16 +35,15 @@ def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -
 
 
 def share_hyperparameters(config: ConfigDict, recorded: Recorded) -> None:
-    """Move each hyperparameter to the group of the AdamW that runs, from the group in which it has the highest rank."""
+    """Move each hyperparameter to the group of the form that runs, from the group in which it has the highest rank."""
     name = config["optimizer"]
-    if name not in ADAMS:
-        return
-    for key in ADAM_KEYS:
+    forms = forms_of(name)
+    for key in FAMILIES.get(forms, ()):
         target = f"{name}.{key}"
-        others = [f"{other}.{key}" for other in ADAMS if other != name]
+        others = [f"{other}.{key}" for other in forms if other != name]
         source = max([target, *others], key=lambda each: setting(config, each).rank)
         if setting(config, source).origin == "default":  # the forms declare different ones
-            source = f"{ADAMS[0]}.{key}"
+            source = f"{forms[0]}.{key}"
         if _keeps_stored(config, source, target, recorded):
             choose(config, target, recorded.values[f"{recorded.values['optimizer']}.{key}"], "stored")
         elif source != target:
@@ -55,12 +55,13 @@ def share_hyperparameters(config: ConfigDict, recorded: Recorded) -> None:
 def _keeps_stored(config: ConfigDict, source: str, target: str, recorded: Recorded) -> bool:
     """Whether a stored run's hyperparameter holds, instead of that in the key `source`."""
     stored_key = key_in_effect(target, recorded.values.get("optimizer", ""))
-    if recorded.values.get("optimizer") not in ADAMS or not recorded.has(stored_key) or not recorded.has(source):
+    forms = forms_of(config["optimizer"])
+    if recorded.values.get("optimizer") not in forms or not recorded.has(stored_key) or not recorded.has(source):
         return False
     if is_open(config, source) or setting(config, source).was_merged:
         return True
     if is_given(config, source):  # versions 0.4 and 0.5 took a value that equals the default for unset
-        was_shared = source != stored_key or not source.startswith(ADAMS[0])
+        was_shared = source != stored_key or not source.startswith(forms[0])
         # Once a dict had been assigned, they did not even record it as the user's.
         was_forgotten = any((entry.replaced or entry).was_merged for entry in settings(config).values())
         is_as_before = is_repeated(config, source, recorded) or (was_forgotten and source not in (recorded.given or {}))

@@ -9,9 +9,10 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
+from crossover_jax import trainer
 from crossover_jax.costs.compiled import collectives
 from crossover_jax.costs.traced import wire_bytes
-from crossover_jax.trainer.core.optimizers import lars, scale_by_trust_ratio
+from crossover_jax.trainer.core.optimizers import lars, learning_rate_schedule, make_optimizer, scale_by_trust_ratio
 
 WORKERS, STEPS = 4, 5
 ETA, BETA, EPS = 0.0025, 0.96, 1e-9
@@ -128,3 +129,24 @@ def test_norms_of_sharded_leaves_are_those_of_whole_ones():
 def test_parameters_must_be_passed():
     with pytest.raises(ValueError, match="`params` must be passed"):
         scale_by_trust_ratio().update({"w": jnp.ones((2, 2))}, scale_by_trust_ratio().init({}))
+
+
+@pytest.mark.parametrize("overrides", [{}, {"lars.momentum": 0.5}, {"gossip_lars.momentum": 0.5}])
+def test_gossip_lars_takes_the_hyperparameters_of_lars(overrides):
+    paper = "experiments/configs/imagenet_resnet50_crossover.py"
+    config = trainer.load_config(paper, optimizer="gossip_lars", **overrides)
+    settings = {"momentum": 0.5 if overrides else 0.96, "coefficient": ETA}
+    schedule = learning_rate_schedule(config, STEPS)
+    peak = config.schedule.learning_rate
+    expected = cj.gossip_lars(schedule, 8, weight_decay=lambda t: 5e-5 * schedule(t) / peak, **settings)
+    params = random_tree(0)
+
+    def last_update(optimizer):
+        state = optimizer.init(params)
+        for t in range(STEPS):
+            updates, state = jax.jit(optimizer.update)(random_tree(1 + t), state, params)
+        return updates
+
+    assert dict(config.gossip_lars) == settings | {"nesterov": False, "weight_decay": 5e-5}
+    actual = last_update(make_optimizer(config, STEPS))
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, rtol=1e-5), actual, last_update(expected))

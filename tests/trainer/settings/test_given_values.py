@@ -141,6 +141,16 @@ def test_a_run_that_gossiped_goes_on_with_allreduce_and_its_moments(keys):
     assert rows[-1]["step"] == 6
 
 
+def test_a_run_with_gossip_lars_goes_on_with_allreduce_and_its_momentum():
+    train = partial(trainer.train, workdir="run", devices=jax.devices()[:2])
+    before, _ = train(load_config(**SMALL, optimizer="gossip_lars"))
+    config = load_config("run/config.json", algorithm="allreduce")
+    after, _ = train(config, resume=trainer.Resume(allow=["algorithm"]))
+    momentum = np.mean(optax.tree.get(before.algorithm, "trace")["slope"], 0)
+    assert momentum.any()
+    np.testing.assert_allclose(optax.tree.get(after.algorithm, "trace")["slope"], [momentum] * 2, rtol=1e-4)
+
+
 def test_a_value_stays_the_user_s_when_a_resume_leaves_it_out():
     with pytest.raises(trainer.Preempted):
         trainer.train(load_config(**SMALL, schedule={"learning_rate": 0.5}), "run", on_step=sigterm_at(1))

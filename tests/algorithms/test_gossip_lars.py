@@ -1,27 +1,27 @@
-"""The corrected LARS against numpy, and against the trainer's LARS."""
+"""`gossip_lars` against numpy, and against LARS on one worker's gradient and on the mean of all."""
 
 import jax
 import numpy as np
 import optax
+import pytest
 
-from crossover_jax.trainer.core.optimizers import make_optimizer
-from experiments import gossip_lars as candidate
-from experiments.configs import imagenet_resnet50_allreduce
+import crossover_jax as cj
 
 RNG = np.random.default_rng(0)
 PARAMS = {"kernel": RNG.normal(size=(40, 50)).astype(np.float32), "bias": np.ones(3, np.float32)}
 GRADS = [jax.tree.map(lambda x: RNG.normal(0.3, size=x.shape).astype(np.float32), PARAMS) for _ in range(20)]
+AS_THE_PAPER = {"momentum": 0.96, "coefficient": 0.0025, "weight_decay": optax.linear_schedule(0.1, 0.0, 20)}
 
 
-def updates_of(optimizer):
+def updates_of(optimizer, all_grads=GRADS):
     state, update = optimizer.init(PARAMS), jax.jit(optimizer.update)
-    for grads in GRADS:
+    for grads in all_grads:
         updates, state = update(grads, state, PARAMS)
         yield updates
 
 
 def test_updates_follow_the_equations():
-    optimizer = candidate.gossip_lars(optax.linear_schedule(4.0, 0.0, 20), 16, weight_decay=0.1)
+    optimizer = cj.gossip_lars(optax.linear_schedule(4.0, 0.0, 20), 16, **AS_THE_PAPER)
     w, norm = PARAMS["kernel"], np.linalg.norm
     cosine, kernel_step, bias_step = 1.0, 0.0, 0.0
     for t, updates in enumerate(updates_of(optimizer)):
@@ -35,17 +35,20 @@ def test_updates_follow_the_equations():
         np.testing.assert_allclose(updates["bias"], bias_step, atol=1e-4)
 
 
-def test_a_step_is_as_long_as_that_of_lars_on_the_mean_gradient():
-    *_, last = updates_of(candidate.gossip_lars(1.0, 16, momentum=0.0, weight_decay=0.0))
+def test_the_trust_ratio_is_that_of_the_mean_gradient():
+    *_, last = updates_of(cj.gossip_lars(1.0, 16, momentum=0.0, coefficient=0.0025))
     mean_gradient = np.mean([grads["kernel"] for grads in GRADS[:16]], axis=0)
     ratio = 0.0025 * np.linalg.norm(PARAMS["kernel"]) / np.linalg.norm(mean_gradient)
     np.testing.assert_allclose(last["kernel"], -ratio * GRADS[-1]["kernel"], rtol=0.1)  # plain LARS is off by 2.7 times
 
 
-def test_with_one_worker_it_is_the_paper_s_lars():
-    config = imagenet_resnet50_allreduce.get_config()
-    config.num_workers, config.lars.weight_decay = 1, 0.1
-    expected = list(updates_of(make_optimizer(config, 20)))
-    config.optimizer, config.optimizer_options = f"{candidate.__file__}:gossip_lars", {"weight_decay": 0.1}
-    for updates, of_lars in zip(updates_of(make_optimizer(config, 20)), expected, strict=True):
-        jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, rtol=1e-4, atol=1e-6), updates, of_lars)
+def test_with_one_worker_it_is_lars_also_after_a_gradient_of_zero():
+    all_grads = [*GRADS[:3], optax.tree.zeros_like(PARAMS), *GRADS[3:]]
+    optimizers = (cj.gossip_lars(4.0, 1, **AS_THE_PAPER), cj.lars(4.0, **AS_THE_PAPER))
+    for updates, expected in zip(*(updates_of(optimizer, all_grads) for optimizer in optimizers), strict=True):
+        jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, rtol=1e-4, atol=1e-6), updates, expected)
+
+
+def test_allreduce_refuses_it():
+    with pytest.raises(ValueError, match=r"must take the average gradient, got .*`gossip_lars`"):
+        cj.allreduce_sgd(cj.gossip_lars(1.0, 4)).init(PARAMS)

@@ -1,0 +1,19 @@
+# Do segments and load balancing help on non-IID data? The problem is that of `make paper`, with 16 workers and with
+# GroupNorm, since BatchNorm's statistics would differ between workers. The ablations take Crossover-SGD's learning rate.
+#
+#     crossover-jax sweep experiments/paper/non_iid.yaml --workdir=runs/non_iid
+base: experiments/configs/imagenet_resnet50_allreduce.py
+dataset: {name: fashion_mnist, augment: false, train_split: train, eval_split: test, partition: dirichlet, alpha: 0.1}
+model: {name: resnet8, options: {width: 8, stem_stride: 2, norm: group}}
+epochs: 4
+eval_every: 8  # so only at the end
+eval_workers: false
+num_workers: 16
+batch_size: 1024
+micro_batches: 1
+algorithm: crossover_paper
+arms:
+  Crossover-SGD: {}
+tune: [2, 4, 8]
+validation: {dataset.train_split: "train[:-10000]", dataset.eval_split: "train[-10000:]"}
+seeds: [10, 11, 12, 13, 14, 15]
