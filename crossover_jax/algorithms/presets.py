@@ -325,8 +325,8 @@ def allreduce_sgd(optimizer: Optimizer, axis: str | None = None, *, specs: PyTre
             )
         if axis is None and holds(state, is_own_gradient):
             raise ValueError(
-                "`optimizer` must take the average gradient, got `gossip_adamw` or `gossip_lars`, which take a worker's "
-                "own: use `optax.adamw`. For LARS, use `lars`."
+                "`optimizer` must take the average gradient, got `gossip_adamw` or `gossip_lars`, which take a "
+                "worker's own: use `optax.adamw`. For LARS, use `lars`."
             )
         return state
 

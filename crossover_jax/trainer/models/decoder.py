@@ -15,6 +15,8 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 from jax.typing import DTypeLike
 
+UNROLLED_LAYERS = 4  # so few compile quickly, and on CPUs a scan's copies of activations take a quarter of the step
+
 
 class Decoder(nnx.Module):
     """Maps tokens `[batch, sequence]` to float32 logits `[batch, sequence, num_classes]` for each next token.
@@ -80,7 +82,8 @@ class Decoder(nnx.Module):
         embedding = self.embedding[...].astype(self.dtype)
         x = jax.nn.one_hot(x, len(embedding), dtype=self.dtype) @ embedding
         stack = {name: p[...] for name, p in self.layers.items()}
-        x, _ = lax.scan(lambda x, p: (one(x, p), None), x, stack)
+        unroll = not self.remat and len(stack["out"]) <= UNROLLED_LAYERS
+        x, _ = lax.scan(lambda x, p: (one(x, p), None), x, stack, unroll=unroll)
         x, head = rms_norm(x, self.norm[...]), self.head[...].astype(self.dtype)
         return jnp.matmul(x, head, preferred_element_type=jnp.float32)
 
@@ -88,13 +91,17 @@ class Decoder(nnx.Module):
 def layer(x: jax.Array, p: dict[str, jax.Array]) -> jax.Array:
     """One layer: x + attention(norm(x)), then x + mlp(norm(x)); `x` is `[batch, sequence, width]`."""
     p = {name: value if name.endswith("norm") else value.astype(x.dtype) for name, value in p.items()}
-    x = split_by_examples(x)
+    batch, sequence, width = x.shape
+    # With one axis of tokens, XLA:CPU transposes no activations for the gradients of the weights.
+    x = split_by_examples(x).reshape(-1, width)
     y = rms_norm(x, p["attention_norm"])
-    q, k, v = (jnp.einsum("bsw,whd->bshd", y, p[name]) for name in ("query", "key", "value"))
+    by_heads = (batch, sequence, *p["query"].shape[1:])
+    q, k, v = ((y @ p[name].reshape(width, -1)).reshape(by_heads) for name in ("query", "key", "value"))
     y = jax.nn.dot_product_attention(rotated(q), rotated(k), v, is_causal=True)
-    x = x + jnp.einsum("bshd,hdw->bsw", y, p["out"])
+    x = x + y.reshape(x.shape) @ p["out"].reshape(-1, width)
     y = rms_norm(x, p["mlp_norm"])
-    return x + (jax.nn.silu(y @ p["gate"]) * (y @ p["up"])) @ p["down"]
+    x = x + (jax.nn.silu(y @ p["gate"]) * (y @ p["up"])) @ p["down"]
+    return x.reshape(batch, sequence, width)
 
 
 def split_by_examples(x: jax.Array) -> jax.Array:
