@@ -1,11 +1,12 @@
 """Outer steps on the mean of all workers' changes, which travels in a few bits with error feedback."""
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
+from crossover_jax._base.axes import must_begin_equal
 from crossover_jax._base.leaves import PyTree, is_key, widened
 from crossover_jax.algorithms.algorithm import Algorithm
 from crossover_jax.algorithms.optimizers import as_optimizer
@@ -73,7 +74,14 @@ def diloco(
         outer_optimizer = optax.sgd(0.7, momentum=0.7, nesterov=True)
     on_mean = optax.chain(_average_changes(wire, error_decay, axis, specs), _deterministic(outer_optimizer))
     # The exchange is in the outer optimizer. The mix only names the axis, and the leaves that take an outer step.
-    return outer(inner, on_mean, Mix(lambda tree, step: tree, axis, leaves, specs), every)
+    algorithm = outer(inner, on_mean, Mix(lambda tree, step: tree, axis, leaves, specs), every)
+
+    def update(grads: PyTree, state: PyTree, params: PyTree, step: Any, **extra: Any) -> tuple[PyTree, PyTree]:
+        if axis is None:  # groups may differ
+            must_begin_equal([leaf for leaf in jax.tree.leaves(state.slow) if isinstance(leaf, jax.core.Tracer)])
+        return algorithm.update(grads, state, params, step, **extra)
+
+    return algorithm._replace(update=update)
 
 
 def _average_changes(

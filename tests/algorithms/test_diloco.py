@@ -253,6 +253,30 @@ def test_bfloat16_parameters_keep_their_dtype_under_strict_promotion():
     cj.check_copies(history[-1][0])
 
 
+def test_isoloco_equalizes_each_layers_matrix_of_the_mean_change_and_no_vector():
+    rng = np.random.default_rng(0)
+    shapes = {"query": (2, 6, 2, 2), "norm": (2, 4)}  # stacked layers; heads have two axes
+    changes = {name: rng.normal(size=(3, *shape)).astype(np.float32) for name, shape in shapes.items()}
+    equalize = cj.equalize_singular_values(lambda _: {"query": (1, (2, 3)), "norm": None})
+    algorithm = cj.diloco(optax.sgd(1.0), optax.chain(equalize, optax.sgd(1.0)), every=1, wire=None)
+    params = {name: np.zeros(shape, np.float32) for name, shape in shapes.items()}
+    step = cj.per_worker(lambda params, grads: algorithm.update(grads, algorithm.init(params), params, 0)[0], 3)
+    params = step(cj.copies(params, 3), changes)
+    cj.check_copies(params)
+    left, values, right = np.linalg.svd(changes["query"].mean(0).reshape(2, 6, 4), full_matrices=False)
+    expected = values.mean(-1)[:, None, None] * left @ right
+    np.testing.assert_allclose(params["query"][0], -expected.reshape(shapes["query"]), atol=1e-5)
+    np.testing.assert_allclose(params["norm"][0], -changes["norm"].mean(0), atol=1e-6)
+
+
+def test_workers_that_begin_apart_are_named():
+    algorithm = cj.diloco(optax.sgd(RATE), every=EVERY)
+    params = jnp.arange(4.0)
+    step = cj.per_worker(lambda params, state: algorithm.update(params, state, params, 1), 4)
+    with pytest.warns(UserWarning, match="as does `diloco`, and .* differs between workers 0 and 1"):
+        step(params, jax.vmap(algorithm.init)(params))
+
+
 def test_mistakes_name_their_argument():
     with pytest.raises(ValueError, match=r"`wire` must be None or one of .*int2, int1, got 'int3'"):
         cj.diloco(optax.sgd(RATE), wire="int3")

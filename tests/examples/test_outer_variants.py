@@ -1,4 +1,4 @@
-"""The examples of published outer steps, loaded as the trainer loads them, against their equations in numpy."""
+"""The example of SparseLoCo, loaded as the trainer loads it, against its equations in numpy."""
 
 import pathlib
 
@@ -28,17 +28,6 @@ def after_outer_steps(name, changes, **options):
 
 def normal(*shape):
     return np.random.default_rng(0).normal(size=(2, WORKERS, *shape)).astype(np.float32)
-
-
-def test_isoloco_equalizes_each_layers_matrix_and_no_vector():
-    changes = {"kernel": normal(2, 6, 4), "norm": normal(2, 4)}
-    means = {name: x.mean(1) for name, x in changes.items()}
-    for at in np.ndindex(2, 2):
-        left, values, right = np.linalg.svd(means["kernel"][at], full_matrices=False)
-        means["kernel"][at] = values.mean() * left @ right
-    params = after_outer_steps("isoloco", changes, wire=None, momentum=0.5)
-    for name, (first, second) in means.items():
-        np.testing.assert_allclose(params[name], -(1.75 * first + 1.5 * second), atol=1e-5)
 
 
 def test_sparseloco_averages_each_tiles_largest_values_over_their_senders():

@@ -430,11 +430,10 @@ ALGORITHMS = [
     ),
     *_algorithm(
         "diloco",
-        Key(
-            "every", 10, "inner steps, after which Nesterov's momentum takes an outer step on their mean change", COUNT
-        ),
+        _exchange("every", 10, "inner steps, after which an outer step is taken on their mean change", COUNT),
         Key("learning_rate", 0.7, "of the outer step", FACTOR),
-        Key("momentum", 0.7, "of the outer step", FRACTION),
+        Key("momentum", 0.7, "of the outer step, in Nesterov's form", FRACTION),
+        Key("isotropic", False, "first give each matrix of the mean change equal singular values (IsoLoCo), for AdamW"),
         Key("wire", "int2", "the encoding of messages; float32: exact", one_of(*FEEDBACK_WIRES)),
         Key("error_decay", 0.9, "the share of the quantization error that is sent later; 0: none", FRACTION),
     ),

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import jax
@@ -13,7 +14,7 @@ import crossover_jax as cj
 from crossover_jax import topology
 from crossover_jax.trainer import models, user_code
 from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
-from crossover_jax.trainer.core import others
+from crossover_jax.trainer.core import muon, others
 from crossover_jax.trainer.core.definitions import AlgorithmDefinition, Keys, load_function, user_algorithm
 from crossover_jax.trainer.core.graph_gossip import graph_gossip
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
@@ -275,10 +276,14 @@ def _diloco(
     *,
     learning_rate: float,
     momentum: float,
+    isotropic: bool,
     **keys: Any,
 ) -> cj.Algorithm:
     del num_workers, params
     outer_optimizer = optax.sgd(learning_rate, momentum=momentum or None, nesterov=True)
+    if isotropic:
+        all_matrices = partial(muon.hidden_matrices, include="*")
+        outer_optimizer = optax.chain(cj.equalize_singular_values(all_matrices), outer_optimizer)
     return cj.diloco(optimizer, outer_optimizer, specs=specs, **keys)
 
 

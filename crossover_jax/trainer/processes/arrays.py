@@ -1,13 +1,17 @@
 """Arrays that span many processes: placed without communication, and fetched whole."""
 
+import collections
+import math
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
-from jax.sharding import Sharding
+from jax.sharding import NamedSharding, Sharding
 
 PyTree = Any
+SMALL_SIZE = 1 << 16
 
 
 def place(tree: PyTree, sharding: Sharding) -> PyTree:
@@ -27,5 +31,36 @@ def fetch(tree: PyTree) -> PyTree:
     """Global arrays as numpy arrays, whole on every process; all processes must call it."""
     if jax.process_count() == 1:
         return jax.device_get(tree)
-    with jax.transfer_guard_device_to_host("allow"):  # this transfer is intended
-        return multihost_utils.process_allgather(tree, tiled=True)
+    leaves, structure = jax.tree.flatten(tree)
+    fetched = {}
+    for places in _groups(leaves):
+        group = [leaves[place] for place in places]
+        with jax.transfer_guard_device_to_host("allow"):  # this transfer is intended
+            whole = multihost_utils.process_allgather(_side_by_side(group) if group[1:] else group[0], tiled=True)
+        fetched |= zip(places, _apart(whole, group) if group[1:] else [whole], strict=True)
+    return structure.unflatten(fetched[place] for place in range(len(leaves)))
+
+
+def _groups(leaves: list[Any]) -> list[list[int]]:
+    """The places of arrays that can travel as one. For small arrays, the messages of a gather cost more than they."""
+    groups = collections.defaultdict(list)
+    for place, leaf in enumerate(leaves):
+        groups[(leaf.dtype, len(leaf), leaf.sharding.mesh) if _is_small_per_worker(leaf) else place].append(place)
+    return list(groups.values())
+
+
+def _is_small_per_worker(leaf: Any) -> bool:
+    if not isinstance(leaf, jax.Array) or not isinstance(leaf.sharding, NamedSharding) or leaf.is_fully_addressable:
+        return False
+    spec = leaf.sharding.spec
+    return spec[:1] == ("worker",) and not any(spec[1:]) and leaf.size <= SMALL_SIZE
+
+
+@jax.jit
+def _side_by_side(arrays: list[jax.Array]) -> jax.Array:
+    return jnp.concatenate([array.reshape(len(array), -1) for array in arrays], axis=1)
+
+
+def _apart(whole: np.ndarray, arrays: list[jax.Array]) -> list[np.ndarray]:
+    ends = np.cumsum([math.prod(array.shape[1:]) for array in arrays])
+    return [part.reshape(array.shape) for part, array in zip(np.split(whole, ends[:-1], axis=1), arrays, strict=True)]

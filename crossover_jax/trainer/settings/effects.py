@@ -17,6 +17,7 @@ from crossover_jax.trainer.core.graph_gossip import describe_graph
 from crossover_jax.trainer.core.optimizers import matrices, optimizer_definition
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.settings.checks import as_json, flat_settings, is_left_to_task
+from crossover_jax.trainer.settings.optimizer import gossips_at_every_step
 from crossover_jax.trainer.settings.task_summary import report_task
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import count_parameters
@@ -41,11 +42,9 @@ def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps
     warn_without_effect(config, facts_of(config, task, params, is_island=is_island))
     for line in _partial_effects(config, params, num_steps):
         processes.say(line)
-    if config.num_workers >= plan.MANY and not is_island and _gossips_once(config):
-        processes.say(
-            f"note: with {config.num_workers} workers, one exchange per step costs accuracy; --algorithm=multi_gossip "
-            "makes three, for 0.76 of the bytes of one in float32"
-        )
+    if not is_island:
+        for line in _advice(config):
+            processes.say(line)
 
 
 def facts_of(config: ConfigDict, task: Task, params: PyTree, *, is_island: bool) -> dict[str, bool]:
@@ -180,6 +179,21 @@ def _partial_effects(config: ConfigDict, params: PyTree, num_steps: int | None) 
     cycle = algorithm_definition(config).cycle
     if cycle is not None and num_steps is not None and (every := cycle(own_keys(config))[0]) > num_steps:
         yield f"WARNING: {config.algorithm} exchanges every {every} steps, so never in this run of {num_steps}."
+    every = algorithm_definition(config).agrees_every(own_keys(config))
+    if every and num_steps and num_steps % every and config.num_workers > 1:
+        yield f"note: {num_steps} steps are no multiple of {every}, so the run ends with one mean in float32"
+
+
+def _advice(config: ConfigDict) -> Iterator[str]:
+    if config.num_workers >= plan.MANY and _gossips_once(config):
+        yield (
+            f"note: with {config.num_workers} workers, one exchange per step costs accuracy; --algorithm=multi_gossip "
+            "makes three, for 0.76 of the bytes of one in float32"
+        )
+    if config.optimizer == "lars" and config.num_workers >= plan.MANY and gossips_at_every_step(config, plan.MANY):
+        yield "note: a worker's own noisy gradient shortens the steps of LARS; --optimizer=gossip_lars corrects that"
+    if jax.process_count() > 1 and config.num_workers > 1 and config.link is None:
+        yield "note: if the network between these hosts is slow, --link=auto measures it and chooses the algorithm"
 
 
 def _gossips_once(config: ConfigDict) -> bool:

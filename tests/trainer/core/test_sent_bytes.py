@@ -27,7 +27,7 @@ INPUTS = np.random.default_rng(0).normal(size=(3328, 8))
 LABELS = (INPUTS[:, 0] * INPUTS[:, 1] > 0).astype(int)
 RUN = {"batch_size": 32, "epochs": 1.0, "eval_every": 0.25, "optimizer": "adamw"}  # 100 steps
 QUARTER = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True}
-DILOCO = {"algorithm": "diloco", "diloco.every": 2}  # enough messages to outweigh those of the runtime itself
+DILOCO = {"algorithm": "diloco"}
 SMALL_BYTES = 4 * (9 * 64 + 65 * 64 + 65 * 2)
 
 
