@@ -25,7 +25,7 @@ class ErrorFeedbackState(NamedTuple):
 def diloco(
     inner: Algorithm | optax.GradientTransformation,
     outer_optimizer: optax.GradientTransformation | None = None,
-    every: int = 10,
+    every: int = 20,
     *,
     wire: str | None = "int2",
     error_decay: float = 0.9,
@@ -44,7 +44,7 @@ def diloco(
 
     Args:
       inner: an optimizer, or an algorithm with its own exchanges, as `allreduce_sgd(optimizer, "fast")` inside a group.
-      outer_optimizer: any optimizer of optax. None: `optax.sgd(0.7, momentum=0.7, nesterov=True)`.
+      outer_optimizer: any optimizer of optax. None: `optax.sgd(1.0, momentum=0.5, nesterov=True)`.
       every: the number of inner steps per outer step.
       wire: "int1" sends signs, and "int2" also chooses one of two magnitudes, which up to 256 values of a leaf share.
         The other wires are those of `gossip`. None: an all-reduce without quantization.
@@ -71,7 +71,7 @@ def diloco(
     if not 0 <= error_decay <= 1:
         raise ValueError(f"`error_decay` must be from 0 to 1, got {error_decay}.")
     if outer_optimizer is None:
-        outer_optimizer = optax.sgd(0.7, momentum=0.7, nesterov=True)
+        outer_optimizer = optax.sgd(1.0, momentum=0.5, nesterov=True)
     on_mean = optax.chain(_average_changes(wire, error_decay, axis, specs), _deterministic(outer_optimizer))
     # The exchange is in the outer optimizer. The mix only names the axis, and the leaves that take an outer step.
     algorithm = outer(inner, on_mean, Mix(lambda tree, step: tree, axis, leaves, specs), every)

@@ -28,7 +28,7 @@ def equalize_singular_values(matrix_axes: Callable[[PyTree], PyTree] | None = No
     >>> updates, _ = tx.update(change, tx.init(change))
     >>> jnp.diag(updates["w"]).tolist(), updates["b"].tolist()
     ([2.0, -2.0], [1.0])
-    >>> outer_optimizer = optax.chain(tx, optax.sgd(1.0, momentum=0.7, nesterov=True))
+    >>> outer_optimizer = optax.chain(tx, optax.sgd(1.0, momentum=0.5, nesterov=True))
     """
 
     def equalized(updates: PyTree, params: PyTree) -> PyTree:

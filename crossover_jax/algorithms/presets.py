@@ -11,6 +11,7 @@ from crossover_jax._base.axes import must_begin_equal
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, holds, is_key, is_own_gradient
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, mix_after, mix_during, mix_relative
+from crossover_jax.algorithms.diloco import diloco
 from crossover_jax.algorithms.optimizers import apply_if_finite, as_optimizer, is_line_search
 from crossover_jax.algorithms.outer_steps import outer
 from crossover_jax.algorithms.push_sum import push_sum
@@ -185,8 +186,8 @@ def advised(
 ) -> Algorithm:
     """The algorithm that `plan.recommend` advises, for `advice.gossiping` workers of `advice.members` each.
 
-    Pass `relative` to fine-tune: a narrow wire then carries differences to the first parameters. Outer steps take SGD
-    with a rate of 0.7 and Nesterov's momentum of 0.5.
+    Pass `relative` to fine-tune: a narrow wire then carries differences to the first parameters. Outer steps by gossip
+    take SGD with a rate of 0.7 and Nesterov's momentum of 0.5.
 
     >>> from crossover_jax.costs import plan
     >>> advice = plan.recommend(25.6e6, 8, compute=0.2, link=plan.Link(100e6 / 8, 1e-4), in_groups=False)
@@ -194,6 +195,8 @@ def advised(
     """
     if advice.gossiping == 1:
         return allreduce_sgd(optimizer, axis, specs=specs)
+    if advice.is_diloco and advice.every is not None:
+        return diloco(optimizer, every=advice.every, axis=axis, specs=specs)
     wire = None if advice.wire == "float32" else advice.wire
     relative = relative and wire is not None
     if advice.rounds > 1:

@@ -50,6 +50,9 @@ def run(args: argparse.Namespace) -> str:
     advice = ""
     if args.compute_ms:  # else there is nothing to compare an exchange with
         advice = _advice(plan.recommend(*given, overlap=not args.after), args)
+        from_scratch = plan.recommend(*given, overlap=not args.after, from_scratch=True)
+        if from_scratch.is_diloco:
+            advice += f"To train a language model from scratch, with Muon as `opt`:\n{_advice(from_scratch, args)}"
     text = _text_of_plan(*given, args.tokens, advice)
     if not args.every:
         return text

@@ -13,6 +13,10 @@ import numpy as np
 
 BYTES = {"float32": 4.0, "bfloat16": 2.0, "int8": 65 / 64}  # per parameter; int8 has a scale for every 256
 ALL_BYTES = {**BYTES, "int4": 33 / 64}  # outer steps and parts of a model may also travel in int4
+INT2_BYTES = 17 / 64  # only the mean of `diloco` does in int2
+DILOCO_EVERY = (
+    20  # steps; the default of `diloco`, since more frequent means gained nothing: experiments/studies/README.md
+)
 BACKWARD = 2 / 3  # of a gradient's time, in which gradients of the last layers can already travel
 
 
@@ -73,6 +77,8 @@ def outer_ways(
             raise ValueError(f"`every` must be at least 1, got {k}.")
         sent, seconds = 2 * (workers - 1) / workers * 4 * params, allreduce_seconds(4 * params, workers, link)
         found.append(Way(f"DiLoCo, every {k}", "float32", sent / k, seconds, work + seconds / k))
+        seconds = allreduce_seconds(INT2_BYTES * params, workers, link)
+        found.append(Way(f"DiLoCo, every {k}", "int2", sent * INT2_BYTES / 4 / k, seconds, work + seconds / k))
         for wire, each in ALL_BYTES.items():
             sent, seconds = each * params, gossip_seconds(each * params, link)
             found.append(Way(f"gossip outer, every {k}", wire, sent / k, seconds, work + seconds / k))
@@ -197,6 +203,11 @@ class Advice(NamedTuple):
         """Whether workers gossip during the gradient, not after the update."""
         return self.gossiping > 1 and self.every is None and not self.take.startswith("mix_after")
 
+    @property
+    def is_diloco(self) -> bool:
+        """Whether outer steps take the mean of all workers, and do not gossip."""
+        return self.take.startswith("diloco(")
+
     def _number_after(self, words: str) -> int | None:
         # These are no fields, because programs unpack an advice into its six.
         found = re.search(rf"{re.escape(words)}(\d+)", self.take)
@@ -217,6 +228,7 @@ def recommend(
     *,
     in_groups: bool = True,
     overlap: bool = True,
+    from_scratch: bool = False,
 ) -> Advice:
     """The algorithm that changes least among those whose step is at most 5 % longer than one without an exchange.
 
@@ -225,6 +237,7 @@ def recommend(
     any wire. If none of these fits, each step sends a part of the model in int8, down to a quarter in int4, which may
     double the step. On still slower links all workers take outer steps, so often that they double the step.
 
+    With `from_scratch`, which is for pretraining with Muon, `diloco` replaces both of these last resorts.
     With `in_groups=False` the workers stay as they are: all gossip, or none. `advised` makes the algorithm.
     With `overlap=False` every exchange follows its step and adds to its time, as on CPUs; workers stay as they are.
     It ignores memory and accuracy (docs/results.md). Raises `ValueError` as `ways` does, and without compute.
@@ -235,6 +248,10 @@ def recommend(
     """
     if compute <= 0:
         raise ValueError(f"`compute` must be positive to hide an exchange behind, got {compute:g}.")
+    if from_scratch:
+        advice = recommend(params, workers, compute, link, inside, in_groups=in_groups, overlap=overlap)
+        sends_whole_model = advice.stream == 1 and advice.every is None
+        return advice if sends_whole_model else for_diloco(params, workers, compute, link, inside)
     found = {(way.name, way.wire): way for way in ways(params, workers, compute, link, inside)}
     if not overlap:
         return _recommend_after(params, workers, max(compute, (1 - BACKWARD) * compute + inside), link)
@@ -264,16 +281,38 @@ def recommend(
     return _outer_steps(params, workers, work, link, reason)
 
 
+def for_diloco(params: float, workers: int, compute: float, link: Link, inside: float = 0.0) -> Advice:
+    """`diloco` in int2, after its default number of steps, or so many more that it at most doubles their time.
+
+    >>> for_diloco(25.6e6, 8, compute=0.2, link=Link(rate=1.25e6, latency=0.05)).take
+    'diloco(opt, every=49)'
+    """
+    work = max(compute, (1 - BACKWARD) * compute + inside)
+    seconds = allreduce_seconds(INT2_BYTES * params, workers, link)
+    every = max(DILOCO_EVERY, math.ceil(seconds / work))
+    step = work + seconds / every
+    reason = (
+        f"A mean in two bits after every {every} steps sends 1/{every * 4 / INT2_BYTES:.0f} of an all-reduce's bytes, "
+        f"and makes a step {step / work:.3g} times as long as its compute."
+    )
+    return Advice(f"diloco(opt, every={every})", workers, 1, "int2", step, reason)
+
+
 def sent_in_a_run(params: float, workers: int, advice: Advice, steps: int, evaluations: int) -> dict[str, float]:
     """The bytes that a gossiping worker, or one of an AllReduce, sends in a run of the trainer, by purpose.
 
     The last of the `evaluations` takes an exact mean. On a narrow wire the others take it from differences in int8.
+    Those of `diloco` need none, unless the run ends between two outer steps.
 
     >>> sent_in_a_run(100, 4, Advice("mix_after(opt, crossover(4))", 4, 1, "float32", 1.0, ""), 10, evaluations=3)
     {'exchange': 4000.0, 'evaluations': 1200.0, 'last mean': 600.0}
     """
     peers = workers if advice.gossiping == 1 else advice.gossiping
     ring = 2 * (peers - 1) / peers * params
+    if advice.is_diloco:
+        num_means, steps_left = divmod(steps, advice.every or 1)
+        last_mean = ring * BYTES["float32"] if steps_left else 0.0
+        return {"exchange": num_means * ring * INT2_BYTES, "evaluations": 0.0, "last mean": last_mean}
     if advice.gossiping == 1:
         exchange = steps * ring * BYTES["float32"]
     else:

@@ -47,6 +47,7 @@ from crossover_jax.trainer.planning.layout import KEYS, choose_sizes
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit, exchange, of_compiled, of_evaluation  # noqa: F401  # for callers
 from crossover_jax.trainer.planning.table import as_table
 from crossover_jax.trainer.settings.effects import report_settings
+from crossover_jax.trainer.settings.link import name_flag
 from crossover_jax.trainer.settings.resolve import resolve
 
 PLATFORM = flags.define(training.PLATFORM)
@@ -106,6 +107,8 @@ def preflight(
         processes.say(
             "note: `train` chooses the exchange for --link by timing a step; this is the config's own exchange"
         )
+    if not island:
+        name_flag(config, task, cluster.num_hosts)
     if step_time is not None:
         findings["input"] = cores_for_input(config, task.train_data, devices, step_time)
     try:

@@ -67,7 +67,7 @@ from crossover_jax.trainer.settings.checks import (
     versions,
 )
 from crossover_jax.trainer.settings.effects import report_settings
-from crossover_jax.trainer.settings.link import parse_link, with_exchange
+from crossover_jax.trainer.settings.link import name_flag, parse_link, with_exchange
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.stored import kept_settings, open_layout
@@ -317,6 +317,7 @@ def settle_config(run: Run, devices: Sequence[jax.Device]) -> tuple[ml_collectio
     if config.link is not None:
         with processes.busy_with("choosing the exchange for the link"):
             config = with_exchange(config, task, workers, recorded)
+    name_flag(config, task, jax.process_count())
     stored_cores = record["provenance"].get(CORES, 1) if record else None
     return config, task, on_cores(config, task, cluster, workers, stored_cores), cluster
 

@@ -16,7 +16,6 @@ arms:
   AllReduce: {algorithm: allreduce}
   one exchange: {algorithm: crossover_paper}
   one exchange, gossip_lars: {algorithm: crossover_paper, optimizer: gossip_lars}
-  multi_gossip: {algorithm: multi_gossip}
   multi_gossip, gossip_lars: {algorithm: multi_gossip, optimizer: gossip_lars}
 tune: [4, 8, 16, 32]
 validation: {dataset.train_split: "train[:-10000]", dataset.eval_split: "train[-10000:]"}

@@ -14,6 +14,6 @@ micro_batches: 1
 algorithm: crossover_paper
 arms:
   Crossover-SGD: {}
-tune: [2, 4, 8]
+tune: [1, 2, 4, 8]
 validation: {dataset.train_split: "train[:-10000]", dataset.eval_split: "train[-10000:]"}
 seeds: [10, 11, 12, 13, 14, 15]

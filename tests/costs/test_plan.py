@@ -4,6 +4,7 @@ import math
 import pathlib
 import re
 
+import jax
 import numpy as np
 import optax
 import pytest
@@ -225,6 +226,24 @@ def test_the_command_gives_the_bytes_of_a_run_without_overlap(capsys):
     shown = capsys.readouterr().out
     assert 'Take  mix_after(opt, crossover(4, wire="int4", stream=4)): 154.8 ms a step.' in shown
     assert "sends 24.9 MB: exchange 13.7, evaluations 4.8, last mean 6.4." in shown
+
+
+@pytest.mark.parametrize("rate", [1e10, 1e8, 2e7, 1e6, 1e5])
+def test_from_scratch_diloco_replaces_all_that_sends_less_than_a_model(rate):
+    link = plan.Link(rate, 0.0)
+    usual, advice = (plan.recommend(12.8e6, 8, 0.2, link, from_scratch=flag) for flag in (False, True))
+    if "stream" not in usual.take and "outer" not in usual.take:
+        assert advice == usual
+        return
+    params = np.zeros(12_800_000, np.float32)
+    algorithm = cj.advised(optax.sgd(0.1), advice)
+    state = jax.eval_shape(algorithm.init, params)
+    sent = wire_bytes(algorithm.update, params, state, params, np.int32(0), num_workers=8)
+    assert advice.step == pytest.approx(0.2 + sent / rate / advice.every, rel=1e-3)
+    assert advice.step <= 0.4
+    assert advice.every == plan.DILOCO_EVERY or sent / rate / (advice.every - 1) > 0.2
+    in_a_run = plan.sent_in_a_run(12.8e6, 8, advice, 3 * advice.every, evaluations=4)
+    assert sum(in_a_run.values()) == pytest.approx(3 * sent, rel=1e-3)
 
 
 def test_the_thresholds_of_the_page_that_chooses_are_where_exchanges_begin_to_hide():

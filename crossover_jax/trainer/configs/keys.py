@@ -430,9 +430,9 @@ ALGORITHMS = [
     ),
     *_algorithm(
         "diloco",
-        _exchange("every", 10, "inner steps, after which an outer step is taken on their mean change", COUNT),
-        Key("learning_rate", 0.7, "of the outer step", FACTOR),
-        Key("momentum", 0.7, "of the outer step, in Nesterov's form", FRACTION),
+        _exchange("every", 20, "inner steps, after which an outer step is taken on their mean change", COUNT),
+        Key("learning_rate", 1.0, "of the outer step", FACTOR),
+        Key("momentum", 0.5, "of the outer step, in Nesterov's form", FRACTION),
         Key("isotropic", False, "first give each matrix of the mean change equal singular values (IsoLoCo), for AdamW"),
         Key("wire", "int2", "the encoding of messages; float32: exact", one_of(*FEEDBACK_WIRES)),
         Key("error_decay", 0.9, "the share of the quantization error that is sent later; 0: none", FRACTION),

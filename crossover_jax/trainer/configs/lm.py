@@ -4,7 +4,7 @@
 
 The text is Python's standard library, as in `decoder.py`. Evaluation uses ten places of its second-to-last tenth, on
 which learning rates are tuned; the last tenth, "test", is for the end of a study. docs/results.md has what it
-reaches. Everything else: `keys.py`.
+reaches. With --optimizer=muon the learning rate is `MUON_RATE`, unless you set one. Everything else: `keys.py`.
 """
 
 import sysconfig
@@ -13,6 +13,8 @@ import ml_collections
 
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.config import preset
+
+MUON_RATE = 0.032
 
 
 @preset
@@ -40,8 +42,8 @@ def get_config() -> ml_collections.ConfigDict:
     config.optimizer = "adamw"
     config.adamw.b2 = 0.99
     config.adamw.weight_decay = 0.1
-    config.suggest("muon.b2", 0.99)  # the same for --optimizer=muon
-    config.suggest("muon.weight_decay", 0.1)
+    config.suggest("muon.b2", 0.99)
+    config.suggest("muon.weight_decay", 0.03)
     config.clip_norm = 1.0
 
     config.crossover.rounds = 3

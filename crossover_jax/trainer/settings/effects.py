@@ -192,8 +192,6 @@ def _advice(config: ConfigDict) -> Iterator[str]:
         )
     if config.optimizer == "lars" and config.num_workers >= plan.MANY and gossips_at_every_step(config, plan.MANY):
         yield "note: a worker's own noisy gradient shortens the steps of LARS; --optimizer=gossip_lars corrects that"
-    if jax.process_count() > 1 and config.num_workers > 1 and config.link is None:
-        yield "note: if the network between these hosts is slow, --link=auto measures it and chooses the algorithm"
 
 
 def _gossips_once(config: ConfigDict) -> bool:

@@ -14,13 +14,13 @@ from jax.sharding import Mesh
 
 from crossover_jax.costs import plan
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.config import choose, given_values, is_given, setting
-from crossover_jax.trainer.configs.keys import DEFAULTS, keys_with
+from crossover_jax.trainer.configs.config import choose, given_values, is_given, setting, undo
+from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.optimizers import optimizer_definition
 from crossover_jax.trainer.core.program import first_state, program_of, steps_of, train_batches
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
-from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step
+from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step, take_rate_of_muon
 from crossover_jax.trainer.settings.stored import Recorded, has_same_link
 from crossover_jax.trainer.task import Task
 from crossover_jax.workers.mesh import Workers
@@ -60,7 +60,7 @@ def with_exchange(
     if has_same_link(config, recorded):
         processes.say(f"--link={config.link}: keeping the exchange that this run began with")
         return config
-    if is_given(config, "algorithm") and config.algorithm not in ("crossover", "outer"):
+    if is_given(config, "algorithm") and config.algorithm not in ("crossover", "outer", "diloco"):
         processes.say(f"WARNING: --link={config.link} has no effect: it chooses nothing for {config.algorithm}.")
         return config
     if config.num_workers == 1:
@@ -78,22 +78,49 @@ def with_exchange(
         processes.say(f"--link=auto: {8e-6 * link.rate:,.1f} Mbit/s, and a latency of {1e3 * link.latency:,.1f} ms")
     platform = workers.devices.flat[0].platform if isinstance(workers, Mesh) else jax.default_backend()
     overlap = config.crossover.during and can_overlap(platform, config.num_workers)
-    advice = plan.recommend(num_params, config.num_workers, seconds, link, in_groups=False, overlap=overlap)
+    given = num_params, config.num_workers, seconds, link
+    if is_given(config, "algorithm") and config.algorithm == "diloco":
+        advice = plan.for_diloco(*given)
+    else:
+        from_scratch = is_pretraining(config, task) and not is_given(config, "algorithm")
+        advice = plan.recommend(*given, in_groups=False, overlap=overlap, from_scratch=from_scratch)
     keys = keys_of(advice, config)
     reason = advice.reason
-    if keys.get("algorithm", config.algorithm) == "outer" and "outer.every" in keys:
+    every = f"{keys.get('algorithm', config.algorithm)}.every"
+    if every in keys:
         num_steps = steps_of(config, task.train_data)
-        if keys["outer.every"] > (longest := max(1, num_steps // MIN_EXCHANGES)):
-            keys["outer.every"] = longest
-            reason += f" But a run of {num_steps} steps needs an exchange every {longest}, and will wait for the link."
+        if keys[every] > (longest := max(1, num_steps // MIN_EXCHANGES)):
+            keys[every] = longest
+            reason += f" But a run of {num_steps} steps needs an exchange every {longest}, and may wait for the link."
     chosen = _with_keys(config, keys)
     _suit_optimizer(chosen, recorded)
+    if advice.is_diloco and is_pretraining(config, task) and not recorded.values:
+        _suit_diloco(chosen)
+        take_rate_of_muon(chosen, recorded)
     check_settings(chosen)
     processes.say(
         f"--link={config.link}: a step computes for {seconds:.3g} s on {num_params:,} trained parameters. "
         f"{reason} Taking {_as_flags(chosen, config)}"
     )
     return chosen
+
+
+def name_flag(config: ml_collections.ConfigDict, task: Task, num_hosts: int) -> None:
+    """Tell a run on several hosts that has no `--link` what that flag would do."""
+    if num_hosts == 1 or config.num_workers == 1 or config.link is not None:
+        return
+    note = "note: if the network between the hosts is slow, --link=auto measures it and chooses what to send"
+    if is_pretraining(config, task) and config.algorithm != "diloco":
+        note += "; on the slowest, that is --algorithm=diloco --config.optimizer=muon"
+    processes.say(note)
+
+
+def is_pretraining(config: ml_collections.ConfigDict, task: Task) -> bool:
+    """Whether the run is of the kind for which `diloco` was studied: text or Muon, and no pretrained weights."""
+    has_text = task.language_model is not None or config.dataset.name == "text"
+    is_plain_adamw = config.optimizer == "adamw" or (config.optimizer in ADAMS and not is_given(config, "optimizer"))
+    is_studied = config.optimizer == "muon" or (has_text and is_plain_adamw)
+    return is_studied and task.pretrained is None and task.frozen is None
 
 
 def can_overlap(platform: str, num_workers: int) -> bool:
@@ -107,13 +134,17 @@ def keys_of(advice: plan.Advice, config: ml_collections.ConfigDict) -> dict[str,
     algorithm = "crossover" if advice.every is None else "outer"
     if is_given(config, "algorithm"):
         algorithm = config["algorithm"]
+    elif advice.is_diloco:
+        algorithm = "diloco"
     elif advice.gossiping == 1 and not needs_own_gradient:
         algorithm = "allreduce"
     elif advice.rounds > 1 and not any(key.startswith("crossover.") for key in given_values(config)):
         algorithm = "multi_gossip"
     keys = {key: DEFAULTS[key] for key in keys_with(is_exchange=True)} | {"algorithm": algorithm}
     wire = None if advice.wire == "float32" else advice.wire
-    if algorithm == "outer" and advice.every is not None:
+    if algorithm == "diloco":
+        keys["diloco.every"] = advice.every
+    elif algorithm == "outer" and advice.every is not None:
         keys |= {"outer.every": advice.every, "outer.wire": wire if config.outer.mix == "crossover" else None}
     elif algorithm == "crossover":
         wire, stream = (wire, advice.stream) if advice.every is None else plan.STREAMS[-1]
@@ -122,7 +153,7 @@ def keys_of(advice: plan.Advice, config: ml_collections.ConfigDict) -> dict[str,
         keys |= {f"crossover.{key}": value for key, value in own.items()}
     # int4 is too coarse for whole weights, and beside so small an exchange exact evaluations would send most.
     sends_momentum = algorithm == "crossover" and config.crossover.momentum_rounds is not None
-    if (advice.stream > 1 or advice.every is not None) and not sends_momentum:
+    if (advice.stream > 1 or advice.every is not None) and not sends_momentum and not advice.is_diloco:
         keys["differences"] = True
     return {key: value for key, value in keys.items() if not is_given(config, key)}
 
@@ -152,6 +183,16 @@ def _suit_optimizer(config: ml_collections.ConfigDict, recorded: Recorded) -> No
     rate = setting(config, "schedule.learning_rate")
     if is_too_slow and (rate.is_open or rate.origin == "chosen"):
         choose(config, "schedule.learning_rate", rate.value * min(math.sqrt(config.num_workers), RATE_FACTOR))
+
+
+def _suit_diloco(config: ml_collections.ConfigDict) -> None:
+    """Muon replaces an AdamW of which the user has set nothing. Their steps are equally long at one learning rate."""
+    is_users = any(key == "optimizer" or key.startswith(ADAMS) for key in given_values(config))
+    if config.optimizer == "adamw" and not is_users:
+        choose(config, "optimizer", "muon")
+        undo(config, [key for key in KEYS if key.startswith("muon.")])  # a preset's values, dropped as unread
+        choose(config, "muon.version", KEYS["muon.version"].for_new_runs)
+        drop_unread(config)
 
 
 def _as_flags(chosen: ml_collections.ConfigDict, given: ml_collections.ConfigDict) -> str:

@@ -5,12 +5,13 @@ Under gossip, plain AdamW divides by the noise of one worker's batch, so at AllR
 
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer.configs.config import choose, is_given, is_open, setting, settings, undo
+from crossover_jax.trainer.configs import lm
+from crossover_jax.trainer.configs.config import basis, choose, is_given, is_open, setting, settings, undo
 from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, FAMILIES, forms_of, key_in_effect
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, own_keys
 from crossover_jax.trainer.core.optimizers import optimizer_definition, optimizer_for_allreduce
 from crossover_jax.trainer.settings.checks import drop_unread
-from crossover_jax.trainer.settings.stored import Recorded, is_repeated
+from crossover_jax.trainer.settings.stored import Recorded, has_muon_of_link, is_repeated
 
 
 def gossips_at_every_step(config: ConfigDict, num_workers: int) -> bool:
@@ -22,7 +23,7 @@ def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -
     """Choose anew, for the config's present algorithm. An open AdamW takes the form that suits it."""
     shared_keys = [f"{name}.{key}" for forms, keys in FAMILIES.items() for name in forms for key in keys]
     undo(config, ["optimizer", *shared_keys])
-    if is_open(config, "optimizer") and recorded.has("optimizer"):
+    if (is_open(config, "optimizer") and recorded.has("optimizer")) or has_muon_of_link(config, recorded):
         choose(config, "optimizer", recorded.values["optimizer"], "stored")
     elif is_open(config, "optimizer") and config.optimizer in ADAMS:
         is_gossip = gossips_at_every_step(config, num_workers) and not config.adamw.nesterov
@@ -32,6 +33,14 @@ def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -
         choose(config, "optimizer", optimizer_for_allreduce(config["optimizer"]))
     share_hyperparameters(config, recorded)
     drop_unread(config)
+
+
+def take_rate_of_muon(config: ConfigDict, recorded: Recorded) -> None:
+    """The small decoders have a learning rate for Muon. A run that began with that of AdamW keeps it."""
+    key = "schedule.learning_rate"
+    is_of_preset = basis(config).preset in ("lm", "lm_1m") and setting(config, key).origin == "preset"
+    if config.optimizer == "muon" and is_of_preset and recorded.values.get(key, lm.MUON_RATE) == lm.MUON_RATE:
+        choose(config, key, lm.MUON_RATE)
 
 
 def share_hyperparameters(config: ConfigDict, recorded: Recorded) -> None:

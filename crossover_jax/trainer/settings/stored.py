@@ -63,6 +63,12 @@ def has_same_link(config: ConfigDict, recorded: Recorded) -> bool:
     return config.link is not None and recorded.values.get("link") == config.link
 
 
+def has_muon_of_link(config: ConfigDict, recorded: Recorded) -> bool:
+    """Whether --link has replaced the config's optimizer, which is otherwise not open."""
+    is_muon = recorded.values.get("optimizer") == "muon" and recorded.values.get("algorithm") == "diloco"
+    return is_muon and has_same_link(config, recorded) and not is_given(config, "optimizer")
+
+
 def keep_recorded(config: ConfigDict, recorded: Recorded) -> None:
     """Give the open keys their stored values."""
     given_before = recorded.given or {}
@@ -72,6 +78,7 @@ def keep_recorded(config: ConfigDict, recorded: Recorded) -> None:
             continue
         value = recorded.values[key]
         is_of_link = KEYS[key].is_exchange and has_same_link(config, recorded)
+        is_of_link |= key == "optimizer" and has_muon_of_link(config, recorded)
         was_reset = setting(config, key).was_merged and value == DEFAULTS[key]
         if ((is_open(config, key) or was_reset) and recorded.has(key)) or (is_of_link and not is_given(config, key)):
             choose(config, key, value, "stored")

@@ -27,7 +27,7 @@ INPUTS = np.random.default_rng(0).normal(size=(3328, 8))
 LABELS = (INPUTS[:, 0] * INPUTS[:, 1] > 0).astype(int)
 RUN = {"batch_size": 32, "epochs": 1.0, "eval_every": 0.25, "optimizer": "adamw"}  # 100 steps
 QUARTER = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True}
-DILOCO = {"algorithm": "diloco"}
+DILOCO = {"algorithm": "diloco", "epochs": 4.0, "eval_every": 1.0}  # 20 outer steps
 SMALL_BYTES = 4 * (9 * 64 + 65 * 64 + 65 * 2)
 
 
@@ -103,7 +103,7 @@ def test_the_last_mean_is_exact_and_a_rounded_one_errs_by_a_hundredth_of_the_way
 
 @pytest.mark.parametrize(("simulate", "steps"), [("no", 60), ("yes", 64)])
 def test_diloco_evaluates_where_workers_agree_and_sends_a_mean_only_if_it_ends_elsewhere(simulate, steps, tmp_path):
-    config = configured({"algorithm": "diloco", "simulate": simulate, "steps": steps})
+    config = configured({"algorithm": "diloco", "diloco.every": 10, "simulate": simulate, "steps": steps})
     state, rows = trainer.train(config, tmp_path, devices=jax.devices()[:4])
     evaluations = [row for row in rows if "eval/mean/loss" in row and row["step"]]
     assert [row["step"] for row in evaluations] == [30, 50, steps]  # due at 25 and 50
@@ -162,7 +162,7 @@ def test_the_kernel_counts_what_a_mesh_reports(keys, tmp_path):
     assert 4 * row["sent_bytes/total"] == pytest.approx(counted, rel=0.1)
     if keys is DILOCO:
         assert row["sent_bytes/evaluation"] == row["sent_bytes/end"] == 0
-        record = checkpoints.read_record(tmp_path / "run", 100)
+        record = checkpoints.read_record(tmp_path / "run", 400)
         config = config_from(record)
         models = stored_models(tmp_path / "run", record, config, tasks.make_task(config))
         assert models.read().consensus_distance == 0  # each process has written its own worker

@@ -114,6 +114,60 @@ def test_the_choice_has_the_optimizer_that_it_needs_and_a_stored_run_keeps_both(
     assert chosen_for(keys, chosen) == chosen
 
 
+def chosen_for_lm(keys, recorded=None):
+    recorded = Recorded(recorded or {})
+    config = resolve(load_config("lm", link="2mbit", **keys), choose_sizes=lambda config: config, recorded=recorded)
+    return as_json(link.with_exchange(config, line.make_task(), config.num_workers, recorded))
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({}, {"algorithm": "diloco", "diloco.every": plan.DILOCO_EVERY, "optimizer": "muon"}),
+        ({"steps": 100}, {"algorithm": "diloco", "diloco.every": 5, "optimizer": "muon"}),
+        ({"optimizer": "adamw"}, {"algorithm": "diloco", "optimizer": "adamw", "adamw.b2": 0.99}),
+        ({"adamw.b1": 0.8}, {"algorithm": "diloco", "optimizer": "adamw", "adamw.b1": 0.8}),
+        ({"optimizer": "gossip_adamw"}, {"algorithm": "crossover", "optimizer": "gossip_adamw"}),
+        ({"optimizer": "sgd"}, {"algorithm": "crossover", "optimizer": "sgd"}),
+        ({"algorithm": "crossover"}, {"algorithm": "crossover", "optimizer": "adamw"}),
+        ({"algorithm": "diloco", "diloco.every": 7}, {"algorithm": "diloco", "diloco.every": 7}),
+    ],
+)
+def test_pretraining_on_a_slow_link_takes_diloco_and_muon_unless_the_user_has_chosen(keys, expected, monkeypatch):
+    monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
+    chosen = chosen_for_lm(keys)
+    assert {key: chosen[key] for key in expected} == expected
+    monkeypatch.setattr(link, "measure", None)
+    assert chosen_for_lm(keys, chosen) == chosen
+
+
+def test_the_link_s_muon_is_that_of_the_flags_and_of_the_plan(monkeypatch):
+    monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
+    by_flags = resolve(load_config("lm", algorithm="diloco", optimizer="muon"), choose_sizes=lambda config: config)
+    assert chosen_for_lm({}) | {"link": None} == as_json(by_flags)
+    advice = plan.recommend(1e6, 8, 1.0, plan.Link(250e3, 1e-4), overlap=False, from_scratch=True)
+    opt = optax.sgd(0.1)
+    expected = traced(eval(advice.take, vars(cj) | {"opt": opt}), 8)
+    assert traced(cj.advised(opt, advice), 8) == traced(make_algorithm(by_flags, opt, PARAMS), 8) == expected
+
+
+def test_a_run_of_muon_keeps_the_hyperparameters_that_it_began_with():
+    def resolved(recorded):
+        config = load_config("lm", optimizer="muon")
+        return as_json(resolve(config, choose_sizes=lambda config: config, recorded=Recorded(recorded)))
+
+    new = resolved({})
+    old = new | {RATE: 0.016, "muon.b2": 0.95, "muon.weight_decay": 5e-4, "muon.version": 1}
+    assert (new[RATE], new["muon.weight_decay"]) == (0.032, 0.03)
+    assert [resolved(new), resolved(old)] == [new, old]
+
+
+@pytest.mark.parametrize(("num_hosts", "keys", "count"), [(2, {}, 1), (1, {}, 0), (2, {"link": "auto"}, 0)])
+def test_several_hosts_without_a_link_hear_of_the_flag(num_hosts, keys, count, capsys):
+    link.name_flag(load_config("lm", **keys), line.make_task(), num_hosts)
+    assert capsys.readouterr().out.count("--link=auto") == count
+
+
 def test_a_run_that_began_with_plain_adamw_and_an_overlapped_exchange_keeps_them(monkeypatch):
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
     recorded = chosen_for({"optimizer": "adamw", RATE: 1e-3, "crossover.during": True})
