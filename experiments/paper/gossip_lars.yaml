@@ -17,7 +17,7 @@ arms:
   one exchange: {algorithm: crossover_paper}
   one exchange, gossip_lars: {algorithm: crossover_paper, optimizer: gossip_lars}
   multi_gossip, gossip_lars: {algorithm: multi_gossip, optimizer: gossip_lars}
-tune: [4, 8, 16, 32]
+tune: [2, 4, 8, 16, 32]
 validation: {dataset.train_split: "train[:-10000]", dataset.eval_split: "train[-10000:]"}
 grid:
   seed: [10, 11, 12, 13, 14]

@@ -8,7 +8,7 @@ eval_workers: false
 dataset.eval_split: "test[0%:1%]+test[10%:11%]+test[20%:21%]+test[30%:31%]+test[40%:41%]+test[50%:51%]+test[60%:61%]\
   +test[70%:71%]+test[80%:81%]+test[90%:91%]"
 arms:
-  AllReduce, AdamW: {algorithm: allreduce}
+  AllReduce, AdamW: {algorithm: allreduce, adamw.weight_decay: 0.2}
   AllReduce, Muon: {algorithm: allreduce, optimizer: muon}
   diloco, Muon: {algorithm: diloco, optimizer: muon}
   diloco every 10, Muon: {algorithm: diloco, optimizer: muon, diloco.every: 10}
