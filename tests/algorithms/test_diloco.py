@@ -106,8 +106,8 @@ def nesterov():
 
     def step(mean):
         nonlocal momentum
-        momentum = 0.7 * momentum + mean
-        return 0.7 * (mean + 0.7 * momentum)
+        momentum = 0.5 * momentum + mean
+        return mean + 0.5 * momentum
 
     return step
 
@@ -166,7 +166,7 @@ def test_a_worker_sends_its_model_twice_at_most_and_only_in_an_outer_step(wire, 
     algorithm, x = cj.diloco(optax.sgd(RATE), wire=wire), jnp.zeros(2**15)
     sent = [
         wire_bytes(lambda x, t=t: algorithm.update(x, algorithm.init(x), x, t), x, num_workers=num_workers)
-        for t in (8, 9)
+        for t in (18, 19)
     ]
     assert sent == [0, 2 * (num_workers - 1) / num_workers * x.size * bits / 8]
 

@@ -4,7 +4,7 @@
 
 The text is Python's standard library, as in `decoder.py`. Evaluation uses ten places of its second-to-last tenth, on
 which learning rates are tuned; the last tenth, "test", is for the end of a study. docs/results.md has what it
-reaches. With --optimizer=muon the learning rate is `MUON_RATE`, unless you set one. Everything else: `keys.py`.
+reaches. --optimizer=muon takes the values of `WITH_MUON`, unless you set them. Everything else: `keys.py`.
 """
 
 import sysconfig
@@ -14,7 +14,7 @@ import ml_collections
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.config import preset
 
-MUON_RATE = 0.032
+WITH_MUON = {"schedule.learning_rate": 0.032, "muon.b2": 0.99, "muon.weight_decay": 0.03}
 
 
 @preset
@@ -42,8 +42,6 @@ def get_config() -> ml_collections.ConfigDict:
     config.optimizer = "adamw"
     config.adamw.b2 = 0.99
     config.adamw.weight_decay = 0.1
-    config.suggest("muon.b2", 0.99)
-    config.suggest("muon.weight_decay", 0.03)
     config.clip_norm = 1.0
 
     config.crossover.rounds = 3

@@ -118,7 +118,6 @@ def _choices(config: ConfigDict) -> Iterator[str]:
         if KEYS[key].unmet_readers(values):
             if (
                 before.origin == "preset"
-                and not (before.is_open and key.startswith("muon."))  # suggested in case the user takes Muon
                 and before.value != entry.value
                 and key_in_effect(key, config.optimizer) == key
             ):

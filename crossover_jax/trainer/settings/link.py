@@ -14,13 +14,13 @@ from jax.sharding import Mesh
 
 from crossover_jax.costs import plan
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.config import choose, given_values, is_given, setting, undo
+from crossover_jax.trainer.configs.config import choose, given_values, is_given, setting
 from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.optimizers import optimizer_definition
 from crossover_jax.trainer.core.program import first_state, program_of, steps_of, train_batches
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
-from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step, take_rate_of_muon
+from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step, take_values_for_muon
 from crossover_jax.trainer.settings.stored import Recorded, has_same_link
 from crossover_jax.trainer.task import Task
 from crossover_jax.workers.mesh import Workers
@@ -96,7 +96,7 @@ def with_exchange(
     _suit_optimizer(chosen, recorded)
     if advice.is_diloco and is_pretraining(config, task) and not recorded.values:
         _suit_diloco(chosen)
-        take_rate_of_muon(chosen, recorded)
+        take_values_for_muon(chosen, recorded)
     check_settings(chosen)
     processes.say(
         f"--link={config.link}: a step computes for {seconds:.3g} s on {num_params:,} trained parameters. "
@@ -190,7 +190,6 @@ def _suit_diloco(config: ml_collections.ConfigDict) -> None:
     is_users = any(key == "optimizer" or key.startswith(ADAMS) for key in given_values(config))
     if config.optimizer == "adamw" and not is_users:
         choose(config, "optimizer", "muon")
-        undo(config, [key for key in KEYS if key.startswith("muon.")])  # a preset's values, dropped as unread
         choose(config, "muon.version", KEYS["muon.version"].for_new_runs)
         drop_unread(config)
 

@@ -35,12 +35,13 @@ def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -
     drop_unread(config)
 
 
-def take_rate_of_muon(config: ConfigDict, recorded: Recorded) -> None:
-    """The small decoders have a learning rate for Muon. A run that began with that of AdamW keeps it."""
-    key = "schedule.learning_rate"
-    is_of_preset = basis(config).preset in ("lm", "lm_1m") and setting(config, key).origin == "preset"
-    if config.optimizer == "muon" and is_of_preset and recorded.values.get(key, lm.MUON_RATE) == lm.MUON_RATE:
-        choose(config, key, lm.MUON_RATE)
+def take_values_for_muon(config: ConfigDict, recorded: Recorded) -> None:
+    """The small decoders have hyperparameters for Muon. A run that began with others keeps them."""
+    if config.optimizer != "muon" or basis(config).preset not in ("lm", "lm_1m"):
+        return
+    for key, value in lm.WITH_MUON.items():
+        if setting(config, key).origin in ("default", "preset") and recorded.values.get(key, value) == value:
+            choose(config, key, value)
 
 
 def share_hyperparameters(config: ConfigDict, recorded: Recorded) -> None:

@@ -201,7 +201,7 @@ def test_who_hears_whom_is_the_pools_matrices_by_the_table():
     [
         ({"algorithm": "outer", "outer__every": 5, "outer__wire": "int8"}, [4, 9]),
         ({"crossover__renew_every": 50}, [0, 1]),
-        ({"algorithm": "diloco"}, [9, 19]),
+        ({"algorithm": "diloco", "diloco__isotropic": True}, [19, 39]),
         pytest.param({"crossover__local_steps": 3}, [2, 5], marks=pytest.mark.slow),
         pytest.param({"crossover__momentum_rounds": 1, "crossover__cut": "rows"}, [0, 1], marks=pytest.mark.slow),
         pytest.param({"algorithm": "crossover_paper"}, [0, 1], marks=pytest.mark.slow),
