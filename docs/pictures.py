@@ -1,6 +1,6 @@
 """The pictures of the README and the pages, as SVG files in docs: `python -m docs.pictures`.
 
-The library's own pools and tables determine who hears whom. What gossip costs comes from experiments/results.
+The library's own pools and tables determine who hears whom. What sending less costs comes from experiments/results.
 """
 
 import math
@@ -11,7 +11,6 @@ from crossover_jax.topology.tables import Table
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting import svg
 from crossover_jax.trainer.reporting.intervals import paired
-from experiments.frontier import final_bits
 
 WORKERS, SEGMENTS = 4, 3
 COLOURS = ("#4477aa", "#ee8866", "#44aa77", "#aa4488", "#bbaa33", "#66bbdd", "#994433", "#777777")  # by worker
@@ -20,14 +19,13 @@ BAR, GAP, COLUMN, THICK = 76, 84, 268, 20  # a bar's width, gap between two, dis
 STYLE = 'font-family="sans-serif" font-size="13"'
 POOL_OF, ROUNDS, STEPS = 8, 7, 6  # of pool and table
 RESULTS = pathlib.Path(__file__).parents[1] / "experiments" / "results"
-MODEL = 4 * 151_872  # bytes of the language model of the studies
-ARMS = {  # of the studies, as shown: name, the end of it that is at the point, and how far above it is
-    "three rounds in int8 corrected": ("gossip at every step", "right", 8),
-    "gossip outer 8 three rounds in int8": ("gossip every 8", "right", -18),
-    "gossip outer 16 three rounds in int8": ("gossip every 16", "right", 8),
-    "DiLoCo 16": ("DiLoCo every 16", "left", -18),
-    "NoLoCo 16": ("NoLoCo every 16", "left", 8),
-    "allreduce": ("AllReduce", "right", 8),
+BASELINE = "AllReduce, AdamW"
+ARMS = {  # of the study of language models: the end of its name that is at the point, and how far above that is
+    BASELINE: ("right", 8),
+    "AllReduce, Muon": ("right", -4),
+    "outer, Muon": ("left", 8),
+    "diloco every 10, Muon": ("left", -20),
+    "diloco, Muon": ("right", -20),
 }
 
 
@@ -129,30 +127,26 @@ def orders() -> str:
 
 
 def frontier() -> str:
-    """What gossip costs a language model: bits per byte above AllReduce, against what a worker sends."""
-    rows = [row for name in ("lm_frontier", "lm_others") for row in csv_rows.read(RESULTS / f"{name}.csv")]
-    bits, sent = final_bits(rows), {row["arm"]: row["wire_bytes_per_step"] / MODEL for row in rows}
+    """What sending less costs a language model: bits per byte above AllReduce, against the share of its bytes."""
+    rows = csv_rows.read(RESULTS / "lm_bytes.csv")
+    bits = {arm: {row["seed"]: row["bits_per_byte"] for row in rows if row["arm"] == arm} for arm in ARMS}
+    sent = {row["arm"]: row["wire_bytes_per_step"] for row in rows}
     with svg.plain_style(font_size=13):
         figure = svg.figure_of_size(WIDTH, 300, "white")
-        axes = figure.add_axes((0.1, 0.17, 0.87, 0.73), xscale="log", xlim=(0.025, 3), ylim=(-0.015, 0.095))
-        for arm, (name, side, above) in ARMS.items():
-            loss = paired(bits[arm], bits["allreduce"])
-            colour = COLOURS[1] if "LoCo" in arm else "#000000" if arm == "allreduce" else COLOURS[0]
-            axes.errorbar(sent[arm], loss.mean, loss.half, color=colour, marker="o", markersize=9, linewidth=2)
+        axes = figure.add_axes((0.1, 0.17, 0.87, 0.73), xscale="log", xlim=(1 / 900, 1.4))
+        axes.axhline(0, color="#000000", linewidth=0.8, linestyle=":")
+        for arm, (side, above) in ARMS.items():
+            share, loss = sent[arm] / sent[BASELINE], paired(bits[arm], bits[BASELINE])
+            colour = "#000000" if arm.startswith("AllReduce") else COLOURS[arm.startswith("outer")]
+            axes.errorbar(share, loss.mean, loss.half, color=colour, marker="o", markersize=9, linewidth=2)
             offset = (10 if side == "left" else -10, above)
-            axes.annotate(name, (sent[arm], loss.mean), offset, textcoords="offset points", ha=side, color=colour)
+            axes.annotate(arm, (share, loss.mean), offset, textcoords="offset points", ha=side, color=colour)
         axes.minorticks_off()
-        axes.set_xticks([0.03, 0.1, 0.3, 1, 3])
-        axes.xaxis.set_major_formatter("{x:g}")
-        axes.set_xlabel("models that a worker sends per step")
-        axes.set_title("bits per byte above AllReduce", loc="left", fontsize=13)
+        axes.set_xticks([1 / 300, 1 / 100, 1 / 30, 1 / 10, 1 / 3, 1], ["1/300", "1/100", "1/30", "1/10", "1/3", "1"])
+        axes.set_xlabel("share of the bytes of AllReduce in float32")
+        axes.set_title("bits per byte above AllReduce with AdamW; lower is better", loc="left", fontsize=13)
         axes.grid(axis="y", color="#dddddd")
-        return (
-            svg.as_svg(
-                figure, "Gossip loses nothing at every step, and with outer steps less than DiLoCo for fewer bytes"
-            )
-            + "\n"
-        )
+        return svg.as_svg(figure, "diloco with Muon is level with AllReduce with AdamW, on 1/300 of its bytes") + "\n"
 
 
 def _step(gradient: str, update: str, sent: str = "") -> list[tuple[float, float, str]]:

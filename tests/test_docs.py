@@ -422,8 +422,7 @@ def test_rows_of_the_default_recipes_are_those_of_their_study():
 
 
 def test_rows_of_language_models_are_those_of_their_studies():
-    bits = {study: final_bits(results(study)) for study in ("lm_frontier", "lm_others", "lm_workers")}
-    bits["lm_others"]["allreduce"] = bits["lm_frontier"]["allreduce"]  # the baseline of its arms
+    bits = {study: final_bits(results(study)) for study in ("lm_frontier", "lm_workers")}
     measured = []
     for arms in bits.values():
         for arm, own in arms.items():
@@ -432,6 +431,36 @@ def test_rows_of_language_models_are_those_of_their_studies():
     shown = list(rows_below("experiments/studies", "paired difference to AllReduce"))
     assert shown
     assert [row for row in shown if row[2:] not in measured] == []
+
+
+def by_arm_and_seed(study, metric, factor=1):
+    arms = {}
+    for row in results(study):
+        arms.setdefault(row["arm"], {})[row["seed"]] = factor * row[metric]
+    return arms
+
+
+def test_rows_of_loss_against_bytes_are_those_of_their_sweep():
+    bits = by_arm_and_seed("lm_bytes", "bits_per_byte")
+    sent = {row["arm"]: row["wire_bytes_per_step"] for row in results("lm_bytes")}
+    shown = list(rows_below("experiments/studies", "minus AllReduce with AdamW"))
+    assert {arm for arm, *_ in shown} == bits.keys()
+    for arm, share, score, *differences in shown:
+        ring = sent["AllReduce, AdamW"] * (31 / 32 / (7 / 8) if "32 workers" in arm else 1)
+        assert share == (f"1/{ring / sent[arm]:.0f}" if sent[arm] < ring else "1")
+        assert score == f"{np.mean(list(bits[arm].values())):.4f}"
+        for difference, baseline in zip(differences, ("AllReduce, AdamW", "AllReduce, Muon"), strict=True):
+            assert difference in ("", with_minus(f"{paired(bits[arm], bits[baseline]):.4f}"))
+
+
+@pytest.mark.parametrize(("study", "baseline"), [("gossip_lars", "AllReduce"), ("non_iid", "Crossover-SGD")])
+def test_rows_of_sweeps_on_the_paper_s_problem_are_those_of_their_files(study, baseline):
+    points = by_arm_and_seed(study, "accuracy", 100)
+    shown = list(rows_below("experiments/paper", f"points above {baseline}"))
+    assert {arm for arm, *_ in shown} == points.keys()
+    for arm, *_, accuracy, difference in shown:
+        assert accuracy == f"{np.mean(list(points[arm].values())):.2f}"
+        assert difference == ("" if arm == baseline else with_minus(f"{paired(points[arm], points[baseline]):.2f}"))
 
 
 @pytest.mark.parametrize(("study", "steps", "workers"), [("lm_frontier", 1600, 8), ("lm_workers", 800, 32)])
