@@ -36,8 +36,8 @@ def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -
 
 
 def take_values_for_muon(config: ConfigDict, recorded: Recorded) -> None:
-    """The small decoders have hyperparameters for Muon. A run that began with others keeps them."""
-    if config.optimizer != "muon" or basis(config).preset not in ("lm", "lm_1m"):
+    """The config `lm` has hyperparameters for Muon. A run that began with others keeps them."""
+    if config.optimizer != "muon" or basis(config).preset != "lm":
         return
     for key, value in lm.WITH_MUON.items():
         if setting(config, key).origin in ("default", "preset") and recorded.values.get(key, value) == value:
