@@ -13,6 +13,7 @@ arms:
   diloco, Muon: {algorithm: diloco, optimizer: muon}
   diloco every 10, Muon: {algorithm: diloco, optimizer: muon, diloco.every: 10}
   diloco with 32 workers, Muon: {algorithm: diloco, optimizer: muon, num_workers: 32}
+  diloco every 10 with 32 workers, Muon: {algorithm: diloco, optimizer: muon, diloco.every: 10, num_workers: 32}
   outer, Muon:
     {algorithm: outer, optimizer: muon, schedule.learning_rate: 0.016, muon.weight_decay: 0.1, outer.every: 10,
      outer.momentum: 0.6, outer.rounds: 3, outer.wire: int8}
