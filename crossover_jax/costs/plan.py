@@ -14,9 +14,7 @@ import numpy as np
 BYTES = {"float32": 4.0, "bfloat16": 2.0, "int8": 65 / 64}  # per parameter; int8 has a scale for every 256
 ALL_BYTES = {**BYTES, "int4": 33 / 64}  # outer steps and parts of a model may also travel in int4
 INT2_BYTES = 17 / 64  # only the mean of `diloco` does in int2
-DILOCO_EVERY = (
-    20  # steps; the default of `diloco`, since more frequent means gained nothing: experiments/studies/README.md
-)
+DILOCO_EVERY = 20  # steps; the default of `diloco`, which won on validation text: experiments/studies/README.md
 BACKWARD = 2 / 3  # of a gradient's time, in which gradients of the last layers can already travel
 
 
@@ -282,14 +280,15 @@ def recommend(
 
 
 def for_diloco(params: float, workers: int, compute: float, link: Link, inside: float = 0.0) -> Advice:
-    """`diloco` in int2, after its default number of steps, or so many more that it at most doubles their time.
+    """`diloco` in int2, after 20 steps (10 from 32 workers on), or so many more that it at most doubles their time.
 
     >>> for_diloco(25.6e6, 8, compute=0.2, link=Link(rate=1.25e6, latency=0.05)).take
     'diloco(opt, every=49)'
     """
     work = max(compute, (1 - BACKWARD) * compute + inside)
     seconds = allreduce_seconds(INT2_BYTES * params, workers, link)
-    every = max(DILOCO_EVERY, math.ceil(seconds / work))
+    fewest_steps = DILOCO_EVERY // 2 if workers >= MANY else DILOCO_EVERY  # many workers drift apart sooner
+    every = max(fewest_steps, math.ceil(seconds / work))
     step = work + seconds / every
     reason = (
         f"A mean in two bits after every {every} steps sends 1/{every * 4 / INT2_BYTES:.0f} of an all-reduce's bytes, "

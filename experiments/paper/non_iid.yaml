@@ -18,4 +18,4 @@ arms:
   without load balancing: {crossover_paper.load_balanced: false, schedule.learning_rate: 2}
 tune: [1, 2, 4, 8]
 validation: {dataset.train_split: "train[:-10000]", dataset.eval_split: "train[-10000:]"}
-seeds: [10, 11, 12, 13, 14, 15]
+seeds: [10, 11, 12, 13, 14]

@@ -246,6 +246,10 @@ def test_from_scratch_diloco_replaces_all_that_sends_less_than_a_model(rate):
     assert sum(in_a_run.values()) == pytest.approx(3 * sent, rel=1e-3)
 
 
+def test_many_workers_take_their_mean_more_often():
+    assert [plan.for_diloco(1e6, workers, 1.0, LINK).every for workers in (16, 32)] == [20, 10]
+
+
 def test_the_thresholds_of_the_page_that_chooses_are_where_exchanges_begin_to_hide():
     page = (pathlib.Path(__file__).parents[2] / "docs" / "algorithms.md").read_text()
     (least, _), *rows = re.findall(r"^\| ([\d.]+) or more \| `(.*?)` \|", page, re.MULTILINE)
