@@ -280,7 +280,8 @@ SCHEDULE = [
 
 ADAMS = ("adamw", "gossip_adamw", "oracle_adamw")
 ADAM_KEYS = ("b1", "b2", "weight_decay")
-FAMILIES = {  # the forms of an optimizer, the plain one first; set for one of them, these keys hold for all
+# The forms of an optimizer, the plain one first. Set for one of them, these keys hold for all.
+FAMILIES: dict[tuple[str, ...], tuple[str, ...]] = {
     ADAMS: ADAM_KEYS,
     ("lars", "gossip_lars"): ("momentum", "nesterov", "weight_decay", "coefficient"),
 }

@@ -52,8 +52,8 @@ def _groups(leaves: list[Any]) -> list[list[int]]:
 def _is_small_per_worker(leaf: Any) -> bool:
     if not isinstance(leaf, jax.Array) or not isinstance(leaf.sharding, NamedSharding) or leaf.is_fully_addressable:
         return False
-    spec = leaf.sharding.spec
-    return spec[:1] == ("worker",) and not any(spec[1:]) and leaf.size <= SMALL_SIZE
+    spec = tuple(leaf.sharding.spec)
+    return spec[:1] == ("worker",) and not any(spec[1:]) and 0 < leaf.size <= SMALL_SIZE
 
 
 @jax.jit
