@@ -87,13 +87,13 @@ def gossip_lars(
     common, so r is estimated by a moving average of the cosine between a leaf's consecutive gradients. Its magnitude is
     taken, because E g may flip between steps. The state keeps the previous gradient: one model more than that of LARS.
 
-    Use it with `mix_after(opt, multi_gossip(n))`, at AllReduce's learning rate. With one worker it is `lars`, whose
-    arguments it has. The estimate is wrong if the workers' gradients differ by more than batch noise (non-IID data).
+    Use it with `mix_after(opt, multi_gossip(n))`, at half of AllReduce's learning rate. With one worker it is `lars`,
+    whose arguments it has. The estimate is wrong if gradients differ by more than batch noise (non-IID data).
     `allreduce_sgd`, whose optimizer sees the mean gradient, refuses it.
     Raises `ValueError` for `num_workers` below 1, and in a step of several workers with another number.
 
     >>> from crossover_jax import mix_after, multi_gossip
-    >>> algorithm = mix_after(gossip_lars(8.0, num_workers=64, momentum=0.96), multi_gossip(64))
+    >>> algorithm = mix_after(gossip_lars(4.0, num_workers=64, momentum=0.96), multi_gossip(64))
     >>> state = algorithm.init({"w": jnp.ones((100, 100))})
     """
     at_least(1, num_workers=num_workers)
