@@ -61,12 +61,8 @@ def lars(
     >>> round(updates["w"][0, 0].item(), 4)
     -0.3
     """
-    chained = optax.chain(
-        scale_by_trust_ratio(coefficient, weight_decay=weight_decay, eps=eps, mask=mask, axis=axis),
-        optax.scale_by_learning_rate(learning_rate),
-        optax.trace(decay=momentum, nesterov=nesterov),
-    )
-    return with_standard_promotion(chained)
+    trust_ratio = scale_by_trust_ratio(coefficient, weight_decay=weight_decay, eps=eps, mask=mask, axis=axis)
+    return _with_momentum(trust_ratio, learning_rate, momentum, nesterov)
 
 
 def gossip_lars(
@@ -113,12 +109,7 @@ def gossip_lars(
         new = GossipTrustRatioState(jnp.asarray(optax.safe_increment(state.count)), cosines, OwnGradient(updates))
         return _with_trust_ratios(updates, params, mask, norms, coefficient, decay, eps), new
 
-    chained = optax.chain(
-        optax.GradientTransformation(init, update),
-        optax.scale_by_learning_rate(learning_rate),
-        optax.trace(decay=momentum, nesterov=nesterov),
-    )
-    return with_standard_promotion(chained)
+    return _with_momentum(optax.GradientTransformation(init, update), learning_rate, momentum, nesterov)
 
 
 def scale_by_trust_ratio(
@@ -157,6 +148,13 @@ def scale_by_trust_ratio(
         return scaled, TrustRatioState(jnp.asarray(optax.safe_increment(state.count)))
 
     return with_standard_promotion(optax.GradientTransformation(init, update))
+
+
+def _with_momentum(
+    trust_ratio: optax.GradientTransformation, learning_rate: ScalarOrSchedule, momentum: float, nesterov: bool
+) -> optax.GradientTransformationExtraArgs:
+    chained = optax.chain(trust_ratio, optax.scale_by_learning_rate(learning_rate), optax.trace(momentum, nesterov))
+    return with_standard_promotion(chained)
 
 
 def _masked(tree: PyTree, params: PyTree, mask: Mask) -> list[jax.Array]:
