@@ -37,7 +37,7 @@ TINY = arms.PROBLEMS["fashion_mnist"]._replace(
 def study(tmp_path, data_dir, monkeypatch):
     """Runs the command with the stand-in, and returns its exit code and all rows."""
     monkeypatch.setitem(arms.PROBLEMS, "fashion_mnist", TINY)
-    monkeypatch.setattr(runner, "TRAIN", stand_in_train.COMMAND)
+    monkeypatch.setattr(runner, "TRAIN", stand_in_train.PROGRAM)
     monkeypatch.setattr(runner, "POLL_SECONDS", 0.02)
 
     def run(*flags):

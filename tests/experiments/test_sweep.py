@@ -190,7 +190,7 @@ def on_text(tmp_path, monkeypatch):
         (tmp_path / name).write_text(name * 999)
     config = lm.get_config()
     config.dataset.update(data_dir=str(tmp_path / "a"), sequence=8, eval_split="test")
-    monkeypatch.setattr(runner, "TRAIN", stand_in_train.COMMAND)
+    monkeypatch.setattr(runner, "TRAIN", stand_in_train.PROGRAM)
     monkeypatch.setattr(runner, "POLL_SECONDS", 0.01)
     return Study(config, {"x": Arm("p", {}), "y": Arm("p", {})}, learning_rates=(0.1,), seeds=2, curve=1)
 

@@ -33,12 +33,17 @@ def slurm_gpus() -> str | None:
     return next((f"{name}={os.environ[name]}" for name in SLURM_GPUS if os.environ.get(name)), None)
 
 
+def has_only_cpus() -> bool:
+    """Whether that is known without starting JAX, and the user has named no platform."""
+    return sys.platform == "linux" and "JAX_PLATFORMS" not in os.environ and not has_accelerator() and not slurm_gpus()
+
+
 def choose_platform() -> None:
     """Tell JAX to use the CPU on a machine without accelerators, before its first use.
 
     libtpu, with which the preflight compiles, prints a dozen lines of complaints when JAX looks for a TPU in vain.
     """
-    if sys.platform == "linux" and "JAX_PLATFORMS" not in os.environ and not has_accelerator() and not slurm_gpus():
+    if has_only_cpus():
         jax.config.update("jax_platforms", "cpu")
 
 

@@ -17,10 +17,22 @@ from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.data.host import available_cores, memory_limit
 from crossover_jax.trainer.files.storage import LOCK
 from crossover_jax.trainer.files.workdir import DIVERGED, METRICS
+from crossover_jax.trainer.processes.join import has_only_cpus
 from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.sweep.cells import Cell
+from crossover_jax.trainer.sweep.fork_server import ForkServer, Program
 
-TRAIN = (sys.executable, "-P", "-m", "crossover_jax", "train")
+TRAIN = Program(
+    "crossover_jax",
+    ["train"],
+    preloaded=[
+        "crossover_jax.trainer.cli.train",
+        "crossover_jax.trainer.reporting.curves",
+        "orbax.checkpoint",
+        "tensorboardX",
+        "tensorflow_datasets",
+    ],
+)
 POLL_SECONDS = 0.2
 CELL_BYTES = 2**31  # of memory that a cell on a CPU is assumed to need
 HUGE_PAGES = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}  # glibc maps the workers' buffers anew at every step
@@ -62,6 +74,7 @@ def train_cells(missing_cells: Callable[[], Sequence[Cell]], slots: Sequence[Slo
     `missing_cells` is asked again after each ending, so later cells may depend on earlier results.
     """
     jobs: dict[int, _Job] = {}
+    servers: dict[int, ForkServer] = {}
     started: set[Cell] = set()
     said_warnings: set[str] = set()
     num_ended = 0
@@ -72,7 +85,9 @@ def train_cells(missing_cells: Callable[[], Sequence[Cell]], slots: Sequence[Slo
                 bar.total = len(started) + len(waiting)
                 bar.desc = f"{num_ended} of {bar.total} cells"
                 for index, cell in zip([i for i in range(len(slots)) if i not in jobs], waiting, strict=False):
-                    jobs[index] = _Job(cell, slots[index])
+                    if index not in servers:
+                        servers[index] = ForkServer(TRAIN, {**_environment(), **slots[index]})
+                    jobs[index] = _Job(cell, servers[index])
                     started.add(cell)
                 while (index := next((i for i, job in jobs.items() if job.poll()), None)) is None:
                     bar.n = num_ended + sum(job.fraction() for job in jobs.values())
@@ -85,28 +100,30 @@ def train_cells(missing_cells: Callable[[], Sequence[Cell]], slots: Sequence[Slo
                 sys.stdout.flush()
                 yield ending
         finally:
-            for job in jobs.values():
-                job.terminate()
+            for server in servers.values():
+                server.terminate()
             for job in jobs.values():
                 job.close()
+            for server in servers.values():
+                server.close()
 
 
 class _Job:
     """A cell in progress. Its process inherits a lock on its log, and so keeps it even if the sweep is killed."""
 
-    def __init__(self, cell: Cell, slot: Slot):
+    def __init__(self, cell: Cell, server: ForkServer):
         self._cell = cell
-        self._slot = slot
+        self._server = server
         self._began = time.perf_counter()
-        self._process: subprocess.Popen | None = None
+        self._has_started = False
         self._has_waited = False
         cell.workdir.mkdir(parents=True, exist_ok=True)
         self._log = open(cell.log, "a")  # noqa: SIM115  # until `close`
 
     def poll(self) -> bool:
         """Whether it has ended. Starts it once no other process trains it."""
-        if self._process is not None:
-            code = self._process.poll()
+        if self._has_started:
+            code = self._server.wait(timeout=0)
             if code is not None and not self._cell.has_ended() and not self._cell.error():  # killed, or out of memory
                 print(f"\nerror: the process ended with the code {code}.", file=self._log, flush=True)
             return code is not None
@@ -126,13 +143,8 @@ class _Job:
         status = self._cell.status()
         return status.get("step", 0) / (status.get("num_steps") or 1)
 
-    def terminate(self) -> None:
-        if self._process is not None:
-            self._process.terminate()
-
     def close(self) -> Ending:
-        if self._process is not None:
-            self._process.wait()
+        self._server.wait()
         self._log.close()
         failure = "" if self._cell.has_ended() else self._cell.error()
         return Ending(self._cell, time.perf_counter() - self._began, failure)
@@ -142,14 +154,8 @@ class _Job:
         if not checkpoints.steps(workdir):  # it begins again, and `train` would not write over its rows
             (workdir / METRICS).unlink(missing_ok=True)
         self._log.truncate(0)
-        self._process = subprocess.Popen(
-            [*TRAIN, *self._cell.flags, f"--workdir={workdir}", "--distributed=no"],
-            env={**_environment(), **self._slot},
-            stdin=subprocess.DEVNULL,
-            stdout=self._log,
-            stderr=self._log,
-            start_new_session=True,  # so that Ctrl-C reaches it once, from us, and it saves its state
-        )
+        self._server.start([*self._cell.flags, f"--workdir={workdir}", "--distributed=no"], self._log)
+        self._has_started = True
 
 
 def _environment() -> dict[str, str]:
@@ -159,7 +165,7 @@ def _environment() -> dict[str, str]:
 
 def _find_devices() -> tuple[str, int]:
     """In another process, since this one must hold no accelerator."""
-    if os.environ.get("JAX_PLATFORMS") == "cpu":
+    if os.environ.get("JAX_PLATFORMS") == "cpu" or has_only_cpus():
         return "cpu", 1
     environment = _environment() | {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}
     done = subprocess.run([sys.executable, "-P", "-c", FIND_DEVICES], env=environment, capture_output=True, text=True)

@@ -5,8 +5,10 @@ import os
 import pathlib
 import signal
 import sys
+import types
 
 COMMAND = (sys.executable, "-S", __file__)
+PROGRAM = types.SimpleNamespace(module=__name__, arguments=[], preloaded=[])  # a `Program` would import JAX
 COSTS = {"allreduce": 0, "crossover": 1, "crossover_paper": 1, "sgp": 3}  # points of accuracy for each worker
 
 

@@ -41,7 +41,7 @@ def make():
 @pytest.fixture
 def sweep(tmp_path, monkeypatch):
     """Runs the command with the stand-in, and returns its exit code."""
-    monkeypatch.setattr(runner, "TRAIN", stand_in_train.COMMAND)
+    monkeypatch.setattr(runner, "TRAIN", stand_in_train.PROGRAM)
     monkeypatch.setattr(runner, "POLL_SECONDS", 0.01)
     return lambda *flags: main(["sweep", f"--workdir={tmp_path}", "--jobs=2", *flags])
 
@@ -195,7 +195,7 @@ def test_a_killed_sweep_ends_with_the_cells_of_the_commands_on_its_page(number, 
             assert process.poll() is None
             time.sleep(0.01)
         if number == signal.SIGKILL:  # as by a power cut, the cell too
-            os.kill(int(subprocess.check_output(["pgrep", "-P", str(process.pid)])), number)
+            os.killpg(int(subprocess.check_output(["pgrep", "-P", str(process.pid)])), number)
         process.send_signal(number)
     (cell,) = read_sweep(tmp_path / "a").missing_cells()
     assert main(words) == 0
