@@ -148,12 +148,17 @@ def same_on_all_workers(step: Any) -> Any:
     return _same_on_all_workers(step)
 
 
-@jax.jit
-def must_begin_equal(leaves: list[jax.Array]) -> None:
+def must_begin_equal(tree: Any) -> None:
     """Marks values in a traced step, so that `per_worker` names them if they differ. No compiled program has it."""
+    _begin_equal([leaf for leaf in jax.tree.leaves(tree) if isinstance(leaf, jax.core.Tracer)])
 
 
-BEGIN_EQUAL = "must_begin_equal"  # likewise its name in a traced program
+@jax.jit
+def _begin_equal(leaves: list[jax.Array]) -> None:
+    del leaves
+
+
+BEGIN_EQUAL = "_begin_equal"  # likewise its name in a traced program
 
 
 def message_of_step(axes: frozenset[str]) -> str:

@@ -78,7 +78,7 @@ def diloco(
 
     def update(grads: PyTree, state: PyTree, params: PyTree, step: Any, **extra: Any) -> tuple[PyTree, PyTree]:
         if axis is None:  # groups may differ
-            must_begin_equal([leaf for leaf in jax.tree.leaves(state.slow) if isinstance(leaf, jax.core.Tracer)])
+            must_begin_equal(state.slow)
         return algorithm.update(grads, state, params, step, **extra)
 
     return algorithm._replace(update=update)

@@ -335,7 +335,7 @@ def allreduce_sgd(optimizer: Optimizer, axis: str | None = None, *, specs: PyTre
 
     def update(grads, state, params, step, **extra):
         if axis is None:  # groups may differ
-            must_begin_equal([leaf for leaf in jax.tree.leaves(params) if isinstance(leaf, jax.core.Tracer)])
+            must_begin_equal(params)
         updates, new = optimizer.update(mean(grads, step), state, params, **extra)
         return apply_if_finite(params, updates, new, state)
 

@@ -253,15 +253,17 @@ def test_bfloat16_parameters_keep_their_dtype_under_strict_promotion():
     cj.check_copies(history[-1][0])
 
 
-def test_isoloco_equalizes_each_layers_matrix_of_the_mean_change_and_no_vector():
+@pytest.mark.parametrize("place", ["mesh", "simulated"])
+def test_isoloco_equalizes_each_layers_matrix_of_the_mean_change_and_no_vector(place):
+    where = PLACES[place](3)
     rng = np.random.default_rng(0)
     shapes = {"query": (2, 6, 2, 2), "norm": (2, 4)}  # stacked layers; heads have two axes
     changes = {name: rng.normal(size=(3, *shape)).astype(np.float32) for name, shape in shapes.items()}
     equalize = cj.equalize_singular_values(lambda _: {"query": (1, (2, 3)), "norm": None})
     algorithm = cj.diloco(optax.sgd(1.0), optax.chain(equalize, optax.sgd(1.0)), every=1, wire=None)
     params = {name: np.zeros(shape, np.float32) for name, shape in shapes.items()}
-    step = cj.per_worker(lambda params, grads: algorithm.update(grads, algorithm.init(params), params, 0)[0], 3)
-    params = step(cj.copies(params, 3), changes)
+    step = cj.per_worker(lambda params, grads: algorithm.update(grads, algorithm.init(params), params, 0)[0], where)
+    params = step(cj.copies(params, where), changes)
     cj.check_copies(params)
     left, values, right = np.linalg.svd(changes["query"].mean(0).reshape(2, 6, 4), full_matrices=False)
     expected = values.mean(-1)[:, None, None] * left @ right

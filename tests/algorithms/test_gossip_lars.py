@@ -49,6 +49,20 @@ def test_with_one_worker_it_is_lars_also_after_a_gradient_of_zero():
         jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, rtol=1e-4, atol=1e-6), updates, expected)
 
 
+def test_mesh_and_simulation_agree():
+    algorithm = cj.mix_after(cj.gossip_lars(4.0, 4, **AS_THE_PAPER), cj.multi_gossip(4, rounds=1, wire=None))
+
+    def trained(where):
+        step = cj.per_worker(lambda state, grads, t: algorithm.update(grads, state[1], state[0], t), where, ["t"])
+        state = cj.copies((PARAMS, algorithm.init(PARAMS)), where)
+        for t in range(4):
+            state = step(state, jax.tree.map(lambda *own: np.stack(own), *GRADS[4 * t : 4 * t + 4]), t)
+        return state
+
+    on_mesh = trained(cj.make_mesh(4, devices=jax.devices()[:4]))
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, rtol=1e-5, atol=1e-5), on_mesh, trained(4))
+
+
 def test_allreduce_refuses_it():
     with pytest.raises(ValueError, match=r"must take the average gradient, got .*`gossip_lars`"):
         cj.allreduce_sgd(cj.gossip_lars(1.0, 4)).init(PARAMS)

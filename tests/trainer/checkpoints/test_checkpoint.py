@@ -292,6 +292,24 @@ def test_other_workers_take_over(workers, how, undisturbed, config, tmp_path, ma
     assert start.step == 4
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [3, 12])
+def test_other_workers_take_over_inside_a_period_of_diloco_and_end_with_the_same_bits(
+    workers, config, tmp_path, made_of
+):
+    config = changed(config, algorithm="diloco", diloco__every=3, crossover__local_steps=1)
+    _, whole_rows = train.train(config, tmp_path / "whole")
+    workdir = stopped_at(4, tmp_path / "whole", tmp_path / "run")
+    config = changed(config, num_workers=workers)
+    old = as_numpy(workdir / "checkpoints/4/state")
+    start = made_of(config, workdir, Resume("overlap"))
+    for before, after in zip(jax.tree.leaves(old["params"]), jax.tree.leaves(start.state.params), strict=True):
+        np.testing.assert_allclose(np.mean(after, 0), before.mean(0), atol=1e-6)
+    state, rows = train.train(config, workdir, resume=Resume("overlap"))
+    cj.check_copies(state.params)
+    assert rows[-1]["eval/mean/loss"] == pytest.approx(whole_rows[-1]["eval/mean/loss"], rel=0.05)
+
+
 def test_more_workers_take_over_with_a_pool_that_the_old_ones_could_not_have(undisturbed, config, tmp_path, made_of):
     workdir = stopped_at(4, undisturbed[0], tmp_path / "run")
     config = changed(config, num_workers=24, crossover__pool_size=16)
