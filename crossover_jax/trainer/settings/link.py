@@ -195,8 +195,9 @@ def _suit_diloco(config: ml_collections.ConfigDict) -> None:
 
 
 def _as_flags(chosen: ml_collections.ConfigDict, given: ml_collections.ConfigDict) -> str:
-    """The choice, with every key that is not at its default or replaces a preset's value."""
+    """The choice, with every key that it reads and that is not at its default or replaces a preset's value."""
     keys = [key for key in keys_with(is_exchange=True) if not chosen[key] == given[key] == DEFAULTS[key]]
+    keys = [key for key in keys if not KEYS[key].unmet_readers({"algorithm": chosen.algorithm})]
     shown = dict.fromkeys(["algorithm", *keys, "optimizer", "schedule.learning_rate"])
     return " ".join(f"--config.{key}={chosen[key]}" for key in shown)
 

@@ -111,6 +111,8 @@ def shown(value: Interval | None, metric: str, sign: str = "") -> str:
 
     >>> shown(Interval(0.9123, 0.004), "accuracy"), shown(Interval(0.25, math.inf), "loss", sign="+")
     ('91.23 ± 0.40', '+0.2500')
+    >>> shown(Interval(0.0009, 0.02), "loss"), shown(Interval(0.0009, 0.0002), "loss")
+    ('0.0009 ± 0.0200', '9.00e-04 ± 2.00e-04')
     """
     if value is None:
         return ""
@@ -120,7 +122,8 @@ def shown(value: Interval | None, metric: str, sign: str = "") -> str:
     elif factor == 100:
         spec = ".2f"
     else:
-        spec = ".2e" if 0 < abs(value.mean) < 0.001 else ".4f"
+        magnitude = max(abs(value.mean), value.half if math.isfinite(value.half) else 0)
+        spec = ".2e" if 0 < magnitude < 0.001 else ".4f"
     half = f" ± {factor * value.half:{spec}}" if math.isfinite(value.half) else ""
     return f"{factor * value.mean:{sign}{spec}}{half}"
 

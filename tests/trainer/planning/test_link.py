@@ -141,10 +141,11 @@ def test_pretraining_on_a_slow_link_takes_diloco_and_muon_unless_the_user_has_ch
     assert chosen_for_lm(keys, chosen) == chosen
 
 
-def test_the_link_s_muon_is_that_of_the_flags_and_of_the_plan(monkeypatch):
+def test_the_link_s_muon_is_that_of_the_flags_and_of_the_plan(monkeypatch, capsys):
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
     by_flags = resolve(load_config("lm", algorithm="diloco", optimizer="muon"), choose_sizes=lambda config: config)
     assert chosen_for_lm({}) | {"link": None} == as_json(by_flags)
+    assert "Taking --config.algorithm=diloco --config.optimizer=muon --config." in capsys.readouterr().out
     advice = plan.recommend(1e6, 8, 1.0, plan.Link(250e3, 1e-4), overlap=False, from_scratch=True)
     opt = optax.sgd(0.1)
     expected = traced(eval(advice.take, vars(cj) | {"opt": opt}), 8)
