@@ -1,6 +1,6 @@
 """The speed of the default run, of simulated updates and of start-up, each beside its peer.
 
-    sudo python -m benchmarks.speed --out runs/speed    # half an hour; resumes where it ended
+    sudo python -m benchmarks.speed --out runs/speed    # 45 minutes; resumes where it ended
 
 It needs idle cores, a clone with its history, and the extras `trainer` and `peers`. Only the part `network` needs root.
 """
@@ -24,6 +24,8 @@ LINES = [
     ("`crossover-jax train`, from start to end", "run/total", "version 0.5", "released_run/total"),
     ("the same with 64 workers and `multi_gossip`, one epoch", "many/total", "version 0.5", "released_many/total"),
     ("a resumed run, until its first step", "resume/first_step", "version 0.5", "released_resume/first_step"),
+    ("a sweep of twelve MLP cells", "sweep/total", "`train` of version 0.5, in turn", "released_cells/total"),
+    ("a step of the config `lm` with Muon", "muon/step", "AdamW", "adamw/step"),
     ("an update of 64 workers with `crossover_sgd`", "updates/crossover", "its floor", "updates/floor"),
     ("the same with `multi_gossip`", "updates/multi_gossip", "its floor", "updates/floor_in_int8"),
     ("compiling the update with `crossover_sgd`", "updates/crossover_compile", "optax alone", "updates/optax_compile"),
@@ -45,6 +47,10 @@ def parts(out: pathlib.Path) -> dict[str, Callable[[], dict[str, float]]]:
         "released_many": partial(command.whole_run, *MANY, commit=command.RELEASE),
         "resume": command.resumed_run,
         "released_resume": partial(command.resumed_run, command.RELEASE),
+        "sweep": command.sweep,
+        "released_cells": command.released_cells,
+        "muon": partial(command.lm_step, "muon"),
+        "adamw": partial(command.lm_step, "adamw"),
         "network": partial(network_steps, out),
     }
 

@@ -1,6 +1,7 @@
-"""`crossover-jax train` as a new user starts it: in an empty folder, with an empty cache of programs."""
+"""`crossover-jax train` and `sweep` as a new user starts them: in an empty folder, with an empty cache of programs."""
 
 import contextlib
+import itertools
 import json
 import os
 import pathlib
@@ -18,24 +19,59 @@ from crossover_jax.trainer.files import cache
 ROOT = pathlib.Path(__file__).parents[2]
 RELEASE = "b77b073"  # version 0.5
 BATCH_SIZE = 256
+LM_BATCH_SIZE = 64
+DATA = f"--config.dataset.data_dir={ROOT / 'data'}"
+# The sweep of the README, as far as version 0.5 can train its cells: with IID data, and `d_psgd` for the ring.
+ALGORITHMS = ("allreduce", "d_psgd", "sgp", "crossover")
+NUM_SEEDS = 3
+CELL = ("--model=mlp", "--config.epochs=5", DATA)
 
 
 def whole_run(*flags: str, commit: str = "HEAD") -> dict[str, float]:
     with _checked_out(commit) as folder:
-        builders.prepare("fashion_mnist", data_dir=ROOT / "data")  # so that no download is timed
-        began = time.perf_counter()
-        with _training(folder, *flags) as process:
-            if process.wait():
-                raise RuntimeError(f"the run of {commit} ended with exit code {process.returncode}.")
-        seconds = time.perf_counter() - began
+        seconds = _seconds_of(folder, "train", "--workdir=run", DATA, *flags)
         records = _records(folder)
-    speed = statistics.median(record["examples_per_second"] for record in records if "examples_per_second" in record)
-    return {"total": seconds, "step": BATCH_SIZE / speed, "accuracy": records[-1]["eval/mean/accuracy"]}
+    return {"total": seconds, "step": BATCH_SIZE / _speed(records), "accuracy": records[-1]["eval/mean/accuracy"]}
+
+
+def lm_step(optimizer: str) -> dict[str, float]:
+    with _checked_out("HEAD") as folder:
+        _seconds_of(folder, "train", "--workdir=run", "--config=lm", "--algorithm=diloco", f"--optimizer={optimizer}")
+        return {"step": LM_BATCH_SIZE / _speed(_records(folder))}
+
+
+def sweep() -> dict[str, float]:
+    grid = f"--grid=algorithm={','.join(ALGORITHMS)}"
+    with _checked_out("HEAD") as folder:
+        return {"total": _seconds_of(folder, "sweep", grid, f"--seeds={NUM_SEEDS}", *CELL)}
+
+
+def released_cells() -> dict[str, float]:
+    """The cells of `sweep`, one after the other. They share their cache, as those of the sweep do."""
+    with _checked_out(RELEASE) as folder:
+        seconds = [
+            _seconds_of(folder, "train", f"--algorithm={algorithm}", f"--config.seed={seed}", *CELL)
+            for seed, algorithm in itertools.product(range(NUM_SEEDS), ALGORITHMS)
+        ]
+    return {"total": sum(seconds)}
 
 
 def resumed_run(commit: str = "HEAD") -> dict[str, float]:
     with _checked_out(commit) as folder:
         return {"first_start": _seconds_until_a_step(folder), "first_step": _seconds_until_a_step(folder)}
+
+
+def _seconds_of(folder: pathlib.Path, *words: str) -> float:
+    builders.prepare("fashion_mnist", data_dir=ROOT / "data")  # so that no download is timed
+    began = time.perf_counter()
+    with _started(folder, *words) as process:
+        if process.wait():
+            raise RuntimeError(f"`{' '.join(words)}` ended with exit code {process.returncode}.")
+    return time.perf_counter() - began
+
+
+def _speed(records: list[dict[str, Any]]) -> float:
+    return statistics.median(record["examples_per_second"] for record in records if "examples_per_second" in record)
 
 
 def _seconds_until_a_step(folder: pathlib.Path) -> float:
@@ -46,7 +82,7 @@ def _seconds_until_a_step(folder: pathlib.Path) -> float:
 
     step = last_step()
     began = time.perf_counter()
-    with _training(folder, "--config.log_every=1") as process:
+    with _started(folder, "train", "--workdir=run", DATA, "--config.log_every=1") as process:
         while last_step() <= step:
             if process.poll() is not None:
                 raise RuntimeError(f"the run ended before its first step, with exit code {process.returncode}.")
@@ -64,9 +100,8 @@ def _checked_out(commit: str) -> Iterator[pathlib.Path]:
 
 
 @contextlib.contextmanager
-def _training(folder: pathlib.Path, *flags: str) -> Iterator[subprocess.Popen]:
-    command = [sys.executable, "-m", "crossover_jax", "train", "--workdir=run", *flags]
-    command.append(f"--config.dataset.data_dir={ROOT / 'data'}")
+def _started(folder: pathlib.Path, *words: str) -> Iterator[subprocess.Popen]:
+    command = [sys.executable, "-m", "crossover_jax", *words]
     with subprocess.Popen(command, cwd=folder, env=os.environ | {cache.VARIABLE: str(folder / "cache")}) as process:
         try:
             yield process
