@@ -450,7 +450,7 @@ def test_rows_of_loss_against_bytes_are_those_of_their_sweep():
         assert share == (f"1/{ring / sent[arm]:.0f}" if sent[arm] < ring else "1")
         assert score == f"{np.mean(list(bits[arm].values())):.4f}"
         for difference, baseline in zip(differences, ("AllReduce, AdamW", "AllReduce, Muon"), strict=True):
-            expected = with_minus(f"{paired(bits[arm], bits[baseline]):.4f}").removesuffix(" ± inf")  # of one seed
+            expected = with_minus(f"{paired(bits[arm], bits[baseline]):.4f}")
             assert difference in ("", expected)
 
 

@@ -1,5 +1,5 @@
-# The tuning runs of README.md, on validation text: three for each arm of lm_bytes.yaml with eight workers. Names end
-# with the learning rate and the weight decay, and then with the outer step's learning rate and momentum.
+# The tuning runs of README.md, on validation text: three or four for each arm of lm_bytes.yaml. Names end with the
+# learning rate and the weight decay, and then with the outer step's learning rate and momentum.
 #
 #     crossover-jax sweep experiments/studies/lm_bytes_tuning.yaml --workdir=runs/lm_bytes_tuning
 base: lm
@@ -12,6 +12,7 @@ arms:
   AllReduce, AdamW 0.016 0.03: {algorithm: allreduce, adamw.weight_decay: 0.03}
   AllReduce, AdamW 0.016 0.1: {algorithm: allreduce}
   AllReduce, AdamW 0.016 0.2: {algorithm: allreduce, adamw.weight_decay: 0.2}
+  AllReduce, AdamW 0.016 0.4: {algorithm: allreduce, adamw.weight_decay: 0.4}
 
   AllReduce, Muon 0.016 0.1:
     {algorithm: allreduce, optimizer: muon, schedule.learning_rate: 0.016, muon.weight_decay: 0.1}
@@ -41,8 +42,15 @@ arms:
   outer, Muon 0.032 0.03 1 0.5:
     {algorithm: outer, optimizer: muon, outer: {every: 10, rounds: 3, wire: int8, learning_rate: 1, momentum: 0.5}}
 
+  diloco every 10 with 32 workers, Muon 0.032 0.03 1 0.5:
+    {algorithm: diloco, optimizer: muon, diloco.every: 10, num_workers: 32}
+  diloco every 10 with 32 workers, Muon 0.032 0.03 1.4 0.5:
+    {algorithm: diloco, optimizer: muon, diloco: {every: 10, learning_rate: 1.4}, num_workers: 32}
+  diloco every 10 with 32 workers, Muon 0.032 0.03 1 0.3:
+    {algorithm: diloco, optimizer: muon, diloco: {every: 10, momentum: 0.3}, num_workers: 32}
+  diloco every 5 in one bit with 32 workers, Muon 0.032 0.03 1 0.5:
+    {algorithm: diloco, optimizer: muon, diloco: {every: 5, wire: int1}, num_workers: 32}
+
   # Single runs, which chose nothing.
   diloco, AdamW 0.016 0.1 1 0.5: {algorithm: diloco}
   IsoLoCo, AdamW 0.016 0.1 1 0.5: {algorithm: diloco, diloco.isotropic: true}
-  diloco every 10 with 32 workers, Muon 0.032 0.03 1 0.5:
-    {algorithm: diloco, optimizer: muon, diloco.every: 10, num_workers: 32}
