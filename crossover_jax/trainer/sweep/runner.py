@@ -35,7 +35,6 @@ TRAIN = Program(
 )
 POLL_SECONDS = 0.2
 CELL_BYTES = 2**31  # of memory that a cell on a CPU is assumed to need
-HUGE_PAGES = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}  # glibc maps the workers' buffers anew at every step
 FIND_DEVICES = """
 import jax
 from crossover_jax.trainer import processes
@@ -160,7 +159,7 @@ class _Job:
 
 def _environment() -> dict[str, str]:
     """In which a child imports what this process does."""
-    return {**HUGE_PAGES, **os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
 
 
 def _find_devices() -> tuple[str, int]:
