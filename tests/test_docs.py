@@ -454,6 +454,11 @@ def test_rows_of_loss_against_bytes_are_those_of_their_sweep():
             assert difference in ("", expected)
 
 
+def test_rows_of_the_larger_decoder_are_those_of_its_sweep():
+    shown = [score for _, *scores in rows_below("experiments/studies", "learning rate of AdamW") for score in scores]
+    assert shown == [f"{row['bits_per_byte']:.4f}" for row in results("lm_1m")]
+
+
 @pytest.mark.parametrize(("study", "baseline"), [("gossip_lars", "AllReduce"), ("non_iid", "Crossover-SGD")])
 def test_rows_of_sweeps_on_the_paper_s_problem_are_those_of_their_files(study, baseline):
     points = by_arm_and_seed(study, "accuracy", 100)
