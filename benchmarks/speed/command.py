@@ -62,7 +62,6 @@ def resumed_run(commit: str = "HEAD") -> dict[str, float]:
 
 
 def _seconds_of(folder: pathlib.Path, *words: str) -> float:
-    builders.prepare("fashion_mnist", data_dir=ROOT / "data")  # so that no download is timed
     began = time.perf_counter()
     with _started(folder, *words) as process:
         if process.wait():
@@ -92,6 +91,7 @@ def _seconds_until_a_step(folder: pathlib.Path) -> float:
 
 @contextlib.contextmanager
 def _checked_out(commit: str) -> Iterator[pathlib.Path]:
+    builders.prepare("fashion_mnist", data_dir=ROOT / "data")  # so that no download is timed
     with tempfile.TemporaryDirectory() as folder:
         archive = subprocess.check_output(["git", "archive", commit, "crossover_jax"], cwd=ROOT)
         subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
