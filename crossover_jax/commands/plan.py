@@ -49,10 +49,12 @@ def run(args: argparse.Namespace) -> str:
     given = args.params, args.workers, 1e-3 * args.compute_ms, link, inside
     advice = ""
     if args.compute_ms:  # else there is nothing to compare an exchange with
-        advice = _advice(plan.recommend(*given, overlap=not args.after), args)
+        usual = plan.recommend(*given, overlap=not args.after)
         from_scratch = plan.recommend(*given, overlap=not args.after, from_scratch=True)
-        if from_scratch.is_diloco:
-            advice += f"To train a language model from scratch, with Muon as `opt`:\n{_advice(from_scratch, args)}"
+        advice = _advice(usual, args)
+        if from_scratch.take != usual.take:
+            optimizer = "Muon" if from_scratch.is_diloco else "AdamW or Muon"
+            advice += f"To train from scratch, with {optimizer} as `opt`:\n{_advice(from_scratch, args)}"
     text = _text_of_plan(*given, args.tokens, advice)
     if not args.every:
         return text

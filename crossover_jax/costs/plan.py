@@ -5,7 +5,6 @@ An exchange costs the latency α for each message that waits for another, and it
 """
 
 import math
-import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -69,7 +68,7 @@ def outer_ways(
     An "overlapped" exchange overlaps with all these steps (`outer(..., overlap=True)` in a `period`). `ways` has none
     of these: they exchange less, which costs accuracy (docs/results.md). Raises `ValueError` for `every` < 1.
     """
-    found, work = [], max(compute, (1 - BACKWARD) * compute + inside)
+    found, work = [], _work(compute, inside)
     for k in every:
         if k < 1:
             raise ValueError(f"`every` must be at least 1, got {k}.")
@@ -100,7 +99,7 @@ def ways(params: float, workers: int, compute: float, link: Link, inside: float 
         raise ValueError(f"`compute` must not be negative, got {compute:g}.")
     # Transfers beside the backward pass can start when it starts; what comes after waits for the longer of both.
     forward = (1 - BACKWARD) * compute
-    found, work = [], max(compute, forward + inside)
+    found, work = [], _work(compute, inside)
     for wire in ("float32", "bfloat16"):
         model = BYTES[wire] * params
         sent, seconds = 2 * (workers - 1) / workers * model, allreduce_seconds(model, workers, link)
@@ -171,9 +170,7 @@ def groups(
     return found
 
 
-class Advice(NamedTuple):
-    """What to take, and why."""
-
+class _AdviceFields(NamedTuple):
     take: str  # the code to write
     gossiping: int  # how many workers gossip; 1: none, all average their gradients
     members: int  # of each gossiping worker
@@ -181,40 +178,80 @@ class Advice(NamedTuple):
     step: float  # seconds
     reason: str
 
-    @property
-    def rounds(self) -> int:
-        """Exchanges per step."""
-        return MULTI_GOSSIP_ROUNDS if "multi_gossip(" in self.take else self._number_after("repeat(") or 1
 
-    @property
-    def stream(self) -> int:
-        """Each step sends one of so many parts of the model."""
-        return self._number_after("stream=") or 1
+class Advice(_AdviceFields):
+    """What to take, and why. Programs unpack it into its six fields, so the settings of the exchange are attributes."""
 
-    @property
-    def every(self) -> int | None:
-        """Inner steps per outer step; None without outer steps."""
-        return self._number_after("every=")
+    rounds: int  # exchanges per step
+    stream: int  # each step sends one of so many parts of the model
+    every: int | None  # inner steps per outer step; None without outer steps
+    overlaps: bool  # whether messages travel during the gradient, not after the update
+    is_diloco: bool  # whether outer steps take the mean of all workers, and do not gossip
 
-    @property
-    def overlaps(self) -> bool:
-        """Whether workers gossip during the gradient, not after the update."""
-        return self.gossiping > 1 and self.every is None and not self.take.startswith("mix_after")
+    @classmethod
+    def of(
+        cls,
+        gossiping: int,
+        wire: str,
+        step: float,
+        reason: str,
+        *,
+        members: int = 1,
+        rounds: int = 1,
+        stream: int = 1,
+        every: int | None = None,
+        overlaps: bool = False,
+        is_diloco: bool = False,
+    ) -> "Advice":
+        """The advice to take these settings, with the code that spells them.
 
-    @property
-    def is_diloco(self) -> bool:
-        """Whether outer steps take the mean of all workers, and do not gossip."""
-        return self.take.startswith("diloco(")
+        >>> Advice.of(8, "int4", step=1.0, reason="", stream=4).take
+        'mix_after(opt, crossover(8, wire="int4", stream=4))'
+        """
+        mix = _mix_code(gossiping, wire, rounds, stream)
+        if gossiping == 1:
+            take = "allreduce_sgd(opt)"
+        elif is_diloco:
+            take = f"diloco(opt, every={every})"
+        elif every is not None:
+            take = f"outer(opt, outer_opt, {mix}, every={every})"
+        else:
+            take = f"{'mix_during' if overlaps else 'mix_after'}(opt, {mix})"
+        advice = cls(take, gossiping, members, wire, step, reason)
+        vars(advice).update(rounds=rounds, stream=stream, every=every, overlaps=overlaps, is_diloco=is_diloco)
+        return advice
 
-    def _number_after(self, words: str) -> int | None:
-        # These are no fields, because programs unpack an advice into its six.
-        found = re.search(rf"{re.escape(words)}(\d+)", self.take)
-        return int(found[1]) if found else None
 
-
-STREAMS = (("int8", 2), ("int8", 3), ("int8", 4), ("int4", 4))  # no study sends a smaller part: docs/results.md
+HIDDEN = 1.05  # an exchange counts as hidden if it makes a step at most so many times as long
+DOUBLED = 2.0  # and a step may become so many times as long where sending less costs accuracy
 MANY = 32  # from so many workers on, one exchange per step costs accuracy: experiments/paper/README.md
 MULTI_GOSSIP_ROUNDS = 3
+STREAMS = (("int8", 2), ("int8", 3), ("int8", 4), ("int4", 4))  # no study sends a smaller part: docs/results.md
+
+
+class _Gossip(NamedTuple):
+    """A way to gossip at every step."""
+
+    wire: str
+    rounds: int = 1
+    stream: int = 1
+    max_slowdown: float = HIDDEN  # of a step; beyond it, the next choice is taken
+
+
+_LEAST_GOSSIP = _Gossip(STREAMS[-1][0], stream=STREAMS[-1][1], max_slowdown=DOUBLED)
+
+
+def _gossip_choices(workers: int, *, overlap: bool, from_scratch: bool) -> list[_Gossip]:
+    """What comes between AllReduce and outer steps, the most accurate first. docs/algorithms.md has the thresholds."""
+    if from_scratch:
+        # Each is kept until its messages take as long as compute. Only three exchanges are known to lose nothing.
+        max_slowdown = HIDDEN if overlap else DOUBLED
+        all_rounds = (MULTI_GOSSIP_ROUNDS, 1) if workers > 2 else (1,)
+        return [_Gossip("int8", rounds, max_slowdown=max_slowdown) for rounds in all_rounds]
+    several_rounds = [_Gossip("int8", MULTI_GOSSIP_ROUNDS)] if workers >= MANY else []
+    whole_models = [_Gossip(wire) for wire in BYTES]
+    parts = [_Gossip(wire, stream=stream) for wire, stream in STREAMS[:-1]]
+    return [*several_rounds, *whole_models, *parts, _LEAST_GOSSIP]
 
 
 def recommend(
@@ -235,10 +272,11 @@ def recommend(
     any wire. If none of these fits, each step sends a part of the model in int8, down to a quarter in int4, which may
     double the step. On still slower links all workers take outer steps, so often that they double the step.
 
-    With `from_scratch`, which is for pretraining with Muon, `diloco` replaces both of these last resorts.
+    With `from_scratch`, for AdamW or Muon and random weights, AllReduce is followed by `multi_gossip`, one round in
+    int8, and `diloco`. Each is taken where the messages of the one before it would take longer than compute.
     With `in_groups=False` the workers stay as they are: all gossip, or none. `advised` makes the algorithm.
     With `overlap=False` every exchange follows its step and adds to its time, as on CPUs; workers stay as they are.
-    It ignores memory and accuracy (docs/results.md). Raises `ValueError` as `ways` does, and without compute.
+    It ignores memory. Raises `ValueError` as `ways` does, and without compute.
 
     >>> advice = recommend(25.6e6, 8, compute=0.2, link=Link(rate=1.25e9, latency=5e-5))
     >>> advice.take, advice.gossiping, advice.members
@@ -246,37 +284,45 @@ def recommend(
     """
     if compute <= 0:
         raise ValueError(f"`compute` must be positive to hide an exchange behind, got {compute:g}.")
-    if from_scratch:
-        advice = recommend(params, workers, compute, link, inside, in_groups=in_groups, overlap=overlap)
-        sends_whole_model = advice.stream == 1 and advice.every is None
-        return advice if sends_whole_model else for_diloco(params, workers, compute, link, inside)
-    found = {(way.name, way.wire): way for way in ways(params, workers, compute, link, inside)}
-    if not overlap:
-        return _recommend_after(params, workers, max(compute, (1 - BACKWARD) * compute + inside), link)
-    allreduce = found["allreduce, beside the backward pass", "float32"].step
-    work = max(compute, (1 - BACKWARD) * compute + inside)
-    longest = 1.05 * work  # of a step in which an exchange is hidden
-    if allreduce <= longest:
-        return Advice("allreduce_sgd(opt)", 1, workers, "float32", allreduce, "An all-reduce hides behind compute.")
+    work = _work(compute, inside)
+    steps = {(way.name, way.wire): way.step for way in ways(params, workers, compute, link, inside)}
+    allreduce = steps["allreduce, beside the backward pass" if overlap else "allreduce", "float32"]
+    if allreduce <= HIDDEN * work:
+        reason = "An all-reduce hides behind compute." if overlap else "An all-reduce adds 5 % or less."
+        return Advice.of(1, "float32", allreduce, reason, members=workers)
     reason = f"An all-reduce would make a step {allreduce / work:.3g} times as long as its compute"
-    for i, (gossiping, members, *_) in enumerate(groups(params, workers, compute, link, inside)):
-        if members > 1 and not in_groups:
-            continue
-        for wire, rounds in [("int8", MULTI_GOSSIP_ROUNDS)] * (gossiping >= MANY) + [(wire, 1) for wire in BYTES]:
-            step = groups(params, workers, compute, link, inside, BYTES[wire], rounds)[i].step
-            if step <= longest:
-                mix = _mix_code(gossiping, wire, rounds)
-                why = f"with {wire} messages" if rounds == 1 else "three in int8 are more accurate than one"
-                who = f"{gossiping} workers are the fewest whose exchange hides" if in_groups else "gossip hides"
-                reason += f"; {who}, {why}."
-                return Advice(f"mix_during(opt, {mix})", gossiping, members, wire, step, reason)
-    reason += ", and no exchange of a whole model hides"
-    for wire, parts in STREAMS:
-        step = max(work, gossip_seconds(ALL_BYTES[wire] * params / parts, link))
-        if step <= (2 * work if (wire, parts) == STREAMS[-1] else longest):
-            take = f"mix_during(opt, {_mix_code(workers, wire, parts=parts)})"
-            return Advice(take, workers, 1, wire, step, f"{reason}: each step sends 1/{parts} of it.")
-    return _outer_steps(params, workers, work, link, reason)
+
+    group_sizes = groups(params, workers, compute, link, inside)[:-1] if overlap and in_groups else []
+    for i, (gossiping, members, *_) in enumerate(group_sizes):
+        for wire, rounds, stream, _ in _gossip_choices(gossiping, overlap=True, from_scratch=from_scratch):
+            step = groups(params, workers, compute, link, inside, ALL_BYTES[wire], rounds)[i].step
+            if stream == 1 and step <= HIDDEN * work:
+                reason += f"; {gossiping} workers are the fewest whose exchange hides, with {wire} messages."
+                return Advice.of(gossiping, wire, step, reason, members=members, rounds=rounds, overlaps=True)
+
+    for choice in _gossip_choices(workers, overlap=overlap, from_scratch=from_scratch):
+        advice = _for_gossip(choice, params, workers, work, link, overlap, reason)
+        if advice.step <= choice.max_slowdown * work:
+            return advice
+
+    if from_scratch:
+        return for_diloco(params, workers, compute, link, inside)
+    seconds = gossip_seconds(BYTES["int8"] * params, link)
+    every = math.ceil(seconds / work)
+    reason += (
+        f", and any exchange at each step more than twice: one after every {every} steps takes as long as they do. "
+        "It costs accuracy, see docs/algorithms.md."
+    )
+    return Advice.of(workers, "int8", work + seconds / every, reason, every=every)
+
+
+def for_least_gossip(params: float, workers: int, compute: float, link: Link, *, overlap: bool = False) -> Advice:
+    """The exchange at every step that sends least, however long it takes: the alternative to outer steps.
+
+    >>> for_least_gossip(25.6e6, 8, compute=0.2, link=Link(rate=1.25e6, latency=0.05)).take
+    'mix_after(opt, crossover(8, wire="int4", stream=4))'
+    """
+    return _for_gossip(_LEAST_GOSSIP, params, workers, compute, link, overlap, "No exchange at each step sends less")
 
 
 def for_diloco(params: float, workers: int, compute: float, link: Link, inside: float = 0.0) -> Advice:
@@ -285,7 +331,7 @@ def for_diloco(params: float, workers: int, compute: float, link: Link, inside: 
     >>> for_diloco(25.6e6, 8, compute=0.2, link=Link(rate=1.25e6, latency=0.05)).take
     'diloco(opt, every=49)'
     """
-    work = max(compute, (1 - BACKWARD) * compute + inside)
+    work = _work(compute, inside)
     seconds = allreduce_seconds(INT2_BYTES * params, workers, link)
     fewest_steps = DILOCO_EVERY // 2 if workers >= MANY else DILOCO_EVERY  # many workers drift apart sooner
     every = max(fewest_steps, math.ceil(seconds / work))
@@ -294,7 +340,7 @@ def for_diloco(params: float, workers: int, compute: float, link: Link, inside: 
         f"A mean in two bits after every {every} steps sends 1/{every * 4 / INT2_BYTES:.0f} of an all-reduce's bytes, "
         f"and makes a step {step / work:.3g} times as long as its compute."
     )
-    return Advice(f"diloco(opt, every={every})", workers, 1, "int2", step, reason)
+    return Advice.of(workers, "int2", step, reason, every=every, is_diloco=True)
 
 
 def sent_in_a_run(params: float, workers: int, advice: Advice, steps: int, evaluations: int) -> dict[str, float]:
@@ -303,7 +349,7 @@ def sent_in_a_run(params: float, workers: int, advice: Advice, steps: int, evalu
     The last of the `evaluations` takes an exact mean. On a narrow wire the others take it from differences in int8.
     Those of `diloco` need none, unless the run ends between two outer steps.
 
-    >>> sent_in_a_run(100, 4, Advice("mix_after(opt, crossover(4))", 4, 1, "float32", 1.0, ""), 10, evaluations=3)
+    >>> sent_in_a_run(100, 4, Advice.of(4, "float32", step=1.0, reason=""), steps=10, evaluations=3)
     {'exchange': 4000.0, 'evaluations': 1200.0, 'last mean': 600.0}
     """
     peers = workers if advice.gossiping == 1 else advice.gossiping
@@ -320,23 +366,23 @@ def sent_in_a_run(params: float, workers: int, advice: Advice, steps: int, evalu
     return {"exchange": exchange, "evaluations": (evaluations - 1) * early, "last mean": ring * BYTES["float32"]}
 
 
-def _recommend_after(params: float, workers: int, work: float, link: Link) -> Advice:
-    allreduce = work + allreduce_seconds(4 * params, workers, link)
-    if allreduce <= 1.05 * work:
-        return Advice("allreduce_sgd(opt)", 1, workers, "float32", allreduce, "An all-reduce adds 5 % or less.")
-    reason = f"An all-reduce would make a step {allreduce / work:.3g} times as long as its compute"
-    candidates = [("int8", MULTI_GOSSIP_ROUNDS, 1)] if workers >= MANY else []
-    candidates += [(wire, 1, 1) for wire in BYTES] + [(wire, 1, parts) for wire, parts in STREAMS]
-    for wire, rounds, parts in candidates:
-        step = work + gossip_seconds(ALL_BYTES[wire] * params / parts, link, rounds)
-        if step <= (2 if (wire, parts) == STREAMS[-1] else 1.05) * work:
-            amount = "the model" if parts == 1 else f"1/{parts} of the model"
-            reason += f"; gossip of {amount} in {wire} makes it {step / work:.3g} times as long."
-            return Advice(f"mix_after(opt, {_mix_code(workers, wire, rounds, parts)})", workers, 1, wire, step, reason)
-    return _outer_steps(params, workers, work, link, f"{reason}, and any exchange at each step more than twice")
+def _work(compute: float, inside: float) -> float:
+    """The seconds of a step without an exchange. A worker's devices average gradients beside the backward pass."""
+    return max(compute, (1 - BACKWARD) * compute + inside)
 
 
-def _mix_code(workers: int, wire: str, rounds: int = 1, parts: int = 1) -> str:
+def _for_gossip(
+    choice: _Gossip, params: float, workers: int, work: float, link: Link, overlap: bool, reason: str
+) -> Advice:
+    wire, rounds, stream, _ = choice
+    seconds = gossip_seconds(ALL_BYTES[wire] * params / stream, link, rounds)
+    step = max(work, seconds) if overlap else work + seconds
+    amount = f"{rounds} models" if rounds > 1 else f"1/{stream} of the model" if stream > 1 else "the model"
+    reason += f"; gossip of {amount} in {wire} makes a step {step / work:.3g} times as long."
+    return Advice.of(workers, wire, step, reason, rounds=rounds, stream=stream, overlaps=overlap)
+
+
+def _mix_code(workers: int, wire: str, rounds: int, parts: int) -> str:
     if rounds > 1:
         return f"multi_gossip({workers})"
     arguments = [str(workers)]
@@ -345,11 +391,3 @@ def _mix_code(workers: int, wire: str, rounds: int = 1, parts: int = 1) -> str:
     if parts > 1:
         arguments.append(f"stream={parts}")
     return f"crossover({', '.join(arguments)})"
-
-
-def _outer_steps(params: float, workers: int, work: float, link: Link, reason: str) -> Advice:
-    seconds = gossip_seconds(BYTES["int8"] * params, link)
-    every = math.ceil(seconds / work)
-    take = f'outer(opt, outer_opt, crossover({workers}, wire="int8"), every={every})'
-    reason += f": one after every {every} steps takes as long as they do. It costs accuracy, see docs/algorithms.md."
-    return Advice(take, workers, 1, "int8", work + seconds / every, reason)

@@ -6,6 +6,7 @@ No other file knows these spellings. For the library, `names.install` serves the
 * `library_modules`: the paths of modules that moved into folders.
 * `calls`: arguments that were renamed, reordered or dropped.
 * `functions`: functions that have no successor of the same signature.
+* `advice`: the settings of an `Advice` that has only its six fields.
 * `old_modules/`: modules that are gone.
 
 The other files serve the trainer and the command line, which import them when they run.

@@ -2,6 +2,7 @@
 
 import math
 import pathlib
+import pickle
 import re
 
 import jax
@@ -228,13 +229,9 @@ def test_the_command_gives_the_bytes_of_a_run_without_overlap(capsys):
     assert "sends 24.9 MB: exchange 13.7, evaluations 4.8, last mean 6.4." in shown
 
 
-@pytest.mark.parametrize("rate", [1e10, 1e8, 2e7, 1e6, 1e5])
-def test_from_scratch_diloco_replaces_all_that_sends_less_than_a_model(rate):
-    link = plan.Link(rate, 0.0)
-    usual, advice = (plan.recommend(12.8e6, 8, 0.2, link, from_scratch=flag) for flag in (False, True))
-    if "stream" not in usual.take and "outer" not in usual.take:
-        assert advice == usual
-        return
+@pytest.mark.parametrize("rate", [2e7, 1e6, 1e5])
+def test_the_time_of_diloco_is_that_of_its_traced_bytes(rate):
+    advice = plan.recommend(12.8e6, 8, 0.2, plan.Link(rate, 0.0), overlap=False, from_scratch=True)
     params = np.zeros(12_800_000, np.float32)
     algorithm = cj.advised(optax.sgd(0.1), advice)
     state = jax.eval_shape(algorithm.init, params)
@@ -250,25 +247,41 @@ def test_many_workers_take_their_mean_more_often():
     assert [plan.for_diloco(1e6, workers, 1.0, LINK).every for workers in (16, 32)] == [20, 10]
 
 
-def test_the_thresholds_of_the_page_that_chooses_are_where_exchanges_begin_to_hide():
+def tables_of_the_guide():
+    """For `from_scratch` and `overlap`, the lines of docs/algorithms.md as (least models per step, code)."""
     page = (pathlib.Path(__file__).parents[2] / "docs" / "algorithms.md").read_text()
-    (least, _), *rows = re.findall(r"^\| ([\d.]+) or more \| `(.*?)` \|", page, re.MULTILINE)
-    allreduce = "allreduce, beside the backward pass", "float32"
-    link = plan.Link(rate=float(least) * 4e6, latency=0.0)  # `least` models of a million parameters per second
-    assert step_of(*allreduce, workers=1024, compute=1.0, link=link).step == pytest.approx(1.0)
-    assert step_of(*allreduce, workers=1024, compute=1.0, link=link._replace(rate=0.97 * link.rate)).step > 1.0
-    params = np.zeros(12 * 1024, np.float32)
-    assert len(rows) == 2
-    for least, code in rows:
-        algorithm = eval(code, vars(cj) | {"opt": optax.sgd(0.1), "n": 4})
-        sent = wire_bytes(algorithm.update, params, algorithm.init(params), params, np.int32(0), num_workers=4)
-        assert 0.93 < sent / params.nbytes / float(least) <= 1
-    (H,) = (int(h) for h in re.findall(r"with 0.01 models per step H = (\d+)", page))
-    link = plan.Link(rate=0.01 * 4e6, latency=0.0)
-    step = {
-        every: way.step
-        for every in (H - 1, H)
-        for way in plan.outer_ways(1e6, 8, 1.0, link, every=[every])
-        if (way.name, way.wire) == (f"gossip outer, every {every}", "int8")
-    }
-    assert step[H] <= 2.0 < step[H - 1]
+    tables = page.split("| models per step |")[1:]
+    for from_scratch, table in zip((True, False), tables, strict=True):
+        lines = re.findall(r"^\| ([\d.]+|less) \| ([\d.]+|less) \| `(.*?)`", table, re.MULTILINE)
+        for overlap in (False, True):
+            yield from_scratch, overlap, [(float(line[overlap].replace("less", "0")), line[2]) for line in lines]
+
+
+@pytest.mark.parametrize(("from_scratch", "overlap", "lines"), list(tables_of_the_guide()))
+def test_the_guide_s_tables_are_the_advice_on_every_link(from_scratch, overlap, lines):
+    seen = set()
+    for models_per_step in np.geomspace(1e-3, 100, 400):
+        if any(abs(models_per_step - least) < 0.025 * least for least, _ in lines):  # they have two digits
+            continue
+        code = next(code for least, code in lines if models_per_step >= least)
+        link = plan.Link(4e6 * models_per_step, 0.0)
+        advice = plan.recommend(1e6, 8, 1.0, link, in_groups=False, overlap=overlap, from_scratch=from_scratch)
+        assert advice.take.startswith(code) or advice.take.endswith(f"(opt, {code})"), models_per_step
+        seen.add(code)
+    assert len(seen) == len(lines) >= 4
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("from_scratch", [False, True])
+def test_an_advice_is_six_fields_and_one_made_of_them_has_the_same_settings(from_scratch, overlap):
+    def settings(advice):
+        return [getattr(advice, name) for name in ("rounds", "stream", "every", "overlaps", "is_diloco")]
+
+    for rate in np.geomspace(1e3, 1e9, 40):
+        advice = plan.recommend(1e6, 32, 1.0, plan.Link(rate, 0.0), overlap=overlap, from_scratch=from_scratch)
+        take, gossiping, members, wire, step, reason = advice
+        assert settings(advice) == list(vars(advice).values())  # they are stored, and not read from `take`
+        by_hand = plan.Advice(take, gossiping, members, wire, step, reason)
+        for copy in (by_hand, advice._replace(reason=""), pickle.loads(pickle.dumps(advice))):
+            assert settings(copy) == settings(advice)
+    assert not hasattr(advice, "streams")

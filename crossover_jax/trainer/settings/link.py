@@ -29,6 +29,7 @@ UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 LATENCY = 1e-4  # seconds, as inside a data centre
 TIMED_STEPS = 3
 MIN_EXCHANGES = 20  # outer steps in a run: the outer momentum and the gossip both need several to take effect
+DILOCO_FLAGS = "--algorithm=diloco --config.optimizer=muon"
 RATE_FACTOR = 2.0  # plain AdamW did best at this multiple of AllReduce's rate, with four and with eight workers
 
 
@@ -79,11 +80,15 @@ def with_exchange(
     platform = workers.devices.flat[0].platform if isinstance(workers, Mesh) else jax.default_backend()
     overlap = config.crossover.during and can_overlap(platform, config.num_workers)
     given = num_params, config.num_workers, seconds, link
+    least_gossip = plan.for_least_gossip(*given, overlap=overlap)
+    from_scratch = is_pretraining(config, task)
+    advice = plan.recommend(*given, in_groups=False, overlap=overlap, from_scratch=from_scratch)
+    if advice.is_diloco and not _allows_diloco(config):
+        advice = plan.recommend(*given, in_groups=False, overlap=overlap)
     if is_given(config, "algorithm") and config.algorithm == "diloco":
         advice = plan.for_diloco(*given)
-    else:
-        from_scratch = is_pretraining(config, task) and not is_given(config, "algorithm")
-        advice = plan.recommend(*given, in_groups=False, overlap=overlap, from_scratch=from_scratch)
+    elif is_given(config, "algorithm") and config.algorithm == "crossover" and advice.every is not None:
+        advice = least_gossip
     keys = keys_of(advice, config)
     reason = advice.reason
     every = f"{keys.get('algorithm', config.algorithm)}.every"
@@ -94,7 +99,7 @@ def with_exchange(
             reason += f" But a run of {num_steps} steps needs an exchange every {longest}, and may wait for the link."
     chosen = _with_keys(config, keys)
     _suit_optimizer(chosen, recorded)
-    if advice.is_diloco and is_pretraining(config, task) and not recorded.values:
+    if advice.is_diloco and from_scratch and not recorded.values:
         _suit_diloco(chosen)
         take_values_for_muon(chosen, recorded)
     check_settings(chosen)
@@ -102,6 +107,10 @@ def with_exchange(
         f"--link={config.link}: a step computes for {seconds:.3g} s on {num_params:,} trained parameters. "
         f"{reason} Taking {_as_flags(chosen, config)}"
     )
+    if chosen.algorithm in ("outer", "diloco"):
+        processes.say(_cost_of_outer_steps(config, least_gossip))
+    if _may_have_random_weights(config, task) and plan.recommend(*given, overlap=overlap, from_scratch=True).is_diloco:
+        processes.say(f"note: this is for fine-tuning. If the task's given weights are random, take {DILOCO_FLAGS}")
     return chosen
 
 
@@ -110,17 +119,14 @@ def name_flag(config: ml_collections.ConfigDict, task: Task, num_hosts: int) -> 
     if num_hosts == 1 or config.num_workers == 1 or config.link is not None:
         return
     note = "note: if the network between the hosts is slow, --link=auto measures it and chooses what to send"
-    if is_pretraining(config, task) and config.algorithm != "diloco":
-        note += "; on the slowest, that is --algorithm=diloco --config.optimizer=muon"
+    if is_pretraining(config, task) and _allows_diloco(config) and config.algorithm != "diloco":
+        note += f"; on the slowest, that is {DILOCO_FLAGS}"
     processes.say(note)
 
 
 def is_pretraining(config: ml_collections.ConfigDict, task: Task) -> bool:
-    """Whether the run is of the kind for which `diloco` was studied: text or Muon, and no pretrained weights."""
-    has_text = task.language_model is not None or config.dataset.name == "text"
-    is_plain_adamw = config.optimizer == "adamw" or (config.optimizer in ADAMS and not is_given(config, "optimizer"))
-    is_studied = config.optimizer == "muon" or (has_text and is_plain_adamw)
-    return is_studied and task.pretrained is None and task.frozen is None
+    """Whether the run is of the kind for which `diloco` was studied: AdamW or Muon, and no pretrained weights."""
+    return config.optimizer in (*ADAMS, "muon") and task.pretrained is None and task.frozen is None
 
 
 def can_overlap(platform: str, num_workers: int) -> bool:
@@ -131,6 +137,7 @@ def can_overlap(platform: str, num_workers: int) -> bool:
 def keys_of(advice: plan.Advice, config: ml_collections.ConfigDict) -> dict[str, Any]:
     """The values that spell the advice, or come closest to it with the user's algorithm. They omit the user's keys."""
     needs_own_gradient = optimizer_definition(config).with_allreduce and setting(config, "optimizer").origin != "chosen"
+    has_crossover_keys = any(key.startswith("crossover.") for key in given_values(config))
     algorithm = "crossover" if advice.every is None else "outer"
     if is_given(config, "algorithm"):
         algorithm = config["algorithm"]
@@ -138,7 +145,7 @@ def keys_of(advice: plan.Advice, config: ml_collections.ConfigDict) -> dict[str,
         algorithm = "diloco"
     elif advice.gossiping == 1 and not needs_own_gradient:
         algorithm = "allreduce"
-    elif advice.rounds > 1 and not any(key.startswith("crossover.") for key in given_values(config)):
+    elif advice.rounds not in (1, config.crossover.rounds) and not has_crossover_keys:
         algorithm = "multi_gossip"
     keys = {key: DEFAULTS[key] for key in keys_with(is_exchange=True)} | {"algorithm": algorithm}
     wire = None if advice.wire == "float32" else advice.wire
@@ -147,8 +154,7 @@ def keys_of(advice: plan.Advice, config: ml_collections.ConfigDict) -> dict[str,
     elif algorithm == "outer" and advice.every is not None:
         keys |= {"outer.every": advice.every, "outer.wire": wire if config.outer.mix == "crossover" else None}
     elif algorithm == "crossover":
-        wire, stream = (wire, advice.stream) if advice.every is None else plan.STREAMS[-1]
-        stream = math.gcd(stream, config.crossover.segments or stream)
+        stream = math.gcd(advice.stream, config.crossover.segments or advice.stream)
         own = {"wire": wire, "stream": stream, "rounds": advice.rounds, "during": advice.overlaps}
         keys |= {f"crossover.{key}": value for key, value in own.items()}
     # int4 is too coarse for whole weights, and beside so small an exchange exact evaluations would send most.
@@ -174,6 +180,28 @@ def measure(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> 
         seconds.append(time.perf_counter() - began)
     slowest = probe.slowest(statistics.median(seconds[1:]))  # the first step compiles
     return sum(leaf.size for leaf in jax.tree.leaves(program.shapes.params)), slowest
+
+
+def _allows_diloco(config: ml_collections.ConfigDict) -> bool:
+    """Whether the user has asked for neither an algorithm nor an optimizer that does not suit `diloco`."""
+    has_gossip_optimizer = is_given(config, "optimizer") and config.optimizer not in ("adamw", "muon")
+    return not is_given(config, "algorithm") and not has_gossip_optimizer
+
+
+def _may_have_random_weights(config: ml_collections.ConfigDict, task: Task) -> bool:
+    """Whether a user's task gives its first weights, as a built NNX module does whether or not it was trained."""
+    is_users_model = config.task is not None and task.language_model is None
+    return is_users_model and task.pretrained is not None and task.frozen is None and _allows_diloco(config)
+
+
+def _cost_of_outer_steps(config: ml_collections.ConfigDict, least_gossip: plan.Advice) -> str:
+    alternative = f"--algorithm=crossover gossips at every step instead, at {least_gossip.step:.3g} s a step"
+    if config.dataset.partition == "iid":
+        return f"note: outer steps cost some accuracy; {alternative}"
+    return (
+        f"WARNING: outer steps cost much accuracy on non-IID data (dataset.partition={config.dataset.partition}): "
+        f"workers drift apart between them. {alternative}."
+    )
 
 
 def _suit_optimizer(config: ml_collections.ConfigDict, recorded: Recorded) -> None:

@@ -1,5 +1,6 @@
 """`--link` and `advised` take the algorithm that `plan` spells out, and a resumed run keeps it."""
 
+import dataclasses
 import json
 
 import jax
@@ -20,6 +21,7 @@ from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.stored import Recorded
+from crossover_jax.trainer.task import Variables
 from tests.trainer import line
 from tests.trainer.core.test_differences import SIZE, configured
 
@@ -76,12 +78,15 @@ def test_what_is_no_rate_is_refused(text):
         link.parse_link(text)
 
 
-def chosen_for(keys, recorded=None):
+FINE_TUNING = dataclasses.replace(line.make_task(), pretrained=Variables({"slope": np.ones(24, np.float32)}))
+
+
+def chosen_for(keys, recorded=None, task=FINE_TUNING):
     config = load_config(task=configured().task)
     config.update_from_flattened_dict({"num_workers": 4, "link": "2mbit", "steps": 10_000} | keys)
     recorded = Recorded(recorded or {})
     config = resolve(config, choose_sizes=lambda config: config, recorded=recorded)
-    return as_json(link.with_exchange(config, line.make_task(), config.num_workers, recorded))
+    return as_json(link.with_exchange(config, task, config.num_workers, recorded))
 
 
 RATE = "schedule.learning_rate"
@@ -114,9 +119,52 @@ def test_the_choice_has_the_optimizer_that_it_needs_and_a_stored_run_keeps_both(
     assert chosen_for(keys, chosen) == chosen
 
 
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({}, {"algorithm": "diloco", "optimizer": "muon"}),
+        ({"optimizer": "adamw"}, {"algorithm": "diloco", "optimizer": "adamw"}),
+        ({"optimizer": "sgd"}, STUDIED | {"algorithm": "crossover", "optimizer": "sgd"}),
+        ({"link": "10mbit"}, {"algorithm": "crossover", "crossover.wire": "int8", "optimizer": "gossip_adamw"}),
+        ({"link": "30mbit"}, {"algorithm": "multi_gossip", "optimizer": "gossip_adamw"}),
+    ],
+)
+def test_a_task_from_scratch_gets_what_the_decoder_gets(keys, expected, monkeypatch):
+    monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
+    chosen = chosen_for(keys, task=line.make_task())
+    assert {key: chosen[key] for key in expected} == expected
+    monkeypatch.setattr(link, "measure", None)
+    assert chosen_for(keys, chosen, line.make_task()) == chosen
+
+
+@pytest.mark.parametrize(("rate", "count"), [("2mbit", 1), ("10mbit", 0)])
+def test_a_task_whose_given_weights_may_be_random_hears_of_diloco(rate, count, monkeypatch, capsys):
+    monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
+    chosen_for({"link": rate})
+    assert capsys.readouterr().out.count("are random, take --algorithm=diloco") == count
+
+
+@pytest.mark.parametrize("task", [FINE_TUNING, line.make_task()], ids=["outer", "diloco"])
+@pytest.mark.parametrize("partition", ["iid", "dirichlet", "by_label"])
+def test_outer_steps_name_the_alternative_and_warn_on_non_iid_data(task, partition, monkeypatch, capsys):
+    monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
+    keys = {"link": "100kbit", "dataset.partition": partition}
+    chosen_for(keys, task=task)
+    said = capsys.readouterr().out
+    seconds = 1 + 1e6 / 4 * (4 + 32 / 256) / 100e3
+    assert f"--algorithm=crossover gossips at every step instead, at {seconds:.3g} s a step" in said
+    assert ("WARNING: outer steps cost much accuracy on non-IID data" in said) == (partition != "iid")
+    assert STUDIED.items() <= chosen_for(keys | {"algorithm": "crossover"}, task=task).items()
+    said = capsys.readouterr().out
+    assert f"makes a step {seconds:.3g} times as long" in said
+    assert "outer steps" not in said
+
+
 def chosen_for_lm(keys, recorded=None):
     recorded = Recorded(recorded or {})
-    config = resolve(load_config("lm", link="2mbit", **keys), choose_sizes=lambda config: config, recorded=recorded)
+    config = resolve(
+        load_config("lm", **{"link": "2mbit"} | keys), choose_sizes=lambda config: config, recorded=recorded
+    )
     return as_json(link.with_exchange(config, line.make_task(), config.num_workers, recorded))
 
 
@@ -139,6 +187,15 @@ def test_pretraining_on_a_slow_link_takes_diloco_and_muon_unless_the_user_has_ch
     assert {key: chosen[key] for key in expected} == expected
     monkeypatch.setattr(link, "measure", None)
     assert chosen_for_lm(keys, chosen) == chosen
+
+
+@pytest.mark.parametrize("keys", [{}, {"algorithm": "crossover"}, {"optimizer": "gossip_adamw"}])
+@pytest.mark.parametrize(("rate", "rounds"), [("900mbit", 3), ("780mbit", 3), ("100mbit", 1), ("42mbit", 1)])
+def test_the_decoder_keeps_its_exchanges_while_they_take_less_than_its_compute(keys, rate, rounds, monkeypatch):
+    monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 0.2))  # 160 Mbit/s are one model per step
+    chosen = chosen_for_lm(keys | {"link": rate})
+    exchange = [chosen[key] for key in ("algorithm", "crossover.wire", "crossover.rounds", "crossover.stream")]
+    assert exchange == ["crossover", "int8", rounds, 1]
 
 
 def test_the_link_s_muon_is_that_of_the_flags_and_of_the_plan(monkeypatch, capsys):

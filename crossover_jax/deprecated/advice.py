@@ -1,0 +1,26 @@
+"""An `Advice` that a program has made of its six fields, or unpickled, reads its settings from its code."""
+
+import re
+from typing import Any
+
+from crossover_jax.costs.plan import MULTI_GOSSIP_ROUNDS, Advice
+
+
+def setting_from_code(advice: Advice, name: str) -> Any:
+    """`Advice.__getattr__`. Python asks only for attributes that `Advice.of` has not set."""
+
+    def number_after(words: str) -> int | None:
+        match = re.search(rf"{re.escape(words)}(\d+)", advice.take)
+        return int(match[1]) if match else None
+
+    every = number_after("every=")
+    settings = {
+        "rounds": MULTI_GOSSIP_ROUNDS if "multi_gossip(" in advice.take else number_after("repeat(") or 1,
+        "stream": number_after("stream=") or 1,
+        "every": every,
+        "overlaps": advice.gossiping > 1 and every is None and not advice.take.startswith("mix_after"),
+        "is_diloco": advice.take.startswith("diloco("),
+    }
+    if name not in settings:
+        raise AttributeError(f"'Advice' object has no attribute {name!r}")
+    return settings[name]
