@@ -28,7 +28,7 @@ from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.reporting.intervals import interval
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.sweep.cells import Cell, folder_name
-from crossover_jax.trainer.sweep.runner import slots_of_machine
+from crossover_jax.trainer.sweep.slots import slots_of_machine
 from experiments.studies.runs import SCORES, scores_of, trained_runs
 from experiments.studies.study import (
     FINAL,

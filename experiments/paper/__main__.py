@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import filelock
 
 from crossover_jax.trainer.files.paths import local_path
-from crossover_jax.trainer.sweep.runner import slots_of_machine
+from crossover_jax.trainer.sweep.slots import slots_of_machine
 from experiments.paper import arms, page, tables, training
 from experiments.studies.study import RESULTS, missing_runs
 

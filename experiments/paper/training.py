@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.sweep.cells import folder_name
-from crossover_jax.trainer.sweep.runner import Slot
+from crossover_jax.trainer.sweep.slots import Slot
 from experiments.paper.arms import ROOT, Problem, flags_of
 from experiments.studies.runs import scores_of, trained_runs
 from experiments.studies.study import KEY, Row, Run, Study, run_of

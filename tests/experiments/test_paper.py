@@ -13,7 +13,7 @@ import pytest
 
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.settings.checks import check_settings
-from crossover_jax.trainer.sweep import runner
+from crossover_jax.trainer.sweep import runner, slots
 from experiments.paper import arms, candidates, claims, gap, plots, tables, training
 from experiments.paper.__main__ import main
 from experiments.studies.study import FINAL, RESULTS, TUNING, Run, missing_runs, run_config
@@ -85,7 +85,7 @@ def test_a_study_resumes_after_a_failure_tunes_without_the_test_set_and_judges(s
     ]
     assert of_paper.lines[1].get_ydata()[-1] == 74.0555
 
-    monkeypatch.setattr(runner, "_find_devices", pytest.fail)
+    monkeypatch.setattr(slots, "_find_devices", pytest.fail)
     assert study() == (0, rows)
     monkeypatch.setitem(arms.PROBLEMS, "fashion_mnist", TINY._replace(epochs=3.0))
     assert study() == (1, rows)
@@ -140,7 +140,7 @@ def train_one_arm(tmp_path, data_dir, rate):
     results = tmp_path / "rows.csv"
     one_arm = study._replace(arms={name: study.arms[name]})
     training.train_missing(
-        problem, one_arm, runner.slots_of_machine(), results=results, folder=tmp_path, data_dir=data_dir
+        problem, one_arm, slots.slots_of_machine(), results=results, folder=tmp_path, data_dir=data_dir
     )
     (row,) = csv_rows.read(results)
     return row

@@ -19,6 +19,7 @@ from crossover_jax.trainer.sweep.arms import make_plan
 from crossover_jax.trainer.sweep.grid import Grid, add_flags, read_grid
 from crossover_jax.trainer.sweep.page import write_report
 from crossover_jax.trainer.sweep.plan import PLAN, Plan, Sweep, read_sweep
+from crossover_jax.trainer.sweep.slots import slots_of_machine
 
 
 def main(words: Sequence[str]) -> int:
@@ -72,7 +73,7 @@ def _train(sweep: Sweep, num_jobs: int | None) -> int:
     failures = []
     if sweep.missing_cells():
         is_simulated = all(arm.is_simulated for arm in sweep.plan.arms)
-        slots = runner.slots_of_machine(num_jobs) if is_simulated else [{}] * (num_jobs or 1)
+        slots = slots_of_machine(num_jobs, is_simulated=is_simulated)
         counts = f"{len(sweep.plan.arms)} arms and {len(sweep.plan.seeds)} seeds, {len(slots)} cells at a time"
         print(f"this sweep is in {sweep.workdir}: {counts}; the same command resumes it", flush=True)
         failures = [ending for ending in runner.train_cells(sweep.missing_cells, slots) if ending.failure]

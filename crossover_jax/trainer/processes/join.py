@@ -57,7 +57,7 @@ def share_accelerator() -> None:
     choose_platform()
     os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
     try:
-        _require_whole_tpu_slice()
+        require_whole_tpu_slice()
         jax.devices()
     except RuntimeError as error:  # a TPU serves one process
         cause = str(error).partition("\n")[0]
@@ -65,7 +65,7 @@ def share_accelerator() -> None:
         take_cpu()
 
 
-def _require_whole_tpu_slice() -> None:
+def require_whole_tpu_slice() -> None:
     """Raise `RuntimeError` on one of a slice's many hosts, where the TPU runtime would wait for the others for ever."""
     platforms = jax.config.values["jax_platforms"] or "tpu"
     if "tpu" not in platforms or jax.distributed.is_initialized():

@@ -2,6 +2,8 @@
 
 The trainer's imports take as long as a short cell trains. multiprocessing's own fork server is one for the whole
 process, with one environment, and it imports the caller's main module again.
+
+On macOS each instance is a fresh interpreter: system libraries, such as the one that looks up proxies, crash in a fork.
 """
 
 import contextlib
@@ -80,12 +82,13 @@ class ForkServer:
                 stderr=subprocess.DEVNULL,
                 start_new_session=True,  # so that Ctrl-C reaches an instance once, by `terminate`
             )
-        self._connection.send((self._program.module, self._program.preloaded))
+        is_fresh = sys.platform == "darwin"
+        self._connection.send((self._program.module, [] if is_fresh else self._program.preloaded, is_fresh))
 
 
 def _serve(client: connection.Connection) -> None:
     """Returns only in an instance, when its program has ended."""
-    module, preloaded = client.recv()
+    module, preloaded, is_fresh = client.recv()
     os.set_inheritable(client.fileno(), False)
     gc.disable()
     for name in preloaded:
@@ -99,17 +102,20 @@ def _serve(client: connection.Connection) -> None:
         pid = os.fork()
         if pid == 0:
             client.send(os.getpid())
-            os.dup(client.fileno())  # never closed, so the client learns of the end even if the server is killed
-            return _run(module, arguments, output)
+            # Never closed, so the client learns of the end even if the server is killed.
+            os.set_inheritable(os.dup(client.fileno()), is_fresh)
+            return _run(module, arguments, output, is_fresh)
         os.close(output)
         client.send(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
 
 
-def _run(module: str, arguments: Sequence[str], output: int) -> None:
+def _run(module: str, arguments: Sequence[str], output: int, is_fresh: bool) -> None:
     for stream in (sys.stdout, sys.stderr):
         stream.flush()
         os.dup2(output, stream.fileno())
     os.close(output)
+    if is_fresh:
+        os.execv(sys.executable, [sys.executable, "-P", "-m", module, *arguments])
     if "numpy.random" in sys.modules:  # else all instances would draw the same from its global generator
         sys.modules["numpy.random"].seed()
     sys.argv[1:] = arguments

@@ -2,25 +2,22 @@
 
 import contextlib
 import fcntl
-import os
 import re
 import signal
-import subprocess
 import sys
 import time
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import IO, NamedTuple
 
 from tqdm import tqdm
 
 from crossover_jax.trainer import checkpoints
-from crossover_jax.trainer.data.host import available_cores, memory_limit
 from crossover_jax.trainer.files.storage import LOCK
 from crossover_jax.trainer.files.workdir import DIVERGED, METRICS
-from crossover_jax.trainer.processes.join import has_only_cpus
 from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.sweep.cells import Cell
 from crossover_jax.trainer.sweep.fork_server import ForkServer, Program
+from crossover_jax.trainer.sweep.slots import Slot, child_environment
 
 TRAIN = Program(
     "crossover_jax",
@@ -34,14 +31,6 @@ TRAIN = Program(
     ],
 )
 POLL_SECONDS = 0.2
-CELL_BYTES = 2**31  # of memory that a cell on a CPU is assumed to need
-FIND_DEVICES = """
-import jax
-from crossover_jax.trainer import processes
-processes.choose_platform()
-print(jax.default_backend(), jax.local_device_count())
-"""
-Slot = Mapping[str, str]  # the environment variables that give a cell its part of this machine
 
 
 class Ending(NamedTuple):
@@ -50,21 +39,6 @@ class Ending(NamedTuple):
     cell: Cell
     seconds: float
     failure: str  # empty if the cell has a result
-
-
-def slots_of_machine(num_jobs: int | None = None) -> Sequence[Slot]:
-    """One for each GPU or core, or `num_jobs`; never more than there are GPUs. A host's TPUs serve one process.
-
-    No cell is bound to its core: XLA splits sums by the cores that it sees, so the cell would round unlike `train`.
-    """
-    backend, num_devices = _find_devices()
-    if backend == "gpu":
-        visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-        gpus = visible.split(",") if visible else map(str, range(num_devices))
-        return [{"CUDA_VISIBLE_DEVICES": gpu} for gpu in gpus][:num_devices][:num_jobs]
-    if backend != "cpu":
-        return [{}]
-    return [{}] * (num_jobs or max(1, min(available_cores(), int(memory_limit() // CELL_BYTES))))
 
 
 def train_cells(missing_cells: Callable[[], Sequence[Cell]], slots: Sequence[Slot]) -> Generator[Ending, None, None]:
@@ -85,7 +59,7 @@ def train_cells(missing_cells: Callable[[], Sequence[Cell]], slots: Sequence[Slo
                 bar.desc = f"{num_ended} of {bar.total} cells"
                 for index, cell in zip([i for i in range(len(slots)) if i not in jobs], waiting, strict=False):
                     if index not in servers:
-                        servers[index] = ForkServer(TRAIN, {**_environment(), **slots[index]})
+                        servers[index] = ForkServer(TRAIN, {**child_environment(), **slots[index]})
                     jobs[index] = _Job(cell, servers[index])
                     started.add(cell)
                 while (index := next((i for i, job in jobs.items() if job.poll()), None)) is None:
@@ -155,24 +129,6 @@ class _Job:
         self._log.truncate(0)
         self._server.start([*self._cell.flags, f"--workdir={workdir}", "--distributed=no"], self._log)
         self._has_started = True
-
-
-def _environment() -> dict[str, str]:
-    """In which a child imports what this process does."""
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
-
-
-def _find_devices() -> tuple[str, int]:
-    """In another process, since this one must hold no accelerator."""
-    if os.environ.get("JAX_PLATFORMS") == "cpu" or has_only_cpus():
-        return "cpu", 1
-    environment = _environment() | {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}
-    done = subprocess.run([sys.executable, "-P", "-c", FIND_DEVICES], env=environment, capture_output=True, text=True)
-    if done.returncode:
-        cause = " ".join(done.stderr.splitlines()[-1:])
-        raise ValueError(f"JAX must find this machine's devices, got: {cause} JAX_PLATFORMS=cpu trains on the CPU.")
-    backend, count = done.stdout.split()[-2:]
-    return backend, int(count)
 
 
 def _try_lock(file: IO[str]) -> bool:

@@ -5,10 +5,11 @@ import signal
 import subprocess
 import sys
 import time
+import types
 
 import pytest
 
-from crossover_jax.trainer.sweep import runner
+from crossover_jax.trainer.sweep import fork_server, runner
 from crossover_jax.trainer.sweep.fork_server import ForkServer, Program
 
 PROGRAM = """
@@ -17,6 +18,8 @@ import numpy as np
 
 atexit.register(print, "at exit")
 print(__name__, sys.argv, os.environ["SLOT"], flush=True)
+if "modules" in sys.argv:
+    print("colorsys" in sys.modules, "multiprocessing.reduction" in sys.modules)
 if "draw" in sys.argv:
     print(np.random.rand())
 if "sleep" in sys.argv:
@@ -37,9 +40,10 @@ def environment(tmp_path):
     return os.environ | {"PYTHONPATH": str(tmp_path), "SLOT": "3"}
 
 
-@pytest.fixture
-def server(environment):
-    server = ForkServer(Program("program", ["first"], ["numpy.random", "not_installed"]), environment)
+@pytest.fixture(params=["linux", "darwin"])
+def server(request, environment, monkeypatch):
+    monkeypatch.setattr(fork_server, "sys", types.SimpleNamespace(platform=request.param, executable=sys.executable))
+    server = ForkServer(Program("program", ["first"], ["numpy.random", "colorsys", "not_installed"]), environment)
     yield server
     server.close()
 
@@ -55,6 +59,11 @@ def test_instances_print_and_end_as_python_does(server, environment, tmp_path):
         command = [sys.executable, "-m", "program", "first", word]
         plain = subprocess.run(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         assert run(server, tmp_path / "log", word) == (plain.returncode, plain.stdout)
+
+
+def test_an_instance_is_a_fork_except_on_macos(server, tmp_path):
+    is_fork = fork_server.sys.platform != "darwin"
+    assert f"{is_fork} {is_fork}" in run(server, tmp_path / "log", "modules")[1]
 
 
 def test_instances_draw_other_numbers_without_a_seed(server, tmp_path):

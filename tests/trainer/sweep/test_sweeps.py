@@ -19,7 +19,7 @@ from scipy import stats
 
 from crossover_jax.__main__ import main
 from crossover_jax.trainer.files.workdir import all_rows
-from crossover_jax.trainer.sweep import runner
+from crossover_jax.trainer.sweep import runner, slots
 from crossover_jax.trainer.sweep.plan import read_sweep
 from tests.trainer.helpers import lasting
 from tests.trainer.sweep import stand_in_train
@@ -147,12 +147,14 @@ def test_a_cell_that_another_process_trains_is_awaited(sweep, tmp_path, capsys):
     assert len(starts(tmp_path)) == 1
 
 
-def test_each_cell_has_one_of_the_visible_gpus(sweep, tmp_path, monkeypatch):
-    monkeypatch.setattr(runner, "_find_devices", lambda: ("gpu", 2))
+def test_each_cell_has_one_of_the_visible_gpus(sweep, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(slots, "_find_devices", lambda: ("gpu", 2))
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5,7")
     assert sweep("--seeds=2", "--jobs=8") == 0
     assert sorted(start["gpu"] for start in starts(tmp_path)) == ["5", "7"]
-    assert sweep("--seeds=1", "--config.simulate=no") == 0
+    assert sweep("--seeds=1", "--config.simulate=no", "--jobs=2") == 2
+    assert "`--jobs` must be 1 where a cell takes all GPUs" in capsys.readouterr().err
+    assert sweep("--seeds=1", "--config.simulate=no", "--jobs=1") == 0
     assert [start["gpu"] for start in starts(tmp_path) if start["simulate"] == "no"] == ["5,7"]
 
 
