@@ -24,7 +24,7 @@ DATA = f"--config.dataset.data_dir={ROOT / 'data'}"
 # The sweep of the README, as far as version 0.5 can train its cells: with IID data, and `d_psgd` for the ring.
 ALGORITHMS = ("allreduce", "d_psgd", "sgp", "crossover")
 NUM_SEEDS = 3
-CELL = ("--model=mlp", "--config.epochs=5", DATA)
+CELL = ("--model=mlp", "--config.epochs=5", "--config.eval_every=1", DATA)
 
 
 def whole_run(*flags: str, commit: str = "HEAD") -> dict[str, float]:

@@ -106,6 +106,7 @@ GENERAL = [
     ),
     Key("log_every", 20, "steps", COUNT, scope="site"),
     Key("eval_every", 1.0, "epochs; less if `early_stopping` could not act otherwise", POSITIVE, is_open=True),
+    Key("min_evaluations", int, "lower `eval_every` until the run has so many, as sweeps do", COUNT, (MESH,)),
     Key(
         "eval_workers",
         True,

@@ -64,13 +64,16 @@ def fit_to_text(config: ConfigDict, cluster: Cluster) -> ConfigDict:
 
 
 def fit_to_examples(config: ConfigDict, num_examples: int, cluster: Cluster, fixed: Collection[str] = ()) -> ConfigDict:
-    """The resolved config of images or a user's task, fitted to their number, and any config to early stopping.
+    """The resolved config of images or a user's task, fitted to their number, and any config to its evaluations.
 
     `fixed` are the keys that the task has read, and may rely on.
     """
     if _has_choices(config, cluster) and not tasks.kind_of(config).is_language_model:
         task = None if cluster.pool_bytes is None else planned_language_task(config, cluster)
         config = _fitted(config, num_examples, task, cluster, fixed)
+    if config.min_evaluations is not None:
+        epochs = steps_of(config, range(num_examples)) * config.batch_size / num_examples  # pyrefly: ignore
+        config = with_values(config, {"eval_every": min(config.eval_every, epochs / config.min_evaluations)})
     return config if config.early_stopping is None else _with_enough_evaluations(config, num_examples, cluster)
 
 

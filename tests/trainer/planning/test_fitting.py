@@ -116,6 +116,14 @@ def test_rows_grow_only_as_far_as_memory_allows(with_documents):
     assert fitting.fit_to_text(resolved(cluster, **keys), cluster).dataset.sequence == 2048
 
 
+@pytest.mark.parametrize(
+    ("keys", "eval_every"), [({"epochs": 5}, 0.25), ({"steps": 200}, 0.1), ({"epochs": 40}, 1)], ids=str
+)
+def test_a_run_has_at_least_min_evaluations(keys, eval_every):
+    config = resolved(ONE_DEVICE, batch_size=40, min_evaluations=20, **keys)
+    assert fitting.fit_to_examples(config, 4000, ONE_DEVICE).eval_every == pytest.approx(eval_every)
+
+
 def test_early_stopping_gets_the_evaluations_that_it_needs_on_a_stream(tmp_path, capsys):
     def overshooting():  # the training examples pull the weight to 2, past the 1 of those that are held out
         return trainer.Task(
