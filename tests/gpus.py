@@ -9,6 +9,7 @@ import importlib
 import importlib.util
 import os
 import pathlib
+import re
 import sys
 
 import jax
@@ -33,6 +34,14 @@ def compiler_environment():
     """The environment of a process that finds the compiler as if the extra `preflight-gpu` were installed."""
     gpu_devices("h100")
     return os.environ | {"PYTHONPATH": os.pathsep.join([str(pathlib.Path(__file__).parents[1]), str(COMPILER)])}
+
+
+def all_reduce_operations(text):
+    """The dtypes and operations by which the all-reduces of a compiled program combine values, as ("f32", "add")."""
+    reducers = set(re.findall(r" all-reduce(?:-start)?\(.*to_apply=%?([\w.-]+)", text))
+    return {
+        re.search(rf"\n%?{re.escape(name)} \(.*?ROOT \S+ = (\w+)\S* (\w+)", text, re.S).groups() for name in reducers
+    }
 
 
 @functools.cache

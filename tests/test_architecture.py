@@ -114,7 +114,7 @@ def test_only_one_layer_imports_the_internals_of_jax():
 def test_private_names_of_jax_and_versions_are_in_no_room_but_axes():
     for path in SOURCES:
         text = path.read_text()
-        assert "jax._src" not in text, path
+        assert path.name == "cudnn.py" or "jax._src" not in text, path
         assert "BatchTracer" not in text, path
         assert path.name == "axes.py" or "manual_axis_type" not in text, path
 

@@ -1,6 +1,7 @@
-"""A primitive that has one form on CPUs and another elsewhere, chosen while a program is lowered.
+"""A primitive that has other forms on some platforms, chosen while a program is lowered.
 
-Unlike `lax.platform_dependent`, it leaves no conditional in the lowered program, and traces the CPU's form only there.
+Unlike `lax.platform_dependent`, it leaves no conditional in the lowered program, and traces a platform's form only
+there.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,25 +14,30 @@ from jax.interpreters import ad, batching, mlir
 Form = Callable[..., list[jax.Array]]  # a function of arrays, which closes over none and has no collective
 
 
-def by_platform(*arrays: jax.Array, default: Form, cpu: Form) -> list[jax.Array]:
-    """`default(*arrays)`, or on CPUs `cpu(*arrays)`, which must give the same values."""
-    return _by_platform.bind(*arrays, default=default, cpu=cpu)
+def by_platform(*arrays: jax.Array, default: Form, cpu: Form, tpu: Form | None = None) -> list[jax.Array]:
+    """`default(*arrays)`, or on CPUs and TPUs their own form, which must give the same values."""
+    return _by_platform.bind(*arrays, default=default, cpu=cpu, tpu=tpu or default)
+
+
+def _form_of(platform: str) -> Form:
+    return lambda *arrays, **forms: forms[platform](*arrays)
 
 
 _by_platform = Primitive("by_platform")
 _by_platform.multiple_results = True
-_by_platform.def_impl(lambda *arrays, default, cpu: default(*arrays))
-_by_platform.def_abstract_eval(lambda *types, default, cpu: jax.make_jaxpr(default)(*types).out_avals)
-mlir.register_lowering(_by_platform, mlir.lower_fun(lambda *arrays, default, cpu: default(*arrays)))
-mlir.register_lowering(_by_platform, mlir.lower_fun(lambda *arrays, default, cpu: cpu(*arrays)), platform="cpu")
+_by_platform.def_impl(_form_of("default"))
+_by_platform.def_abstract_eval(lambda *types, default, **_: jax.make_jaxpr(default)(*types).out_avals)
+mlir.register_lowering(_by_platform, mlir.lower_fun(_form_of("default")))
+mlir.register_lowering(_by_platform, mlir.lower_fun(_form_of("cpu")), platform="cpu")
+mlir.register_lowering(_by_platform, mlir.lower_fun(_form_of("tpu")), platform="tpu")
 
 
-def _batching_rule(arrays: Sequence[jax.Array], axes: Sequence[int | None], *, default: Form, cpu: Form) -> tuple:
-    results = _by_platform.bind(*arrays, default=jax.vmap(default, tuple(axes)), cpu=jax.vmap(cpu, tuple(axes)))
+def _batching_rule(arrays: Sequence[jax.Array], axes: Sequence[int | None], **forms: Form) -> tuple:
+    results = _by_platform.bind(*arrays, **{name: jax.vmap(form, tuple(axes)) for name, form in forms.items()})
     return results, [0] * len(results)
 
 
-def _jvp_rule(arrays: Sequence[jax.Array], tangents: Sequence[Any], *, default: Form, cpu: Form) -> tuple:
+def _jvp_rule(arrays: Sequence[jax.Array], tangents: Sequence[Any], *, default: Form, **_: Form) -> tuple:
     return jax.jvp(default, tuple(arrays), tuple(map(ad.instantiate_zeros, tangents)))
 
 

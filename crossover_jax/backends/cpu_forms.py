@@ -172,11 +172,21 @@ def all_finite(leaves: Sequence[jax.Array]) -> jax.Array:
     """
     if not leaves:
         return jnp.bool_(True)
-    (is_finite,) = by_platform(*leaves, default=_all_finite, cpu=_all_finite_on_cpu)
+    (is_finite,) = by_platform(*leaves, default=_all_finite, cpu=_all_finite_on_cpu, tpu=_all_finite_on_tpu)
     return is_finite
 
 
 def _all_finite(*leaves: jax.Array) -> list[jax.Array]:
+    # No maximum: that of a sharded leaf is an all-reduce, and NCCL's drops a NaN.
+    return [jnp.stack([_is_finite(leaf) for leaf in leaves]).all()]
+
+
+@partial(jax.jit, inline=True)
+def _is_finite(leaf: jax.Array) -> jax.Array:
+    return jnp.isfinite(leaf).all()
+
+
+def _all_finite_on_tpu(*leaves: jax.Array) -> list[jax.Array]:
     return [jnp.stack([_has_finite_maximum(leaf) for leaf in leaves]).all()]
 
 

@@ -20,6 +20,7 @@ from crossover_jax._base.axes import are_devices_shared, holding, mesh_platform
 from crossover_jax._base.leaves import PyTree, travels
 from crossover_jax._jaxpr.reading import Program, equations
 from crossover_jax._jaxpr.tracing import current_trace, is_tracing
+from crossover_jax.backends.cpu_forms import all_finite
 
 OPTIONS = {
     "xla_gpu_enable_latency_hiding_scheduler": True,
@@ -130,9 +131,9 @@ def beside_gradient(exchange: Callable[..., PyTree], *trees: PyTree, updates: Py
     """`exchange(*trees)`, whose messages leave at once and are waited for only when `updates` have been computed."""
     if not _are_in_use():
         return exchange(*trees)
-    # `apply_if_finite` takes the same maxima, so they are computed once.
-    maxima = [jnp.max(jnp.abs(leaf), initial=0) for leaf in jax.tree.leaves(updates) if travels(leaf)]
-    token = jnp.all(jnp.array([largest != -1 for largest in maxima]))  # XLA would see through a comparison with 0
+    # `apply_if_finite` makes the same check, so it is computed once.
+    is_finite = all_finite([leaf for leaf in jax.tree.leaves(updates) if travels(leaf)])
+    token = is_finite | ~lax.optimization_barrier(is_finite)  # without the barrier, XLA would see that it is true
     with holding(_OVERLAP, _Overlap(token, current_trace())):
         return exchange(*fenced(trees))
 

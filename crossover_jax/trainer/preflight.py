@@ -49,6 +49,7 @@ from crossover_jax.trainer.planning.table import as_table
 from crossover_jax.trainer.settings.effects import report_settings
 from crossover_jax.trainer.settings.link import name_flag
 from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.task import language_model_of
 
 PLATFORM = flags.define(training.PLATFORM)
 TOPOLOGY = flags.define(training.TOPOLOGY)
@@ -141,6 +142,8 @@ def _from_shapes(config: ml_collections.ConfigDict, run: AbstractRun, cluster: C
         "save_bytes": storage.save_bytes(run, cluster),
         "checkpoint_bytes": storage.checkpoint_bytes(run),
     }
+    if model := language_model_of(run.program.task):
+        findings["attention"] = model.kernel
     if run.frozen is not None:
         findings["frozen_bytes_per_chip"] = bytes_per_chip(run.frozen)
     if cluster.is_island:

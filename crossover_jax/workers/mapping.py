@@ -17,6 +17,7 @@ from crossover_jax._jaxpr.chunks import in_chunks
 from crossover_jax._jaxpr.evaluation import bind
 from crossover_jax._jaxpr.reading import Equation, Program, axes_of, contains
 from crossover_jax._jaxpr.rewriting import replace
+from crossover_jax._jaxpr.tracing import is_tracing
 from crossover_jax.workers.collectives import on_two_axes, worker_index
 from crossover_jax.workers.mesh import SharedDevices
 
@@ -79,8 +80,23 @@ def on_shared_devices(
     block = jax.vmap(one, axis_name=LOCAL_AXIS, axis_size=workers.per_device, in_axes=(0, None))
     # Under the workers' own name, a collective that was not replaced would run, and silently miss most of them.
     mesh = Mesh(workers.mesh.devices, (DEVICE_AXIS,))
+    # A program with cuDNN's attention or a callback may have only one mesh with devices: that of its arguments. So this
+    # one is abstract, unless it runs at once, or JAX would put the caller's mesh in its place.
+    is_abstract = is_tracing() and jax.sharding.get_abstract_mesh().empty
     with jax.sharding.use_abstract_mesh(AbstractMesh((), ())):  # a mesh of the caller's (`set_mesh`) would be refused
-        return _shard_map(block, mesh, DEVICE_AXIS, {DEVICE_AXIS})(own, shared)
+        return _shard_map(block, mesh.abstract_mesh if is_abstract else mesh, DEVICE_AXIS, {DEVICE_AXIS})(own, shared)
+
+
+def without_callers_mesh(step: Callable[..., Any]) -> Callable[..., Any]:
+    """The compiled step of workers that share devices, as it is where `jax.set_mesh` has set no mesh."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if jax.sharding.get_abstract_mesh().empty or is_tracing():
+            return step(*args, **kwargs)
+        with jax.set_mesh(None):
+            return step(*args, **kwargs)
+
+    return call
 
 
 def _single_worker(step: OneWorker, own: PyTree, shared: PyTree, axes: tuple[str, ...]) -> PyTree:
@@ -113,7 +129,7 @@ def _in_chunks(axes: tuple[str, ...], chunk_size: ChunkSize, step: Program) -> P
     return in_chunks(step, axes, None if chunk_size == "auto" else chunk_size)
 
 
-def _shard_map(function: Callable, mesh: Mesh, axis: Axis, names: set[str]) -> Callable:
+def _shard_map(function: Callable, mesh: Mesh | AbstractMesh, axis: Axis, names: set[str]) -> Callable:
     # With types that track which values vary between workers (`check_vma`), a mesh would differ from `vmap`: loops and
     # conditionals that start from constants are errors there, and gradients of replicated values are summed.
     return jax.shard_map(

@@ -55,13 +55,23 @@ def on_devices(num_workers: int, devices: Sequence[jax.Device] | None = None, *,
     devices = jax.devices() if devices is None else devices
     at_least(1, num_workers=num_workers, devices=len(devices))
     if num_workers % len(devices):
-        most = max(count for count in range(1, len(devices)) if num_workers % count == 0)
         raise ValueError(
-            f"`num_workers` must be a multiple of the {len(devices)} devices, got {num_workers}: pass "
-            f"`devices=jax.devices()[:{most}]`, or give each worker several devices by `make_mesh`."
+            f"`num_workers` must be a multiple of the {len(devices)} devices, got {num_workers}: "
+            f"{_fewer_devices(num_workers, devices)}, or give each worker several devices by `make_mesh`."
         )
     mesh = make_mesh(len(devices), devices=devices, axis=axis)
     return mesh if num_workers == len(devices) else SharedDevices(mesh, num_workers)
+
+
+def _fewer_devices(num_workers: int, devices: Sequence[jax.Device]) -> str:
+    """Advice on the most devices that the workers fit. A mesh needs equally many on every host."""
+    per_host = collections.Counter(device.process_index for device in devices)
+    if num_workers % len(per_host):
+        return f"choose at least a multiple of the {len(per_host)} hosts"
+    most = max(n for n in range(1, min(per_host.values()) + 1) if num_workers % (n * len(per_host)) == 0)
+    if len(per_host) == 1:
+        return f"pass `devices=jax.devices()[:{most}]`"
+    return f"pass `devices=[d for host in range({len(per_host)}) for d in jax.local_devices(host)[:{most}]]`"
 
 
 def mesh_of(workers: Workers) -> Mesh | None:

@@ -126,7 +126,7 @@ def per_worker(
     jit = partial(jax.jit, all_workers, out_shardings=shardings, **declared.options_of_jit(donate))
     if isinstance(workers, Mesh) and (options := compiler_options(workers)):
         return _sealed(JitWithOverlap(jit, options), declared, axes, weights)
-    return _sealed(jit(), declared, axes, weights)
+    return _sealed(jit(), declared, axes, weights, shares_devices=isinstance(workers, SharedDevices))
 
 
 def _check_static(given: dict[Place, Any], roles: Roles, declared: Roles) -> None:
@@ -194,7 +194,9 @@ class _InPlace(NamedTuple):
         return state, self.step(**state, **dict(zip(others, args, strict=True)), **kwargs)
 
 
-def _sealed(run: Any, roles: Roles, axes: tuple[str, ...], weights: list[Weight]) -> jax.stages.Wrapped:
+def _sealed(
+    run: Any, roles: Roles, axes: tuple[str, ...], weights: list[Weight], *, shares_devices: bool = False
+) -> jax.stages.Wrapped:
     """`run` for Equinox modules too: `jax.jit` takes no functions, and would make arrays of their flags."""
 
     def seal_traced(place, arg):
@@ -218,10 +220,12 @@ def _sealed(run: Any, roles: Roles, axes: tuple[str, ...], weights: list[Weight]
             is_checked = True
         return run(*args, **kwargs)
 
-    wrapped: Any = sealed(checked_once)
+    wrapped: Any = sealed(mapping.without_callers_mesh(checked_once) if shares_devices else checked_once)
     wrapped.axes_of_workers = axes
     for name in ("trace", "lower", "eval_shape", "clear_cache", "_cache_size"):
         setattr(wrapped, name, sealed(getattr(run, name)))
+    if shares_devices:
+        wrapped.lower = mapping.without_callers_mesh(wrapped.lower)
     return wrapped
 
 

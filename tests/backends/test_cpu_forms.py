@@ -12,6 +12,8 @@ import crossover_jax as cj
 from crossover_jax.backends.cpu_forms import all_finite, concatenate, unpack
 from crossover_jax.commands.device_checks import _largest_errors
 from crossover_jax.islands.reference import largest_of
+from tests.backends.test_gpu_overlap import compiled_for
+from tests.gpus import all_reduce_operations
 
 SHAPES = [(2, 3), (), (0, 4), (5,)]
 
@@ -64,6 +66,16 @@ def test_islands_and_the_doctor_see_a_nan_in_a_large_leaf():
     values[1, 777] = np.nan
     assert np.isnan(largest_of([values]))
     np.testing.assert_array_equal(jax.jit(_largest_errors)(values, np.zeros_like(values)), values.max(1))
+
+
+@pytest.mark.full_compilation
+@pytest.mark.parametrize("name", ["after", "float32"])
+def test_gpus_look_for_a_nan_in_shards_by_no_maximum_of_floats(name):
+    """NCCL's maximum drops a NaN."""
+    text, _ = compiled_for(name, "a100", 2)
+    reducers = all_reduce_operations(text)
+    assert ("pred", "and") in reducers
+    assert ("f32", "maximum") not in reducers
 
 
 def test_tpus_get_the_text_of_the_plain_forms():

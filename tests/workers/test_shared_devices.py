@@ -2,6 +2,7 @@
 
 import math
 import re
+import types
 
 import jax
 import jax.numpy as jnp
@@ -9,6 +10,7 @@ import numpy as np
 import optax
 import pytest
 from jax import lax
+from jax.experimental import io_callback
 
 import crossover_jax as cj
 from crossover_jax.costs.compiled import collectives
@@ -135,6 +137,43 @@ def callback(x):
 def test_a_single_worker_runs_what_vmap_cannot_map(step):
     x = X[:1, :, :6].reshape(1, 3, 4)
     np.testing.assert_allclose(cj.per_worker(step, 1, donate=False)(x), cj.per_worker(step, shared(1, 1))(x))
+
+
+@pytest.mark.parametrize("sets_mesh", [False, True])
+def test_callbacks_get_the_values_of_each_worker(sets_mesh):
+    seen = []
+
+    def step(x):
+        io_callback(lambda index: seen.append(int(index)), None, lax.axis_index("worker"))
+        jax.debug.callback(lambda index: seen.append(int(index)), lax.axis_index("worker"))
+        return jax.pure_callback(np.cos, x, lax.pmean(x, "worker") + x, vmap_method="sequential")
+
+    workers = shared(3)
+    with jax.set_mesh(workers.mesh if sets_mesh else None):
+        result = cj.per_worker(step, workers)(jax.device_put(X, jax.NamedSharding(workers.mesh, jax.P("worker"))))
+    np.testing.assert_allclose(result, np.cos(X.mean(0) + X), atol=1e-5)
+    jax.effects_barrier()
+    assert sorted(seen) == sorted(2 * [*range(WORKERS)])
+
+
+def test_a_step_runs_without_jit_and_inside_the_callers_jit_and_mesh():
+    workers, x = shared(2, 4), np.arange(4.0)
+    step = cj.per_worker(lambda x: lax.psum(x, "worker") + lax.axis_index("worker"), workers, donate=False)
+    with jax.disable_jit():
+        np.testing.assert_array_equal(step(x), 6 + x)
+    for mesh in (None, workers.mesh):
+        with jax.set_mesh(mesh):
+            np.testing.assert_array_equal(jax.jit(step)(x), 6 + x)
+            np.testing.assert_array_equal(step.trace(x).lower().compile()(x), 6 + x)
+
+
+@pytest.mark.parametrize(
+    ("num_workers", "advice"),
+    [(12, r"range\(2\) for d in jax.local_devices\(host\)\[:3\]"), (10, r"\[:1\]"), (9, "multiple of the 2 hosts")],
+)
+def test_the_advised_devices_are_equally_many_on_each_host(num_workers, advice):
+    with pytest.raises(ValueError, match=advice):
+        cj.on_devices(num_workers, [types.SimpleNamespace(process_index=i // 4) for i in range(8)])
 
 
 def test_a_bad_update_harms_no_other_worker_of_its_device():

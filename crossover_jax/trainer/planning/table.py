@@ -12,6 +12,8 @@ GPU_LINKS = {"ICI": "inside a host", "DCN": "between hosts"}
 def as_table(findings: dict[str, Any]) -> str:
     """The findings as a readable table."""
     rows = _layout_rows(findings)
+    if "attention" in findings:
+        rows["attention"] = findings["attention"]
     if "loading" in findings:
         rows["loading: in all"] = f"{as_size(findings['loading']['total_bytes_per_chip'])} per chip"
     for name in ("exchange", "step"):

@@ -188,16 +188,15 @@ def _specs(model: LanguageModel, fsdp: int, tensor: int) -> Variables:
 
 def _with_kernel(model: LanguageModel, sequence: int) -> LanguageModel:
     """The model with its attention kernel. Unless the run is only planned, says what it is."""
-    is_present = not target.is_planning()
     choice = kernel_choice.choose(
         model.attention,
         model.source.architecture,
         dtype=model.dtype,
         length=sequence,
         target=target.current(),
-        is_present=is_present,
+        is_present=target.is_present(),
     )
-    if is_present:
+    if not target.is_planning():
         _describe(model, choice, sequence)
     return dataclasses.replace(model, kernel=choice.kernel, is_for_gpu=target.current().platform == "gpu")
 

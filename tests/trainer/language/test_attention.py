@@ -7,7 +7,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from jax._src.cudnn import fused_attention_stablehlo  # it asks for cuDNN's version while tracing
 
 import crossover_jax as cj
 from crossover_jax.trainer.models.language import architecture, attention, blockwise, fused, kernel_choice, target
@@ -50,6 +49,8 @@ def with_gradients(function, workers, arrays):
 
 
 def workers_of(layout):
+    if layout == "shared":
+        return cj.on_devices(4, jax.devices()[:2])
     return 2 if layout == "simulated" else cj.make_mesh(2, {"fsdp": 2, "tensor": 2}, devices=jax.devices()[:8])
 
 
@@ -154,7 +155,9 @@ def model_gradient(workers, kernel, monkeypatch, **options):
     def step(batch):
         return jax.value_and_grad(lambda params: mean_loss(task, Variables(params), batch))(task.init(KEY).params)
 
-    return cj.per_worker(step, workers, donate=()), jax.tree.map(lambda x: np.stack([x, x[::-1]]), tiny.packed())
+    pairs = workers.num_workers // 2 if isinstance(workers, cj.SharedDevices) else 1
+    batch = jax.tree.map(lambda x: np.stack([x, x[::-1]] * pairs), tiny.packed())
+    return cj.per_worker(step, workers, donate=()), batch
 
 
 @pytest.mark.slow
@@ -178,9 +181,8 @@ def test_splash_lowers_for_tpus(layout, monkeypatch):
     assert all(f"splash_mha_{phase}" in text for phase in ("fwd", "dq", "dkv"))
 
 
-@pytest.mark.parametrize("layout", ["simulated", slow("sharded")])
+@pytest.mark.parametrize("layout", ["simulated", "shared", slow("sharded")])
 def test_cudnn_lowers_for_gpus(layout, monkeypatch):
-    monkeypatch.setattr(fused_attention_stablehlo, "check_cudnn_version", lambda: 91_000)
     step, batch = model_gradient(workers_of(layout), "cudnn", monkeypatch)
     text = step.trace(batch).lower(lowering_platforms=("cuda",)).as_text()
     assert "__cudnn$fmhaScaleBiasSoftmaxBackward" in text
@@ -200,7 +202,8 @@ def test_cudnn_lowers_for_gpus(layout, monkeypatch):
         (H100, {"attention_dropout": 0.1}, "blockwise", "dropout"),
         (H100, {"dtype": "float32"}, "blockwise", "float32"),
         (H100, {"length": 32_768}, "blockwise", "mask"),
-        (H100, {"is_present": False}, "blockwise", "without a GPU"),
+        (H100, {"is_present": False}, "cudnn", ""),
+        (H100, {"is_present": False, "head_dim": 256}, "cudnn", ""),
     ],
 )
 def test_a_fused_kernel_is_chosen_where_it_serves(device, changes, kernel, reason, monkeypatch):
@@ -210,6 +213,21 @@ def test_a_fused_kernel_is_chosen_where_it_serves(device, changes, kernel, reaso
     choice = kernel_choice.choose("auto", dataclasses.replace(LLAMA, **fields), target=device, **run)
     assert choice.kernel == kernel
     assert reason in choice.reason
+
+
+def test_a_jax_that_cannot_trace_cudnn_without_a_gpu_compiles_blockwise(monkeypatch):
+    monkeypatch.delattr("jax._src.cudnn.fused_attention_stablehlo.check_cudnn_version")
+    monkeypatch.setattr(kernel_choice, "_tracing_failure", kernel_choice._tracing_failure.__wrapped__)
+    choice = kernel_choice.choose("auto", LLAMA, dtype="bfloat16", length=64, target=H100, is_present=False)
+    assert choice.kernel == "blockwise"
+    assert "without such a GPU (AttributeError" in choice.reason
+
+
+def test_a_plan_for_this_machines_card_tries_the_kernel_as_the_run_will(monkeypatch):
+    monkeypatch.setattr(Target, "of", lambda device: H100)
+    for card, kernel in ((H100, "blockwise"), (Target("gpu", 8.0), "cudnn")):  # cuDNN fails on this CPU
+        with target.planning(card):
+            assert language.make_task(config_of("decoder", num_heads=2), with_data=False).model.kernel == kernel
 
 
 def started_on(device, monkeypatch, capsys, **options):

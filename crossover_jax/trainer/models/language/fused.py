@@ -7,6 +7,8 @@ import jax
 import jax.numpy as jnp
 from jax.custom_batching import sequential_vmap
 
+from crossover_jax._jaxpr.cudnn import assuming_cudnn
+from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax.trainer.models.language.blockwise import RESIDUAL
 
 SPLASH_BLOCKS = (512, 256, 128)  # the first that divides a row is taken
@@ -21,9 +23,10 @@ def cudnn(
         mask = segments[:, :, None] == segments[:, None, :]
         if window is not None:  # older versions of cuDNN refuse a window beside a mask
             mask = jnp.triu(mask, 1 - window)
-        return jax.nn.dot_product_attention(
-            queries, keys, values, mask=mask[:, None], scale=scale, is_causal=True, implementation="cudnn"
-        )
+        with assuming_cudnn():
+            return jax.nn.dot_product_attention(
+                queries, keys, values, mask=mask[:, None], scale=scale, is_causal=True, implementation="cudnn"
+            )
 
     length = segments.shape[1]
     arrays = (queries.swapaxes(1, 2), keys.swapaxes(1, 2), values.swapaxes(1, 2), segments)
@@ -34,15 +37,19 @@ def cudnn(
 def _worker_by_worker(kernel: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
     """Under `vmap`, `kernel` and its gradient run in a loop: JAX's rule for cuDNN fails on a mask that heads share."""
 
-    @jax.jit  # traced once, so that the pullback is the same pytree with and without the loop
-    def forward(queries: jax.Array, keys: jax.Array, values: jax.Array, segments: jax.Array) -> tuple:
+    def with_pullback(queries: jax.Array, keys: jax.Array, values: jax.Array, segments: jax.Array) -> tuple:
         return jax.vjp(partial(kernel, segments=segments), queries, keys, values)
+
+    def forward(*arrays: jax.Array) -> tuple:
+        # The loop runs a traced program: tracing again would give a pullback that is another pytree.
+        program, shapes = jax.make_jaxpr(with_pullback, return_shape=True)(*arrays)
+        return jax.tree.structure(shapes).unflatten(sequential_vmap(as_function(program))(*arrays))
 
     def backward(pullback: Callable[[jax.Array], tuple], output_grads: jax.Array) -> tuple:
         return (*pullback(output_grads), None)
 
     looped = jax.custom_vjp(sequential_vmap(kernel))
-    looped.defvjp(sequential_vmap(forward), sequential_vmap(backward))
+    looped.defvjp(forward, sequential_vmap(backward))
     return looped
 
 

@@ -38,9 +38,9 @@ def choose(
     problem = obstacle(kernel, architecture, dtype, length, target)
     if problem is None and is_present:
         problem = failure(kernel, architecture, dtype, min(length, CHECKED_MAX_LENGTH))
+    elif problem is None and kernel == "cudnn":
+        problem = _tracing_failure(architecture, dtype)
     if problem is None:
-        if kernel == "cudnn" and not is_present:
-            return Choice("blockwise", "cudnn cannot be compiled without a GPU")
         return Choice(kernel)
     if option != "auto":
         raise ValueError(f"`config.model.options.attention` must be auto or blockwise, got {option}, which {problem}.")
@@ -78,13 +78,28 @@ def failure(kernel: str, architecture: Architecture, dtype: str, length: int) ->
         try:
             results = _results(kernel, architecture.attention_scale, window, arrays, segments)
         except Exception as error:  # JAX, XLA, cuDNN and Mosaic each raise their own types
-            cause = str(error).strip().partition("\n")[0][:200]
-            return f"fails on this device ({type(error).__name__}: {cause})"
+            return f"fails on this device ({_cause(error)})"
         for name, result, reference in zip(names, results, expected, strict=True):
             difference = np.linalg.norm(result - reference) / np.linalg.norm(reference)
             if not difference <= TOLERANCE:
                 return f"is wrong on this device (its {name} is off by {difference:.0%})"
     return None
+
+
+@functools.cache
+def _tracing_failure(architecture: Architecture, dtype: str) -> str | None:
+    """Why this JAX cannot trace cuDNN's kernel for a GPU that is not here, if it cannot."""
+    function = _with_gradients(KERNELS["cudnn"], architecture.attention_scale, None)
+    try:
+        jax.eval_shape(function, *_trial_inputs(architecture, dtype, length=64))
+    except Exception as error:
+        return f"cannot be compiled without such a GPU ({_cause(error)})"
+    return None
+
+
+def _cause(error: Exception) -> str:
+    first_line = str(error).strip().partition("\n")[0]
+    return f"{type(error).__name__}: {first_line[:200]}"
 
 
 def cudnn_time_ratio(architecture: Architecture, dtype: str, length: int) -> float:

@@ -43,5 +43,10 @@ def is_planning() -> bool:
     return _planned.get() is not None
 
 
+def is_present() -> bool:
+    """Whether this process has a device like the `current` one."""
+    return _planned.get() in (None, Target.of(jax.local_devices()[0]))
+
+
 def current() -> Target:
     return _planned.get() or Target.of(jax.local_devices()[0])
