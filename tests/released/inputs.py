@@ -88,6 +88,40 @@ def make_task():
     train, held_out = ({"x": x[part], "label": label[part]} for part in (slice(128, None), slice(128)))
     return nnx_task(make_model, loss, train_data=train, eval_data=held_out)
 """
+# Version 0.6 chose what Muon and weight decay act on by names and shapes, and these mislead it.
+MISLEADING_NAMES = """import jax.numpy as jnp
+import numpy as np
+import optax
+from flax import linen as nn
+
+from crossover_jax.trainer import Task
+
+
+class Model(nn.Module):
+    @nn.compact
+    def __call__(self, x, group):
+        x = nn.Dense(8, name="stem")(x) + self.param("codes", nn.initializers.normal(0.5), (5, 8))[group]
+        x = jnp.tanh(nn.DenseGeneral((2, 4), name="q_proj")(x)).reshape(-1, 8)
+        x = jnp.tanh(x @ self.param("upscale", nn.initializers.lecun_normal(), (8, 8)))
+        return nn.Dense(2, name="label")(x), nn.Dense(3, name="target")(x)
+
+
+def loss(variables, batch, *, key, train):
+    logits, target = Model().apply({"params": variables.params}, batch["x"], batch["group"])
+    squared_error = jnp.square(target - batch["x"][:, :3]).mean(1)
+    return optax.softmax_cross_entropy_with_integer_labels(logits, batch["label"]) + squared_error
+
+
+def make_task():
+    x = np.random.RandomState(0).randint(-4, 5, (1024, 4)).astype(np.float32) / 4
+    data = {"x": x, "group": np.arange(1024, dtype=np.int32) % 5, "label": (x.sum(1) > 0).astype(np.int32)}
+    return Task(
+        init=lambda key: Model().init(key, x[:1], data["group"][:1])["params"],
+        loss=loss,
+        train_data={name: column[128:] for name, column in data.items()},
+        eval_data={name: column[:128] for name, column in data.items()},
+    )
+"""
 ALGORITHM = """import crossover_jax as cj
 
 
@@ -141,6 +175,7 @@ WRITERS = {
     "slope.py": lambda path: path.write_text(TASK),
     "sites.py": lambda path: path.write_text(SITES),
     "mlp.py": lambda path: path.write_text(NNX_TASK),
+    "heads.py": lambda path: path.write_text(MISLEADING_NAMES),
     "local.py": lambda path: path.write_text(ALGORITHM),
     "wide": lambda folder: write_model(folder, hidden_size=16, intermediate_size=16, num_hidden_layers=1),
 }

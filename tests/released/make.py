@@ -6,6 +6,7 @@
 A run trains to its end, and then loses every checkpoint but that of step 3, as if it had been killed before its last
 save. Its later rows show how that version went on. An island is stopped by SIGTERM. Data sets are made, not stored.
 A run on a user's files comes with these, with its export, and with the parameters that it had at its end.
+A sweep is finished, and keeps the tables of its report.
 """
 
 import contextlib
@@ -26,6 +27,7 @@ import orbax.checkpoint as ocp
 HERE = pathlib.Path(__file__).parent
 KEPT_STEP = 3
 NUM_DEVICES = 4
+REPORT_PAGES = ("report.html", "report.pdf")
 
 _SHORT = "--config.steps=6 --config.log_every=1 --config.checkpoint.every=3 --config.checkpoint.keep=9"
 _IMAGES = (
@@ -56,6 +58,7 @@ _SITE = (
     "-m crossover_jax island --roster=roster --plain_text --pace_ms=50 --config.num_workers=2 --config.epochs=20 "
     "--config.eval_every=20 --config.log_every=2 --config.checkpoint.keep=1 --config.schedule.learning_rate=0.01"
 )
+_HEADS = f"{_TRAIN} --task=heads.py --config.num_workers=4 --config.schedule.learning_rate=0.02"
 # Runs on a user's files (`inputs.py`). They leave to the trainer what it can choose, since a later one may choose anew.
 ON_FILES = {
     "0.3-lora": f"{_TRAIN} {_CHATS} --lora=2 --config.num_workers=4",
@@ -84,6 +87,21 @@ ON_FILES = {
     "--config.model.options.num_layers=1 --config.model.options.width=4 --config.model.options.num_heads=1 "
     "--config.model.options.mlp_width=4 --config.num_workers=2 --config.batch_size=8",
     "0.5-lora": f"{_TRAIN} {_CHATS} --lora=2 --config.num_workers=2",
+    # Step 3 lies between two outer steps.
+    "0.6-diloco": f"{_TRAIN} --config=lm --data=notes.txt --config.dataset.sequence=8 --config.optimizer=muon "
+    "--config.model.options.num_layers=1 --config.model.options.width=4 --config.model.options.num_heads=1 "
+    "--config.model.options.mlp_width=4 --config.num_workers=2 --config.batch_size=8 --algorithm=diloco "
+    "--config.diloco.every=2",
+    "0.6-muon": f"{_HEADS} --optimizer=muon --config.muon.weight_decay=0.5",
+    "0.6-adamw": f"{_HEADS} --optimizer=adamw --config.adamw.weight_decay=0.5",
+    "0.6-isotropic": f"{_HEADS} --algorithm=diloco --config.diloco.every=2 --config.diloco.isotropic=True",
+    "0.6-island": "-m crossover_jax island --workdir=run --task=mlp.py:make_task --config.steps=10 "
+    "--config.log_every=2 --config.checkpoint.keep=1 --name=a --bind=127.0.0.1:0 --plain_text --found --patience=1 "
+    "--pace_ms=50",
+}
+SWEEPS = {
+    "0.6-sweep": "-m crossover_jax sweep --workdir=sweep --task=slope.py --grid algorithm=allreduce,crossover "
+    "--seeds=2 --jobs=1 --config.steps=6 --config.num_workers=4",
 }
 # The command of a second island, which runs at the same time.
 PEERS = {"0.4-weighted-island": f"{_SITE} --workdir=peer --name=b --task=sites.py:small --weight=2"}
@@ -126,7 +144,7 @@ def parameters_in(path):
 @contextlib.contextmanager
 def started(name, folder, tree):
     """The processes of a run, which do not outlive the block."""
-    commands = [table[name] for table in (COMMANDS, ON_FILES, PEERS) if name in table]
+    commands = [table[name] for table in (COMMANDS, ON_FILES, SWEEPS, PEERS) if name in table]
     processes = [subprocess.Popen([sys.executable, *c.split()], cwd=folder, env=environment(tree)) for c in commands]
     try:
         yield processes
@@ -158,9 +176,9 @@ def write_run(name, folder, tree):
 
 
 def packed(member):
-    """Leaves out the picture, and what names the machine."""
+    """Leaves out pictures and pages, and what names the machine."""
     name = pathlib.PurePath(member.name).name
-    if name.startswith("events.") or name in ("curves.png", "logs"):
+    if name.startswith("events.") or name.endswith(".log") or name in ("curves.png", "logs", *REPORT_PAGES):
         return None
     if name == "commit_success.txt":  # orbax asks only whether it exists, and writes its own path into it
         member.size = 0
@@ -187,7 +205,22 @@ def write_run_on_files(name, tree):
                     archive.add(folder / part, part, filter=packed)
 
 
+def write_sweep(name, tree):
+    from tests.released import inputs
+
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = pathlib.Path(temporary)
+        inputs.WRITERS["slope.py"](folder / "slope.py")
+        with started(name, folder, tree) as (process,):
+            assert process.wait() == 0
+        with tarfile.open(HERE / f"{name}.tar.xz", "w:xz") as archive:
+            for part in ("sweep", "slope.py"):
+                archive.add(folder / part, part, filter=packed)
+
+
 def main(version, tree):
+    for name in [name for name in SWEEPS if name.startswith(f"{version}-")]:
+        write_sweep(name, tree)
     if names := [name for name in ON_FILES if name.startswith(f"{version}-")]:
         for name in names:
             write_run_on_files(name, tree)

@@ -26,6 +26,8 @@ ALGORITHMS = {
     "push_sum": lambda: cj.push_sum(SGD, topology.pull(WORKERS, 3, seed=1).transpose(), cj.by_size(3)),
     "outer": lambda: cj.outer(SGD, SGD, cj.crossover(WORKERS), every=2),
     "outer_relative": lambda: cj.outer(SGD, SGD, cj.crossover(WORKERS), every=2, relative=True),
+    "diloco": lambda: cj.diloco(SGD, every=2),  # from version 0.6 on, as is the next
+    "gossip_lars": lambda: cj.crossover_sgd(cj.gossip_lars(0.1, WORKERS), WORKERS),
 }
 
 

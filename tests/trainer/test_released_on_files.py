@@ -1,15 +1,20 @@
-"""Runs of versions 0.3 to 0.5 on a user's files resume by the same command, as they began, and export and report."""
+"""Runs of versions 0.3 to 0.6 on a user's files resume by the same command, as they began, and export and report."""
 
+import io
 import json
 import pathlib
 import re
+import shutil
+import subprocess
 import tarfile
 
 import numpy as np
 import pytest
 import safetensors.numpy
 
+from crossover_jax.__main__ import main
 from crossover_jax.trainer import checkpoints, export
+from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting import report_page
 from crossover_jax.trainer.reporting.card import given_config
 from tests.cases import slow_except
@@ -20,16 +25,22 @@ ROOT = pathlib.Path(__file__).parents[2]
 RUNS = list(make.ON_FILES)
 ON_A_MESH = [name for name in RUNS if not name.endswith("island")]
 RUN = pathlib.Path("run")
+RUNS_OF_0_6 = [name for name in ON_A_MESH if name.startswith("0.6")]
 
 
 @pytest.fixture
-def record(name, tmp_path, monkeypatch):
-    """That of the stored checkpoint. The test runs in a folder like the one in which it was written."""
+def unpacked(name, tmp_path, monkeypatch):
+    """The test runs in a folder like the one in which the archive was written."""
     with tarfile.open(make.HERE / f"{name}.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     (tmp_path / "configs").symlink_to(ROOT / "crossover_jax/trainer/configs")
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def record(unpacked):
+    """That of the stored checkpoint."""
     return newest_record()
 
 
@@ -46,7 +57,9 @@ def resume(name, record):
 
 
 @pytest.mark.usefixtures("compiled_alike")
-@pytest.mark.parametrize("name", slow_except(ON_A_MESH, "0.3-lora-by-path", "0.4-algorithm", "0.5-nnx", "0.5-muon"))
+@pytest.mark.parametrize(
+    "name", slow_except(ON_A_MESH, "0.3-lora-by-path", "0.4-algorithm", "0.5-nnx", "0.5-muon", "0.6-diloco", "0.6-muon")
+)
 def test_the_same_command_goes_on_as_that_version_did(name, record):
     expected = read_rows(RUN)
     (RUN / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in expected[: record["step"]]))
@@ -63,9 +76,33 @@ def test_the_same_command_goes_on_as_that_version_did(name, record):
         assert newest_record()["config"]["schedule.learning_rate"] == 2e-5
 
 
+@pytest.fixture(scope="module")
+def version_0_6(tmp_path_factory):
+    """Its source, from the repository's history."""
+    archive = subprocess.run(["git", "archive", "334a983", "crossover_jax"], cwd=ROOT, capture_output=True)
+    if archive.returncode:
+        pytest.skip("this checkout lacks the commit of version 0.6")
+    tree = tmp_path_factory.mktemp("0.6")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        files.extractall(tree, filter="data")
+    return tree
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("compiled_alike")
-@pytest.mark.parametrize("name", ["0.3-island"])
+@pytest.mark.parametrize("name", RUNS_OF_0_6)
+def test_it_goes_on_to_the_bits_that_version_0_6_reaches_on_this_processor(name, record, version_0_6, tmp_path_factory):
+    twin = shutil.copytree(".", tmp_path_factory.mktemp("twin"), symlinks=True, dirs_exist_ok=True)
+    with make.started(name, twin, version_0_6) as (process,):
+        assert process.wait(900) == 0
+    resume(name, record)
+    params, expected = (make.parameters_in(run / "checkpoints/6/state") for run in (RUN, twin / RUN))
+    np.testing.assert_equal(params, expected)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("compiled_alike")
+@pytest.mark.parametrize("name", ["0.3-island", "0.6-island"])
 def test_an_island_goes_on_to_its_end(name, record):
     before = read_rows(RUN)
     resume(name, record)
@@ -100,16 +137,17 @@ def test_it_exports_what_that_version_did(name, record):
     figures = export.export("run", "again")
     arrays, expected = arrays_in(pathlib.Path("again")), arrays_in(pathlib.Path("exported"))
     assert arrays.keys() == expected.keys()
-    # Those versions kept recomputed BatchNorm statistics even where the workers' average is better.
-    keeps_average = "statistics were not kept" in pathlib.Path("again/README.md").read_text()
+    # Versions before 0.6 kept recomputed BatchNorm statistics even where the workers' average is better.
+    keeps_average = name < "0.6" and "statistics were not kept" in pathlib.Path("again/README.md").read_text()
     if keeps_average:
         state = make.by_plain_orbax(RUN / f"checkpoints/{record['step']}/state")
         expected |= {key: state[key].mean(0) for key in expected if key.startswith("model_state/")}
     for key, array in arrays.items():
         np.testing.assert_allclose(array, expected[key], rtol=1e-4, atol=1e-6 * np.abs(array).max(), err_msg=key)
-    on_card = re.search(r"\| loss \| (\S+) \| (\S+),", pathlib.Path("exported/README.md").read_text())
-    loss, loss_of_workers = map(float, on_card.groups())
-    assert figures.workers["eval/workers/loss"] == pytest.approx(loss_of_workers, abs=2e-4)
+    on_card = re.search(r"\| loss \| (\S+) \|(?: (\S+),)?", pathlib.Path("exported/README.md").read_text())
+    loss = float(on_card[1])
+    if name != "0.6-island":  # its card has one model
+        assert figures.workers["eval/workers/loss"] == pytest.approx(float(on_card[2]), abs=2e-4)
     if keeps_average:
         assert figures.loss < loss
     else:
@@ -121,3 +159,25 @@ def test_it_reports_its_optimizer_and_last_loss(name, record):
     page = report_page.page([report_page.read_run(RUN, name)])
     assert record["config"]["optimizer"] in page
     assert f"{read_rows(RUN)[-1]['eval/mean/loss']:.4f}" in page
+
+
+@pytest.mark.usefixtures("unpacked")
+@pytest.mark.parametrize("name", make.SWEEPS)
+def test_a_sweep_reports_the_curves_that_it_did(name):
+    curves = pathlib.Path("sweep/report-curves.csv")
+    expected = csv_rows.read(curves)
+    curves.unlink()
+    assert main(["report", "sweep"]) == 0
+    assert len(expected) >= 4  # two arms, two seeds
+    assert [{key: row[key] for key in expected[0]} for row in csv_rows.read(curves)] == expected
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("unpacked", "compiled_alike")
+@pytest.mark.parametrize("name", make.SWEEPS)
+def test_a_sweep_s_own_command_keeps_its_cells(name):
+    metrics = {path: path.read_bytes() for path in pathlib.Path("sweep").glob("*/*/metrics.jsonl")}
+    with make.started(name, ".", ROOT) as (process,):
+        assert process.wait(900) == 0
+    assert len(metrics) == 4
+    assert {path: path.read_bytes() for path in metrics} == metrics
