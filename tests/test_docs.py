@@ -320,6 +320,12 @@ def short_form(words):
     return [sys.executable, "-m", "crossover_jax", *words[1:], *short]
 
 
+def run_short_form(words, folder):
+    env = os.environ | {"PYTHONPATH": str(ROOT), "JAX_DISABLE_MOST_OPTIMIZATIONS": "1", "CROSSOVER_JAX_OFFLINE": "1"}
+    done = subprocess.run(short_form(words), cwd=folder, env=env, capture_output=True, text=True, timeout=900)
+    assert done.returncode == 0, (words, done.stdout, done.stderr)
+
+
 @pytest.fixture(scope="module")
 def images(tmp_path_factory):
     folder = tmp_path_factory.mktemp("data")
@@ -339,11 +345,38 @@ def test_the_commands_of_a_page_run_in_a_short_form(page, images, tmp_path):
     (tmp_path / "texts" / "a.txt").write_text("A worker averages its segments with those of its peers.\n" * 4000)
     for name, block in config_files(page).items():
         (tmp_path / name).write_text(block)
-    env = os.environ | {"PYTHONPATH": str(ROOT), "JAX_DISABLE_MOST_OPTIMIZATIONS": "1", "CROSSOVER_JAX_OFFLINE": "1"}
     for words in long_commands(page):
         assert not any("://" in word for word in words), f"mark this block with `{NEEDS} ...`: {words}"
-        done = subprocess.run(short_form(words), cwd=tmp_path, env=env, capture_output=True, text=True, timeout=900)
-        assert done.returncode == 0, (words, done.stdout, done.stderr)
+        run_short_form(words, tmp_path)
+
+
+def commands_of_the_readme_s_table():
+    cells = re.findall(r"^\|.* `crossover-jax (.*)` \|$", (ROOT / "README.md").read_text(), re.MULTILINE)
+    return [shlex.split(cell) for cell in cells]
+
+
+def test_the_commands_of_the_readme_s_table_are_understood():
+    table = commands_of_the_readme_s_table()
+    assert len(table) == 4
+    for words in table:
+        check_flags(ROOT / "README.md", *command_of(words))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("row", "expected"),
+    [
+        (0, {"algorithm": "allreduce", "model.name": "decoder"}),
+        (1, {"algorithm": "diloco", "optimizer": "muon", "model.name": "decoder"}),
+        (2, {"algorithm": "crossover", "num_workers": 2, "model.name": "decoder"}),
+        (3, {"algorithm": "crossover", "num_workers": 16, "model.name": "resnet8"}),
+    ],
+)
+def test_a_command_of_the_readme_s_table_trains_what_its_row_says(row, expected, images, tmp_path):
+    (tmp_path / "data").symlink_to(images)
+    run_short_form(["crossover-jax", *commands_of_the_readme_s_table()[row]], tmp_path)
+    configs = [config_formats.read(path) for path in (tmp_path / "runs").rglob("config.json")]
+    assert [{key: config[key] for key in expected} for config in configs] == [expected] * (2 if row == 2 else 1)
 
 
 # Figures

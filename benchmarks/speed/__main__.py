@@ -1,8 +1,8 @@
-"""The speed of the default run, of simulated updates and of start-up, each beside its peer.
+"""The speed of the default run, of simulated updates and of start-up, beside a peer or a floor.
 
     sudo python -m benchmarks.speed --out runs/speed    # 45 minutes; resumes where it ended
 
-It needs idle cores, a clone with its history, and the extras `trainer` and `peers`. Only the part `network` needs root.
+It needs idle cores, a clone, and the extras `trainer` and `peers`. Only the part `network` needs root.
 """
 
 import argparse
@@ -21,10 +21,6 @@ from crossover_jax.trainer.processes import allocator
 # A line of the table: what is timed, its figure, the peer, and the peer's figure.
 LINES = [
     ("a step of the default run", "run/step", "PyTorch, eight models", "torch/step"),
-    ("`crossover-jax train`, from start to end", "run/total", "version 0.5", "released_run/total"),
-    ("the same with 64 workers and `multi_gossip`, one epoch", "many/total", "version 0.5", "released_many/total"),
-    ("a resumed run, until its first step", "resume/first_step", "version 0.5", "released_resume/first_step"),
-    ("a sweep of twelve MLP cells", "sweep/total", "`train` of version 0.5, in turn", "released_cells/total"),
     ("a step of the config `lm` with Muon", "muon/step", "AdamW", "adamw/step"),
     ("an update of 64 workers with `crossover_sgd`", "updates/crossover", "its floor", "updates/floor"),
     ("the same with `multi_gossip`", "updates/multi_gossip", "its floor", "updates/floor_in_int8"),
@@ -32,6 +28,13 @@ LINES = [
     ("the same for 1,000 leaves", "leaves/crossover_compile", "optax alone", "leaves/optax_compile"),
     ("a step of `crossover(8)` between hosts, 20 MB", "network/crossover", "Decent-DP", "network/decent"),
 ]
+# Whole commands, which have no peer.
+TOTALS = {
+    "run/total": "`crossover-jax train`, from start to end",
+    "many/total": "the same with 64 workers and `multi_gossip`, one epoch",
+    "resume/first_step": "a resumed run, until its first step",
+    "sweep/total": "a sweep of twelve MLP cells",
+}
 MANY = ("--config.num_workers=64", "--algorithm=multi_gossip", "--config.epochs=1")
 
 
@@ -42,13 +45,9 @@ def parts(out: pathlib.Path) -> dict[str, Callable[[], dict[str, float]]]:
         "leaves": updates.of_many_leaves,
         "torch": in_torch.step,
         "run": command.whole_run,
-        "released_run": partial(command.whole_run, commit=command.RELEASE),
         "many": partial(command.whole_run, *MANY),
-        "released_many": partial(command.whole_run, *MANY, commit=command.RELEASE),
         "resume": command.resumed_run,
-        "released_resume": partial(command.resumed_run, command.RELEASE),
         "sweep": command.sweep,
-        "released_cells": command.released_cells,
         "muon": partial(command.lm_step, "muon"),
         "adamw": partial(command.lm_step, "adamw"),
         "network": partial(network_steps, out),
@@ -70,6 +69,7 @@ def table(figures: Mapping[str, float]) -> str:
         for label, ours, peer, theirs in LINES
         if ours in figures and theirs in figures
     ]
+    lines += [[label, _time(figures[name]), "", "", ""] for name, label in TOTALS.items() if name in figures]
     return markdown_table(["what is timed", "time", "peer", "the peer's time", "ratio"], lines)
 
 

@@ -1,7 +1,6 @@
 """`crossover-jax train` and `sweep` as a new user starts them: in an empty folder, with an empty cache of programs."""
 
 import contextlib
-import itertools
 import json
 import os
 import pathlib
@@ -17,47 +16,36 @@ from crossover_jax.trainer.data import builders
 from crossover_jax.trainer.files import cache
 
 ROOT = pathlib.Path(__file__).parents[2]
-RELEASE = "b77b073"  # version 0.5
 BATCH_SIZE = 256
 LM_BATCH_SIZE = 64
 DATA = f"--config.dataset.data_dir={ROOT / 'data'}"
-# The sweep of the README, as far as version 0.5 can train its cells: with IID data, and `d_psgd` for the ring.
+# The sweep of the README, with IID data, and `d_psgd` for the ring.
 ALGORITHMS = ("allreduce", "d_psgd", "sgp", "crossover")
 NUM_SEEDS = 3
 CELL = ("--model=mlp", "--config.epochs=5", "--config.eval_every=1", DATA)
 
 
-def whole_run(*flags: str, commit: str = "HEAD") -> dict[str, float]:
-    with _checked_out(commit) as folder:
+def whole_run(*flags: str) -> dict[str, float]:
+    with _checked_out() as folder:
         seconds = _seconds_of(folder, "train", "--workdir=run", DATA, *flags)
         records = _records(folder)
     return {"total": seconds, "step": BATCH_SIZE / _speed(records), "accuracy": records[-1]["eval/mean/accuracy"]}
 
 
 def lm_step(optimizer: str) -> dict[str, float]:
-    with _checked_out("HEAD") as folder:
+    with _checked_out() as folder:
         _seconds_of(folder, "train", "--workdir=run", "--config=lm", "--algorithm=diloco", f"--optimizer={optimizer}")
         return {"step": LM_BATCH_SIZE / _speed(_records(folder))}
 
 
 def sweep() -> dict[str, float]:
     grid = f"--grid=algorithm={','.join(ALGORITHMS)}"
-    with _checked_out("HEAD") as folder:
+    with _checked_out() as folder:
         return {"total": _seconds_of(folder, "sweep", grid, f"--seeds={NUM_SEEDS}", *CELL)}
 
 
-def released_cells() -> dict[str, float]:
-    """The cells of `sweep`, one after the other. They share their cache, as those of the sweep do."""
-    with _checked_out(RELEASE) as folder:
-        seconds = [
-            _seconds_of(folder, "train", f"--algorithm={algorithm}", f"--config.seed={seed}", *CELL)
-            for seed, algorithm in itertools.product(range(NUM_SEEDS), ALGORITHMS)
-        ]
-    return {"total": sum(seconds)}
-
-
-def resumed_run(commit: str = "HEAD") -> dict[str, float]:
-    with _checked_out(commit) as folder:
+def resumed_run() -> dict[str, float]:
+    with _checked_out() as folder:
         return {"first_start": _seconds_until_a_step(folder), "first_step": _seconds_until_a_step(folder)}
 
 
@@ -90,10 +78,10 @@ def _seconds_until_a_step(folder: pathlib.Path) -> float:
 
 
 @contextlib.contextmanager
-def _checked_out(commit: str) -> Iterator[pathlib.Path]:
+def _checked_out() -> Iterator[pathlib.Path]:
     builders.prepare("fashion_mnist", data_dir=ROOT / "data")  # so that no download is timed
     with tempfile.TemporaryDirectory() as folder:
-        archive = subprocess.check_output(["git", "archive", commit, "crossover_jax"], cwd=ROOT)
+        archive = subprocess.check_output(["git", "archive", "HEAD", "crossover_jax"], cwd=ROOT)
         subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
         subprocess.run([sys.executable, "-m", "compileall", "-q", folder], check=True)  # as pip does
         yield pathlib.Path(folder)

@@ -14,7 +14,7 @@ def overview(commands: Iterable[Command]) -> str:
     return f"""\
 usage: {PROGRAM} COMMAND [FLAGS]
 
-Gossip training in JAX. `python -m crossover_jax` is the same program.
+Gossip training and DiLoCo in JAX. `python -m crossover_jax` is the same program.
 
 {_columns([(command.name, command.summary) for command in commands])}
 

@@ -13,8 +13,8 @@ LINK = Flag("--link", "RATE", "a worker's bandwidth, as 100mbit or auto: chooses
 ALGORITHM = Flag(
     "--algorithm",
     "NAME",
-    "crossover (default), allreduce, sgp, gossip (any graph), d_psgd (a ring), local_sgd, multi_gossip, outer, "
-    "..., or your own as FILE:FUNCTION",
+    "allreduce (fast links), diloco (slow links), crossover (default), multi_gossip (32 workers or more), or your own "
+    "as FILE:FUNCTION. Baselines: sgp, gossip (any graph), d_psgd, local_sgd, outer, noloco, ...",
 )
 OPTIMIZER = Flag("--optimizer", "NAME", "sgd, adamw, muon, lars, another of optax, or your own as FILE:FUNCTION")
 OF_TASKS = (TASK, MODEL, DATA, EVAL_DATA, LORA)
@@ -70,8 +70,7 @@ OF_PROCESSES = (COORDINATOR, NUM_PROCESSES, PROCESS_ID, DISTRIBUTED, INITIALIZAT
 TRAIN = Command(
     "train",
     "train a model, on a mesh of devices or with workers simulated on one",
-    """Train a model by Crossover-SGD, SGP, AllReduce-SGD or a related algorithm. Without flags, eight workers train on
-    Fashion-MNIST.
+    """Train by Crossover-SGD, DiLoCo or AllReduce. Without flags, eight workers train on Fashion-MNIST.
 
     The first run fetches its data into data/, with `apt-get download` or from the web. To refuse that, set
     CROSSOVER_JAX_OFFLINE=1 and bring the files yourself (`crossover-jax prepare --help`).""",
