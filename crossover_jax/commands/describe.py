@@ -7,7 +7,10 @@ from crossover_jax import topology
 from crossover_jax.commands.declaration import Command, Flag, path, switch
 from crossover_jax.commands.outputs import writable
 from crossover_jax.topology.describe import as_text, describe, draw
-from crossover_jax.topology.names import TOPOLOGIES, options_of, pool_of
+from crossover_jax.topology.names import TOPOLOGIES, options_of, pool_of, summary_of_file
+
+MAX_WORKERS = 2**16
+MAX_MESSAGES = 2**24  # in all rounds of a pool
 
 COMMAND = Command(
     "describe",
@@ -15,7 +18,7 @@ COMMAND = Command(
     "Print how fast a topology brings workers to agree, and how many messages leave workers, hosts and slices.",
     (
         Flag("name", "NAME", ", ".join(TOPOLOGIES) + ", or the file of a matrix or an edge list"),
-        Flag("--workers", "N", "how many copies of the model gossip", int, required=True),
+        Flag("--workers", "N", f"how many copies of the model gossip, at most {MAX_WORKERS}", int, required=True),
         Flag("--pool-size", "N", "rounds of a drawn pool (default: as many as in training)", int),
         Flag("--peers", "N", "peers per round of exponential and base (default: 1)", int),
         Flag("--hosts", "N", "equal hosts, to count the messages that leave them", int, 1),
@@ -31,6 +34,8 @@ COMMAND = Command(
 def run(args: argparse.Namespace) -> str:
     pool = _pool(args)
     report = describe(pool, hosts=args.hosts, slices=args.slices)
+    if summary := summary_of_file(args.name, args.workers):
+        report["file"] = summary
     if args.plot:
         draw(args.name, pool, args.hosts, args.slices).savefig(writable("--plot", args.plot))
     return json.dumps({"name": args.name} | report, indent=2) if args.json else as_text(args.name, report)
@@ -42,4 +47,11 @@ def _pool(args: argparse.Namespace) -> topology.Pool:
     for name, value in given.items():
         if name not in taken:
             raise ValueError(f"{args.name!r} takes no `--{name.replace('_', '-')}`, got {value}.")
+    if args.workers > MAX_WORKERS:
+        raise ValueError(f"`--workers` must be at most {MAX_WORKERS}, got {args.workers}.")
+    peers = args.workers - 1 if args.name == "complete" else min(given.get("peers", 1), args.workers)
+    if (messages := args.workers * peers * given.get("pool_size", 1)) > MAX_MESSAGES:
+        raise ValueError(
+            f"a pool may have {MAX_MESSAGES:,} messages, got {messages:,}: take fewer workers, peers or rounds."
+        )
     return pool_of(args.name, args.workers, slices=args.slices, **given)

@@ -75,6 +75,8 @@ def as_text(name: str, report: dict[str, Any]) -> str:
             count = "{min}" if sent["min"] == sent["max"] else "{min} to {max}"
             lines[f"messages per {sender}"] = count.format(**sent) + (", even" if sent["even"] else ", uneven")
     text = [f"{name}: workers {report['workers']}, rounds {report['rounds']}, peers {report['peers']}"]
+    if "file" in report:
+        text.append(f"  {report['file']}")
     text += [f"  {key:<22}{value}" for key, value in lines.items()]
     if name == "latin" and 2 * report["rounds"] < (advised := advised_pool_size(report["workers"])):
         text.append(f"  Take --pool-size {advised} or more: so few shifts mix slowly.")

@@ -12,14 +12,16 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Float
 
-from crossover_jax.topology.matrices import MAX_WORKERS, ROUNDING, metropolis
+from crossover_jax.topology.formats import refusal_of_format
+from crossover_jax.topology.matrices import MAX_WORKERS, ROUNDING, as_rounds, metropolis, rounding_of
 from crossover_jax.topology.pool import Pool
 
 MAX_BYTES = 2**28
 SOURCES = ("source", "src", "from", "u", "i", "node1", "sender")
 TARGETS = ("target", "dst", "to", "v", "j", "node2", "receiver", "destination")
 WEIGHTS = ("weight", "weights", "w")
-COMMENT = r"^#| #|```"  # not the #N/A of a spreadsheet, or a colour among the attributes of an edge
+SPREADSHEET_ERROR = r"#(?:N/A|NAME\?|(?:DIV/0|NULL|NUM|REF|VALUE)!)"
+COMMENT = rf"(?:^| )(?!{SPREADSHEET_ERROR})#|```"  # and not a colour among the attributes of an edge
 FORMATS = "a square matrix, or an edge list with two workers on each line"
 
 
@@ -28,13 +30,21 @@ class Line(NamedTuple):
     cells: list[str]
 
 
+class Graph(NamedTuple):
+    """What a file holds."""
+
+    matrix: np.ndarray  # one or a stack, of mixing weights or of 0 and 1
+    header: str = ""  # in words, what was skipped above the numbers; empty for .npy
+    is_edge_list: bool = False
+
+
 def read(path: str | os.PathLike, num_workers: int) -> Pool:
     """The pool of the graph in a file, by `Pool.from_matrix`.
 
     The file is `.npy`, or text with commas, semicolons, tabs or spaces, with or without a header. It holds one of:
 
     * a mixing matrix, or in `.npy` a stack of them, which are the rounds;
-    * an adjacency matrix of 0 and 1, which gets the weights of `metropolis`;
+    * an adjacency matrix of 0 and 1, or a stack of them, which get the weights of `metropolis`;
     * an undirected edge list, as networkx or pandas write it. Workers are its nodes in sorted order. It gets the
       weights of `metropolis` too, unless a third column has the mixing weights.
 
@@ -46,35 +56,77 @@ def read(path: str | os.PathLike, num_workers: int) -> Pool:
     ...     read(f"{folder}/path.csv", 3).num_peers
     2
     """
+    return read_with_summary(path, num_workers)[0]
+
+
+def read_with_summary(path: str | os.PathLike, num_workers: int) -> tuple[Pool, str]:
+    """`read`, and a line that says how the file was understood: it cannot tell a direction or a header by itself."""
+    file = pathlib.Path(path).expanduser()
     try:
-        matrix = _matrix_in(pathlib.Path(path).expanduser(), num_workers)
-        if matrix.ndim == 2 and np.isin(matrix, (0, 1)).all():
-            matrix = metropolis(matrix)
-        pool = Pool.from_matrix(matrix)
-        _require_size(pool.num_workers, num_workers)
+        graph = _graph_in(file, num_workers)
+        rounds = as_rounds(graph.matrix)
+        _require_size(rounds.shape[-1], num_workers)
     except OSError as error:
         raise ValueError(f"the graph {path} cannot be read: {error.strerror}.") from None
     except (ValueError, EOFError, csv.Error) as error:
-        raise ValueError(f"in {path}, {error}") from None
-    return pool
+        raise ValueError(f"in {path}, {refusal_of_format(file) or error}") from None
+
+    is_adjacency = bool(np.isin(graph.matrix, (0, 1)).all())
+    summary = _summary(graph, rounds, is_adjacency)
+    try:
+        pool = Pool.from_matrix([metropolis(links) for links in rounds] if is_adjacency else graph.matrix)
+    except ValueError as error:
+        advice = "; save a directed graph as a mixing matrix" if graph.is_edge_list else ""
+        raise ValueError(f"in {path}, {error} It was {summary}{advice}.") from None
+    if is_adjacency:
+        summary += "; Metropolis weights"
+    elif (change := max(np.abs(pool.matrix(p) - weights).max() for p, weights in enumerate(rounds))) > 1e-12:
+        summary += f"; rounded weights were changed by at most {change:.1g}, so that they sum to 1"
+    return pool, summary
 
 
-def _matrix_in(path: pathlib.Path, num_workers: int) -> np.ndarray:
+def _summary(graph: Graph, rounds: Float[np.ndarray, "pool workers workers"], is_adjacency: bool) -> str:
+    links = (rounds > 0) & ~np.eye(rounds.shape[-1], dtype=bool)
+    is_directed = not np.allclose(rounds, rounds.swapaxes(1, 2))
+    content = "edge list" if graph.is_edge_list else "adjacency matrix" if is_adjacency else "mixing matrix"
+    parts = [f"read as {'a directed' if is_directed else 'an undirected'} {content}"]
+    if len(rounds) > 1:
+        parts[0] += f" for each of {len(rounds)} rounds"
+    parts.append(f"{links.sum() if is_directed else links.sum() // 2} links")
+    return ", ".join([*parts, graph.header] if graph.header else parts)
+
+
+def _graph_in(path: pathlib.Path, num_workers: int) -> Graph:
     if (size := path.stat().st_size) > MAX_BYTES:
         raise ValueError(f"a graph must take at most {MAX_BYTES >> 20} MiB, got {size >> 20}: save its edge list.")
     content = path.read_bytes()
     if content.startswith(b"\x93NUMPY"):
         array = np.load(path, allow_pickle=False)
         if array.ndim != 2 or (array.shape[0] == array.shape[1] and not _could_be_edges(array)):
-            return array
+            return Graph(array)
         rows = array.T if array.shape[0] == 2 < array.shape[1] else array  # the `edge_index` of graph networks
         lines = [Line(number, list(map(str, row))) for number, row in enumerate(rows.tolist(), start=1)]
-        return _matrix_of_edges(lines, num_workers)
+        return Graph(_matrix_of_edges(_without_header(lines), num_workers), is_edge_list=True)
     lines = _lines(unicodedata.normalize("NFKC", _decoded(content)))
     if not lines:
         raise ValueError(f"there must be {FORMATS}, got nothing.")
-    matrix = _matrix_of_table(lines)
-    return _matrix_of_edges(lines, num_workers) if matrix is None else matrix
+    if (matrix := _matrix_of_table(lines)) is not None:
+        return Graph(matrix, _header_above(lines, len(matrix)))
+    edges = _without_header(lines)
+    header = _header_above(lines, len(edges))
+    if edges == lines and edges[0].cells == ["0", "1"]:  # pandas writes that header for columns without names
+        header += f" (line {edges[0].number}, {_shown(edges[0])}, is a link)"
+    return Graph(_matrix_of_edges(edges, num_workers), header, is_edge_list=True)
+
+
+def _header_above(lines: list[Line], num_rows: int) -> str:
+    above = lines[: len(lines) - num_rows]
+    return f"below the header {_shown(above[-1])} in line {above[-1].number}" if above else "no header"
+
+
+def _shown(line: Line) -> str:
+    text = ",".join(line.cells)
+    return repr(text if len(text) <= 40 else f"{text[:37]}...")
 
 
 def _require_size(size: int, num_workers: int) -> None:
@@ -220,6 +272,8 @@ def _is_above_edges(line: Line, last: Line) -> bool:
     """Whether a line is a title or a header. pandas numbers the columns that have no names."""
     if line.cells[:3] == ["", "0", "1"]:
         return True
+    if line.cells == ["0", "1", "2"] and 0 < (_number(last.cells[-1]) or 0) < 1:  # no mixing weight is 2
+        return True
     if len(line.cells) == 1 or _number(last.cells[0]) is not None:
         return _is_text(line)
     return line.cells[:2] == ["0", "1"]
@@ -228,7 +282,7 @@ def _is_above_edges(line: Line, last: Line) -> bool:
 def _matrix_of_edges(lines: list[Line], num_workers: int) -> Float[np.ndarray, "workers workers"]:
     """The adjacency matrix, or the mixing matrix if the edges have weights."""
     edges: dict[tuple[str, str], float] = {}
-    for line in _without_header(lines):
+    for line in lines:
         source, target, weight = _edge(line)
         if edges.get((source, target), edges.get((target, source), weight)) != weight:
             raise ValueError(f"line {line.number} gives {source} and {target} a second weight: save a mixing matrix.")
@@ -247,9 +301,11 @@ def _matrix_of_edges(lines: list[Line], num_workers: int) -> Float[np.ndarray, "
         weights[worker_of[source], worker_of[target]] = weights[worker_of[target], worker_of[source]] = weight
     if set(links.values()) <= {0, 1}:
         return weights
+    rounding = rounding_of(np.array(list(edges.values())))
     for node, worker in worker_of.items():
         total = weights[worker].sum()
-        if total > 1 + ROUNDING or abs(total + edges.get((node, node), 1 - total) - 1) > ROUNDING:
+        tolerance = ROUNDING + rounding * (1 + np.count_nonzero(weights[worker]))
+        if total > 1 + tolerance or abs(total + edges.get((node, node), 1 - total) - 1) > tolerance:
             raise ValueError(
                 f"the weights of a node must leave it the rest to 1, got {total + edges.get((node, node), 0):.6g} in "
                 f"all for node {node}: if they are no mixing weights, leave them out, as by `data=False` in networkx."
@@ -264,7 +320,7 @@ def _edge(line: Line) -> tuple[str, str, float]:
     nodes = []
     for cell in line.cells[:2]:
         number = _number(cell)
-        if number is not None and not number.is_integer():
+        if (number is not None and not number.is_integer()) or re.match(SPREADSHEET_ERROR, cell):
             raise ValueError(f"{refusal}: {cell} is no worker.")
         nodes.append(cell if number is None else str(int(number)))
     weight = line.cells[2] if len(line.cells) == 3 else "1"

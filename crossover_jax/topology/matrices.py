@@ -1,5 +1,7 @@
 """Mixing matrices: the weights of a graph, and the faults that keep workers from reaching their mean."""
 
+import functools
+
 import numpy as np
 from jaxtyping import Bool, Float, Int
 from numpy.typing import ArrayLike
@@ -7,6 +9,7 @@ from numpy.typing import ArrayLike
 MAX_WORKERS = 4096  # the matrix is dense
 MAX_PEERS = 256  # each is a permute in the compiled step
 ROUNDING = 1e-5  # of a sum of weights that were saved in float32, or with six digits
+SCALINGS = 1000  # of rows and columns, to restore the sums of rounded weights
 
 
 def metropolis(adjacency: ArrayLike) -> Float[np.ndarray, "workers workers"]:
@@ -49,8 +52,53 @@ def as_rounds(matrix: ArrayLike) -> Float[np.ndarray, "pool workers workers"]:
     return rounds
 
 
+def rounding_of(weights: np.ndarray) -> float:
+    """How far each of these weights may be from its value, if all have two to six significant digits; else 0.
+
+    >>> rounding_of(np.array([0.333, 0.0833, 0.5])), rounding_of(np.array([1 / 3]))
+    (0.0005, 0.0)
+    """
+    positive = weights[weights > 1e-12]
+    mantissas = positive / 10 ** np.floor(np.log10(positive))
+    for digits in range(2, 7):
+        if np.allclose(mantissas.round(digits - 1), mantissas, rtol=1e-7, atol=0):  # they may have been float32
+            return 0.5 / 10**digits
+    return 0.0
+
+
+def unrounded(weights: Float[np.ndarray, "workers workers"]) -> Float[np.ndarray, "workers workers"]:
+    """Scale weights whose columns miss the sum 1 only by rounding, and their rows too if these do. Others stay.
+
+    Scaling adds no link, and a symmetric matrix stays symmetric.
+
+    >>> unrounded(np.full((3, 3), 0.33))[0].round(6)
+    array([0.333333, 0.333333, 0.333333])
+    """
+    if np.abs(weights.sum(0) - 1).max() <= ROUNDING:
+        return weights
+    error = rounding_of(weights) * (weights > 0)
+    has_columns, has_rows = ((np.abs(weights.sum(axis) - 1) <= error.sum(axis) + ROUNDING).all() for axis in (0, 1))
+    if not has_columns:
+        return weights
+    if not has_rows:  # weights for push-sum
+        return weights / weights.sum(0)
+    rows, columns = np.nonzero(weights)
+    links = weights[rows, columns]
+    for _ in range(SCALINGS):  # Sinkhorn's iteration, on rows and columns at once
+        row_sums, column_sums = np.bincount(rows, links), np.bincount(columns, links)
+        miss = max(np.abs(row_sums - 1).max(), np.abs(column_sums - 1).max())
+        if miss < 1e-14:
+            break
+        links = links / np.sqrt(row_sums[rows] * column_sums[columns])
+    if miss > 1e-7 or np.abs(links - weights[rows, columns]).max() > error.sum(1).max():
+        return weights
+    scaled = np.zeros_like(weights)
+    scaled[rows, columns] = links
+    return scaled
+
+
 def require_consensus(rounds: Float[np.ndarray, "pool workers workers"]) -> None:
-    """Raise `ValueError` for weights that lose the mean, and for a graph on which workers never agree."""
+    """Raise `ValueError` for weights that lose the mean, and for rounds after which, in turn, workers never agree."""
     sums = rounds.sum(1)
     for p, j in np.argwhere(np.abs(sums - 1) > ROUNDING)[:1]:
         advice = "for a graph, take the weights of `topology.metropolis`, or save its edge list"
@@ -60,20 +108,25 @@ def require_consensus(rounds: Float[np.ndarray, "pool workers workers"]) -> None
             f"the weights lose the workers' mean: each column must sum to 1, got {sums[p, j]:.6g} for column {j}"
             f"{f' of matrix {p}' if len(rounds) > 1 else ''}; {advice}."
         )
-    hears = rounds.sum(0) > 0
+    # Who has heard of whom after all rounds. Their union would not do: a later round may undo what an earlier one sent.
+    links = rounds > ROUNDING  # a smaller weight may be what rounding has left of 0, and moves next to nothing
+    hears = functools.reduce(lambda heard, later: later.astype(np.float32) @ heard > 0, links)
+    graph = "the graph" if len(rounds) == 1 else f"the product of the {len(rounds)} rounds"
+    if (links != (rounds > 0)).any():
+        graph += f", without weights below {ROUNDING:g},"
     hops = _hops_from_first(hears)
     for distance, fault in ((hops, "nothing of worker 0 reaches"), (_hops_from_first(hears.T), "worker 0 never hears")):
         if apart := np.flatnonzero(distance < 0).tolist():
             listed = ", ".join(map(str, apart[:8])) + (f" and {len(apart) - 8} more" if len(apart) > 8 else "")
             raise ValueError(
-                f"the graph is disconnected: {fault} worker{'s' * (len(apart) > 1)} {listed}, so they never agree. "
-                "Add a link between the parts."
+                f"{graph} is disconnected: {fault} worker{'s' * (len(apart) > 1)} {listed}, so they never agree. "
+                f"Add a link between the parts{', or let workers keep a share of their own' * (len(rounds) > 1)}."
             )
     receivers, senders = np.nonzero(hears)
     if (period := np.gcd.reduce(hops[senders] + 1 - hops[receivers])) > 1:
         raise ValueError(
-            f"the graph is periodic: values come back every {period} rounds, and workers never agree. Let workers keep "
-            "a share of their own, as in (W + I) / 2."
+            f"{graph} is periodic: values come back every {period * len(rounds)} rounds, and workers never agree. Let "
+            "workers keep a share of their own, as in (W + I) / 2."
         )
 
 

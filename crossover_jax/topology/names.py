@@ -26,6 +26,11 @@ def options_of(name: str) -> list[str]:
     raise ValueError(f"{name!r} is not a topology; {advice}")
 
 
+def summary_of_file(name: str, num_workers: int) -> str | None:
+    """How the file `name` is read; None for the name of a topology."""
+    return None if name in TOPOLOGIES else files.read_with_summary(name, num_workers)[1]
+
+
 def pool_of(name: str, num_workers: int, **options: int) -> Pool:
     """The pool of a name or a file, with those `options` that it takes.
 

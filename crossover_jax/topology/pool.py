@@ -6,7 +6,7 @@ import numpy as np
 from jaxtyping import Float, Int
 from numpy.typing import ArrayLike
 
-from crossover_jax.topology.matrices import MAX_PEERS, as_rounds, require_consensus
+from crossover_jax.topology.matrices import MAX_PEERS, as_rounds, require_consensus, unrounded
 from crossover_jax.topology.permutations import permutations_of
 
 
@@ -72,7 +72,8 @@ class Pool:
         nothing, unless a worker of a directed graph sends and receives unequally many messages.
 
         Raises `ValueError` for negative weights, and for more than 4096 workers or 256 peers of one worker. If
-        `strict`, also for columns that do not sum to 1, which lose the mean, and for a disconnected or periodic graph.
+        `strict`, also for columns that do not sum to 1, which lose the mean, and for rounds after which, taken in turn,
+        workers never agree. Weights that miss those sums only by rounding, as 0.33 does, are scaled to them.
 
         >>> pool = Pool.from_matrix([[0.75, 0.25, 0], [0.25, 0.5, 0.25], [0, 0.25, 0.75]])
         >>> pool.num_peers, pool.apply(0, np.array([4.0, 0.0, 8.0]))
@@ -80,6 +81,7 @@ class Pool:
         """
         rounds = as_rounds(matrix)
         if strict:
+            rounds = np.stack([unrounded(weights) for weights in rounds])
             require_consensus(rounds)
         workers = np.arange(rounds.shape[1])
         hears = (rounds > 0) & (workers[:, None] != workers)

@@ -15,6 +15,8 @@ from crossover_jax.costs.traced import trace_worker
 from crossover_jax.topology import derangements, exponential, pull
 from crossover_jax.topology.describe import as_text, describe, draw
 
+TOO_MANY = "a pool may have 16,777,216 messages, got {}: take fewer workers, peers or rounds."
+
 
 def run(capsys, *argv):
     code = main(["describe", *argv])
@@ -95,6 +97,10 @@ def test_small_latin_pools_are_advised_to_grow(capsys):
         (["ring", "--workers", "8", "--pool-size", "3"], "'ring' takes no `--pool-size`, got 3."),
         (["latin", "--workers", "8", "--peers", "2"], "'latin' takes no `--peers`, got 2."),
         (["hypercube", "--workers", "8", "--seed", "1"], "'hypercube' takes no `--seed`, got 1."),
+        (["ring", "--workers", "1000000"], "`--workers` must be at most 65536, got 1000000."),
+        (["complete", "--workers", "10000"], TOO_MANY.format("99,990,000")),
+        (["latin", "--workers", "8", "--pool-size", "10000000"], TOO_MANY.format("80,000,000")),
+        (["exponential", "--workers", "8192", "--peers", "4095"], TOO_MANY.format("33,546,240")),
         (["ring", "--workers", "0"], "`num_workers` must be at least 1, got 0."),
         (["latin", "--workers", "8", "--hosts", "3"], "`hosts` must divide the number of workers, got 3 for 8."),
     ],

@@ -10,7 +10,7 @@ import optax
 import crossover_jax as cj
 from crossover_jax import topology
 from crossover_jax.exchange.failures import lossy_gossip
-from crossover_jax.topology.names import DRAWN, TOPOLOGIES, options_of, pool_of
+from crossover_jax.topology.names import DRAWN, TOPOLOGIES, options_of, pool_of, summary_of_file
 
 PyTree = Any
 NAME = "gossip"
@@ -58,6 +58,8 @@ def describe_graph(config: ml_collections.ConfigDict) -> Iterator[str]:
     if config.algorithm != NAME or config.num_workers == 1:
         return
     name, messages = config.gossip.topology, messages_per_step(config)
+    if summary := summary_of_file(name, config.num_workers):
+        yield f"topology {name}: {summary}"
     yield f"topology {name}: models sent per step, mean {messages.mean():.3g}, busiest worker {messages.max():.3g}"
     if not _pool(name, config.num_workers, config.gossip.seed).keeps_mass:
         yield f"WARNING: the weights of {name} lose the workers' mean: their columns do not sum to 1."

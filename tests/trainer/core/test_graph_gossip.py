@@ -40,6 +40,12 @@ def test_every_name_mixes_and_only_pull_is_said_to_lose_the_mean(name):
     assert np.allclose(W.sum(0), 1) == (name != "pull") != ("lose the workers' mean" in "".join(describe_graph(config)))
 
 
+def test_a_run_says_how_its_file_was_read(tmp_path):
+    (tmp_path / "ring.edges").write_text("".join(f"{i} {(i + 1) % 8} {{}}\n" for i in range(8)))
+    first, _ = describe_graph(config_of(topology=str(tmp_path / "ring.edges")))
+    assert first.endswith("ring.edges: read as an undirected edge list, 8 links, no header; Metropolis weights")
+
+
 def test_weights_for_push_sum_are_refused(tmp_path):
     np.save(tmp_path / "pushed.npy", topology.pull(8, 6).transpose().matrix(0) / 2 + topology.ring(8).matrix(0) / 2)
     with pytest.raises(ValueError, match=r"each row must sum to 1.*push-sum"):
