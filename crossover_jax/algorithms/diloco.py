@@ -1,25 +1,37 @@
 """Outer steps on the mean of all workers' changes, which travels in a few bits with error feedback."""
 
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from crossover_jax._base.axes import must_begin_equal
-from crossover_jax._base.leaves import PyTree, is_key, widened
+from crossover_jax._base.axes import all_axes, check_axis, must_begin_equal, same_on_all_workers
+from crossover_jax._base.checks import at_least
+from crossover_jax._base.leaves import PyTree, holds, widened
+from crossover_jax.algorithms import outer_optimizers
 from crossover_jax.algorithms.algorithm import Algorithm
-from crossover_jax.algorithms.optimizers import as_optimizer
-from crossover_jax.algorithms.outer_steps import outer
+from crossover_jax.algorithms.optimizers import as_optimizer, difference
+from crossover_jax.algorithms.outer_steps import OuterState, as_inner, first_slow_weights
 from crossover_jax.backends.cpu_forms import all_finite
-from crossover_jax.exchange.means import mean_and_error
-from crossover_jax.exchange.mixing import Mix, average
-from crossover_jax.exchange.packing import Leaves
+from crossover_jax.backends.gpus import beside_gradient, fenced
+from crossover_jax.exchange.changes import Norms
+from crossover_jax.exchange.intervals import Step, after_each
+from crossover_jax.exchange.mixing import check_axis_and_leaves
+from crossover_jax.exchange.owners import Owners
+from crossover_jax.exchange.packing import Leaves, moving_part
+from crossover_jax.exchange.segments import Segments
 from crossover_jax.exchange.wire import FEEDBACK_WIRES, Wire, check_wire
 
 
 class ErrorFeedbackState(NamedTuple):
-    error: PyTree  # what this worker's messages have left out, like φ; None without error feedback
+    error: PyTree  # what this worker's messages have left out, like φ; None if it has nothing to keep
+
+
+def is_diloco_state(node: Any) -> bool:
+    """Whether a node is the state of `diloco`, whose `outer` is `(ErrorFeedbackState, the outer optimizer's state)`."""
+    return isinstance(node, OuterState) and holds(node.outer, lambda part: isinstance(part, ErrorFeedbackState))
 
 
 def diloco(
@@ -27,8 +39,12 @@ def diloco(
     outer_optimizer: optax.GradientTransformation | None = None,
     every: int = 20,
     *,
+    stream: bool = False,
+    delay: int = 2,
     wire: str | None = "int2",
     error_decay: float = 0.9,
+    keep_zeros: bool = True,
+    refuse_outliers: bool = True,
     axis: str | None = None,
     leaves: Leaves = None,
     specs: PyTree = None,
@@ -38,25 +54,38 @@ def diloco(
     θ are a worker's parameters, φ those after the last outer step, and u is the outer optimizer's update. All workers
     must begin with the same parameters. They all decode the same mean, so φ has the same bits on all of them.
 
-    Each of n workers owns 1/n of the values. It gets that segment of all changes, and sends its mean to all. So it
-    sends 2 (n − 1)/n quantized models per outer step. The state has φ, the outer optimizer's state, and with error
-    feedback one more model. An owner does not quantize its own change, and keeps the mean's error in that place.
+    Each of n workers owns 1/n of the values. It gets that part of all changes, and sends its mean to all. So it sends
+    2 (n − 1)/n quantized models per outer step. The state has φ, the outer optimizer's state, and with error feedback
+    or `stream` one more model.
+
+    With `stream`, each of `every` segments has a part of every leaf. The change of segment t mod `every` is taken after
+    step t, and its outer step overwrites that segment of θ after step t + `delay`. So a step has one all-to-all and one
+    all-gather, which need nothing of its gradient. Workers never agree: evaluate their mean, or φ in `state.slow`.
 
     Args:
       inner: an optimizer, or an algorithm with its own exchanges, as `allreduce_sgd(optimizer, "fast")` inside a group.
-      outer_optimizer: any optimizer of optax. None: `optax.sgd(1.0, momentum=0.5, nesterov=True)`.
+      outer_optimizer: any optimizer of optax, with `stream` an elementwise one. None:
+        `optax.sgd(1.0, momentum=0.5, nesterov=True)`.
       every: the number of inner steps per outer step.
+      stream: one segment takes its outer step in each step, instead of all in the last one.
+      delay: with `stream`, the steps whose work on a segment is overwritten. 2 hides both collectives behind the
+        gradient, 1 only the all-to-all, and 0 neither. More hides no more. A single worker has no delay.
       wire: "int1" sends signs, and "int2" also chooses one of two magnitudes, which up to 256 values of a leaf share.
-        The other wires are those of `gossip`. None: an all-reduce without quantization.
+        The other wires are those of `gossip`. None: no quantization.
       error_decay: what quantization leaves out is added to the next change, times this. 0: no error feedback.
-      axis: the axis along which to average; by default that of the workers.
+      keep_zeros: a weight that no worker changes stays as it is. False: "int1" and "int2" send zero as a small value.
+      refuse_outliers: leave a change out of the mean if its norm is not finite, or above both 16 times the workers'
+        median (n times, for more workers) and 1 % of φ's norm; see `count_refusals`. False: no norms are sent, and a
+        change that is not finite counts as zero.
+      axis: the axis along which to average; by default all workers, also on two levels.
       leaves: a predicate on names that chooses what is sent. Other leaves take no outer step.
       specs: how leaves lie inside a worker of several devices, as in `gossip`.
 
-    A change that is not finite counts as zero, and all workers skip an outer step that is not finite. Raises
-    `ValueError` for an unknown wire and for an `error_decay` outside of 0 to 1; `init` raises it for an outer optimizer
-    that draws random numbers.
-    References: Douillard et al., DiLoCo, arXiv:2311.08105; Thérien et al., MuLoCo, arXiv:2505.23725.
+    All workers skip an outer step that is not finite. Raises `ValueError` for an unknown wire, an `error_decay` outside
+    of 0 to 1, and a `delay` that is not below `every`; `init` raises it for an outer optimizer that draws random
+    numbers, or with `stream` is not elementwise.
+    References: Douillard et al., DiLoCo, arXiv:2311.08105, and Streaming DiLoCo, arXiv:2501.18512; Thérien et al.,
+    MuLoCo, arXiv:2505.23725.
 
     >>> algorithm = diloco(optax.sgd(1.0), optax.sgd(0.5), every=2)
     >>> x, grads = jnp.zeros(4), jnp.arange(4.0)
@@ -68,61 +97,129 @@ def diloco(
     [-1.5, -1.5, -1.5, -1.5]
     """
     check_wire(wire, FEEDBACK_WIRES)
+    at_least(1, every=every)
+    at_least(0, delay=delay)
+    if stream and delay >= every:
+        raise ValueError(
+            f"`delay` must be below `every` = {every}, got {delay}: all inner steps would be overwritten. Lower it, or "
+            "pass `stream=False`."
+        )
     if not 0 <= error_decay <= 1:
         raise ValueError(f"`error_decay` must be from 0 to 1, got {error_decay}.")
+    check_axis_and_leaves(axis, leaves)
     if outer_optimizer is None:
         outer_optimizer = optax.sgd(1.0, momentum=0.5, nesterov=True)
-    on_mean = optax.chain(_average_changes(wire, error_decay, axis, specs), _deterministic(outer_optimizer))
-    # The exchange is in the outer optimizer. The mix only names the axis, and the leaves that take an outer step.
-    algorithm = outer(inner, on_mean, Mix(lambda tree, step: tree, axis, leaves, specs), every)
+    optimizer, local = as_optimizer(outer_optimizer), as_inner(inner)
+    has_error = stream or (wire not in (None, "float32") and error_decay > 0)
 
-    def update(grads: PyTree, state: PyTree, params: PyTree, step: Any, **extra: Any) -> tuple[PyTree, PyTree]:
+    def init(params: PyTree) -> OuterState:
+        slow = first_slow_weights(inner, params, leaves)
+        optimizer_state = optimizer.init(slow)
+        outer_optimizers.check_deterministic(optimizer_state)
+        if stream:
+            outer_optimizers.check_elementwise(optimizer, slow)
+        feedback = ErrorFeedbackState(optax.tree.zeros_like(slow) if has_error else None)
+        return OuterState(local.init(params), slow, (feedback, optimizer_state))
+
+    def update(grads: PyTree, state: OuterState, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, OuterState]:
+        for name in all_axes(axis):
+            check_axis(name)
         if axis is None:  # groups may differ
             must_begin_equal(state.slow)
-        return algorithm.update(grads, state, params, step, **extra)
+        owners = Owners(all_axes(axis), Wire(wire, keeps_zeros=keep_zeros), specs)
+        outer_step = _OuterStep(owners, optimizer, error_decay, refuse_outliers)
+        steps_late = delay if owners.num_workers > 1 else 0
+        before = moving_part(params, leaves)
+        if stream and steps_late:
+            grads, params = fenced((grads, params))
+        params, inner_state = local.update(grads, state.inner, params, step, **extra)
+        feedback, optimizer_state = state.outer
+        values = _Values(moving_part(params, leaves), state.slow, feedback.error, optimizer_state)
+        if stream:
+            values = outer_step.streamed(values, before, same_on_all_workers(step), every, steps_late)
+        else:
+            values = after_each(every, step, lambda values, _: outer_step.blocking(values), values, axis)
+        params = jax.tree.map(lambda x, y: x if y is None else y, params, values.fast)
+        return params, OuterState(inner_state, values.slow, (ErrorFeedbackState(values.error), values.optimizer_state))
 
-    return algorithm._replace(update=update)
-
-
-def _average_changes(
-    wire: str | None, error_decay: float, axis: str | None, specs: PyTree
-) -> optax.GradientTransformation:
-    """Replaces one worker's change by the mean of all workers' changes."""
-    has_feedback = wire not in (None, "float32") and error_decay > 0
-
-    def init(params: PyTree) -> ErrorFeedbackState:
-        return ErrorFeedbackState(optax.tree.zeros_like(params) if has_feedback else None)
-
-    def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, ErrorFeedbackState]:
-        del params
-        values = jax.tree.map(lambda x: x.astype(widened(x.dtype)), updates)
-        if has_feedback:
-            values = jax.tree.map(lambda x, error: x + error_decay * error.astype(x.dtype), values, state.error)
-        is_finite = all_finite(jax.tree.leaves(values))
-        values = jax.tree.map(lambda x: jnp.where(is_finite, x, 0), values)
-        if wire is None:
-            return _cast_like(average(axis, specs=specs)(values, 0), updates), state
-        mean, error = mean_and_error(values, axis, specs, Wire(wire))
-        return _cast_like(mean, updates), ErrorFeedbackState(_cast_like(error, updates) if has_feedback else None)
-
-    return optax.GradientTransformation(init, update)
+    return Algorithm(init, update)
 
 
-def _cast_like(tree: PyTree, like: PyTree) -> PyTree:
-    return jax.tree.map(lambda x, y: x.astype(y.dtype), tree, like)
+class _Values(NamedTuple):
+    """What an outer step changes."""
+
+    fast: PyTree  # θ
+    slow: PyTree  # φ
+    error: PyTree
+    optimizer_state: PyTree
 
 
-def _deterministic(optimizer: optax.GradientTransformation) -> optax.GradientTransformation:
-    """The optimizer, whose `init` refuses random keys: each worker has its own, and so would get its own φ."""
-    optimizer = as_optimizer(optimizer)
+class _OuterStep(NamedTuple):
+    """Encode the changes, average them, and apply the mean."""
 
-    def init(params: PyTree) -> PyTree:
-        state = optimizer.init(params)
-        if any(map(is_key, jax.tree.leaves(state))):
-            raise ValueError(
-                "`outer_optimizer` must take the same step on all workers, but this one draws random numbers, on each "
-                "worker its own: add the noise in the inner optimizer."
-            )
-        return state
+    owners: Owners
+    optimizer: optax.GradientTransformation
+    error_decay: float
+    refuses_outliers: bool
 
-    return optimizer._replace(init=init)
+    def blocking(self, values: _Values) -> _Values:
+        fast, slow, error, state = values
+        change, is_finite = self._change(fast, slow, error)
+        mean, new_error, num_refused = self.owners.mean(change, self._norms(fast, slow, is_finite))
+        slow, state = outer_optimizers.apply_mean(self.optimizer, mean, slow, state)
+        if error is not None:
+            error = jax.tree.map(lambda new, old: new.astype(old.dtype), new_error, error)
+        return _Values(slow, slow, error, outer_optimizers.with_refusals(state, num_refused))
+
+    def streamed(self, values: _Values, before: PyTree, step: jax.Array, every: int, delay: int) -> _Values:
+        """One segment goes to the owners, and another comes back. `before` is θ before this step's inner update."""
+        fast, slow, error, state = values
+        segments = Segments(every, self.owners.axes[0], self.owners.specs)
+
+        def taken(steps_ago: int) -> jax.Array:
+            """The segment whose change is that after the step so long ago. Before the first step there is none."""
+            return jnp.where(step < steps_ago, -1, (step - steps_ago) % every)
+
+        leaving, arriving = taken(min(delay, 1)), taken(delay)
+
+        def scatter(fast: PyTree, slow: PyTree, error: PyTree) -> tuple[PyTree, jax.Array]:
+            change, is_finite = self._change(*(segments.read(tree, leaving) for tree in (fast, slow, error)))
+            return self.owners.scatter(change, self._norms(fast, slow, is_finite))
+
+        def gather(error: PyTree) -> tuple[PyTree, PyTree]:
+            return self.owners.gather(_widened(segments.read(error, arriving)))
+
+        hidden = partial(beside_gradient, updates=fast)
+        left, num_refused = hidden(scatter, before, slow, error) if delay else scatter(fast, slow, error)
+        error = segments.write(error, leaving, left)
+        mean, remainder = hidden(gather, values.error) if delay > 1 else gather(error)
+        error = segments.write(error, arriving, remainder)
+        stepped, slow, state = outer_optimizers.apply_mean_to_segment(
+            self.optimizer, mean, slow, state, segments, arriving
+        )
+        state = outer_optimizers.with_refusals(state, jnp.where(leaving < 0, 0, num_refused))
+        return _Values(segments.write(fast, arriving, stepped), slow, error, state)
+
+    def _change(self, fast: PyTree, slow: PyTree, error: PyTree) -> tuple[PyTree, jax.Array]:
+        """φ − θ with error feedback, or zeros if that is not finite, and whether it is."""
+        change = _widened(jax.tree.map(lambda x, y: difference(x, y).astype(x.dtype), slow, fast))
+        if error is not None:
+            change = jax.tree.map(lambda x, error: x + self.error_decay * error.astype(x.dtype), change, error)
+        is_finite = all_finite(jax.tree.leaves(change))
+        return jax.tree.map(lambda x: jnp.where(is_finite, x, 0), change), is_finite
+
+    def _norms(self, fast: PyTree, slow: PyTree, is_finite: jax.Array) -> Norms | None:
+        if not self.refuses_outliers:
+            return None
+        change = _norm(jax.tree.map(difference, slow, fast))
+        weights = _norm(jax.tree.map(lambda x: jnp.where(jnp.isfinite(x), x, 0), slow))  # a mask may be a parameter
+        return Norms(jnp.where(is_finite, change, jnp.inf), weights)
+
+
+def _widened(tree: PyTree) -> PyTree:
+    return jax.tree.map(lambda x: x.astype(widened(x.dtype)), tree)
+
+
+def _norm(tree: PyTree) -> jax.Array:
+    squares = [jnp.square(jnp.abs(leaf).astype(jnp.float32)).sum() for leaf in jax.tree.leaves(tree)]
+    return jnp.sqrt(sum(squares, jnp.float32(0)))

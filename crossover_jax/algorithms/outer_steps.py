@@ -23,7 +23,7 @@ from crossover_jax.algorithms.references import check_reference_dtype, make_refe
 from crossover_jax.backends.gpus import beside_gradient, fenced
 from crossover_jax.exchange.intervals import after_each
 from crossover_jax.exchange.mixing import AnyMix, as_mix, chain
-from crossover_jax.exchange.packing import moving_part
+from crossover_jax.exchange.packing import Leaves, moving_part
 
 
 class OuterState(NamedTuple):
@@ -85,19 +85,11 @@ def outer(
     """
     at_least(1, every=every)
     check_reference_dtype(reference_dtype, relative=relative)
-    own, mix = inner if isinstance(inner, Algorithm) else mix_after(inner, chain()), as_mix(mix)
-    if own.model is not params_as_they_are:
-        raise ValueError("`inner` must train its parameters as they are, but push-sum trains x / w: use `mix_after`.")
+    own, mix = as_inner(inner), as_mix(mix)
     outer_optimizer = as_optimizer(optax.sgd(1.0) if outer_optimizer is None else outer_optimizer)
 
     def init(params):
-        # φ needs its own buffer: a loop that donates parameters and state would donate a shared one twice.
-        slow = jax.tree.map(jnp.copy, moving_part(params, mix.leaves))
-        if own is inner and (kept := kept_parameters(own, params)):
-            raise ValueError(
-                f"`inner` must keep no parameters of its own, which would take no outer step, but {kept[0]!r} of its "
-                "state begins as the parameters: put float32 masters around `outer`, or take another optimizer."
-            )
+        slow = first_slow_weights(inner, params, mix.leaves)
         state = OuterState(own.init(params), slow, outer_optimizer.init(slow))
         if relative:
             return RelativeOuterState(*state, make_reference(slow, reference_dtype))
@@ -138,6 +130,26 @@ def outer(
         return params, OuterState(stepped, slow, outer_state)
 
     return Algorithm(init, update)
+
+
+def as_inner(inner: Algorithm | optax.GradientTransformation) -> Algorithm:
+    """The inner steps as an algorithm. Raises `ValueError` for push-sum."""
+    algorithm = inner if isinstance(inner, Algorithm) else mix_after(inner, chain())
+    if algorithm.model is not params_as_they_are:
+        raise ValueError("`inner` must train its parameters as they are, but push-sum trains x / w: use `mix_after`.")
+    return algorithm
+
+
+def first_slow_weights(inner: Algorithm | optax.GradientTransformation, params: PyTree, leaves: Leaves) -> PyTree:
+    """φ before the first step. Raises `ValueError` if `inner` keeps parameters of its own."""
+    # φ needs its own buffer: a loop that donates parameters and state would donate a shared one twice.
+    slow = jax.tree.map(jnp.copy, moving_part(params, leaves))
+    if isinstance(inner, Algorithm) and (kept := kept_parameters(inner, params)):
+        raise ValueError(
+            f"`inner` must keep no parameters of its own, which would take no outer step, but {kept[0]!r} of its "
+            "state begins as the parameters: put float32 masters around `outer`, or take another optimizer."
+        )
+    return slow
 
 
 def _at_home(stays: PyTree, old: PyTree, new: PyTree) -> PyTree:

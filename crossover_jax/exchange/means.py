@@ -1,6 +1,6 @@
 """How `average` computes the mean of all workers: by an all-reduce, or by its two halves with rounded messages."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import jax
 import jax.numpy as jnp
@@ -8,10 +8,9 @@ import numpy as np
 from jax import lax
 from jaxtyping import Array
 
-from crossover_jax._base.axes import axis_or_default, check_axis, is_simulated, vary
-from crossover_jax._base.leaves import PyTree, widened
+from crossover_jax._base.axes import is_simulated, vary
+from crossover_jax._base.leaves import widened
 from crossover_jax.backends.cpu_forms import add_rows, concatenate, split
-from crossover_jax.exchange.packing import map_parts
 from crossover_jax.exchange.wire import Wire, seams_of
 
 BUCKET_BYTES = 1 << 22  # of the leaves that travel together
@@ -24,34 +23,17 @@ def means(parts: list[Array], axis: str) -> list[Array]:
     return [mean for (mean,) in _map_buckets(lambda x, _: (_mean(x, axis),), parts, limit)]
 
 
-def rounded_means(parts: list[Array], axis: str, wire: Wire, *, exact_own: bool = False) -> list[Array]:
+def rounded_means(parts: list[Array], axis: str, wire: Wire) -> list[Array]:
     """Each part after an exchange in `wire`, and behind all of them each part's rounded mean."""
     # A simulation has the same buckets as a mesh, because they decide which values share a scale.
-    pairs = _map_buckets(lambda x, starts: _rounded_mean(x, starts, axis, wire, exact_own), parts, BUCKET_BYTES)
+    pairs = _map_buckets(lambda x, starts: _rounded_mean(x, starts, axis, wire), parts, BUCKET_BYTES)
     return [mixed for mixed, _ in pairs] + [mean for _, mean in pairs]
-
-
-def mean_and_error(tree: PyTree, axis: str | None, specs: PyTree, wire: Wire) -> tuple[PyTree, PyTree]:
-    """The rounded mean of all workers' trees, and this worker's error: the errors average to what the mean lacks.
-
-    In the segment that it owns, a worker's error is n times that of the mean's rounding. Elsewhere it is x − Q(x).
-    """
-    along = axis_or_default(axis)
-    check_axis(along)
-    if lax.axis_size(along) == 1:  # nothing is sent
-        return tree, jax.tree.map(jnp.zeros_like, tree)
-
-    def on_device(_: list[str], parts: list[Array]) -> list[Array]:
-        return rounded_means(parts, along, wire, exact_own=True)
-
-    mixed, mean = map_parts(on_device, tree, along, None, specs, results=2)
-    return mean, jax.tree.map(jnp.subtract, mixed, mean)
 
 
 def _map_buckets(function: Callable[[Array, list[int]], tuple], parts: list[Array], limit: int) -> list[tuple]:
     """The results of `function` for each part, from one call with each bucket and where later parts begin in it."""
     found = {}
-    for at in _buckets(parts, limit):
+    for at in buckets(parts, limit):
         if len(at) == 1:
             found[at[0]] = function(parts[at[0]], [])
             continue
@@ -62,7 +44,7 @@ def _map_buckets(function: Callable[[Array, list[int]], tuple], parts: list[Arra
     return [found[i] for i in range(len(parts))]
 
 
-def _buckets(parts: list[Array], limit: int) -> list[list[int]]:
+def buckets(parts: Sequence[Array], limit: int) -> list[list[int]]:
     """Small buckets: in a single one the first part would wait for the last and could not overlap with the gradient."""
     found: list[list[int]] = []
     sizes = [part.nbytes for part in parts]
@@ -83,11 +65,8 @@ def _mean(leaf: Array, axis: str) -> Array:
     return vary(lax.pmean(wide, axis).astype(leaf.dtype), axis)
 
 
-def _rounded_mean(leaf: Array, starts: list[int], axis: str, wire: Wire, exact_own: bool) -> tuple[Array, ...]:
-    """Worker j gets row j of every worker's values and sends their mean to all. An all-reduce cannot add such bits.
-
-    With `exact_own`, worker j does not round its own row j, which does not travel.
-    """
+def _rounded_mean(leaf: Array, starts: list[int], axis: str, wire: Wire) -> tuple[Array, ...]:
+    """Worker j gets row j of every worker's values and sends their mean to all. An all-reduce cannot add such bits."""
     if not wire.is_narrower(leaf):
         return (_mean(leaf, axis),) * 2
     n, wide = lax.axis_size(axis), widened(leaf.dtype)
@@ -99,16 +78,10 @@ def _rounded_mean(leaf: Array, starts: list[int], axis: str, wire: Wire, exact_o
     decode = jax.vmap(lambda message, seams: wire._replace(seams=seams).decode(message, rows[0]).astype(wide))
     decode_own = jax.vmap(lambda message: own.decode(message, rows[0]).astype(wide))
 
-    def with_own(decoded: Array) -> Array:
-        if not exact_own:
-            return decoded
-        is_own = jnp.arange(n, dtype=jnp.int32)[:, None] == lax.axis_index(axis)
-        return jnp.where(is_own, rows.astype(wide), decoded)
-
     sent = lax.optimization_barrier(encode(rows, seams))  # or XLA:CPU encodes again for `decode(sent)`
-    exact = add_rows(with_own(decode_own(lax.all_to_all(sent, axis, 0, 0))) / n)
+    exact = add_rows(decode_own(lax.all_to_all(sent, axis, 0, 0)) / n)
     mean = decode(lax.all_gather(own.encode(exact.astype(leaf.dtype)), axis), seams)
     # The second rounding costs all n workers the same. The one that made it takes all of that, so the sum is kept.
-    mixed, me = rows.astype(wide) + (mean - with_own(decode(sent, seams))), lax.axis_index(axis)
+    mixed, me = rows.astype(wide) + (mean - decode(sent, seams)), lax.axis_index(axis)
     mixed = mixed.at[me].add(n * (exact - mean[me]))
     return tuple(y.reshape(-1)[: leaf.size].reshape(leaf.shape).astype(leaf.dtype) for y in (mixed, mean))

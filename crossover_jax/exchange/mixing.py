@@ -6,6 +6,7 @@ It runs wherever the axis of the workers has a name: inside `jax.shard_map` over
 
 import dataclasses
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -61,16 +62,21 @@ class Mix:
     with_mean: Callable[[PyTree, Step], tuple[PyTree, PyTree]] | None = None
 
     def __post_init__(self) -> None:
-        if not isinstance(self.axis, Sequence | None):
-            raise ValueError(f"`axis` must be a name, as 'worker', got {self.axis}: leave out the number of workers.")
-        if self.leaves is not None and not callable(self.leaves):
-            raise ValueError(f"`leaves` must be a function, as `lambda name: 'lora' in name`, got {self.leaves!r}.")
+        check_axis_and_leaves(self.axis, self.leaves)
 
     def __call__(self, tree: PyTree, step: Step) -> PyTree:
         return self.function(tree, step)
 
 
 AnyMix = Mix | Callable[[PyTree, Step], PyTree]
+
+
+def check_axis_and_leaves(axis: Any, leaves: Any) -> None:
+    """Raise `ValueError` for arguments of another kind."""
+    if not isinstance(axis, Sequence | None):
+        raise ValueError(f"`axis` must be a name, as 'worker', got {axis}: leave out the number of workers.")
+    if leaves is not None and not callable(leaves):
+        raise ValueError(f"`leaves` must be a function, as `lambda name: 'lora' in name`, got {leaves!r}.")
 
 
 def as_mix(mix: AnyMix) -> Mix:

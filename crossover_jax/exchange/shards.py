@@ -73,6 +73,36 @@ def on_parts(
     return [_place(parts[i], o, mesh) for i, o in enumerate(own)]
 
 
+def on_shards(function: Callable[..., jax.Array], specs: Sequence[P | None], axis: str, *arguments: Any) -> list[Any]:
+    """`function(shard, ..., replicated)` of each leaf as it lies, on every device. Nothing is moved between devices.
+
+    `arguments` are lists of leaves, which lie as `specs` say, as do the results. The last is one replicated value.
+    """
+    *lists, replicated = arguments
+    mesh, inner = jax.sharding.get_abstract_mesh(), inner_axes(axis)
+
+    def on_device(lists: list[list[jax.Array]], replicated: Any) -> list[jax.Array]:
+        return [function(*shards, replicated) for shards in zip(*lists, strict=True)]
+
+    if not inner:
+        return on_device(lists, replicated)
+    own = [jax.typeof(x).sharding.spec if spec is None else spec for x, spec in zip(lists[0], specs, strict=True)]
+    own = [_over(inner, spec) for spec in own]
+    lists = [[_place(leaf, spec, mesh) for leaf, spec in zip(leaves, own, strict=True)] for leaves in lists]
+    return jax.shard_map(
+        on_device,
+        in_specs=([own] * len(lists), P()),
+        out_specs=own,
+        axis_names=set(inner),
+        check_vma=checks_types(axis),
+    )(lists, replicated)
+
+
+def _over(inner: dict[str, int], spec: P) -> P:
+    """The spec without axes of size 1."""
+    return P(*(tuple(name for name in jax.tree.leaves(part) if name in inner) or None for part in spec))
+
+
 def _leaves_of(rows: jax.Array, like: list[jax.Array]) -> list[jax.Array]:
     """Row j of a gathered vector is what device j held: its part of each leaf, one after the other."""
     leaves, start = [], 0
@@ -93,9 +123,8 @@ def _enter(leaf: jax.Array, own: P, split: P | None, inner: dict[str, int], mesh
 
 def _split_spec(shape: tuple[int, ...], own: P, inner: dict[str, int]) -> P | None:
     """The leaf's spec with the missing inner axes added to its largest dimension that they divide; None: flat."""
-    parts = [part if isinstance(part, tuple) else (part,) for part in own]
-    own = P(*(tuple(name for name in part if name in inner) or None for part in parts))  # without axes of size 1
-    used = {name for part in parts for name in part if name in inner}
+    own = _over(inner, own)
+    used = set(jax.tree.leaves(tuple(own)))
     missing = tuple(name for name in inner if name not in used)
     if not missing:
         return own

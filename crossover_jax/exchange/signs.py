@@ -10,24 +10,55 @@ from jax import lax
 from jaxtyping import Array
 
 THRESHOLD = 1.25  # times the mean magnitude; for normally distributed values the best is 1.23 (Lloyd–Max)
+ZERO_THRESHOLD = 0.75  # likewise between zero and one magnitude, where the best is 0.77
 
 
-def to_codes(blocks: Array, mask: Array, bits: int) -> tuple[Array, Array]:
+def to_codes(blocks: Array, mask: Array, bits: int, keeps_zeros: bool = False) -> tuple[Array, Array]:
     """Each value's code, whose lowest bit is its sign, and each block's magnitudes: `[blocks, bits]` in bfloat16.
 
-    >>> codes, magnitudes = to_codes(jnp.array([[1.0, -3.0, -8.0]]), jnp.ones((1, 3), bool), bits=2)
+    No such code stands for zero. With `keeps_zeros`, a block that has zeros gives up a magnitude, or a sign, for it.
+
+    >>> blocks, mask = jnp.array([[1.0, -3.0, -8.0], [0.0, 4.0, -6.0]]), jnp.ones((2, 3), bool)
+    >>> codes, magnitudes = to_codes(blocks, mask, bits=2, keeps_zeros=True)
     >>> codes.tolist(), magnitudes.tolist()
-    ([[0, 1, 3]], [[2.0, 8.0]])
+    ([[0, 1, 3], [0, 2, 3]], [[2.0, 8.0], [0.0, 5.0]])
     """
     sizes = jnp.abs(blocks)
     codes = (mask & (blocks < 0)).astype(jnp.uint8)
     magnitudes = _masked_mean(sizes, mask)
+    if bits == 1 and keeps_zeros:
+        has_zeros = jnp.any(mask & (sizes == 0), axis=1, keepdims=True)
+        sparse_codes, sparse_magnitudes = _with_one_sign(blocks, mask)
+        return jnp.where(has_zeros, sparse_codes, codes), jnp.where(has_zeros, sparse_magnitudes, _narrow(magnitudes))
     if bits == 2:
-        is_large = mask & (sizes > THRESHOLD * magnitudes)
+        threshold = THRESHOLD * magnitudes
+        is_nonzero = mask
+        if keeps_zeros:
+            has_zeros = jnp.any(mask & (sizes == 0), axis=1, keepdims=True)
+            threshold = jnp.where(has_zeros, ZERO_THRESHOLD * _masked_mean(sizes, mask & (sizes > 0)), threshold)
+            is_nonzero = mask & ~has_zeros
+        is_large = mask & (sizes > threshold)
         codes = codes | (is_large.astype(jnp.uint8) << 1)
-        magnitudes = jnp.concatenate([_masked_mean(sizes, mask & ~is_large), _masked_mean(sizes, is_large)], axis=1)
+        magnitudes = jnp.concatenate([_masked_mean(sizes, is_nonzero & ~is_large), _masked_mean(sizes, is_large)], 1)
+    return codes, _narrow(magnitudes)
+
+
+def _with_one_sign(blocks: Array, mask: Array) -> tuple[Array, Array]:
+    """One bit for blocks with zeros: 0 stands for zero, and 1 for a value of the sign that predominates.
+
+    A negative magnitude marks such a block, and its last bit is that sign.
+    """
+    is_negative = _masked_mean(blocks, mask) < 0
+    values = jnp.where(is_negative, -blocks, blocks)
+    is_sent = mask & (values > ZERO_THRESHOLD * _masked_mean(values, mask & (values > 0)))
+    bits = lax.bitcast_convert_type(_narrow(_masked_mean(values, is_sent)), jnp.uint16)
+    bits = (bits >> 1 << 1) | is_negative.astype(jnp.uint16) | jnp.uint16(1 << 15)
+    return is_sent.astype(jnp.uint8), lax.bitcast_convert_type(bits, jnp.bfloat16)
+
+
+def _narrow(magnitudes: Array) -> Array:
     largest = jnp.asarray(jnp.finfo(jnp.bfloat16).max, magnitudes.dtype)
-    return codes, jnp.minimum(magnitudes, largest).astype(jnp.bfloat16)
+    return jnp.minimum(magnitudes, largest).astype(jnp.bfloat16)
 
 
 def _masked_mean(sizes: Array, mask: Array) -> Array:
@@ -38,7 +69,12 @@ def _masked_mean(sizes: Array, mask: Array) -> Array:
 def from_codes(codes: Array, magnitudes: Array) -> Array:
     """The values that codes stand for, in the dtype of the magnitudes."""
     sizes = jnp.where(codes >= 2, magnitudes[:, -1:], magnitudes[:, :1])
-    return jnp.where(codes & 1 == 1, -sizes, sizes)
+    values = jnp.where(codes & 1 == 1, -sizes, sizes)
+    if magnitudes.shape[1] == 2:
+        return values
+    is_negative = lax.bitcast_convert_type(magnitudes.astype(jnp.bfloat16), jnp.uint16) & 1 == 1
+    of_one_sign = jnp.where(codes == 1, jnp.where(is_negative, magnitudes, -magnitudes), 0)
+    return jnp.where(jnp.signbit(magnitudes), of_one_sign, values)
 
 
 def packed(codes: Array, magnitudes: Array, bits: int) -> Array:

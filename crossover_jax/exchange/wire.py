@@ -1,6 +1,7 @@
 """The encoding of messages: a vector `x` is sent as `encode(x)`, which decodes to Q(x) = `quantize(x)`."""
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -98,6 +99,7 @@ class Wire(NamedTuple):
     name: str | None = None
     toward_zero: bool = False
     seams: Seams | None = None  # of one message; only integers have scales that leaves could share
+    keeps_zeros: bool = False  # int1 and int2 send zeros as zeros, as all other wires do
 
     def with_seams(self, starts: Iterable[int]) -> "Wire":
         """The wire for a message in which leaves begin at these positions.
@@ -181,12 +183,13 @@ class Wire(NamedTuple):
     def _encode_signs(self, x: Array, bits: int) -> Array:
         blocks = _finite_blocks(x)
         is_value = _in_blocks(jnp.ones(x.shape, bool))  # padding would lower the mean magnitudes
+        to_codes = partial(signs.to_codes, bits=bits, keeps_zeros=self.keeps_zeros)
         if self.seams is None:
-            codes, magnitudes = signs.to_codes(blocks, is_value, bits)
+            codes, magnitudes = to_codes(blocks, is_value)
         else:
             at = self.seams.block
-            codes, magnitudes = signs.to_codes(blocks, is_value & _before_seams(self.seams, len(blocks)), bits)
-            later_codes, later_magnitudes = signs.to_codes(blocks[at], is_value[at] & _after_seams(self.seams), bits)
+            codes, magnitudes = to_codes(blocks, is_value & _before_seams(self.seams, len(blocks)))
+            later_codes, later_magnitudes = to_codes(blocks[at], is_value[at] & _after_seams(self.seams))
             codes = codes.at[at].add(later_codes)
             magnitudes = jnp.concatenate([magnitudes, later_magnitudes])
         return signs.packed(codes.reshape(-1)[: x.size], magnitudes, bits)

@@ -21,6 +21,7 @@ from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.configs.keys import BY_TIME
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.sent_bytes import Traffic
+from crossover_jax.trainer.core.shared_weights import RefusalWatch, mend_shared_weights
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS, Row, rewrite, saying
 from crossover_jax.trainer.hooks import SAVE, Step
@@ -104,6 +105,9 @@ class Loop:
         self._save_timer = SaveTimer(60 * config.checkpoint.minutes)
         self._reports_checkpoints = processes.any_process(run.options.on_checkpoint is not None)
         self._traffic = traffic
+        self._refusals = RefusalWatch()
+        self._checked_step: int | None = None  # at which the shared weights were last compared
+        self._mended: TrainState | None = None  # of that step, if they differed
         self._sent = collections.Counter((start.window or {}).get("sent_bytes", {}))
         if traffic is not None and not self._sent:  # older checkpoints have no count
             self._sent.update(traffic.of_steps(0, start.step))
@@ -137,13 +141,18 @@ class Loop:
                 self._save(self._before, state)  # before the first row: metrics without a checkpoint match no config
                 self._checkpoints.wait()
         if self._is_evaluation_due:
-            self.after_step(self._before, state)
+            self.after_step(self._before, self.latest(state))
         elif self._checkpoints is not None and self._before.is_last and self._checkpoints.last != self._before.step:
             self._save(self._before, state)  # an island that has joined at the very end keeps what it was given
+
+    def latest(self, state: TrainState) -> TrainState:
+        """The state to go on with after `begin` or `after_step`: the one that they got, unless they mended it."""
+        return state if self._mended is None else self._mended
 
     def step(self, number: int, compute: Callable[..., tuple[TrainState, Metrics]], *args: Any) -> TrainState:
         """Dispatch `compute(*args)`, which ends with step `number`, and keep its metrics for the next row."""
         began = time.perf_counter()
+        self._mended = None
         with self._profile.named(number):
             state, metrics = compute(*args)
         self._profile.end(number, metrics)
@@ -163,8 +172,8 @@ class Loop:
         self._is_stopping = self._run.preemption.poll(state)
         scores = self._maybe_evaluate(position, state)
         self._count_bytes(position, has_evaluated=scores is not None)
-        self._maybe_log(position, state, scores)
-        self._maybe_save(position, state, scores)
+        self._maybe_log(position, self.latest(state), scores)
+        self._maybe_save(position, self.latest(state), scores)
         if position.is_last:
             self._show_progress(position)
         self._before = position
@@ -200,6 +209,7 @@ class Loop:
                 raise _Stopping
 
         self.window.read()  # an error of training names an earlier step than one of evaluation would
+        state = self._checked(position, state)
         try:
             with processes.busy_with("evaluating", is_routine=self._has_evaluated and not position.is_last):
                 scores = self._job.evaluator(position.step, state, stop_if_asked, position.is_last)
@@ -210,6 +220,15 @@ class Loop:
         self._is_evaluation_due = False
         self._has_evaluated = True
         return scores
+
+    def _checked(self, position: Position, state: TrainState) -> TrainState:
+        """The state, in which all workers have the same shared weights."""
+        if self._checked_step != position.step:
+            self._checked_step = position.step
+            if mended := mend_shared_weights(position.step, state):
+                self._mended, num_bytes = mended
+                self._sent.update(evaluation=num_bytes)
+        return self.latest(state)
 
     def _count_bytes(self, position: Position, *, has_evaluated: bool) -> None:
         if self._traffic is not None:
@@ -223,6 +242,7 @@ class Loop:
         if scores is not None or is_due(position.step, self._run.config.log_every, self._before.step):
             summary = self.window.close()
             row = self._job.row(position, summary) | self._utilization.row(summary.steps_per_second, state.params)
+            row |= self._refusals.row(position.step, state)
             if self._traffic is not None:
                 row |= self._traffic.row(self._sent)
             if scores is not None:
@@ -278,6 +298,7 @@ class Loop:
 
     def _save(self, position: Position, state: TrainState, score: float | None = None) -> None:
         assert self._checkpoints is not None
+        state = self._checked(position, state)
         self._save_timer.restart()
         log = self.window.state() | {"sent_bytes": dict(self._sent)}
         progress = {"log": log, "evaluation_due": self._is_evaluation_due, "history": self.history.as_json()}

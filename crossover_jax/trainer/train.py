@@ -182,6 +182,7 @@ def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list
         drawing_curves(run, loop.log.rows),
     ):
         loop.begin(state)
+        state = loop.latest(state)
         for step in range(start.step + period, job.num_steps + 1, period):
             if loop.stops_early:
                 processes.say(
@@ -192,6 +193,7 @@ def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list
             steps_before = job.program.place_step(step - period)
             state = loop.step(step, job.step, state, next(batches), steps_before, job.frozen)
             scores = loop.after_step(job.position(step), state)
+            state = loop.latest(state)
             if scores is not None:
                 rounding.look(state.params, scores["consensus_distance"])
         loop.log.end()

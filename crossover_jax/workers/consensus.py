@@ -43,11 +43,11 @@ def _first_that_differs(x: Any) -> Any:
 
 def _first_with_other_checksum(leaves: list[jax.Array]) -> jax.Array:
     """`_first_that_differs` by four bytes of each leaf. A comparison of the values would send them all."""
-    return jax.jit(jax.vmap(_first_that_differs))(stacked_results(_checksum, leaves))
+    return jax.jit(jax.vmap(_first_that_differs))(stacked_results(checksums, leaves))
 
 
 @jax.jit
-def _checksum(x: jax.Array) -> jax.Array:
+def checksums(x: jax.Array) -> jax.Array:
     """For each worker, the sum of its words, each mixed one to one with its position."""
     if jnp.iscomplexobj(x):
         x = jnp.stack([x.real, x.imag], axis=-1)

@@ -70,9 +70,9 @@ def from_zero(algorithm):
     return algorithm._replace(init=init)
 
 
-def diloco(optimizer, num_workers, params, **options):
+def diloco(optimizer, num_workers, params, every=2, **options):
     """Workers of the contract begin apart, but must share φ."""
-    algorithm = cj.diloco(optimizer, optax.sgd(1.0), every=2, **options)
+    algorithm = cj.diloco(optimizer, optax.sgd(1.0), every, **options)
     return algorithm._replace(init=lambda params: algorithm.init(optax.tree.zeros_like(params)))
 
 
@@ -139,6 +139,9 @@ ALGORITHMS = {
     "outer_average": Contract(lambda o, n, p: cj.outer(o, None, cj.average(), every=2), conditionals=1, all_reduces=1),
     "diloco": Contract(functools.partial(diloco, wire=None), conditionals=1, all_reduces=1),
     "diloco_int2": Contract(diloco, conditionals=1, all_gathers=1, all_to_alls=1, keeps_mean=False),
+    "diloco_stream": Contract(
+        functools.partial(diloco, every=3, stream=True), all_gathers=1, all_to_alls=1, keeps_mean=False
+    ),
     "elastic": Contract(lambda o, n, p: elastic(o, cj.crossover(n)), permutes=7),  # written as a user would
     "two_rounds": Contract(lambda o, n, p: cj.mix_after(o, cj.repeat(2, cj.crossover(n))), permutes=14),
     "multi_gossip": Contract(lambda o, n, p: cj.mix_after(o, cj.multi_gossip(n)), permutes=9),
@@ -281,7 +284,7 @@ def test_identical_workers_stay_identical_bit_for_bit(name):
     if name == "push_sum":  # x_i += u is not scaled by w_i: equal updates push unequal weights apart, as in the paper
         assert cj.consensus_distance(state.params) > 0
         return
-    if name == "diloco_int2":  # each worker keeps the error of another segment's mean
+    if name in ("diloco_int2", "diloco_stream"):  # each worker keeps the error of another segment's mean
         state = optax.tree.set(state, error=None)
     cj.check_copies(state)
 

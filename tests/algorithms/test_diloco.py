@@ -164,11 +164,12 @@ def test_few_bits_keep_zero_leaves_and_finite_values_and_are_not_for_gossip(wire
 @pytest.mark.parametrize("num_workers", [2, 32])
 def test_a_worker_sends_its_model_twice_at_most_and_only_in_an_outer_step(wire, bits, num_workers):
     algorithm, x = cj.diloco(optax.sgd(RATE), wire=wire), jnp.zeros(2**15)
+    norms = (num_workers - 1) * (8 if wire is None else 2)  # an all-reduce of all, or its own behind each message
     sent = [
         wire_bytes(lambda x, t=t: algorithm.update(x, algorithm.init(x), x, t), x, num_workers=num_workers)
         for t in (18, 19)
     ]
-    assert sent == [0, 2 * (num_workers - 1) / num_workers * x.size * bits / 8]
+    assert sent == [0, 2 * (num_workers - 1) / num_workers * x.size * bits / 8 + norms]
 
 
 def test_sharded_workers_agree_and_their_errors_are_sharded_and_hold_all_that_was_not_sent():
@@ -204,8 +205,8 @@ def test_a_period_has_no_conditional_and_is_its_single_steps():
 
 
 @pytest.mark.parametrize("wire", [None, "int2"])
-def test_a_worker_that_is_not_finite_counts_as_unchanged_and_takes_the_others_step(wire):
-    algorithm = cj.diloco(optax.sgd(RATE), every=EVERY, wire=wire)
+def test_without_norms_a_worker_that_is_not_finite_counts_as_unchanged_and_takes_the_others_step(wire):
+    algorithm = cj.diloco(optax.sgd(RATE), every=EVERY, wire=wire, refuse_outliers=False)
     step, target = cj.per_worker(step_of(algorithm), 4, ["t"], donate=False), targets(4)
     target[2] = 0
     params, state = step(first_state(algorithm, 4), as_tree(target), 0)

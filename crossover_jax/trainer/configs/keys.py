@@ -57,6 +57,7 @@ HUB_MODEL = Reader("a model of the Hub", "has_hub_model")
 HUB_DATA = Reader("a data set of the Hub", "dataset.data_dir", lambda path: str(path).startswith("hf://"))
 ADAPTER = Reader("a run whose --model is an adapter", "has_adapter")
 DIFFERENCES = Reader("full fine-tuning that sends weight deltas", "has_pretrained_reference")
+STREAMED = Reader("a run with --config.diloco.stream=True", "diloco.stream")
 GOSSIP = Reader("a run with --config.outer.mix=crossover", "outer.mix", lambda mix: mix == "crossover")
 DELTAS = Reader("a run of `train`, or an island with `config.crossover.wire`,", "can_send_differences")
 BATCH_NORM = Reader("a model with BatchNorm", "model.options.norm", lambda norm: norm == "batch")
@@ -433,11 +434,27 @@ ALGORITHMS = [
     *_algorithm(
         "diloco",
         _exchange("every", 20, "inner steps, after which an outer step is taken on their mean change", COUNT),
+        _exchange(
+            "stream",
+            False,
+            "one segment takes its outer step in each step; a new run takes True, except between CPU hosts, with "
+            "`isotropic`, and if `every` is below four times `delay`",
+            is_open=True,
+        ),
+        Key("delay", 2, "steps after which a streamed outer step arrives", NOT_NEGATIVE, read_by=(STREAMED,)),
         Key("learning_rate", 1.0, "of the outer step", FACTOR),
         Key("momentum", 0.5, "of the outer step, in Nesterov's form", FRACTION),
         Key("isotropic", False, "first give each matrix of the mean change equal singular values (IsoLoCo), for AdamW"),
         Key("wire", "int2", "the encoding of messages; float32: exact", one_of(*FEEDBACK_WIRES)),
         Key("error_decay", 0.9, "the share of the quantization error that is sent later; 0: none", FRACTION),
+        Key("keep_zeros", False, "send zeros exactly; a new run takes True", is_open=True, for_new_runs=True),
+        Key(
+            "refuse_outliers",
+            False,
+            "leave out changes whose norm is far above the others'; a new run takes True",
+            is_open=True,
+            for_new_runs=True,
+        ),
     ),
     *_algorithm(
         "noloco",

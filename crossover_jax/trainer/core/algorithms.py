@@ -281,6 +281,18 @@ def _diloco(
 ) -> cj.Algorithm:
     del num_workers, params
     outer_optimizer = optax.sgd(learning_rate, momentum=momentum or None, nesterov=True)
+    if keys["stream"] and keys["delay"] >= keys["every"]:
+        raise ValueError(
+            f"`config.diloco.delay` must be below `config.diloco.every` = {keys['every']}, got {keys['delay']}: lower "
+            "it, or pass --config.diloco.stream=False."
+        )
+    if keys["stream"] and isotropic:
+        raise ValueError(
+            "`config.diloco.stream` must be False beside `config.diloco.isotropic`, got True: a segment has only a "
+            "part of each matrix."
+        )
+    if keys["refuse_outliers"]:
+        outer_optimizer = optax.chain(outer_optimizer, cj.count_refusals())
     if isotropic:
         all_matrices = partial(muon.hidden_matrices, include="*")
         outer_optimizer = optax.chain(cj.equalize_singular_values(all_matrices), outer_optimizer)
@@ -366,8 +378,9 @@ ALGORITHMS: dict[str, AlgorithmDefinition] = {
     "diloco": AlgorithmDefinition(
         _diloco,
         acts_alone=True,
-        cycle=lambda keys: (keys["every"], keys["every"]),
-        agrees_every=lambda keys: keys["every"],
+        cycle=_outer_cycle,
+        agrees_every=lambda keys: None if keys["stream"] else keys["every"],
+        streams=lambda keys: keys["stream"],
     ),
     "noloco": AlgorithmDefinition(_noloco, acts_alone=True, cycle=lambda keys: (keys["every"], keys["every"])),
     "des_loc": AlgorithmDefinition(

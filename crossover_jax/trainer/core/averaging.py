@@ -11,8 +11,9 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax._base.leafwise import stacked_results
-from crossover_jax._base.leaves import flatten, travels
+from crossover_jax._base.leaves import flatten, is_none, travels
 from crossover_jax.algorithms.algorithm import RelativeState
+from crossover_jax.algorithms.diloco import is_diloco_state
 from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.algorithms.outer_steps import RelativeOuterState
 from crossover_jax.trainer.core.step import TrainState
@@ -26,7 +27,14 @@ WIRE = "int8"
 
 
 class Agreement(NamedTuple):
-    """In place of a reference: all workers have the same parameters, so only the model state needs a mean."""
+    """In place of a reference: weights that all workers share stand for their mean, so only the model state travels."""
+
+    weights: PyTree = None  # None for leaves that are the parameters
+
+
+def agreement_of(state: TrainState) -> Agreement:
+    """φ of `diloco`. Any other algorithm that agrees does so in its parameters."""
+    return Agreement(state.algorithm.slow if is_diloco_state(state.algorithm) else None)
 
 
 def shared_reference(state: TrainState) -> PyTree | None:
@@ -46,7 +54,8 @@ def mean_on_worker(model: Model, reference: PyTree | None, specs: PyTree = None)
     params, model_state = model
     model_state = cj.average(specs=P())(model_state, 0)
     if isinstance(reference, Agreement):
-        return params, model_state
+        shared = jax.tree.map(lambda x, own: own if x is None else x, reference.weights, params, is_leaf=is_none)
+        return shared, model_state
     if reference is None:
         return cj.average(specs=specs)(params, 0), model_state
     with_mean = cj.average(specs=specs, wire=WIRE).with_mean

@@ -29,6 +29,7 @@ class AlgorithmDefinition:
         None: only the traced program tells.
       agrees_every: for these keys, the steps after which all workers have the same parameters again, bit for bit.
         Evaluations wait for those steps, and then send no parameters. None: every evaluation takes a mean.
+      streams: whether, with these keys, workers never agree but share φ, which all evaluations but the last take.
     """
 
     build: Callable[..., cj.Algorithm]
@@ -38,6 +39,7 @@ class AlgorithmDefinition:
     sends_momentum: Callable[[Keys], bool] = lambda keys: False
     cycle: Callable[[Keys], tuple[int, int]] | None = lambda keys: (1, 1)
     agrees_every: Callable[[Keys], int | None] = lambda keys: None
+    streams: Callable[[Keys], bool] = lambda keys: False
 
     def __call__(self, *args: Any, **keys: Any) -> cj.Algorithm:
         return self.build(*args, **keys)

@@ -21,7 +21,7 @@ from crossover_jax import Algorithm, per_worker
 from crossover_jax.algorithms.algorithm import params_as_they_are
 from crossover_jax.trainer import data, processes, tasks, user_code
 from crossover_jax.trainer.core.algorithms import algorithm_definition, narrow_wire, own_keys
-from crossover_jax.trainer.core.averaging import Agreement, Model, by_segment, mean_and_distances, shared_reference
+from crossover_jax.trainer.core.averaging import Model, agreement_of, by_segment, mean_and_distances, shared_reference
 from crossover_jax.trainer.core.step import Diverged, TrainState, platform_of, require_finite
 from crossover_jax.trainer.core.totals import Totals, added, reduced, totals
 from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE, Sample, estimated_totals, sample_for_workers
@@ -66,7 +66,7 @@ class Stages(NamedTuple):
     rounded_average: Any  # the same of (models, reference), in a run that sends differences on a narrow wire
     of_mean: Any  # (averaged model, frozen, (examples, mask)) -> totals, with a leading axis
     of_workers: Any  # the same for the workers' models, if they are evaluated; on a mesh the same program
-    agreed_average: Any = None  # `average` of (models, Agreement()), for the steps at which all workers agree
+    agreed_average: Any = None  # `average` of (models, agreement_of(state)), where shared weights stand for the mean
 
 
 class _WeightlessSample(Exception):
@@ -78,7 +78,7 @@ class Evaluator:
 
     Workers split each batch of `batch_size`, and the last one is padded. With `is_whole`, each call of the loss gets a
     batch of that size, or the shorter last one, in any layout. After every `agrees_every` steps, all workers have the
-    same parameters.
+    same parameters. If outer steps stream, they never do, and only `exact` evaluations take their mean instead of φ.
     """
 
     def __init__(
@@ -115,7 +115,8 @@ class Evaluator:
         from rounded differences, for a quarter of the bytes, and the workers' own metrics are estimated from `sample`.
         """
         stages = self.stages._replace(rounded_average=None) if exact else self.stages
-        if self.agrees_every is None or step % self.agrees_every:
+        needs_mean = exact if self.agrees_every is None else step % self.agrees_every
+        if needs_mean:
             stages = stages._replace(agreed_average=None)
         evaluate = partial(evaluate_state, stages, step, state, frozen=self.frozen, scores=self.scores)
         if not exact and self.sample is not None:
@@ -153,7 +154,7 @@ class Evaluator:
         models = (state.params, state.model_state) if to_models is None else to_models.out_info
         average = compiled(jitted.average, models, None)
         rounded_average = compiled(jitted.rounded_average, models, shared_reference(state))
-        agreed_average = compiled(jitted.agreed_average, models, Agreement())
+        agreed_average = compiled(jitted.agreed_average, models, agreement_of(state))
         mean = models if average is None else average.out_info[0]
         of_mean = of_workers = compiled(jitted.of_mean, mean, self.frozen, batch)
         if jitted.of_workers is not jitted.of_mean:
@@ -244,9 +245,11 @@ def make_evaluator(
     is_narrow = narrow_wire(config) is not None or user_code.is_user_code(config.algorithm)
     if is_narrow and stages.average is not None and shared_reference(program.shapes) is not None:
         stages = stages._replace(rounded_average=stages.average)
-    agrees_every = algorithm_definition(config).agrees_every(own_keys(config))
+    definition = algorithm_definition(config)
+    agrees_every = definition.agrees_every(own_keys(config))
     if agrees_every is not None:
         agrees_every = math.lcm(agrees_every, config.period)  # the loop sees no step inside a period
+    if agrees_every is not None or definition.streams(own_keys(config)):
         stages = stages._replace(agreed_average=stages.average)
     is_whole = bool(task.couples_examples)
     multiple = 1 if is_whole else _num_parts(workers)  # workers that share a device need not divide the config's size
@@ -387,7 +390,7 @@ def evaluate_state(
     squares = np.zeros(len(jax.tree.leaves(models[0])))
     if stages.average is not None:
         if stages.agreed_average is not None:
-            mean, distances = stages.agreed_average(models, Agreement())
+            mean, distances = stages.agreed_average(models, agreement_of(state))
         elif stages.rounded_average is None:
             mean, distances = stages.average(models, None)
         else:

@@ -26,9 +26,10 @@ class RoundingWatch:
 
     def __init__(self, config: ml_collections.ConfigDict, task: Task):
         has_reference = sends_differences(config, task) or own_keys(config).get("renew_every")
-        agrees = algorithm_definition(config).agrees_every(own_keys(config))  # on any wire
+        definition, keys = algorithm_definition(config), own_keys(config)
+        agrees = definition.agrees_every(keys) or definition.streams(keys)  # on any wire
         self._wire = None if has_reference or agrees else narrow_wire(config)
-        sends_momentum = algorithm_definition(config).sends_momentum(own_keys(config))
+        sends_momentum = definition.sends_momentum(keys)
         can_send_differences = config.algorithm in WITH_DIFFERENCES and not sends_momentum
         self._remedy = (
             "--config.differences=True or more bits per value" if can_send_differences else "more bits per value"

@@ -76,9 +76,10 @@ def traffic_of(config: ml_collections.ConfigDict, program: Program, evaluator: E
     exact = rounded = wire_bytes(mean_on_worker, model, None, num_workers=num_workers)
     if evaluator.stages.rounded_average is not None:
         rounded = wire_bytes(mean_on_worker, model, shared_reference(state), num_workers=num_workers)
-    if evaluator.agrees_every is not None:
+    if evaluator.stages.agreed_average is not None:
         rounded = wire_bytes(mean_on_worker, model, Agreement(), num_workers=num_workers)
-        exact = exact if num_steps % evaluator.agrees_every else rounded
+    if evaluator.agrees_every is not None and num_steps % evaluator.agrees_every == 0:
+        exact = rounded
     num_params = sum(leaf.size for leaf in jax.tree.leaves(state.params))
     probe = probe_bytes(num_params) if config.link == "auto" else 0
     return Traffic(

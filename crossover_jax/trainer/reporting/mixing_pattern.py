@@ -39,7 +39,7 @@ def exchanges(config: ml_collections.ConfigDict, count: int) -> list[Exchange]:
     config = config.copy_and_resolve_references()
     config.differences = None  # they change only the rounding, and need workers that begin equal
     if config.algorithm == "diloco":  # the mean itself, without rounding or a longer outer step
-        config.diloco.update(wire="float32", learning_rate=1.0, momentum=0.0, isotropic=False)
+        config.diloco.update(wire="float32", learning_rate=1.0, momentum=0.0, isotropic=False, delay=0)
     algorithm = make_algorithm(config, optax.adam(0.0), one)  # with all momenta that may travel
 
     def exchange(params: PyTree, step: jax.Array) -> PyTree:

@@ -181,6 +181,11 @@ def _partial_effects(config: ConfigDict, params: PyTree, num_steps: int | None) 
     every = algorithm_definition(config).agrees_every(own_keys(config))
     if every and num_steps and num_steps % every and config.num_workers > 1:
         yield f"note: {num_steps} steps are no multiple of {every}, so the run ends with one mean in float32"
+    if algorithm_definition(config).streams(own_keys(config)) and config.num_workers > 1:
+        yield (
+            "note: outer steps stream, so evaluations take the weights that all workers share, for no bytes; the last "
+            "takes the workers' mean, in float32"
+        )
 
 
 def _advice(config: ConfigDict) -> Iterator[str]:

@@ -21,6 +21,7 @@ from crossover_jax.trainer.core.optimizers import optimizer_definition
 from crossover_jax.trainer.core.program import first_state, program_of, steps_of, train_batches
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
 from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step, take_values_for_muon
+from crossover_jax.trainer.settings.resolve import take_new_defaults
 from crossover_jax.trainer.settings.stored import Recorded, has_same_link
 from crossover_jax.trainer.task import Task
 from crossover_jax.workers.mesh import Workers
@@ -234,5 +235,6 @@ def _with_keys(config: ml_collections.ConfigDict, keys: Mapping[str, Any]) -> ml
     config = config.copy_and_resolve_references()
     for key, value in keys.items():
         choose(config, key, value)
+    take_new_defaults(config)
     drop_unread(config)
     return config

@@ -27,6 +27,7 @@ from crossover_jax.trainer.settings.optimizer import choose_optimizer, share_hyp
 from crossover_jax.trainer.settings.pretrained import protect_pretrained_layers
 from crossover_jax.trainer.settings.revisions import pin_revisions
 from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded, has_same_causes, is_repeated, keep_recorded
+from crossover_jax.trainer.settings.streaming import choose_streaming
 
 
 def resolve(
@@ -51,6 +52,7 @@ def resolve(
     pin_revisions(config)
     _pin_date(config)
     _save_by_time(config)
+    choose_streaming(config)
     protect_pretrained_layers(config)
     # Sizes and optimizer depend on each other: several workers take an optimizer whose state is larger.
     choose_optimizer(config, 1, recorded)
@@ -75,7 +77,7 @@ def apply_plain_rules(config: ConfigDict, recorded: Recorded = NEW_RUN) -> None:
     for key, value in flat_settings(config).items():
         require_json(key, value)
     keep_recorded(config, recorded)
-    _take_new_defaults(config)
+    take_new_defaults(config)
     _keep_pins_of_repeated_run(config)
     _let_epochs_decide(config, recorded)
     _leave_other_dataset(config)
@@ -159,7 +161,8 @@ def _save_by_time(config: ConfigDict) -> None:
         choose(config, "checkpoint.every", BY_TIME)
 
 
-def _take_new_defaults(config: ConfigDict) -> None:
+def take_new_defaults(config: ConfigDict) -> None:
+    """Give open keys their values for new runs, if the run reads them."""
     values = flat_settings(config)
     for name, key in KEYS.items():
         if key.for_new_runs is not ABSENT and is_open(config, name) and not key.unmet_readers(values):

@@ -1,0 +1,125 @@
+"""The outer optimizer of `diloco`: which ones it refuses, and how one applies a mean to φ, or to a segment of it."""
+
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jaxtyping import Array
+
+from crossover_jax._base.leaves import PyTree, is_key, travels
+from crossover_jax._jaxpr.reading import Equation, bodies, equations
+from crossover_jax.algorithms.optimizers import apply_if_finite, is_like, is_tracker
+from crossover_jax.exchange.segments import Segments
+
+PROBE_SIZE = 101  # of the leaves on which an optimizer is traced, by which its equations on them are known
+# These keep the shape of an array, but a result depends on other elements.
+COUPLING = ("sort", "rev", "cumsum", "cumprod", "cummax", "cummin", "cumlogsumexp", "gather", "dot_general", "fft")
+
+
+class RefusalsState(NamedTuple):
+    """The state of `count_refusals`."""
+
+    total_refused: jax.Array  # shape=(), dtype=int32
+
+
+def is_refusals(node: Any) -> bool:
+    return isinstance(node, RefusalsState)
+
+
+def count_refusals() -> optax.GradientTransformation:
+    """Chain this into the outer optimizer of `diloco` to count the changes that it has left out of its means.
+
+    `total_refused` counts those of all workers, and is the same on each. If outer steps stream, a worker sends one
+    change per step. Updates pass through unchanged.
+
+    >>> outer_optimizer = optax.chain(optax.sgd(1.0, momentum=0.5, nesterov=True), count_refusals())
+    >>> optax.tree.get(outer_optimizer.init(jnp.zeros(3)), "total_refused").item()
+    0
+    """
+
+    def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, PyTree]:
+        del params
+        return updates, state
+
+    return optax.GradientTransformation(lambda params: RefusalsState(jnp.zeros((), jnp.int32)), update)
+
+
+def with_refusals(state: PyTree, num_refused: Array) -> PyTree:
+    """The outer optimizer's state, in which `count_refusals` has counted these."""
+
+    def counted(node: Any) -> Any:
+        return RefusalsState(node.total_refused + num_refused) if is_refusals(node) else node
+
+    return jax.tree.map(counted, state, is_leaf=is_refusals)
+
+
+def apply_mean(
+    optimizer: optax.GradientTransformation, mean: PyTree, slow: PyTree, state: PyTree
+) -> tuple[PyTree, PyTree]:
+    """φ + u(mean) and the optimizer's next state, unless that step is not finite. The trees may be one segment."""
+    updates, new = optimizer.update(jax.tree.map(lambda x, like: x.astype(like.dtype), mean, slow), state, slow)
+    return apply_if_finite(slow, updates, new, state)
+
+
+def apply_mean_to_segment(
+    optimizer: optax.GradientTransformation,
+    mean: PyTree,
+    slow: PyTree,
+    state: PyTree,
+    segments: Segments,
+    number: Array,
+) -> tuple[PyTree, PyTree, PyTree]:
+    """`apply_mean` to a segment of the whole φ and state: that segment of the new φ, all of it, and the new state.
+
+    Counters advance after the last segment, so each segment's step sees the number of its own earlier steps.
+    """
+    has_shapes = is_like(slow)
+
+    def is_momentum(node: PyTree) -> bool:
+        return has_shapes(node) and all(map(travels, jax.tree.leaves(node))) and not is_tracker(node)
+
+    def is_whole(node: PyTree) -> bool:
+        return is_tracker(node) or is_momentum(node)
+
+    def read(node: PyTree) -> PyTree:
+        return segments.read(node, number) if is_momentum(node) else node
+
+    def write(old: PyTree, new: PyTree) -> PyTree:
+        if is_momentum(old):
+            return segments.write(old, number, new)
+        is_taken = number >= 0 if is_tracker(old) else number == segments.num_segments - 1
+        return jax.tree.map(lambda x, y: jnp.where(is_taken, y, x), old, new)
+
+    stepped, new = apply_mean(optimizer, mean, segments.read(slow, number), jax.tree.map(read, state, is_leaf=is_whole))
+    return stepped, segments.write(slow, number, stepped), jax.tree.map(write, state, new, is_leaf=is_whole)
+
+
+def check_deterministic(state: PyTree) -> None:
+    """Raise `ValueError` for a state with random keys: each worker has its own, and so would get its own φ."""
+    if any(map(is_key, jax.tree.leaves(state))):
+        raise ValueError(
+            "`outer_optimizer` must take the same step on all workers, but this one draws random numbers, on each "
+            "worker its own: add the noise in the inner optimizer."
+        )
+
+
+def check_elementwise(optimizer: optax.GradientTransformation, slow: PyTree) -> None:
+    """Raise `ValueError` if the update of one value depends on others, which may be in another segment."""
+    probe = jax.tree.map(lambda x: jax.ShapeDtypeStruct((PROBE_SIZE,) * min(x.ndim, 1) + x.shape[1:], x.dtype), slow)
+    program = jax.make_jaxpr(optimizer.update)(probe, jax.eval_shape(optimizer.init, probe), probe)
+    for equation in filter(_couples_values, equations(program.jaxpr)):
+        raise ValueError(
+            f"`outer_optimizer` must be elementwise with `stream=True`, as `optax.sgd` and `optax.adam` are, but this "
+            f"one has a {equation.primitive.name} over a leaf, of which it would see only a segment: pass "
+            "`stream=False`."
+        )
+
+
+def _couples_values(equation: Equation) -> bool:
+    # Checks for NaN reduce flags. They may as well look at a segment.
+    operands = [var.aval for var in equation.invars if travels(var.aval) and var.aval.shape[:1] == (PROBE_SIZE,)]
+    if not operands or bodies(equation):
+        return False
+    keeps_shape = all(var.aval.shape == operand.shape for var in equation.outvars for operand in operands)
+    return not keeps_shape or equation.primitive.name in COUPLING

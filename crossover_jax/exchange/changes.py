@@ -1,0 +1,177 @@
+"""The mean of the workers' changes, as pure functions of messages. Collectives or sockets may carry these.
+
+Each of n owners has one row of the values. A worker encodes its change, and sends row j to owner j. The owner averages
+what it gets, and sends that mean to all.
+
+>>> changes = [[jnp.array([1.0, -1.0, 2.0, 2.0])], [jnp.array([3.0, -3.0, 4.0, 4.0])]]  # two workers with one leaf
+>>> codec = Codec(changes[0], num_owners=2, wire=Wire("int2"))
+>>> sent = jnp.stack([encode_change(codec, codec.to_rows(change))[0] for change in changes])
+>>> means = [encode_mean(codec, average_changes(codec, sent[:, j], j)[0], j)[0] for j in range(2)]
+>>> codec.to_leaves(decode_mean(codec, jnp.stack(means)))[0].tolist()
+[2.0, -2.0, 3.0, 3.0]
+"""
+
+import itertools
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jaxtyping import Array, Bool, Float, UInt8
+
+from crossover_jax.backends.cpu_forms import add_rows, concatenate, split
+from crossover_jax.exchange.means import BUCKET_BYTES, buckets
+from crossover_jax.exchange.wire import Seams, Wire, seams_of
+
+Rows = list[Array]  # `[rows, length]` for each bucket of leaves; the last axis alone for one row
+NORM_BYTES = 2  # a bfloat16, behind each message of a change
+LEAST_RATIO = 16  # of a refused norm to the median
+HARMLESS_SHARE = 0.01  # of the norm of φ; no smaller change is refused
+
+
+class _Bucket(NamedTuple):
+    leaves: list[int]
+    row: jax.ShapeDtypeStruct
+    seams: Seams | None  # of each row
+
+
+class Codec:
+    """Lays leaves out as one row for each owner, and turns a row of all leaves into a single message.
+
+    Args:
+      leaves: arrays or their shapes, in float32 or wider.
+      num_owners: the number of rows.
+      wire: the encoding. Leaves that it does not narrow are sent as they are.
+    """
+
+    def __init__(self, leaves: Sequence[Any], num_owners: int, wire: Wire):
+        self.num_owners = num_owners
+        self._wire = wire
+        self._shapes = [leaf.shape for leaf in leaves]
+        self._buckets = []
+        for members in buckets(leaves, BUCKET_BYTES):
+            *starts, size = itertools.accumulate(leaves[i].size for i in members)
+            length = max(1, -(-size // num_owners))
+            seams = seams_of([[at % length for at in starts if at // length == j] for j in range(num_owners)])
+            self._buckets.append(_Bucket(members, jax.ShapeDtypeStruct((length,), leaves[members[0]].dtype), seams))
+
+    def to_rows(self, leaves: Sequence[Array]) -> Rows:
+        rows = []
+        for bucket in self._buckets:
+            values = concatenate([leaves[i].reshape(-1) for i in bucket.leaves])
+            # Padding with zeros would cost its block a magnitude.
+            padding = jnp.finfo(values.dtype).tiny if self._wire.keeps_zeros else 0
+            missing = self.num_owners * bucket.row.size - values.size
+            rows.append(jnp.pad(values, (0, missing), constant_values=padding).reshape(self.num_owners, -1))
+        return rows
+
+    def to_leaves(self, rows: Rows) -> list[Array]:
+        leaves = {}
+        for bucket, values in zip(self._buckets, rows, strict=True):
+            sizes = [math.prod(self._shapes[i]) for i in bucket.leaves]
+            leaves.update(zip(bucket.leaves, split(values.reshape(-1)[: sum(sizes)], sizes), strict=True))
+        return [leaves[i].reshape(shape) for i, shape in enumerate(self._shapes)]
+
+    def encode(self, row: Rows, owner: Any) -> UInt8[Array, " bytes"]:
+        encoded = [self._wire_of(bucket, owner).encode(x) for bucket, x in zip(self._buckets, row, strict=True)]
+        return jnp.concatenate([values.view(jnp.uint8) for values in encoded])
+
+    def decode(self, message: UInt8[Array, " bytes"], owner: Any) -> Rows:
+        row, start = [], 0
+        for bucket in self._buckets:
+            wire = self._wire_of(bucket, owner)
+            encoded = jax.eval_shape(self._wire_of(bucket, 0).encode, bucket.row)
+            end = start + encoded.size * encoded.dtype.itemsize
+            row.append(wire.decode(message[start:end].view(encoded.dtype), bucket.row).astype(bucket.row.dtype))
+            start = end
+        return row
+
+    def _wire_of(self, bucket: _Bucket, owner: Any) -> Wire:
+        return self._wire._replace(seams=bucket.seams and bucket.seams.of(owner))
+
+
+class Norms(NamedTuple):
+    """Of all of a worker's leaves. Those of a part would not do: only one worker may have changed its rare rows."""
+
+    change: Float[Array, ""]  # not finite if any value is not
+    weights: Float[Array, ""]  # of φ
+
+
+def encode_change(codec: Codec, change: Rows, norms: Norms | None = None) -> tuple[UInt8[Array, "owners bytes"], Rows]:
+    """A message for each owner, and the values that these stand for. With `norms`, each ends with the change's."""
+    owners = jnp.arange(codec.num_owners)
+    messages = lax.optimization_barrier(jax.vmap(codec.encode)(change, owners))  # or XLA:CPU encodes again to decode
+    quantized = jax.vmap(codec.decode)(messages, owners)
+    if norms is not None:
+        norm = lax.bitcast_convert_type(norms.change.astype(jnp.bfloat16), jnp.uint8)
+        messages = jnp.concatenate([messages, jnp.broadcast_to(norm, (codec.num_owners, NORM_BYTES))], axis=1)
+    return messages, quantized
+
+
+def average_changes(
+    codec: Codec,
+    messages: UInt8[Array, "senders bytes"],
+    owner: Any,
+    norms: Norms | None = None,
+    own: tuple[Any, Rows] | None = None,
+) -> tuple[Rows, Bool[Array, " senders"]]:
+    """An owner's mean of the messages that it accepts, and which these are. There may be any number of senders.
+
+    Args:
+      codec: that of the senders.
+      messages: for this owner, from `encode_change`.
+      owner: its row.
+      norms: its own, if the senders gave theirs. None: all are accepted.
+      own: its place among the senders and its own row, which does not travel and so need not be quantized.
+    """
+    num_senders = len(messages)
+    changes = jax.vmap(codec.decode, in_axes=(0, None))(messages, owner)
+    if own is not None:
+        changes = with_row(changes, *own)
+    is_accepted = jnp.ones(num_senders, bool)
+    if norms is not None:
+        is_accepted = accepted(lax.bitcast_convert_type(messages[:, -NORM_BYTES:], jnp.bfloat16), norms.weights)
+    means = [add_rows(jnp.where(is_accepted[:, None], x, 0) / num_senders) for x in changes]
+    return [over_accepted(mean, is_accepted) for mean in means], is_accepted
+
+
+def encode_mean(codec: Codec, mean: Rows, owner: Any) -> tuple[UInt8[Array, " bytes"], Rows]:
+    """An owner's message to all, and the values that it stands for."""
+    message = lax.optimization_barrier(codec.encode(mean, owner))
+    return message, codec.decode(message, owner)
+
+
+def decode_mean(codec: Codec, messages: UInt8[Array, "owners bytes"]) -> Rows:
+    """The mean that all owners' messages stand for."""
+    return jax.vmap(codec.decode)(messages, jnp.arange(codec.num_owners))
+
+
+def accepted(norms: Float[Array, " senders"], weights_norm: Float[Array, ""]) -> Bool[Array, " senders"]:
+    """Which changes count: finite ones up to 16 times the median norm, or up to 1 % of the weights' norm.
+
+    With n > 16 workers the factor is n, because a healthy worker that balances all others has n − 1 times their norm.
+    Workers without any change do not lower the median.
+
+    >>> accepted(jnp.array([1.0, 0.0, 0.0, 9.0, 1000.0, jnp.nan, 2.0]), jnp.ones(())).tolist()
+    [True, True, True, True, False, False, True]
+    """
+    norms = norms.astype(jnp.float32)
+    is_finite = jnp.isfinite(norms)
+    has_changed = is_finite & (norms > 0)
+    median = jnp.sort(jnp.where(has_changed, norms, jnp.inf))[jnp.maximum(has_changed.sum() - 1, 0) // 2]
+    bound = jnp.maximum(max(LEAST_RATIO, len(norms)) * median, HARMLESS_SHARE * weights_norm.astype(jnp.float32))
+    return is_finite & (norms <= bound)
+
+
+def over_accepted(mean: Array, is_accepted: Bool[Array, " senders"]) -> Array:
+    """The mean of the accepted changes, from that in which the others count as zero. If all are, no bit changes."""
+    count = jnp.maximum(is_accepted.sum(), 1).astype(jnp.float32)
+    return jnp.where(is_accepted.all(), mean, mean * (len(is_accepted) / count).astype(mean.dtype))
+
+
+def with_row(rows: Rows, index: Any, row: Rows) -> Rows:
+    """The rows, of which one is replaced."""
+    is_replaced = jnp.arange(len(rows[0]), dtype=jnp.int32)[:, None] == index
+    return [jnp.where(is_replaced, new[None], old) for old, new in zip(rows, row, strict=True)]

@@ -1,0 +1,161 @@
+"""Carries the messages of `changes.py` by collectives: an all-to-all to the owners, and an all-gather of their means.
+
+A worker's own row does not travel and has no error. So that row of its error buffer holds n times what it has yet to
+send of the mean, and the workers' buffers always average to all that φ still lacks. They have the shapes of the
+parameters, whatever the number of workers.
+"""
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.sharding import PartitionSpec as P
+from jaxtyping import Array
+
+from crossover_jax._base.axes import vary
+from crossover_jax._base.leaves import PyTree
+from crossover_jax.backends.gpus import gradient_token, send_early
+from crossover_jax.exchange import changes
+from crossover_jax.exchange.changes import Codec, Norms, Rows
+from crossover_jax.exchange.means import means
+from crossover_jax.exchange.packing import map_parts
+from crossover_jax.exchange.shards import inner_axes
+from crossover_jax.exchange.wire import Wire
+
+
+class Owners(NamedTuple):
+    """All workers along `axes`, each of which owns a row. Methods take one worker's tree, in float32 or wider."""
+
+    axes: tuple[str, ...]
+    wire: Wire
+    specs: PyTree = None
+
+    @property
+    def num_workers(self) -> int:
+        return math.prod(map(lax.axis_size, self.axes))
+
+    def mean(self, change: PyTree, norms: Norms | None) -> tuple[PyTree, PyTree, Array]:
+        """Both hops at once: the mean, this worker's error, and the number of refused changes."""
+        if self.num_workers == 1:  # nothing is sent
+            return change, jax.tree.map(jnp.zeros_like, change), jnp.int32(0)
+        return self._on_devices(self._mean, change, norms, results=2)
+
+    def scatter(self, change: PyTree, norms: Norms | None) -> tuple[PyTree, Array]:
+        """The first hop: this worker's error, with the mean of its row, and the number of refused changes."""
+        if self.num_workers == 1:
+            return change, jnp.int32(0)
+        return self._on_devices(self._scatter, change, norms, gradient_token(), results=1)
+
+    def gather(self, error: PyTree) -> tuple[PyTree, PyTree]:
+        """The second hop: the mean that `scatter` has left in the workers' errors, and what remains of this one's."""
+        if self.num_workers == 1:
+            return error, jax.tree.map(jnp.zeros_like, error)
+        return map_parts(self._gather, error, self.axes[0], None, self.specs, gradient_token(), results=2)
+
+    def _on_devices(self, function: Callable, tree: PyTree, *replicated: Any, results: int) -> tuple:
+        """The trees of `function(parts, *replicated) -> (parts, is_accepted)`, and the number of refused changes."""
+        # Only leaves come back from the devices of a worker, so one more has a place for each device's count.
+        counts = jnp.zeros(math.prod(inner_axes(self.axes[0]).values()), jnp.float32)
+
+        def on_device(_: list[str], parts: list[Array], *replicated: Any) -> list[Array]:
+            lists, is_accepted = function(parts[:-1], *replicated)
+            count = jnp.full_like(parts[-1], jnp.sum(~is_accepted))
+            return [part for parts in lists for part in (*parts, count)]
+
+        specs = None if self.specs is None else (self.specs, P())
+        pairs = map_parts(on_device, (tree, counts), self.axes[0], None, specs, *replicated, results=results)
+        return *(tree for tree, _ in pairs), pairs[0][1].max().astype(jnp.int32)
+
+    def _mean(self, parts: list[Array], norms: Norms | None) -> tuple[list[list[Array]], Array]:
+        is_quantized = [self.wire.is_narrower(jax.ShapeDtypeStruct((1,), part.dtype)) for part in parts]
+        quantized = [part for part, flag in zip(parts, is_quantized, strict=True) if flag]
+        exact = [part for part, flag in zip(parts, is_quantized, strict=True) if not flag]
+        if quantized:
+            mean, error, is_accepted = self._quantized_mean(quantized, norms)
+        else:
+            mean, error, is_accepted = [], [], self._accepted_by_all_reduce(norms)
+        exact = [jnp.where(is_accepted[self._index()], part, 0) for part in exact]
+        for axis in self.axes:
+            exact = means(exact, axis)
+        of_quantized = zip(mean, error, strict=True)
+        of_exact = ((changes.over_accepted(part, is_accepted), jnp.zeros_like(part)) for part in exact)
+        pairs = [next(of_quantized if flag else of_exact) for flag in is_quantized]
+        return [[mean for mean, _ in pairs], [error for _, error in pairs]], is_accepted
+
+    def _quantized_mean(self, parts: list[Array], norms: Norms | None) -> tuple[list[Array], list[Array], Array]:
+        codec, me = Codec(parts, self.num_workers, self.wire), self._index()
+        change, sent, own_mean, is_accepted = self._to_owners(codec, parts, norms, None)
+        message, _ = changes.encode_mean(codec, own_mean, me)
+        mean = changes.decode_mean(codec, self._all_gather(message))
+
+        def error_of(change: Array, sent: Array, own_mean: Array, mean: Array) -> Array:
+            # This is change − sent, by the roundings on which the bits of stored runs depend.
+            return (change + (mean - sent)).at[me].add(self.num_workers * (own_mean - mean[me])) - mean
+
+        return codec.to_leaves(mean), codec.to_leaves(list(map(error_of, change, sent, own_mean, mean))), is_accepted
+
+    def _scatter(self, parts: list[Array], norms: Norms | None, token: Array | None) -> tuple[list[list[Array]], Array]:
+        codec = Codec(parts, self.num_workers, self.wire)
+        change, sent, own_mean, is_accepted = self._to_owners(codec, parts, norms, token)
+        error = list(map(jnp.subtract, change, sent))
+        error = changes.with_row(error, self._index(), [self.num_workers * x for x in own_mean])
+        return [codec.to_leaves(error)], is_accepted
+
+    def _gather(self, _: list[str], parts: list[Array], token: Array | None) -> list[Array]:
+        codec, me = Codec(parts, self.num_workers, self.wire), self._index()
+        error = codec.to_rows(self._varying(parts))
+        own_mean = [rows[me] / self.num_workers for rows in error]
+        message, sent = changes.encode_mean(codec, own_mean, me)
+        mean = changes.decode_mean(codec, send_early(self._all_gather, message, token))
+        error = changes.with_row(error, me, [self.num_workers * (x - y) for x, y in zip(own_mean, sent, strict=True)])
+        return codec.to_leaves(mean) + codec.to_leaves(error)
+
+    def _to_owners(
+        self, codec: Codec, parts: list[Array], norms: Norms | None, token: Array | None
+    ) -> tuple[Rows, Rows, Rows, Array]:
+        """This worker's change, what the owners have got of it, the mean of its row, and which changes that has.
+
+        A refused change is forgotten. Error feedback would send it again.
+        """
+        me = self._index()
+        change = codec.to_rows(self._varying(parts))
+        own_row = [rows[me] for rows in change]
+        messages, sent = changes.encode_change(codec, change, norms)
+        received = send_early(self._all_to_all, messages, token)
+        own_mean, is_accepted = changes.average_changes(codec, received, me, norms, (me, own_row))
+        sent = changes.with_row(sent, me, own_row)
+        change, sent = jax.tree.map(partial(_zero_unless, is_accepted[me]), (change, sent))
+        return change, sent, own_mean, is_accepted
+
+    def _accepted_by_all_reduce(self, norms: Norms | None) -> Array:
+        if norms is None:
+            return jnp.ones(self.num_workers, bool)
+        is_own = jnp.arange(self.num_workers, dtype=jnp.int32) == self._index()
+        return changes.accepted(lax.psum(_zero_unless(is_own, norms.change), self.axes), norms.weights)
+
+    def _index(self) -> Array:
+        return lax.axis_index(self.axes)
+
+    def _varying(self, parts: list[Array]) -> list[Array]:
+        for axis in self.axes:
+            parts = [vary(part, axis) for part in parts]
+        return parts
+
+    def _all_to_all(self, messages: Array) -> Array:
+        by_level = messages.reshape(*map(lax.axis_size, self.axes), -1)
+        for level, axis in enumerate(self.axes):
+            by_level = lax.all_to_all(by_level, axis, level, level)
+        return by_level.reshape(messages.shape)
+
+    def _all_gather(self, message: Array) -> Array:
+        for axis in reversed(self.axes):
+            message = lax.all_gather(message, axis)
+        return message.reshape(self.num_workers, -1)
+
+
+def _zero_unless(condition: Array, values: Array) -> Array:
+    return jnp.where(condition, values, 0)

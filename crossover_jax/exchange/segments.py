@@ -1,0 +1,69 @@
+"""Segments that have an equal part of every leaf, so that a traced number chooses one without a conditional."""
+
+import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jaxtyping import Array
+
+from crossover_jax._base.leaves import PyTree, spec_of_each_leaf
+from crossover_jax.exchange.shards import on_shards
+
+# With so many rows in a segment, whole rows waste little. They need no other layout, and no index beyond 32 bits.
+LEAST_ROWS = 64
+
+
+class Segments(NamedTuple):
+    """Reads and writes a segment of a tree in place. Each device cuts its own shard of a leaf.
+
+    A segment is a tree with the same names, ranks and specs. Zeros fill it up where a leaf has ended. A negative number
+    names an empty segment.
+
+    >>> segments, x = Segments(3, "worker"), jnp.arange(1, 6)
+    >>> [segments.read(x, number).tolist() for number in range(3)]
+    [[1, 2], [3, 4], [0, 5]]
+    >>> segments.write(x, 2, jnp.array([-1, -1])).tolist()
+    [1, 2, 3, 4, -1]
+    """
+
+    num_segments: int
+    axis: str  # of the workers
+    specs: PyTree = None
+
+    def read(self, tree: PyTree, number: Any) -> PyTree:
+        return self._map(self._read, number, tree)
+
+    def write(self, tree: PyTree, number: Any, segment: PyTree) -> PyTree:
+        return self._map(self._write, number, tree, segment)
+
+    def _map(self, function: Callable[..., Array], number: Any, *trees: PyTree) -> PyTree:
+        specs = spec_of_each_leaf(self.specs, trees[0])
+        leaves = on_shards(function, specs, self.axis, *map(jax.tree.leaves, trees), jnp.asarray(number, jnp.int32))
+        return jax.tree.structure(trees[0]).unflatten(leaves)
+
+    def _read(self, leaf: Array, number: Array) -> Array:
+        if not leaf.size:
+            return leaf
+        rows, start, is_inside = self._window(leaf, number)
+        values = jnp.where(is_inside, lax.dynamic_slice_in_dim(rows, start, len(is_inside)), 0)
+        return values.reshape((1,) * (leaf.ndim - 1) + (-1,) if leaf.ndim else ())
+
+    def _write(self, leaf: Array, segment: Array, number: Array) -> Array:
+        if not leaf.size:
+            return leaf
+        rows, start, is_inside = self._window(leaf, number)
+        old = lax.dynamic_slice_in_dim(rows, start, len(is_inside))
+        new = jnp.where(is_inside, segment.reshape(old.shape).astype(leaf.dtype), old)
+        return lax.dynamic_update_slice_in_dim(rows, new, start, 0).reshape(leaf.shape)
+
+    def _window(self, leaf: Array, number: Array) -> tuple[Array, Array, Array]:
+        """The leaf as rows or as a vector, where a slice of it begins, and which part of that slice is the segment."""
+        has_rows = math.prod(leaf.shape[:-1]) >= LEAST_ROWS * self.num_segments
+        rows = leaf.reshape(-1, leaf.shape[-1]) if has_rows else leaf.reshape(-1)
+        length = -(-len(rows) // self.num_segments)
+        start = jnp.clip(number * length, 0, len(rows) - length)
+        is_inside = (number >= 0) & (start + jnp.arange(length, dtype=jnp.int32) >= number * length)
+        return rows, start, is_inside[:, None] if has_rows else is_inside

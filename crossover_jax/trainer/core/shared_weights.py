@@ -1,0 +1,99 @@
+"""Watches what `diloco` keeps equal on all workers, φ and the outer optimizer's state. A difference never heals."""
+
+import collections
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from crossover_jax._base.leafwise import stacked_results
+from crossover_jax._base.leaves import flatten, is_none
+from crossover_jax.algorithms.diloco import is_diloco_state
+from crossover_jax.algorithms.outer_optimizers import is_refusals
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.workers.consensus import checksums
+
+PyTree = Any
+
+
+def mend_shared_weights(step: int, state: TrainState) -> tuple[TrainState, int] | None:
+    """Compare a digest of each worker. If some differ, they take the values that most have, and a warning says so.
+
+    Returns None if all are equal. Otherwise `state` is donated, and the result is the mended one with the bytes of the
+    values. All processes must call this.
+    """
+    if not is_diloco_state(state.algorithm):
+        return None
+    shared = _shared(state)
+    digests, is_finite = processes.fetch(_digests(shared))
+    if len(set(digests.tolist())) == 1:
+        return None
+    votes = collections.Counter(digests.tolist())
+    source = max(range(len(digests)), key=lambda worker: (is_finite[worker], votes[digests[worker]]))
+    differs = digests != digests[source]
+    names, leaves, _ = flatten(shared)
+    of_leaves = processes.fetch(jax.jit(lambda leaves: stacked_results(checksums, leaves).T)(leaves))
+    first = names[(of_leaves != of_leaves[source]).any(0).argmax()]
+    processes.say(
+        f"WARNING: at step {step}, the shared weights of worker {', '.join(map(str, np.flatnonzero(differs)))} differ "
+        f"from those of worker {source}, first in {first}. They go on from that worker's. If this recurs, look for a "
+        "faulty device, or devices of different kinds."
+    )
+    num_bytes = sum(leaf.nbytes for leaf in leaves) // len(digests)
+    shardings = jax.tree.map(lambda leaf: leaf.sharding, state)
+    mend = jax.jit(lambda state: _mended(state, source, differs), out_shardings=shardings, donate_argnums=0)
+    return mend(state), num_bytes
+
+
+def _shared(state: TrainState) -> dict[str, PyTree]:
+    return {"weights": state.algorithm.slow, "outer_optimizer": state.algorithm.outer[1]}
+
+
+@jax.jit
+def _digests(shared: PyTree) -> tuple[jax.Array, jax.Array]:
+    """Four bytes for each worker, and whether its values are finite."""
+    leaves = jax.tree.leaves(shared)
+    return checksums(stacked_results(checksums, leaves).T), stacked_results(_is_finite, leaves).all(0)
+
+
+@jax.jit
+def _is_finite(leaf: jax.Array) -> jax.Array:
+    return jnp.isfinite(leaf).all(tuple(range(1, leaf.ndim)))
+
+
+def _mended(state: TrainState, source: int, differs: np.ndarray) -> TrainState:
+    """Workers that differ also begin their inner steps anew: their changes were made to other weights."""
+    shared = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf[source][None], leaf.shape), _shared(state))
+
+    def restarted(slow: jax.Array | None, fast: jax.Array) -> jax.Array:
+        return fast if slow is None else jnp.where(differs.reshape(-1, *[1] * (fast.ndim - 1)), slow, fast)
+
+    feedback, _ = state.algorithm.outer
+    return state._replace(
+        params=jax.tree.map(restarted, shared["weights"], state.params, is_leaf=is_none),
+        algorithm=state.algorithm._replace(slow=shared["weights"], outer=(feedback, shared["outer_optimizer"])),
+    )
+
+
+class RefusalWatch:
+    """Reports the changes that `diloco` has left out of its means, and warns of the first."""
+
+    def __init__(self) -> None:
+        self._has_warned = False
+
+    def row(self, step: int, state: TrainState) -> dict[str, int]:
+        """Their number since the run began; nothing if the algorithm counts none. All processes must call this."""
+        counters = list(filter(is_refusals, jax.tree.leaves(state.algorithm, is_leaf=is_refusals)))
+        if not counters:
+            return {}
+        total = int(processes.fetch(counters[0].total_refused).max())
+        if total and not self._has_warned:
+            self._has_warned = True
+            processes.say(
+                f"WARNING: up to step {step}, {total} changes were left out of the outer steps, because they were not "
+                "finite or far larger than the other workers'. The metric refused_changes counts them. If the workers' "
+                "data explain it, pass --config.diloco.refuse_outliers=False."
+            )
+        return {"refused_changes": total}

@@ -1,0 +1,85 @@
+"""Runs whose outer steps stream: what they evaluate, send, store and mend."""
+
+import jax
+import numpy as np
+import optax
+import pytest
+
+import crossover_jax as cj
+from crossover_jax import trainer
+from crossover_jax.backends import cpu_hosts
+from crossover_jax.trainer import loop
+from crossover_jax.trainer.settings.resolve import resolve
+from tests.trainer.core.test_sent_bytes import INPUTS, LABELS, SMALL_BYTES, configured
+
+RUN = {"algorithm": "diloco", "diloco.every": 8, "steps": 50, "log_every": 25}
+
+
+def held_out_loss(params):
+    x, params = INPUTS[3200:], jax.device_get(params)
+    biases, kernels = jax.tree.leaves(params)[::2], jax.tree.leaves(params)[1::2]
+    for i, (bias, kernel) in enumerate(zip(biases, kernels, strict=True)):
+        x = (np.maximum(x, 0) if i else x) @ kernel + bias
+    return float(optax.softmax_cross_entropy_with_integer_labels(x, LABELS[3200:]).mean())
+
+
+def scores(rows):
+    return [(row["step"], row["eval/mean/loss"]) for row in rows if "eval/mean/loss" in row and row["step"]]
+
+
+@pytest.mark.parametrize(
+    ("keys", "streams"),
+    [({}, True), ({"diloco.stream": False}, False), ({"diloco.every": 7}, False), ({"diloco.isotropic": True}, False)],
+)
+def test_a_new_run_streams_where_that_suits_but_not_between_cpu_hosts(keys, streams, monkeypatch):
+    def resolved():
+        return resolve(configured(RUN | keys), choose_sizes=lambda config: config).diloco
+
+    assert (resolved().stream, resolved().keep_zeros, resolved().refuse_outliers) == (streams, True, True)
+    monkeypatch.setattr(cpu_hosts, "are_in_use", lambda: True)
+    assert not resolved().stream
+
+
+class Killed(Exception):
+    pass
+
+
+@pytest.mark.parametrize("simulate", ["yes", pytest.param("no", marks=pytest.mark.slow)])
+def test_evaluations_and_exports_take_phi_until_the_end_and_a_killed_run_resumes_bit_for_bit(simulate, tmp_path):
+    config = configured(RUN | {"simulate": simulate, "checkpoint.every": 25, "diloco.wire": "int4"})
+    devices = jax.devices()[:4]
+    whole, rows = trainer.train(config, tmp_path / "whole", devices=devices)
+    (_, of_phi), (_, of_mean) = scores(rows)
+    assert of_mean == pytest.approx(held_out_loss(cj.mean_over_workers(whole.params)), rel=1e-5)
+    assert (rows[-1]["sent_bytes/evaluation"], rows[-1]["sent_bytes/end"]) == (0, 1.5 * SMALL_BYTES)
+    assert 1 < rows[-1]["sent_bytes/exchange"] / (50 / 8 * 1.5 * SMALL_BYTES / 8) < 1.3  # with scales and norms
+    assert rows[-1]["refused_changes"] == 0
+
+    def kill(step):
+        if step.number == 30:
+            raise Killed
+
+    with pytest.raises(Killed):
+        trainer.train(config, tmp_path / "run", devices=devices, on_step=kill)
+    resumed, _ = trainer.train(config, tmp_path / "run", devices=devices)
+    jax.tree.map(np.testing.assert_array_equal, resumed, whole)
+
+
+@pytest.mark.parametrize("simulate", ["no", pytest.param("yes", marks=pytest.mark.slow)])
+def test_a_worker_whose_phi_differs_is_named_and_mended(simulate, tmp_path, monkeypatch, capsys):
+    step = loop.Loop.step
+
+    def with_fault(self, number, *arguments):
+        state = step(self, number, *arguments)
+        if number != 10:
+            return state
+        slow = jax.tree.map(lambda x: jax.device_put(x.at[0].add(1e-3), x.sharding), state.algorithm.slow)
+        return state._replace(algorithm=state.algorithm._replace(slow=slow))
+
+    monkeypatch.setattr(loop.Loop, "step", with_fault)
+    state, rows = trainer.train(configured(RUN | {"simulate": simulate}), tmp_path, devices=jax.devices()[:4])
+    cj.check_copies(state.algorithm.slow)
+    output = capsys.readouterr().out
+    assert output.count("the shared weights of worker") == 1
+    assert "at step 25, the shared weights of worker 0 differ from those of worker 1, first in weights/" in output
+    assert rows[-1]["sent_bytes/evaluation"] == 2 * SMALL_BYTES + 4  # φ, its momentum and a counter
