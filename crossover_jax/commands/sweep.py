@@ -9,8 +9,8 @@ COMMAND = Command(
     "sweep",
     "train a grid of settings with several seeds, and compare them on one page",
     """Train each combination of the grid's values with each seed, on all cores or GPUs of this machine. Each cell is an
-    ordinary run of `train`, whose flags hold for all. The same command resumes, also with more values or seeds. It
-    ends with a page of means, paired differences and curves.""",
+    ordinary run of `train`, whose flags hold for all. The same command resumes, also with more values or seeds, and
+    --workdir without a grid takes the arms stored there. It ends with a page of means, differences and curves.""",
     (
         Flag("file", "FILE", "the sweep as YAML, TOML or JSON, which may also name its arms", path, nargs="?"),
         Flag("--grid", "KEY=A,B", "the values of a config key; repeat it for more keys", is_repeated=True),
@@ -18,7 +18,7 @@ COMMAND = Command(
         Flag("--tune", "RATE,RATE", "first choose each one's learning rate from these, on validation data"),
         training.CONFIG_KEY._replace(help="set one key for all cells, as in --config.num_workers=4"),
         Flag("--workdir", "DIR", "folder for the cells and the page (default: one in runs/)", path),
-        Flag("--jobs", "N", "cells at a time (default: one for each GPU, or else each core)", int),
+        Flag("--jobs", "N", "cells at a time (default: one for each GPU or TPU chip, or else each core)", int),
         switch("--commands", "train nothing, and print the command of each missing cell, as for a Slurm array"),
         Flag("--tuning_seeds", "N", "seeds for each rate of --tune (default: 1)", int, is_rare=True),
         Flag(

@@ -120,10 +120,12 @@ REPORT = Command(
     progress is shown up to its latest row.
 
     Of a sweep it shows means over seeds and paired differences, also while cells are missing. Beside the page it writes
-    the table as CSV and the curves as CSV and PDF.""",
+    the table as CSV and the curves as CSV and PDF.
+
+    With --out, .pdf, .svg or .png gives only the figure, and .csv or .tex only the table.""",
     (
         Flag("workdirs", "WORKDIR", "folder or gs:// URL of runs or islands; or a sweep's folder", path, nargs="+"),
-        Flag("--out", "FILE", "the page, a file or gs:// URL (default: report.html in the first WORKDIR)", path),
+        Flag("--out", "FILE", "a file or gs:// URL, in the format of its suffix (default: WORKDIR/report.html)", path),
     ),
     ("runs/first", "runs/crossover runs/allreduce --out=~/both.html"),
 )

@@ -1,6 +1,9 @@
 """`crossover-jax sweep`."""
 
+import argparse
 import contextlib
+import itertools
+import pathlib
 import sys
 from collections.abc import Sequence
 
@@ -12,14 +15,22 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.cli.parsing import split_flags
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.files.workdir import METRICS
+from crossover_jax.trainer.limits import MAX_CELLS
 from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.run import INTERRUPTED
+from crossover_jax.trainer.settings.loading import Overrides
 from crossover_jax.trainer.sweep import runner
-from crossover_jax.trainer.sweep.arms import make_plan
+from crossover_jax.trainer.sweep.arms import grid_of, make_plan
+from crossover_jax.trainer.sweep.cells import Cell
+from crossover_jax.trainer.sweep.folders import default_workdir, placed
 from crossover_jax.trainer.sweep.grid import Grid, add_flags, read_grid
+from crossover_jax.trainer.sweep.inputs import InputRecord
 from crossover_jax.trainer.sweep.page import write_report
-from crossover_jax.trainer.sweep.plan import PLAN, Plan, Sweep, read_sweep
+from crossover_jax.trainer.sweep.plan import PENDING, PLAN, Sweep, read_pending, read_sweep
 from crossover_jax.trainer.sweep.slots import slots_of_machine
+from crossover_jax.trainer.sweep.staleness import some_of
+
+SLURM_ARRAY_TASKS = 1000
 
 
 def main(words: Sequence[str]) -> int:
@@ -29,14 +40,12 @@ def main(words: Sequence[str]) -> int:
         base, overrides, others = split_flags(words)
         args = parse(declaration.COMMAND, others)
         require("jobs", args.jobs, args.jobs is None or args.jobs >= 1, "be at least 1")
-        grid = Grid() if args.file is None else read_grid(local_path("FILE", args.file))
-        add_flags(grid, args, base, overrides)
-        sweep = _open(make_plan(grid), args.workdir)
-        if args.commands:
-            for cell in sweep.missing_cells():
-                print(cell.command(f"--workdir={cell.workdir}"))
-            return 0
-        return _train(sweep, args.jobs)
+        workdir = None if args.workdir is None else local_path("--workdir", args.workdir)
+        if workdir is not None and (workdir / METRICS).exists():
+            raise ValueError(f"`--workdir` must be a new folder or a sweep's, got the run {workdir}: name another.")
+        plan = make_plan(_grid(args, base, overrides, workdir))
+        sweep = placed(plan, workdir or default_workdir(plan))
+        return _print_commands(sweep) if args.commands else _train(sweep, args.jobs)
     except KeyboardInterrupt:
         print("interrupted; the same command goes on", file=sys.stderr)
         return INTERRUPTED
@@ -45,35 +54,72 @@ def main(words: Sequence[str]) -> int:
         return 2
 
 
-def _open(plan: Plan, workdir: str | None) -> Sweep:
-    name = f"runs/sweep-{processes.digest(repr(plan.arms).encode())}"  # which the same command finds again
-    sweep = Sweep(plan, local_path("--workdir", workdir or name))
-    if (sweep.workdir / METRICS).exists():
-        raise ValueError(f"`--workdir` must be a new folder or a sweep's, got the run {sweep.workdir}: name another.")
-    if (sweep.workdir / PLAN).exists():
-        with contextlib.suppress(ValueError):
-            _warn_of_replaced_arms(read_sweep(sweep.workdir), plan)
-    sweep.write()
-    return sweep
-
-
-def _warn_of_replaced_arms(stored: Sweep, plan: Plan) -> None:
-    folders = {arm.folder for arm in plan.arms}
-    replaced = [arm for arm in stored.plan.arms if arm.folder not in folders and (stored.workdir / arm.folder).exists()]
-    if replaced:
-        names = "; ".join(arm.name for arm in replaced)
-        warning = (
-            f"WARNING: {stored.workdir} has cells of other arms, settings or code: {names}. They stay there, but the "
-            "report leaves them out until their own command is run again."
+def _grid(args: argparse.Namespace, base: str | None, overrides: Overrides, workdir: pathlib.Path | None) -> Grid:
+    """A command that says nothing of the arms has those of the sweep in its --workdir."""
+    has_arms = args.file is not None or args.grid or base is not None or overrides
+    if has_arms or workdir is None or not (workdir / PLAN).exists():
+        grid = Grid() if args.file is None else read_grid(local_path("FILE", args.file))
+        add_flags(grid, args, base, overrides)
+        return grid
+    plan = (read_pending(workdir) or read_sweep(workdir)).plan
+    grid = grid_of(plan)
+    add_flags(grid, args, base, overrides)
+    if grid.num_seeds is not None:  # the stored seeds count
+        first = max(plan.seeds) + 1
+        seeds = itertools.islice(
+            itertools.chain(plan.seeds, itertools.count(first)), min(grid.num_seeds, MAX_CELLS + 1)
         )
-        print(for_terminal(warning), file=sys.stderr)
+        grid.axes["seed"] = [{"seed": str(seed)} for seed in seeds]
+    return grid
+
+
+def _stored_sweep(workdir: pathlib.Path) -> Sweep | None:
+    with contextlib.suppress(ValueError, FileNotFoundError):  # a damaged plan is written again
+        return read_sweep(workdir)
+    return None
+
+
+def _print_commands(sweep: Sweep) -> int:
+    """Results that the report shows stay there until the printed cells can replace them."""
+    cells = sweep.missing_cells()
+    stored = _stored_sweep(sweep.workdir)
+    if stored is None or stored.result_folders() <= sweep.result_folders():
+        sweep.write()
+    elif cells:
+        stored.write()
+        sweep.write(PENDING)
+        _warn(f"the report of {sweep.workdir} keeps its results until all cells of this command have ended.")
+    if len(cells) > SLURM_ARRAY_TASKS:
+        _warn(f"{len(cells):,} cells exceed Slurm's default MaxArraySize: `split -l {SLURM_ARRAY_TASKS}` divides them.")
+    for cell in cells:
+        print(cell.command(f"--workdir={cell.workdir}"))
+    return 0
+
+
+def _warn_of_replaced_arms(stored: Sweep, sweep: Sweep) -> None:
+    folders = {arm.folder for arm in sweep.plan.arms}
+    arms = [arm for arm in stored.plan.arms if arm.folder not in folders and any(map(Cell.status, stored.cells(arm)))]
+    if arms:
+        paths = {path for arm in arms for path in InputRecord(stored.workdir / arm.folder).changed_paths()}
+        cause = f"from before a change of {some_of(sorted(paths))}" if paths else "of other arms, settings or code"
+        _warn(
+            f"{stored.workdir} has cells {cause}: {'; '.join(arm.name for arm in arms)}. They stay there, but the "
+            "report leaves them out until their own command is run again on their own files."
+        )
+
+
+def _warn(message: str) -> None:
+    print(for_terminal(f"WARNING: {message}"), file=sys.stderr)
 
 
 def _train(sweep: Sweep, num_jobs: int | None) -> int:
+    is_simulated = all(arm.is_simulated for arm in sweep.plan.arms)
+    slots = slots_of_machine(num_jobs, is_simulated=is_simulated) if sweep.missing_cells() else []
+    if (stored := _stored_sweep(sweep.workdir)) is not None:
+        _warn_of_replaced_arms(stored, sweep)
+    sweep.write()
     failures = []
-    if sweep.missing_cells():
-        is_simulated = all(arm.is_simulated for arm in sweep.plan.arms)
-        slots = slots_of_machine(num_jobs, is_simulated=is_simulated)
+    if slots:
         counts = f"{len(sweep.plan.arms)} arms and {len(sweep.plan.seeds)} seeds, {len(slots)} cells at a time"
         print(f"this sweep is in {sweep.workdir}: {counts}; the same command resumes it", flush=True)
         failures = [ending for ending in runner.train_cells(sweep.missing_cells, slots) if ending.failure]

@@ -18,6 +18,7 @@ from crossover_jax.trainer.planning.cores import prepare_simulation
 from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.run import as_command
 from crossover_jax.trainer.settings.checks import check_values
+from crossover_jax.trainer.sweep.watch import watching_inputs
 from crossover_jax.trainer.train import train
 
 
@@ -56,7 +57,7 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
             workdir = new_workdir(parsing.config_name())
             new_folders.insert(0, workdir)
         try:
-            with removed_if_refused(new_folders):
+            with removed_if_refused(new_folders), watching_inputs(workdir, config):
                 train(
                     config,
                     workdir,

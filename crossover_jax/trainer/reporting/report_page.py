@@ -42,7 +42,8 @@ from crossover_jax.trainer.files.workdir import (
     read_rows,
     readable,
 )
-from crossover_jax.trainer.reporting import report, svg
+from crossover_jax.trainer.reporting import comparison, formats, report, svg
+from crossover_jax.trainer.reporting.evaluations import evaluations, megabytes
 from crossover_jax.trainer.reporting.mixing_pattern import STEPS, exchanges
 from crossover_jax.trainer.reporting.svg import Line
 from crossover_jax.trainer.reporting.verdict import History
@@ -200,11 +201,16 @@ def legend(runs: Sequence[Run]) -> str:
 
 def results(runs: Sequence[Run]) -> str:
     """The last row that has an evaluation, with one column per run."""
+    head, *rows = results_table(runs)
+    return f"<h2>Results</h2>{table(head, rows)}"
+
+
+def results_table(runs: Sequence[Run]) -> list[Sequence[str]]:
     has_peers = any(run.has_peers for run in runs)
     columns = [results_of(run, has_peers) for run in runs]
     names = list(dict.fromkeys(name for column in columns for name in column))
     rows = [(name, *(column.get(name, "") for column in columns)) for name in names]
-    return f"<h2>Results</h2>{table(('', *(run.name for run in runs)), rows)}"
+    return [("", *(run.name for run in runs)), *rows]
 
 
 def results_of(run: Run, has_peers: bool = True) -> dict[str, str]:
@@ -243,13 +249,6 @@ def results_of(run: Run, has_peers: bool = True) -> dict[str, str]:
     if is_of_text(run):
         found["bytes sent per token"] = f"{last['wire_bytes_per_token']:.1f}"
     return found
-
-
-def megabytes(rows: Sequence[Row]) -> list[float]:
-    """What each worker has sent by each row. Rows without a total tell only the bytes of the exchange."""
-    steps = np.diff([row["step"] for row in rows], prepend=0)
-    exchanged = np.cumsum(steps * [row["wire_bytes_per_step"] for row in rows]).tolist()
-    return [row.get("sent_bytes/total", size) / 1e6 for row, size in zip(rows, exchanged, strict=True)]
 
 
 def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
@@ -495,20 +494,41 @@ def details(run: Run) -> str:
     )
 
 
+def files_of(runs: Sequence[Run], name: str) -> dict[str, bytes]:
+    """The contents of the report by their names: the page, its table or its figure, as the suffix of `name` asks."""
+    suffix = formats.format_of(name)
+    if suffix == formats.HTML:
+        return {name: page(runs).encode()}
+    if any("clock" in run.rows[-1] for run in runs):
+        raise ValueError(f"`--out` must end with .html for islands, which have no other report, got {name}.")
+    if suffix in (formats.CSV, formats.LATEX):
+        write = formats.as_csv if suffix == formats.CSV else formats.as_latex
+        return {name: write(results_table(runs)).encode()}
+    curves = {run.name: evaluations(run.rows, "loss") for run in runs}
+    series = [comparison.Series(run_name, [curve]) for run_name, curve in curves.items() if curve]
+    keys = {key: 0.0 for run in runs for row in run.rows for key in row}
+    first = ["bits_per_byte"] if "bits_per_byte" in keys else report.evaluated(keys)[:1]
+    groups = [series[start : start + COLOURS] for start in range(0, len(series), COLOURS)]
+    return formats.figure_files(
+        name, [comparison.draw(group, list(dict.fromkeys([*first, "loss"]))) for group in groups]
+    )
+
+
 def run(args: argparse.Namespace) -> str:
-    """Write the page and return its path. Raises `ValueError` and `OSError` for a problem with a folder or bucket."""
+    """Write the report and return its path. Raises `ValueError` and `OSError` for a problem with a folder or bucket."""
     processes.take_cpu()
     folders = [run_path("WORKDIR", name) for name in args.workdirs]
     out = run_path("--out", args.out or folders[0] / "report.html")
     try:
-        content = page(read_runs(folders)).encode()
-        if is_bucket(out):
-            buckets.write(out, content)
-        else:
-            writable("--out", str(out)).write_bytes(content)
+        files = {out.parent / name: content for name, content in files_of(read_runs(folders), out.name).items()}
+        for path, content in files.items():
+            if is_bucket(path):
+                buckets.write(path, content)
+            else:
+                writable("--out", str(path)).write_bytes(content)
     except buckets.BucketError as error:
         raise ValueError(str(error)) from error
-    return str(out)
+    return "\n".join(map(str, files))
 
 
 def main(argv: Sequence[str]) -> int:

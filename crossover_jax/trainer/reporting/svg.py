@@ -70,7 +70,7 @@ def clean(line: Line, is_log: bool) -> Line:
     return line._replace(x=x, y=y, low=band[0] if band else None, high=band[1] if band else None)
 
 
-def draw_band(axes: Axes, line: Line, colour: str) -> None:
+def _draw_band(axes: Axes, line: Line, colour: str) -> None:
     """If the line has one. At a single point it is a bar."""
     if line.low is None or line.high is None:
         return
@@ -82,7 +82,7 @@ def draw_band(axes: Axes, line: Line, colour: str) -> None:
 
 def _draw_line(axes: Axes, line: Line) -> None:
     colour = STAND_INS[f"c{line.colour}"]
-    draw_band(axes, line, colour)
+    _draw_band(axes, line, colour)
     if line.is_thin and len(line.x) > 1:  # a single value shows as a point only
         axes.plot(line.x, line.y, color=colour, linewidth=0.8, alpha=0.65)
     else:
@@ -139,9 +139,9 @@ def figure_of_size(width: float, height: float, ground: str = "none") -> Figure:
     return Figure(figsize=(width / 72, height / 72), facecolor=ground)
 
 
-def as_svg(figure: Figure, label: str) -> str:
+def as_svg(figure: Figure, label: str, *, clips: bool = False) -> str:
     """A small SVG that is as wide as its container. The same figure always gives the same text."""
-    for artist in figure.findobj():
+    for artist in [] if clips else figure.findobj():
         artist.set_clip_on(False)  # points on an axis stay whole
     file = io.StringIO()
     with matplotlib.rc_context({"svg.hashsalt": label}):  # else names of markers are random

@@ -3,8 +3,6 @@
 import itertools
 import json
 import math
-import os
-import pathlib
 import re
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -12,17 +10,21 @@ from typing import Any
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes, tasks, user_code
+from crossover_jax.trainer.configs.config import basis, given_values
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, key_in_effect
 from crossover_jax.trainer.configs.values import Word
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS
 from crossover_jax.trainer.limits import MAX_ARMS, MAX_CELLS
 from crossover_jax.trainer.settings import loading
 from crossover_jax.trainer.settings.checks import as_json, check_values
-from crossover_jax.trainer.sweep.grid import LEARNING_RATE, Grid, Settings
-from crossover_jax.trainer.sweep.plan import Arm, Plan
+from crossover_jax.trainer.sweep.admission import check_arm
+from crossover_jax.trainer.sweep.grid import LEARNING_RATE, Grid, Settings, settings_of
+from crossover_jax.trainer.sweep.plan import Arm, Plan, folder_of
 
 NUM_SEEDS = 3
 FIRST_TUNING_SEED = 1000
+CURVE_KEY, CURVE_POINTS = "min_evaluations", 20
+CURVE_FLAG = f"--config.{CURVE_KEY}={CURVE_POINTS}"
 NAMING_KEYS = ("algorithm", "optimizer")  # whose values name an arm by themselves
 
 
@@ -45,7 +47,7 @@ def make_plan(grid: Grid) -> Plan:
     combinations = itertools.product(*axes.values())
     for (arm_name, arm_settings), choices in itertools.product((grid.arms or {"": {}}).items(), combinations):
         settings = grid.shared | {key: text for choice in choices for key, text in choice.items()} | arm_settings
-        values = as_json(_load(grid.base, settings))
+        values = as_json(load_settings(grid.base, settings))
         settings = {
             key: text for key, text in settings.items() if key in arm_settings or _is_read(key, values, varied_keys)
         }
@@ -55,16 +57,31 @@ def make_plan(grid: Grid) -> Plan:
         # Arms that differ only in the first thing that varies are compared with the first of them.
         baseline = baselines.setdefault(repr(choices if grid.arms else choices[1:]), name)
         if name not in arms:  # else it differs from an earlier one only in keys that it does not read
-            arms[name] = _make_arm(grid, name, settings, baseline)
+            arms[name] = _make_arm(grid, name, settings, grid.baselines.get(name, baseline))
     if unread_keys:
         raise ValueError(f"`config.{min(unread_keys)}` must be read by some arm of the sweep, but none reads it.")
+    if grid.rates and not any(arm.is_tuned for arm in arms.values()):
+        raise ValueError(f"`{LEARNING_RATE}` must be left out where `tune` chooses it, but every arm sets it.")
     if "seed" in grid.axes:
-        seeds = [_load(grid.base, grid.shared | choice).seed for choice in grid.axes["seed"]]
+        seeds = [load_settings(grid.base, grid.shared | choice).seed for choice in grid.axes["seed"]]
     else:
-        first_seed = _load(grid.base, grid.shared).seed
+        first_seed = load_settings(grid.base, grid.shared).seed
         seeds = list(range(first_seed, first_seed + num_seeds))
     tuning_seeds = list(range(FIRST_TUNING_SEED, FIRST_TUNING_SEED + grid.num_tuning_seeds))
     return Plan(list(arms.values()), seeds, grid.rates, tuning_seeds)
+
+
+def grid_of(plan: Plan) -> Grid:
+    """The grid from which `make_plan` makes these arms again."""
+    grid = Grid(rates=plan.rates, num_tuning_seeds=len(plan.tuning_seeds))
+    for arm in plan.arms:
+        grid.base, grid.arms[arm.name] = settings_of(arm.flags)
+        grid.baselines[arm.name] = arm.baseline
+    grid.axes["seed"] = [{"seed": str(seed)} for seed in plan.seeds]
+    validations = {tuple(arm.validation_flags) for arm in plan.arms if arm.is_tuned}
+    if len(validations) == 1:  # else each arm has its `validation_settings`
+        _, grid.validation = settings_of(*validations)
+    return grid
 
 
 def validation_settings(config: ConfigDict) -> Settings:
@@ -100,19 +117,30 @@ def _require_distinct_keys(grid: Grid) -> None:
 
 
 def _make_arm(grid: Grid, name: str, settings: Settings, baseline: str) -> Arm:
-    config = _load(grid.base, settings)
+    config = load_settings(grid.base, settings)
     is_whole = config.inner.fsdp == config.inner.tensor == 1
     if config.simulate == "auto" and "simulate" not in settings and is_whole:  # the other devices are for other cells
         settings = settings | {"simulate": "yes"}
-        config = _load(grid.base, settings)
+        config = load_settings(grid.base, settings)
     is_tuned = bool(grid.rates) and LEARNING_RATE not in settings
     validation = (grid.validation or validation_settings(config)) if is_tuned else {}
-    _load(grid.base, settings | validation)
+    if validation:
+        load_settings(grid.base, settings | validation)
+    try:
+        check_arm(config)
+    except (ValueError, OSError) as error:
+        raise ValueError(f"the arm `{name}` cannot run: {error}") from error
     flags = [] if grid.base is None else [f"--config={grid.base}"]
+    flags += _flags({key: text for key, text in settings.items() if key != "seed"})
+    # Early stopping counts its patience in evaluations, so more of them would change the result.
+    if config.early_stopping is None and not given_values(config).keys() & {"eval_every", CURVE_KEY}:
+        flags.append(CURVE_FLAG)
+    digest = _digest(config)
     return Arm(
         name=name,
-        flags=flags + _flags({key: text for key, text in settings.items() if key != "seed"}),
-        digest=_digest(as_json(config)),
+        flags=flags,
+        digest=digest,
+        folder=folder_of(name, digest),
         baseline=baseline,
         is_tuned=is_tuned,
         validation_flags=_flags(validation),
@@ -120,7 +148,8 @@ def _make_arm(grid: Grid, name: str, settings: Settings, baseline: str) -> Arm:
     )
 
 
-def _load(base: str | None, settings: Settings) -> ConfigDict:
+def load_settings(base: str | None, settings: Settings) -> ConfigDict:
+    """The config that `train` makes of them."""
     config = loading.load(base, [(key, Word(text)) for key, text in settings.items()]).config
     check_values(config)
     return config
@@ -148,10 +177,15 @@ def _flags(settings: Settings) -> list[str]:
     return [f"--config.{key}={text}" for key, text in settings.items()]
 
 
-def _digest(values: Mapping[str, Any]) -> str:
-    """Of the settings, and of the files of code or graphs that they name. Keys that a release adds leave it alone."""
-    settings = {key: value for key, value in values.items() if key != "seed" and value != DEFAULTS.get(key, ...)}
-    names = [value for key, value in sorted(settings.items()) if isinstance(value, str) and "dataset." not in key]
-    paths = [path for name in names if os.path.isfile(path := name.rpartition(":")[0] or name)]
-    contents = (pathlib.Path(path).read_bytes() for path in paths)
-    return processes.digest(json.dumps(settings, sort_keys=True).encode(), *contents)
+def _digest(config: ConfigDict) -> str:
+    """Of the values, and of what the trainer's rules ask besides: which keys the user has set, and the preset.
+
+    Keys that a release adds leave it alone.
+    """
+    values = {key: value for key, value in as_json(config).items() if value != DEFAULTS.get(key, ...)}
+    given = given_values(config)
+    for settings in (values, given):
+        settings.pop("seed", None)
+        if settings.get(CURVE_KEY) == CURVE_POINTS:
+            del settings[CURVE_KEY]
+    return processes.digest(json.dumps([values, given, basis(config).preset], sort_keys=True).encode())

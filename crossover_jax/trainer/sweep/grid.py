@@ -24,6 +24,7 @@ class Grid:
     base: str | None = None  # the value of --config
     shared: Settings = dataclasses.field(default_factory=dict)
     arms: dict[str, Settings] = dataclasses.field(default_factory=dict)
+    baselines: dict[str, str] = dataclasses.field(default_factory=dict)  # by arm, where they are not the first arm
     axes: dict[str, list[Settings]] = dataclasses.field(default_factory=dict)  # one key may imply another, as --data
     num_seeds: int | None = None
     rates: list[float] = dataclasses.field(default_factory=list)  # from which each arm's learning rate is chosen
@@ -87,6 +88,17 @@ def add_flags(grid: Grid, args: argparse.Namespace, base: str | None, overrides:
         grid.rates = _rates("--tune", Word(args.tune))
     if not (grid.arms or grid.axes or grid.num_seeds or grid.rates):
         raise ValueError("a sweep needs arms, a grid, seeds or rates to tune, as in --grid algorithm=allreduce,sgp.")
+
+
+def settings_of(flags: Sequence[str]) -> tuple[str | None, Settings]:
+    """The --config and the keys in the flags of an arm or a cell.
+
+    >>> settings_of(["--config=lm", "--config.steps=4"])
+    ('lm', {'steps': '4'})
+    """
+    texts = {name: text for name, _, text in (flag.partition("=") for flag in flags)}
+    base = texts.pop("--config", None)
+    return base, {_without_prefix(name): text for name, text in texts.items()}
 
 
 def split_values(text: str) -> list[str]:

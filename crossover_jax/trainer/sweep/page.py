@@ -1,57 +1,78 @@
-"""The report of a sweep: one HTML page, and beside it the tables as CSV and the main curves as PDF."""
+"""The report of a sweep: an HTML page with its tables and its figure beside it, or one of these alone."""
 
 import html
-import io
 import math
 import pathlib
 from collections.abc import Mapping, Sequence
 
-import matplotlib.style
-from matplotlib.backends.backend_pdf import PdfPages
 from matplotlib.figure import Figure
 
 from crossover_jax._base.text_tables import as_table
 from crossover_jax.trainer.quoting import for_terminal
-from crossover_jax.trainer.reporting import report_page, svg
+from crossover_jax.trainer.reporting import comparison, formats, report_page
+from crossover_jax.trainer.reporting.comparison import Series
+from crossover_jax.trainer.reporting.evaluations import EXCHANGED, MEGABYTES, OF_TRAFFIC, label
 from crossover_jax.trainer.reporting.intervals import interval
-from crossover_jax.trainer.reporting.report_page import COLOURS
 from crossover_jax.trainer.sweep import results as numbers
 from crossover_jax.trainer.sweep.cells import Cell
 from crossover_jax.trainer.sweep.plan import Sweep
-from crossover_jax.trainer.sweep.results import MEGABYTES, Result
+from crossover_jax.trainer.sweep.results import Result
 
-UNITS = {"step": "step", MEGABYTES: "MB sent by a worker"}
 METHOD = (
     "Means over the finished seeds at their last step, ± half the width of Student's 95 % interval. A difference is "
     "paired by seed, and the intervals are not corrected for the number of comparisons. Scores are those of the "
-    "averaged model on held-out data, unless they are the workers'. The MB sent include those of evaluations."
+    "averaged model on held-out data, unless they are the workers'. The MB sent leave out those of evaluations."
+)
+REPEATING = (
+    "On the same CPU, each command repeats its cell bit for bit. On GPUs that is not assured without the flags in "
+    "docs/gpus.md, such as --xla_gpu_deterministic_ops=true."
 )
 
 
 def write_report(sweep: Sweep, out: pathlib.Path) -> str:
-    """Write the page to `out`, and return its first table and notes as text."""
+    """Write `out` in the format of its suffix, and return the first table and the notes as text."""
+    suffix = formats.format_of(out.name)
     results = numbers.results_of(sweep)
+    notes = numbers.notes(sweep, results)
     metric = [*numbers.metrics_of(results), "loss"][0]
-    files = {".csv": numbers.arms_csv(results).encode(), "-curves.csv": numbers.cells_csv(results).encode()}
-    if any(result.curves for result in results.values()):
-        files[".pdf"] = _pdf(_groups(results), metric)
-    for ending, content in files.items():
-        out.with_name(out.stem + ending).write_bytes(content)
-    out.write_text(_page(sweep, results, [out.stem + ending for ending in files]), encoding="utf-8")
     head, *rows = numbers.table(results, metric)
-    return for_terminal("\n".join([as_table(head, rows), *numbers.notes(sweep, results)]))
+    if suffix == formats.CSV:
+        files = {out.name: numbers.arms_csv(results).encode()}
+    elif suffix == formats.LATEX:
+        files = {out.name: formats.as_latex([head, *rows], [METHOD, *notes]).encode()}
+    elif suffix == formats.HTML:
+        files = {f"{out.stem}.csv": numbers.arms_csv(results).encode()}
+        files[f"{out.stem}-curves.csv"] = numbers.cells_csv(results).encode()
+        if figures := _figures(results, [metric, "loss"]):
+            files |= formats.figure_files(f"{out.stem}.pdf", figures)
+        files[out.name] = _page(sweep, results, notes, figures, list(files)).encode()
+    else:
+        files = formats.figure_files(out.name, _figures(results, [metric, "loss"]))
+        if len(files) > 1:
+            notes.append(f"The arms take {len(files)} figures: {', '.join(files)}.")
+    for name, content in files.items():
+        out.with_name(name).write_bytes(content)
+    return for_terminal("\n".join([as_table(head, rows), *notes]))
 
 
-def _page(sweep: Sweep, results: Mapping[str, Result], file_names: Sequence[str]) -> str:
-    metrics = [metric for metric in numbers.metrics_of(results) if metric != MEGABYTES]
+def _page(
+    sweep: Sweep,
+    results: Mapping[str, Result],
+    notes: Sequence[str],
+    figures: Sequence[Figure],
+    file_names: Sequence[str],
+) -> str:
+    metrics = [metric for metric in numbers.metrics_of(results) if metric not in (MEGABYTES, EXCHANGED)]
     first, *others = metrics or ["loss"]
     links = ", ".join(f'<a href="./{html.escape(name)}">{html.escape(name)}</a>' for name in file_names)
-    body = [f"<p><b>Note:</b> {html.escape(note)}</p>" for note in numbers.notes(sweep, results)]
+    body = [f"<p><b>Note:</b> {html.escape(note)}</p>" for note in notes]
     body += ["<h2>Results</h2>", _table(numbers.table(results, first))]
     body.append(f'<p class="quiet">{METHOD} Beside this page: {links}.</p>')
-    body += [_details(numbers.label(metric), _table(numbers.table(results, metric))) for metric in others]
-    if metrics:
-        body += ["<h2>Curves</h2>", *(_charts(group, metrics) for group in _groups(results))]
+    body += [_details(label(metric), _table(numbers.table(results, metric))) for metric in others]
+    if figures:
+        body += ["<h2>Curves</h2>", _as_html(figures, "curves")]
+    if figures and (further := [metric for metric in others if metric not in ("loss", *OF_TRAFFIC)]):
+        body.append(_details("other metrics", _as_html(_figures(results, further), "other metrics")))
     # A partition depends on the seed, so the first one stands for all.
     first_cells = [result.cells[sweep.plan.seeds[0]] for result in results.values() if result.cells]
     body.append(report_page.classes({cell.name: report_page.read_partition(cell.workdir) for cell in first_cells}))
@@ -59,57 +80,20 @@ def _page(sweep: Sweep, results: Mapping[str, Result], file_names: Sequence[str]
     return report_page.document(sweep.workdir.resolve().name, body)
 
 
-def _groups(results: Mapping[str, Result]) -> list[list[Result]]:
-    """The arms that share a chart: a baseline, and as many of those that are paired with it as there are colours."""
+def _figures(results: Mapping[str, Result], metrics: Sequence[str]) -> list[Figure]:
+    """One for each baseline, with as many of the arms that are paired with it as there are colours."""
+    series = {name: Series(name, list(result.curves.values())) for name, result in results.items()}
+    size = len(comparison.COLOURS) - 1
     groups = []
     for baseline in dict.fromkeys(result.arm.baseline for result in results.values()):
-        others = [result for name, result in results.items() if result.arm.baseline == baseline != name]
-        starts = range(0, max(len(others), 1), COLOURS - 1)
-        groups += [[results[baseline], *others[start : start + COLOURS - 1]] for start in starts]
-    return [group for group in groups if any(result.curves for result in group)]
+        others = [series[name] for name, result in results.items() if result.arm.baseline == baseline != name]
+        groups += [[series[baseline], *others[start : start + size]] for start in range(0, max(len(others), 1), size)]
+    distinct_metrics = list(dict.fromkeys(metrics))
+    return [comparison.draw(group, distinct_metrics) for group in groups if any(each.curves for each in group)]
 
 
-def _line(colour: int, result: Result, metric: str, x: str) -> svg.Line:
-    """The mean and its interval, at the steps at which all finished seeds were evaluated."""
-    seeds = [{row["step"]: row for row in curve if metric in row} for curve in result.curves.values()]
-    steps = sorted(set.intersection(*map(set, seeds))) if seeds else []
-    xs = [interval([rows[step][x] for rows in seeds]).mean for step in steps]
-    means = [interval([numbers.scale(metric) * rows[step][metric] for rows in seeds]) for step in steps]
-    line = svg.Line(colour, xs, [mean for mean, _ in means])
-    if len(seeds) < 2:
-        return line
-    return line._replace(low=[mean - half for mean, half in means], high=[mean + half for mean, half in means])
-
-
-def _charts(group: Sequence[Result], metrics: Sequence[str]) -> str:
-    items = (f'<li class="c{i}"><span>{html.escape(result.arm.name)}</span></li>' for i, result in enumerate(group))
-    first, *others = (metric for metric in metrics if metric not in numbers.OF_TRAFFIC)
-    figures = []
-    for metric, x in [(first, "step"), (first, MEGABYTES), *((metric, "step") for metric in others)]:
-        lines = [_line(colour, result, metric, x) for colour, result in enumerate(group)]
-        caption = "mean over seeds, with its 95 % interval"
-        is_percent = numbers.scale(metric) == 100
-        figures.append(report_page.figure(numbers.label(metric), caption, lines, UNITS[x], is_percent=is_percent))
-    return f'<ul class="runs">{"".join(items)}</ul><div class="charts">{"".join(figures)}</div>'
-
-
-def _pdf(groups: Sequence[Sequence[Result]], metric: str) -> bytes:
-    file = io.BytesIO()
-    style = {"font.size": 9, "text.parse_math": False, "pdf.fonttype": 42}  # publishers refuse fonts of type 3
-    with matplotlib.style.context(["default", style]), PdfPages(file, metadata={"CreationDate": None}) as pages:
-        for group in groups:
-            figure = Figure(figsize=(7, 2.9), layout="constrained")
-            for axes, x in zip(figure.subplots(1, 2, sharey=True), UNITS, strict=True):
-                for colour, result in enumerate(group):
-                    line = _line(colour, result, metric, x)
-                    axes.plot(line.x, line.y, f"C{colour}o-", markersize=3)
-                    svg.draw_band(axes, line, f"C{colour}")
-                axes.set_xlabel(UNITS[x])
-            figure.axes[0].set_ylabel(numbers.label(metric))
-            names = [result.arm.name for result in group]
-            figure.legend(figure.axes[0].lines, names, loc="outside upper center", ncols=4, frameon=False)
-            pages.savefig(figure, bbox_inches="tight")
-    return file.getvalue()
+def _as_html(figures: Sequence[Figure], name: str) -> str:
+    return "".join(comparison.as_html(figure, f"{name} {number}") for number, figure in enumerate(figures, 1))
 
 
 def _tuning(sweep: Sweep, results: Mapping[str, Result]) -> str:
@@ -133,11 +117,10 @@ def _tuning(sweep: Sweep, results: Mapping[str, Result]) -> str:
 
 
 def _cells(sweep: Sweep, results: Mapping[str, Result]) -> str:
-    parts = ['<h2>Cells</h2><p class="quiet">On the same machine, each command repeats its cell bit for bit.</p>']
+    parts = [f'<h2>Cells</h2><p class="quiet">{REPEATING}</p>']
     for name, result in results.items():
-        tuning = [cell for cells in sweep.tuning_cells(result.arm).values() for cell in cells]
         items = []
-        for cell in [*result.cells.values(), *tuning]:
+        for cell in sweep.cells(result.arm):
             state = numbers.state_of(cell)
             warnings = (cell.status().get("history") or {}).get("warnings", [])
             remarks = " ".join([f"{state}, in {cell.workdir}.", *([cell.error()] if state != "finished" else warnings)])

@@ -1,9 +1,12 @@
 """The cells of a sweep: first those that choose each arm's learning rate, then the final ones.
 
 WORKDIR/sweep.json           the plan, as the latest command has made it
-WORKDIR/ARM-DIGEST/seed0/    an ordinary run. The digest is of its settings, so no other run is ever taken for it.
+WORKDIR/pending.json         a later plan of --commands, which would hide results while its own cells are missing
+WORKDIR/ARM-DIGEST/seed0/    an ordinary run. The digest is of its settings. Once a file that it has read has changed,
+                             the arm gets ARM-DIGEST-2, and so on.
 """
 
+import itertools
 import json
 import math
 import pathlib
@@ -17,7 +20,8 @@ from crossover_jax.trainer.sweep.cells import Cell, folder_name
 from crossover_jax.trainer.sweep.grid import LEARNING_RATE
 
 PLAN = "sweep.json"
-FORMAT = 1
+PENDING = "pending.json"
+FORMAT = 2
 
 
 class Arm(NamedTuple):
@@ -26,14 +30,11 @@ class Arm(NamedTuple):
     name: str
     flags: list[str]  # of `train`
     digest: str
+    folder: str  # in the sweep's
     baseline: str  # the arm that it is paired with, or itself
     is_tuned: bool
     validation_flags: list[str]  # empty if tuning has no other data than the final cells' held-out ones
     is_simulated: bool  # else a cell takes all devices
-
-    @property
-    def folder(self) -> str:
-        return f"{folder_name(self.name) or 'arm'}-{folder_name(self.digest)}"
 
 
 class Plan(NamedTuple):
@@ -51,10 +52,20 @@ class Sweep(NamedTuple):
     plan: Plan
     workdir: pathlib.Path
 
-    def write(self) -> None:
+    def write(self, name: str = PLAN) -> None:
         self.workdir.mkdir(parents=True, exist_ok=True)
         content = {"format": FORMAT, **self.plan._asdict(), "arms": [arm._asdict() for arm in self.plan.arms]}
-        rewrite(self.workdir / PLAN, json.dumps(content, indent=1))
+        rewrite(self.workdir / name, json.dumps(content, indent=1))
+        if name == PLAN:
+            (self.workdir / PENDING).unlink(missing_ok=True)
+
+    def cells(self, arm: Arm) -> list[Cell]:
+        """The final ones, and those that tune."""
+        return [*self.final_cells(arm).values(), *itertools.chain(*self.tuning_cells(arm).values())]
+
+    def result_folders(self) -> set[pathlib.Path]:
+        """Of the final cells that have ended."""
+        return {cell.workdir for arm in self.plan.arms for cell in self.final_cells(arm).values() if cell.has_ended()}
 
     def missing_cells(self) -> list[Cell]:
         """Those that can be trained now. All arms get a seed before any gets the next, so early results are paired."""
@@ -96,16 +107,30 @@ class Sweep(NamedTuple):
         return Cell(f"{arm.name}, {name}", (*arm.flags, *flags), self.workdir / arm.folder / folder_name(folder))
 
 
+def folder_of(name: str, digest: str) -> str:
+    """The first folder of an arm."""
+    return f"{folder_name(name) or 'arm'}-{folder_name(digest)}"
+
+
 def read_sweep(workdir: pathlib.Path) -> Sweep:
-    """Raises `ValueError` and `OSError`."""
+    """The one to report: the pending one once it lacks no cell. Raises `ValueError` and `OSError`."""
+    pending = read_pending(workdir)
+    return pending if pending is not None and not pending.missing_cells() else _read(workdir / PLAN)
+
+
+def read_pending(workdir: pathlib.Path) -> Sweep | None:
+    return _read(workdir / PENDING) if (workdir / PENDING).exists() else None
+
+
+def _read(path: pathlib.Path) -> Sweep:
     try:
-        content = json.loads((workdir / PLAN).read_text())
-        if content["format"] == FORMAT:
-            arms = [Arm(**arm) for arm in content["arms"]]
-            return Sweep(Plan(arms, content["seeds"], content["rates"], content["tuning_seeds"]), workdir)
+        content = json.loads(path.read_text())
+        if content["format"] in (1, FORMAT):
+            arms = [Arm(**{"folder": folder_of(arm["name"], arm["digest"])} | arm) for arm in content["arms"]]
+            return Sweep(Plan(arms, content["seeds"], content["rates"], content["tuning_seeds"]), path.parent)
     except (ValueError, KeyError, TypeError):
         pass
-    raise ValueError(f"{workdir / PLAN} is damaged, or of a later version: the sweep's own command writes it again.")
+    raise ValueError(f"{path} is damaged, or of a later version: the sweep's own command writes it again.")
 
 
 def _score(cell: Cell) -> float:

@@ -1,21 +1,17 @@
 """The numbers of a sweep: each arm's means over its seeds, and its paired differences to its baseline."""
 
 import collections
-import csv
-import io
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from crossover_jax.trainer.files.workdir import FINISHED, Row
-from crossover_jax.trainer.reporting import report
+from crossover_jax.trainer.reporting.evaluations import EXCHANGED, OF_TRAFFIC, evaluations, label, scale
+from crossover_jax.trainer.reporting.formats import as_csv
 from crossover_jax.trainer.reporting.intervals import Interval, interval, paired
-from crossover_jax.trainer.reporting.report_page import megabytes
 from crossover_jax.trainer.sweep.cells import Cell
-from crossover_jax.trainer.sweep.plan import Arm, Sweep
-
-MEGABYTES = "megabytes_sent"  # by a worker, in all
-OF_TRAFFIC = ("wire_bytes_per_step", "busiest_wire_bytes_per_step")
+from crossover_jax.trainer.sweep.plan import Arm, Sweep, read_pending
+from crossover_jax.trainer.sweep.staleness import stale_notes
 
 
 class Result(NamedTuple):
@@ -50,18 +46,7 @@ def state_of(cell: Cell) -> str:
 
 def figures(cell: Cell) -> list[Row]:
     """The step and the metrics of each evaluation of a finished cell. Plain names are the averaged model's."""
-    rows = cell.rows()
-    scores = ("bits_per_byte", cell.status()["best"].removeprefix("-"))  # `Task.scores` have no prefix in a row
-    evaluations = []
-    for row, sent in zip(rows, megabytes(rows), strict=True):
-        if names := report.evaluated(row):
-            values = {name: row[name] for name in ("step", *scores) if name in row}
-            values |= {name: row[f"eval/mean/{name}"] for name in names}
-            values |= {f"workers_{name}": row.get(f"eval/workers/{name}") for name in names}
-            values |= {"consensus_distance": row.get("consensus_distance"), MEGABYTES: sent}
-            values |= {name: row.get(name) for name in OF_TRAFFIC}
-            evaluations.append({name: value for name, value in values.items() if value is not None})
-    return evaluations
+    return evaluations(cell.rows(), cell.status()["best"])
 
 
 def metrics_of(results: Mapping[str, Result]) -> list[str]:
@@ -90,20 +75,12 @@ def table(results: Mapping[str, Result], metric: str) -> list[list[str]]:
     for name, result in results.items():
         counts = collections.Counter(result.states.values())
         seeds = ", ".join([str(counts.pop(FINISHED, 0)), *(f"{count} {state}" for state, count in counts.items())])
-        gap, sent = difference(results, result, metric), mean(result, MEGABYTES)
+        gap, sent = difference(results, result, metric), mean(result, EXCHANGED)
         rate = "" if result.rate is None else f"{result.rate:g}"
         scores = [shown(mean(result, metric), metric), shown(gap, metric, sign="+"), result.arm.baseline if gap else ""]
         rows.append([name, rate, seeds, *scores, f"{sent.mean:.4g}" if sent else ""])
     filled = [index for index in range(len(rows[0])) if any(row[index] for row in rows[1:])]
     return [[row[index] for index in filled] for row in rows]
-
-
-def scale(metric: str) -> float:
-    return 100.0 if metric in ("accuracy", "workers_accuracy") else 1.0
-
-
-def label(metric: str) -> str:
-    return metric.replace("workers_", "workers' ").replace("_", " ") + (", %" if scale(metric) == 100 else "")
 
 
 def shown(value: Interval | None, metric: str, sign: str = "") -> str:
@@ -143,7 +120,13 @@ def notes(sweep: Sweep, results: Mapping[str, Result]) -> list[str]:
             causes["Diverged at every learning rate, so add lower ones to --tune"].append(name)
         if result.curves and "diverged" in result.states.values():
             causes["The mean leaves out seeds that have diverged, and so flatters the arm"].append(name)
-    return [f"{cause}: {'; '.join(names)}." for cause, names in causes.items()]
+    sentences = [*stale_notes(sweep), *(f"{cause}: {'; '.join(names)}." for cause, names in causes.items())]
+    if (pending := read_pending(sweep.workdir)) is not None and (missing := pending.missing_cells()):
+        sentences.append(
+            f"A later `sweep --commands` still lacks {len(missing)} cell(s). Its results replace these once it has "
+            "all, or when it is run without --commands."
+        )
+    return sentences
 
 
 def arms_csv(results: Mapping[str, Result]) -> str:
@@ -176,8 +159,5 @@ def cells_csv(results: Mapping[str, Result]) -> str:
 
 
 def _csv(rows: Sequence[Row]) -> str:
-    text = io.StringIO()
-    writer = csv.DictWriter(text, list(dict.fromkeys(name for row in rows for name in row)), lineterminator="\n")
-    writer.writeheader()
-    writer.writerows(rows)
-    return text.getvalue()
+    head = list(dict.fromkeys(name for row in rows for name in row))
+    return as_csv([head, *([row.get(name) for name in head] for row in rows)])

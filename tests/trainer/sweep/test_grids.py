@@ -122,11 +122,24 @@ def test_tuning_has_seeds_and_data_of_its_own(flags, splits, configs):
     assert {(c.dataset.train_split, c.dataset.eval_split) for c in cells} == {splits}
 
 
+@pytest.mark.parametrize(
+    ("flag", "expected"),
+    [("", 20), ("--config.min_evaluations=5", 5), ("--config.eval_every=1", None), ("--config.early_stopping=2", None)],
+)
+def test_cells_evaluate_often_enough_for_a_curve_unless_the_user_has_decided(flag, expected, configs):
+    assert [c.min_evaluations for c in configs(f"--seeds=1 {flag}")] == [expected]
+
+
+def test_more_cells_than_a_slurm_array_takes_are_named(tmp_path, capsys):
+    assert main(["sweep", "--seeds=1001", "--commands", f"--workdir={tmp_path}"]) == 0
+    assert "MaxArraySize" in capsys.readouterr().err
+
+
 def test_cells_of_edited_code_or_configs_are_not_taken_for_the_new_ones(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     commands = []
     for code, config in [("a = 1", "steps: 1"), ("a = 2", "steps: 1"), ("a = 2", "steps: 2"), ("a = 1", "steps: 1")]:
-        (tmp_path / "task.py").write_text(code)
+        (tmp_path / "task.py").write_text(f"{code}\nmake = None")
         (tmp_path / "config.yaml").write_text(config)
         main(["sweep", "--task=task.py:make", "--config=config.yaml", "--seeds=1", "--commands", "--workdir=sweep"])
         commands.append(capsys.readouterr().out)
@@ -155,6 +168,21 @@ def test_cells_of_edited_code_or_configs_are_not_taken_for_the_new_ones(tmp_path
         ("--tune=0.1", "", "at least two positive"),
         ("--tune=1,2 --config.schedule.learning_rate=1", "", "left out where `tune` chooses"),
         ("--seeds=1 --workdir=gs://bucket/sweep", "", "a path of this machine"),
+        ("--grid model.name=mlp,resnet9", "", "the arm `model.name=resnet9` cannot run: `config.model.name` must"),
+        ("a.yaml", "model: MLP\nseeds: 1", "got 'MLP'"),
+        ("--algorithm=gossip --grid gossip.topology=ring,toruss", "", "did you mean 'torus'"),
+        ("--algorithm=gossip --config.gossip.topology=hypercube --grid num_workers=4,6", "", "`num_workers=6` cannot"),
+        ("--algorithm=gossip --grid gossip.topology=missing.csv", "", "missing.csv"),
+        ("--grid algorithm=sgp,allreduce --optimizer=gossip_adamw", "", "the arm `allreduce` cannot run"),
+        ("--grid algorithm=sgp,mine.py:make", "", "mine.py, which does not exist"),
+        ("--grid num_workers=4,6 --config.batch_size=64", "", "`config.batch_size` must be a multiple of 6"),
+        ("--grid period=1,4 --config.steps=6", "", "`config.steps` must be a multiple of `config.period`"),
+        ("--model=mlp --grid model.options.hiden=4,8", "", "got hiden"),
+        ("--grid link=10mbit,fast", "", "the arm `link=fast` cannot run"),
+        ("--seeds=1 --task=missing.py", "", "missing.py, which does not exist"),
+        ("--seeds=1 --task=missing.module:make", "", "missing.module, which does not exist"),
+        ("--seeds=1 --model=mlp --data=photos", "", "got photos, which is none"),
+        ("a.yaml --tune=1,2", "arms: {a: {schedule.learning_rate: 1}}", "every arm sets it"),
         ("a.py", "", "must end with one of"),
         ("b.yaml", "", "No such file"),
         ("a.yaml", "grid: [1]", "`grid` of a.yaml must map names to values"),

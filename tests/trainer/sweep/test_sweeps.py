@@ -18,8 +18,9 @@ import pytest
 from scipy import stats
 
 from crossover_jax.__main__ import main
+from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.workdir import all_rows
-from crossover_jax.trainer.sweep import runner, slots
+from crossover_jax.trainer.sweep import page, runner, slots
 from crossover_jax.trainer.sweep.plan import read_sweep
 from tests.trainer.helpers import lasting
 from tests.trainer.sweep import stand_in_train
@@ -43,6 +44,7 @@ def sweep(tmp_path, monkeypatch):
     """Runs the command with the stand-in, and returns its exit code."""
     monkeypatch.setattr(runner, "TRAIN", stand_in_train.PROGRAM)
     monkeypatch.setattr(runner, "POLL_SECONDS", 0.01)
+    monkeypatch.setattr(page, "_figures", lambda *_: [])  # drawing takes longer than these sweeps
     return lambda *flags: main(["sweep", f"--workdir={tmp_path}", "--jobs=2", *flags])
 
 
@@ -71,10 +73,8 @@ def test_means_and_paired_differences_are_scipys_and_more_seeds_train_only_those
         mean, half = float(row[column]), float(row[f"{column}_ci95"])
         assert (mean - half, mean + half) == pytest.approx(tuple(test.confidence_interval()))
     assert float(row["megabytes_sent"]) == 2
-    page = (tmp_path / "report.html").read_text()
-    assert "<td>74.00 ± 13.14</td><td>-8.00 ± 15.51</td><td>allreduce</td>" in page
-    assert "MB sent by a worker</text>" in page
-    assert (tmp_path / "report.pdf").read_bytes().startswith(b"%PDF")
+    text = (tmp_path / "report.html").read_text()
+    assert "<td>74.00 ± 13.14</td><td>-8.00 ± 15.51</td><td>allreduce</td>" in text
     assert len((tmp_path / "report-curves.csv").read_text().splitlines()) == 1 + 6 * 2
 
 
@@ -132,6 +132,45 @@ def test_cells_that_a_scheduler_trains_are_reported_while_others_are_missing(swe
     assert capsys.readouterr().out.splitlines() == commands[3:]
 
 
+def test_printing_commands_leaves_the_results_until_their_cells_can_replace_them(sweep, tmp_path, capsys):
+    assert sweep(GRID, "--seeds=1") == 0
+    before = table(tmp_path)
+    for flags, num_cells in [(["--grid=algorithm=sgp"], 0), ([GRID, "--tune=1,2"], 4), ([], 2)]:
+        capsys.readouterr()
+        assert sweep(*flags, "--commands", *(["--seeds=1"] if flags else [])) == 0
+        commands = capsys.readouterr().out.splitlines()
+        assert len(commands) == num_cells
+        assert main(["report", str(tmp_path)]) == 0
+        assert table(tmp_path) == before
+        assert (f"still lacks {num_cells} cell" in capsys.readouterr().out) == bool(commands)
+        for command in commands:
+            words = shlex.split(command)[2:]
+            pathlib.Path(words[-1].removeprefix("--workdir=")).mkdir(parents=True)
+            subprocess.run([*stand_in_train.COMMAND, *words], check=True, stdout=subprocess.DEVNULL)
+    assert main(["report", str(tmp_path)]) == 0
+    assert [(row["tuned_learning_rate"], row["finished"]) for row in table(tmp_path).values()] == [("2.0", "1")] * 2
+
+
+def test_a_workdir_and_more_seeds_extend_the_stored_sweep(sweep, tmp_path):
+    assert sweep(GRID, "--grid=num_workers=2,4", "--model=mlp", "--seeds=7,5") == 0
+    baselines = {name: row["baseline"] for name, row in table(tmp_path).items()}
+    assert sweep("--seeds=3") == 0
+    assert sorted((start["seed"], start["model.name"]) for start in starts(tmp_path)) == sorted(
+        [("5", "mlp"), ("7", "mlp"), ("8", "mlp")] * 4
+    )
+    assert {name: row["baseline"] for name, row in table(tmp_path).items()} == baselines
+
+
+def test_one_more_algorithm_or_axis_finds_the_cells_without_a_workdir(sweep, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert main(["sweep", GRID, "--config.num_workers=2", "--seeds=1"]) == 0
+    assert main(["sweep", f"{GRID},crossover", "--grid=num_workers=2", "--seeds=1"]) == 0
+    (workdir,) = (tmp_path / "runs").iterdir()
+    assert sorted(start["algorithm"] for start in starts(workdir)) == ["allreduce", "crossover", "sgp"]
+    assert main(["sweep", GRID, "--config.num_workers=4", "--seeds=1", "--commands"]) == 0
+    assert len(list((tmp_path / "runs").iterdir())) == 2
+
+
 def test_a_cell_that_another_process_trains_is_awaited(sweep, tmp_path, capsys):
     sweep("--seeds=1", "--commands")
     (cell,) = read_sweep(tmp_path).missing_cells()
@@ -179,6 +218,30 @@ def test_a_task_is_trained_and_the_trainer_tells_a_divergence(tmp_path, monkeypa
     good, bad = table(tmp_path / "a").values()
     assert float(good["loss"]) < 0.5  # the task begins at 1
     assert (bad["finished"], bad["diverged"]) == ("0", "1")
+    assert [row["step"] for row in csv_rows.read(tmp_path / "a/report-curves.csv")] == [1, 2, 3, 4, 5, 6]
+    assert (tmp_path / "a/report.pdf").read_bytes().startswith(b"%PDF")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("edited", ["task.py", "level.py"])
+def test_a_file_that_is_edited_between_two_cells_is_in_no_mean(edited, tmp_path, monkeypatch, capsys):
+    def train_cells(*arguments):
+        for ending in real_train_cells(*arguments):
+            (tmp_path / edited).write_text(texts[edited].replace("= 1", "= 100"))
+            yield ending
+
+    monkeypatch.chdir(tmp_path)
+    constant = TASK.replace("** 2)", "* 0 + FACTOR * level.LEVEL)")
+    texts = {"task.py": f"import level\nFACTOR = 1\n{constant}", "level.py": "LEVEL = 1"}
+    words = ["sweep", "--task=task.py:make", "--config.steps=2", "--seeds=2", "--jobs=1", "--workdir=a"]
+    real_train_cells = runner.train_cells
+    for runs_cells, code, num_finished in [(train_cells, 1, "1"), (real_train_cells, 0, "2")]:
+        for name, text in texts.items():
+            (tmp_path / name).write_text(text)
+        monkeypatch.setattr(runner, "train_cells", runs_cells)
+        assert main(words) == code
+        assert (f"seed 1 FAILED: {edited} must stay" in capsys.readouterr().out) == bool(code)
+        assert (table(tmp_path / "a")["all"]["loss"], table(tmp_path / "a")["all"]["finished"]) == ("1.0", num_finished)
 
 
 @pytest.mark.slow

@@ -1,0 +1,73 @@
+"""The formats of a report, among which the suffix of its file chooses."""
+
+import csv
+import io
+import os
+import re
+from collections.abc import Sequence
+
+from matplotlib.figure import Figure
+
+from crossover_jax.trainer.quoting import one_line
+from crossover_jax.trainer.reporting import comparison
+
+HTML, CSV, LATEX, PDF = ".html", ".csv", ".tex", ".pdf"
+SUFFIXES = (HTML, PDF, ".svg", ".png", CSV, LATEX)
+LATEX_CHARACTERS = {
+    **{character: f"\\{character}" for character in "#$%&_{}"},
+    **{character: f"${character}$" for character in "<>|"},
+    **{character: f"{{{character}}}" for character in "[*"},  # at the start of a row, options of the line break
+    "\\": r"\textbackslash{}",
+    "~": r"\textasciitilde{}",
+    "^": r"\textasciicircum{}",
+    "±": r"$\pm$",
+}
+
+
+def format_of(out: str) -> str:
+    """One of `SUFFIXES`. Raises `ValueError`.
+
+    >>> format_of("fig.PDF"), format_of("page.htm"), format_of("page")
+    ('.pdf', '.html', '.html')
+    """
+    suffix = os.path.splitext(out)[1].lower()
+    if suffix not in (*SUFFIXES, ".htm", ""):
+        raise ValueError(f"`--out` must end with one of {', '.join(SUFFIXES)}, which chooses the format, got {out}.")
+    return suffix if suffix in SUFFIXES else HTML
+
+
+def figure_files(name: str, figures: Sequence[Figure]) -> dict[str, bytes]:
+    """Their contents by their names. A PDF has a page for each figure, and further images are numbered from 2."""
+    if not figures:
+        raise ValueError(
+            f"{name} needs an evaluation to draw, but there is none yet: --out=report.html shows the state."
+        )
+    if format_of(name) == PDF:
+        return {name: comparison.as_pdf(figures)}
+    stem, suffix = os.path.splitext(name)
+    names = [name, *(f"{stem}-{number}{suffix}" for number in range(2, len(figures) + 1))]
+    return {each: comparison.as_image(figure, format_of(name)) for each, figure in zip(names, figures, strict=True)}
+
+
+def as_csv(rows: Sequence[Sequence[object]]) -> str:
+    text = io.StringIO()
+    csv.writer(text, lineterminator="\n").writerows(rows)
+    return text.getvalue()
+
+
+def as_latex(rows: Sequence[Sequence[str]], comments: Sequence[str] = ()) -> str:
+    """A `tabular` for the package booktabs, whose head is the first row."""
+    head, *body = (" & ".join(map(_escaped, row)) + r" \\" for row in rows)
+    columns = "l" + "r" * (len(rows[0]) - 1)
+    lines = [f"% {one_line(comment)}" for comment in (r"Needs \usepackage{booktabs}.", *comments)]
+    lines += [rf"\begin{{tabular}}{{{columns}}}", r"\toprule", head, r"\midrule", *body, r"\bottomrule"]
+    return "\n".join([*lines, r"\end{tabular}", ""])
+
+
+def _escaped(text: str) -> str:
+    r"""The text for LaTeX, in which a number's sign is no hyphen.
+
+    >>> print(_escaped("-0.5 ± 0.1"), _escaped("d_psgd, 5 %"))
+    $-$0.5 $\pm$ 0.1 d\_psgd, 5 \%
+    """
+    return re.sub(r"^-(?=\d)", "$-$", one_line(text).translate(str.maketrans(LATEX_CHARACTERS)))

@@ -1,0 +1,85 @@
+"""Refuses an arm that cannot run, as far as that is known without its devices, its model and its examples."""
+
+import contextlib
+import glob
+import importlib.util
+import os
+import pathlib
+import re
+import sys
+import warnings
+
+import jax
+import optax
+from ml_collections import ConfigDict
+
+from crossover_jax.trainer import user_code
+from crossover_jax.trainer.configs.config import is_given
+from crossover_jax.trainer.core.algorithms import make_algorithm
+from crossover_jax.trainer.core.program import steps_of
+from crossover_jax.trainer.processes.log import silence
+from crossover_jax.trainer.settings.checks import as_json, check_settings
+from crossover_jax.trainer.settings.link import parse_link
+from crossover_jax.trainer.settings.optimizer import choose_optimizer
+from crossover_jax.trainer.settings.resolve import with_plain_rules
+from crossover_jax.trainer.settings.sizes import sized
+from crossover_jax.trainer.settings.stored import NEW_RUN
+from crossover_jax.trainer.sweep.inputs import data_paths
+
+# With so many large layers, only an algorithm's own keys can keep it from being built.
+MOCK_MODEL = {f"layer{index}": jax.ShapeDtypeStruct((4096, 4096), "float32") for index in range(64)}
+
+
+def check_arm(config: ConfigDict) -> None:
+    """Raise `ValueError` with the message that its cells would end with."""
+    # The cells give the warnings, and the standard output may be a list of commands.
+    with silence(), warnings.catch_warnings(action="ignore"), contextlib.redirect_stdout(sys.stderr):
+        config = sized(with_plain_rules(config), num_hosts=1, devices_per_host=1)
+        choose_optimizer(config, config.num_workers, NEW_RUN)
+        check_settings(config)
+        _check_sizes(config)
+        _check_data(config)
+        if config.task is not None:
+            _check_task(config.task)
+        if config.link is not None:
+            parse_link(config.link)
+        if config.num_workers > 1 and not user_code.is_user_code(config.algorithm):
+            config.differences = None  # which depend on the task
+            make_algorithm(config, optax.adam(0.0), MOCK_MODEL)
+
+
+def _check_sizes(config: ConfigDict) -> None:
+    steps_of(config, range(1))  # pyrefly: ignore  # it asks only for the length
+    are_workers_fixed = config.simulate == "yes" or is_given(config, "num_workers")
+    parts = config.num_workers * config.micro_batches
+    if is_given(config, "batch_size") and are_workers_fixed and config.batch_size % parts:
+        raise ValueError(
+            f"`config.batch_size` must be a multiple of {parts}, for {config.num_workers} workers with "
+            f"{config.micro_batches} micro-batch(es) each, got {config.batch_size}."
+        )
+
+
+def _check_data(config: ConfigDict) -> None:
+    """An absolute path may be on the disks of the machines that a scheduler picks. A task may mean anything by one."""
+    for path in map(os.path.expanduser, data_paths(as_json(config)) if config.task is None else []):
+        if not (os.path.isabs(path) or os.path.exists(path) or glob.glob(path, recursive=True)):
+            raise ValueError(f"the data must be a file, a folder or a pattern of files, got {path}, which is none.")
+
+
+def _check_task(name: str) -> None:
+    """Without running its code, which may read data or take a GPU."""
+    source, function = user_code.split(name)
+    path = pathlib.Path(source).expanduser()
+    package = source.partition(".")[0]
+    is_module = path.suffix != ".py"
+    is_local = os.path.exists(package) or os.path.exists(f"{package}.py")
+    if not (is_local or importlib.util.find_spec(package) if is_module else path.is_file()):
+        raise ValueError(f"`--task` must name a Python file or a module, got {source}, which does not exist.")
+    if is_module:
+        return
+    with user_code.located(f"importing --task={source}"):
+        compile(path.read_bytes(), source, "exec")
+    if not re.search(rf"\b{function}\b|import \*", path.read_text(errors="replace")):
+        raise ValueError(
+            f"`--task` must name a function of {source}, got {function!r}: write --task={source}:FUNCTION."
+        )

@@ -1,0 +1,84 @@
+"""Finds the folder in which an arm's cells are, or are to be: one with its settings whose inputs have not changed."""
+
+import json
+import os
+import pathlib
+
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs.keys import DEFAULTS
+from crossover_jax.trainer.files.workdir import STATUS
+from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.sweep.arms import CURVE_FLAG, load_settings
+from crossover_jax.trainer.sweep.grid import LEARNING_RATE, settings_of
+from crossover_jax.trainer.sweep.inputs import InputRecord, named_inputs
+from crossover_jax.trainer.sweep.plan import Arm, Plan, Sweep
+from crossover_jax.trainer.sweep.staleness import differing_keys
+
+RUNS = pathlib.Path("runs")
+
+
+def default_workdir(plan: Plan) -> pathlib.Path:
+    """The unnamed sweep in runs/ that has most of these arms, or else a new one."""
+    digests = [digest for arm in plan.arms for digest in (arm.digest, _digest_of_format_1(arm))]
+    counts = {path: sum(bool(_folders(path, digest)) for digest in digests) for path in sorted(RUNS.glob("sweep-*"))}
+    unnamed = [path for path, count in counts.items() if count and len(path.name) == len(f"sweep-{digests[0]}")]
+    new = RUNS / f"sweep-{processes.digest(repr(digests[::2]).encode())}"
+    return max(unnamed, key=counts.__getitem__, default=new)
+
+
+def placed(plan: Plan, workdir: pathlib.Path) -> Sweep:
+    """The plan with a folder for each arm, whose record of inputs is begun."""
+    return Sweep(plan._replace(arms=[_placed(arm, workdir) for arm in plan.arms]), workdir)
+
+
+def _placed(arm: Arm, workdir: pathlib.Path) -> Arm:
+    arm = _in_stored_folder(arm, workdir) or _in_new_folder(arm, workdir)
+    folder = workdir / arm.folder
+    record = InputRecord(folder)
+    if not record.header:
+        record.append(digest=arm.digest, directory=os.getcwd(), unwatched=[cell.name for cell in _cells_in(folder)])
+    base, settings = settings_of(arm.flags)
+    for source in named_inputs(base, as_json(load_settings(base, settings))):
+        record.add(source)
+    return arm
+
+
+def _in_stored_folder(arm: Arm, workdir: pathlib.Path) -> Arm | None:
+    for folder in _folders(workdir, arm.digest):
+        if not InputRecord(folder).changed_paths():
+            return arm._replace(folder=folder.name)
+    old_flags = [flag for flag in arm.flags if flag != CURVE_FLAG]  # with which version 0.6 began its cells
+    cell_keys = {"seed", *settings_of(arm.validation_flags)[1], *([LEARNING_RATE] if arm.is_tuned else [])}
+    for folder in _folders(workdir, _digest_of_format_1(arm)):
+        record = InputRecord(folder)
+        is_of_arm = not any(set(differing_keys(cell, old_flags)) - cell_keys for cell in _cells_in(folder))
+        if is_of_arm and record.header.get("digest", arm.digest) == arm.digest and not record.changed_paths():
+            return arm._replace(folder=folder.name, flags=old_flags)
+    return None
+
+
+def _in_new_folder(arm: Arm, workdir: pathlib.Path) -> Arm:
+    name, number = arm.folder, 1
+    while (workdir / name).exists():
+        number += 1
+        name = f"{arm.folder}-{number}"
+    return arm._replace(folder=name)
+
+
+def _folders(workdir: pathlib.Path, digest: str) -> list[pathlib.Path]:
+    """Under any name of the arm. The one with most cells comes first."""
+    return sorted(workdir.glob(f"*-{digest}*"), key=lambda folder: (-len(_cells_in(folder)), folder))
+
+
+def _cells_in(folder: pathlib.Path) -> list[pathlib.Path]:
+    return sorted(status.parent for status in folder.glob(f"*/{STATUS}"))
+
+
+def _digest_of_format_1(arm: Arm) -> str:
+    """By which version 0.6 named an arm's folder: of its values, and of the files that they name."""
+    values = as_json(load_settings(*settings_of([flag for flag in arm.flags if flag != CURVE_FLAG])))
+    settings = {key: value for key, value in values.items() if key != "seed" and value != DEFAULTS.get(key, ...)}
+    names = [value for key, value in sorted(settings.items()) if isinstance(value, str) and "dataset." not in key]
+    paths = [path for name in names if os.path.isfile(path := name.rpartition(":")[0] or name)]
+    contents = (pathlib.Path(path).read_bytes() for path in paths)
+    return processes.digest(json.dumps(settings, sort_keys=True).encode(), *contents)

@@ -1,0 +1,197 @@
+"""The files that an arm's cells read, with their digests. The first digest of a file holds for all cells of the arm.
+
+ARM/sweep-inputs.jsonl has a JSON object on each line. Cells on many machines append to it, and no line ever changes.
+"""
+
+import contextlib
+import functools
+import glob
+import importlib.util
+import json
+import os
+import pathlib
+import site
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, Literal, NamedTuple
+
+from crossover_jax.topology.names import TOPOLOGIES
+from crossover_jax.trainer import models, processes, tasks, user_code
+from crossover_jax.trainer.configs.keys import DEFAULTS
+from crossover_jax.trainer.settings import files as config_files
+
+INPUTS = "sweep-inputs.jsonl"
+CODE_KEYS = ("task", "algorithm", "optimizer")
+MAX_HASHED_BYTES = 2**28  # a larger file or folder is known by its sizes and modification times
+CLOCK_SECONDS = 2  # the resolution of the coarsest file systems' times
+LIBRARY_FOLDERS = tuple(
+    os.path.join(folder, "")
+    for folder in (*user_code.LIBRARIES, *site.getsitepackages(), site.getusersitepackages())
+    if os.path.isabs(folder)
+)
+
+
+class Input(NamedTuple):
+    """A file, folder or pattern by its `content`, a folder by its `listing`, or a config file by its `values`."""
+
+    path: str  # as `portable` gives it
+    kind: Literal["content", "listing", "values"] = "content"
+
+
+class InputRecord:
+    """The sweep-inputs.jsonl in an arm's folder."""
+
+    def __init__(self, folder: pathlib.Path):
+        self.file = folder.absolute() / INPUTS
+        self.header: dict[str, Any] = {}
+        self.entries: dict[Input, dict[str, Any]] = {}
+        self.outputs: set[str] = set()  # files that cells write themselves, and so are no inputs
+        self.versions: list[dict[str, str]] = []  # with which cells were started
+        self._num_read_bytes = 0
+        self._read_new_lines()
+
+    def append(self, **fields: Any) -> None:
+        self.file.parent.mkdir(parents=True, exist_ok=True)
+        with open(self.file, "a") as file:
+            file.write(json.dumps(fields) + "\n")
+        self._read_new_lines()
+
+    def add(self, source: Input, directory: str = "") -> None:
+        """Record an input as it is now, unless it has been recorded or does not exist."""
+        self._read_new_lines()
+        if source not in self.entries and (paths := self._files(source, directory)):
+            self.append(**source._asdict(), stamp=_stamp(paths), digest=_digest(source, paths, directory))
+
+    def changed_paths(self, directory: str = "") -> list[str]:
+        """Those of all inputs that have changed. Relative ones are looked for in `directory`."""
+        return [source.path for source in list(self.entries) if self.has_changed(source, directory)]
+
+    def has_changed(self, source: Input, directory: str = "") -> bool:
+        entry = self.entries.get(source)
+        if entry is None or source.path in self.outputs:
+            return False
+        paths = self._files(source, directory)
+        if not paths:  # one outside of the project may be on the disks of other machines only
+            return not os.path.isabs(source.path)
+        if entry["stamp"] is not None and entry["stamp"] == _stamp(paths):
+            return False
+        return entry["digest"] != _digest(source, paths, directory)
+
+    def _files(self, source: Input, directory: str) -> list[str]:
+        path = os.path.join(directory, source.path)
+        outputs = {os.path.abspath(os.path.join(directory, output)) for output in list(self.outputs)}
+        if source.kind == "listing":
+            paths = glob.glob(os.path.join(glob.escape(path), "*"))
+        else:
+            matches = [path] if os.path.exists(path) else glob.glob(path, recursive=True)
+            paths = [file for match in matches for file in _files_below(match, ())]
+        return sorted(path for path in paths if os.path.abspath(path) not in outputs)
+
+    def _read_new_lines(self) -> None:
+        start = self._num_read_bytes
+        with contextlib.suppress(FileNotFoundError), open(self.file, "rb") as file:
+            file.seek(start)
+            text, newline, _ = file.read().rpartition(b"\n")
+            for line in text.splitlines():
+                with contextlib.suppress(ValueError):  # torn by a power cut
+                    self._take(json.loads(line))
+            self._num_read_bytes = start + len(text + newline)
+
+    def _take(self, fields: dict[str, Any]) -> None:
+        if "path" in fields:
+            self.entries.setdefault(Input(fields["path"], fields["kind"]), fields)
+        elif "output" in fields:
+            self.outputs.add(fields["output"])
+        elif "versions" in fields:
+            self.versions.append(fields["versions"])
+        else:
+            self.header = self.header or fields
+
+
+def named_inputs(base: str | None, values: Mapping[str, Any]) -> list[Input]:
+    """The inputs that a run's --config and its values name, whether or not they exist here."""
+    names = [_source_of(values[key], key) for key in CODE_KEYS if user_code.needs_import(values[key])]
+    if values["algorithm"] == "gossip" and values["gossip.topology"] not in TOPOLOGIES:
+        names.append(values["gossip.topology"])
+    if values["model.name"] not in models.MODELS:
+        names += [values["model.name"], values["model.base"]]
+    names += data_paths(values)
+    # A folder among the user's own options may as well be one for results.
+    options = [value for key, value in values.items() if key not in DEFAULTS and isinstance(value, str)]
+    names += [option for option in options if os.path.isfile(os.path.expanduser(option))]
+    inputs = [Input(portable(name)) for name in names if name and "://" not in name]
+    if base is not None and config_files.is_config_file(base):
+        inputs.append(Input(portable(base), "values"))
+    elif base is not None and os.path.isfile(path := portable(base.partition(":")[0])):
+        inputs.append(Input(path))
+    return inputs
+
+
+def data_paths(values: Mapping[str, Any]) -> list[str]:
+    """The user's own data on this machine. The data sets that we prepare never change."""
+    if values["dataset.name"] not in (tasks.FILES, "text"):
+        return []
+    return [path for path in (values["dataset.data_dir"], values["dataset.eval_data"]) if path and "://" not in path]
+
+
+def portable(path: str) -> str:
+    """Relative if it is in the current folder, so that a project can move with its sweeps."""
+    absolute = os.path.abspath(os.path.expanduser(path))
+    return absolute.removeprefix(os.path.join(os.getcwd(), ""))
+
+
+def _source_of(name: str, key: str) -> str | None:
+    """The file of user code, or the folder of an installed package. A cell records other modules as it imports them."""
+    source, _ = user_code.split(name, key)
+    if source.endswith(".py"):
+        return source
+    with contextlib.suppress(ImportError, ValueError):
+        spec = importlib.util.find_spec(source.partition(".")[0])
+        path = None if spec is None else next(iter(spec.submodule_search_locations or []), spec.origin)
+        if path is not None and os.path.join(path, "").startswith(LIBRARY_FOLDERS):
+            return path
+    return None
+
+
+def _files_below(path: str, parents: Collection[str]) -> Iterator[str]:
+    """Without hidden files and bytecode. Links are followed, but not in circles."""
+    if os.path.isfile(path):
+        yield path
+    elif os.path.isdir(path) and (real_path := os.path.realpath(path)) not in parents:
+        for child in glob.glob(os.path.join(glob.escape(path), "*")):
+            if os.path.basename(child) != "__pycache__":
+                yield from _files_below(child, (*parents, real_path))
+
+
+def _stamp(paths: Sequence[str]) -> str | None:
+    """Equal stamps spare reading the files. None while a further edit could leave their times as they are."""
+    statuses = [os.stat(path) if os.path.exists(path) else os.lstat(path) for path in paths]
+    if any(time.time() - status.st_ctime < CLOCK_SECONDS for status in statuses):
+        return None
+    facts = [(status.st_size, status.st_mtime_ns, status.st_ctime_ns) for status in statuses]
+    return processes.digest(repr((list(map(os.path.abspath, paths)), facts)).encode())
+
+
+def _digest(source: Input, paths: Sequence[str], directory: str) -> str:
+    names = [os.path.relpath(path, os.path.join(directory, source.path)) for path in paths]
+    if source.kind == "listing":
+        return processes.digest(repr(names).encode())
+    if source.kind == "values":
+        with contextlib.suppress(ValueError):  # an edit has broken it
+            return processes.digest(repr(sorted(config_files.read(pathlib.Path(paths[0])).items())).encode())
+    statuses = list(map(os.stat, paths))
+    if sum(status.st_size for status in statuses) > MAX_HASHED_BYTES:
+        return processes.digest(repr((names, [(status.st_size, status.st_mtime_ns) for status in statuses])).encode())
+    stamp = _stamp(paths)
+    contents = _content_digests(paths) if stamp is None else _cached_content_digests(tuple(paths), stamp)
+    return processes.digest(repr((names, contents)).encode())
+
+
+def _content_digests(paths: Sequence[str]) -> list[str]:
+    return [processes.digest(pathlib.Path(path).read_bytes()) for path in paths]
+
+
+@functools.lru_cache(maxsize=16)
+def _cached_content_digests(paths: tuple[str, ...], _stamp: str) -> list[str]:
+    """All arms of a sweep may name the same data."""
+    return _content_digests(paths)

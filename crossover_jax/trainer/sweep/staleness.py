@@ -1,0 +1,117 @@
+"""Names the cells whose results may not be those of the commands beside them. It runs none of the user's code."""
+
+import collections
+import json
+import os
+import pathlib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from crossover_jax.deprecated.config_flags import is_old_key
+from crossover_jax.trainer import user_code
+from crossover_jax.trainer.configs.declaration import ABSENT
+from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
+from crossover_jax.trainer.configs.values import Word, typed
+from crossover_jax.trainer.files.workdir import CONFIG, ORIGINS
+from crossover_jax.trainer.settings.checks import completed
+from crossover_jax.trainer.settings.loading import SHIPPED
+from crossover_jax.trainer.sweep.cells import Cell
+from crossover_jax.trainer.sweep.grid import settings_of
+from crossover_jax.trainer.sweep.inputs import CODE_KEYS, LIBRARY_FOLDERS, InputRecord, named_inputs
+from crossover_jax.trainer.sweep.plan import Sweep
+
+SHOWN_PATHS = 3
+UNWATCHED = "May be stale, since version 0.6 did not record the files that it read; a new --workdir trains them anew"
+
+
+def stale_notes(sweep: Sweep) -> list[str]:
+    """A sentence for each cause, with its arms or cells."""
+    causes: dict[str, list[str]] = collections.defaultdict(list)
+    versions = []
+    for arm in sweep.plan.arms:
+        record = InputRecord(sweep.workdir / arm.folder)
+        cells = [cell for cell in sweep.cells(arm) if cell.has_ended()]
+        if not cells:
+            continue
+        versions += record.versions
+        directory = record.header.get("directory", "")
+        if os.path.isdir(directory) and (paths := record.changed_paths(directory)):
+            causes[f"Trained before the latest change of {some_of(paths)}"].append(arm.name)
+        for cell in cells:
+            is_unwatched = not record.header or cell.workdir.name in record.header["unwatched"]
+            if is_unwatched:
+                versions.append({"code": "0.6"})
+            if keys := differing_keys(cell.workdir, cell.flags):
+                causes[f"Stale, since trained with another setting of {', '.join(keys)} than its command"].append(
+                    cell.name
+                )
+            elif keys := _outdated_keys(cell):
+                causes[f"Trained with an earlier {', '.join(keys)} than its command takes today"].append(cell.name)
+            elif is_unwatched and _reads_users_files(cell):
+                causes[UNWATCHED].append(cell.name)
+        configs = [_stored(cell.workdir / CONFIG) for cell in sweep.final_cells(arm).values() if cell.has_ended()]
+        if keys := [key for key in _varying_keys(configs) if key != "seed"]:
+            causes[f"The trainer chose different values of {', '.join(keys)} for the seeds of"].append(arm.name)
+    notes = [f"{cause}: {'; '.join(names)}." for cause, names in causes.items()]
+    if packages := ["crossover_jax" if name == "code" else name for name in _varying_keys(versions)]:
+        notes.append(f"The cells were trained with different versions of {', '.join(packages)}.")
+    return notes
+
+
+def differing_keys(workdir: pathlib.Path, flags: Sequence[str]) -> list[str]:
+    """The keys that either these flags or those of the stored run set, but not both alike."""
+    _, settings = settings_of(flags)
+    origins = _stored(workdir / ORIGINS).get("keys")
+    if origins is None or any(map(is_old_key, settings)):  # an old key is recorded under other names
+        return []
+    originals = {key: entry.get("replaced", entry) for key, entry in origins.items() if key in DEFAULTS}
+    # A greater depth is that of a config file.
+    stored = {
+        key: typed(key, entry.get("value"))
+        for key, entry in originals.items()
+        if entry["origin"] == "user" and not entry.get("depth")
+    }
+    asked = {key: typed(key, Word(text)) for key, text in settings.items() if key in DEFAULTS}
+    return sorted(key for key in stored.keys() | asked.keys() if stored.get(key, ...) != asked.get(key, ...))
+
+
+def some_of(paths: Sequence[str]) -> str:
+    """The first few, and the number of the others.
+
+    >>> some_of(["a", "b", "c", "d", "e"])
+    'a, b, c and 2 more'
+    """
+    more = f" and {len(paths) - SHOWN_PATHS} more" if len(paths) > SHOWN_PATHS else ""
+    return ", ".join(paths[:SHOWN_PATHS]) + more
+
+
+def _outdated_keys(cell: Cell) -> list[str]:
+    """Those that the cell has read, and for which a release has given new runs another value since."""
+    stored = _stored(cell.workdir / CONFIG)
+    values = completed(stored)
+    origins = _stored(cell.workdir / ORIGINS).get("keys", {})
+    keys = [key for key in KEYS.values() if stored and key.for_new_runs is not ABSENT and not key.unmet_readers(values)]
+    names = [key.name for key in keys if values[key.name] != key.for_new_runs]
+    return [name for name in names if origins.get(name, {}).get("origin") != "user"]
+
+
+def _reads_users_files(cell: Cell) -> bool:
+    base, _ = settings_of(cell.flags)
+    values = completed(_stored(cell.workdir / CONFIG))
+    has_own_config = base is not None and base.partition(":")[0] not in SHIPPED
+    has_code = any(user_code.needs_import(values[key]) for key in CODE_KEYS)
+    paths = [source.path for source in named_inputs(None, values)]
+    return has_own_config or has_code or any(not path.startswith(LIBRARY_FOLDERS) for path in paths)
+
+
+def _varying_keys(records: Sequence[dict[str, Any]]) -> Iterator[str]:
+    for key in sorted({key for record in records for key in record}):
+        if len({repr(record[key]) for record in records if key in record}) > 1:
+            yield key
+
+
+def _stored(path: pathlib.Path) -> dict[str, Any]:
+    try:
+        return json.loads(path.read_text())
+    except (FileNotFoundError, ValueError):
+        return {}

@@ -1,0 +1,168 @@
+"""In the process of a cell: records what the user's code reads, and stops if the arm's other cells read otherwise.
+
+Python's audit events tell of every module and file that is opened through Python, whichever library opens it.
+"""
+
+import contextlib
+import functools
+import importlib.util
+import inspect
+import os
+import pathlib
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Iterator
+from typing import Any
+
+import jax
+from ml_collections import ConfigDict
+
+from crossover_jax.trainer.files import cache
+from crossover_jax.trainer.settings.checks import as_json, versions
+from crossover_jax.trainer.sweep.inputs import INPUTS, LIBRARY_FOLDERS, Input, InputRecord, named_inputs, portable
+
+EVENTS = frozenset({"open", "os.rename", "os.listdir", "os.scandir"})
+WRITING = os.O_WRONLY | os.O_CREAT
+# Where libraries keep their settings and caches, and the system its state.
+SYSTEM_PREFIXES = ("~/.", "~/Library/", "/dev/", "/etc/", "/proc/", "/sys/")
+
+
+@contextlib.contextmanager
+def watching_inputs(workdir: str | os.PathLike, config: ConfigDict) -> Iterator[None]:
+    """For the block that trains a run. Does nothing unless it is a cell of a sweep.
+
+    Raises `ValueError` for an input that has changed: at once, or when the block opens it.
+    """
+    arm_folder = pathlib.Path(workdir).absolute().parent
+    if not (arm_folder / INPUTS).is_file():
+        yield
+        return
+    watcher = _Watcher(InputRecord(arm_folder), config)
+    watchers = _watchers()
+    watchers.append(watcher)
+    try:
+        yield
+    finally:
+        watchers.remove(watcher)
+
+
+@functools.cache
+def _watchers() -> list["_Watcher"]:
+    """Those that get the audit events. A hook cannot be removed, so there is one for the process."""
+    watchers: list[_Watcher] = []
+
+    def hook(event: str, arguments: tuple[Any, ...]) -> None:
+        if event in EVENTS:
+            for watcher in watchers:
+                watcher.notice(event, arguments)
+
+    sys.addaudithook(hook)
+    return watchers
+
+
+class _Watcher:
+    def __init__(self, record: InputRecord, config: ConfigDict):
+        self._record = record
+        self._began = time.time()
+        self._directory = os.getcwd()
+        self._thread = threading.local()
+        self._checked: set[tuple[Input, int]] = set()  # each with its modification time
+        self._sweep_folder = os.path.join(record.file.parent.parent, "")
+        caches = filter(None, [cache.folder(), jax.config.values["jax_compilation_cache_dir"]])
+        others = [*map(os.path.expanduser, SYSTEM_PREFIXES), *(os.path.join(os.path.abspath(c), "") for c in caches)]
+        others = [prefix for prefix in others if not os.path.join(self._directory, "").startswith(prefix)]
+        self._ignored_prefixes = (*LIBRARY_FOLDERS, self._sweep_folder, *others)
+
+        named = named_inputs(None, as_json(config))
+        self._named_folders = {os.path.abspath(source.path): source for source in named if os.path.isdir(source.path)}
+        for source in named:
+            record.add(source)
+        for source in list(record.entries):
+            self._require_unchanged(source)
+        for name, module in list(sys.modules.items()):  # a config file may have imported some
+            path = vars(module).get("__file__") if inspect.ismodule(module) and name != "__main__" else None
+            if isinstance(path, str) and path.endswith(".py") and not path.startswith(self._ignored_prefixes):
+                self._check(Input(portable(path)), 0)
+        if (own_versions := versions()) not in record.versions:
+            record.append(versions=own_versions)
+
+    def notice(self, event: str, arguments: tuple[Any, ...]) -> None:
+        name = arguments[1 if event == "os.rename" else 0]
+        if not isinstance(name, str | bytes | os.PathLike) or getattr(self._thread, "is_busy", False):
+            return
+        path = os.path.abspath(os.fsdecode(name))
+        if path.startswith(self._ignored_prefixes):
+            return
+        self._thread.is_busy = True  # the checks open files too
+        try:
+            if event == "os.rename" or (event == "open" and arguments[2] & WRITING):
+                self._notice_writing(path)
+            elif event == "open":
+                self._notice_reading(path)
+            else:
+                self._notice_listing(path)
+        finally:
+            self._thread.is_busy = False
+
+    def _notice_writing(self, path: str) -> None:
+        is_code = path.endswith(".py") or "__pycache__" in path
+        if not is_code and self._portable(path) not in self._record.outputs and _is_called_by_user():
+            self._record.append(output=self._portable(path))
+
+    def _notice_reading(self, path: str) -> None:
+        if path.endswith(".pyc"):
+            with contextlib.suppress(ValueError):
+                path = importlib.util.source_from_cache(path)
+        if not os.path.isfile(path):
+            return
+        source, status = Input(self._portable(path)), os.stat(path)
+        is_new = self._began <= status.st_mtime <= time.time()
+        if (folder := self._named_folder_of(path)) is not None:
+            if is_new:
+                self._check(folder, status.st_mtime_ns)
+        elif path.endswith(".py"):  # only its import counts, not the lines that a traceback reads later
+            self._check(source, 0)
+        elif source in self._record.entries or (not is_new and _is_called_by_user()):  # a new one is this run's own
+            self._check(source, status.st_mtime_ns)
+
+    def _notice_listing(self, path: str) -> None:
+        """Not of the folders that imports search, nor of those above the sweep, which gain results and logs."""
+        is_busy_folder = self._sweep_folder.startswith(os.path.join(path, "")) or path == self._directory
+        if is_busy_folder or "__pycache__" in path or path in sys.path or not os.path.isdir(path):
+            return
+        if self._named_folder_of(path) is None and os.stat(path).st_mtime < self._began and _is_called_by_user():
+            self._check(Input(self._portable(path), "listing"), 0)
+
+    def _named_folder_of(self, path: str) -> Input | None:
+        folders = self._named_folders.items()
+        return next((source for folder, source in folders if os.path.commonpath([folder, path]) == folder), None)
+
+    def _portable(self, path: str) -> str:
+        """The user's code may have changed the current folder."""
+        return path.removeprefix(os.path.join(self._directory, ""))
+
+    def _check(self, source: Input, modified: int) -> None:
+        if (source, modified) not in self._checked:
+            self._record.add(source, self._directory)
+            self._require_unchanged(source)
+            self._checked.add((source, modified))
+
+    def _require_unchanged(self, source: Input) -> None:
+        if self._record.has_changed(source, self._directory):
+            raise ValueError(
+                f"{source.path} must stay as it was when this cell's arm began, but it has changed: undo that, or run "
+                "`sweep` again, which trains the arm anew."
+            )
+
+
+def _is_called_by_user() -> bool:
+    """Whether the user's code is on the stack, and no import nearer to its top, which lists and reads for itself."""
+    for frame, _ in traceback.walk_stack(None):
+        name = frame.f_code.co_filename
+        if name.startswith("<frozen importlib"):
+            return False
+        if not name.startswith(("<", *LIBRARY_FOLDERS)) and frame.f_globals.get("__name__") != "__main__":
+            return True
+    return False

@@ -1,0 +1,105 @@
+"""The figure that compares arms, and the formats of a report."""
+
+import csv
+import json
+import pathlib
+import re
+import xml.etree.ElementTree as ET
+
+import matplotlib.image
+import numpy as np
+import pytest
+from scipy import stats
+
+from crossover_jax.__main__ import main
+from crossover_jax.trainer.reporting import comparison, report_page
+from crossover_jax.trainer.sweep.plan import read_sweep
+
+STEPS = np.arange(1, 21)
+
+
+def series(name, accuracies, megabytes_per_step=1):
+    def row(step, accuracy):
+        return {
+            "step": step,
+            "megabytes_exchanged": megabytes_per_step * step,
+            "accuracy": accuracy,
+            "loss": 1 - accuracy,
+        }
+
+    return comparison.Series(name, [list(map(row, STEPS, of_seed)) for of_seed in accuracies])
+
+
+def test_axes_follow_the_means_and_the_last_step_has_students_interval():
+    accuracies = np.array([np.linspace(0.5, 0.999, 20), np.linspace(0.9, 0.97, 20)])
+    figure = comparison.draw([series("a", accuracies), series("b", accuracies, 0.01)], ["accuracy", "loss"])
+    by_step, by_bytes, last, loss, *_ = figure.axes
+    np.testing.assert_allclose(by_step.lines[0].get_xydata().T, [STEPS, 100 * accuracies.mean(0)])
+    band = by_step.collections[0].get_paths()[0].vertices[:, 1]
+    assert (band.min(), band.max()) == pytest.approx((50, 99.9))
+    assert 67 < by_step.get_ylim()[0] < 70
+    assert 98.45 < by_step.get_ylim()[1] <= 100
+    assert loss.get_ylim()[0] >= 0
+    assert by_bytes.get_xscale() == "log"
+    expected = stats.ttest_1samp(100 * accuracies[:, -1], 0).confidence_interval()
+    np.testing.assert_allclose(last.collections[0].get_segments()[0][:, 1], expected)
+    assert 96 < last.get_ylim()[0] < last.get_ylim()[1] <= 100
+    assert "lowest to the highest seed" in figure.get_supxlabel()
+
+
+def test_equal_curves_differ_in_marker_and_dashes_and_runs_have_the_same_colours_on_their_page():
+    group = [series(str(index), [np.linspace(0.5, 0.9, 20)]) for index in range(8)]
+    lines = comparison.draw(group, ["accuracy"]).axes[0].lines
+    assert len({line.get_marker() for line in lines}) == len({repr(line._unscaled_dash_pattern) for line in lines}) == 8
+    assert re.findall(r"--c\d: (#\w+)", report_page.STYLE.read_text())[:8] == [line.get_color() for line in lines]
+
+
+def write_run(folder, accuracy):
+    folder.mkdir(parents=True)
+    common = {"epoch": 1, "wire_bytes_per_step": 1e6, "examples_per_second": 1, "consensus_distance": 0}
+    rows = [common | {"step": step, "eval/mean/accuracy": accuracy, "eval/mean/loss": 1 / step} for step in (1, 2)]
+    rows[-1] |= {"sent_bytes/exchange": 2e6, "sent_bytes/total": 5e6}
+    (folder / "metrics.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    (folder / "config.json").write_text("{}")
+    (folder / "status.json").write_text(json.dumps({"outcome": "finished", "best": "accuracy"}))
+
+
+@pytest.fixture(scope="module")
+def sweep(tmp_path_factory):
+    workdir = tmp_path_factory.mktemp("sweep")
+    assert main(["sweep", "--grid=algorithm=sgp,d_psgd", "--seeds=1", "--commands", f"--workdir={workdir}"]) == 0
+    for cell, accuracy in zip(read_sweep(workdir).missing_cells(), (0.9, 0.875), strict=True):
+        write_run(cell.workdir, accuracy)
+    return workdir
+
+
+@pytest.mark.parametrize("is_sweep", [True, False])
+def test_the_suffix_chooses_the_format(is_sweep, sweep, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    folders = [str(sweep)] if is_sweep else sorted(map(str, sweep.glob("*/seed0")))
+    names = ["a.csv", "a.pdf", "a.png", "a.svg", "a.tex"]
+    assert [main(["report", *folders, f"--out={name}"]) for name in [*names, "a.docx"]] == [0] * 5 + [2]
+    assert "must end with one of .html, .pdf" in capsys.readouterr().err
+    assert sorted(path.name for path in tmp_path.iterdir()) == names
+    assert pathlib.Path("a.pdf").read_bytes().startswith(b"%PDF")
+    assert matplotlib.image.imread("a.png").shape[1] == 7 * 300
+    assert ET.parse("a.svg").getroot().tag.endswith("svg")
+    with open("a.csv") as file:
+        rows = list(csv.reader(file))
+    if is_sweep:
+        assert [row[rows[0].index("accuracy")] for row in rows[1:]] == ["0.9", "0.875"]
+        assert r"d\_psgd & 1 & 87.50 & $-$2.50 & sgp & 2 \\" in pathlib.Path("a.tex").read_text()
+    else:
+        assert ["accuracy, averaged model", "0.8750", "0.9000"] in rows
+        assert r"accuracy, averaged model & 0.8750 & 0.9000 \\" in pathlib.Path("a.tex").read_text()
+
+
+def test_the_page_shows_the_figure_of_its_pdf(sweep, tmp_path, monkeypatch):
+    in_pdf, on_page = [], []
+    as_html = comparison.as_html
+    monkeypatch.setattr(comparison, "as_pdf", lambda figures: in_pdf.extend(figures) or b"")
+    monkeypatch.setattr(comparison, "as_html", lambda figure, name: on_page.append(figure) or as_html(figure, name))
+    assert main(["report", str(sweep), f"--out={tmp_path / 'a.html'}"]) == 0
+    assert in_pdf == on_page[:1]
+    assert "MB sent by a worker</text>" in (tmp_path / "a.html").read_text()
+    assert (tmp_path / "a.pdf").exists()
