@@ -30,6 +30,7 @@ from absl import app
 from crossover_jax.commands import training
 from crossover_jax.trainer import data, processes, tasks
 from crossover_jax.trainer.cli import flags
+from crossover_jax.trainer.core.optimizer_use import with_used_optimizer
 from crossover_jax.trainer.core.program import steps_of
 from crossover_jax.trainer.core.sent_bytes import traffic_of
 from crossover_jax.trainer.data.speed import images_per_core_second
@@ -98,6 +99,7 @@ def preflight(
     config = fit_to_text(fit_to_sites(config, cluster), cluster)
     with planning(cluster.target):  # the shapes of a user's examples are found by reading them
         config, task = make_fitted_task(config, cluster, with_data=not is_builtin)
+    config = with_used_optimizer(config, task)
     num_steps = (config.steps or 1000) if is_builtin else steps_of(config, task.train_data)
     run = AbstractRun(config, task, devices, num_steps=num_steps, is_island=island)
     report_settings(config, task, run.program.shapes.params, num_steps=config.steps, is_island=island)

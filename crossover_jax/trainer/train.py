@@ -20,11 +20,11 @@ from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints import continuation
 from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, first_or_restored
+from crossover_jax.trainer.core.applied_rate import applied_schedule
 from crossover_jax.trainer.core.evaluate import Evaluator, evaluator_for_training
 from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step
 from crossover_jax.trainer.core.graph_gossip import busiest_bytes
 from crossover_jax.trainer.core.optimizer_use import with_used_optimizer
-from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, learning_rate_schedule
 from crossover_jax.trainer.core.program import (
     Program,
     abstract_batch,
@@ -218,7 +218,7 @@ class MeshJob:
     frozen: PyTree  # the task's, on the devices
     step: jax.stages.Compiled
     evaluator: Evaluator
-    learning_rate: Callable[[np.int32], jax.Array]  # of the update after so many steps
+    learning_rate: Callable[[np.int32], jax.Array] | None  # of the update after so many steps; None: not known
     num_steps: int
     wire_bytes: float  # that a worker sends per step
     traffic: Traffic
@@ -262,18 +262,17 @@ class MeshJob:
         """Loss and metrics are means over the workers and the row's steps; the learning rate is that of its last."""
         config = self.config
         with jax.transfer_guard("allow"):
-            learning_rate = float(self.learning_rate(np.int32(position.step - 1)))
+            step = np.int32(position.step - 1)
+            rate = {"learning_rate": float(self.learning_rate(step))} if self.learning_rate else {}
         row = {
             "step": position.step,
             "epoch": position.step / self.steps_per_epoch,
             **summary.row(),
-            "learning_rate": learning_rate,
+            **rate,
             "examples_per_second": summary.steps_per_second * config.batch_size,
             "wire_bytes_per_step": self.wire_bytes,
             **self.busiest_bytes,
         }
-        if config.optimizer == NO_OPTIMIZER:
-            del row["learning_rate"]
         unit, per_example = self.task.unit, self.task.mean_weight
         if unit is not None and per_example is not None:
             row[f"{unit}s_per_second"] = row["examples_per_second"] * per_example
@@ -341,6 +340,7 @@ def set_up(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> M
         num_steps = steps_of(config, task.train_data)
         program = program_of(config, task, workers, num_steps)
         report_settings(config, task, program.shapes.params, num_steps=num_steps, is_island=False)
+        schedule = applied_schedule(config, program.shapes.params, num_steps)
         train_batches(config, task.train_data, program.batch_part).close()  # refuses a batch that cannot be made
         fields |= fingerprint(config, program) | {"data": tasks.digests(task)}
         if (partition := partition_of(config, task)) is not None:
@@ -367,7 +367,7 @@ def set_up(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> M
         step=step,
         evaluator=evaluator,
         partition=partition,
-        learning_rate=jax.jit(learning_rate_schedule(config, num_steps)),
+        learning_rate=None if schedule is None else jax.jit(schedule),
         num_steps=num_steps,
         wire_bytes=wire_bytes_per_step(program.algorithm, program.shapes.params, config),
         traffic=traffic,

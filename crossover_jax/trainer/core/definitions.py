@@ -126,8 +126,6 @@ def _asked_for(function: Callable[..., Any]) -> list[str]:
 def optax_optimizers() -> dict[str, Callable[..., optax.GradientTransformation]]:
     """The optimizers of `optax` and `optax.contrib`: their functions that take the learning rate first.
 
-    Schedule-free ones are left out, because the parameters that they train are not those to evaluate.
-
     >>> "lion" in optax_optimizers(), "scale_by_learning_rate" in optax_optimizers()
     (True, False)
     """
@@ -136,7 +134,7 @@ def optax_optimizers() -> dict[str, Callable[..., optax.GradientTransformation]]
         name: function
         for name, function in functions
         if list(inspect.signature(function).parameters)[:1] == ["learning_rate"]
-        and not name.startswith(("_", "scale_by_", "schedule_free"))
+        and not name.startswith(("_", "scale_by_"))
     }
 
 

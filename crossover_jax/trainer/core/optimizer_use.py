@@ -1,24 +1,68 @@
-"""Finds out whether a user's algorithm trains with the config's optimizer, or has put another in its place."""
+"""Decides whether the trainer can run the config's optimizer, and whether a user's algorithm trains with it at all."""
 
 from functools import partial
 from typing import Any
 
 import jax
+import jax.numpy as jnp
+import optax
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.config import basis, choose
-from crossover_jax.trainer.configs.keys import DEFAULTS, OPTIMIZERS
+from crossover_jax._base.leaves import holds
+from crossover_jax.algorithms.algorithm import params_as_they_are
+from crossover_jax.algorithms.optimizers import kept_parameters, of_class
+from crossover_jax.trainer import processes, user_code
+from crossover_jax.trainer.configs.config import basis, choose, is_given
+from crossover_jax.trainer.configs.keys import DEFAULTS
+from crossover_jax.trainer.configs.keys import OPTIMIZERS as OPTIMIZER_KEYS
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, make_algorithm
+from crossover_jax.trainer.core.applied_rate import trial_optimizer
+from crossover_jax.trainer.core.definitions import optax_optimizers
 from crossover_jax.trainer.core.exchange_bytes import traced_update
-from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, make_optimizer
+from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, OPTIMIZERS, make_optimizer, optimizer_definition
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import first_variables
 
+PyTree = Any
+RATE = "schedule.learning_rate"
+# Of line searches, Polyak's step and plateaus, of Sophia, and of SAM. Some optimizers refuse those of the others.
+FURTHER_ARGUMENTS = (("value", "grad", "value_fn"), ("obj_fn",), ("grad_fn",))
+finds_step_size = of_class("ProdigyState", "DAdaptAdamWState", "DoGState", "DoWGState", "COCOBState")
+
+
+def check_named_optimizer(config: ConfigDict) -> None:
+    """Raise `ValueError` for an optimizer of optax that the trainer cannot run, before there is a model."""
+    function = optax_optimizers().get(config.optimizer)
+    if function is None or config.optimizer in OPTIMIZERS:
+        return
+    if function is optax.contrib.dpsgd:  # it cannot be traced without options, and asking for them would mislead
+        raise ValueError(_needs(config, "the gradient of each example"))
+    optimizer = optimizer_definition(config).build(1.0, config.num_workers, **config.optimizer_options.to_dict())
+    _check_optimizer(config, optimizer, {"kernel": jax.ShapeDtypeStruct((4, 4), jnp.float32)})
+
 
 def with_used_optimizer(config: ConfigDict, task: Task) -> ConfigDict:
-    """The config, or a copy that names no optimizer if the user's algorithm never calls the one that it is given."""
-    if config.algorithm in ALGORITHMS or config.optimizer == NO_OPTIMIZER or _calls_optimizer(config, task):
+    """The config, or a copy that names no optimizer if the user's algorithm never calls the one that it is given.
+
+    Raises `ValueError` for an optimizer that needs more than gradients, or whose parameters are not those to evaluate.
+    """
+    if config.algorithm in ALGORITHMS and config.optimizer in OPTIMIZERS:
+        return config
+    params = jax.eval_shape(partial(first_variables, task, config.seed)).params
+    if config.optimizer not in (*OPTIMIZERS, NO_OPTIMIZER):
+        optimizer = trial_optimizer(config)
+        state = _check_optimizer(config, optimizer, params)
+        if holds(state, finds_step_size) and config[RATE] != 1 and not is_given(config, RATE):
+            processes.say(
+                f"WARNING: {config.optimizer} finds its own step size, and multiplies it by the learning rate, which "
+                f"is {config[RATE]:g} in this config: pass --config.{RATE}=1."
+            )
+        if user_code.is_user_code(config.optimizer) and (kept := kept_parameters(optimizer, params)):
+            processes.say(
+                f"note: {config.optimizer} keeps parameters of its own, such as {kept[0]}; the run evaluates and "
+                "exports those at which it takes gradients"
+            )
+    if config.algorithm in ALGORITHMS or _calls_optimizer(config, task, params) or config.optimizer == NO_OPTIMIZER:
         return config
     processes.say(
         f"WARNING: the algorithm {config.algorithm} does not use the optimizer that it is given, so "
@@ -26,13 +70,77 @@ def with_used_optimizer(config: ConfigDict, task: Task) -> ConfigDict:
     )
     config = config.copy_and_resolve_references()
     if basis(config).stored.get("optimizer", NO_OPTIMIZER) == NO_OPTIMIZER:  # an older run keeps its record
-        for key in [key.name for key in OPTIMIZERS if key.name in DEFAULTS]:
+        for key in [key.name for key in OPTIMIZER_KEYS if key.name in DEFAULTS]:
             choose(config, key, NO_OPTIMIZER if key == "optimizer" else DEFAULTS[key])
     return config
 
 
-def _calls_optimizer(config: ConfigDict, task: Task) -> bool:
-    """Whether the algorithm's `update` calls that of the optimizer while it is traced. True if it cannot be traced."""
+def _check_optimizer(config: ConfigDict, optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
+    """The shapes of the optimizer's state. Raises `ValueError` if the trainer cannot run it."""
+    state = jax.eval_shape(optimizer.init, params)
+    _require_evaluation_point(config, f"the optimizer {config.optimizer}", state)
+    if holds(state, of_class("DifferentiallyPrivateAggregateState")):
+        raise ValueError(_needs(config, "the gradient of each example"))
+    if _needs_loss(optimizer, state, params):
+        raise ValueError(_needs(config, "the loss, or further gradients"))
+    return state
+
+
+def _needs(config: ConfigDict, what: str) -> str:
+    return (
+        f"`config.optimizer` must work on one gradient of a batch, got {config.optimizer}, which needs {what}: take "
+        "another one, or use it in your own loop."
+    )
+
+
+def _needs_loss(optimizer: optax.GradientTransformation, state: PyTree, params: PyTree) -> bool:
+    """Whether `update` runs only with the further arguments that optax's optimizers ask for."""
+
+    def loss(params: PyTree) -> Any:
+        return optax.tree.vdot(params, params)
+
+    def can_update(*names: str) -> bool:
+        def update(state: PyTree, params: PyTree) -> PyTree:
+            extra = {"value": loss(params), "grad": params, "value_fn": loss, "obj_fn": loss, "grad_fn": lambda x, _: x}
+            return optimizer.update(params, state, params, **{name: extra[name] for name in names})
+
+        try:
+            jax.eval_shape(update, state, params)
+        except Exception:  # any other cause shows when the step is built
+            return False
+        return True
+
+    return not can_update() and any(can_update(*names) for names in FURTHER_ARGUMENTS)
+
+
+def _other_evaluation_point(state: PyTree) -> str | None:
+    """Why the parameters of an optimizer with this state are not those to evaluate; None if they are."""
+    if holds(state, of_class("ScheduleFreeState")):
+        return "it is schedule-free, and trains at another point than it evaluates"
+    if holds(state, of_class("LookaheadState")):
+        return "it has fast and slow parameters"
+    if holds(state, lambda node: of_class("SAMState")(node) and node.cache is not None):
+        return "it is SAM, which perturbs them between its steps"
+    return None
+
+
+def _require_evaluation_point(config: ConfigDict, what: str, state: PyTree) -> None:
+    cause = _other_evaluation_point(state)
+    if cause is None:
+        return
+    if not basis(config).stored:
+        raise ValueError(
+            f"{what} must train the parameters that are to be evaluated and exported, but {cause}: take another "
+            "optimizer, or use it in your own loop."
+        )
+    processes.say(f"WARNING: this run evaluates other parameters than {what} means: {cause}. A new run is refused.")
+
+
+def _calls_optimizer(config: ConfigDict, task: Task, params: PyTree) -> bool:
+    """Whether the algorithm's `update` calls that of the optimizer while it is traced. True if it cannot be traced.
+
+    Raises `ValueError` as `_check_optimizer` does for an optimizer that the algorithm makes itself.
+    """
     optimizer = make_optimizer(config, num_steps=1)
     is_called = False
 
@@ -41,10 +149,12 @@ def _calls_optimizer(config: ConfigDict, task: Task) -> bool:
         is_called = True
         return optimizer.update(*args, **kwargs)
 
-    params = jax.eval_shape(partial(first_variables, task, config.seed)).params
     try:
         algorithm = make_algorithm(config, optimizer._replace(update=update), params, task=task)
         traced_update(algorithm, params, config.num_workers)
     except ValueError:  # it may need the specs of a mesh; any other mistake shows again when the step is built
         return True
+    if algorithm.model is params_as_they_are:  # or else it says itself what to evaluate
+        state = jax.eval_shape(algorithm.init, params)
+        _require_evaluation_point(config, f"the optimizer of the algorithm {config.algorithm}", state)
     return is_called

@@ -33,6 +33,7 @@ from crossover_jax.trainer.core.algorithms import ALGORITHMS, check_user_algorit
 from crossover_jax.trainer.core.definitions import optax_optimizers
 from crossover_jax.trainer.core.exchange_bytes import traced_update
 from crossover_jax.trainer.core.graph_gossip import check_topology
+from crossover_jax.trainer.core.optimizer_use import check_named_optimizer
 from crossover_jax.trainer.core.optimizers import (
     NO_OPTIMIZER,
     OPTIMIZERS,
@@ -152,6 +153,7 @@ def check_settings(config: ml_collections.ConfigDict) -> None:
         _check_options(config)
     check_user_algorithm(config)
     check_topology(config)
+    check_named_optimizer(config)
     check_foreign_optimizer(config)
 
 

@@ -12,6 +12,8 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax import trainer
+from crossover_jax.trainer.core import optimizer_use
+from crossover_jax.trainer.core.applied_rate import applied_schedule
 from crossover_jax.trainer.core.definitions import optax_optimizers
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS, make_optimizer
 from crossover_jax.trainer.islands.program import check_island_settings
@@ -88,6 +90,7 @@ def test_a_resumed_run_and_its_export_equal_the_plain_loop(optimizer, algorithm,
 
 
 NEED_MORE = {"lbfgs", "momo", "momo_adam", "sophia", "dpsgd"}  # than gradients: the loss, or those of each example
+SCHEDULE_FREE = {"schedule_free_adamw", "schedule_free_sgd"}
 
 
 @pytest.mark.filterwarnings("ignore")  # of optimizers that optax has deprecated
@@ -97,7 +100,7 @@ def test_each_optimizer_of_optax_is_built_as_optax_builds_it():
     def program(optimizer):
         return str(jax.make_jaxpr(lambda params: optimizer.update(params, optimizer.init(params), params)[0])(params))
 
-    for name in optax_optimizers().keys() - OPTIMIZERS.keys() - NEED_MORE:
+    for name in optax_optimizers().keys() - OPTIMIZERS.keys() - NEED_MORE - SCHEDULE_FREE:
         config = config_with(optimizer=name)
         check_settings(config)
         assert program(make_optimizer(config, 6)) == program(optax_optimizers()[name](0.1)), name
@@ -114,7 +117,7 @@ def test_each_optimizer_of_optax_is_built_as_optax_builds_it():
         ({"optimizer": "sm3", "schedule": {}}, r"--config\.schedule\.decay=constant"),
         ({"optimizer": "none"}, "must name one for crossover"),
         ({"optimizer": lambda rate: None}, r"must return an `optax\.GradientTransformation`, got NoneType"),
-        ({"optimizer": "lbfgs"}, "`update` of the optimizer lbfgs fails"),
+        ({"optimizer": "lbfgs"}, "got lbfgs, which needs the loss"),
     ],
     ids=range(9),
 )
@@ -143,3 +146,111 @@ def test_a_run_records_no_optimizer_that_its_algorithm_has_dropped(capsys):
     np.testing.assert_allclose(state.params["x"][0], plain_loop(optax.lion(0.01)), atol=1e-6)
     assert json.loads(pathlib.Path("run/config.json").read_text())["optimizer"] == "none"
     assert "learning_rate" not in rows[-1]
+
+
+def halved(schedule):
+    return lambda step: schedule(step) / 2
+
+
+WARMING = {"warmup": 0.5}
+OTHER_RATES = {
+    "its own rate": ({"optimizer": lambda rate: optax.sgd(1e-3)}, CONSTANT),
+    "the config's rate, by chance": ({"optimizer": lambda rate: optax.adam(0.1)}, CONSTANT),
+    "a multiple": ({"optimizer": lambda rate: optax.adam(10 * rate)}, CONSTANT),
+    "a multiple of the schedule": ({"optimizer": lambda rate: optax.adam(halved(rate))}, WARMING),
+    "the first rate": ({"optimizer": lambda rate: optax.adam(rate(0))}, WARMING),
+    "a later scale": ({"optimizer": lambda rate: optax.chain(optax.adam(rate), optax.scale(0.5))}, WARMING),
+    "accumulation": ({"optimizer": lambda rate: optax.MultiSteps(optax.adam(rate), 2)}, WARMING),
+    "a late drop": ({"optimizer": lambda rate: optax.sgd(optax.piecewise_constant_schedule(rate, {4: 0.1}))}, CONSTANT),
+    "accumulation in the algorithm": ({"algorithm": lambda opt: cj.allreduce_sgd(optax.MultiSteps(opt, 2))}, WARMING),
+}
+SAME_RATES = {
+    "clipped": {"optimizer": lambda rate: optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(rate))},
+    "injected": {"optimizer": lambda rate: optax.inject_hyperparams(optax.adam)(rate)},
+    "guarded": {"optimizer": lambda rate: optax.apply_if_finite(optax.sgd(rate, momentum=0.9), 3)},
+    "adafactor": {"optimizer": lambda rate: optax.adafactor(rate)},
+    "with a collective": {"optimizer": lambda rate: cj.lars(rate, axis="worker")},
+    "gossip": {"algorithm": lambda opt, num_workers: cj.crossover_sgd(opt, num_workers)},
+    "local steps": {"algorithm": lambda opt: cj.local_sgd(opt, 2)},
+}
+SHAPES = {"x": jax.ShapeDtypeStruct((6,), jnp.float32), "kernel": jax.ShapeDtypeStruct((4096, 4096), jnp.bfloat16)}
+
+
+def test_a_run_records_no_rate_that_its_optimizer_has_ignored(capsys):
+    state, rows = trainer.train(config_with(optimizer=lambda learning_rate: optax.sgd(1e-3)), "run")
+    np.testing.assert_allclose(state.params["x"][0], plain_loop(optax.sgd(1e-3)), atol=1e-6)
+    assert "does not step by the learning rate that it is given" in capsys.readouterr().out
+    assert "learning_rate" not in rows[-1]
+
+
+@pytest.mark.parametrize("name", OTHER_RATES)
+def test_another_rate_than_the_schedule_s_is_found(name, capsys):
+    keys, schedule = OTHER_RATES[name]
+    assert applied_schedule(config_with(**keys, schedule=schedule), SHAPES, num_steps=6) is None
+    assert "WARNING" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("schedule", [CONSTANT, CONSTANT | WARMING], ids=["constant", "warming"])
+@pytest.mark.parametrize("name", SAME_RATES)
+def test_the_schedule_is_recorded_where_it_is_applied(name, schedule, capsys):
+    applied = applied_schedule(config_with(**SAME_RATES[name], schedule=schedule), SHAPES, num_steps=6)
+    assert applied(5) == pytest.approx(0.1)
+    assert capsys.readouterr().out == ""
+
+
+def sam(rate, **options):
+    return optax.contrib.sam(optax.sgd(rate), optax.sgd(0.05), **options)
+
+
+def schedule_free(rate):
+    return optax.chain(optax.clip(10.0), optax.contrib.schedule_free_adamw(rate))
+
+
+@pytest.mark.filterwarnings("ignore:.seed. is deprecated")  # optax's dpsgd calls itself so
+@pytest.mark.parametrize("algorithm", ["allreduce", "crossover", "diloco", "alone", lambda opt: cj.allreduce_sgd(opt)])
+@pytest.mark.parametrize(
+    ("optimizer", "cause"),
+    [
+        (schedule_free, "it is schedule-free"),
+        (sam, "it is SAM"),
+        (lambda rate: optax.lookahead(optax.sgd(rate), 2, 0.5), "fast and slow parameters"),
+        (partial(sam, opaque_mode=True), "needs the loss, or further gradients"),
+        (lambda rate: optax.chain(optax.adam(rate), optax.contrib.reduce_on_plateau()), "needs the loss"),
+        (lambda rate: optax.contrib.dpsgd(rate, 1.0, 0.1, 0), "needs the gradient of each example"),
+    ],
+    ids=range(6),
+)
+def test_a_function_s_optimizer_is_refused_for_the_same_cause_with_every_algorithm(optimizer, cause, algorithm):
+    with pytest.raises(ValueError, match=cause):
+        optimizer_use.with_used_optimizer(config_with(optimizer=optimizer, algorithm=algorithm), make_task())
+
+
+def test_an_algorithm_s_own_schedule_free_optimizer_is_refused():
+    with pytest.raises(ValueError, match=r"the optimizer of the algorithm .* it is schedule-free"):
+        trainer.train(config_with(algorithm=lambda opt: cj.allreduce_sgd(schedule_free(0.1))), "run")
+
+
+@pytest.mark.parametrize("name", sorted(NEED_MORE | SCHEDULE_FREE))
+def test_a_name_that_cannot_run_is_refused_with_its_cause_before_there_is_a_model(name):
+    cause = "is schedule-free" if name in SCHEDULE_FREE else "each example" if name == "dpsgd" else "needs the loss"
+    with pytest.raises(ValueError, match=cause):
+        check_settings(config_with(optimizer=name, schedule={}))
+
+
+def test_a_stored_schedule_free_run_resumes_with_a_warning(monkeypatch, capsys):
+    config = config_with(optimizer=schedule_free, algorithm="allreduce")
+    with monkeypatch.context() as as_before:
+        as_before.setattr(optimizer_use, "_other_evaluation_point", lambda state: None)
+        with pytest.raises(trainer.Preempted):
+            trainer.train(config, "run", on_step=sigterm_at(2))
+    assert "keeps parameters of its own, such as 1/z/x" in capsys.readouterr().out
+    state, _ = trainer.train(config, "run")
+    assert "WARNING: this run evaluates other parameters" in capsys.readouterr().out
+    np.testing.assert_allclose(state.params["x"][0], plain_loop(schedule_free(0.1)), atol=1e-6)
+
+
+@pytest.mark.parametrize("optimizer", ["prodigy", "dadapt_adamw", "dog", "dowg", "cocob", "optax.contrib:prodigy"])
+def test_an_optimizer_that_finds_its_step_size_warns_of_the_config_s_rate(optimizer, capsys):
+    for schedule, count in [({"decay": "constant", "warmup": 0.0}, 1), (CONSTANT, 0)]:
+        optimizer_use.with_used_optimizer(config_with(optimizer=optimizer, schedule=schedule), make_task())
+        assert capsys.readouterr().out.count("pass --config.schedule.learning_rate=1") == count

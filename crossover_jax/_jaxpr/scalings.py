@@ -1,0 +1,69 @@
+"""Finds the numbers by which a program multiplies what it computes from each argument. Only those are computed.
+
+The learning rate that an optimizer really applies is such a number, however the optimizer was put together.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from crossover_jax._jaxpr.evaluation import bind, evaluate
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, jaxpr_of
+
+
+class Scaling(NamedTuple):
+    label: int  # the highest of the arguments from which the scaled value is computed
+    factor: float  # without its sign; products in a row count as one
+
+
+class _Value(NamedTuple):
+    compute: Callable[[], Any]
+    label: int | None = None  # None: it is computed from no labelled argument
+    scaling: Scaling | None = None  # of which it is the result
+
+
+def scalings(program: Program, arguments: Sequence[Any], labels: Sequence[int | None]) -> set[Scaling]:
+    """The products of values that follow from labelled arguments with values that do not. It does not enter loops.
+
+    >>> import jax
+    >>> scalings(jax.make_jaxpr(lambda x, y: 3 * (-2 * x) + y * x)(1.0, 1.0), [1.0, 1.0], labels=[0, 1])
+    {Scaling(label=0, factor=6.0)}
+    """
+    counts: Counter[Scaling] = Counter()
+    _run(program, list(map(_known, arguments, labels)), counts)
+    return set(+counts)
+
+
+def _known(array: Any, label: int | None = None) -> _Value:
+    return _Value(lambda: array, label)
+
+
+def _run(program: Program, arguments: Sequence[_Value], counts: Counter[Scaling]) -> list[_Value]:
+    return evaluate(program, arguments, partial(_results, counts), lambda value, variable: _known(value))
+
+
+def _results(counts: Counter[Scaling], equation: Equation, *operands: _Value) -> list[_Value]:
+    name, programs = equation.primitive.name, bodies(equation)
+    if name == "cond":
+        return _run(programs[int(operands[0].compute())], operands[1:], counts)
+    if name not in ("scan", "while") and len(programs) == 1 and len(jaxpr_of(programs[0]).invars) == len(operands):
+        return _run(programs[0], operands, counts)
+    compute = cache(lambda: bind(equation, *(operand.compute() for operand in operands)))
+    results = [lambda i=i: compute()[i] for i in range(len(equation.outvars))]
+    sources = operands[1:] if name == "select_n" else operands  # a count stays a count, whatever has chosen it
+    labelled = [operand for operand in sources if operand.label is not None]
+    label = max((operand.label for operand in labelled if operand.label is not None), default=None)
+    if name != "mul" or label is None or len(labelled) == 2:
+        return [_Value(result, label) for result in results]
+
+    (scaled,) = labelled
+    (number,) = (operand.compute() for operand in operands if operand.label is None)
+    factor = float(np.abs(np.asarray(number)).max(initial=0)) or 1.0  # 0 masks a step, and does not scale it
+    if scaled.scaling is not None:
+        counts[scaled.scaling] -= 1
+        factor *= scaled.scaling.factor
+    counts[Scaling(label, factor)] += 1
+    return [_Value(results[0], label, Scaling(label, factor))]

@@ -1,0 +1,98 @@
+"""Finds out whether a user's optimizer or algorithm steps by the learning rate that it is given, by trying it."""
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from ml_collections import ConfigDict
+
+import crossover_jax as cj
+from crossover_jax._jaxpr.scalings import scalings
+from crossover_jax.trainer import processes, user_code
+from crossover_jax.trainer.core.algorithms import make_algorithm
+from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, learning_rate_schedule, optimizer_definition
+
+PyTree = Any
+TRIAL_RATE = 0.0123457  # no optimizer has such a constant of its own
+TRIAL_STEPS = 3
+TRIAL_SIZE = 8  # of each dimension of a parameter, at most
+
+
+def applied_schedule(config: ConfigDict, params: PyTree, num_steps: int) -> optax.Schedule | None:
+    """The config's schedule if the run's updates follow it. Else None, and a warning. `params` are shapes."""
+    if config.optimizer == NO_OPTIMIZER:
+        return None
+    rate = _trial_rate(config)
+    trials: dict[str, Callable[[PyTree], cj.Algorithm]] = {}
+    if user_code.is_user_code(config.optimizer):
+        trials[f"the optimizer {config.optimizer}"] = lambda _: _alone(trial_optimizer(config))
+    if user_code.is_user_code(config.algorithm):  # Adam's division keeps factors of the gradient apart from the rate
+        trials[f"the algorithm {config.algorithm}"] = lambda params: make_algorithm(config, optax.adam(rate), params)
+
+    for what, make in trials.items():
+        try:
+            follows = _follows(rate, make, params, config.num_workers, num_steps)
+        except Exception:  # it may need the true shapes, or a mesh; any mistake shows when the step is built
+            processes.say(f"note: the metrics have the learning rate that {what} is given; it could not be tried")
+            continue
+        if not follows:
+            processes.say(
+                f"WARNING: {what} does not step by the learning rate that it is given: it ignores, scales or delays "
+                "it. So the metrics have no learning_rate, and `config.schedule` does not say what the run did."
+            )
+            return None
+    return learning_rate_schedule(config, num_steps)
+
+
+def trial_optimizer(config: ConfigDict) -> optax.GradientTransformation:
+    """The optimizer of optax or of the user by itself, without the trainer's clipping and at a trial rate."""
+    options = config.optimizer_options.to_dict()
+    return optimizer_definition(config).build(_trial_rate(config), config.num_workers, **options)
+
+
+def _trial_rate(config: ConfigDict) -> float | Callable:
+    if config.schedule.decay == "constant" and config.schedule.warmup == 0:  # the run gives a number then, too
+        return TRIAL_RATE
+    return lambda count: TRIAL_RATE * (1 + count % TRIAL_STEPS)
+
+
+def _alone(optimizer: optax.GradientTransformation) -> cj.Algorithm:
+    return cj.Algorithm(optimizer.init, lambda grads, state, params, step: optimizer.update(grads, state, params))
+
+
+def _follows(
+    rate: float | Callable,
+    make: Callable[[PyTree], cj.Algorithm],
+    shapes: PyTree,
+    num_workers: int,
+    num_steps: int,
+) -> bool:
+    """Whether each of the first two steps, and one near the end, multiplies what it makes of its gradient by `rate`."""
+    params = jax.tree.map(lambda x: np.ones(np.minimum(x.shape, TRIAL_SIZE).astype(int), np.float32), shapes)
+    algorithm = make(params)
+    last = TRIAL_STEPS - 1
+    late = last + max(num_steps // TRIAL_STEPS - 1, 0) * TRIAL_STEPS  # it has the trial rate of the step `last`
+
+    def to_late(leaf: Any) -> Any:
+        is_counter = jnp.ndim(leaf) == 0 and jnp.result_type(leaf) == jnp.int32
+        return jnp.where(leaf == last, late, leaf) if is_counter else leaf
+
+    def steps(params: PyTree, grads: list[PyTree]) -> None:
+        state = algorithm.init(params)
+        for step in range(last):
+            _, state = algorithm.update(grads[step], state, params, jnp.int32(step))
+        algorithm.update(grads[last], jax.tree.map(to_late, state), params, jnp.int32(late))
+
+    arguments = params, [jax.tree.map(lambda x: np.stack([x] * num_workers), params)] * TRIAL_STEPS
+    labels = [label for label in range(-1, TRIAL_STEPS) for _ in jax.tree.leaves(params)]  # a gradient has its step
+    with jax.transfer_guard("allow"):
+        program = jax.make_jaxpr(jax.vmap(steps, (None, 0), axis_name="worker"))(*arguments)
+        applied = scalings(program, jax.tree.leaves(arguments), labels)
+    return all(
+        any(label == step and math.isclose(factor, expected, rel_tol=1e-5) for label, factor in applied)
+        for step, expected in enumerate(rate(step) if callable(rate) else rate for step in range(TRIAL_STEPS))
+    )
