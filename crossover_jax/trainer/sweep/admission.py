@@ -16,6 +16,7 @@ from ml_collections import ConfigDict
 from crossover_jax.trainer import user_code
 from crossover_jax.trainer.configs.config import is_given
 from crossover_jax.trainer.core.algorithms import make_algorithm
+from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import steps_of
 from crossover_jax.trainer.processes.log import silence
 from crossover_jax.trainer.settings.checks import as_json, check_settings
@@ -26,8 +27,8 @@ from crossover_jax.trainer.settings.sizes import sized
 from crossover_jax.trainer.settings.stored import NEW_RUN
 from crossover_jax.trainer.sweep.inputs import data_paths
 
-# With so many large layers, only an algorithm's own keys can keep it from being built.
-MOCK_MODEL = {f"layer{index}": jax.ShapeDtypeStruct((4096, 4096), "float32") for index in range(64)}
+# With layers so large, only the config can keep an algorithm from being built.
+MOCK_MODEL = {f"layer{index}": jax.ShapeDtypeStruct((4096, 4096), "float32") for index in range(8)}
 
 
 def check_arm(config: ConfigDict) -> None:
@@ -44,8 +45,14 @@ def check_arm(config: ConfigDict) -> None:
         if config.link is not None:
             parse_link(config.link)
         if config.num_workers > 1 and not user_code.is_user_code(config.algorithm):
-            config.differences = None  # which depend on the task
-            make_algorithm(config, optax.adam(0.0), MOCK_MODEL)
+            _check_algorithm(config)
+
+
+def _check_algorithm(config: ConfigDict) -> None:
+    config.differences = None  # which depend on the task
+    needs_real_model = config.optimizer == "muon" or config.relative_steps or user_code.is_user_code(config.optimizer)
+    optimizer = optax.adam(0.0) if needs_real_model else make_optimizer(config, num_steps=1)
+    jax.eval_shape(make_algorithm(config, optimizer, MOCK_MODEL).init, MOCK_MODEL)
 
 
 def _check_sizes(config: ConfigDict) -> None:

@@ -174,6 +174,7 @@ def test_cells_of_edited_code_or_configs_are_not_taken_for_the_new_ones(tmp_path
         ("--algorithm=gossip --config.gossip.topology=hypercube --grid num_workers=4,6", "", "`num_workers=6` cannot"),
         ("--algorithm=gossip --grid gossip.topology=missing.csv", "", "missing.csv"),
         ("--grid algorithm=sgp,allreduce --optimizer=gossip_adamw", "", "the arm `allreduce` cannot run"),
+        ("--grid algorithm=sgp,des_loc", "", "the arm `des_loc` cannot run: `optimizer` must keep `mu`"),
         ("--grid algorithm=sgp,mine.py:make", "", "mine.py, which does not exist"),
         ("--grid num_workers=4,6 --config.batch_size=64", "", "`config.batch_size` must be a multiple of 6"),
         ("--grid period=1,4 --config.steps=6", "", "`config.steps` must be a multiple of `config.period`"),
