@@ -59,7 +59,17 @@ def run(args: argparse.Namespace) -> str:
     if not args.every:
         return text
     outer = _table_of_ways(plan.outer_ways(*given, args.every), args.tokens)
-    return f"{text}\n\nLess often, per step; what it costs in accuracy is another question:\n\n{outer}"
+    links = "".join(f"\n{_slowest_links(given, every)}" for every in args.every if every > plan.DILOCO_DELAY)
+    return f"{text}\n\nLess often, per step; what it costs in accuracy is another question:\n\n{outer}\n{links}"
+
+
+def _slowest_links(given: tuple[float, int, float, plan.Link, float], every: int) -> str:
+    rates = (plan.slowest_link_for_diloco(*given, every=every, stream=stream) for stream in (False, True))
+    blocking, streamed = ("none" if rate is None else f"{8 * rate / 1e6:.3g} Mbit/s" for rate in rates)
+    return (
+        f"The slowest link on which DiLoCo in int2, every {every}, adds at most 5 % to a step: {blocking} blocking, "
+        f"{streamed} streamed and overlapped."
+    )
 
 
 def _table_of_ways(found: list[plan.Way], tokens: float | None) -> str:
@@ -94,7 +104,7 @@ The same workers in groups whose members average gradients over the same links (
 def _advice(advice: plan.Advice, args: argparse.Namespace) -> str:
     members = f", each of {advice.members} that average gradients" if 1 < advice.gossiping < args.workers else ""
     lines = [f"Take  {advice.take}{members}: {_time(advice.step)} a step.", advice.reason]
-    if advice.overlaps:
+    if advice.overlaps and not args.after:
         lines.append("This counts on overlap with compute, which CPUs lack: for them, pass --after.")
     if args.steps is not None:
         sent = plan.sent_in_a_run(args.params, args.workers, advice, args.steps, args.evaluations)

@@ -14,6 +14,7 @@ BYTES = {"float32": 4.0, "bfloat16": 2.0, "int8": 65 / 64}  # per parameter; int
 ALL_BYTES = {**BYTES, "int4": 33 / 64}  # outer steps and parts of a model may also travel in int4
 INT2_BYTES = 17 / 64  # only the mean of `diloco` does in int2
 DILOCO_EVERY = 20  # steps; the default of `diloco`, which won on validation text: experiments/studies/README.md
+DILOCO_DELAY = 2  # steps after which a streamed mean arrives, by default
 BACKWARD = 2 / 3  # of a gradient's time, in which gradients of the last layers can already travel
 
 
@@ -60,6 +61,26 @@ def gossip_seconds(num_bytes: float, link: Link, rounds: int = 1, swaps: float =
     return rounds * (link.latency + max((1 + swaps) * num_bytes / link.rate, link.gap))
 
 
+def diloco_seconds(params: float, workers: int, link: Link) -> float:
+    """The mean of so many parameters in int2: an all-to-all, whose messages wait for no other, and an all-gather.
+
+    >>> diloco_seconds(64.0, 2, Link(rate=17.0, latency=0.25))
+    1.5
+    """
+    return link.latency + allreduce_seconds(INT2_BYTES * params, workers, link)
+
+
+def diloco_step(params: float, workers: int, work: float, link: Link, every: int, stream: bool, overlap: bool) -> float:
+    """The mean seconds of a step of `diloco`, of which `work` are compute. Only a streamed exchange can overlap.
+
+    Both forms send the same bytes, but the streamed one has its latencies in every step.
+    """
+    if not stream:
+        return work + diloco_seconds(params, workers, link) / every
+    seconds = diloco_seconds(params / every, workers, link)
+    return max(work, seconds) if overlap else work + seconds
+
+
 def outer_ways(
     params: float, workers: int, compute: float, link: Link, inside: float = 0.0, every: Sequence[int] = (16, 64)
 ) -> list[Way]:
@@ -74,8 +95,10 @@ def outer_ways(
             raise ValueError(f"`every` must be at least 1, got {k}.")
         sent, seconds = 2 * (workers - 1) / workers * 4 * params, allreduce_seconds(4 * params, workers, link)
         found.append(Way(f"DiLoCo, every {k}", "float32", sent / k, seconds, work + seconds / k))
-        seconds = allreduce_seconds(INT2_BYTES * params, workers, link)
-        found.append(Way(f"DiLoCo, every {k}", "int2", sent * INT2_BYTES / 4 / k, seconds, work + seconds / k))
+        for name, parts in ((f"DiLoCo, every {k}", 1), (f"DiLoCo, every {k}, streamed and overlapped", k)):
+            step = diloco_step(params, workers, work, link, k, stream=parts > 1, overlap=True)
+            seconds = diloco_seconds(params / parts, workers, link)
+            found.append(Way(name, "int2", sent * INT2_BYTES / 4 / k, seconds, step))
         for wire, each in ALL_BYTES.items():
             sent, seconds = each * params, gossip_seconds(each * params, link)
             found.append(Way(f"gossip outer, every {k}", wire, sent / k, seconds, work + seconds / k))
@@ -140,6 +163,20 @@ def where_it_pays(
     # Found by trying: steps are maxima of sums, and a formula would need a case for each order of their terms.
     rates = [rate for rate in RATES.tolist() if saves(rate)]
     return (rates[0], rates[-1]) if rates else None
+
+
+def slowest_link_for_diloco(
+    params: float, workers: int, compute: float, link: Link, inside: float = 0.0, *, every: int, stream: bool
+) -> float | None:
+    """The least bytes per second at which `diloco` lengthens a step by at most 5 %; None: its latency alone does more.
+
+    The streamed form overlaps with compute. Of `link`, only the rate is varied.
+    """
+    work = _work(compute, inside)
+    for rate in RATES.tolist():
+        if diloco_step(params, workers, work, link._replace(rate=rate), every, stream, overlap=True) <= HIDDEN * work:
+            return rate
+    return None
 
 
 class Groups(NamedTuple):
@@ -212,7 +249,7 @@ class Advice(_AdviceFields):
         if gossiping == 1:
             take = "allreduce_sgd(opt)"
         elif is_diloco:
-            take = f"diloco(opt, every={every})"
+            take = f"diloco(opt, every={every}{', stream=True' if stream > 1 else ''})"
         elif every is not None:
             take = f"outer(opt, outer_opt, {mix}, every={every})"
         else:
@@ -224,6 +261,7 @@ class Advice(_AdviceFields):
 
 HIDDEN = 1.05  # an exchange counts as hidden if it makes a step at most so many times as long
 DOUBLED = 2.0  # and a step may become so many times as long where sending less costs accuracy
+TIE = 1.01  # the streamed `diloco` needs less memory, so it may take so many times as long as the blocking one
 MANY = 32  # from so many workers on, one exchange per step costs accuracy: experiments/paper/README.md
 MULTI_GOSSIP_ROUNDS = 3
 STREAMS = (("int8", 2), ("int8", 3), ("int8", 4), ("int4", 4))  # no study sends a smaller part: docs/results.md
@@ -306,7 +344,7 @@ def recommend(
             return advice
 
     if from_scratch:
-        return for_diloco(params, workers, compute, link, inside)
+        return for_diloco(params, workers, compute, link, inside, overlap=overlap, stream=False)
     seconds = gossip_seconds(BYTES["int8"] * params, link)
     every = math.ceil(seconds / work)
     reason += (
@@ -325,29 +363,48 @@ def for_least_gossip(params: float, workers: int, compute: float, link: Link, *,
     return _for_gossip(_LEAST_GOSSIP, params, workers, compute, link, overlap, "No exchange at each step sends less")
 
 
-def for_diloco(params: float, workers: int, compute: float, link: Link, inside: float = 0.0) -> Advice:
-    """`diloco` in int2, after 20 steps (10 from 32 workers on), or so many more that it at most doubles their time.
+def for_diloco(
+    params: float,
+    workers: int,
+    compute: float,
+    link: Link,
+    inside: float = 0.0,
+    *,
+    overlap: bool = False,
+    every: int | None = None,
+    stream: bool | None = None,
+) -> Advice:
+    """`diloco` in int2, after 20 steps (10 from 32 workers on), or so many more that a mean takes no longer than they.
 
-    >>> for_diloco(25.6e6, 8, compute=0.2, link=Link(rate=1.25e6, latency=0.05)).take
-    'diloco(opt, every=49)'
+    It streams unless that is slower: with `overlap`, as on GPUs and TPUs, if the latencies outlast a step, and without
+    it if they add 1 %. `every` and `stream` overrule these choices.
+
+    >>> link = Link(rate=1.25e6, latency=0.01)
+    >>> [for_diloco(25.6e6, 8, 0.2, link, overlap=overlap).take for overlap in (False, True)]
+    ['diloco(opt, every=48)', 'diloco(opt, every=48, stream=True)']
     """
     work = _work(compute, inside)
-    seconds = allreduce_seconds(INT2_BYTES * params, workers, link)
-    fewest_steps = DILOCO_EVERY // 2 if workers >= MANY else DILOCO_EVERY  # many workers drift apart sooner
-    every = max(fewest_steps, math.ceil(seconds / work))
-    step = work + seconds / every
+    if every is None:
+        fewest_steps = DILOCO_EVERY // 2 if workers >= MANY else DILOCO_EVERY  # many workers drift apart sooner
+        every = max(fewest_steps, math.ceil(diloco_seconds(params, workers, link) / work))
+    blocking, streamed = (diloco_step(params, workers, work, link, every, form, overlap) for form in (False, True))
+    if stream is None:
+        stream = every > DILOCO_DELAY and streamed <= TIE * blocking
+    step, other = (streamed, blocking) if stream else (blocking, streamed)
     reason = (
         f"A mean in two bits after every {every} steps sends 1/{every * 4 / INT2_BYTES:.0f} of an all-reduce's bytes, "
-        f"and makes a step {step / work:.3g} times as long as its compute."
+        f"and makes a step {step / work:.3g} times as long as its compute ({'blocking' if stream else 'streamed'}: "
+        f"{other / work:.3g})."
     )
-    return Advice.of(workers, "int2", step, reason, every=every, is_diloco=True)
+    parts = every if stream else 1
+    return Advice.of(workers, "int2", step, reason, stream=parts, every=every, overlaps=stream, is_diloco=True)
 
 
 def sent_in_a_run(params: float, workers: int, advice: Advice, steps: int, evaluations: int) -> dict[str, float]:
     """The bytes that a gossiping worker, or one of an AllReduce, sends in a run of the trainer, by purpose.
 
     The last of the `evaluations` takes an exact mean. On a narrow wire the others take it from differences in int8.
-    Those of `diloco` need none, unless the run ends between two outer steps.
+    Those of `diloco` need none, but the last if it streams or the run ends between two outer steps.
 
     >>> sent_in_a_run(100, 4, Advice.of(4, "float32", step=1.0, reason=""), steps=10, evaluations=3)
     {'exchange': 4000.0, 'evaluations': 1200.0, 'last mean': 600.0}
@@ -356,7 +413,9 @@ def sent_in_a_run(params: float, workers: int, advice: Advice, steps: int, evalu
     ring = 2 * (peers - 1) / peers * params
     if advice.is_diloco:
         num_means, steps_left = divmod(steps, advice.every or 1)
-        last_mean = ring * BYTES["float32"] if steps_left else 0.0
+        last_mean = ring * BYTES["float32"] if steps_left or advice.stream > 1 else 0.0
+        if advice.stream > 1:
+            num_means = steps / advice.stream
         return {"exchange": num_means * ring * INT2_BYTES, "evaluations": 0.0, "last mean": last_mean}
     if advice.gossiping == 1:
         exchange = steps * ring * BYTES["float32"]

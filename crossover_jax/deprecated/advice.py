@@ -14,11 +14,12 @@ def setting_from_code(advice: Advice, name: str) -> Any:
         return int(match[1]) if match else None
 
     every = number_after("every=")
+    streams = "stream=True" in advice.take
     settings = {
         "rounds": MULTI_GOSSIP_ROUNDS if "multi_gossip(" in advice.take else number_after("repeat(") or 1,
-        "stream": number_after("stream=") or 1,
+        "stream": every if streams else number_after("stream=") or 1,
         "every": every,
-        "overlaps": advice.gossiping > 1 and every is None and not advice.take.startswith("mix_after"),
+        "overlaps": streams or (advice.gossiping > 1 and every is None and not advice.take.startswith("mix_after")),
         "is_diloco": advice.take.startswith("diloco("),
     }
     if name not in settings:

@@ -23,6 +23,7 @@ from crossover_jax.trainer.settings.checks import check_settings, drop_unread
 from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step, take_values_for_muon
 from crossover_jax.trainer.settings.resolve import take_new_defaults
 from crossover_jax.trainer.settings.stored import Recorded, has_same_link
+from crossover_jax.trainer.settings.streaming import can_stream
 from crossover_jax.trainer.task import Task
 from crossover_jax.workers.mesh import Workers
 
@@ -91,13 +92,17 @@ def with_exchange(
     elif is_given(config, "algorithm") and config.algorithm == "crossover" and advice.every is not None:
         advice = least_gossip
     keys = keys_of(advice, config)
-    reason = advice.reason
+    reason, shortened = advice.reason, ""
     every = f"{keys.get('algorithm', config.algorithm)}.every"
     if every in keys:
         num_steps = steps_of(config, task.train_data)
-        if keys[every] > (longest := max(1, num_steps // MIN_EXCHANGES)):
+        must_stream = is_given(config, "diloco.stream") and config.diloco.stream
+        if keys[every] > (longest := max(1 + must_stream * config.diloco.delay, num_steps // MIN_EXCHANGES)):
             keys[every] = longest
-            reason += f" But a run of {num_steps} steps needs an exchange every {longest}, and may wait for the link."
+            shortened = f" A run of {num_steps} steps needs an exchange every {longest}, and may wait for the link."
+    if advice.is_diloco:
+        advice = _for_diloco(config, given, platform, keys.get(every, config.diloco.every))
+        keys, reason = keys_of(advice, config), advice.reason
     chosen = _with_keys(config, keys)
     _suit_optimizer(chosen, recorded)
     if advice.is_diloco and from_scratch and not recorded.values:
@@ -106,7 +111,7 @@ def with_exchange(
     check_settings(chosen)
     processes.say(
         f"--link={config.link}: a step computes for {seconds:.3g} s on {num_params:,} trained parameters. "
-        f"{reason} Taking {_as_flags(chosen, config)}"
+        f"{reason}{shortened} Taking {_as_flags(chosen, config)}"
     )
     if chosen.algorithm in ("outer", "diloco"):
         processes.say(_cost_of_outer_steps(config, least_gossip))
@@ -151,7 +156,7 @@ def keys_of(advice: plan.Advice, config: ml_collections.ConfigDict) -> dict[str,
     keys = {key: DEFAULTS[key] for key in keys_with(is_exchange=True)} | {"algorithm": algorithm}
     wire = None if advice.wire == "float32" else advice.wire
     if algorithm == "diloco":
-        keys["diloco.every"] = advice.every
+        keys |= {"diloco.every": advice.every, "diloco.stream": advice.stream > 1}
     elif algorithm == "outer" and advice.every is not None:
         keys |= {"outer.every": advice.every, "outer.wire": wire if config.outer.mix == "crossover" else None}
     elif algorithm == "crossover":
@@ -187,6 +192,17 @@ def _allows_diloco(config: ml_collections.ConfigDict) -> bool:
     """Whether the user has asked for neither an algorithm nor an optimizer that does not suit `diloco`."""
     has_gossip_optimizer = is_given(config, "optimizer") and config.optimizer not in ("adamw", "muon")
     return not is_given(config, "algorithm") and not has_gossip_optimizer
+
+
+def _for_diloco(
+    config: ml_collections.ConfigDict, given: tuple[int, int, float, plan.Link], platform: str, every: int
+) -> plan.Advice:
+    """The faster form of `diloco` for that many inner steps, among those that the user's keys allow."""
+    stream = None if can_stream(config, every) else False
+    if is_given(config, "diloco.stream"):
+        stream = config.diloco.stream
+    overlap = platform != "cpu" and config.diloco.delay >= plan.DILOCO_DELAY
+    return plan.for_diloco(*given, overlap=overlap, every=every, stream=stream)
 
 
 def _may_have_random_weights(config: ml_collections.ConfigDict, task: Task) -> bool:
@@ -226,6 +242,7 @@ def _suit_diloco(config: ml_collections.ConfigDict) -> None:
 def _as_flags(chosen: ml_collections.ConfigDict, given: ml_collections.ConfigDict) -> str:
     """The choice, with every key that it reads and that is not at its default or replaces a preset's value."""
     keys = [key for key in keys_with(is_exchange=True) if not chosen[key] == given[key] == DEFAULTS[key]]
+    keys.append("diloco.stream")  # without it, a new run chooses for itself
     keys = [key for key in keys if not KEYS[key].unmet_readers({"algorithm": chosen.algorithm})]
     shown = dict.fromkeys(["algorithm", *keys, "optimizer", "schedule.learning_rate"])
     return " ".join(f"--config.{key}={chosen[key]}" for key in shown)
