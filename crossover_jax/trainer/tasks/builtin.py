@@ -60,12 +60,17 @@ def load_data(config: ml_collections.ConfigDict) -> tuple[data.Dataset, data.Dat
 def task_on(config: ml_collections.ConfigDict, train_set: data.Dataset, eval_set: data.Dataset) -> Task:
     """The task of `config.model` on these data."""
     shape = {"num_classes": train_set.num_classes, "image_shape": train_set.image_shape}
-    build = partial(models.build_from, config.model.name, **shape, **config.model.options)
-    graphdef, params, model_state = jax.eval_shape(lambda: build(key=jax.random.key(0)))
+    name, options = config.model.name, dict(config.model.options)
+
+    @partial(jax.jit, inline=True)  # set-up asks for its shapes several times, and this keeps the trace
+    def build(key: jax.Array) -> tuple[Any, PyTree, PyTree]:
+        return models.build_from(name, key=key, **shape, **options)
+
+    graphdef, params, model_state = jax.eval_shape(lambda: build(jax.random.key(0)))
     annotated = models.annotations(graphdef, params, model_state)
     is_text = train_set.name == "text"
     return Task(
-        init=lambda key: Variables(*build(key=key)[1:]),
+        init=lambda key: Variables(*build(key)[1:]),
         loss=Classification(make_apply(graphdef, train_set), config.label_smoothing),
         train_data=train_set,
         eval_data=eval_set,
