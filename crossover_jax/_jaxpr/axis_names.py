@@ -1,27 +1,26 @@
 """The named axes of a function: who uses one, and the same function where one means something else."""
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any
 
 import jax
 from jax import lax
 
-from crossover_jax._jaxpr.evaluation import bind, evaluate
+from crossover_jax._jaxpr.evaluation import as_function, bind
 from crossover_jax._jaxpr.reading import (
+    CALLS,
+    CHECKPOINTS,
+    CONTROL_FLOW,
     Equation,
     Program,
     axes_of,
     bodies,
     contains,
     equations,
-    is_program,
-    jaxpr_of,
     source_line,
 )
-from crossover_jax._jaxpr.rewriting import traced_body
-
-_CALLS = ("jit", "closed_call", "remat2", "checkpoint", "scan", "while", "cond")
+from crossover_jax._jaxpr.rewriting import replace
 
 
 def users_of(program: Program, name: str) -> dict[str, str]:
@@ -48,44 +47,48 @@ def with_aliases(function: Callable[[], Any], aliases: Collection[str], axis: st
         names = jax.tree.map(lambda name: axis if name in aliases else name, equation.params[key])
         return bind(equation, *operands, **{key: names})
 
-    return _with_axes(function, dict.fromkeys(aliases, lax.axis_size(axis)), renamed) if aliases else function()
+    if not aliases:
+        return function()
+    rewrite = partial(replace, matches=partial(_needs_axes, aliases), replacement=renamed)
+    return _rewritten(function, dict.fromkeys(aliases, lax.axis_size(axis)), rewrite)
 
 
 def with_axis_of_one(function: Callable[[], Any], axis: str) -> Any:
     """What `function` returns if `axis` has size 1, whether it is bound or not.
 
-    Only its collectives run under `vmap`, which some operations cannot, such as `ragged_dot`.
-
     >>> jax.vmap(lambda x: with_axis_of_one(lambda: lax.psum(x, "i"), "i"), axis_name="i")(jax.numpy.arange(3)).tolist()
     [0, 1, 2]
     """
+    return _rewritten(function, {axis: 1}, partial(without_axes, names=[axis]))
+
+
+def without_axes(program: Program, names: Sequence[str]) -> Program:
+    """A program that was traced with these axes, each of size 1, as one that needs none of them.
+
+    Only its collectives run under `vmap`, which some operations cannot, such as `ragged_dot`.
+    """
 
     def alone(equation: Equation, *operands: Any) -> list[Any]:
-        return [x[0] for x in jax.vmap(partial(bind, equation, *operands), axis_name=axis, axis_size=1)()]
+        return under_axes(partial(bind, equation, *operands), names)
 
-    return _with_axes(function, {axis: 1}, alone)
+    return replace(program, partial(_needs_axes, names), alone)
 
 
-def _with_axes(function: Callable[[], Any], sizes: dict[str, int], collective: Callable[..., list[Any]]) -> Any:
-    """Traces `function` with these axes. `collective(equation, *operands)` stands for what uses one of them."""
+def under_axes(function: Callable[[], Any], names: Sequence[str]) -> Any:
+    """What `function` returns where these axis names are bound, each with size 1."""
+    if not names:
+        return function()
+    mapped = jax.vmap(partial(under_axes, function, names[1:]), axis_name=names[0], axis_size=1)
+    return jax.tree.map(lambda leaf: leaf[0], mapped())
 
-    def run(program: Program, *args: Any) -> list[Any]:
-        return evaluate(program, args, apply)
 
-    def apply(equation: Equation, *operands: Any) -> list[Any]:
-        if not contains(equation, lambda inner: not axes_of(inner).isdisjoint(sizes)):
-            return bind(equation, *operands)
-        if equation.primitive.name not in _CALLS:
-            return collective(equation, *operands)
+def _needs_axes(names: Collection[str], equation: Equation) -> bool:
+    """Whether it is a collective over one of them, or holds one and has more to it than its bodies."""
+    is_transparent = equation.primitive.name in (*CALLS, *CHECKPOINTS, *CONTROL_FLOW)
+    return not is_transparent and contains(equation, lambda inner: not axes_of(inner).isdisjoint(names))
 
-        def traced_anew(value: Any) -> Any:
-            if type(value) is tuple:
-                return tuple(map(traced_anew, value))
-            if not is_program(value):
-                return value
-            return traced_body(equation, partial(run, value), [x.aval for x in jaxpr_of(value).invars])
 
-        return bind(equation, *operands, **{key: traced_anew(value) for key, value in equation.params.items()})
-
+def _rewritten(function: Callable[[], Any], sizes: dict[str, int], rewrite: Callable[[Program], Program]) -> Any:
+    """The result of the rewritten program of `function`, which is traced with axes of these sizes."""
     program, shapes = jax.make_jaxpr(function, axis_env=list(sizes.items()), return_shape=True)()
-    return jax.tree.unflatten(jax.tree.structure(shapes), run(program))
+    return jax.tree.unflatten(jax.tree.structure(shapes), as_function(rewrite(program))())

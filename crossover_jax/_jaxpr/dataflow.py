@@ -9,9 +9,18 @@ from typing import Any, NamedTuple
 import jax
 
 from crossover_jax._jaxpr.evaluation import evaluate
-from crossover_jax._jaxpr.reading import Equation, Program, bodies, is_high_level, jaxpr_of, scan_arguments
+from crossover_jax._jaxpr.reading import (
+    CALLS,
+    CHECKPOINTS,
+    WITH_CUSTOM_DERIVATIVE,
+    Equation,
+    Program,
+    bodies,
+    is_high_level,
+    jaxpr_of,
+    scan_arguments,
+)
 
-_CALLS = ("jit", "closed_call", "eval_jaxpr", "remat2", "checkpoint", "custom_jvp_call", "custom_vjp_call")
 # They copy their first operand if they only add or remove dimensions of size 1.
 _COPIES = (
     *("broadcast_in_dim", "squeeze", "reshape", "slice", "dynamic_slice"),
@@ -54,7 +63,7 @@ def _copied_operands(equation: Equation) -> list[int | None]:
     if name == "convert_element_type":  # weights of 4 bits may be kept in a wider dtype
         dtype = params["new_dtype"]
         return [0 if dtype == equation.invars[0].aval.dtype or jax.dtypes.itemsize_bits(dtype) < 8 else None]
-    if name in _CALLS or is_high_level(equation):
+    if name in (*CALLS, *CHECKPOINTS, *WITH_CUSTOM_DERIVATIVE) or is_high_level(equation):
         body, *others = bodies(equation)
         if not others and len(jaxpr_of(body).invars) == len(equation.invars):
             return copied_arguments(body)

@@ -76,19 +76,6 @@ def depends_on(program: Program, is_chosen: Sequence[bool]) -> list[bool]:
     return [bool(result) for result in _flow(program, differs, _Walk(SHARED, set()))]
 
 
-def is_argument(program: Program, variable: Any) -> bool:
-    """Whether a value in a traced program is one of its arguments, perhaps handed through `jit` or `checkpoint`."""
-    jaxpr = jaxpr_of(program)
-    if any(variable is x for x in jaxpr.invars):
-        return True
-    call = next((equation for equation in jaxpr.eqns if any(variable is x for x in equation.outvars)), None)
-    if call is None or call.primitive.name not in ("jit", "checkpoint", "remat2", "call_hi_primitive"):
-        return False
-    body, position = jaxpr_of(bodies(call)[0]), [variable is x for x in call.outvars].index(True)
-    given = [x for x, y in zip(call.invars, body.invars, strict=False) if y is body.outvars[position]]
-    return bool(given) and is_argument(jaxpr, given[0])
-
-
 def _flow(program: Program, arguments: Sequence[Differs], walk: _Walk) -> list[Differs]:
     """How the program's results differ. Literals and constants are the same on all workers."""
     arguments = list(map(_held_by, arguments, jaxpr_of(program).invars))

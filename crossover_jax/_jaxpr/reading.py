@@ -10,6 +10,13 @@ from jax.extend import core, source_info_util
 Program = Any  # a `Jaxpr` or a `ClosedJaxpr`
 Equation = Any  # a `JaxprEqn`
 
+# The primitives whose bodies are ordinary programs. Kernels, a `shard_map` and whatever JAX adds are not among them.
+CALLS = ("jit", "closed_call", "eval_jaxpr")
+CHECKPOINTS = ("remat2", "checkpoint")
+WITH_CUSTOM_DERIVATIVE = ("custom_jvp_call", "custom_vjp_call")  # their rules are traced only when they are needed
+CONTROL_FLOW = ("scan", "while", "cond")
+WITH_BODIES = (*CALLS, *CHECKPOINTS, *WITH_CUSTOM_DERIVATIVE, *CONTROL_FLOW)
+
 
 def jaxpr_of(program: Program) -> Any:
     """The program without the values of its constants."""
@@ -95,8 +102,13 @@ def axes_of(equation: Equation) -> frozenset[str]:
     names = equation.params.get("axes", equation.params.get("axis_name", ()))
     names = names if isinstance(names, tuple) else (names,)
     if equation.effects and not bodies(equation):
-        names += tuple(effect.name for effect in equation.effects if type(effect).__name__ == "NamedAxisEffect")
+        names += tuple(effect.name for effect in equation.effects if is_axis_effect(effect))
     return frozenset(name for name in names if isinstance(name, str))
+
+
+def is_axis_effect(effect: Any) -> bool:
+    """Whether it is JAX's note that an equation or a program uses a named axis."""
+    return type(effect).__name__ == "NamedAxisEffect"
 
 
 def total(equation: Equation, cost: Callable[[Equation], float]) -> float:

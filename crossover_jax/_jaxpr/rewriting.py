@@ -10,19 +10,29 @@ from jax.extend import core
 from jax.interpreters import partial_eval
 
 from crossover_jax._jaxpr.evaluation import as_function
-from crossover_jax._jaxpr.reading import Equation, Program, bodies, contains, is_program, jaxpr_of
-
-# Those whose bodies are ordinary programs. Kernels, a `shard_map` and whatever JAX adds stay as they are.
-_REWRITABLE = (
-    *("jit", "closed_call", "eval_jaxpr", "remat2", "checkpoint"),
-    *("scan", "while", "cond", "custom_jvp_call", "custom_vjp_call"),
+from crossover_jax._jaxpr.reading import (
+    CHECKPOINTS,
+    WITH_BODIES,
+    Equation,
+    Program,
+    bodies,
+    contains,
+    is_axis_effect,
+    is_program,
+    jaxpr_of,
 )
 
 
 def with_equations(program: Program, equations: Sequence[Equation]) -> Program:
     """The program with these equations in place of its own."""
-    jaxpr = jaxpr_of(program).replace(eqns=list(equations))
+    jaxpr = jaxpr_of(program).replace(eqns=list(equations), effects=_effects(program, equations))
     return core.ClosedJaxpr(jaxpr, program.consts) if isinstance(program, core.ClosedJaxpr) else jaxpr
+
+
+def _effects(whole: Program | Equation, parts: Sequence[Program | Equation]) -> frozenset[Any]:
+    """Those of a program or an equation once it has these parts, which may use other axes."""
+    of_axes = frozenset(effect for part in parts for effect in part.effects if is_axis_effect(effect))
+    return of_axes.union(itertools.filterfalse(is_axis_effect, whole.effects))
 
 
 def subprogram(program: Program, equations: Sequence[Equation], results: Sequence[Any]) -> Program:
@@ -45,7 +55,7 @@ def call_equation(function: Callable[..., Sequence[Any]], operands: Sequence[Any
 def traced_body(equation: Equation, function: Callable[..., Sequence[Any]], shapes: Sequence[Any]) -> Program:
     """The program of `function`, as a body for this equation. `checkpoint` has no place for constants: a call has."""
     program = jax.make_jaxpr(function)(*shapes)
-    if program.consts and equation.primitive.name in ("remat2", "checkpoint"):
+    if program.consts and equation.primitive.name in CHECKPOINTS:
         with jax.disable_jit(False):
             program = jax.make_jaxpr(jax.jit(function))(*shapes)
     return program if isinstance(bodies(equation)[0], core.ClosedJaxpr) else program.jaxpr
@@ -53,7 +63,7 @@ def traced_body(equation: Equation, function: Callable[..., Sequence[Any]], shap
 
 def map_bodies(rewrite: Callable[[Program], Program], equation: Equation) -> Equation:
     """A call, loop or conditional with its bodies rewritten. Any other equation stays as it is."""
-    if equation.primitive.name not in _REWRITABLE:
+    if equation.primitive.name not in WITH_BODIES:
         return equation
 
     def rewritten(value: Any) -> Any:
@@ -61,7 +71,8 @@ def map_bodies(rewrite: Callable[[Program], Program], equation: Equation) -> Equ
             return tuple(map(rewritten, value))
         return rewrite(value) if is_program(value) else value
 
-    return equation.replace(params={name: rewritten(value) for name, value in equation.params.items()})
+    equation = equation.replace(params={name: rewritten(value) for name, value in equation.params.items()})
+    return equation.replace(effects=_effects(equation, bodies(equation)))
 
 
 def replace(

@@ -9,14 +9,19 @@ import math
 
 import numpy as np
 
-from crossover_jax._jaxpr.reading import Equation, Program, axes_of, bodies, is_high_level, is_literal, jaxpr_of
+from crossover_jax._jaxpr.reading import (
+    WITH_BODIES,
+    Equation,
+    Program,
+    axes_of,
+    bodies,
+    is_high_level,
+    is_literal,
+    jaxpr_of,
+)
 
 # Code under `jax.named_scope(BY_ROW)` is known to treat each example alone, whatever its program shows.
 BY_ROW = "by_row"
-_WITH_BODIES = (
-    *("jit", "closed_call", "eval_jaxpr", "remat2", "checkpoint"),
-    *("scan", "while", "cond", "custom_jvp_call", "custom_vjp_call"),
-)
 # If their result has the examples' dimension, it is that of their operands.
 _HARMLESS = (
     *("broadcast_in_dim", "transpose", "squeeze", "dot_general", "sharding_constraint", "argmax", "argmin"),
@@ -67,7 +72,7 @@ def _of_equation(one: Equation, other: Equation, sizes: tuple[int, int]) -> Coup
         return Coupling.POSSIBLE
     dimensions = [np.flatnonzero(np.not_equal(*pair)).tolist() for pair in zip(shapes, other_shapes, strict=True)]
     operands, results = dimensions[: len(one.invars)], dimensions[len(one.invars) :]
-    has_bodies = one.primitive.name in _WITH_BODIES or is_high_level(one)
+    has_bodies = one.primitive.name in WITH_BODIES or is_high_level(one)
     is_reduction = any(operands) and not all(results) and not has_bodies
     if axes_of(one) or is_reduction or any(len(each) > 1 for each in dimensions):
         return Coupling.CERTAIN

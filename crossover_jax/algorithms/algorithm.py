@@ -183,12 +183,28 @@ def mix_during(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
         warn_caller(NOT_HIDDEN.format("mix_during"))
 
     def update(grads, state, params, step, **extra):
-        grads, unmixed = fenced((grads, params))
-        updates, new = optimizer.update(grads, state, unmixed, **extra)
-        mixed = beside_gradient(lambda params: mix(params, step), params, updates=updates)
-        return apply_if_finite(unmixed, updates, new, state, onto=mixed)
+        return _update_beside(lambda params: [mix(params, step)], optimizer, grads, state, params, extra=extra)
 
     return Algorithm(init_of(optimizer), update)
+
+
+def _update_beside(
+    exchange: Callable,
+    optimizer: optax.GradientTransformationExtraArgs,
+    grads: PyTree,
+    state: PyTree,
+    params: PyTree,
+    *others: PyTree,
+    extra: dict[str, Any],
+) -> tuple[PyTree, ...]:
+    """Adds the update to the first result of `exchange(params, *others)`, which does not wait for the gradient.
+
+    Returns the parameters, the optimizer's state, and the other results.
+    """
+    grads, unmixed = fenced((grads, params))
+    updates, new = optimizer.update(grads, state, unmixed, **extra)
+    mixed, *other_results = beside_gradient(exchange, params, *others, updates=updates)
+    return *apply_if_finite(unmixed, updates, new, state, onto=mixed), *other_results
 
 
 def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | None = None) -> Algorithm:
@@ -312,11 +328,10 @@ def mix_relative(
 
     def update(grads, state, params, step, **extra):
         if overlap:
-            grads, unmixed = fenced((grads, params))
-            updates, new = optimizer.update(grads, state.optimizer, unmixed, **extra)
             exchange = functools.partial(mixed, step=step)
-            onto, reference = beside_gradient(exchange, params, state.reference, updates=updates)
-            params, new = apply_if_finite(unmixed, updates, new, state.optimizer, onto=onto)
+            params, new, reference = _update_beside(
+                exchange, optimizer, grads, state.optimizer, params, state.reference, extra=extra
+            )
         else:
             updates, new = optimizer.update(grads, state.optimizer, params, **extra)
             params, new = apply_if_finite(params, updates, new, state.optimizer)

@@ -254,8 +254,7 @@ def crossover_sgd_phases(
     >>> x[3].tolist()
     [3.0, 4.0]
     """
-    mix = crossover(num_workers, pool=exponential(num_workers), table=rotate, axis=axis, specs=specs)
-    return mix_after(optimizer, mix)
+    return mix_after(optimizer, multi_gossip(num_workers, rounds=1, wire=None, axis=axis, specs=specs))
 
 
 def sgp(

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from crossover_jax._base.checksum import checksum_of_words
 from crossover_jax._base.leaves import PyTree, flatten, travels
 from crossover_jax.islands.layout import digest
 
@@ -66,10 +67,4 @@ def _largest(leaf: jax.Array) -> jax.Array:
 
 @jax.jit
 def _checksum(leaf: jax.Array) -> jax.Array:
-    """A sum of integers, so that it depends on neither the sharding nor the kind of device."""
-    words = lax.bitcast_convert_type(jnp.real(leaf).astype(jnp.float32), jnp.uint32)
-    for dimension in range(leaf.ndim):
-        words = (words ^ (words >> 16)) * jnp.uint32(0x45D9F3B) + lax.broadcasted_iota(
-            jnp.uint32, leaf.shape, dimension
-        )
-    return jnp.sum((words ^ (words >> 16)) * jnp.uint32(0x45D9F3B), dtype=jnp.uint32)
+    return checksum_of_words(lax.bitcast_convert_type(jnp.real(leaf).astype(jnp.float32), jnp.uint32))

@@ -4,9 +4,9 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax import lax
 
+from crossover_jax._base.checksum import checksum_of_words
 from crossover_jax._base.leafwise import stacked_results
 from crossover_jax._base.leaves import PyTree, flatten, is_key, on_automatic_axes, stacked, travels, widened
 
@@ -54,12 +54,7 @@ def checksums(x: jax.Array) -> jax.Array:
     if travels(x):  # equal values need equal bits
         x = jnp.where(x == 0, 0, jnp.where(jnp.isnan(x), jnp.nan, x.astype(widened(x.dtype))))
     words = lax.bitcast_convert_type(x, jnp.uint32) if x.dtype.itemsize >= 4 else x.astype(jnp.uint32)
-    inner = tuple(range(1, words.ndim))
-    for dimension in inner:
-        words = (words ^ (words >> 16)) * np.uint32(0x85EBCA6B)
-        words += lax.broadcasted_iota(jnp.uint32, words.shape, dimension)
-        words = (words ^ (words >> 13)) * np.uint32(0xC2B2AE35)
-    return (words ^ (words >> 16)).sum(inner, dtype=jnp.uint32)
+    return jax.vmap(checksum_of_words)(words)
 
 
 def check_copies(tree: PyTree) -> None:

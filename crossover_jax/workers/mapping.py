@@ -1,7 +1,7 @@
 """Maps the step of one worker over all: by `shard_map` on a mesh, by `vmap` on one device, or by both."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
@@ -13,10 +13,9 @@ from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base.axes import DEVICE_AXIS, LOCAL_AXIS, Axis
 from crossover_jax._base.leaves import PyTree
+from crossover_jax._jaxpr.axis_names import without_axes
 from crossover_jax._jaxpr.chunks import in_chunks
-from crossover_jax._jaxpr.evaluation import bind
-from crossover_jax._jaxpr.reading import Equation, Program, axes_of, contains
-from crossover_jax._jaxpr.rewriting import replace
+from crossover_jax._jaxpr.reading import Program
 from crossover_jax._jaxpr.tracing import is_tracing
 from crossover_jax.workers.collectives import on_two_axes, worker_index
 from crossover_jax.workers.mesh import SharedDevices
@@ -101,26 +100,9 @@ def without_callers_mesh(step: Callable[..., Any]) -> Callable[..., Any]:
 
 def _single_worker(step: OneWorker, own: PyTree, shared: PyTree, axes: tuple[str, ...]) -> PyTree:
     """Only its collectives run under `vmap`, so the step may have operations that cannot, such as `ragged_dot`."""
-
-    def needs_axes(equation: Equation) -> bool:
-        is_call = equation.primitive.name in ("jit", "remat2", "checkpoint", "scan", "while", "cond")
-        return not is_call and contains(equation, lambda inner: not axes_of(inner).isdisjoint(axes))
-
-    def with_axes(equation: Equation, *operands: jax.Array) -> list[jax.Array]:
-        return under_axes(partial(bind, equation, *operands), axes)
-
-    adapt = partial(replace, matches=needs_axes, replacement=with_axes)
-    binding = Binding(lambda: 0, adapt, tuple((name, 1) for name in axes))
+    binding = Binding(lambda: 0, partial(without_axes, names=axes), tuple((name, 1) for name in axes))
     result = step(binding, jax.tree.map(lambda x: x[0], own), shared)
     return jax.tree.map(lambda x: jnp.expand_dims(x, 0), result)
-
-
-def under_axes(function: Callable[[], PyTree], names: Sequence[str]) -> PyTree:
-    """What `function` returns where these axis names are bound, each with size 1."""
-    if not names:
-        return function()
-    mapped = jax.vmap(partial(under_axes, function, names[1:]), axis_name=names[0], axis_size=1)
-    return jax.tree.map(lambda leaf: leaf[0], mapped())
 
 
 def _in_chunks(axes: tuple[str, ...], chunk_size: ChunkSize, step: Program) -> Program:

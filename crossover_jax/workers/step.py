@@ -15,8 +15,9 @@ from jax.sharding import PartitionSpec as P
 from crossover_jax._base.axes import AROUND, Around, Axis, all_axes, holding, is_simulated
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, as_spec, flatten, fold_in, is_frozen, is_key, is_spec, seal, unseal
+from crossover_jax._jaxpr.dataflow import copied_arguments
 from crossover_jax._jaxpr.evaluation import as_function
-from crossover_jax._jaxpr.guard import SHARED, check_collectives, collectives, is_argument
+from crossover_jax._jaxpr.guard import SHARED, check_collectives, collectives
 from crossover_jax.backends.gpus import JitWithOverlap, compiler_options, with_late_batch
 from crossover_jax.workers import mapping
 from crossover_jax.workers.arguments import BY_NAME, Arguments, Batches, Place, Role, Roles, parameters_of, takes
@@ -304,9 +305,9 @@ def _returned(result: PyTree) -> set[int]:
 
 def _check_kept(program: Any, results: int) -> None:
     """Behind its results a traced step returns what it wrote into objects and did not return: it must be as before."""
-    if lost := [x for x in program.outvars[results:] if not is_argument(program, x)]:
+    if len(program.outvars) > results and (num_lost := copied_arguments(program)[results:].count(None)):
         raise ValueError(
-            f"`step` must return what it changes, but it changes {len(lost)} leaves of its arguments in place, and "
+            f"`step` must return what it changes, but it changes {num_lost} leaves of its arguments in place, and "
             "they would be lost: return the changed objects too, or use `per_worker(in_place(step), workers)`, all of "
             "them in its state."
         )

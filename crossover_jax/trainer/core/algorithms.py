@@ -183,9 +183,8 @@ def _crossover_phases(
     optimizer: optax.GradientTransformation, num_workers: int, params: PyTree, specs: PyTree, *, during: bool
 ) -> cj.Algorithm:
     """`crossover_sgd_phases`; with `during`, its exchange runs while the gradient is computed."""
-    pool = topology.exponential(num_workers)
-    _require_enough_parameters(params, "num_workers", pool.num_rounds)
-    mix = cj.crossover(num_workers, pool=pool, table=topology.rotate, specs=specs)
+    _require_enough_parameters(params, "num_workers", topology.exponential(num_workers).num_rounds)
+    mix = cj.multi_gossip(num_workers, rounds=1, wire=None, specs=specs)
     return (cj.mix_during if during else cj.mix_after)(optimizer, mix)
 
 

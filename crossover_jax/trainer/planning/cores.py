@@ -7,7 +7,7 @@ from ml_collections import ConfigDict
 import crossover_jax as cj
 from crossover_jax._base.axes import DEVICE_AXIS
 from crossover_jax._jaxpr.guard import collectives
-from crossover_jax._jaxpr.reading import bodies, equations
+from crossover_jax._jaxpr.reading import CONTROL_FLOW, bodies, equations
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.core.program import steps_of
 from crossover_jax.trainer.data.host import available_cores, memory_limit
@@ -72,9 +72,7 @@ def avoid_page_faults(step: jax.stages.Compiled, workers: Workers) -> None:
 
 def avoid_cache_for(step: jax.stages.Traced) -> None:
     """Turn the compilation cache off if the step would not survive it (`processes.avoid_cache_on_cpus` says why)."""
-    nested = (
-        body for x in equations(step.jaxpr) if x.primitive.name in ("cond", "while", "scan") for body in bodies(x)
-    )
+    nested = (body for x in equations(step.jaxpr) if x.primitive.name in CONTROL_FLOW for body in bodies(x))
     if any(next(collectives(body, {DEVICE_AXIS}), None) for body in nested):
         changes.set_jax_option("jax_enable_compilation_cache", False)
         reset_cache()

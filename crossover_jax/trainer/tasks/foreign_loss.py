@@ -9,10 +9,9 @@ from typing import Any
 import jax
 
 from crossover_jax._base.axes import holding
-from crossover_jax._jaxpr.axis_names import users_of, with_aliases, with_axis_of_one
+from crossover_jax._jaxpr.axis_names import under_axes, users_of, with_aliases, with_axis_of_one
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.task import Loss, LossFunction, Variables
-from crossover_jax.workers.mapping import under_axes
 
 PyTree = Any
 # `config.task_version` while a user's loss runs. The loss of `nnx_task` may lie inside any wrapper of the user's.

@@ -14,16 +14,25 @@ import jax
 import numpy as np
 from jax.sharding import AbstractMesh, NamedSharding
 
+from crossover_jax._jaxpr.axis_names import under_axes
 from crossover_jax._jaxpr.evaluation import bind, evaluate
-from crossover_jax._jaxpr.reading import Equation, Program, bodies, expanded, is_high_level, is_program, jaxpr_of
+from crossover_jax._jaxpr.reading import (
+    CALLS,
+    WITH_CUSTOM_DERIVATIVE,
+    Equation,
+    Program,
+    bodies,
+    expanded,
+    is_high_level,
+    is_program,
+    jaxpr_of,
+)
 from crossover_jax._jaxpr.rewriting import traced_body
-from crossover_jax.workers.mapping import under_axes
 
 PyTree = Any
 NO_MESH = AbstractMesh((), ())
 IDENTITIES = ("sharding_constraint", "reshard", "pvary", "psum_invariant")
-CALLS = ("jit", "closed_call")
-WITH_OWN_DERIVATIVE = ("custom_jvp_call", "custom_vjp_call", "shard_map")
+WITH_OWN_DERIVATIVE = (*WITH_CUSTOM_DERIVATIVE, "shard_map")
 
 
 def mesh_of(arrays: PyTree) -> AbstractMesh:
