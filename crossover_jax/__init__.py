@@ -15,6 +15,7 @@ from crossover_jax.algorithms.algorithm import (
 from crossover_jax.algorithms.diloco import diloco
 from crossover_jax.algorithms.isotropy import equalize_singular_values
 from crossover_jax.algorithms.lars import gossip_lars, lars, scale_by_trust_ratio
+from crossover_jax.algorithms.muon import muon, muon_defaults
 from crossover_jax.algorithms.optimizers import TrackFiniteState, apply_if_finite, track_finite
 from crossover_jax.algorithms.outer_optimizers import count_refusals
 from crossover_jax.algorithms.outer_steps import outer
@@ -32,6 +33,7 @@ from crossover_jax.algorithms.presets import (
 )
 from crossover_jax.algorithms.push_sum import push_sum
 from crossover_jax.algorithms.resize import average_matrix, overlap_matrix, resize
+from crossover_jax.algorithms.roles import Role, decay_mask, matrix_axes, weight_roles
 from crossover_jax.backends import gpus
 from crossover_jax.costs import plan
 from crossover_jax.deprecated import names as _old_names

@@ -3,6 +3,7 @@
 import jax
 import numpy as np
 
+from crossover_jax._base.leaves import flatten
 from crossover_jax.topology import (
     balanced,
     base,
@@ -67,3 +68,36 @@ def rounded_in_blocks(x, most, starts=()):
         scale = np.abs(block).max(1, keepdims=True) / most
         rounded.append(np.rint(block / np.where(scale, scale, 1)) * scale)
     return np.hstack(rounded)
+
+
+def newton_schulz(matrix):
+    """Muon's five iterations, as a polynomial of the singular values."""
+    left, values, right = np.linalg.svd(np.asarray(matrix, np.complex128 if np.iscomplexobj(matrix) else float), False)
+    values = values / (np.linalg.norm(values) + 1e-8)
+    for _ in range(5):
+        values = 3.4445 * values - 4.7750 * values**3 + 2.0315 * values**5
+    return (left * values) @ right
+
+
+def muon_direction(momentum, inputs, outputs):
+    """The step of each matrix in a leaf at a learning rate of 1, one matrix at a time."""
+    stacked = [axis for axis in range(momentum.ndim) if axis not in (*inputs, *outputs)]
+    moved = np.transpose(momentum, (*stacked, *inputs, *outputs))
+    rows, columns = (np.prod([momentum.shape[axis] for axis in side]) for side in (inputs, outputs))
+    steps = np.stack([newton_schulz(matrix) for matrix in moved.reshape(-1, rows, columns)]).reshape(moved.shape)
+    return 0.2 * np.sqrt(max(rows, columns)) * np.transpose(steps, np.argsort((*stacked, *inputs, *outputs)))
+
+
+def assert_first_muon_step(optimizer, shapes, table, *, rate, weight_decay):
+    """`table` has the kind, inputs and outputs of all leaves that are not elementwise, by their names."""
+    rng = np.random.default_rng(0)
+    params, grads = (jax.tree.map(lambda x: rng.normal(size=x.shape).astype(x.dtype), shapes) for _ in range(2))
+    updates = jax.jit(lambda grads, params: optimizer.update(grads, optimizer.init(params), params)[0])(grads, params)
+    names, leaves, _ = flatten(updates)
+    for name, update, weight, grad in zip(names, leaves, jax.tree.leaves(params), jax.tree.leaves(grads), strict=True):
+        kind, *axes = table.get(name, ("elementwise",))
+        direction = (1 + 0.9 * 0.1 / (1 - 0.9**2)) * np.sign(grad)  # Adam's first, with Nesterov momentum
+        if kind == "matrix":
+            direction = muon_direction(grad, *axes)
+        expected = -rate * (direction + (kind != "elementwise") * weight_decay * weight)
+        np.testing.assert_allclose(update, expected, atol=2e-3 * rate, err_msg=name)

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+from collections.abc import Sequence
 
 # Control characters, those that break or reverse a line, and what Python makes of a name's undecodable bytes.
 ACTIVE = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
@@ -42,3 +43,12 @@ def for_shell(value: object) -> str:
         return shlex.quote(word)
     data = re.sub(r"[\ud800-\udc7f\udd00-\udfff]", "?", word).encode(errors="surrogateescape")
     return "$'" + re.sub(rb"[^\w ./=,-]", lambda byte: rb"\x%02x" % ord(byte[0]), data).decode() + "'"
+
+
+def some_of(names: Sequence[str], most: int = 5) -> str:
+    """The first names, and how many follow.
+
+    >>> some_of("abcd", most=2)
+    'a, b and 2 more'
+    """
+    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")

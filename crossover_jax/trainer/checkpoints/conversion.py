@@ -37,7 +37,8 @@ class Conversion:
         self.earlier_program = program_of(earlier, program.task, workers, num_steps=1)
         self._algorithm = program.algorithm
         self._num_workers = was["num_workers"]
-        optimizer_state = jax.eval_shape(make_optimizer(earlier, num_steps=1).init, program.shapes.params)
+        optimizer = make_optimizer(earlier, num_steps=1, roles=program.task.roles)
+        optimizer_state = jax.eval_shape(optimizer.init, program.shapes.params)
         self._optimizer_structure = jax.tree.structure(optimizer_state)
 
     def __call__(self, state: TrainState) -> TrainState:

@@ -80,7 +80,7 @@ def stored_models(
         optimizer = optax.identity()  # the `model` of ours reads nothing of its state, so the user's code can stay away
     else:
         announce_import(config.optimizer, "optimizer")
-        optimizer = make_optimizer(config, 1)
+        optimizer = make_optimizer(config, 1, roles=None if task is None else task.roles)
     algorithm = make_algorithm(config, optimizer, shapes.params, task=task)
     shapes = shapes._replace(algorithm=jax.eval_shape(algorithm.init, shapes.params))
     if not is_built_in and task is not None:

@@ -289,7 +289,7 @@ FAMILIES: dict[tuple[str, ...], tuple[str, ...]] = {
 }
 _MOMENTUM = Key("momentum", 0.9, "decay of the momentum", FRACTION)
 _NESTEROV = Key("nesterov", False, "Nesterov momentum")
-_WEIGHT_DECAY = Key("weight_decay", 5e-4, "of matrices and filters only", FACTOR, (MATRICES,))
+_WEIGHT_DECAY = Key("weight_decay", 5e-4, "of matrices, filters and tables only", FACTOR, (MATRICES,))
 _LARS = (_MOMENTUM, _NESTEROV, _WEIGHT_DECAY, Key("coefficient", 0.0025, "the trust coefficient", FACTOR, (MATRICES,)))
 _B1 = Key("b1", 0.9, "decay of Adam's first moment", BELOW_1)
 _B2 = Key("b2", 0.95, "decay of Adam's second moment", BELOW_1)
@@ -299,6 +299,19 @@ OPTIMIZERS = [
     Key("optimizer", "sgd", "--optimizer: a group below, another of optax such as lion, FILE:FUNCTION", scope="terms"),
     Key("optimizer_options", {}, "keyword arguments of optax's or your own: --config.optimizer_options.b1=0.95"),
     Key("clip_norm", float, "maximum gradient norm of a worker (allreduce: of the average); None: off", POSITIVE),
+    Key(
+        "roles",
+        str,
+        "overrule what weights are to Muon, weight decay and LARS: fc/kernel=matrix,pos*=table,qkv/kernel=matrix:0:1+2",
+        read_by=(_strict("a run with `config.roles_by_use`", "roles_by_use"),),
+    ),
+    Key(
+        "roles_by_use",
+        True,
+        "read those roles from the traced loss; False, as in runs of version 0.6: from the names of the weights",
+        is_open=True,
+        unrecorded=False,
+    ),
     Key(
         "relative_steps",
         False,

@@ -4,7 +4,7 @@
 
 The text is Python's standard library, as in `decoder.py`. Evaluation uses ten places of its second-to-last tenth, on
 which learning rates are tuned; the last tenth, "test", is for the end of a study. docs/results.md has what it
-reaches. --optimizer=muon takes the values of `WITH_MUON`, unless you set them. Everything else: `keys.py`.
+reaches. Everything else: `keys.py`.
 """
 
 import sysconfig
@@ -13,8 +13,6 @@ import ml_collections
 
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.config import preset
-
-WITH_MUON = {"schedule.learning_rate": 0.032, "muon.b2": 0.99, "muon.weight_decay": 0.03}
 
 
 @preset

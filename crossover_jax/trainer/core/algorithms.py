@@ -12,9 +12,11 @@ import optax
 
 import crossover_jax as cj
 from crossover_jax import topology
+from crossover_jax.algorithms.roles import Roles
+from crossover_jax.deprecated.roles_by_name import hidden_matrices
 from crossover_jax.trainer import models, user_code
 from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
-from crossover_jax.trainer.core import muon, others
+from crossover_jax.trainer.core import others
 from crossover_jax.trainer.core.definitions import AlgorithmDefinition, Keys, load_function, user_algorithm
 from crossover_jax.trainer.core.graph_gossip import graph_gossip
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
@@ -42,6 +44,8 @@ def make_algorithm(
     options = dict(own_keys(config))
     if user_code.is_user_code(config.algorithm):
         options = config.algorithm_options.to_dict()
+    if config.algorithm == "diloco" and task is not None:
+        options["roles"] = task.roles
     if sends_differences(config, task):
         options |= {"relative": True, "reference_dtype": reference_dtype(task)}
     return algorithm_definition(config).build(optimizer, config.num_workers, params, specs, **options)
@@ -276,6 +280,7 @@ def _diloco(
     learning_rate: float,
     momentum: float,
     isotropic: bool,
+    roles: Roles | None = None,
     **keys: Any,
 ) -> cj.Algorithm:
     del num_workers, params
@@ -293,7 +298,7 @@ def _diloco(
     if keys["refuse_outliers"]:
         outer_optimizer = optax.chain(outer_optimizer, cj.count_refusals())
     if isotropic:
-        all_matrices = partial(muon.hidden_matrices, include="*")
+        all_matrices = partial(hidden_matrices, include="*") if roles is None else cj.matrix_axes(roles)
         outer_optimizer = optax.chain(cj.equalize_singular_values(all_matrices), outer_optimizer)
     return cj.diloco(optimizer, outer_optimizer, specs=specs, **keys)
 

@@ -55,7 +55,7 @@ class OptimizerDefinition:
       divisor: what it divides gradients by, for which an island's weight makes up. None: an island cannot run it.
       with_gossip: the optimizer that suits better where workers gossip at every step.
       with_allreduce: the optimizer that must replace it where it would see the average gradient.
-      describe: `describe(params, **keys)`, a line for the start of a run about what it does to which parameters.
+      describe: `describe(params, roles=roles, **keys)`, a line for the start of a run about what it does to what.
     """
 
     build: Callable[..., optax.GradientTransformation]

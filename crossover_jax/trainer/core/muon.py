@@ -1,191 +1,57 @@
-"""Muon for any model. Names and shapes tell which parameters it updates, and which of their axes form a matrix."""
+"""The library's Muon by the config's keys, and a line that says which weights it takes."""
 
-import fnmatch
-import math
-import re
-from collections.abc import Mapping
 from typing import Any
 
 import jax
 import optax
-from optax.contrib import MuonDimensionNumbers
 
-from crossover_jax._base.leaves import flatten
+import crossover_jax as cj
+from crossover_jax.algorithms.roles import MATRIX_KINDS, Roles, matching
+from crossover_jax.deprecated import roles_by_name
+from crossover_jax.trainer.quoting import some_of
+from crossover_jax.trainer.task import by_name
 
 PyTree = Any
-Names = tuple[str, ...]  # the path of a leaf
-Shapes = Mapping[Names, tuple[int, ...]]
-
-EMBEDDING = re.compile(r".*embed.*|(.*_)?(emb|wte|wpe|pos|token)(_.*)?")
-VECTOR = re.compile(r".*(norm|bias|scale).*|b\d*|ln(_.*|\d*)|gamma|beta")  # stacked, these have two axes
-HEAD = re.compile(r"(.*_)?(head|classifier|logits|readout)(_.*|\d*)")
-OUTER_HEAD = re.compile(r"fc|(w_)?(out|output|final|last)(_.*)?")  # inside a block, these are hidden layers
-PROJECTIONS_TO_HEADS = ("query", "key", "value")
-LARGEST_WINDOW = 16  # of a filter
-MOST_NAMED = 5
 
 
-def unit_steps(beta: float, b2: float, **choice: Any) -> optax.GradientTransformation:
-    """optax's Muon at a learning rate of 1, with AdamW for the parameters that `chosen_matrices` leaves.
-
-    Its steps are scaled to the length of AdamW's (arXiv:2502.16982), so that one learning rate fits both.
-    """
-
-    def muon_for(params: PyTree) -> optax.GradientTransformation:
-        axes = chosen_matrices(params, **choice)  # of the whole model: optax would ask again for Muon's part alone
-        return optax.contrib.muon(
-            1.0, beta=beta, adam_b2=b2, muon_weight_dimension_numbers=lambda _: axes, consistent_rms=0.2
-        )
-
-    return optax.GradientTransformation(
-        lambda params: muon_for(params).init(params),
-        lambda updates, state, params=None: muon_for(updates).update(updates, state, params),
-    )
+def make_muon(
+    rate: float | jax.Array | optax.Schedule,
+    *,
+    roles: Roles | None,
+    version: int,
+    include: str | None,
+    exclude: str | None,
+    **keys: float,
+) -> optax.GradientTransformation:
+    if roles is None or version == 1:
+        return roles_by_name.muon(rate, version=version, include=include, exclude=exclude, **keys)
+    return cj.muon(rate, roles_for_muon(roles, include, exclude), **keys)
 
 
-def describe(params: PyTree, *, version: int, include: str | None, exclude: str | None, **_: Any) -> str:
+def roles_for_muon(roles: Roles, include: str | None, exclude: str | None) -> dict[str, cj.Role]:
+    """Muon takes the kind "matrix". A head decays like one, and is left to AdamW."""
+    roles = dict(roles)
+    for key, patterns, kind in (("include", include, "matrix"), ("exclude", exclude, "head")):
+        for pattern in patterns.split(",") if patterns else ():
+            for name in matching(roles, pattern, f"config.muon.{key}"):
+                if roles[name].kind in MATRIX_KINDS:
+                    roles[name] = roles[name]._replace(kind=kind)
+    return roles
+
+
+def describe(
+    params: PyTree, *, roles: Roles | None, version: int, include: str | None, exclude: str | None, **_: Any
+) -> str:
     """Muon's share of the model, and the matrices that it leaves to AdamW."""
-    shapes = _shapes(params)
-    axes = jax.tree.structure(params).flatten_up_to(chosen_matrices(params, version, include, exclude))
-    others = [names for names, own in zip(shapes, axes, strict=True) if own is None]
-    total = sum(map(math.prod, shapes.values()))
-    num_weights = total - sum(math.prod(shapes[names]) for names in others)
-    named = ["/".join(names) for names in others if _is_matrix(names, shapes)]
-    if len(named) > MOST_NAMED:
-        named[MOST_NAMED:] = [f"{len(named) - MOST_NAMED} more matrices"]
+    leaves = by_name(params)
+    if roles is None or version == 1:
+        kinds = roles_by_name.kinds(params, version, include, exclude)
+    else:
+        kinds = {name: role.kind for name, role in roles_for_muon(roles, include, exclude).items()}
+    num_weights = sum(leaf.size for name, leaf in leaves.items() if kinds[name] == "matrix")
+    others = [name for name in leaves if kinds[name] not in ("matrix", "elementwise")]
     return (
-        f"{'note' if num_weights else 'WARNING'}: muon updates {num_weights:,} of {total:,} parameters, and AdamW with "
-        f"Nesterov momentum the rest: {', '.join([*named, 'all vectors'])}. --config.muon.include and "
-        "--config.muon.exclude change that."
+        f"{'note' if num_weights else 'WARNING'}: muon updates {num_weights:,} of "
+        f"{sum(leaf.size for leaf in leaves.values()):,} parameters, and AdamW with Nesterov momentum the rest: "
+        f"{some_of(others) + ', ' if others else ''}all elementwise weights. --config.roles changes that."
     )
-
-
-def chosen_matrices(params: PyTree, version: int, include: str | None, exclude: str | None) -> PyTree:
-    """By the keys of the config's group `muon`."""
-    if version == 1 and not (include or exclude):
-        return matrices_of_layers(params)
-    return hidden_matrices(params, include, exclude)
-
-
-def hidden_matrices(params: PyTree, include: str | None = None, exclude: str | None = None) -> PyTree:
-    """For each hidden matrix or filter, its axes of inputs and outputs. None for embeddings, heads and vectors.
-
-    Further leading axes stack layers or experts. `include` and `exclude` are patterns of names, with commas between
-    them. Raises `ValueError` for a pattern that matches no parameter.
-
-    >>> import numpy as np
-    >>> params = {"conv": np.ones((3, 3, 4, 8)), "dense_1": np.ones((8, 8)), "dense_2": np.ones((8, 2))}
-    >>> for name, axes in hidden_matrices(params).items():
-    ...     print(name, axes and tuple(axes))
-    conv ((0, 1, 2), (3,))
-    dense_1 ((0,), (1,))
-    dense_2 None
-    """
-    shapes = _shapes(params)
-    hidden = {names for names in shapes if _is_matrix(names, shapes)} - _outer_layers(shapes)
-    hidden |= {names for names in _matching(shapes, "include", include) if _is_matrix(names, shapes)}
-    hidden -= _matching(shapes, "exclude", exclude)
-    return jax.tree.structure(params).unflatten([_axes(names, shapes) if names in hidden else None for names in shapes])
-
-
-def matrices_of_layers(params: PyTree) -> PyTree:
-    """The choice of runs before version 0.6: only the scanned layers of a decoder.
-
-    >>> import numpy as np
-    >>> matrices_of_layers({"layers": {"out": np.zeros((2, 4, 8, 32)), "norm": np.zeros((2, 32))}})["layers"]["out"]
-    MuonDimensionNumbers(reduction_axis=(1, 2), output_axis=(3,))
-    """
-
-    def axes(path: tuple, x: jax.Array) -> MuonDimensionNumbers | None:
-        name = jax.tree_util.keystr(path, simple=True, separator="/")
-        if not name.startswith("layers/") or x.ndim < 3:
-            return None
-        first_of_output = x.ndim - 1 if name.endswith("out") else 2  # heads take two axes, after or before the width
-        return MuonDimensionNumbers(tuple(range(1, first_of_output)), tuple(range(first_of_output, x.ndim)))
-
-    return jax.tree_util.tree_map_with_path(axes, params)
-
-
-def _shapes(params: PyTree) -> Shapes:
-    names, leaves, _ = flatten(params)
-    return {tuple(name.split("/")): leaf.shape for name, leaf in zip(names, leaves, strict=True)}
-
-
-def _is_matrix(names: Names, shapes: Shapes) -> bool:
-    return sum(size > 1 for size in shapes[names]) > 1 and not _has(names[-2:], VECTOR)
-
-
-def _has(names: Names, pattern: re.Pattern) -> bool:
-    return any(pattern.fullmatch(name.lower()) for name in names)
-
-
-def _layer(names: Names) -> Names:
-    """The path of the module that holds a leaf, or the leaf's own if that says more than `kernel`."""
-    return names[:-1] if names[-1] in ("kernel", "weight", "embedding", "w") and len(names) > 1 else names
-
-
-def _outer_layers(shapes: Shapes) -> set[Names]:
-    """Embeddings and heads. If no name tells the head, it is the last of the outermost dense layers."""
-    weights = [names for names, shape in shapes.items() if len(shape) > 1 and not _has(names[-2:], VECTOR)]
-    embeddings = {names for names in weights if _has(names[-2:], EMBEDDING)}
-    others = [names for names in weights if names not in embeddings]
-    outermost = min((len(_layer(names)) for names in weights), default=0)
-    outer = [names for names in others if len(_layer(names)) == outermost]
-    heads = {names for names in others if _has(names[-2:], HEAD)}
-    heads |= {names for names in outer if _has(_layer(names)[-1:], OUTER_HEAD)}
-    dense = [names for names in (outer if embeddings else others) if len(shapes[names]) == 2]
-    dense = [names for names in dense if not names[-1].lower().startswith("lora")]
-
-    def lateness(names: Names) -> tuple[int, bool, str]:
-        feeds_another = any(shapes[other][0] == shapes[names][1] for other in dense if other != names)
-        return -len(names), not feeds_another, _in_natural_order(names)
-
-    if dense and not heads:
-        heads = {max(dense, key=lateness)}
-    return embeddings | heads
-
-
-def _in_natural_order(names: Names) -> str:
-    return re.sub(r"\d+", lambda number: number[0].zfill(9), "/".join(names))
-
-
-def _matching(shapes: Shapes, key: str, patterns: str | None) -> set[Names]:
-    """The leaves that a pattern matches, whole or by some of their names in a row."""
-    matches = set()
-    for pattern in patterns.split(",") if patterns else ():
-        found = {names for names in shapes if fnmatch.fnmatchcase(f"/{'/'.join(names)}/", f"*/{pattern.strip()}/*")}
-        if not found:
-            raise ValueError(
-                f"`config.muon.{key}` must match parameters, such as {'/'.join(list(shapes)[-1])}, got {pattern!r}: "
-                "write names from their path, with * for any letters."
-            )
-        matches |= found
-    return matches
-
-
-def _axes(names: Names, shapes: Shapes) -> MuonDimensionNumbers:
-    shape = shapes[names]
-    *block, layer = _layer(names)
-    bias = shapes.get((*names[:-1], "bias")) if names[-1] in ("kernel", "weight") else None
-    query = (*block, "query", *names[len(block) + 1 :])
-    num_inputs = num_outputs = 1
-    if names[-1] == "weight" and len(shape) == 4 and shape[2] == shape[3] <= LARGEST_WINDOW:  # as in Equinox
-        return MuonDimensionNumbers((1, 2, 3), (0,))
-    if layer in PROJECTIONS_TO_HEADS and _has_heads(shape):
-        num_outputs = 2
-    elif layer == "out" and _has_heads(shapes.get(query, ())):
-        num_inputs = 2
-    elif bias and bias == (*shape[: len(bias) - 1], shape[-1]):  # its leading axes are those of the stack
-        num_inputs = max(1, len(shape) - len(bias))
-    elif len(shape) >= 4 and shape[-4] == shape[-3] <= LARGEST_WINDOW:
-        num_inputs = 3
-    elif "conv" in layer.lower():
-        num_inputs = len(shape) - 1
-    first_output = len(shape) - num_outputs
-    inputs = range(first_output - num_inputs, first_output)
-    return MuonDimensionNumbers(tuple(inputs), tuple(range(first_output, len(shape))))
-
-
-def _has_heads(shape: tuple[int, ...]) -> bool:
-    """Whether it ends with [width, heads, size of a head], and not with [layers, inputs, outputs]."""
-    return len(shape) >= 3 and shape[-3] > shape[-2]

@@ -141,7 +141,7 @@ def _calls_optimizer(config: ConfigDict, task: Task, params: PyTree) -> bool:
 
     Raises `ValueError` as `_check_optimizer` does for an optimizer that the algorithm makes itself.
     """
-    optimizer = make_optimizer(config, num_steps=1)
+    optimizer = make_optimizer(config, num_steps=1, roles=task.roles)
     is_called = False
 
     def update(*args: Any, **kwargs: Any) -> Any:

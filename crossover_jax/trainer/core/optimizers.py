@@ -13,6 +13,8 @@ from jax import lax
 
 import crossover_jax as cj
 from crossover_jax._base.promotion import with_standard_promotion
+from crossover_jax.algorithms.roles import Roles
+from crossover_jax.deprecated.roles_by_name import matrices
 from crossover_jax.trainer import user_code
 from crossover_jax.trainer.core import muon
 from crossover_jax.trainer.core.definitions import OptimizerDefinition, foreign_optimizer, load_optimizer
@@ -24,9 +26,14 @@ ScalarOrSchedule = float | jax.Array | optax.Schedule
 
 
 def make_optimizer(
-    config: ml_collections.ConfigDict, num_steps: int, learning_rate: jax.Array | None = None
+    config: ml_collections.ConfigDict,
+    num_steps: int,
+    learning_rate: jax.Array | None = None,
+    roles: Roles | None = None,
 ) -> optax.GradientTransformation:
-    """The optimizer that `config.optimizer` names, with its keys. Ours decay the weights of `matrices` only.
+    """The optimizer that `config.optimizer` names, with its keys.
+
+    Ours decay only matrices, heads and tables. `roles` are the task's; without them, names tell which these are.
 
     First, a gradient whose norm over all leaves exceeds `config.clip_norm` is scaled down to it. This applies to each
     worker's own gradient, but to the average if the algorithm averages gradients ("allreduce"). At the same limit,
@@ -45,10 +52,12 @@ def make_optimizer(
         def rate(step):  # optax' own schedules take no traced rate
             return learning_rate * shape(step)
 
-    return _chain(config, rate, scheduled)
+    return _chain(config, rate, scheduled, roles)
 
 
-def optimizer_at(config: ml_collections.ConfigDict, rate: ScalarOrSchedule) -> optax.GradientTransformation:
+def optimizer_at(
+    config: ml_collections.ConfigDict, rate: ScalarOrSchedule, roles: Roles | None = None
+) -> optax.GradientTransformation:
     """The optimizer of `make_optimizer`, with the same state, at a learning rate that the caller gives.
 
     `rate` is a schedule, or a number, which may be traced. `config.schedule` is not read. Raises `ValueError` for
@@ -57,8 +66,8 @@ def optimizer_at(config: ml_collections.ConfigDict, rate: ScalarOrSchedule) -> o
     if optimizer_definition(config).needs_schedule:
         raise ValueError(f"`config.optimizer` must not be {config.optimizer!r} at a given rate: it needs the schedule.")
     if callable(rate):
-        return _chain(config, rate, None)
-    return _chain(config, lambda count: rate, None)  # for a plain number, optax would keep no count in the state
+        return _chain(config, rate, None, roles)
+    return _chain(config, lambda count: rate, None, roles)  # for a plain number, optax would keep no count in the state
 
 
 def optimizer_definition(config: ml_collections.ConfigDict) -> OptimizerDefinition:
@@ -106,18 +115,30 @@ def learning_rate_schedule(config: ml_collections.ConfigDict, num_steps: int) ->
 
 
 def _chain(
-    config: ml_collections.ConfigDict, rate: ScalarOrSchedule, scheduled: Callable[[float], optax.Schedule] | None
+    config: ml_collections.ConfigDict,
+    rate: ScalarOrSchedule,
+    scheduled: Callable[[float], optax.Schedule] | None,
+    roles: Roles | None,
 ) -> optax.GradientTransformation:
     clip = [] if config.clip_norm is None else [optax.clip_by_global_norm(config.clip_norm)]
     definition = optimizer_definition(config)
     keys = dict(config[config.optimizer]) if config.optimizer in OPTIMIZERS else config.optimizer_options.to_dict()
     if definition.needs_schedule:
         keys["scheduled"] = scheduled
-    num_workers = [config.num_workers] if "num_workers" in inspect.signature(definition.build).parameters else []
+    parameters = inspect.signature(definition.build).parameters
+    keys |= {
+        name: value for name, value in {"roles": roles, "mask": decayed_leaves(roles)}.items() if name in parameters
+    }
+    num_workers = [config.num_workers] if "num_workers" in parameters else []
     optimizer = definition.build(rate, *num_workers, **keys)
     if config.relative_steps:
         optimizer = _with_relative_steps(optimizer, config.step_factor)
     return with_standard_promotion(optax.chain(*clip, optimizer, cj.track_finite()))
+
+
+def decayed_leaves(roles: Roles | None) -> Callable[[PyTree], PyTree]:
+    """The mask of weight decay and of trust ratios."""
+    return matrices if roles is None else cj.decay_mask(roles)
 
 
 def _with_relative_steps(optimizer: optax.GradientTransformation, factor: float) -> optax.GradientTransformation:
@@ -163,54 +184,32 @@ def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float
     return optax.schedules.join_schedules([rise, fall], [warmup])
 
 
-def _sgd(rate, *, momentum, nesterov, weight_decay):
+def _sgd(rate, *, mask, momentum, nesterov, weight_decay):
     return optax.chain(
-        optax.add_decayed_weights(weight_decay, mask=matrices),
+        optax.add_decayed_weights(weight_decay, mask=mask),
         optax.sgd(rate, momentum=momentum, nesterov=nesterov),
     )
 
 
-def _lars(rate, *, scheduled, weight_decay, average_norms, **own):
+def _lars(rate, *, mask, scheduled, weight_decay, average_norms, **own):
     # As in the paper, weight decay follows the learning rate. Constant decay would dominate as the rate falls to zero.
-    return lars(rate, weight_decay=scheduled(weight_decay), axis="worker" if average_norms else None, **own)
+    return cj.lars(
+        rate, weight_decay=scheduled(weight_decay), mask=mask, axis="worker" if average_norms else None, **own
+    )
 
 
 def _gossip_lars(
-    rate: ScalarOrSchedule, num_workers: int, *, scheduled: Callable, weight_decay: float, **keys: Any
+    rate: ScalarOrSchedule, num_workers: int, *, mask: Callable, scheduled: Callable, weight_decay: float, **keys: Any
 ) -> optax.GradientTransformation:
-    return cj.gossip_lars(rate, num_workers, weight_decay=scheduled(weight_decay), mask=matrices, **keys)
+    return cj.gossip_lars(rate, num_workers, weight_decay=scheduled(weight_decay), mask=mask, **keys)
 
 
-def _oracle_adamw(rate, *, b1, b2, weight_decay):
+def _oracle_adamw(rate, *, mask, b1, b2, weight_decay):
     return optax.chain(
         scale_by_oracle_adam(b1, b2),
-        optax.add_decayed_weights(weight_decay, mask=matrices),
+        optax.add_decayed_weights(weight_decay, mask=mask),
         optax.scale_by_learning_rate(rate),
     )
-
-
-def _muon(rate, *, beta, b2, weight_decay, **choice):
-    # Weight decay applies to `matrices`; optax' own would also decay the scales of normalisation.
-    decay = optax.add_decayed_weights(weight_decay, mask=matrices)
-    return optax.chain(
-        muon.unit_steps(beta, b2, **choice), optax.scale(-1.0), decay, optax.scale_by_learning_rate(rate)
-    )
-
-
-def matrices(params: PyTree) -> PyTree:
-    """Leaves with two dimensions or more, so neither biases nor the scales of normalisation.
-
-    >>> matrices({"kernel": jnp.zeros((2, 3)), "bias": jnp.zeros(3), "norm": jnp.zeros((4, 3))})
-    {'bias': False, 'kernel': True, 'norm': False}
-    """
-
-    def is_matrix(path: tuple, x: jax.Array) -> bool:
-        name = jax.tree_util.keystr(path, simple=True, separator="/")
-        return x.ndim > 1 and not name.endswith(
-            ("norm", "bias", "scale")
-        )  # of scanned layers these are [layers, width]
-
-    return jax.tree_util.tree_map_with_path(is_matrix, params)
 
 
 def outside_head(params: PyTree) -> PyTree:
@@ -257,12 +256,8 @@ OPTIMIZERS: dict[str, OptimizerDefinition] = {
     "sgd": OptimizerDefinition(_sgd, divisor="nothing"),
     "lars": OptimizerDefinition(_lars, needs_schedule=True),
     "gossip_lars": OptimizerDefinition(_gossip_lars, needs_schedule=True, with_allreduce="lars"),
-    "adamw": OptimizerDefinition(
-        partial(optax.adamw, mask=matrices), divisor="second moment", with_gossip="gossip_adamw"
-    ),
-    "gossip_adamw": OptimizerDefinition(
-        partial(cj.gossip_adamw, mask=matrices), divisor="second moment", with_allreduce="adamw"
-    ),
+    "adamw": OptimizerDefinition(optax.adamw, divisor="second moment", with_gossip="gossip_adamw"),
+    "gossip_adamw": OptimizerDefinition(cj.gossip_adamw, divisor="second moment", with_allreduce="adamw"),
     "oracle_adamw": OptimizerDefinition(_oracle_adamw),  # it needs the gradients of all workers
-    "muon": OptimizerDefinition(_muon, divisor="norm", describe=muon.describe),
+    "muon": OptimizerDefinition(muon.make_muon, divisor="norm", describe=muon.describe),
 }

@@ -93,7 +93,7 @@ def program_of(
     elif isinstance(workers, cj.SharedDevices):
         frozen = jax.tree.map(partial(variables.shape_of, sharding=NamedSharding(workers.mesh, P())), frozen)
     if optimizer is None:
-        optimizer = make_optimizer(config, num_steps, learning_rate)
+        optimizer = make_optimizer(config, num_steps, learning_rate, task.roles)
     algorithm = make_algorithm(config, optimizer, params, of_params, task)
     shapes = jax.eval_shape(partial(init_state, algorithm=algorithm), params, model_state)
     specs = None

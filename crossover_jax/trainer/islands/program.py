@@ -128,7 +128,7 @@ def make_island_program(
     # The optimizer knows how many islands share the batch, which `gossip_adamw` reads. Its learning rate is an argument
     # of the step, because it follows the run's clock and not this island's own steps.
     def programmed(rate: jax.Array | float = 0.0, seed: jax.Array | None = None) -> Program:
-        return program_of(alone, task, workers, num_steps, seed=seed, optimizer=optimizer_at(config, rate))
+        return program_of(alone, task, workers, num_steps, seed=seed, optimizer=optimizer_at(config, rate, task.roles))
 
     program = programmed()
     frozen = program.place_frozen()

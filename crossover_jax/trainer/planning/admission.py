@@ -19,6 +19,7 @@ from crossover_jax.trainer.planning.footprint import Footprint
 from crossover_jax.trainer.planning.layout import choose_sharding, describe_layout, planned_language_task
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit
 from crossover_jax.trainer.settings.effects import warn_of_unread
+from crossover_jax.trainer.settings.muon import with_muon_defaults
 from crossover_jax.trainer.task import Task
 
 
@@ -50,6 +51,7 @@ def make_fitted_task(
     warn_of_unread(config, task, read_keys)
     if with_data:
         config = fit_to_examples(config, len(task.train_data), cluster, read_keys)
+    config = with_muon_defaults(config, task, is_island=cluster.is_island)
     return choose_sharding(config, task, cluster), task
 
 

@@ -9,13 +9,14 @@ import ml_collections
 from jax.sharding import AbstractMesh
 
 import crossover_jax as cj
+from crossover_jax.algorithms.orthogonalization import temporary_bytes
 from crossover_jax.islands.island import BUFFER
 from crossover_jax.trainer.core.program import program_of, variable_specs
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import num_bytes
 from crossover_jax.trainer.models.language.layers import FROZEN_MLP_TOKENS, MLP_TOKENS
 from crossover_jax.trainer.models.language.target import Target
-from crossover_jax.trainer.task import Task, Variables, language_model_of
+from crossover_jax.trainer.task import Task, Variables, by_name, language_model_of
 
 PyTree = Any
 LOGITS_AT_A_TIME = 2**26
@@ -98,12 +99,25 @@ class Footprint:
                 backward += held.parameters
         # What is sent and what arrives, beside the update; or the models of an evaluation.
         exchange = held.parameters * (3 if config.num_workers > 1 and not self._cluster.is_island else 2)
-        peak = held.total + max(backward, exchange)
+        peak = held.total + max(backward, exchange, self._muon_bytes(fsdp))
         if self._cluster.is_island:
             peak += island_buffers(num_bytes(self._program.shapes.params))
         if config.link is not None:  # the exchange is chosen later, and may keep a reference and an outer momentum
             peak += 2 * held.parameters
         return peak
+
+    def _muon_bytes(self, fsdp: int) -> float:
+        """Gradients and steps, and the stack that is being orthogonalized. --link may bring Muon in later."""
+        config, roles = self._config, self._task.roles
+        may_get_muon = config.link is not None and self._task.pretrained is None and self._task.frozen is None
+        if roles is None or not (config.optimizer == "muon" or may_get_muon):
+            return 0
+        leaves = {name: x for name, x in by_name(self._program.shapes.params).items() if roles[name].kind == "matrix"}
+        num_devices = data_devices(config, self._cluster) * config.inner.tensor
+        stack = temporary_bytes(
+            [*leaves.values()], [roles[name] for name in leaves], num_devices, fsdp * config.inner.tensor
+        )
+        return 2 * self.held(fsdp).parameters + workers_per_device(config, self._cluster) * stack
 
     def is_roomy(self, fsdp: int, micro_batches: int) -> bool:
         """Whether the run fits even if the estimate is much too low."""

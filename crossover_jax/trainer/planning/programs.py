@@ -71,7 +71,7 @@ class AbstractRun:
         self.config = of_one_island(config) if is_island else config
         self.workers = place_workers(self.config, devices)
         self.mesh = mesh_of(self.workers) or cj.make_mesh(1, devices=devices[:1])
-        optimizer = optimizer_at(config, config.schedule.learning_rate) if is_island else None
+        optimizer = optimizer_at(config, config.schedule.learning_rate, task.roles) if is_island else None
         self.program = program_of(self.config, task, self.workers, num_steps, optimizer=optimizer)
         self.state = self._placed(cj.abstract_copies(self.program.shapes, self.workers, specs=self.program.specs))
         self.frozen = self._placed(self.program.frozen)
@@ -139,7 +139,7 @@ def exchange(config: ml_collections.ConfigDict, program: Program, mesh: Workers)
     definition = algorithm_definition(config)
     # The optimizer has a state only if that travels: otherwise it would just take memory.
     sends_momentum = definition.sends_momentum(own_keys(config))
-    optimizer = make_optimizer(config, num_steps=1) if sends_momentum else optax.identity()
+    optimizer = make_optimizer(config, num_steps=1, roles=program.task.roles) if sends_momentum else optax.identity()
     idle = optax.GradientTransformation(optimizer.init, lambda updates, state, params=None: (updates, state))
     algorithm = make_algorithm(config, idle, shapes, specs, program.task)
     state_specs = None if specs is None else cj.state_specs(jax.eval_shape(algorithm.init, shapes), shapes, specs)

@@ -14,8 +14,9 @@ from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS, OPTION_GROUPS, forms_of, key_in_effect
 from crossover_jax.trainer.core.algorithms import algorithm_definition, own_keys, sends_differences
 from crossover_jax.trainer.core.graph_gossip import describe_graph
-from crossover_jax.trainer.core.optimizers import matrices, optimizer_definition
+from crossover_jax.trainer.core.optimizers import decayed_leaves, optimizer_definition
 from crossover_jax.trainer.huggingface import hub
+from crossover_jax.trainer.quoting import some_of
 from crossover_jax.trainer.settings.checks import as_json, flat_settings, is_left_to_task
 from crossover_jax.trainer.settings.optimizer import gossips_at_every_step
 from crossover_jax.trainer.settings.task_summary import report_task
@@ -40,7 +41,7 @@ def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps
     for line in _choices(config):
         processes.say(line)
     warn_without_effect(config, facts_of(config, task, params, is_island=is_island))
-    for line in _partial_effects(config, params, num_steps):
+    for line in _partial_effects(config, task, params, num_steps):
         processes.say(line)
     if not is_island:
         for line in _advice(config):
@@ -63,7 +64,7 @@ def facts_of(config: ConfigDict, task: Task, params: PyTree, *, is_island: bool)
         "has_adapter": model is not None and model.source.adapter is not None,
         "has_pretrained_reference": task.pretrained is not None and sends_differences(config, task),
         "can_send_differences": not is_island or own_keys(config).get("wire") not in (None, "float32"),
-        "has_matrices": any(jax.tree.leaves(matrices(params))),
+        "has_matrices": any(jax.tree.leaves(decayed_leaves(task.roles)(params))),
     }
 
 
@@ -152,8 +153,7 @@ def _choices(config: ConfigDict) -> Iterator[str]:
         tuned = (
             importlib.import_module(f"{configs.__name__}.{basis(config).preset or 'default'}").get_config().optimizer
         )
-        # Muon's steps are scaled to the length of AdamW's.
-        if config.optimizer not in (tuned, *forms_of(tuned)) and (tuned, config.optimizer) != ("adamw", "muon"):
+        if config.optimizer not in (tuned, *forms_of(tuned), "muon"):  # which has a rule for its rate
             yield f"note: the learning rate {config[rate]:g} is meant for {tuned}; --config.{rate} sets another"
     plain = optimizer_definition(config).with_allreduce
     if plain is not None and settings(config)["optimizer"].origin == "chosen" and config.link is None:
@@ -163,13 +163,21 @@ def _choices(config: ConfigDict) -> Iterator[str]:
         )
 
 
-def _partial_effects(config: ConfigDict, params: PyTree, num_steps: int | None) -> Iterator[str]:
+def _partial_effects(config: ConfigDict, task: Task, params: PyTree, num_steps: int | None) -> Iterator[str]:
+    unknown = [name for name, role in (task.roles or {}).items() if role.kind == "unknown"]
+    if unknown and (config.optimizer == "muon" or config.get(f"{config.optimizer}.weight_decay")):
+        yield (
+            f"note: the loss does not show what it does with {some_of(unknown)}: they decay if they have two axes or "
+            "more, and are not orthogonalized. --config.roles changes that."
+        )
     if describe := optimizer_definition(config).describe:
-        yield describe(params, **config[config.optimizer])
+        yield describe(params, roles=task.roles, **config[config.optimizer])
     yield from describe_graph(config)
     decay = f"{config.optimizer}.weight_decay"
     total = count_parameters(params)
-    num_weights = count_parameters(jax.tree.map(lambda x, is_in: x if is_in else None, params, matrices(params)))
+    num_weights = count_parameters(
+        jax.tree.map(lambda x, is_in: x if is_in else None, params, decayed_leaves(task.roles)(params))
+    )
     if is_given(config, decay) and config.get(decay) and 0 < num_weights < total:
         yield f"note: {decay} applies to matrices and filters, {num_weights:,} of {total:,} parameters"
     for key in ("log_every", "checkpoint.every"):

@@ -20,7 +20,8 @@ from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.optimizers import optimizer_definition
 from crossover_jax.trainer.core.program import first_state, program_of, steps_of, train_batches
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
-from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step, take_values_for_muon
+from crossover_jax.trainer.settings.muon import with_muon_defaults
+from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step
 from crossover_jax.trainer.settings.resolve import take_new_defaults
 from crossover_jax.trainer.settings.stored import Recorded, has_same_link
 from crossover_jax.trainer.settings.streaming import can_stream
@@ -107,7 +108,7 @@ def with_exchange(
     _suit_optimizer(chosen, recorded)
     if advice.is_diloco and from_scratch and not recorded.values:
         _suit_diloco(chosen)
-        take_values_for_muon(chosen, recorded)
+        chosen = with_muon_defaults(chosen, task)
     check_settings(chosen)
     processes.say(
         f"--link={config.link}: a step computes for {seconds:.3g} s on {num_params:,} trained parameters. "

@@ -5,8 +5,7 @@ Under gossip, plain AdamW divides by the noise of one worker's batch, so at AllR
 
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer.configs import lm
-from crossover_jax.trainer.configs.config import basis, choose, is_given, is_open, setting, settings, undo
+from crossover_jax.trainer.configs.config import choose, is_given, is_open, setting, settings, undo
 from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, FAMILIES, forms_of, key_in_effect
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, own_keys
 from crossover_jax.trainer.core.optimizers import optimizer_definition, optimizer_for_allreduce
@@ -33,15 +32,6 @@ def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -
         choose(config, "optimizer", optimizer_for_allreduce(config["optimizer"]))
     share_hyperparameters(config, recorded)
     drop_unread(config)
-
-
-def take_values_for_muon(config: ConfigDict, recorded: Recorded) -> None:
-    """The config `lm` has hyperparameters for Muon. A run that began with others keeps them."""
-    if config.optimizer != "muon" or basis(config).preset != "lm":
-        return
-    for key, value in lm.WITH_MUON.items():
-        if setting(config, key).origin in ("default", "preset") and recorded.values.get(key, value) == value:
-            choose(config, key, value)
 
 
 def share_hyperparameters(config: ConfigDict, recorded: Recorded) -> None:

@@ -23,7 +23,7 @@ from crossover_jax.trainer.settings.checks import (
     options_of,
     upgraded,
 )
-from crossover_jax.trainer.settings.optimizer import choose_optimizer, share_hyperparameters, take_values_for_muon
+from crossover_jax.trainer.settings.optimizer import choose_optimizer, share_hyperparameters
 from crossover_jax.trainer.settings.pretrained import protect_pretrained_layers
 from crossover_jax.trainer.settings.revisions import pin_revisions
 from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded, has_same_causes, is_repeated, keep_recorded
@@ -86,7 +86,6 @@ def apply_plain_rules(config: ConfigDict, recorded: Recorded = NEW_RUN) -> None:
         share_hyperparameters(config, recorded)
     drop_unread(config)
     _choose_learning_rate(config)
-    take_values_for_muon(config, recorded)
 
 
 def _keep_pins_of_repeated_run(config: ConfigDict) -> None:

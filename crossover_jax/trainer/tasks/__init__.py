@@ -10,6 +10,7 @@ import ml_collections
 from crossover_jax.trainer.data.images.detection import looks_like_images  # noqa: F401  # for callers
 from crossover_jax.trainer.task import Task, language_model_of
 from crossover_jax.trainer.tasks.kinds import FILES, Kind, kind_of, kind_of_model  # noqa: F401  # for callers
+from crossover_jax.trainer.tasks.roles import with_roles
 
 
 def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> Task:
@@ -17,7 +18,7 @@ def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> T
 
     Without data, none are read where the model does not depend on them.
     """
-    return kind_of(config).make(config, with_data=with_data)
+    return with_roles(kind_of(config).make(config, with_data=with_data), config)
 
 
 def digests(task: Task) -> str:

@@ -18,6 +18,7 @@ from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks import builtin, own
 from crossover_jax.trainer.tasks.checks import completed, with_coupling
 from crossover_jax.trainer.tasks.master_weights import with_master_weights
+from crossover_jax.trainer.tasks.roles import with_roles
 
 FILES = "files"  # `config.dataset.name` for --data
 
@@ -156,7 +157,7 @@ def _make_language(config: ConfigDict, *, with_data: bool) -> Task:
 
 
 def _plan_language(config: ConfigDict) -> Task:
-    return _make_language(config, with_data=False)
+    return with_roles(_make_language(config, with_data=False), config)
 
 
 def _inspect_text(config: ConfigDict, examples: int, _sheet: str | os.PathLike) -> int:

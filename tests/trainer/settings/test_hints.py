@@ -34,7 +34,8 @@ def test_a_first_guess_gets_one_hint(flag, hint):
 @pytest.mark.parametrize(
     ("keys", "is_noted"),
     [
-        ({"optimizer": "muon"}, True),
+        ({"optimizer": "muon"}, False),
+        ({"optimizer": "adamw"}, True),
         ({"config": "lm", "optimizer": "lion"}, True),
         ({"config": "lm", "optimizer": "gossip_adamw"}, False),
         ({"optimizer": "sgd"}, False),

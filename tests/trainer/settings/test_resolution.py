@@ -196,8 +196,6 @@ def test_shipped_configs_and_documented_commands_resolve_as_in_version_0_4(case)
         if values["num_workers"] > 1:
             new_defaults |= {"optimizer": "gossip_adamw", "gossip_adamw.b2": 0.999, "gossip_adamw.weight_decay": 0.01}
             new_defaults |= {key: defaults[key] for key in ("adamw.b2", "adamw.weight_decay")}
-    elif values["optimizer"] == "muon":
-        new_defaults = {"schedule.learning_rate": 0.032, "muon.b2": 0.99, "muon.weight_decay": 0.03}
     else:
         new_defaults = {}
     new_keys = DEFAULTS.keys() - defaults.keys()

@@ -1,0 +1,93 @@
+"""Follows the axes of an argument through the equations that only rearrange or rescale it."""
+
+import itertools
+import math
+from typing import NamedTuple
+
+from crossover_jax._jaxpr.reading import Equation
+
+Axes = frozenset[int]
+NO_AXES: Axes = frozenset()
+COPIES: Axes = frozenset({-1})  # marks a dimension along which the argument is repeated
+
+# They leave every dimension where it is.
+_IN_PLACE = (
+    *("add", "add_any", "sub", "mul", "div", "rem", "max", "min", "clamp", "select_n", "neg", "abs", "sign"),
+    *("pow", "integer_pow", "square", "sqrt", "rsqrt", "exp", "exp2", "expm1", "log", "log1p", "logistic", "erf"),
+    *("tanh", "sin", "cos", "round", "floor", "ceil", "real", "imag", "conj", "complex", "erfc"),
+    *("convert_element_type", "reduce_precision", "copy", "stop_gradient", "name", "optimization_barrier"),
+    *("sharding_constraint", "reshard", "mesh_cast", "device_put", "layout_constraint", "pvary", "psum"),
+    *("slice", "dynamic_slice", "split", "rev", "pad", "concatenate", "tile"),
+)
+_JOINING = ("concatenate", "pad", "tile")
+
+
+class View(NamedTuple):
+    """A value that still is one of the arguments, or a part of it."""
+
+    argument: int
+    axes: tuple[Axes, ...]  # for each dimension of the value, the argument's axes that it is made of
+    is_looked_up: bool = False  # indices have chosen the part
+
+    def along(self, dimensions: tuple[int, ...] | list[int]) -> Axes:
+        return NO_AXES.union(*(self.axes[dimension] for dimension in dimensions))
+
+
+def whole_view(argument: int, ndim: int) -> View:
+    return View(argument, tuple(frozenset({axis}) for axis in range(ndim)))
+
+
+def moved(view: View, equation: Equation, operand: int, result: int) -> View | None:
+    """The view of an operand as one of a result. None unless the equation is known to rearrange or rescale it."""
+    name, params = equation.primitive.name, equation.params
+    before, after = (getattr(x.aval, "shape", ()) for x in (equation.invars[operand], equation.outvars[result]))
+    axes = list(view.axes)
+    if name == "transpose":
+        axes = [axes[dimension] for dimension in params["permutation"]]
+    elif name == "squeeze" or (name == "reshape" and params["dimensions"] is None):
+        axes = _reshaped(axes, before, after)
+    elif name == "broadcast_in_dim":
+        sources = {dimension: i for i, dimension in enumerate(params["broadcast_dimensions"])}
+        axes = [axes[sources[d]] if d in sources else NO_AXES for d in range(len(after))]
+        axes = _repeated(axes, [before[sources[d]] if d in sources else 1 for d in range(len(after))], after)
+    elif name == "stack":
+        axes.insert(params["axis"], NO_AXES)
+    elif name == "unstack":
+        del axes[params["axis"]]
+    elif name == "all_gather" and params["tiled"]:
+        pass
+    elif name not in _IN_PLACE:
+        return None
+    elif not before:  # a scalar operand
+        axes = [COPIES] * len(after)
+    elif name not in _JOINING:
+        axes = _repeated(axes, before, after)
+    return view._replace(axes=tuple(axes)) if len(axes) == len(after) else None
+
+
+def gathered(view: View, equation: Equation) -> tuple[View, Axes]:
+    """The view of what a `gather` takes from it, and the argument's axes that the indices choose along."""
+    numbers = equation.params["dimension_numbers"]
+    dropped = (*numbers.collapsed_slice_dims, *numbers.operand_batching_dims)
+    kept = iter(axes for dimension, axes in enumerate(view.axes) if dimension not in dropped)
+    axes = [next(kept) if d in numbers.offset_dims else NO_AXES for d in range(equation.outvars[0].aval.ndim)]
+    return view._replace(axes=tuple(axes)), view.along(numbers.start_index_map)
+
+
+def _repeated(axes: list[Axes], before: tuple[int, ...] | list[int], after: tuple[int, ...]) -> list[Axes]:
+    return [COPIES if old == 1 != new else each for each, old, new in zip(axes, before, after, strict=False)]
+
+
+def _reshaped(axes: list[Axes], before: tuple[int, ...], after: tuple[int, ...]) -> list[Axes]:
+    """A new dimension is made of the old ones whose range of strides overlaps its own."""
+    if before == after:
+        return axes
+
+    def strides(shape: tuple[int, ...]) -> list[tuple[int, int]]:
+        return list(itertools.pairwise(math.prod(shape[:d]) for d in range(len(shape) + 1)))
+
+    old = list(zip(axes, strides(before), strict=True))
+    return [
+        NO_AXES.union(*(each for each, (first, last) in old if max(first, start) < min(last, end)))
+        for start, end in strides(after)
+    ]

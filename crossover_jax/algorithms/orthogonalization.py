@@ -1,0 +1,112 @@
+"""Newton-Schulz on all hidden matrices of a worker, each on one of its devices.
+
+The iteration multiplies a matrix by itself, so the compiler would gather a sharded one for each of 15 matmuls. Instead,
+matrices of one shape form a stack, and an all-to-all gives each device whole matrices of it. A second one returns them.
+"""
+
+import math
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import lax
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax._base.leaves import widened
+from crossover_jax.algorithms.roles import Role
+
+BYTES_AT_A_TIME = 1 << 28  # of matrices on a device; the iteration needs about four times that
+
+
+def orthogonalized(leaves: Sequence[jax.Array], roles: Sequence[Role]) -> list[jax.Array]:
+    """Each leaf with about U Vᵀ in the place of each of its matrices U S Vᵀ."""
+    mesh = jax.sharding.get_abstract_mesh()
+    if mesh.explicit_axes:  # whose types cannot follow a sharded leaf through reshapes
+        specs = [jax.typeof(leaf).sharding.spec for leaf in leaves]
+        function = partial(orthogonalized, roles=roles)
+        on_automatic_axes: Any = jax.sharding.auto_axes(function, axes=mesh.explicit_axes, out_sharding=specs)
+        return on_automatic_axes(leaves)
+    results = {}
+    for places in _equal_leaves(leaves, roles):
+        results.update(zip(places, _of_equal_leaves([leaves[i] for i in places], roles[places[0]]), strict=True))
+    return [results[i] for i in range(len(leaves))]
+
+
+def temporary_bytes(leaves: Sequence[Any], roles: Sequence[Role], num_devices: int, num_shards: int) -> float:
+    """What a device needs for the largest stack: its shard before and after, and the iteration. It is an estimate."""
+    sizes = [0.0]
+    for places in _equal_leaves(leaves, roles):
+        leaf, role = leaves[places[0]], roles[places[0]]
+        matrix_size = max(1, math.prod(leaf.shape[axis] for axis in (*role.inputs, *role.outputs)))
+        matrix_bytes = matrix_size * widened(leaf.dtype).itemsize
+        num_turns, per_device = _turns(max(1, len(places) * leaf.size // matrix_size), matrix_bytes, num_devices)
+        sizes.append(per_device * matrix_bytes * (2 * num_turns * num_devices / num_shards + 4))
+    return max(sizes)
+
+
+def _equal_leaves(leaves: Sequence[Any], roles: Sequence[Role]) -> list[list[int]]:
+    groups: dict[tuple, list[int]] = {}
+    for i, (leaf, role) in enumerate(zip(leaves, roles, strict=True)):
+        groups.setdefault((leaf.shape, leaf.dtype, role), []).append(i)
+    return list(groups.values())
+
+
+def _turns(num_matrices: int, matrix_bytes: int, num_devices: int) -> tuple[int, int]:
+    """The number of turns in which the devices orthogonalize a stack, and the matrices of a device in each.
+
+    >>> _turns(30, 1 << 20, num_devices=8), _turns(30, 1 << 28, num_devices=8)
+    ((1, 4), (4, 1))
+    """
+    per_device = math.ceil(num_matrices / num_devices)
+    num_turns = math.ceil(per_device / max(1, BYTES_AT_A_TIME // matrix_bytes))
+    return num_turns, math.ceil(per_device / num_turns)
+
+
+@partial(jax.jit, static_argnames="role")
+def _of_equal_leaves(leaves: list[jax.Array], role: Role) -> list[jax.Array]:
+    shape, dtype = leaves[0].shape, leaves[0].dtype
+    if not leaves[0].size:
+        return leaves
+    matrix_axes = (*role.inputs, *role.outputs)
+    order = (*(axis for axis in range(len(shape)) if axis not in matrix_axes), *matrix_axes)
+    matrix_shape = tuple(shape[axis] for axis in matrix_axes)
+    stack = jnp.concatenate([leaf.transpose(order).reshape(-1, *matrix_shape) for leaf in leaves])
+
+    mesh = jax.sharding.get_abstract_mesh()
+    num_devices = math.prod(mesh.shape[axis] for axis in mesh.auto_axes)
+    matrix_bytes = math.prod(matrix_shape) * widened(dtype).itemsize
+    num_turns, per_device = _turns(len(stack), matrix_bytes, num_devices)
+    padding = num_turns * per_device * num_devices - len(stack)
+    turns = jnp.pad(stack, [(0, padding)] + [(0, 0)] * len(matrix_shape)).reshape(num_turns, -1, *matrix_shape)
+    one_turn = partial(_of_stack, num_inputs=math.prod(shape[axis] for axis in role.inputs))
+    turns = one_turn(turns[0]) if num_turns == 1 else lax.map(one_turn, turns)
+
+    parts = jnp.split(turns.reshape(-1, *matrix_shape)[: len(stack)], len(leaves))
+    return [part.reshape([shape[axis] for axis in order]).transpose(np.argsort(order).tolist()) for part in parts]
+
+
+def _of_stack(stack: jax.Array, num_inputs: int) -> jax.Array:
+    mesh = jax.sharding.get_abstract_mesh()
+    is_shared = any(mesh.shape[axis] > 1 for axis in mesh.auto_axes)
+
+    def placed(x: jax.Array, spec: P) -> jax.Array:
+        return lax.with_sharding_constraint(x, spec) if is_shared else x
+
+    as_weights = P(None, *[P.UNCONSTRAINED] * (stack.ndim - 1))
+    whole = placed(placed(stack, as_weights), P(mesh.auto_axes))
+    matrices = whole.reshape(len(stack), num_inputs, -1).astype(widened(stack.dtype))
+    whole = jax.vmap(_newton_schulz)(matrices).astype(stack.dtype).reshape(stack.shape)
+    return placed(placed(whole, P(mesh.auto_axes)), as_weights)
+
+
+def _newton_schulz(matrix: jax.Array) -> jax.Array:
+    """optax offers the iteration only inside its Muon, which is nothing else without momentum."""
+    iteration = optax.contrib.scale_by_muon(
+        beta=0.0, nesterov=False, weight_dimension_numbers=optax.contrib.MuonDimensionNumbers()
+    )
+    result, _ = iteration.update(matrix, iteration.init(matrix))
+    return jnp.asarray(result)

@@ -1,0 +1,158 @@
+"""The roles of a model's weights, and what optimizers ask of them: which leaves decay, and how each is a matrix."""
+
+import fnmatch
+import typing
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+import jax
+import numpy as np
+
+from crossover_jax._base.axes import AROUND
+from crossover_jax._base.checks import warn_caller
+from crossover_jax._base.leaves import PyTree, flatten, travels
+from crossover_jax._jaxpr.roles import Kind, Role, roles_of_arguments
+
+Roles = Mapping[str, Role]  # by the leaves' names, such as "layers/0/kernel"
+MATRIX_KINDS = ("matrix", "head", "table")
+
+
+def weight_roles(
+    loss: Callable[..., Any],
+    params: PyTree,
+    *args: Any,
+    overrides: Mapping[str, Role | Kind] | None = None,
+    axes: Collection[str] = (),
+) -> dict[str, Role]:
+    """The `Role` of each weight by its name, read from how the traced `loss(params, *args)` uses it.
+
+    Nothing is computed, so shapes may stand for arrays. A weight that enters an operation which cannot be looked into,
+    such as a kernel, is "unknown", and a warning names it.
+
+    Args:
+      loss: any function of the model and a batch.
+      params: a tree of one worker's weights, or a module of Flax NNX or Equinox. It may hold frozen weights too.
+      *args: the other arguments of `loss`. Their arrays count as data.
+      overrides: roles for the leaves that a pattern matches: some names of their path in a row, with * for any letters.
+        A kind alone keeps the leaf's axes.
+      axes: the names that collectives in the loss use, besides that of the workers.
+
+    Raises `ValueError` for an override that matches no leaf, or does not fit one.
+
+    >>> params = {"a": np.ones((9, 4)), "b": np.ones((4, 4)), "c": np.ones((4, 9)), "d": np.ones((1, 9))}
+    >>> loss = lambda p, tokens: p["a"][tokens] @ p["b"] @ p["c"] + p["d"]
+    >>> {name: role.kind for name, role in weight_roles(loss, params, np.arange(3)).items()}
+    {'a': 'table', 'b': 'matrix', 'c': 'head', 'd': 'elementwise'}
+    >>> weight_roles(loss, params, np.arange(3), overrides={"c": "matrix"})["c"]
+    Role(kind='matrix', inputs=(0,), outputs=(1,))
+    """
+    roles = overridden(traced_roles(loss, params, args, axes), params, overrides or {}, "overrides")
+    if unknown := [name for name, role in roles.items() if role.kind == "unknown"]:
+        warn_caller(
+            f"the loss does not show what it does with {', '.join(unknown)}, so Muon leaves them to AdamW: to choose, "
+            f"pass `overrides={{{unknown[0]!r}: Role(kind, inputs, outputs)}}`."
+        )
+    return roles
+
+
+def traced_roles(loss: Callable[..., Any], params: PyTree, args: tuple, axes: Collection[str] = ()) -> dict[str, Role]:
+    """The roles as the trace shows them."""
+    names, _, _ = flatten(params)
+    leaves, treedef = jax.tree.flatten((params, args))
+    places = [i for i, leaf in enumerate(leaves) if hasattr(leaf, "shape")]  # a module of Equinox holds functions too
+
+    def of_arrays(*arrays: jax.Array) -> list[jax.Array]:
+        traced = dict(zip(places, arrays, strict=True))
+        params, args = treedef.unflatten(traced.get(i, leaf) for i, leaf in enumerate(leaves))
+        return [x for x in jax.tree.leaves(loss(params, *args)) if isinstance(x, jax.Array)]
+
+    axis_env = [(name, 1) for name in dict.fromkeys((*AROUND.get().axes, *axes))]
+    program = jax.make_jaxpr(of_arrays, axis_env=axis_env)(*(leaves[i] for i in places))
+    weights = [i for i in places if i < len(names)]
+    roles = roles_of_arguments(program, len(weights))
+    return {names[i]: role for i, role in zip(weights, roles, strict=True) if travels(leaves[i])}
+
+
+def overridden(roles: Roles, params: PyTree, overrides: Mapping[str, Role | Kind], argument: str) -> dict[str, Role]:
+    """The roles after the `overrides` of `weight_roles`, which errors call `argument`. Later ones win."""
+    roles = dict(roles)
+    leaves = dict(zip(*flatten(params)[:2], strict=True))
+    for pattern, role in overrides.items():
+        for name in matching(roles, pattern, argument):
+            new = roles[name]._replace(kind=role) if isinstance(role, str) else role
+            if isinstance(role, str) and not new.inputs and np.ndim(leaves[name]) == 2:
+                new = Role(role, (0,), (1,))
+            roles[name] = role_of(name, leaves[name], {name: new})
+    return roles
+
+
+def matching(names: Collection[str], pattern: str, argument: str) -> list[str]:
+    """The names that a pattern matches, whole or by some of their parts in a row. Raises `ValueError` for none.
+
+    >>> matching(["a/fc/kernel", "a/fc2/kernel"], "fc/ker*", "overrides")
+    ['a/fc/kernel']
+    """
+    matches = [name for name in names if fnmatch.fnmatchcase(f"/{name}/", f"*/{pattern.strip()}/*")]
+    if not matches:
+        raise ValueError(
+            f"`{argument}` must match parameters, such as {[*names][-1]}, got {pattern!r}: write names from their "
+            "path, with * for any letters."
+        )
+    return matches
+
+
+def decay_mask(roles: Roles) -> Callable[[PyTree], PyTree]:
+    """The `mask` of `optax.adamw` or `lars`: matrices, heads and tables, and unknown leaves of two axes or more.
+
+    >>> roles = {"kernels": Role("matrix", (1,), (2,)), "gains": Role("elementwise")}
+    >>> decay_mask(roles)({"kernels": np.ones((3, 4, 4)), "gains": np.ones((3, 4))})
+    {'gains': False, 'kernels': True}
+    """
+
+    def decays(role: Role, leaf: Any) -> bool:
+        return role.kind in MATRIX_KINDS or (role.kind == "unknown" and np.ndim(leaf) > 1)
+
+    return lambda params: map_roles(decays, roles, params)
+
+
+def matrix_axes(roles: Roles) -> Callable[[PyTree], PyTree]:
+    """The `matrix_axes` of `equalize_singular_values`: those of matrices, heads and tables.
+
+    >>> matrix_axes({"kernels": Role("matrix", (1,), (2,))})({"kernels": np.ones((3, 4, 4))})
+    {'kernels': ((1,), (2,))}
+    """
+
+    def axes(role: Role, leaf: Any) -> tuple[tuple[int, ...], tuple[int, ...]] | None:
+        return (role.inputs, role.outputs) if role.kind in MATRIX_KINDS else None
+
+    return lambda params: map_roles(axes, roles, params)
+
+
+def map_roles(function: Callable[[Role, Any], Any], roles: Roles, params: PyTree) -> PyTree:
+    """The tree of `function(role, leaf)`. Raises `ValueError` for a leaf without a role that fits it."""
+    names, leaves, treedef = flatten(params)
+    return treedef.unflatten(function(role_of(name, x, roles), x) for name, x in zip(names, leaves, strict=True))
+
+
+def role_of(name: str, leaf: Any, roles: Roles) -> Role:
+    """The leaf's role, with axes that count from 0. Raises `ValueError` if it has none, or one that does not fit."""
+    if not isinstance(roles, Mapping):
+        raise ValueError(f"`roles` must be what `weight_roles(loss, params, batch)` gives, got {type(roles).__name__}.")
+    if name not in roles:
+        raise ValueError(
+            f"`roles` must have every leaf that is trained, got none for {name!r}, but {next(iter(roles), None)!r} and "
+            "others: give `weight_roles` the same tree as the optimizer."
+        )
+    kind, inputs, outputs = roles[name]
+    if kind not in typing.get_args(Kind):
+        raise ValueError(f"the role of {name!r} must be one of {', '.join(typing.get_args(Kind))}, got {kind!r}.")
+    if kind not in MATRIX_KINDS:
+        return Role(kind)
+    ndim = np.ndim(leaf)
+    axes = [axis % ndim for axis in (*inputs, *outputs) if -ndim <= axis < ndim]
+    if not inputs or not outputs or len(set(axes)) < len(inputs) + len(outputs):
+        raise ValueError(
+            f"the {kind} {name!r} must have different axes of its shape {np.shape(leaf)} as inputs and outputs, got "
+            f"{inputs} and {outputs}: name at least one of each, for the weights of one worker."
+        )
+    return Role(kind, tuple(axes[: len(inputs)]), tuple(axes[len(inputs) :]))

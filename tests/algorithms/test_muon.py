@@ -1,0 +1,150 @@
+"""Muon against numpy, on one device and inside sharded workers."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import crossover_jax as cj
+from crossover_jax.algorithms import orthogonalization
+from crossover_jax.costs.compiled import traffic
+from tests.oracles import muon_direction
+
+SHAPES = {"stack": (3, 16, 8), "heads": (16, 2, 4), "wide": (8, 16), "twin": (8, 16), "head": (8, 4), "gains": (3, 8)}
+ROLES = {
+    "stack": cj.Role("matrix", (1,), (2,)),
+    "heads": cj.Role("matrix", (0,), (1, 2)),
+    "wide": cj.Role("matrix", (1,), (0,)),
+    "twin": cj.Role("matrix", (1,), (0,)),
+    "head": cj.Role("head", (0,), (1,)),
+    "gains": cj.Role("elementwise"),
+}
+SPECS = dict.fromkeys(SHAPES, jax.P()) | {"stack": jax.P(None, "fsdp"), "heads": jax.P("fsdp"), "wide": jax.P("fsdp")}
+RATES = [0.1, 0.05, 0.02]
+OPTIMIZER = cj.muon(lambda count: jnp.array(RATES)[count], ROLES, weight_decay=0.3)
+
+
+def random_tree(seed, shapes=SHAPES):
+    rng = np.random.default_rng(seed)
+    return {name: rng.normal(size=shape).astype(np.float32) for name, shape in shapes.items()}
+
+
+def in_numpy():
+    params = random_tree(0)
+    for name, role in ROLES.items():
+        first = second = 0
+        for t, rate in enumerate(RATES, 1):
+            grad = random_tree(t)[name]
+            if role.kind == "matrix":
+                first = 0.95 * first + grad
+                direction = muon_direction(grad + 0.95 * first, role.inputs, role.outputs)
+            else:
+                first, second = 0.9 * first + 0.1 * grad, 0.99 * second + 0.01 * grad**2
+                ahead = 0.9 * first / (1 - 0.9 ** (t + 1)) + 0.1 * grad / (1 - 0.9**t)
+                direction = ahead / np.sqrt(second / (1 - 0.99**t))
+            params[name] = params[name] - rate * (direction + (0 if name == "gains" else 0.3) * params[name])
+    return params
+
+
+def step(params, state, grads):
+    updates, state = OPTIMIZER.update(grads, state, params)
+    return optax.apply_updates(params, updates), state
+
+
+def assert_like_numpy(params):
+    for name, expected in in_numpy().items():
+        np.testing.assert_allclose(params[name], np.broadcast_to(expected, params[name].shape), atol=1e-4, err_msg=name)
+
+
+def test_steps_are_those_of_numpy():
+    params = random_tree(0)
+    state = OPTIMIZER.init(params)
+    for t in (1, 2, 3):
+        params, state = jax.jit(step)(params, state, random_tree(t))
+    assert_like_numpy(params)
+
+
+def sharded_step(optimizer, params, specs, mesh):
+    def step(params, state, grads):
+        updates, state = optimizer.update(grads, state, params)
+        return optax.apply_updates(params, updates), state
+
+    state_specs = cj.state_specs(jax.eval_shape(optimizer.init, params), params, specs)
+    state = cj.copies(optimizer.init(params), mesh, specs=state_specs)
+    return cj.per_worker(step, mesh, out_specs=(specs, state_specs)), cj.copies(params, mesh, specs=specs), state
+
+
+@pytest.mark.parametrize(
+    ("inner", "bytes_at_a_time"), [({"fsdp": 4}, 1 << 28), ({"fsdp": 2}, 1), ({"data": 2, "fsdp": 2}, 1 << 28)], ids=str
+)
+def test_sharded_workers_take_the_same_steps(inner, bytes_at_a_time, monkeypatch):
+    monkeypatch.setattr(orthogonalization, "BYTES_AT_A_TIME", bytes_at_a_time)
+    jax.clear_caches()
+    mesh = cj.make_mesh(2, inner, devices=jax.devices()[: 2 * np.prod(list(inner.values()))])
+    run, params, state = sharded_step(OPTIMIZER, random_tree(0), SPECS, mesh)
+    for t in (1, 2, 3):
+        params, state = run(params, state, cj.copies(random_tree(t), mesh, specs=SPECS))
+    assert_like_numpy(params)
+
+
+def test_a_mesh_with_explicit_axes_takes_the_same_steps():
+    with jax.set_mesh(jax.make_mesh((4,), ("fsdp",), (jax.sharding.AxisType.Explicit,))):
+        params = jax.device_put(random_tree(0), SPECS)
+        state = OPTIMIZER.init(params)
+        for t in (1, 2, 3):
+            params, state = jax.jit(step)(params, state, jax.device_put(random_tree(t), SPECS))
+    assert_like_numpy(params)
+    assert params["stack"].sharding.spec[1] == "fsdp"
+
+
+LAYOUTS = {  # the leaves, their role and spec, and the number of matrices with those that pad
+    "a stack": ({"w": (8, 64, 128)}, ((1,), (2,)), jax.P(None, "fsdp"), 8),
+    "a stack that does not divide": ({"w": (7, 64, 128)}, ((1,), (2,)), jax.P(None, None, "fsdp"), 8),
+    "no stack": ({f"w{i}": (64, 128) for i in range(11)}, ((0,), (1,)), jax.P(None, "fsdp"), 12),
+}
+
+
+@pytest.mark.parametrize("name", LAYOUTS)
+def test_each_matrix_is_orthogonalized_on_one_device_and_travels_there_and_back(name):
+    shapes, axes, spec, num_matrices = LAYOUTS[name]
+    mesh = cj.make_mesh(1, {"fsdp": 4}, devices=jax.devices()[:4])
+    optimizer = cj.muon(0.1, dict.fromkeys(shapes, cj.Role("matrix", *axes)))
+    run, params, state = sharded_step(optimizer, random_tree(0, shapes), dict.fromkeys(shapes, spec), mesh)
+    compiled = run.lower(params, state, params).compile()
+    share = num_matrices / 4
+    rows = traffic(compiled.as_text(), mesh)
+    assert {row.operation for row in rows} == {"all-to-all"}
+    assert sum(row.bytes_per_chip for row in rows) <= 2 * share * 64 * 128 * 4
+    matmuls = 5 * 2 * (2 * 64 * 64 * 128 + 64**3)  # five iterations, in operations
+    assert compiled.cost_analysis()["flops"] == pytest.approx(share * matmuls, rel=0.1)
+
+
+def test_narrow_weights_are_orthogonalized_in_float32():
+    grads = {"w": random_tree(0)["wide"].astype(jnp.bfloat16)}
+    optimizer = cj.muon(1.0, {"w": ROLES["wide"]}, beta=0.0)
+    updates, _ = optimizer.update(grads, optimizer.init(grads), grads)
+    assert updates["w"].dtype == jnp.bfloat16
+    np.testing.assert_allclose(updates["w"].astype(float), -muon_direction(grads["w"], (1,), (0,)), rtol=0.02)
+
+
+@pytest.mark.parametrize(
+    ("roles", "message"),
+    [({"stack": ROLES["stack"]}, "got none for 'gains', but 'stack'"), (0.95, "`roles` must be what `weight_roles")],
+)
+def test_a_leaf_without_a_role_is_refused(roles, message):
+    with pytest.raises(ValueError, match=message):
+        cj.muon(0.1, roles).init(random_tree(0))
+
+
+def test_the_default_rate_follows_the_width_and_the_decay_the_length():
+    def defaults(width, num_steps, *rate):
+        shapes = {"up": (4, width, 4 * width), "adapter": (4, width, 2), "head": (4, 2, 10**6)}
+        roles = {name: cj.Role("head" if name == "head" else "matrix", (1,), (2,)) for name in shapes}
+        params = {name: jax.ShapeDtypeStruct(shape, "float32") for name, shape in shapes.items()}
+        return cj.muon_defaults(params, roles, num_steps, *rate)
+
+    assert defaults(250, 3000) == (0.005, 0.1)
+    assert defaults(2500, 60_000) == (0.0005, 0.05)
+    assert defaults(8, 10) == (0.02, 0.3)
+    assert defaults(250, 3000, 0.01) == (0.01, 0.05)

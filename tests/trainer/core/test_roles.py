@@ -1,0 +1,200 @@
+"""The roles of all models that the trainer is tested with equal written tables, and Muon's step equals numpy's."""
+
+import dataclasses
+from functools import partial
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import linen, nnx
+
+import crossover_jax as cj
+from crossover_jax.deprecated import roles_by_name
+from crossover_jax.trainer import Task, models, tasks
+from crossover_jax.trainer.core.optimizers import optimizer_at
+from crossover_jax.trainer.task import by_name
+from crossover_jax.trainer.tasks.roles import with_roles
+from crossover_jax.trainer.tasks.variables import first_variables
+from tests.cases import slow_except
+from tests.oracles import assert_first_muon_step
+from tests.trainer.language import tiny
+from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved
+from tests.trainer.tasks.model_table import MODELS, TRAIN
+from tests.trainer.tasks.test_plain_loops import config_of, set_up
+
+MATRIX, HEAD, TABLE = ((kind, (0,), (1,)) for kind in ("matrix", "head", "table"))
+STACK, FILTER = ("matrix", (1,), (2,)), ("matrix", (0, 1, 2), (3,))
+ONE_LAYER = {"kernel": HEAD}
+TWO_LAYERS = {"layers/0/kernel": MATRIX, "layers/3/kernel": HEAD}
+ADAPTERS = dict.fromkeys(["layers/lora/lora_a", "layers/lora/lora_b"], ("matrix", (0,), (2,)))
+TABLES = {  # all other leaves are elementwise
+    **dict.fromkeys(["clipped weights", "projected weights", "meta-learning"], ONE_LAYER),
+    **dict.fromkeys(["rank in the batch", "infinite metric"], ONE_LAYER),
+    **{name: {"layer_instance/kernel": HEAD} for name in ("spectral norm", "weight norm")},
+    **dict.fromkeys(["dropout turned off", "frozen batch norm", "synchronized batch norm", "counters"], TWO_LAYERS),
+    **dict.fromkeys(["codebook", "codebook over a mapped axis", "running minimum", "sown penalty"], TWO_LAYERS),
+    **dict.fromkeys(["gradient reversal", "gradient penalty", "complex filter"], TWO_LAYERS),
+    **dict.fromkeys(["scanned adapters", "rematerialized adapters"], ADAPTERS),
+    "target network": {"online/kernel": HEAD},
+    "masked attention": {
+        **{f"attention/{name}/kernel": ("matrix", (0,), (1, 2)) for name in ("query", "key", "value")},
+        "attention/out/kernel": ("matrix", (0, 1), (2,)),
+        "embed/embedding": TABLE,
+    },
+    "in-batch negatives": {"left/kernel": HEAD, "right/kernel": HEAD},
+    "lstm": {f"cell/{name}/kernel": MATRIX for name in ("hf", "hg", "hi", "ho", "if_", "ig", "ii", "io")},
+    "convolution": {"layers/1/kernel": ("head", (0, 1, 2), (3,))},
+    "frozen experts": {"head/kernel": HEAD},
+    "callback": {"layers/1/kernel": HEAD},
+    "ctc": {"embedding": TABLE},
+    "complex fit": {},
+    "linen": {"Dense_0/kernel": HEAD},
+    "equinox": {"layers/0/weight": ("matrix", (1,), (0,)), "layers/1/weight": ("head", (1,), (0,))},
+}
+MUON = config_of(optimizer="muon", muon__version=2, muon__weight_decay=0.5)
+
+
+def params_of(task):
+    return jax.eval_shape(partial(first_variables, task, 0)).params
+
+
+def renamed(task):
+    """The same task, whose parameters have the names that would mislead most."""
+    leaves, treedef = jax.tree.flatten(params_of(task))
+    names = [f"{i:03}_{('embedding', 'head', 'norm', 'bias')[i % 4]}" for i in range(len(leaves))]
+
+    def init(key):
+        variables = first_variables(task, 0)
+        return variables._replace(params=dict(zip(names, jax.tree.leaves(variables.params), strict=True)))
+
+    def loss(variables, batch, **options):
+        return task.loss(
+            variables._replace(params=treedef.unflatten(map(variables.params.get, names))), batch, **options
+        )
+
+    return with_roles(dataclasses.replace(task, init=init, loss=loss, roles=None), MUON)
+
+
+def assert_roles(task, table, *, steps=True):
+    assert {name: role for name, role in task.roles.items() if role.kind != "elementwise"} == table
+    assert list(renamed(task).roles.values()) == list(task.roles.values())
+    if steps:
+        assert_first_muon_step(optimizer_at(MUON, 0.1, task.roles), params_of(task), table, rate=0.1, weight_decay=0.5)
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_the_models_of_plain_loops(name):
+    assert_roles(set_up(MODELS[name].task()), TABLES[name])
+
+
+def assert_decay_as_by_names(task):
+    assert cj.decay_mask(task.roles)(params_of(task)) == roles_by_name.matrices(params_of(task))
+
+
+DECODER = {
+    **{f"layers/{name}": ("matrix", (1,), (2, 3)) for name in ("query", "key", "value")},
+    **{f"layers/{name}": STACK for name in ("gate", "up", "down")},
+    "layers/out": ("matrix", (1, 2), (3,)),
+    "embedding": TABLE,
+    "head": HEAD,
+}
+
+
+@pytest.mark.parametrize("name", slow_except(models.MODELS, "mlp", "resnet8", "resnet50", "decoder"))
+def test_our_models_decay_the_leaves_that_they_always_did(name):
+    keys = {"config": "lm"} if name == "decoder" else {"model": name}
+    task = tasks.make_task(resolved(ONE_DEVICE, **keys), with_data=False)
+    kernels = {name: x for name, x in by_name(params_of(task)).items() if name.endswith("kernel")}
+    table = {name: FILTER if x.ndim == 4 else MATRIX for name, x in kernels.items()} | {"fc/kernel": HEAD}
+    assert_roles(task, DECODER if name == "decoder" else table, steps=name in ("decoder", "mlp", "resnet8"))
+    assert_decay_as_by_names(task)
+
+
+@pytest.mark.parametrize("lora", [None, 2])
+@pytest.mark.parametrize("family", tiny.CONFIGS)
+@pytest.mark.each_value_once
+def test_the_families_of_the_hub(family, lora, tmp_path):
+    tiny.write(family, tmp_path / "base")
+    config = resolved(ONE_DEVICE, model=str(tmp_path / "base"), data="chat.jsonl", lora=lora)
+    task = tasks.make_task(config, with_data=False)
+    layers = [f"self_attn/{name}_proj" for name in "qkvo"] + [f"mlp/{name}_proj" for name in ("gate", "up", "down")]
+    leaves = ["lora_A", "lora_B"] if lora else ["weight"]
+    table = {f"layers/{layer}/{leaf}": ("matrix", (2,), (1,)) for layer in layers for leaf in leaves}
+    if not lora:
+        table["embed_tokens"] = TABLE
+        if not task.language_model.source.architecture.tie_word_embeddings:
+            table["lm_head"] = ("head", (1,), (0,))
+    assert_roles(task, table)
+    assert_decay_as_by_names(task)
+
+
+class Block(linen.Module):
+    @linen.compact
+    def __call__(self, x, _):
+        experts = self.param("experts", linen.initializers.normal(), (2, 8, 8))
+        return linen.Dense(8, name="upscale")(linen.LayerNorm()(x)) + (jnp.stack([x, -x]) @ experts).sum(0), None
+
+
+class Misnamed(linen.Module):
+    @linen.compact
+    def __call__(self, tokens):
+        x = sum(table(tokens[:, 0]) for table in [linen.Embed(8, 8, name=f"features_{i}") for i in range(2)])
+        x += linen.DenseGeneral((2, 4), name="q_proj")(x).reshape(-1, 8)
+        x += linen.DenseGeneral((3, 2, 4), name="qkv")(x).sum(1).reshape(-1, 8)
+        for axis in (0, 1):
+            scanned = linen.scan(Block, variable_axes={"params": axis}, split_rngs={"params": True}, length=3)
+            x, _ = scanned(name=f"along_{axis}")(x, None)
+        return linen.Dense(4, name="fc_mean")(x) * jnp.exp(linen.Dense(4, name="fc_logvar")(x))
+
+
+def misnamed_task(**fields):
+    return Task(
+        init=lambda key: Misnamed().init(key, TRAIN["tokens"])["params"],
+        loss=lambda variables, batch, **_: Misnamed().apply({"params": variables.params}, batch["tokens"]) ** 2,
+        train_data=TRAIN,
+        eval_data=TRAIN,
+        **fields,
+    )
+
+
+def test_a_model_whose_names_mislead():
+    table = {
+        **{f"features_{i}/embedding": TABLE for i in range(2)},
+        "q_proj/kernel": ("matrix", (0,), (1, 2)),
+        "qkv/kernel": ("matrix", (0,), (1, 2, 3)),
+        "along_0/upscale/kernel": STACK,
+        "along_0/experts": ("matrix", (2,), (3,)),
+        "along_1/upscale/kernel": ("matrix", (0,), (2,)),
+        "along_1/experts": ("matrix", (2,), (3,)),
+        "fc_mean/kernel": HEAD,
+        "fc_logvar/kernel": HEAD,
+    }
+    assert_roles(set_up(misnamed_task()), table)
+
+
+def test_the_task_and_then_the_config_overrule_leaves():
+    task = misnamed_task(roles={"fc_*/kernel": "matrix", "q_proj/kernel": "elementwise"})
+    roles = set_up(task, roles="fc_mean/kernel=table, qkv/kernel=matrix:0:2+-1").roles
+    assert roles["fc_logvar/kernel"] == MATRIX
+    assert roles["fc_mean/kernel"] == TABLE
+    assert roles["q_proj/kernel"] == cj.Role("elementwise")
+    assert roles["qkv/kernel"] == ("matrix", (0,), (2, 3))
+    with pytest.raises(ValueError, match=r"`config\.roles` must have NAME=KIND"):
+        set_up(task, roles="qkv:matrix")
+
+
+def test_modules_of_nnx_and_equinox_are_read_as_they_are():
+    rngs = nnx.Rngs(0)
+    layers = nnx.Linear(4, 8, rngs=rngs), nnx.BatchNorm(8, rngs=rngs), nnx.Dropout(0.5, rngs=rngs)
+    model = nnx.Sequential(*layers, nnx.Linear(8, 2, rngs=rngs))
+    roles = cj.weight_roles(lambda model, x: model(x).sum(), model, TRAIN["x"])
+    assert {name: role for name, role in roles.items() if role.kind != "elementwise"} == TWO_LAYERS
+    np.testing.assert_array_equal(layers[1].mean[...], 0)
+    nnx.Optimizer(model, cj.muon(0.1, roles), wrt=nnx.Param).update(model, nnx.state(model, nnx.Param))
+
+    network = eqx.nn.MLP(4, 2, 8, 1, key=jax.random.key(0))
+    roles = cj.weight_roles(lambda model, x: jax.vmap(model)(x).sum(), network, TRAIN["x"])
+    arrays = eqx.filter(network, eqx.is_array)
+    assert_first_muon_step(cj.muon(0.1, roles), arrays, TABLES["equinox"], rate=0.1, weight_decay=0)
