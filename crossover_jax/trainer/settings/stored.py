@@ -73,7 +73,7 @@ def keep_recorded(config: ConfigDict, recorded: Recorded) -> None:
     """Give the open keys their stored values."""
     given_before = recorded.given or {}
     set_basis(config, stored=recorded.values)
-    for key in DEFAULTS:
+    for key in sorted(DEFAULTS, key=lambda key: bool(KEYS[key].follows)):  # causes first, which may be open too
         if key not in recorded.values or not has_same_causes(config, key, recorded.values):
             continue
         value = recorded.values[key]
