@@ -196,7 +196,7 @@ def advised(
     if advice.gossiping == 1:
         return allreduce_sgd(optimizer, axis, specs=specs)
     if advice.is_diloco and advice.every is not None:
-        return diloco(optimizer, every=advice.every, axis=axis, specs=specs)
+        return diloco(optimizer, every=advice.every, stream=advice.stream > 1, axis=axis, specs=specs)
     wire = None if advice.wire == "float32" else advice.wire
     relative = relative and wire is not None
     if advice.rounds > 1:

@@ -344,7 +344,7 @@ def recommend(
             return advice
 
     if from_scratch:
-        return for_diloco(params, workers, compute, link, inside, overlap=overlap, stream=False)
+        return for_diloco(params, workers, compute, link, inside, overlap=overlap)
     seconds = gossip_seconds(BYTES["int8"] * params, link)
     every = math.ceil(seconds / work)
     reason += (

@@ -229,18 +229,50 @@ def test_the_command_gives_the_bytes_of_a_run_without_overlap(capsys):
     assert "sends 24.9 MB: exchange 13.7, evaluations 4.8, last mean 6.4." in shown
 
 
-@pytest.mark.parametrize("rate", [2e7, 1e6, 1e5])
-def test_the_time_of_diloco_is_that_of_its_traced_bytes(rate):
-    advice = plan.recommend(12.8e6, 8, 0.2, plan.Link(rate, 0.0), overlap=False, from_scratch=True)
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("rate", [2e7, 1e6])
+def test_the_time_of_diloco_is_that_of_its_traced_bytes(rate, stream):
+    advice = plan.for_diloco(12.8e6, 8, 0.2, plan.Link(rate, 0.0), stream=stream)
     params = np.zeros(12_800_000, np.float32)
     algorithm = cj.advised(optax.sgd(0.1), advice)
     state = jax.eval_shape(algorithm.init, params)
     sent = wire_bytes(algorithm.update, params, state, params, np.int32(0), num_workers=8)
-    assert advice.step == pytest.approx(0.2 + sent / rate / advice.every, rel=1e-3)
+    per_period = sent * advice.every if stream else sent
+    assert advice.step == pytest.approx(0.2 + per_period / rate / advice.every, rel=1e-3)
     assert advice.step <= 0.4
-    assert advice.every == plan.DILOCO_EVERY or sent / rate / (advice.every - 1) > 0.2
+    assert advice.every == plan.DILOCO_EVERY or per_period / rate / (advice.every - 1) > 0.2
     in_a_run = plan.sent_in_a_run(12.8e6, 8, advice, 3 * advice.every, evaluations=4)
-    assert sum(in_a_run.values()) == pytest.approx(3 * sent, rel=1e-3)
+    assert in_a_run["exchange"] == pytest.approx(3 * per_period, rel=2e-3)
+    assert (in_a_run["evaluations"], in_a_run["last mean"]) == (0, stream * 1.75 * params.nbytes)
+
+
+@pytest.mark.parametrize(
+    ("overlap", "latency", "stream", "step"),
+    [
+        (True, 0.01, 20, 1.0),
+        (True, 0.3, 1, 1 + (1.2 + 0.5) / 20),  # streamed: 1.2 + 0.5 / 20
+        (False, 0.01, 1, 1 + (0.04 + 0.5) / 20),  # streamed: 1 + 0.04 + 0.5 / 20
+        (False, 0.001, 20, 1 + 0.004 + 0.5 / 20),
+    ],
+)
+def test_diloco_streams_unless_its_latencies_make_that_slower(overlap, latency, stream, step):
+    link = plan.Link(rate=1.75 * 17 / 64 * 1e6 / 0.5, latency=latency)  # a mean's bytes take 0.5 s; it waits 4 times
+    advice = plan.for_diloco(1e6, 8, 1.0, link, overlap=overlap)
+    assert (advice.every, advice.stream, advice.step) == (20, stream, pytest.approx(step))
+    assert advice.take == ("diloco(opt, every=20, stream=True)" if stream > 1 else "diloco(opt, every=20)")
+
+
+def test_the_guide_s_slowest_links_for_diloco_are_those_counted_by_hand(capsys):
+    flags = "--params 25.6e6 --workers 8 --compute-ms 200 --dcn-gbps 1 --every 20"
+    assert main(["plan", *flags.split()]) == 0
+    printed = re.search(r"5 % to a step: (\S+) Mbit/s blocking, (\S+) Mbit/s streamed", capsys.readouterr().out)
+    megabits, latencies = 1.75 * 25.6 * 17 / 8, 4 * 50e-6
+    by_hand = [megabits / (20 * 0.01 - latencies), megabits / 20 / (0.21 - latencies)]
+    assert [float(rate) for rate in printed.groups()] == pytest.approx(by_hand, rel=0.015)
+    page = " ".join((pathlib.Path(__file__).parents[2] / "docs" / "algorithms.md").read_text().split())
+    assert flags in page
+    assert all(f"{rate} Mbit/s" in page for rate in printed.groups())
+    assert plan.slowest_link_for_diloco(1e6, 8, 0.2, plan.Link(1e9, 0.1), every=20, stream=True) is None
 
 
 def test_many_workers_take_their_mean_more_often():

@@ -2,6 +2,8 @@
 
 import dataclasses
 import json
+import types
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -200,16 +202,48 @@ def test_the_decoder_keeps_its_exchanges_while_they_take_less_than_its_compute(k
     assert exchange == ["crossover", "int8", rounds, 1]
 
 
+@pytest.mark.parametrize(
+    ("platform", "latency", "keys", "streams"),
+    [
+        ("cpu", 1e-4, {}, True),
+        ("cpu", 0.05, {}, False),  # four latencies in each step of 1 s
+        ("gpu", 0.05, {}, True),
+        ("tpu", 0.05, {}, True),
+        ("gpu", 0.5, {}, False),
+        ("gpu", 0.05, {"algorithm": "diloco", "diloco.delay": 0}, False),
+        ("gpu", 0.05, {"steps": 100}, False),  # two of five steps would be overwritten
+        ("gpu", 0.05, {"algorithm": "diloco", "diloco.isotropic": True}, False),
+        ("gpu", 0.05, {"algorithm": "diloco", "diloco.stream": False}, False),
+        ("cpu", 0.05, {"algorithm": "diloco", "diloco.stream": True, "steps": 20}, True),
+    ],
+)
+def test_diloco_streams_unless_that_is_slower(platform, latency, keys, streams, monkeypatch, capsys):
+    monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
+    monkeypatch.setattr(link, "LATENCY", latency)
+    monkeypatch.setattr(link, "jax", types.SimpleNamespace(default_backend=lambda: platform))
+    chosen = chosen_for_lm(keys)
+    assert (chosen["algorithm"], chosen["diloco.stream"]) == ("diloco", streams)
+    assert chosen["diloco.delay"] < chosen["diloco.every"]
+    assert f"--config.diloco.stream={streams}" in capsys.readouterr().out
+    assert chosen_for_lm(keys, chosen) == chosen
+
+
 def test_the_link_s_muon_is_that_of_the_flags_and_of_the_plan(monkeypatch, capsys):
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
     by_flags = resolve(load_config("lm", algorithm="diloco", optimizer="muon"), choose_sizes=lambda config: config)
     by_flags = with_muon_defaults(by_flags, tasks.make_task(by_flags, with_data=False))
     assert chosen_for_lm({}) | {"link": None} == as_json(by_flags)
-    assert "Taking --config.algorithm=diloco --config.optimizer=muon --config." in capsys.readouterr().out
+    assert (
+        "Taking --config.algorithm=diloco --config.diloco.stream=True --config.optimizer=muon"
+        in capsys.readouterr().out
+    )
     advice = plan.recommend(1e6, 8, 1.0, plan.Link(250e3, 1e-4), overlap=False, from_scratch=True)
     opt = optax.sgd(0.1)
     expected = traced(eval(advice.take, vars(cj) | {"opt": opt}), 8)
-    assert traced(cj.advised(opt, advice), 8) == traced(make_algorithm(by_flags, opt, PARAMS), 8) == expected
+    assert traced(cj.advised(opt, advice), 8) == expected
+    counting = optax.chain(optax.sgd(1.0, momentum=0.5, nesterov=True), cj.count_refusals())  # for the metrics
+    expected = traced(eval(advice.take, {"diloco": partial(cj.diloco, outer_optimizer=counting), "opt": opt}), 8)
+    assert traced(make_algorithm(by_flags, opt, PARAMS), 8) == expected
 
 
 @pytest.mark.parametrize(("num_hosts", "keys", "count"), [(2, {}, 1), (1, {}, 0), (2, {"link": "auto"}, 0)])
