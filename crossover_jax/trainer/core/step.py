@@ -14,6 +14,7 @@ from jax.sharding import PartitionSpec as P
 
 from crossover_jax import Algorithm, per_worker
 from crossover_jax import period as period_of
+from crossover_jax._jaxpr.chunks import PLANNED_DEVICE
 from crossover_jax._jaxpr.convolutions import with_channels_last
 from crossover_jax.algorithms.algorithm import params_as_they_are
 from crossover_jax.algorithms.optimizers import is_tracker
@@ -181,6 +182,8 @@ def make_train_step(
 
 
 def platform_of(workers: Workers) -> str:
+    if planned := PLANNED_DEVICE.get():
+        return planned.platform
     mesh = mesh_of(workers)
     return jax.default_backend() if mesh is None else mesh.devices.flat[0].platform
 

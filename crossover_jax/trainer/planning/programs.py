@@ -80,6 +80,8 @@ class AbstractRun:
         self.evaluator = make_evaluator(
             config, self.program, self.workers, task.eval_data, frozen=self.frozen, each=not is_island
         )
+        # Code for workers that share a device would otherwise take the forms that suit this machine.
+        self.planned_device = Device(devices[0].platform, available_memory(devices[0]))
         self._step_number = jax.ShapeDtypeStruct((), jnp.int32, sharding=NamedSharding(self.mesh, P()))
         self.island_bytes = 0  # per device: what an island holds outside of its state
         if is_island:
@@ -93,20 +95,22 @@ class AbstractRun:
 
     def compile_phases(self) -> dict[str, dict[str, Any]]:
         """The figures of loading, step and evaluation. Each total has all that a device holds meanwhile."""
-        phases = {
-            "loading": self._compile_loading(),
-            "step": self._compile_step(),
-            "evaluation": self._compile_evaluation(),
-        }
+        with holding(PLANNED_DEVICE, self.planned_device):
+            phases = {
+                "loading": self._compile_loading(),
+                "step": of_compiled(self.program.step, self._step_arguments(), self.mesh),
+                "evaluation": self._compile_evaluation(),
+            }
         for figures in phases.values():
             figures["total_bytes_per_chip"] += self.island_bytes
         return phases
 
-    def _compile_step(self) -> dict[str, Any]:
-        device = self.mesh.devices.flat[0]
-        simulator = None if isinstance(self.workers, Mesh) else Device(device.platform, available_memory(device))
-        with holding(PLANNED_DEVICE, simulator):
-            return of_compiled(self.program.step, (self.state, self.batch, self._step_number, self.frozen), self.mesh)
+    def trace_step(self) -> jax.stages.Traced:
+        with holding(PLANNED_DEVICE, self.planned_device):
+            return self.program.step.trace(*self._step_arguments())
+
+    def _step_arguments(self) -> tuple[PyTree, ...]:
+        return self.state, self.batch, self._step_number, self.frozen
 
     def _compile_evaluation(self) -> dict[str, Any]:
         """With the check of the wire's rounding, which follows it."""
