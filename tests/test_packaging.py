@@ -163,3 +163,8 @@ def test_the_lower_bounds_install_train_and_export(tmp_path):
     for words in (train, train, "export run model", "generate model --prompt=a --max_new_tokens=2"):
         subprocess.run([python, "-m", "crossover_jax", *words.split()], cwd=tmp_path, env=environment, check=True)
     assert (tmp_path / "model" / "adapter_model.safetensors").exists()
+
+
+def test_the_lowest_optax_that_is_allowed_is_the_one_that_is_tested():
+    (tested,) = re.findall(r"^optax==(.*)$", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
+    assert f"optax>={tested}" in PROJECT["project"]["dependencies"]
