@@ -8,11 +8,10 @@ A matrix whose result reaches no other matrix is a head.
 import contextlib
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple
 
-import jax
-
+from crossover_jax._base.leaves import is_key, travels
 from crossover_jax._jaxpr.evaluation import evaluate
 from crossover_jax._jaxpr.reading import Equation, Program, bodies, jaxpr_of, scan_arguments
 from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View, gathered, moved, whole_view
@@ -51,6 +50,7 @@ class _Value(NamedTuple):
 def roles_of_arguments(program: Program, num_weights: int) -> list[Role]:
     """The role of each of the program's first `num_weights` arguments. Its other arguments are data.
 
+    >>> import jax
     >>> import numpy as np
     >>> loss = lambda table, hidden, head, tokens: (table[tokens] @ hidden @ head.T).sum()
     >>> program = jax.make_jaxpr(loss)(np.ones((9, 4)), np.ones((4, 4)), np.ones((9, 4)), np.arange(3))
@@ -60,7 +60,7 @@ def roles_of_arguments(program: Program, num_weights: int) -> list[Role]:
     arguments = jaxpr_of(program).invars
     weights = [_Value(frozenset({whole_view(i, len(_shape(x)))})) for i, x in enumerate(arguments[:num_weights])]
     # Random keys are no data: a weight with noise stays a weight.
-    data = [_Value(is_activation=not _has_dtype(x, jax.dtypes.prng_key)) for x in arguments[num_weights:]]
+    data = [_Value(is_activation=not is_key(x.aval)) for x in arguments[num_weights:]]
     uses = _Uses()
     uses.of_program(program, [*weights, *data])
     return [uses.role(i) for i in range(num_weights)]
@@ -153,9 +153,12 @@ class _Uses:
             is_layer = bool(inputs and outputs) and not factor.is_activation and not factor.is_one_hot
             for view in factor.views:
                 axes = view.along(inputs), view.along(outputs)
-                if view.is_looked_up and other.views and not other.is_activation:
-                    continue  # embedded tokens enter a layer
-                if other.is_one_hot and not view.is_looked_up:
+                if (view.is_looked_up or view.is_modulated) and not other.is_activation:
+                    continue  # embedded tokens or positions enter a layer
+                if view.is_modulated:
+                    if axes[0] - COPIES and axes[1] - COPIES:
+                        self.lost.add(view.argument)
+                elif other.is_one_hot and not view.is_looked_up:
                     self._note(self.tables, view, "table", *axes)
                 elif view.argument in self.tables and not view.is_looked_up:
                     continue  # tied to the head, and still a table
@@ -172,18 +175,20 @@ class _Uses:
 
     def _of_other(self, equation: Equation, operands: Sequence[_Value], result: int) -> _Value:
         name = equation.primitive.name
-        arrays = [i for i, x in enumerate(equation.invars) if _has_dtype(x, jax.numpy.inexact) and _size(x) > 1]
+        arrays = [i for i, x in enumerate(equation.invars) if _size(x) > 1 and travels(x.aval)]
         views = set()
         for i, operand in enumerate(operands):
             meets_activation = any(operands[j].is_activation for j in arrays if j != i)
             for view in operand.views:
                 new = moved(view, equation, i, result)
-                if new is None and not name.startswith(_SUMMARIES) and len(NO_AXES.union(*view.axes) - COPIES) > 1:
-                    self.lost.add(view.argument)
-                if new is not None and not meets_activation:
+                if new is None:
+                    if view.has_two_axes and not view.is_modulated and not name.startswith(_SUMMARIES):
+                        self.lost.add(view.argument)
+                elif not meets_activation:
                     views.add(new)
-        is_one_hot = name == "eq" or (len(operands) == 1 and operands[0].is_one_hot and _is_rearranging(equation))
-        return _combined(operands)._replace(views=frozenset(views), is_one_hot=is_one_hot)
+                elif view.has_two_axes:
+                    views.add(new._replace(is_modulated=True))
+        return _combined(operands)._replace(views=frozenset(views), is_one_hot=_is_one_hot(equation, operands))
 
     def _note(self, roles: dict[int, Role], view: View, kind: Kind, inputs: Axes, outputs: Axes) -> bool:
         """Keep the first use of a weight as a matrix. False if these axes do not make it one."""
@@ -222,8 +227,12 @@ def _called_program(equation: Equation) -> Program | None:
     return None
 
 
-def _is_rearranging(equation: Equation) -> bool:
-    return moved(whole_view(0, len(_shape(equation.invars[0]))), equation, 0, 0) is not None
+def _is_one_hot(equation: Equation, operands: Sequence[_Value]) -> bool:
+    """Whether the result is a test for equality, or one that has only been rearranged or scaled."""
+    arrays = [i for i, x in enumerate(equation.invars) if _size(x) > 1]
+    if len(arrays) != 1 or not operands[arrays[0]].is_one_hot:
+        return equation.primitive.name == "eq"
+    return moved(whole_view(0, len(_shape(equation.invars[arrays[0]]))), equation, arrays[0], 0) is not None
 
 
 def _combined(operands: Sequence[_Value]) -> _Value:
@@ -237,7 +246,7 @@ def _either(*values: _Value) -> _Value:
     return _combined(values)._replace(views=views, is_one_hot=all(x.is_one_hot for x in values))
 
 
-def _with_axes(value: _Value, change: Any) -> _Value:
+def _with_axes(value: _Value, change: Callable[[tuple[Axes, ...]], tuple[Axes, ...]]) -> _Value:
     return value._replace(views=frozenset(view._replace(axes=change(view.axes)) for view in value.views))
 
 
@@ -251,7 +260,3 @@ def _size(variable: Any) -> int:
 
 def _ranks(variables: Sequence[Any]) -> list[int]:
     return [len(_shape(variable)) for variable in variables]
-
-
-def _has_dtype(variable: Any, category: Any) -> bool:
-    return hasattr(variable.aval, "dtype") and jax.dtypes.issubdtype(variable.aval.dtype, category)

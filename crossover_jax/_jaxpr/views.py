@@ -19,6 +19,7 @@ _IN_PLACE = (
     *("sharding_constraint", "reshard", "mesh_cast", "device_put", "layout_constraint", "pvary", "psum"),
     *("slice", "dynamic_slice", "split", "rev", "pad", "concatenate", "tile"),
 )
+_UPDATING = ("scatter", "dynamic_update_slice")  # some values, such as the row of a padding token
 _JOINING = ("concatenate", "pad", "tile")
 
 
@@ -28,9 +29,14 @@ class View(NamedTuple):
     argument: int
     axes: tuple[Axes, ...]  # for each dimension of the value, the argument's axes that it is made of
     is_looked_up: bool = False  # indices have chosen the part
+    is_modulated: bool = False  # activations have changed its values
 
     def along(self, dimensions: tuple[int, ...] | list[int]) -> Axes:
         return NO_AXES.union(*(self.axes[dimension] for dimension in dimensions))
+
+    @property
+    def has_two_axes(self) -> bool:
+        return len(NO_AXES.union(*self.axes) - COPIES) > 1
 
 
 def whole_view(argument: int, ndim: int) -> View:
@@ -54,7 +60,7 @@ def moved(view: View, equation: Equation, operand: int, result: int) -> View | N
         axes.insert(params["axis"], NO_AXES)
     elif name == "unstack":
         del axes[params["axis"]]
-    elif name == "all_gather" and params["tiled"]:
+    elif (name == "all_gather" and params["tiled"]) or (name.startswith(_UPDATING) and operand == 0):
         pass
     elif name not in _IN_PLACE:
         return None

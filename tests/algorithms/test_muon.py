@@ -1,5 +1,7 @@
 """Muon against numpy, on one device and inside sharded workers."""
 
+import re
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -112,12 +114,12 @@ def test_each_matrix_is_orthogonalized_on_one_device_and_travels_there_and_back(
     optimizer = cj.muon(0.1, dict.fromkeys(shapes, cj.Role("matrix", *axes)))
     run, params, state = sharded_step(optimizer, random_tree(0, shapes), dict.fromkeys(shapes, spec), mesh)
     compiled = run.lower(params, state, params).compile()
-    share = num_matrices / 4
+    share = num_matrices // 4
     rows = traffic(compiled.as_text(), mesh)
     assert {row.operation for row in rows} == {"all-to-all"}
     assert sum(row.bytes_per_chip for row in rows) <= 2 * share * 64 * 128 * 4
-    matmuls = 5 * 2 * (2 * 64 * 64 * 128 + 64**3)  # five iterations, in operations
-    assert compiled.cost_analysis()["flops"] == pytest.approx(share * matmuls, rel=0.1)
+    matmul_shapes = re.findall(r"= f32\[([\d,]+)\]\S* dot\(", compiled.as_text())
+    assert set(matmul_shapes) == {f"{share},64,64", f"{share},64,128"}
 
 
 def test_narrow_weights_are_orthogonalized_in_float32():

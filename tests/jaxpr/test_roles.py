@@ -23,7 +23,7 @@ def in_the_carry(w, x, tokens):
 
 
 def in_a_shard_map(w, x, tokens):
-    mesh = jax.sharding.AbstractMesh((2,), ("model",))
+    mesh = jax.sharding.AbstractMesh((2,), ("model",), (jax.sharding.AxisType.Auto,))
     return jax.shard_map(jnp.dot, mesh=mesh, in_specs=(jax.P(), jax.P(None, "model")), out_specs=jax.P(None, "model"))(
         x, w
     )
@@ -79,6 +79,8 @@ USES = {  # the weight's shape, a layer `(w, x, tokens) -> [5, 4]`, and the weig
     "indexed by positions": ((9, 4), lambda w, x, _: x + w[jnp.arange(5)], TABLE),
     "indexed one by one": ((3, 4), lambda w, x, tokens: lax.map(lambda token: w[token], tokens), TABLE),
     "indexed by a one-hot product": ((3, 4), lambda w, x, tokens: jax.nn.one_hot(tokens, 3) @ w, TABLE),
+    "indexed by a scaled one-hot product": ((3, 4), lambda w, x, tokens: 2 * jax.nn.one_hot(tokens, 3) @ w, TABLE),
+    "with a row for padding": ((3, 4), lambda w, x, tokens: w.at[0].set(0)[tokens], TABLE),
     "a table of heads": ((3, 2, 2), lambda w, x, tokens: w[tokens].reshape(5, 4), cj.Role("table", (0,), (1, 2))),
     "tied": ((4, 4), lambda w, x, tokens: w[tokens] @ w.T, TABLE),
     "tied, the product first": ((4, 4), lambda w, x, tokens: x @ w.T + w[tokens], TABLE),
@@ -109,6 +111,12 @@ def test_a_batch_that_the_loss_closes_over_gives_the_same_roles():
     assert cj.weight_roles(loss, params) == {"tokens": TABLE, "places": ELEMENTWISE, "hidden": MATRIX, "last": HEAD}
 
 
+@pytest.mark.parametrize("key", [jax.random.key(0), jax.random.PRNGKey(0)])
+def test_a_key_is_no_data(key):
+    noisy = lambda w, x, key: x @ (w + jax.random.normal(key, w.shape))
+    assert cj.weight_roles(noisy, np.ones((4, 4)), X, key) == {"": HEAD}
+
+
 def test_a_frozen_layer_makes_the_one_before_it_hidden_and_labels_do_not():
     assert cj.weight_roles(lambda w, x: x @ w @ np.ones((4, 2)), np.ones((4, 4)), X) == {"": MATRIX}
     of_labels = lambda w, x, labels: x @ w @ jax.nn.one_hot(labels, 4).T
@@ -134,6 +142,7 @@ def in_a_kernel(w, x, tokens):
         ((4, 4), in_a_kernel),
         ((4, 4), lambda w, x, _: x @ jnp.linalg.inv(w)),
         ((4, 4), lambda w, x, _: jax.pure_callback(np.dot, jax.ShapeDtypeStruct((5, 4), "float32"), x, w)),
+        ((4, 4), lambda w, x, _: jnp.einsum("bd,bdf->bf", x, w[None] * x[:, :, None])),
         ((2, 8), lambda w, x, _: x @ w.reshape(4, 4)),
     ],
 )
