@@ -6,6 +6,9 @@ base: lm_1m
 eval_every: 8  # so only at the end
 eval_workers: false
 muon: {b2: 0.99, weight_decay: 0.03}
+# The stored results have the blocking outer step, and Muon with Adam's bias correction in its momentum.
+roles_by_use: false
+diloco: {stream: false, keep_zeros: false, refuse_outliers: false}
 arms:
   # AllReduce computes the same with any number of workers, and each simulated one would repeat Muon's step.
   AllReduce, AdamW: {algorithm: allreduce, num_workers: 4, adamw.weight_decay: 0.2}
