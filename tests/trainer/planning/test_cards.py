@@ -1,0 +1,201 @@
+"""The trainer's step as real cards get it, for every pair of layout, algorithm, optimizer and kind of model.
+
+It is lowered for H100s and for TPUs. A share is compiled for H100s at a real size, to check our estimate of memory.
+"""
+
+import itertools
+import random
+from functools import partial
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from jax.sharding import PartitionSpec as P
+
+from benchmarks.which_gpu import Case, config_of, write_model
+from crossover_jax import trainer
+from crossover_jax._jaxpr.chunks import Device
+from crossover_jax._jaxpr.convolutions import is_convolution
+from crossover_jax._jaxpr.reading import equations
+from crossover_jax.exchange import mixing
+from crossover_jax.trainer import tasks
+from crossover_jax.trainer.core import algorithms, optimizers
+from crossover_jax.trainer.hardware.cluster import cluster_of
+from crossover_jax.trainer.hardware.gpus import GIB
+from crossover_jax.trainer.hardware.memory import available_memory, total_bytes
+from crossover_jax.trainer.models.language.target import Target, planning
+from crossover_jax.trainer.planning.admission import make_fitted_task
+from crossover_jax.trainer.planning.fitting import fit_to_text
+from crossover_jax.trainer.planning.footprint import SAFETY_FACTOR, Footprint
+from crossover_jax.trainer.planning.layout import choose_sizes
+from crossover_jax.trainer.planning.programs import AbstractRun
+from crossover_jax.trainer.settings.resolve import resolve
+from tests.cases import covering
+from tests.gpus import all_reduce_operations, gpu_devices
+
+
+class Layout(NamedTuple):
+    num_hosts: int
+    devices_per_host: int
+    keys: dict
+
+
+PLATFORMS = {"cuda": "__cudnn$fmhaScaleBiasSoftmaxBackward", "tpu": "splash_mha_dkv"}  # with their attention kernels
+LAYOUTS = {
+    "single": Layout(1, 1, {"num_workers": 1}),
+    "simulated": Layout(1, 1, {"num_workers": 4}),
+    "shared": Layout(1, 2, {"num_workers": 4}),
+    "mesh": Layout(4, 1, {"num_workers": 4}),
+    "period": Layout(4, 1, {"num_workers": 4, "period": 20, "micro_batches": 2}),
+    "data": Layout(4, 2, {"num_workers": 4, "inner.fsdp": 1}),
+    "fsdp": Layout(4, 2, {"num_workers": 4, "inner.fsdp": 2}),
+    "tensor": Layout(4, 4, {"num_workers": 4, "inner.fsdp": 2, "inner.tensor": 2}),
+}
+ALGORITHMS = {name: {"algorithm": name} for name in algorithms.ALGORITHMS} | {
+    "overlapped": {"algorithm": "crossover", "differences": True, "crossover.during": True, "crossover.wire": "int4"},
+    "streamed": {"algorithm": "diloco", "diloco.stream": True},
+    "isotropic": {"algorithm": "diloco", "diloco.isotropic": True},
+}
+OPTIMIZERS = [*optimizers.OPTIMIZERS, "optax:lion"]
+SMALL = {"num_hidden_layers": 2, "hidden_size": 128, "intermediate_size": 256, "vocab_size": 512}
+HEADS = {"num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 64}  # which both fused kernels take
+WINDOWS = {"model_type": "gemma3_text", "sliding_window": 32, "layer_types": ["sliding_attention", "full_attention"]}
+
+
+def language_model(folder, method, **fields):
+    config = config_of(Case("1B", method, "", sequence=128), folder)
+    write_model(folder / "1B", "1B", **SMALL, **HEADS, **fields)
+    return config
+
+
+def users_task():
+    def init(key):
+        return {"table": jax.random.normal(key, (256, 128)), "hidden": jnp.eye(128), "head": jnp.ones((128, 2))}
+
+    def loss(variables, batch, key, train):
+        weights = variables.params
+        return jnp.square(jnp.tanh(weights["table"][batch["id"]] @ weights["hidden"]) @ weights["head"]).mean(1)
+
+    specs = trainer.Variables({"table": P("tensor", "fsdp"), "hidden": P("fsdp", "tensor"), "head": P()})
+    examples = {"id": np.arange(256, dtype=np.int32)}
+    return trainer.Task(init=init, loss=loss, train_data=examples, eval_data=examples, specs=specs)
+
+
+MODELS = {
+    "mlp": lambda folder: trainer.load_config(model="mlp"),
+    "resnet": lambda folder: trainer.load_config(model="resnet8"),
+    "bytes": lambda folder: trainer.load_config("lm", **{"crossover.rounds": 1}),
+    "llama": partial(language_model, method="full"),
+    "qlora": partial(language_model, method="nf4", **WINDOWS),
+    "task": lambda folder: trainer.load_config(task=users_task),
+}
+
+
+def is_allowed(layout, algorithm, optimizer, model):
+    """Whether the trainer takes these together. It refuses the others by name."""
+    if layout == "tensor" and model in ("mlp", "resnet"):
+        return False
+    if algorithm == "allreduce":
+        return optimizers.optimizer_for_allreduce(optimizer) == optimizer
+    return algorithm != "des_loc" or "adamw" in optimizer
+
+
+def pairs(case):
+    return set(itertools.combinations(enumerate(case), 2))
+
+
+def table():
+    """Each pair of values on both platforms. CI has each value once, and the models that trace slowly only once."""
+    allowed = [case for case in itertools.product(LAYOUTS, ALGORITHMS, OPTIMIZERS, MODELS) if is_allowed(*case)]
+    random.Random(0).shuffle(allowed)
+    # The marker `each_value_once` would take seconds to collect and thin out all of them.
+    candidates = list(dict.fromkeys({pair: case for case in allowed for pair in pairs(case)}.values()))
+    small = [case for case in candidates if case[-1] in ("mlp", "task")]
+    each_value = [small[i] for i in covering([set(enumerate(case)) for case in small])]
+    quick = [
+        ("cuda", "shared", "crossover", "gossip_adamw", "llama"),
+        ("tpu", "fsdp", "allreduce", "adamw", "qlora"),
+        ("cuda", "period", "sgp", "lars", "resnet"),
+        ("tpu", "tensor", "streamed", "muon", "bytes"),
+        *((platform, *case) for platform, case in zip(itertools.cycle(PLATFORMS), each_value)),
+    ]
+    each_pair = [candidates[i] for i in covering(list(map(pairs, candidates)))]
+    others = [(platform, *case) for case in each_pair for platform in PLATFORMS if (platform, *case) not in quick]
+    return quick + [pytest.param(*case, marks=pytest.mark.slow) for case in others]
+
+
+def planned_run(config, devices, cluster):
+    """As `preflight` makes it."""
+    config = fit_to_text(resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster)), cluster)
+    with planning(cluster.target):
+        config, task = make_fitted_task(config, cluster, with_data=not tasks.kind_of(config).has_named_data)
+    return AbstractRun(config, task, devices, num_steps=1000, is_island=False)
+
+
+@pytest.mark.parametrize(("platform", "layout", "algorithm", "optimizer", "model"), table())
+def test_the_step_lowers(platform, layout, algorithm, optimizer, model, tmp_path, monkeypatch):
+    num_hosts, devices_per_host, layout_keys = LAYOUTS[layout]
+    config = MODELS[model](tmp_path)
+    keys = {"optimizer": optimizer, "steps": 1000, "batch_size": 32, "eval_batch_size": 32}
+    config.update_from_flattened_dict(keys | layout_keys | ALGORITHMS[algorithm])
+    if platform == "cuda":
+        devices = gpu_devices(f"h100:{num_hosts}x{devices_per_host}")
+        run = planned_run(config, devices, cluster_of(devices, None))
+    else:  # CPU devices stand in for TPUs, which cannot be described without libtpu
+        monkeypatch.setattr(mixing, "mesh_platform", lambda: "tpu")
+        devices = jax.devices()[: num_hosts * devices_per_host]
+        run = planned_run(config, devices, cluster_of(devices, None)._replace(target=Target("tpu")))
+        run.planned_device = Device("tpu", 16 * GIB)
+
+    text = run.trace_step().lower(lowering_platforms=(platform,)).as_text()
+    assert (PLATFORMS[platform] in text) == (model in ("llama", "qlora"))
+    assert "lapack_" not in text
+    if len(devices) > 1 and algorithm != "alone":
+        assert any(f"stablehlo.{name}" in text for name in ("collective_permute", "all_reduce", "all_to_all"))
+
+
+def test_one_gpu_that_simulates_workers_gets_no_convolutions_for_cpus():
+    config = trainer.load_config(model="resnet8", num_workers=2, batch_size=8, micro_batches=2, algorithm="alone")
+    devices = gpu_devices("h100")
+    program = planned_run(config, devices, cluster_of(devices, None)).trace_step().jaxpr
+    # On a CPU all of them are transposed to one order, also those of gradients.
+    assert len({equation.params["dimension_numbers"] for equation in filter(is_convolution, equations(program))}) > 1
+
+
+slow = partial(pytest.param, marks=pytest.mark.slow)
+
+
+@pytest.mark.full_compilation
+@pytest.mark.parametrize(
+    ("layout", "algorithm", "optimizer", "method", "sequence"),
+    [
+        ("shared", "allreduce", "adamw", "LoRA", 2048),
+        slow("shared", "crossover", "gossip_adamw", "full", 1024),
+        slow("single", "alone", "adamw", "nf4", 8192),
+        slow("simulated", "multi_gossip", "sgd", "LoRA", 1024),
+        slow("mesh", "diloco", "adamw", "full", 1024),
+        slow("fsdp", "streamed", "muon", "full", 1024),
+        slow("fsdp", "overlapped", "gossip_adamw", "full", 2048),
+        slow("tensor", "outer", "lars", "full", 1024),
+    ],
+)
+def test_the_estimate_of_memory_is_near_the_compilers(layout, algorithm, optimizer, method, sequence, tmp_path):
+    num_hosts, devices_per_host, layout_keys = LAYOUTS[layout]
+    config = config_of(Case("1B", method, "", sequence), tmp_path)
+    config.update_from_flattened_dict({"optimizer": optimizer} | layout_keys | ALGORITHMS[algorithm])
+    devices = gpu_devices(f"h100:{num_hosts}x{devices_per_host}")
+    cluster = cluster_of(devices, available_memory(devices[0]))
+    run = planned_run(config, devices, cluster)
+    compiled = run.trace_step().lower().compile({"xla_gpu_enable_triton_gemm": False})
+    assert "__cudnn$fmha" in compiled.as_text()
+    if layout != "tensor":  # whose softmax takes a maximum, and keeps a NaN in its sum
+        assert ("f32", "maximum") not in all_reduce_operations(compiled.as_text())
+
+    footprint = Footprint(run.config, run.program.task, cluster)
+    held = footprint.held(run.config.inner.fsdp).total
+    estimate = footprint.estimate(run.config.inner.fsdp, run.config.micro_batches)
+    needed = total_bytes(compiled.memory_analysis())
+    assert needed <= held + SAFETY_FACTOR * (estimate - held)  # up to which a run is not compiled before its download
+    assert estimate <= 1.5 * needed
