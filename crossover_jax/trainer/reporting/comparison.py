@@ -71,8 +71,11 @@ def draw(group: Sequence[Series], metrics: Sequence[str]) -> Figure:
                 _draw_curves(axes, group, metric, unit)
             _draw_last_step(last_panel, group, metric)
             panels[0].set_ylabel(one_line(label(metric)))
-        for axes, text in zip(rows[-1], [*map(UNITS.get, units), "last step"], strict=True):
-            axes.set_xlabel(text)
+        *panels, last_panel = rows[-1]
+        for axes, unit in zip(panels, units, strict=True):
+            _fit_x_axis(axes, group, unit)
+            axes.set_xlabel(UNITS[unit])
+        last_panel.set_xlabel("last step")
         names = [textwrap.fill(one_line(series.name), LEGEND_CHARACTERS - HANDLE_CHARACTERS) for series in group]
         handles = [Line2D([], [], **_line_style(index)) for index in range(len(group))]
         lengths = [HANDLE_CHARACTERS + len(name) for name in names]
@@ -108,7 +111,8 @@ def as_html(figure: Figure, name: str) -> str:
 
 @contextlib.contextmanager
 def _style() -> Iterator[None]:
-    with matplotlib.style.context(["default", STYLE]), warnings.catch_warnings():
+    """A metric that is not finite leaves a gap, without a warning."""
+    with matplotlib.style.context(["default", STYLE]), np.errstate(invalid="ignore"), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing from")
         yield
 
@@ -139,7 +143,7 @@ def _caption(group: Sequence[Series]) -> str:
 
 
 def _draw_curves(axes: Axes, group: Sequence[Series], metric: str, unit: str) -> None:
-    all_means, ends = [], []
+    all_means = []
     for index, series in enumerate(group):
         places, values = _columns(series, metric, unit)
         if not places.size:
@@ -150,14 +154,17 @@ def _draw_curves(axes: Axes, group: Sequence[Series], metric: str, unit: str) ->
         if len(values) > 1:
             axes.fill_between(places, values.min(0), values.max(0), color=COLOURS[index], alpha=0.14, linewidth=0)
         all_means += list(values.mean(0))
-        ends.append(places[-1])
-    if unit == EXCHANGED and ends and 0 < LOG_RATIO * min(ends) < max(ends):
+    _fit_axis(axes, all_means, metric)
+
+
+def _fit_x_axis(axes: Axes, group: Sequence[Series], unit: str) -> None:
+    ends = [curve[-1][unit] for series in group for curve in series.curves]
+    if unit == EXCHANGED and 0 < LOG_RATIO * min(ends) < max(ends):
         axes.set_xscale("log")
         _label_plainly(axes.xaxis)
     else:
         axes.locator_params("x", nbins=5)
-        axes.set_xlim(0, 1.04 * axes.dataLim.xmax if any(ends) else None)
-    _fit_axis(axes, all_means, metric)
+        axes.set_xlim(0, 1.04 * max(ends))
 
 
 def _draw_last_step(axes: Axes, group: Sequence[Series], metric: str) -> None:

@@ -54,7 +54,7 @@ def stale_notes(sweep: Sweep) -> list[str]:
             causes[f"The trainer chose different values of {', '.join(keys)} for the seeds of"].append(arm.name)
     notes = [f"{cause}: {'; '.join(names)}." for cause, names in causes.items()]
     if packages := ["crossover_jax" if name == "code" else name for name in _varying_keys(versions)]:
-        notes.append(f"The cells were trained with different versions of {', '.join(packages)}.")
+        notes.append(f"The cells were started with different versions of {', '.join(packages)}.")
     return notes
 
 

@@ -54,6 +54,12 @@ def test_equal_curves_differ_in_marker_and_dashes_and_runs_have_the_same_colours
     assert re.findall(r"--c\d: (#\w+)", report_page.STYLE.read_text())[:8] == [line.get_color() for line in lines]
 
 
+@pytest.mark.parametrize("value", [np.nan, np.inf])
+def test_a_metric_that_is_not_finite_leaves_the_others_their_axes(value):
+    by_step, *_ = comparison.draw([series("a", np.full((2, 20), value))], ["accuracy"]).axes
+    assert by_step.get_xlim() == pytest.approx((0, 20.8))
+
+
 def write_run(folder, accuracy):
     folder.mkdir(parents=True)
     common = {"epoch": 1, "wire_bytes_per_step": 1e6, "examples_per_second": 1, "consensus_distance": 0}
