@@ -7,13 +7,15 @@ import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from flax import linen, nnx
 
 import crossover_jax as cj
 from crossover_jax.deprecated import roles_by_name
 from crossover_jax.trainer import Task, models, tasks
-from crossover_jax.trainer.core.optimizers import optimizer_at
+from crossover_jax.trainer.core.algorithms import make_algorithm
+from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_at
 from crossover_jax.trainer.task import by_name
 from crossover_jax.trainer.tasks.roles import with_roles
 from crossover_jax.trainer.tasks.variables import first_variables
@@ -21,7 +23,7 @@ from tests.cases import slow_except
 from tests.oracles import assert_first_muon_step
 from tests.trainer.language import tiny
 from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved
-from tests.trainer.tasks.model_table import MODELS, TRAIN
+from tests.trainer.tasks.model_table import MODELS, RATE, TRAIN
 from tests.trainer.tasks.test_plain_loops import config_of, set_up
 
 MATRIX, HEAD, TABLE = ((kind, (0,), (1,)) for kind in ("matrix", "head", "table"))
@@ -198,3 +200,35 @@ def test_modules_of_nnx_and_equinox_are_read_as_they_are():
     roles = cj.weight_roles(lambda model, x: jax.vmap(model)(x).sum(), network, TRAIN["x"])
     arrays = eqx.filter(network, eqx.is_array)
     assert_first_muon_step(cj.muon(0.1, roles), arrays, TABLES["equinox"], rate=0.1, weight_decay=0)
+
+
+MISLEADING = {"upscale": cj.Role(*MATRIX), "q_proj": cj.Role("matrix", (0,), (1, 2)), "gains": cj.Role("elementwise")}
+
+
+def misleading_tree():
+    rng = np.random.default_rng(0)
+    shapes = {"upscale": (4, 6), "q_proj": (6, 2, 3), "gains": (3, 4)}
+    return {name: rng.normal(size=shape).astype(np.float32) for name, shape in shapes.items()}
+
+
+@pytest.mark.parametrize("name", ["sgd", "adamw", "gossip_adamw", "lars", "gossip_lars", "muon"])
+def test_each_optimizer_decays_by_roles(name):
+    config = config_of(optimizer=name, num_workers=1, **{f"{name}__weight_decay": 0.5})
+    config.muon.version = 2
+    optimizer, params = make_optimizer(config, 10, roles=MISLEADING), misleading_tree()
+    updates, _ = optimizer.update(jax.tree.map(np.zeros_like, params), optimizer.init(params), params)
+    for leaf, update in updates.items():
+        np.testing.assert_allclose(update, -RATE * 0.5 * (leaf != "gains") * params[leaf], atol=1e-6, err_msg=leaf)
+
+
+def test_the_isotropic_step_takes_matrices_by_roles():
+    keys = {"every": 1, "isotropic": True, "momentum": 0.0}
+    config = config_of(algorithm="diloco", num_workers=1, **{f"diloco__{key}": value for key, value in keys.items()})
+    grads = misleading_tree()
+    zeros = jax.tree.map(np.zeros_like, grads)
+    algorithm = make_algorithm(config, optax.sgd(1.0), zeros, task=misnamed_task(roles=MISLEADING))
+    step = cj.per_worker(lambda x: algorithm.update(grads, algorithm.init(x), x, 0)[0], 1)
+    for name, leaf in step(cj.copies(zeros, 1)).items():
+        left, values, right = np.linalg.svd(grads[name].reshape(len(grads[name]), -1), full_matrices=False)
+        expected = grads[name] if name == "gains" else (values.mean() * left @ right).reshape(grads[name].shape)
+        np.testing.assert_allclose(leaf[0], -expected, atol=1e-4, err_msg=name)
