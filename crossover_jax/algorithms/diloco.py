@@ -9,19 +9,19 @@ import optax
 
 from crossover_jax._base.axes import all_axes, check_axis, must_begin_equal, same_on_all_workers
 from crossover_jax._base.checks import at_least
-from crossover_jax._base.leaves import PyTree, holds, widened
+from crossover_jax._base.leaves import PyTree, holds, spec_of_each_leaf, widened
 from crossover_jax.algorithms import outer_optimizers
 from crossover_jax.algorithms.algorithm import Algorithm
 from crossover_jax.algorithms.optimizers import as_optimizer, difference
 from crossover_jax.algorithms.outer_steps import OuterState, as_inner, first_slow_weights
 from crossover_jax.backends.cpu_forms import all_finite
 from crossover_jax.backends.gpus import beside_gradient, fenced
-from crossover_jax.exchange.changes import Norms
 from crossover_jax.exchange.intervals import Step, after_each
 from crossover_jax.exchange.mixing import check_axis_and_leaves
 from crossover_jax.exchange.owners import Owners
 from crossover_jax.exchange.packing import Leaves, moving_part
 from crossover_jax.exchange.segments import Segments
+from crossover_jax.exchange.shards import sums_by_device
 from crossover_jax.exchange.wire import FEEDBACK_WIRES, Wire, check_wire
 
 
@@ -75,8 +75,8 @@ def diloco(
       error_decay: what quantization leaves out is added to the next change, times this. 0: no error feedback.
       keep_zeros: a weight that no worker changes stays as it is. False: "int1" and "int2" send zero as a small value.
       refuse_outliers: leave a change out of the mean if its norm is not finite, or above both 16 times the workers'
-        median (n times, for more workers) and 1 % of φ's norm; see `count_refusals`. False: no norms are sent, and a
-        change that is not finite counts as zero.
+        median (n times, for more workers) and 1 % of φ's norm; see `count_refusals`. False: no norms are sent, and
+        what is not finite counts as zero.
       axis: the axis along which to average; by default all workers, also on two levels.
       leaves: a predicate on names that chooses what is sent. Other leaves take no outer step.
       specs: how leaves lie inside a worker of several devices, as in `gossip`.
@@ -164,8 +164,10 @@ class _OuterStep(NamedTuple):
 
     def blocking(self, values: _Values) -> _Values:
         fast, slow, error, state = values
-        change, is_finite = self._change(fast, slow, error)
-        mean, new_error, num_refused = self.owners.mean(change, self._norms(fast, slow, is_finite))
+        change = self._change(fast, slow, error)
+        is_finite = all_finite(jax.tree.leaves(change))
+        change = jax.tree.map(lambda x: jnp.where(is_finite, x, 0), change)
+        mean, new_error, num_refused = self.owners.mean(change, self._squares(fast, slow))
         slow, state = outer_optimizers.apply_mean(self.optimizer, mean, slow, state)
         if error is not None:
             error = jax.tree.map(lambda new, old: new.astype(old.dtype), new_error, error)
@@ -183,8 +185,8 @@ class _OuterStep(NamedTuple):
         leaving, arriving = taken(min(delay, 1)), taken(delay)
 
         def scatter(fast: PyTree, slow: PyTree, error: PyTree) -> tuple[PyTree, jax.Array]:
-            change, is_finite = self._change(*(segments.read(tree, leaving) for tree in (fast, slow, error)))
-            return self.owners.scatter(change, self._norms(fast, slow, is_finite))
+            change = self._change(*(segments.read(tree, leaving) for tree in (fast, slow, error)))
+            return self.owners.scatter(jax.tree.map(_finite, change), self._squares(fast, slow))
 
         def gather(error: PyTree) -> tuple[PyTree, PyTree]:
             return self.owners.gather(_widened(segments.read(error, arriving)))
@@ -200,26 +202,29 @@ class _OuterStep(NamedTuple):
         state = outer_optimizers.with_refusals(state, jnp.where(leaving < 0, 0, num_refused))
         return _Values(segments.write(fast, arriving, stepped), slow, error, state)
 
-    def _change(self, fast: PyTree, slow: PyTree, error: PyTree) -> tuple[PyTree, jax.Array]:
-        """φ − θ with error feedback, or zeros if that is not finite, and whether it is."""
+    def _change(self, fast: PyTree, slow: PyTree, error: PyTree) -> PyTree:
+        """φ − θ, with error feedback."""
         change = _widened(jax.tree.map(lambda x, y: difference(x, y).astype(x.dtype), slow, fast))
-        if error is not None:
-            change = jax.tree.map(lambda x, error: x + self.error_decay * error.astype(x.dtype), change, error)
-        is_finite = all_finite(jax.tree.leaves(change))
-        return jax.tree.map(lambda x: jnp.where(is_finite, x, 0), change), is_finite
+        if error is None:
+            return change
+        return jax.tree.map(lambda x, error: x + self.error_decay * error.astype(x.dtype), change, error)
 
-    def _norms(self, fast: PyTree, slow: PyTree, is_finite: jax.Array) -> Norms | None:
-        if not self.refuses_outliers:
+    def _squares(self, fast: PyTree, slow: PyTree) -> jax.Array | None:
+        """The squared norms by which `Owners` refuses a change."""
+        if not self.refuses_outliers or not jax.tree.leaves(slow):
             return None
-        change = _norm(jax.tree.map(difference, slow, fast))
-        weights = _norm(jax.tree.map(lambda x: jnp.where(jnp.isfinite(x), x, 0), slow))  # a mask may be a parameter
-        return Norms(jnp.where(is_finite, change, jnp.inf), weights)
+
+        def of_leaf(fast: jax.Array, slow: jax.Array) -> jax.Array:
+            both = difference(slow, fast), _finite(slow)  # a mask of −inf may be among the parameters
+            return jnp.stack([jnp.square(jnp.abs(x).astype(jnp.float32)).sum() for x in both])
+
+        specs = spec_of_each_leaf(self.owners.specs, slow)
+        return sums_by_device(of_leaf, [jax.tree.leaves(fast), jax.tree.leaves(slow)], specs, self.owners.axes[0])
 
 
 def _widened(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda x: x.astype(widened(x.dtype)), tree)
 
 
-def _norm(tree: PyTree) -> jax.Array:
-    squares = [jnp.square(jnp.abs(leaf).astype(jnp.float32)).sum() for leaf in jax.tree.leaves(tree)]
-    return jnp.sqrt(sum(squares, jnp.float32(0)))
+def _finite(x: jax.Array) -> jax.Array:
+    return jnp.where(jnp.isfinite(x), x, 0)

@@ -6,7 +6,7 @@ what it gets, and sends that mean to all.
 >>> changes = [[jnp.array([1.0, -1.0, 2.0, 2.0])], [jnp.array([3.0, -3.0, 4.0, 4.0])]]  # two workers with one leaf
 >>> codec = Codec(changes[0], num_owners=2, wire=Wire("int2"))
 >>> sent = jnp.stack([encode_change(codec, codec.to_rows(change))[0] for change in changes])
->>> means = [encode_mean(codec, average_changes(codec, sent[:, j], j)[0], j)[0] for j in range(2)]
+>>> means = [encode_mean(codec, average_changes(codec, sent[:, j], j), j)[0] for j in range(2)]
 >>> codec.to_leaves(decode_mean(codec, jnp.stack(means)))[0].tolist()
 [2.0, -2.0, 3.0, 3.0]
 """
@@ -92,49 +92,49 @@ class Codec:
         return self._wire._replace(seams=bucket.seams and bucket.seams.of(owner))
 
 
-class Norms(NamedTuple):
-    """Of all of a worker's leaves. Those of a part would not do: only one worker may have changed its rare rows."""
+def encode_change(codec: Codec, change: Rows, norm: Array | None = None) -> tuple[UInt8[Array, "owners bytes"], Rows]:
+    """A message for each owner, and the values that these stand for.
 
-    change: Float[Array, ""]  # not finite if any value is not
-    weights: Float[Array, ""]  # of φ
-
-
-def encode_change(codec: Codec, change: Rows, norms: Norms | None = None) -> tuple[UInt8[Array, "owners bytes"], Rows]:
-    """A message for each owner, and the values that these stand for. With `norms`, each ends with the change's."""
+    Each message ends with `norm`, if one is given. That should be of the change of the whole model, also if only a
+    segment is sent: a part may be rare rows, which one worker alone has changed.
+    """
     owners = jnp.arange(codec.num_owners)
     messages = lax.optimization_barrier(jax.vmap(codec.encode)(change, owners))  # or XLA:CPU encodes again to decode
     quantized = jax.vmap(codec.decode)(messages, owners)
-    if norms is not None:
-        norm = lax.bitcast_convert_type(norms.change.astype(jnp.bfloat16), jnp.uint8)
+    if norm is not None:
+        norm = lax.bitcast_convert_type(norm.astype(jnp.bfloat16), jnp.uint8)
         messages = jnp.concatenate([messages, jnp.broadcast_to(norm, (codec.num_owners, NORM_BYTES))], axis=1)
     return messages, quantized
+
+
+def norms_in(messages: UInt8[Array, "senders bytes"]) -> Float[Array, " senders"]:
+    """The norms that the senders have given to `encode_change`."""
+    return lax.bitcast_convert_type(messages[:, -NORM_BYTES:], jnp.bfloat16).astype(jnp.float32)
 
 
 def average_changes(
     codec: Codec,
     messages: UInt8[Array, "senders bytes"],
     owner: Any,
-    norms: Norms | None = None,
+    is_accepted: Bool[Array, " senders"] | None = None,
     own: tuple[Any, Rows] | None = None,
-) -> tuple[Rows, Bool[Array, " senders"]]:
-    """An owner's mean of the messages that it accepts, and which these are. There may be any number of senders.
+) -> Rows:
+    """An owner's mean of the changes. There may be any number of senders.
 
     Args:
       codec: that of the senders.
       messages: for this owner, from `encode_change`.
       owner: its row.
-      norms: its own, if the senders gave theirs. None: all are accepted.
+      is_accepted: which changes count, as `accepted` gives it. None: all.
       own: its place among the senders and its own row, which does not travel and so need not be quantized.
     """
-    num_senders = len(messages)
     changes = jax.vmap(codec.decode, in_axes=(0, None))(messages, owner)
     if own is not None:
         changes = with_row(changes, *own)
-    is_accepted = jnp.ones(num_senders, bool)
-    if norms is not None:
-        is_accepted = accepted(lax.bitcast_convert_type(messages[:, -NORM_BYTES:], jnp.bfloat16), norms.weights)
-    means = [add_rows(jnp.where(is_accepted[:, None], x, 0) / num_senders) for x in changes]
-    return [over_accepted(mean, is_accepted) for mean in means], is_accepted
+    if is_accepted is None:
+        is_accepted = jnp.ones(len(messages), bool)
+    means = [add_rows(jnp.where(is_accepted[:, None], x, 0) / len(messages)) for x in changes]
+    return [over_accepted(mean, is_accepted) for mean in means]
 
 
 def encode_mean(codec: Codec, mean: Rows, owner: Any) -> tuple[UInt8[Array, " bytes"], Rows]:
@@ -157,11 +157,10 @@ def accepted(norms: Float[Array, " senders"], weights_norm: Float[Array, ""]) ->
     >>> accepted(jnp.array([1.0, 0.0, 0.0, 9.0, 1000.0, jnp.nan, 2.0]), jnp.ones(())).tolist()
     [True, True, True, True, False, False, True]
     """
-    norms = norms.astype(jnp.float32)
     is_finite = jnp.isfinite(norms)
     has_changed = is_finite & (norms > 0)
     median = jnp.sort(jnp.where(has_changed, norms, jnp.inf))[jnp.maximum(has_changed.sum() - 1, 0) // 2]
-    bound = jnp.maximum(max(LEAST_RATIO, len(norms)) * median, HARMLESS_SHARE * weights_norm.astype(jnp.float32))
+    bound = jnp.maximum(max(LEAST_RATIO, len(norms)) * median, HARMLESS_SHARE * weights_norm)
     return is_finite & (norms <= bound)
 
 

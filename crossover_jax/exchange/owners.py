@@ -5,10 +5,11 @@ send of the mean, and the workers' buffers always average to all that φ still l
 parameters, whatever the number of workers.
 """
 
+import itertools
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -20,65 +21,70 @@ from crossover_jax._base.axes import vary
 from crossover_jax._base.leaves import PyTree
 from crossover_jax.backends.gpus import gradient_token, send_early
 from crossover_jax.exchange import changes
-from crossover_jax.exchange.changes import Codec, Norms, Rows
+from crossover_jax.exchange.changes import Codec, Rows
 from crossover_jax.exchange.means import means
 from crossover_jax.exchange.packing import map_parts
 from crossover_jax.exchange.shards import inner_axes
 from crossover_jax.exchange.wire import Wire
 
 
-class Owners(NamedTuple):
-    """All workers along `axes`, each of which owns a row. Methods take one worker's tree, in float32 or wider."""
+class Owners:
+    """All workers along `axes`, each of which owns a row. Methods take one worker's tree, in float32 or wider.
 
-    axes: tuple[str, ...]
-    wire: Wire
-    specs: PyTree = None
+    `squares` are `[devices, 2]`: the squared norms of the whole change and of φ in each device's shards. They are added
+    only after they have arrived. XLA:GPU would merge an earlier sum with one of the gradient, and messages would wait
+    for that. With None for them, no change is refused.
+    """
 
-    @property
-    def num_workers(self) -> int:
-        return math.prod(map(lax.axis_size, self.axes))
+    def __init__(self, axes: tuple[str, ...], wire: Wire, specs: PyTree = None):
+        self.axes = axes
+        self.wire = wire
+        self.specs = specs
+        self.num_workers = math.prod(map(lax.axis_size, axes))
+        self._inner_axes = tuple(inner_axes(axes[0]))
 
-    def mean(self, change: PyTree, norms: Norms | None) -> tuple[PyTree, PyTree, Array]:
+    def mean(self, change: PyTree, squares: Array | None) -> tuple[PyTree, PyTree, Array]:
         """Both hops at once: the mean, this worker's error, and the number of refused changes."""
         if self.num_workers == 1:  # nothing is sent
             return change, jax.tree.map(jnp.zeros_like, change), jnp.int32(0)
-        return self._on_devices(self._mean, change, norms, results=2)
+        return self._on_devices(self._mean, change, squares, results=2)
 
-    def scatter(self, change: PyTree, norms: Norms | None) -> tuple[PyTree, Array]:
+    def scatter(self, change: PyTree, squares: Array | None) -> tuple[PyTree, Array]:
         """The first hop: this worker's error, with the mean of its row, and the number of refused changes."""
         if self.num_workers == 1:
             return change, jnp.int32(0)
-        return self._on_devices(self._scatter, change, norms, gradient_token(), results=1)
+        return self._on_devices(self._scatter, change, squares, gradient_token(), results=1)
 
-    def gather(self, error: PyTree) -> tuple[PyTree, PyTree]:
+    def gather(self, error: PyTree) -> tuple[PyTree, ...]:
         """The second hop: the mean that `scatter` has left in the workers' errors, and what remains of this one's."""
         if self.num_workers == 1:
             return error, jax.tree.map(jnp.zeros_like, error)
         return map_parts(self._gather, error, self.axes[0], None, self.specs, gradient_token(), results=2)
 
-    def _on_devices(self, function: Callable, tree: PyTree, *replicated: Any, results: int) -> tuple:
-        """The trees of `function(parts, *replicated) -> (parts, is_accepted)`, and the number of refused changes."""
-        # Only leaves come back from the devices of a worker, so one more has a place for each device's count.
-        counts = jnp.zeros(math.prod(inner_axes(self.axes[0]).values()), jnp.float32)
+    def _on_devices(self, function: Callable, tree: PyTree, squares: Array | None, *others: Any, results: int) -> tuple:
+        """The trees of `function(parts, squares, *others) -> (lists of parts, is_accepted)`, and the refusals."""
 
-        def on_device(_: list[str], parts: list[Array], *replicated: Any) -> list[Array]:
-            lists, is_accepted = function(parts[:-1], *replicated)
-            count = jnp.full_like(parts[-1], jnp.sum(~is_accepted))
+        def on_device(_: list[str], parts: list[Array], *others: Any) -> list[Array]:
+            if squares is None:
+                return list(itertools.chain(*function(parts, None, *others)[0]))
+            lists, is_accepted = function(parts[:-1], parts[-1][0], *others)
+            count = jnp.full_like(parts[-1], jnp.sum(~is_accepted))  # it comes back in the place of the squares
             return [part for parts in lists for part in (*parts, count)]
 
-        specs = None if self.specs is None else (self.specs, P())
-        pairs = map_parts(on_device, (tree, counts), self.axes[0], None, specs, *replicated, results=results)
-        return *(tree for tree, _ in pairs), pairs[0][1].max().astype(jnp.int32)
+        specs = None if self.specs is None else (self.specs, P(self._inner_axes))
+        pairs = map_parts(on_device, (tree, squares), self.axes[0], None, specs, *others, results=results)
+        num_refused = jnp.int32(0) if squares is None else pairs[0][1].max().astype(jnp.int32)
+        return *(tree for tree, _ in pairs), num_refused
 
-    def _mean(self, parts: list[Array], norms: Norms | None) -> tuple[list[list[Array]], Array]:
-        is_quantized = [self.wire.is_narrower(jax.ShapeDtypeStruct((1,), part.dtype)) for part in parts]
+    def _mean(self, parts: list[Array], squares: Array | None) -> tuple[list[list[Array]], Array]:
+        is_quantized = [self.wire.is_narrower(part) for part in parts]
         quantized = [part for part, flag in zip(parts, is_quantized, strict=True) if flag]
         exact = [part for part, flag in zip(parts, is_quantized, strict=True) if not flag]
         if quantized:
-            mean, error, is_accepted = self._quantized_mean(quantized, norms)
+            mean, error, is_accepted = self._quantized_mean(quantized, squares)
         else:
-            mean, error, is_accepted = [], [], self._accepted_by_all_reduce(norms)
-        exact = [jnp.where(is_accepted[self._index()], part, 0) for part in exact]
+            mean, error, is_accepted = [], [], self._accepted_by_all_reduce(squares)
+        exact = [_zero_unless(is_accepted[self._index()], part) for part in exact]
         for axis in self.axes:
             exact = means(exact, axis)
         of_quantized = zip(mean, error, strict=True)
@@ -86,9 +92,9 @@ class Owners(NamedTuple):
         pairs = [next(of_quantized if flag else of_exact) for flag in is_quantized]
         return [[mean for mean, _ in pairs], [error for _, error in pairs]], is_accepted
 
-    def _quantized_mean(self, parts: list[Array], norms: Norms | None) -> tuple[list[Array], list[Array], Array]:
+    def _quantized_mean(self, parts: list[Array], squares: Array | None) -> tuple[list[Array], list[Array], Array]:
         codec, me = Codec(parts, self.num_workers, self.wire), self._index()
-        change, sent, own_mean, is_accepted = self._to_owners(codec, parts, norms, None)
+        change, sent, own_mean, is_accepted = self._to_owners(codec, parts, squares, None)
         message, _ = changes.encode_mean(codec, own_mean, me)
         mean = changes.decode_mean(codec, self._all_gather(message))
 
@@ -98,9 +104,9 @@ class Owners(NamedTuple):
 
         return codec.to_leaves(mean), codec.to_leaves(list(map(error_of, change, sent, own_mean, mean))), is_accepted
 
-    def _scatter(self, parts: list[Array], norms: Norms | None, token: Array | None) -> tuple[list[list[Array]], Array]:
+    def _scatter(self, parts: list[Array], squares: Array | None, token: Array | None) -> tuple[list[list], Array]:
         codec = Codec(parts, self.num_workers, self.wire)
-        change, sent, own_mean, is_accepted = self._to_owners(codec, parts, norms, token)
+        change, sent, own_mean, is_accepted = self._to_owners(codec, parts, squares, token)
         error = list(map(jnp.subtract, change, sent))
         error = changes.with_row(error, self._index(), [self.num_workers * x for x in own_mean])
         return [codec.to_leaves(error)], is_accepted
@@ -115,7 +121,7 @@ class Owners(NamedTuple):
         return codec.to_leaves(mean) + codec.to_leaves(error)
 
     def _to_owners(
-        self, codec: Codec, parts: list[Array], norms: Norms | None, token: Array | None
+        self, codec: Codec, parts: list[Array], squares: Array | None, token: Array | None
     ) -> tuple[Rows, Rows, Rows, Array]:
         """This worker's change, what the owners have got of it, the mean of its row, and which changes that has.
 
@@ -124,18 +130,26 @@ class Owners(NamedTuple):
         me = self._index()
         change = codec.to_rows(self._varying(parts))
         own_row = [rows[me] for rows in change]
-        messages, sent = changes.encode_change(codec, change, norms)
+        messages, sent = changes.encode_change(codec, change, None if squares is None else jnp.sqrt(squares[0]))
         received = send_early(self._all_to_all, messages, token)
-        own_mean, is_accepted = changes.average_changes(codec, received, me, norms, (me, own_row))
+        is_accepted = jnp.ones(self.num_workers, bool)
+        if squares is not None:
+            is_accepted = self._accepted(jnp.square(changes.norms_in(received)), squares[1])
+        own_mean = changes.average_changes(codec, received, me, is_accepted, (me, own_row))
         sent = changes.with_row(sent, me, own_row)
         change, sent = jax.tree.map(partial(_zero_unless, is_accepted[me]), (change, sent))
         return change, sent, own_mean, is_accepted
 
-    def _accepted_by_all_reduce(self, norms: Norms | None) -> Array:
-        if norms is None:
+    def _accepted_by_all_reduce(self, squares: Array | None) -> Array:
+        if squares is None:
             return jnp.ones(self.num_workers, bool)
         is_own = jnp.arange(self.num_workers, dtype=jnp.int32) == self._index()
-        return changes.accepted(lax.psum(_zero_unless(is_own, norms.change), self.axes), norms.weights)
+        return self._accepted(lax.psum(_zero_unless(is_own, squares[0]), self.axes), squares[1])
+
+    def _accepted(self, of_changes: Array, of_weights: Array) -> Array:
+        """By the squares of this device, to which those of the worker's other devices are added."""
+        norms = jnp.sqrt(lax.psum(jnp.append(of_changes, of_weights), self._inner_axes))
+        return changes.accepted(norms[:-1], norms[-1])
 
     def _index(self) -> Array:
         return lax.axis_index(self.axes)

@@ -40,8 +40,8 @@ class Segments(NamedTuple):
         return self._map(self._write, number, tree, segment)
 
     def _map(self, function: Callable[..., Array], number: Any, *trees: PyTree) -> PyTree:
-        specs = spec_of_each_leaf(self.specs, trees[0])
-        leaves = on_shards(function, specs, self.axis, *map(jax.tree.leaves, trees), jnp.asarray(number, jnp.int32))
+        specs, lists = spec_of_each_leaf(self.specs, trees[0]), [jax.tree.leaves(tree) for tree in trees]
+        leaves = on_shards(function, lists, specs, self.axis, jnp.asarray(number, jnp.int32))
         return jax.tree.structure(trees[0]).unflatten(leaves)
 
     def _read(self, leaf: Array, number: Array) -> Array:

@@ -13,6 +13,7 @@ from jax.sharding import PartitionSpec as P
 from crossover_jax._base.axes import checks_types
 
 OnParts = Callable[..., list[jax.Array]]
+Specs = Sequence[P | None]
 
 
 def inner_axes(axis: str) -> dict[str, int]:
@@ -73,28 +74,39 @@ def on_parts(
     return [_place(parts[i], o, mesh) for i, o in enumerate(own)]
 
 
-def on_shards(function: Callable[..., jax.Array], specs: Sequence[P | None], axis: str, *arguments: Any) -> list[Any]:
-    """`function(shard, ..., replicated)` of each leaf as it lies, on every device. Nothing is moved between devices.
+def on_shards(function: Callable, lists: Sequence[list], specs: Specs, axis: str, replicated: Any) -> list[jax.Array]:
+    """`function(*shards, replicated)` with each device's shards of the lists' i-th leaves, for each i.
 
-    `arguments` are lists of leaves, which lie as `specs` say, as do the results. The last is one replicated value.
+    Leaves and results lie as `specs` say, and nothing moves between devices.
     """
-    *lists, replicated = arguments
-    mesh, inner = jax.sharding.get_abstract_mesh(), inner_axes(axis)
 
-    def on_device(lists: list[list[jax.Array]], replicated: Any) -> list[jax.Array]:
+    def on_device(lists: Sequence[list], replicated: Any) -> list[jax.Array]:
         return [function(*shards, replicated) for shards in zip(*lists, strict=True)]
 
+    return _with_shards(on_device, lists, specs, axis, replicated, out_spec=None)
+
+
+def sums_by_device(function: Callable, lists: Sequence[list], specs: Specs, axis: str) -> jax.Array:
+    """The sum of `function(*shards)` over the leaves, `[devices, ...]`, of which each device holds its own."""
+
+    def on_device(lists: Sequence[list], _: None) -> jax.Array:
+        return jnp.stack(list(map(function, *lists))).sum(0, keepdims=True)
+
+    return _with_shards(on_device, lists, specs, axis, None, out_spec=P(tuple(inner_axes(axis))))
+
+
+def _with_shards(
+    function: Callable, lists: Sequence[list], specs: Specs, axis: str, replicated: Any, out_spec: P | None
+) -> Any:
+    mesh, inner = jax.sharding.get_abstract_mesh(), inner_axes(axis)
     if not inner:
-        return on_device(lists, replicated)
+        return function(lists, replicated)
     own = [jax.typeof(x).sharding.spec if spec is None else spec for x, spec in zip(lists[0], specs, strict=True)]
     own = [_over(inner, spec) for spec in own]
     lists = [[_place(leaf, spec, mesh) for leaf, spec in zip(leaves, own, strict=True)] for leaves in lists]
+    in_specs, out_specs = ([own] * len(lists), P()), own if out_spec is None else out_spec
     return jax.shard_map(
-        on_device,
-        in_specs=([own] * len(lists), P()),
-        out_specs=own,
-        axis_names=set(inner),
-        check_vma=checks_types(axis),
+        function, in_specs=in_specs, out_specs=out_specs, axis_names=set(inner), check_vma=checks_types(axis)
     )(lists, replicated)
 
 
