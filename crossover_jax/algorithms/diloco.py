@@ -1,27 +1,22 @@
 """Outer steps on the mean of all workers' changes, which travels in a few bits with error feedback."""
 
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import optax
 
 from crossover_jax._base.axes import all_axes, check_axis, must_begin_equal, same_on_all_workers
 from crossover_jax._base.checks import at_least
-from crossover_jax._base.leaves import PyTree, holds, spec_of_each_leaf, widened
+from crossover_jax._base.leaves import PyTree, holds
 from crossover_jax.algorithms import outer_optimizers
 from crossover_jax.algorithms.algorithm import Algorithm
-from crossover_jax.algorithms.optimizers import as_optimizer, difference
+from crossover_jax.algorithms.diloco_steps import OuterStep, StreamedOuterStep, Values
+from crossover_jax.algorithms.optimizers import as_optimizer
 from crossover_jax.algorithms.outer_steps import OuterState, as_inner, first_slow_weights
-from crossover_jax.backends.cpu_forms import all_finite
-from crossover_jax.backends.gpus import beside_gradient, fenced
 from crossover_jax.exchange.intervals import Step, after_each
 from crossover_jax.exchange.mixing import check_axis_and_leaves
 from crossover_jax.exchange.owners import Owners
 from crossover_jax.exchange.packing import Leaves, moving_part
-from crossover_jax.exchange.segments import Segments
-from crossover_jax.exchange.shards import sums_by_device
 from crossover_jax.exchange.wire import FEEDBACK_WIRES, Wire, check_wire
 
 
@@ -87,6 +82,7 @@ def diloco(
     References: Douillard et al., DiLoCo, arXiv:2311.08105, and Streaming DiLoCo, arXiv:2501.18512; Thérien et al.,
     MuLoCo, arXiv:2505.23725.
 
+    >>> import jax.numpy as jnp
     >>> algorithm = diloco(optax.sgd(1.0), optax.sgd(0.5), every=2)
     >>> x, grads = jnp.zeros(4), jnp.arange(4.0)
     >>> state = jax.vmap(algorithm.init)(x)
@@ -127,104 +123,15 @@ def diloco(
         if axis is None:  # groups may differ
             must_begin_equal(state.slow)
         owners = Owners(all_axes(axis), Wire(wire, keeps_zeros=keep_zeros), specs)
-        outer_step = _OuterStep(owners, optimizer, error_decay, refuse_outliers)
-        steps_late = delay if owners.num_workers > 1 else 0
-        before = moving_part(params, leaves)
-        if stream and steps_late:
-            grads, params = fenced((grads, params))
+        outer_step = OuterStep(owners, optimizer, error_decay, refuse_outliers)
+        if stream:
+            outer_step = StreamedOuterStep(outer_step, same_on_all_workers(step), every, delay)
+            grads, params = outer_step.before_inner_step(grads, params, moving_part(params, leaves), state.slow)
         params, inner_state = local.update(grads, state.inner, params, step, **extra)
         feedback, optimizer_state = state.outer
-        values = _Values(moving_part(params, leaves), state.slow, feedback.error, optimizer_state)
-        if stream:
-            values = outer_step.streamed(values, before, same_on_all_workers(step), every, steps_late)
-        else:
-            values = after_each(every, step, lambda values, _: outer_step.blocking(values), values, axis)
+        values = Values(moving_part(params, leaves), state.slow, feedback.error, optimizer_state)
+        values = outer_step(values) if stream else after_each(every, step, lambda x, _: outer_step(x), values, axis)
         params = jax.tree.map(lambda x, y: x if y is None else y, params, values.fast)
         return params, OuterState(inner_state, values.slow, (ErrorFeedbackState(values.error), values.optimizer_state))
 
     return Algorithm(init, update)
-
-
-class _Values(NamedTuple):
-    """What an outer step changes."""
-
-    fast: PyTree  # θ
-    slow: PyTree  # φ
-    error: PyTree
-    optimizer_state: PyTree
-
-
-class _OuterStep(NamedTuple):
-    """Encode the changes, average them, and apply the mean."""
-
-    owners: Owners
-    optimizer: optax.GradientTransformation
-    error_decay: float
-    refuses_outliers: bool
-
-    def blocking(self, values: _Values) -> _Values:
-        fast, slow, error, state = values
-        change = self._change(fast, slow, error)
-        is_finite = all_finite(jax.tree.leaves(change))
-        change = jax.tree.map(lambda x: jnp.where(is_finite, x, 0), change)
-        mean, new_error, num_refused = self.owners.mean(change, self._squares(fast, slow))
-        slow, state = outer_optimizers.apply_mean(self.optimizer, mean, slow, state)
-        if error is not None:
-            error = jax.tree.map(lambda new, old: new.astype(old.dtype), new_error, error)
-        return _Values(slow, slow, error, outer_optimizers.with_refusals(state, num_refused))
-
-    def streamed(self, values: _Values, before: PyTree, step: jax.Array, every: int, delay: int) -> _Values:
-        """One segment goes to the owners, and another comes back. `before` is θ before this step's inner update."""
-        fast, slow, error, state = values
-        segments = Segments(every, self.owners.axes[0], self.owners.specs)
-
-        def taken(steps_ago: int) -> jax.Array:
-            """The segment whose change is that after the step so long ago. Before the first step there is none."""
-            return jnp.where(step < steps_ago, -1, (step - steps_ago) % every)
-
-        leaving, arriving = taken(min(delay, 1)), taken(delay)
-
-        def scatter(fast: PyTree, slow: PyTree, error: PyTree) -> tuple[PyTree, jax.Array]:
-            change = self._change(*(segments.read(tree, leaving) for tree in (fast, slow, error)))
-            return self.owners.scatter(jax.tree.map(_finite, change), self._squares(fast, slow))
-
-        def gather(error: PyTree) -> tuple[PyTree, PyTree]:
-            return self.owners.gather(_widened(segments.read(error, arriving)))
-
-        hidden = partial(beside_gradient, updates=fast)
-        left, num_refused = hidden(scatter, before, slow, error) if delay else scatter(fast, slow, error)
-        error = segments.write(error, leaving, left)
-        mean, remainder = hidden(gather, values.error) if delay > 1 else gather(error)
-        error = segments.write(error, arriving, remainder)
-        stepped, slow, state = outer_optimizers.apply_mean_to_segment(
-            self.optimizer, mean, slow, state, segments, arriving
-        )
-        state = outer_optimizers.with_refusals(state, jnp.where(leaving < 0, 0, num_refused))
-        return _Values(segments.write(fast, arriving, stepped), slow, error, state)
-
-    def _change(self, fast: PyTree, slow: PyTree, error: PyTree) -> PyTree:
-        """φ − θ, with error feedback."""
-        change = _widened(jax.tree.map(lambda x, y: difference(x, y).astype(x.dtype), slow, fast))
-        if error is None:
-            return change
-        return jax.tree.map(lambda x, error: x + self.error_decay * error.astype(x.dtype), change, error)
-
-    def _squares(self, fast: PyTree, slow: PyTree) -> jax.Array | None:
-        """The squared norms by which `Owners` refuses a change."""
-        if not self.refuses_outliers or not jax.tree.leaves(slow):
-            return None
-
-        def of_leaf(fast: jax.Array, slow: jax.Array) -> jax.Array:
-            both = difference(slow, fast), _finite(slow)  # a mask of −inf may be among the parameters
-            return jnp.stack([jnp.square(jnp.abs(x).astype(jnp.float32)).sum() for x in both])
-
-        specs = spec_of_each_leaf(self.owners.specs, slow)
-        return sums_by_device(of_leaf, [jax.tree.leaves(fast), jax.tree.leaves(slow)], specs, self.owners.axes[0])
-
-
-def _widened(tree: PyTree) -> PyTree:
-    return jax.tree.map(lambda x: x.astype(widened(x.dtype)), tree)
-
-
-def _finite(x: jax.Array) -> jax.Array:
-    return jnp.where(jnp.isfinite(x), x, 0)

@@ -23,6 +23,7 @@ ALGORITHMS = {
     "float32": lambda n: cj.mix_during(ADAM, cj.crossover(n, specs=SPECS)),
     "int4": lambda n: cj.mix_relative(ADAM, cj.crossover(n, wire="int4", stream=4, specs=SPECS), overlap=True),
     "outer": lambda n: cj.outer(ADAM, optax.sgd(0.7), cj.crossover(n, specs=SPECS), 4, overlap=True),
+    "streamed": lambda n: cj.diloco(ADAM, stream=True, specs=SPECS),
     "multi_gossip": lambda n: cj.mix_after(ADAM, cj.multi_gossip(n, specs=SPECS)),
     "after": lambda n: cj.mix_after(ADAM, cj.crossover(n, specs=SPECS)),
 }
@@ -80,6 +81,30 @@ def test_every_message_is_in_flight_during_the_gradient_on_a_stream_of_its_own(n
 
 
 @pytest.mark.full_compilation
+def test_both_collectives_of_streamed_outer_steps_are_in_flight_during_the_gradient(monkeypatch):
+    monkeypatch.setitem(SPECS, "head", P())  # the devices of a worker gather such a leaf after the exchange
+    text, mesh = compiled_for("streamed", "h100", 4)
+    assert overlap(text, mesh) == Overlap(share=1.0, messages=2, dependent=0, least_share=1.0)
+    annotated = re.findall(r' ([a-z\-]+)-start\(.*_xla_stream_annotation="1"', text)
+    assert len(annotated) == 2
+    assert " conditional(" not in text
+
+
+@pytest.mark.slow
+@pytest.mark.full_compilation
+def test_streamed_outer_steps_need_less_than_a_quarter_of_a_model_in_temporaries():
+    mesh = Mesh(np.reshape(gpu_devices("h100:8x8"), (8, 8)), ("worker", "fsdp"))
+    params = jax.eval_shape(lambda: {"layers": jnp.zeros((32, 14336, 4096)), "head": jnp.zeros((128256, 4096))})
+    algorithm = cj.diloco(optax.sgd(0.1), stream=True, specs=SPECS)
+    state = jax.eval_shape(algorithm.init, params)
+    specs = (SPECS, cj.state_specs(state, params, SPECS))
+    step = cj.per_worker(lambda s, grads, t: algorithm.update(grads, s[1], s[0], t), mesh, "t", out_specs=specs)
+    arguments = cj.abstract_copies((params, state), mesh, specs=specs), cj.abstract_copies(params, mesh, specs=SPECS)
+    compiled = step.lower(*arguments, jax.ShapeDtypeStruct((), "int32", sharding=NamedSharding(mesh, P()))).compile()
+    assert compiled.memory_analysis().temp_size_in_bytes < 0.25 * 4 * optax.tree.size(params) / 8
+
+
+@pytest.mark.full_compilation
 def test_an_exchange_after_the_step_waits_for_the_gradient_and_gets_no_options(monkeypatch):
     monkeypatch.setattr(gpus, "OPTIONS", {"no_such_option": True})
     assert overlap(*compiled_for("after", "h100", 2)) == Overlap(share=0.0, messages=1, dependent=1, least_share=0.0)
@@ -93,7 +118,7 @@ def test_multi_gossip_compiles_to_a_message_for_each_hop_and_round():
 
 
 @pytest.mark.parametrize(
-    "name", ["float32", *(pytest.param(name, marks=pytest.mark.slow) for name in ("int4", "outer"))]
+    "name", ["float32", *(pytest.param(name, marks=pytest.mark.slow) for name in ("int4", "outer", "streamed"))]
 )
 def test_the_program_for_gpus_gives_the_same_values_also_inside_a_jit_and_with_a_nan(name, monkeypatch):
     mesh = cj.make_mesh(2, {"fsdp": 2}, devices=jax.devices()[:4])
