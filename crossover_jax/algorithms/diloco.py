@@ -6,7 +6,7 @@ import jax
 import optax
 
 from crossover_jax._base.axes import all_axes, check_axis, must_begin_equal, same_on_all_workers
-from crossover_jax._base.checks import at_least
+from crossover_jax._base.checks import at_least, warn_caller
 from crossover_jax._base.leaves import PyTree, holds
 from crossover_jax.algorithms import outer_optimizers
 from crossover_jax.algorithms.algorithm import Algorithm
@@ -17,7 +17,9 @@ from crossover_jax.exchange.intervals import Step, after_each
 from crossover_jax.exchange.mixing import check_axis_and_leaves
 from crossover_jax.exchange.owners import Owners
 from crossover_jax.exchange.packing import Leaves, moving_part
-from crossover_jax.exchange.wire import FEEDBACK_WIRES, Wire, check_wire
+from crossover_jax.exchange.wire import FEEDBACK_WIRES, SIGN_BITS, Wire, check_wire
+
+LARGEST_DECAY = 0.95  # in one or two bits; on quadratic losses, 0.97 diverges
 
 
 class ErrorFeedbackState(NamedTuple):
@@ -27,6 +29,16 @@ class ErrorFeedbackState(NamedTuple):
 def is_diloco_state(node: Any) -> bool:
     """Whether a node is the state of `diloco`, whose `outer` is `(ErrorFeedbackState, the outer optimizer's state)`."""
     return isinstance(node, OuterState) and holds(node.outer, lambda part: isinstance(part, ErrorFeedbackState))
+
+
+def unstable_feedback(name: str, error_decay: float, wire: str | None) -> str | None:
+    """Why training would diverge with this `error_decay`, which the caller knows by `name`; None if it would not."""
+    if wire not in SIGN_BITS or error_decay <= LARGEST_DECAY:
+        return None
+    return (
+        f"`{name}` must be at most {LARGEST_DECAY} with the wire {wire}, got {error_decay}: workers learn again what "
+        "was not sent, so the error grows and training diverges. Take 0.9, or the wire int4."
+    )
 
 
 def diloco(
@@ -68,6 +80,7 @@ def diloco(
       wire: "int1" sends signs, and "int2" also chooses one of two magnitudes, which up to 256 values of a leaf share.
         The other wires are those of `gossip`. None: no quantization.
       error_decay: what quantization leaves out is added to the next change, times this. 0: no error feedback.
+        Above 0.95, "int1" and "int2" diverge, and a warning says so.
       keep_zeros: a weight that no worker changes stays as it is. False: "int1" and "int2" send zero as a small value.
       refuse_outliers: leave a change out of the mean if its norm is not finite, or above both 16 times the workers'
         median (n times, for more workers) and 1 % of φ's norm; see `count_refusals`. False: no norms are sent, and
@@ -102,6 +115,8 @@ def diloco(
         )
     if not 0 <= error_decay <= 1:
         raise ValueError(f"`error_decay` must be from 0 to 1, got {error_decay}.")
+    if problem := unstable_feedback("error_decay", error_decay, wire):
+        warn_caller(problem)
     check_axis_and_leaves(axis, leaves)
     if outer_optimizer is None:
         outer_optimizer = optax.sgd(1.0, momentum=0.5, nesterov=True)

@@ -1,6 +1,7 @@
 """How `average` computes the mean of all workers: by an all-reduce, or by its two halves with rounded messages."""
 
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -44,10 +45,10 @@ def _map_buckets(function: Callable[[Array, list[int]], tuple], parts: list[Arra
     return [found[i] for i in range(len(parts))]
 
 
-def buckets(parts: Sequence[Array], limit: int) -> list[list[int]]:
+def buckets(parts: Sequence[Any], limit: int) -> list[list[int]]:
     """Small buckets: in a single one the first part would wait for the last and could not overlap with the gradient."""
     found: list[list[int]] = []
-    sizes = [part.nbytes for part in parts]
+    sizes = [part.size * part.dtype.itemsize for part in parts]
     for i, part in enumerate(parts):
         for at in reversed(found):
             if parts[at[0]].dtype == part.dtype and sum(sizes[j] for j in at) + sizes[i] <= limit:

@@ -160,7 +160,8 @@ class Owners:
         return parts
 
     def _all_to_all(self, messages: Array) -> Array:
-        by_level = messages.reshape(*map(lax.axis_size, self.axes), -1)
+        # Under `vmap`, JAX gives a wrong shape if all workers have the same operand, as in a loop's first step.
+        by_level = _zero_unless(self._index() >= 0, messages).reshape(*map(lax.axis_size, self.axes), -1)
         for level, axis in enumerate(self.axes):
             by_level = lax.all_to_all(by_level, axis, level, level)
         return by_level.reshape(messages.shape)

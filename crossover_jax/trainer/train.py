@@ -20,6 +20,7 @@ from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints import continuation
 from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, first_or_restored
+from crossover_jax.trainer.core.algorithms import streams_between_workers
 from crossover_jax.trainer.core.applied_rate import applied_schedule
 from crossover_jax.trainer.core.evaluate import Evaluator, evaluator_for_training
 from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step
@@ -280,13 +281,14 @@ class MeshJob:
         return row
 
     def record(self, position: Position) -> dict[str, Any]:
+        streams = streams_between_workers(self.config)
         return {
             "examples": position.step * self.config.batch_size,
             "rollbacks": self.rollbacks,
             "num_workers": self.config.num_workers,
             "config": as_json(self.config) | {"data": self.provenance["data"]},
             "provenance": self.provenance,
-            "model": model_facts(self.task, self.program.algorithm),
+            "model": model_facts(self.task, self.program.algorithm, is_shared_weights=streams and not position.is_last),
         }
 
 

@@ -132,7 +132,7 @@ def test_the_outer_optimizer_sees_the_mean_so_it_need_not_be_linear():
         ("int2", 0.9, 4, "mesh"),
         ("int2", 0.9, 6, "shared devices"),
         ("int2", 0.0, 2, "simulated"),
-        ("int1", 1.0, 3, "mesh"),
+        ("int1", 0.95, 3, "mesh"),
         ("int4", 0.9, 5, "simulated"),
         ("int8", 0.9, 7, "mesh"),
     ],
@@ -173,10 +173,10 @@ def test_a_worker_sends_its_model_twice_at_most_and_only_in_an_outer_step(wire, 
 
 
 def test_sharded_workers_agree_and_their_errors_are_sharded_and_hold_all_that_was_not_sent():
-    """Without decay, φ minus the mean error is where the exact mean would have led."""
+    """φ minus the mean error is where the exact mean would have led."""
     mesh = cj.make_mesh(2, {"fsdp": 2}, devices=jax.devices()[:4])
     specs, target = {"a": P(None, "fsdp"), "b": P(), "c": P("fsdp")}, targets(2)
-    algorithm = cj.diloco(optax.sgd(RATE), optax.sgd(1.0), EVERY, error_decay=1.0, specs=specs)
+    algorithm = cj.diloco(optax.sgd(RATE), optax.sgd(1.0), EVERY, specs=specs)
     params = as_tree(target[0])
     all_specs = specs, cj.state_specs(jax.eval_shape(algorithm.init, params), params, specs)
     assert optax.tree.get(all_specs[1], "error") == specs
@@ -285,5 +285,7 @@ def test_mistakes_name_their_argument():
         cj.diloco(optax.sgd(RATE), wire="int3")
     with pytest.raises(ValueError, match="`error_decay` must be from 0 to 1, got 2"):
         cj.diloco(optax.sgd(RATE), error_decay=2)
+    with pytest.warns(UserWarning, match=r"`error_decay` must be at most 0.95 with the wire int2, got 0.99"):
+        cj.diloco(optax.sgd(RATE), error_decay=0.99)
     with pytest.raises(ValueError, match="`outer_optimizer` must take the same step on all workers"):
         cj.diloco(optax.sgd(RATE), optax.noisy_sgd(0.1, key=0)).init(jnp.zeros(3))

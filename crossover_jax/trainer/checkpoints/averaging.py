@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import crossover_jax as cj
-from crossover_jax._base.leaves import flatten, widened
+from crossover_jax._base.leaves import flatten, travels, widened
 from crossover_jax.algorithms.algorithm import params_as_they_are
 from crossover_jax.algorithms.push_sum import PushSumState
 from crossover_jax.costs.traced import trace_worker
@@ -17,6 +17,7 @@ from crossover_jax.trainer.checkpoints.pieces import Box, StoredLeaves, blocks
 from crossover_jax.trainer.core.step import TrainState
 
 PyTree = Any
+SHARED_WEIGHTS = "algorithm/slow"  # in the names of a checkpoint's leaves
 ALIGNMENT = 64  # bytes; a CPU device takes an array that is aligned so without a copy
 
 
@@ -37,6 +38,7 @@ class StoredModels:
       shapes: of one worker's state. Its `algorithm` is read only as far as `model` needs it.
       algorithm: None if the parameters are the model.
       is_built_in: whether it is one of ours, whose push-sum weighs all leaves.
+      takes_shared_weights: whether φ of `diloco` stands for the mean of the parameters.
     """
 
     def __init__(
@@ -47,10 +49,12 @@ class StoredModels:
         algorithm: cj.Algorithm | None = None,
         *,
         is_built_in: bool = False,
+        takes_shared_weights: bool = False,
     ):
         self.num_workers = num_workers
         self.shapes = shapes
         self._leaves = leaves
+        self._takes_shared_weights = takes_shared_weights
         names, _, treedef = flatten(shapes)
         self._names = treedef.unflatten(map(leaves.recorded_name, names))
         self._weights: np.ndarray | None = None  # of push-sum, one for each worker
@@ -79,6 +83,9 @@ class StoredModels:
                     squared_distance += self._average_into(leaf, name)
                 if worker is not None:
                     for _, box, piece in self._pieces(name, worker):
+                        leaf[box] = piece
+                elif self._takes_shared_weights and travels(leaf):
+                    for _, box, piece in self._leaves.pieces(SHARED_WEIGHTS + name.removeprefix("params"), 0):
                         leaf[box] = piece
             if leaf.dtype != like.dtype and not all(np.isfinite(leaf[block]).all() for block in blocks(leaf.shape)):
                 raise ValueError(f"`--dtype` must have the range of {name}, got {leaf.dtype}: take a wider one.")

@@ -7,12 +7,17 @@ from crossover_jax.algorithms.algorithm import params_as_they_are
 from crossover_jax.trainer.task import Task, language_model_of
 
 
-def model_facts(task: Task, algorithm: cj.Algorithm) -> dict[str, Any]:
-    """The entry "model" of a record. Records before format 4 lack it."""
+def model_facts(task: Task, algorithm: cj.Algorithm, *, is_shared_weights: bool = False) -> dict[str, Any]:
+    """The entry "model" of a record. Records before format 4 lack it.
+
+    `is_shared_weights` says that evaluations at its step take φ of `diloco`, and not the workers' mean.
+    """
     facts: dict[str, Any] = {
         "is_params": algorithm.model is params_as_they_are,
         "has_own_export": task.export is not None,
     }
+    if is_shared_weights:
+        facts["is_shared_weights"] = True
     if (model := language_model_of(task)) is not None:
         facts["language"] = {"has_chats": getattr(task, "has_chats", True), "tokenizer": model.source.tokenizer.meaning}
         facts["language"]["end_of_turn"] = model.source.tokenizer.end_of_turn_id

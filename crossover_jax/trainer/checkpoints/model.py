@@ -72,8 +72,14 @@ def stored_models(
         params, state, _ = jax.eval_shape(partial(first_variables, task, 0))
         shapes = TrainState(params, state, None)
         require_leaves(record, cj.abstract_copies(shapes, num_workers), ("params", "model_state"))
-    if record.get("model", {}).get("is_params") or "clock" in record:
-        return StoredModels(leaves, num_workers, shapes)
+    facts = record.get("model", {})
+    if facts.get("is_shared_weights"):
+        processes.say(
+            f"note: at step {record['step']} outer steps were streaming, so the model of all workers is the weights "
+            "that they share, as in that step's evaluation"
+        )
+    if facts.get("is_params") or "clock" in record:
+        return StoredModels(leaves, num_workers, shapes, takes_shared_weights=facts.get("is_shared_weights", False))
     announce_import(config.algorithm, "algorithm")
     is_built_in = not user_code.is_user_code(config.algorithm)
     if is_built_in and user_code.is_user_code(config.optimizer):

@@ -460,7 +460,9 @@ ALGORITHMS = [
         Key("isotropic", False, "first give each matrix of the mean change equal singular values (IsoLoCo), for AdamW"),
         Key("wire", "int2", "the encoding of messages; float32: exact", one_of(*FEEDBACK_WIRES)),
         Key("error_decay", 0.9, "the share of the quantization error that is sent later; 0: none", FRACTION),
-        Key("keep_zeros", False, "send zeros exactly; a new run takes True", is_open=True, for_new_runs=True),
+        Key(
+            "keep_zeros", False, "weights without a change stay; a new run takes True", is_open=True, for_new_runs=True
+        ),
         Key(
             "refuse_outliers",
             False,

@@ -60,6 +60,11 @@ def algorithm_definition(config: ml_collections.ConfigDict) -> AlgorithmDefiniti
     return entry if isinstance(entry, AlgorithmDefinition) else AlgorithmDefinition(entry, acts_alone=True, cycle=None)
 
 
+def streams_between_workers(config: ml_collections.ConfigDict) -> bool:
+    """Whether several workers take streamed outer steps, so that the weights which they share stand for their mean."""
+    return config.num_workers > 1 and algorithm_definition(config).streams(own_keys(config))
+
+
 def check_user_algorithm(config: ml_collections.ConfigDict) -> None:
     """Raise `ValueError` for settings that only a user's algorithm may have, or that it cannot have."""
     options = config.algorithm_options.to_dict()
@@ -299,7 +304,8 @@ def _diloco(
         outer_optimizer = optax.chain(outer_optimizer, cj.count_refusals())
     if isotropic:
         all_matrices = partial(hidden_matrices, include="*") if roles is None else cj.matrix_axes(roles)
-        outer_optimizer = optax.chain(cj.equalize_singular_values(all_matrices), outer_optimizer)
+        equalize = cj.equalize_singular_values(all_matrices, keep_zeros=keys["keep_zeros"])
+        outer_optimizer = optax.chain(equalize, outer_optimizer)
     return cj.diloco(optimizer, outer_optimizer, specs=specs, **keys)
 
 

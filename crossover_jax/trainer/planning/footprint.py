@@ -98,7 +98,10 @@ class Footprint:
             if fsdp > 1:  # XLA transposes stacked weights and gradients for their collectives
                 backward += held.parameters
         # What is sent and what arrives, beside the update; or the models of an evaluation.
-        exchange = held.parameters * (3 if config.num_workers > 1 and not self._cluster.is_island else 2)
+        models = 3 if config.num_workers > 1 and not self._cluster.is_island else 2
+        if config.algorithm == "diloco" and models == 3:  # a streamed segment needs less than an evaluation
+            models = 2 if config.diloco.stream else 4
+        exchange = held.parameters * models
         peak = held.total + max(backward, exchange, self._muon_bytes(fsdp))
         if self._cluster.is_island:
             peak += island_buffers(num_bytes(self._program.shapes.params))

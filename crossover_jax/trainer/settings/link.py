@@ -20,11 +20,11 @@ from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.optimizers import optimizer_definition
 from crossover_jax.trainer.core.program import first_state, program_of, steps_of, train_batches
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
+from crossover_jax.trainer.settings.diloco import can_stream
 from crossover_jax.trainer.settings.muon import with_muon_defaults
 from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step
 from crossover_jax.trainer.settings.resolve import take_new_defaults
 from crossover_jax.trainer.settings.stored import Recorded, has_same_link
-from crossover_jax.trainer.settings.streaming import can_stream
 from crossover_jax.trainer.task import Task
 from crossover_jax.workers.mesh import Workers
 

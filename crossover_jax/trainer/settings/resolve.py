@@ -23,11 +23,11 @@ from crossover_jax.trainer.settings.checks import (
     options_of,
     upgraded,
 )
+from crossover_jax.trainer.settings.diloco import check_error_decay, choose_streaming
 from crossover_jax.trainer.settings.optimizer import choose_optimizer, share_hyperparameters
 from crossover_jax.trainer.settings.pretrained import protect_pretrained_layers
 from crossover_jax.trainer.settings.revisions import pin_revisions
 from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded, has_same_causes, is_repeated, keep_recorded
-from crossover_jax.trainer.settings.streaming import choose_streaming
 
 
 def resolve(
@@ -53,6 +53,7 @@ def resolve(
     _pin_date(config)
     _save_by_time(config)
     choose_streaming(config)
+    check_error_decay(config, recorded)
     protect_pretrained_layers(config)
     # Sizes and optimizer depend on each other: several workers take an optimizer whose state is larger.
     choose_optimizer(config, 1, recorded)

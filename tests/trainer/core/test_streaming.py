@@ -9,7 +9,10 @@ import crossover_jax as cj
 from crossover_jax import trainer
 from crossover_jax.backends import cpu_hosts
 from crossover_jax.trainer import loop
+from crossover_jax.trainer.checkpoints.model import read_model, restore
+from crossover_jax.trainer.settings.checks import completed
 from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.stored import Recorded
 from tests.trainer.core.test_sent_bytes import INPUTS, LABELS, SMALL_BYTES, configured
 
 RUN = {"algorithm": "diloco", "diloco.every": 8, "steps": 50, "log_every": 25}
@@ -40,6 +43,15 @@ def test_a_new_run_streams_where_that_suits_but_not_between_cpu_hosts(keys, stre
     assert not resolved().stream
 
 
+def test_error_feedback_that_diverges_is_refused_unless_the_run_has_begun_with_it():
+    config = configured(RUN | {"diloco.error_decay": 1.0})
+    with pytest.raises(ValueError, match=r"`config.diloco.error_decay` must be at most 0.95 with the wire int2, got 1"):
+        resolve(config, choose_sizes=lambda config: config)
+    stored = Recorded(completed({"algorithm": "diloco", "diloco.error_decay": 1.0}))
+    keys = resolve(config, choose_sizes=lambda config: config, recorded=stored).diloco
+    assert (keys.stream, keys.keep_zeros, keys.refuse_outliers) == (False, False, False)
+
+
 class Killed(Exception):
     pass
 
@@ -61,8 +73,13 @@ def test_evaluations_and_exports_take_phi_until_the_end_and_a_killed_run_resumes
 
     with pytest.raises(Killed):
         trainer.train(config, tmp_path / "run", devices=devices, on_step=kill)
+    _, _, model = read_model(tmp_path / "run")
+    stored = restore(tmp_path / "run", "25").state
+    jax.tree.map(lambda x, slow: np.testing.assert_array_equal(x, slow[0]), model.params, stored.algorithm.slow)
+    assert of_phi == pytest.approx(held_out_loss(model.params), rel=1e-5)
     resumed, _ = trainer.train(config, tmp_path / "run", devices=devices)
     jax.tree.map(np.testing.assert_array_equal, resumed, whole)
+    assert of_mean == pytest.approx(held_out_loss(read_model(tmp_path / "run")[2].params), rel=1e-5)
 
 
 @pytest.mark.parametrize("simulate", ["no", pytest.param("yes", marks=pytest.mark.slow)])

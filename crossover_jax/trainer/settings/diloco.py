@@ -1,9 +1,11 @@
-"""Whether the outer steps of a new run of `diloco` stream."""
+"""What a new run of `diloco` takes and refuses. A stored one goes on as it began."""
 
 from ml_collections import ConfigDict
 
+from crossover_jax.algorithms.diloco import unstable_feedback
 from crossover_jax.backends import cpu_hosts
 from crossover_jax.trainer.configs.config import choose, is_open
+from crossover_jax.trainer.settings.stored import Recorded
 
 LEAST_DELAYS = 4  # in a period: the steps of the delay are overwritten
 
@@ -17,3 +19,11 @@ def choose_streaming(config: ConfigDict) -> None:
     """Stream, except between CPU hosts: they overlap nothing, so each step would wait for two latencies."""
     if config.algorithm == "diloco" and is_open(config, "diloco.stream"):
         choose(config, "diloco.stream", can_stream(config, config.diloco.every) and not cpu_hosts.are_in_use())
+
+
+def check_error_decay(config: ConfigDict, recorded: Recorded) -> None:
+    """Raise `ValueError` for error feedback with which training diverges."""
+    is_stored = all(recorded.values.get(key) == config[key] for key in ("diloco.wire", "diloco.error_decay"))
+    problem = unstable_feedback("config.diloco.error_decay", config.diloco.error_decay, config.diloco.wire)
+    if config.algorithm == "diloco" and problem and not is_stored:
+        raise ValueError(problem)

@@ -1,0 +1,128 @@
+"""The outer step of `diloco`, blocking and streamed: take the changes, average them, and apply the mean."""
+
+from functools import partial
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from crossover_jax._base.leaves import PyTree, spec_of_each_leaf, widened
+from crossover_jax.algorithms.optimizers import difference
+from crossover_jax.algorithms.outer_optimizers import apply_mean, apply_mean_to_segment, with_refusals
+from crossover_jax.backends.cpu_forms import all_finite
+from crossover_jax.backends.gpus import beside_gradient, fenced
+from crossover_jax.exchange.intervals import Step
+from crossover_jax.exchange.owners import Owners
+from crossover_jax.exchange.segments import Segments
+from crossover_jax.exchange.shards import sums_by_device
+
+
+class Values(NamedTuple):
+    """What an outer step changes."""
+
+    fast: PyTree  # θ
+    slow: PyTree  # φ
+    error: PyTree
+    optimizer_state: PyTree
+
+
+class OuterStep(NamedTuple):
+    """All values take their outer step at once."""
+
+    owners: Owners
+    optimizer: optax.GradientTransformation
+    error_decay: float
+    refuses_outliers: bool
+
+    def __call__(self, values: Values) -> Values:
+        fast, slow, error, state = values
+        change = self.with_feedback(_change(fast, slow), error)
+        is_finite = all_finite(jax.tree.leaves(change))
+        change = jax.tree.map(lambda x: jnp.where(is_finite, x, 0), change)
+        mean, new_error, num_refused = self.owners.mean(change, self.squares(fast, slow))
+        slow, state = apply_mean(self.optimizer, mean, slow, state)
+        if error is not None:
+            error = jax.tree.map(lambda new, old: new.astype(old.dtype), new_error, error)
+        return Values(slow, slow, error, with_refusals(state, num_refused))
+
+    def with_feedback(self, change: PyTree, error: PyTree) -> PyTree:
+        if error is None:
+            return change
+        return jax.tree.map(lambda x, error: x + self.error_decay * error.astype(x.dtype), change, error)
+
+    def squares(self, fast: PyTree, slow: PyTree) -> jax.Array | None:
+        """The squared norms by which `Owners` refuses a change."""
+        lists = [jax.tree.leaves(fast), jax.tree.leaves(slow)]
+        if not self.refuses_outliers or not lists[0]:
+            return None
+
+        def of_leaf(fast: jax.Array, slow: jax.Array) -> jax.Array:
+            both = difference(slow, fast), _finite(slow)  # a mask of −inf may be among the parameters
+            return jnp.stack([jnp.square(jnp.abs(x).astype(jnp.float32)).sum() for x in both])
+
+        return sums_by_device(of_leaf, lists, spec_of_each_leaf(self.owners.specs, slow), self.owners.axes[0])
+
+
+class StreamedOuterStep:
+    """The share of one step: a segment leaves for its owners, and the mean of an earlier one arrives.
+
+    In between, a mean waits in its owner's error buffer. So streaming adds nothing to the state.
+    """
+
+    def __init__(self, whole: OuterStep, step: Step, every: int, delay: int):
+        def taken_after(earlier_step: Step) -> jax.Array:
+            return jnp.where(earlier_step < 0, -1, earlier_step % every)
+
+        self._whole = whole
+        self._segments = Segments(every, whole.owners.axes[0], whole.owners.specs)
+        self._delay = delay if whole.owners.num_workers > 1 else 0
+        self._leaving = taken_after(step - min(self._delay, 1))
+        self._arriving = taken_after(step - self._delay)
+        self._change: tuple[PyTree, jax.Array | None] | None = None
+
+    def before_inner_step(self, grads: PyTree, params: PyTree, fast: PyTree, slow: PyTree) -> tuple[PyTree, PyTree]:
+        """Take the change up to the last step. Returns gradients and parameters for this step's inner update."""
+        if not self._delay:
+            return grads, params
+        # What is overwritten must wait until it has been read. Otherwise XLA:GPU reads from a copy of all of it.
+        params, self._change = fenced((params, self._read_change(*fenced((fast, slow)))))
+        return fenced((grads, params))
+
+    def __call__(self, values: Values) -> Values:
+        fast, slow, error, state = values
+        owners, segments = self._whole.owners, self._segments
+        change, squares = self._change or self._read_change(fast, slow)
+        change = jax.tree.map(_finite, self._whole.with_feedback(change, segments.read(error, self._leaving)))
+        waiting = jax.tree.map(_widened, segments.read(error, self._arriving))
+        error, change, waiting = fenced((error, change, waiting))
+
+        hidden = partial(beside_gradient, updates=fast)
+        left, num_refused = hidden(owners.scatter, change, squares) if self._delay else owners.scatter(change, squares)
+        if self._delay > 1:
+            error = segments.write(error, self._leaving, left)
+            mean, left = hidden(owners.gather, waiting)
+        else:  # the segment that has just left
+            mean, left = owners.gather(left)
+        error = segments.write(error, self._arriving, left)
+
+        stepped, slow, state = apply_mean_to_segment(self._whole.optimizer, mean, slow, state, segments, self._arriving)
+        state = with_refusals(state, jnp.where(self._leaving < 0, 0, num_refused))
+        return Values(segments.write(fast, self._arriving, stepped), slow, error, state)
+
+    def _read_change(self, fast: PyTree, slow: PyTree) -> tuple[PyTree, jax.Array | None]:
+        change = _change(self._segments.read(fast, self._leaving), self._segments.read(slow, self._leaving))
+        return change, self._whole.squares(fast, slow)
+
+
+def _change(fast: PyTree, slow: PyTree) -> PyTree:
+    """φ − θ."""
+    return jax.tree.map(lambda x, y: _widened(difference(x, y).astype(x.dtype)), slow, fast)
+
+
+def _widened(x: jax.Array) -> jax.Array:
+    return x.astype(widened(x.dtype))
+
+
+def _finite(x: jax.Array) -> jax.Array:
+    return jnp.where(jnp.isfinite(x), x, 0)

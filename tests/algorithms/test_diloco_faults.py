@@ -1,0 +1,153 @@
+"""`diloco` with a faulty worker, with weights that nobody changes, and on two levels."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import crossover_jax as cj
+from crossover_jax.exchange import changes
+from crossover_jax.exchange.wire import Wire
+
+COUNTING = optax.chain(optax.sgd(1.0, momentum=0.5, nesterov=True), cj.count_refusals())
+both_forms = pytest.mark.parametrize("stream", [False, True], ids=["blocking", "streamed"])
+
+
+def trainer_of(algorithm, gradient, num_workers, num_steps):
+    """`train(params, data)` gives the last parameters and state; `gradient(params, data, step)` is a worker's."""
+
+    def train(params, data):
+        def step(carry, t):
+            return algorithm.update(gradient(carry[0], data, t), carry[1], carry[0], t), None
+
+        return jax.lax.scan(step, (params, algorithm.init(params)), jnp.arange(num_steps))[0]
+
+    return cj.per_worker(train, num_workers, replicated="params", donate=False)
+
+
+def to_target(params, target, _):
+    return jnp.where(jnp.isnan(target), 0, params - target)
+
+
+@pytest.mark.parametrize(("stream", "wire"), [(False, None), (False, "int4"), (True, None)])
+@pytest.mark.parametrize("bad", [1e3, np.inf])
+def test_the_mean_is_that_of_the_other_workers_if_one_is_far_off(stream, wire, bad):
+    outer_optimizer = optax.chain(optax.sgd(1.0), cj.count_refusals())
+    algorithm = cj.diloco(optax.sgd(0.0), outer_optimizer, every=3, stream=stream, delay=0, wire=wire)
+    params = np.array([1, 2, bad, 6], np.float32)[:, None] * np.ones(3, np.float32)
+    step = cj.per_worker(lambda x, state, t: algorithm.update(jnp.zeros(3), state, x, t), 4, "t")
+    state = cj.copies(algorithm.init(jnp.zeros(3)), 4)
+    for t in range(3):
+        params, state = step(params, state, jnp.int32(t))
+    np.testing.assert_allclose(params, 3, rtol=1e-6)
+    assert optax.tree.get(state, "total_refused").tolist() == [3 if stream else 1] * 4
+    assert wire is None or np.abs(optax.tree.get(state, "error")).max() < 1e-5
+
+
+@pytest.mark.slow
+@both_forms
+def test_a_worker_whose_changes_are_1000_times_too_large_for_100_steps_costs_less_than_one_percent(stream):
+    rng = np.random.default_rng(0)
+    inputs = rng.normal(size=(9, 800, 8, 16)).astype(np.float32)  # the last are held out
+    labels = np.sin(inputs @ rng.normal(size=16) / 3) + 0.5 * rng.normal(size=inputs.shape[:-1])
+    first = [jnp.asarray(rng.normal(size=shape) / 4, jnp.float32) for shape in ((16, 16), (16,))]
+
+    def loss(params, x, y):
+        return jnp.square(jnp.tanh(x @ params[0]) @ params[1] - y).mean()
+
+    def faulty(updates, state, params, *, factor):
+        return optax.tree.scale(factor, updates), state
+
+    fault = optax.GradientTransformationExtraArgs(optax.identity().init, faulty)
+    inner = optax.chain(optax.clip_by_global_norm(1.0), optax.adam(optax.cosine_decay_schedule(0.02, 800)), fault)
+    algorithm = cj.diloco(inner, COUNTING, stream=stream)
+
+    def step(carry, data):
+        (params, state), (x, y, factor, t) = carry, data
+        return algorithm.update(jax.grad(loss)(params, x, y), state, params, t, factor=factor), None
+
+    run = cj.per_worker(lambda *data: jax.lax.scan(step, (first, algorithm.init(first)), data)[0], 8, 3, donate=False)
+    losses, refusals = [], []
+    for factor in (1, 1000):
+        factors = np.ones((8, 800), np.float32)
+        factors[3, 200:300] = factor
+        params, state = run(inputs[:8], np.float32(labels[:8]), factors, jnp.arange(800))
+        losses.append(float(loss(cj.mean_over_workers(params), inputs[8], np.float32(labels[8]))))
+        refusals.append(int(optax.tree.get(state, "total_refused")[0]))
+    assert losses[1] == pytest.approx(losses[0], rel=0.01)
+    assert refusals[0] == 0 < refusals[1]
+
+
+@pytest.mark.slow
+@both_forms
+def test_healthy_workers_with_rare_rows_and_other_targets_keep_their_bits(stream):
+    """The first worker alone has half of the rows, and in the others it opposes all the rest."""
+    targets = np.tile(np.random.default_rng(0).normal(size=(16, 32)).astype(np.float32), (8, 1, 1))
+    targets[0] *= -1
+    targets[1:, 8:] = np.nan
+    results = []
+    for refuse_outliers in (False, True):
+        algorithm = cj.diloco(optax.sgd(0.02), COUNTING, 8, stream=stream, refuse_outliers=refuse_outliers)
+        results.append(trainer_of(algorithm, to_target, 8, 400)(jnp.zeros((16, 32)), targets))
+    jax.tree.map(np.testing.assert_array_equal, *results)
+
+
+@pytest.mark.parametrize(
+    ("options", "is_isotropic"),
+    [
+        ({"error_decay": 0.0}, False),
+        ({"wire": "float32"}, True),
+        pytest.param({}, True, marks=pytest.mark.slow),
+        pytest.param({"wire": "int1", "error_decay": 0.0}, False, marks=pytest.mark.slow),
+        pytest.param({"stream": True}, False, marks=pytest.mark.slow),
+    ],
+)
+def test_rows_without_a_gradient_stay_zero(options, is_isotropic):
+    targets = np.tile(np.random.default_rng(0).normal(size=(64, 48)).astype(np.float32), (4, 1, 1))
+    targets[:, 1::2] = np.nan
+    outer_optimizer = optax.chain(cj.equalize_singular_values(), COUNTING) if is_isotropic else COUNTING
+    algorithm = cj.diloco(optax.adam(optax.cosine_decay_schedule(0.05, 400)), outer_optimizer, **options)
+    params, _ = trainer_of(algorithm, to_target, 4, 400)(jnp.zeros((64, 48)), targets)
+    assert not np.any(params[:, 1::2])
+    assert np.square(params[:, ::2] - targets[:, ::2]).mean() < 0.05  # of 1 at the start
+
+
+def test_singular_values_that_are_zero_stay_zero():
+    equalize = cj.equalize_singular_values()
+    change = np.outer([1, 2, 2], [0.3, 0.4]).astype(np.float32)
+    updates, _ = equalize.update([change, jnp.diag(jnp.array([3.0, 1.0, 0.0])), jnp.zeros((2, 2))], ())
+    for found, expected in zip(updates, [change, np.diag([2, 2, 0]), np.zeros((2, 2))], strict=True):
+        np.testing.assert_allclose(found, expected, atol=1e-6)
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+def test_blocks_with_zeros_have_a_code_for_zero(sign):
+    x = sign * jnp.array([0.0, 4.0, 6.0, -5.0, 0.5])
+    for wire, expected in (("int2", [0, 5, 5, -5, 0]), ("int1", [0, 5, 5, 0, 0])):
+        np.testing.assert_allclose(sign * jax.jit(Wire(wire, keeps_zeros=True).quantize)(x), expected, rtol=2**-7)
+
+
+@pytest.mark.parametrize(("options", "is_mesh"), [({"wire": "float32"}, False), ({}, True), ({"stream": True}, False)])
+def test_on_two_levels_the_mean_is_of_all_workers(options, is_mesh):
+    algorithm = cj.diloco(optax.sgd(1.0), optax.sgd(1.0), every=1, delay=0, **options)
+    workers = cj.make_mesh(2, {"fast": 2}, devices=jax.devices()[:4]) if is_mesh else (2, 2)
+    update = lambda x, grads: algorithm.update(grads, algorithm.init(x), x, 0)[0]
+    step = cj.per_worker(update, workers, axis=("worker", "fast"), donate=False)
+    grads = np.outer(np.arange(4), [1, 2, 4, 8]).astype(np.float32)
+    np.testing.assert_array_equal(step(np.zeros((4, 4), np.float32), grads), np.tile(-grads.mean(0), (4, 1)))
+
+
+def test_messages_need_no_collective_and_an_owner_takes_any_number_of_them():
+    values = np.random.default_rng(0).normal(size=(3, 700)).astype(np.float32) * np.float32([[1], [1e4], [1]])
+    codec = changes.Codec([values[0]], num_owners=2, wire=Wire("int8"))
+    encode = jax.jit(lambda x: changes.encode_change(codec, codec.to_rows([x]), jnp.linalg.norm(x))[0])
+    sent = np.stack([encode(x) for x in values])
+
+    @jax.jit
+    def mean_of(received, owner):
+        is_accepted = changes.accepted(changes.norms_in(received), jnp.float32(1))
+        return changes.encode_mean(codec, changes.average_changes(codec, received, owner, is_accepted), owner)[0]
+
+    means = jnp.stack([mean_of(jnp.asarray(sent[:, owner]), owner) for owner in range(2)])
+    np.testing.assert_allclose(codec.to_leaves(changes.decode_mean(codec, means))[0], values[::2].mean(0), atol=0.03)
