@@ -111,7 +111,7 @@ def table():
     allowed = [case for case in itertools.product(LAYOUTS, ALGORITHMS, OPTIMIZERS, MODELS) if is_allowed(*case)]
     random.Random(0).shuffle(allowed)
     # The marker `each_value_once` would take seconds to collect and thin out all of them.
-    candidates = list(dict.fromkeys({pair: case for case in allowed for pair in pairs(case)}.values()))
+    candidates = list(dict.fromkeys({pair: case for case in allowed for pair in sorted(pairs(case))}.values()))
     small = [case for case in candidates if case[-1] in ("mlp", "task")]
     each_value = [small[i] for i in covering([set(enumerate(case)) for case in small])]
     quick = [
