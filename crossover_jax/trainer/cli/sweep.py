@@ -16,7 +16,7 @@ from crossover_jax.trainer.cli.parsing import split_flags
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.files.workdir import METRICS
 from crossover_jax.trainer.limits import MAX_CELLS
-from crossover_jax.trainer.quoting import for_terminal
+from crossover_jax.trainer.quoting import for_terminal, some_of
 from crossover_jax.trainer.run import INTERRUPTED
 from crossover_jax.trainer.settings.loading import Overrides
 from crossover_jax.trainer.sweep import runner
@@ -28,7 +28,6 @@ from crossover_jax.trainer.sweep.inputs import InputRecord
 from crossover_jax.trainer.sweep.page import write_report
 from crossover_jax.trainer.sweep.plan import PENDING, PLAN, Sweep, read_pending, read_sweep
 from crossover_jax.trainer.sweep.slots import slots_of_machine
-from crossover_jax.trainer.sweep.staleness import some_of
 
 SLURM_ARRAY_TASKS = 1000
 

@@ -13,6 +13,7 @@ from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
 from crossover_jax.trainer.configs.values import Word, typed
 from crossover_jax.trainer.files.workdir import CONFIG, ORIGINS
+from crossover_jax.trainer.quoting import some_of
 from crossover_jax.trainer.settings.checks import completed
 from crossover_jax.trainer.settings.loading import SHIPPED
 from crossover_jax.trainer.sweep.cells import Cell
@@ -20,7 +21,6 @@ from crossover_jax.trainer.sweep.grid import settings_of
 from crossover_jax.trainer.sweep.inputs import CODE_KEYS, LIBRARY_FOLDERS, InputRecord, named_inputs
 from crossover_jax.trainer.sweep.plan import Sweep
 
-SHOWN_PATHS = 3
 UNWATCHED = "May be stale, since version 0.6 did not record the files that it read; a new --workdir trains them anew"
 
 
@@ -73,16 +73,6 @@ def differing_keys(workdir: pathlib.Path, flags: Sequence[str]) -> list[str]:
     }
     asked = {key: typed(key, Word(text)) for key, text in settings.items() if key in DEFAULTS}
     return sorted(key for key in stored.keys() | asked.keys() if stored.get(key, ...) != asked.get(key, ...))
-
-
-def some_of(paths: Sequence[str]) -> str:
-    """The first few, and the number of the others.
-
-    >>> some_of(["a", "b", "c", "d", "e"])
-    'a, b, c and 2 more'
-    """
-    more = f" and {len(paths) - SHOWN_PATHS} more" if len(paths) > SHOWN_PATHS else ""
-    return ", ".join(paths[:SHOWN_PATHS]) + more
 
 
 def _outdated_keys(cell: Cell) -> list[str]:
