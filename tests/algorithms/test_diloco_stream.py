@@ -90,6 +90,7 @@ def test_segments_of_whole_rows_and_of_odd_leaves_cover_each_value_once(monkeypa
     assert (tree[2].tolist(), tree[4].tolist()) == (10, [10])
 
 
+@pytest.mark.slow
 def test_with_quantization_phi_has_the_same_bits_on_all_workers_and_all_places_agree():
     with jax.enable_x64(True):  # in float32 some value would fall on the other side of a threshold
         target = targets(4, np.float64)
