@@ -95,7 +95,7 @@ MODELS = {
 
 def is_allowed(layout, algorithm, optimizer, model):
     """Whether the trainer takes these together. It refuses the others by name."""
-    if layout == "tensor" and model in ("mlp", "resnet"):
+    if (layout == "tensor" and model in ("mlp", "resnet")) or (layout, algorithm) == ("single", "noloco"):
         return False
     if algorithm == "allreduce":
         return optimizers.optimizer_for_allreduce(optimizer) == optimizer
