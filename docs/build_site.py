@@ -214,6 +214,8 @@ def entry(name: str, module: str) -> str:
             return (
                 entry(was, homes[was] or "").replace(f"### {was}", f"### {name}").replace(f"def {was}(", f"def {name}(")
             )
+    if name in homes:  # the module passes it on
+        return entry(name, homes[name] or "")
     raise ValueError(f"{module} must define {name}.")
 
 
