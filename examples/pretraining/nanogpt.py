@@ -1,4 +1,4 @@
-"""nanoGPT's recipe for CPUs in a plain Flax NNX loop, with four workers that send 1/300 of AllReduce's bytes.
+"""nanoGPT's recipe for CPUs in a plain Flax NNX loop, with four workers, streamed `diloco` and Muon.
 
     python examples/pretraining/nanogpt.py input.txt
     python examples/pretraining/nanogpt.py input.txt --algorithm=allreduce --optimizer=adamw --learning_rate=4e-3
