@@ -101,7 +101,7 @@ def test_streamed_outer_steps_need_less_than_a_quarter_of_a_model_in_temporaries
     step = cj.per_worker(lambda s, grads, t: algorithm.update(grads, s[1], s[0], t), mesh, "t", out_specs=specs)
     arguments = cj.abstract_copies((params, state), mesh, specs=specs), cj.abstract_copies(params, mesh, specs=SPECS)
     compiled = step.lower(*arguments, jax.ShapeDtypeStruct((), "int32", sharding=NamedSharding(mesh, P()))).compile()
-    assert compiled.memory_analysis().temp_size_in_bytes < 0.25 * 4 * optax.tree.size(params) / 8
+    assert compiled.memory_analysis().temp_size_in_bytes < 0.25 * 4 * sum(x.size for x in params.values()) / 8
 
 
 @pytest.mark.full_compilation
