@@ -73,7 +73,7 @@ class Owners:
 
         specs = None if self.specs is None else (self.specs, P(self._inner_axes))
         pairs = map_parts(on_device, (tree, squares), self.axes[0], None, specs, *others, results=results)
-        num_refused = jnp.int32(0) if squares is None else pairs[0][1].max().astype(jnp.int32)
+        num_refused = jnp.int32(0) if squares is None else pairs[0][1].astype(jnp.int32).max()
         return *(tree for tree, _ in pairs), num_refused
 
     def _mean(self, parts: list[Array], squares: Array | None) -> tuple[list[list[Array]], Array]:

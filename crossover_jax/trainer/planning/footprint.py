@@ -11,6 +11,7 @@ from jax.sharding import AbstractMesh
 import crossover_jax as cj
 from crossover_jax.algorithms.orthogonalization import temporary_bytes
 from crossover_jax.islands.island import BUFFER
+from crossover_jax.trainer.core.algorithms import own_keys
 from crossover_jax.trainer.core.program import program_of, variable_specs
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import num_bytes
@@ -97,6 +98,8 @@ class Footprint:
             backward += workers_per_device(config, self._cluster) * per_worker
             if fsdp > 1:  # XLA transposes stacked weights and gradients for their collectives
                 backward += held.parameters
+        if own_keys(config).get("during") and config.num_workers > 1 and not self._cluster.is_island:
+            backward += 2 * held.parameters  # the exchange runs meanwhile
         # What is sent and what arrives, beside the update; or the models of an evaluation.
         models = 3 if config.num_workers > 1 and not self._cluster.is_island else 2
         if config.algorithm == "diloco" and models == 3:  # a streamed segment needs less than an evaluation
