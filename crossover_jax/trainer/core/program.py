@@ -1,7 +1,7 @@
 """Builds what a config describes for a task: mesh, algorithm, step and placements."""
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Sized
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -179,7 +179,7 @@ def variable_specs(config: ml_collections.ConfigDict, task: Task, mesh: Mesh, sh
     return specs
 
 
-def steps_of(config: ml_collections.ConfigDict, dataset: data.Split) -> int:
+def steps_of(config: ml_collections.ConfigDict, dataset: Sized) -> int:
     """The number of steps of a run: `config.steps`, or `config.epochs` rounded to whole periods.
 
     Raises `ValueError` if `config.steps` is not a multiple of the period.

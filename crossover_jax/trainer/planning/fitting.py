@@ -72,7 +72,7 @@ def fit_to_examples(config: ConfigDict, num_examples: int, cluster: Cluster, fix
         task = None if cluster.pool_bytes is None else planned_language_task(config, cluster)
         config = _fitted(config, num_examples, task, cluster, fixed)
     if config.min_evaluations is not None:
-        epochs = steps_of(config, range(num_examples)) * config.batch_size / num_examples  # pyrefly: ignore
+        epochs = steps_of(config, range(num_examples)) * config.batch_size / num_examples
         config = with_values(config, {"eval_every": min(config.eval_every, epochs / config.min_evaluations)})
     return config if config.early_stopping is None else _with_enough_evaluations(config, num_examples, cluster)
 

@@ -56,7 +56,7 @@ def _check_algorithm(config: ConfigDict) -> None:
 
 
 def _check_sizes(config: ConfigDict) -> None:
-    steps_of(config, range(1))  # pyrefly: ignore  # it asks only for the length
+    steps_of(config, range(1))  # refuses steps that are no multiple of the period
     are_workers_fixed = config.simulate == "yes" or is_given(config, "num_workers")
     parts = config.num_workers * config.micro_batches
     if is_given(config, "batch_size") and are_workers_fixed and config.batch_size % parts:
