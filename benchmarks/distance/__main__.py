@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 from benchmarks.distance import link, site
 from benchmarks.network import hosts
-from crossover_jax.islands.keys import make_keys
+from crossover_jax.islands.network.keys import make_keys
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 
 

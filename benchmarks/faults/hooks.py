@@ -15,7 +15,7 @@ from absl import app
 from benchmarks.faults.control import SAVING, Control
 from benchmarks.faults.saves import SaveWatcher
 from benchmarks.faults.transports import Alone, Watched
-from crossover_jax.islands.transport import Tcp, Transport
+from crossover_jax.islands.network.transport import Tcp, Transport
 from crossover_jax.trainer import hooks
 from crossover_jax.trainer.cli import flags, island
 

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
 
 from benchmarks.faults.control import BETWEEN, FIRST, IDLE, RECEIVING, SENDING, Control
-from crossover_jax.islands.ledger import COMMITTED
-from crossover_jax.islands.stream import Head, LinkError, Stream
-from crossover_jax.islands.transport import Conversation, Tcp, Transport
+from crossover_jax.islands.gossip.ledger import COMMITTED
+from crossover_jax.islands.network.stream import Head, LinkError, Stream
+from crossover_jax.islands.network.transport import Conversation, Tcp, Transport
 
 QUIET = 0.02  # seconds without a conversation that count as idle
 Answer = Callable[[Conversation], Awaitable[None]]
@@ -58,7 +58,7 @@ class Watched:
 
 
 class WatchedConversation:
-    """Either side of a conversation, read as `islands.node.Node` defines it. In an exchange, a body is a segment."""
+    """Either side of a conversation, read as the islands' `Node` defines it. In an exchange, a body is a segment."""
 
     def __init__(self, stream: Stream, control: Control):
         self._stream = stream

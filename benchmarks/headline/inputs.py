@@ -5,7 +5,7 @@ import ml_collections
 import numpy as np
 
 from benchmarks.headline.settings import HOSTS, RANK, Settings
-from crossover_jax.islands.keys import make_keys
+from crossover_jax.islands.network.keys import make_keys
 from crossover_jax.trainer.configs import finetune
 from crossover_jax.trainer.core.optimizers import learning_rate_schedule
 from crossover_jax.trainer.data import documents

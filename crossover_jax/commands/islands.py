@@ -6,9 +6,10 @@ import sys
 
 from crossover_jax._base.text_tables import as_table
 from crossover_jax.commands.declaration import Command, Flag, path, switch
-from crossover_jax.islands import keys, view
-from crossover_jax.islands.roster import OBSERVER, directory, roster_of
-from crossover_jax.islands.transport import Tls
+from crossover_jax.islands import view
+from crossover_jax.islands.network import keys
+from crossover_jax.islands.network.roster import OBSERVER, directory, roster_of
+from crossover_jax.islands.network.transport import Tls
 
 VIEW = Command(
     "islands",

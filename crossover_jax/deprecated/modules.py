@@ -4,6 +4,7 @@ import importlib
 import importlib.abc
 import importlib.machinery
 import importlib.util
+import pkgutil
 import sys
 from collections.abc import Sequence
 from types import CodeType, ModuleType
@@ -89,6 +90,21 @@ MOVED = {
     "crossover_jax.trainer.data.images.split_names": "crossover_jax.trainer.data.split_names",
     "crossover_jax.trainer.island_joining": "crossover_jax.trainer.islands.joining",
 }
+# A folder of `islands` -> the modules in it that were beside it, up to version 0.6.
+ISLANDS_FOLDERS = {
+    "network": "keys roster stream transport validity",
+    "protocol": "clock heads layout lineage links",
+    "transfer": "boxes handover hosts state",
+    "membership": "census discovery members node",
+    "lifecycle": "comparing ending joining lag spreading",
+    "gossip": "coding ledger payload peers reference sweep",
+}
+ISLANDS_MODULES = {
+    name: f"crossover_jax.islands.{folder}.{name}"
+    for folder, names in ISLANDS_FOLDERS.items()
+    for name in names.split()
+}
+MOVED |= {f"crossover_jax.islands.{name}": path for name, path in ISLANDS_MODULES.items()}
 
 
 def _in(module: str, names: str = "", **renamed: str) -> dict[str, str]:
@@ -99,6 +115,7 @@ def _in(module: str, names: str = "", **renamed: str) -> dict[str, str]:
 
 # Old path of a module -> the names that have left it -> today's path of each.
 NAMES = {
+    "crossover_jax.islands": ISLANDS_MODULES,
     "experiments.algorithms": _in("crossover_jax.trainer.core.optimizers", "make_optimizer make_schedule")
     | _in("crossover_jax.trainer.settings.checks", "require_known"),
     "experiments.evaluate": _in("crossover_jax.trainer.core.classifier", "Predict make_evaluate on_split"),
@@ -171,8 +188,7 @@ def _forward_names(old: str, module: ModuleType) -> None:
                 return under_another_path(name)
             raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
         warn(f"`{old}.{name}` has moved: use `{NAMES[old][name]}`.")
-        path, _, new = NAMES[old][name].rpartition(".")
-        return getattr(importlib.import_module(path), new)
+        return pkgutil.resolve_name(NAMES[old][name])
 
     vars(module)["__getattr__"] = forwarded
 

@@ -8,7 +8,7 @@ from types import ModuleType
 from typing import Any
 
 from crossover_jax._base.checks import frame_of_caller
-from crossover_jax.deprecated import advice, calls, library_modules, old_modules, warn
+from crossover_jax.deprecated import advice, calls, library_modules, modules, old_modules, warn
 
 PACKAGE = "crossover_jax"
 IN_TOPOLOGY = (
@@ -82,6 +82,7 @@ def install() -> None:
     package = _module("")
     package.__path__.extend(old_modules.__path__)
     library_modules.install()
+    modules.install(PACKAGE)
     setattr(advice.Advice, "__getattr__", advice.setting_from_code)  # noqa: B010 (the class does not declare it)
     for path in calls.KEYWORDS.keys() | calls.ADAPTERS.keys():
         _accept_old_calls(path)

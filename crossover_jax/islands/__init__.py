@@ -6,7 +6,7 @@ Islands find each other in a roster, and prove their names with keys:
 >>> from concurrent.futures import ThreadPoolExecutor
 >>> import jax.numpy as jnp
 >>> from crossover_jax import whole
->>> from crossover_jax.islands.keys import make_keys
+>>> from crossover_jax.islands.network.keys import make_keys
 >>> folder = tempfile.TemporaryDirectory()
 >>> roster: Roster = directory(folder.name)  # or `dns`, or `static`; `roster_of` reads any from a command line
 >>> roster_of("dns:127.0.0.1:7000").members() == dns("127.0.0.1:7000").members()
@@ -56,10 +56,10 @@ no island has handed over its parameters: the roster is empty
 
 # ruff: noqa: F401  # imported for callers
 
-from crossover_jax.islands.ending import Ending
 from crossover_jax.islands.island import Island, LongAway
-from crossover_jax.islands.joining import Mismatch, NoState
+from crossover_jax.islands.lifecycle.ending import Ending
+from crossover_jax.islands.lifecycle.joining import Mismatch, NoState
+from crossover_jax.islands.network.roster import Roster, Superseded, directory, dns, roster_of, static, through
+from crossover_jax.islands.network.stream import LinkError
+from crossover_jax.islands.network.transport import Tls, Transport
 from crossover_jax.islands.observe import gather_mean, look, settings_of
-from crossover_jax.islands.roster import Roster, Superseded, directory, dns, roster_of, static, through
-from crossover_jax.islands.stream import LinkError
-from crossover_jax.islands.transport import Tls, Transport

@@ -4,11 +4,11 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from crossover_jax.islands.heads import HEAVIEST, LIGHTEST, LONGEST_LABEL, is_address, is_label, is_weight
-from crossover_jax.islands.layout import digest
-from crossover_jax.islands.roster import Roster, through
-from crossover_jax.islands.stream import LONGEST_HEAD
-from crossover_jax.islands.transport import split_address
+from crossover_jax.islands.network.roster import Roster, through
+from crossover_jax.islands.network.stream import LONGEST_HEAD
+from crossover_jax.islands.network.transport import split_address
+from crossover_jax.islands.protocol.heads import HEAVIEST, LIGHTEST, LONGEST_LABEL, is_address, is_label, is_weight
+from crossover_jax.islands.protocol.layout import digest
 
 MOST_TERMS = 64
 LONGEST_TERM = 200  # characters; a longer one ends in a digest

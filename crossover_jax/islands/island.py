@@ -17,24 +17,26 @@ import numpy as np
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, travels
 from crossover_jax.exchange.cuts import Cut, check_cut
-from crossover_jax.islands import arguments, boxes, ending
-from crossover_jax.islands.census import Census
-from crossover_jax.islands.comparing import Comparisons
-from crossover_jax.islands.discovery import Discovery
-from crossover_jax.islands.ending import Agreed, Ending
-from crossover_jax.islands.heads import PARAMS, STATE
-from crossover_jax.islands.hosts import Word
-from crossover_jax.islands.joining import Mismatch, NoState, first_state
-from crossover_jax.islands.lag import Lag
-from crossover_jax.islands.ledger import Publication, Segment
-from crossover_jax.islands.members import Members
-from crossover_jax.islands.node import Node
-from crossover_jax.islands.payload import Payload, Squares
-from crossover_jax.islands.roster import Roster, Superseded, check_name, through
-from crossover_jax.islands.state import Pieces, Receiver, told
-from crossover_jax.islands.stream import Head
-from crossover_jax.islands.sweep import Sweep
-from crossover_jax.islands.transport import Tcp, Tls, Transport
+from crossover_jax.islands import arguments
+from crossover_jax.islands.gossip.ledger import Publication, Segment
+from crossover_jax.islands.gossip.payload import Payload, Squares
+from crossover_jax.islands.gossip.sweep import Sweep
+from crossover_jax.islands.lifecycle import ending
+from crossover_jax.islands.lifecycle.comparing import Comparisons
+from crossover_jax.islands.lifecycle.ending import Agreed, Ending
+from crossover_jax.islands.lifecycle.joining import Mismatch, NoState, first_state
+from crossover_jax.islands.lifecycle.lag import Lag
+from crossover_jax.islands.membership.census import Census
+from crossover_jax.islands.membership.discovery import Discovery
+from crossover_jax.islands.membership.members import Members
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.network.roster import Roster, Superseded, check_name, through
+from crossover_jax.islands.network.stream import Head
+from crossover_jax.islands.network.transport import Tcp, Tls, Transport
+from crossover_jax.islands.protocol.heads import PARAMS, STATE
+from crossover_jax.islands.transfer import boxes
+from crossover_jax.islands.transfer.hosts import Word
+from crossover_jax.islands.transfer.state import Pieces, Receiver, told
 
 log = logging.getLogger("crossover_jax.islands")
 BUFFER = 1 << 26  # bytes; or a sixteenth of the parameters' own, if that is more

@@ -9,15 +9,15 @@ from typing import Any
 
 from crossover_jax._base.leaves import PyTree
 from crossover_jax.exchange.cuts import whole
-from crossover_jax.islands.ending import Mean
-from crossover_jax.islands.heads import PARAMS, as_dict, hosts_in, is_address, is_island
-from crossover_jax.islands.layout import Layout
-from crossover_jax.islands.node import Node
-from crossover_jax.islands.payload import Payload
-from crossover_jax.islands.roster import OBSERVER, Roster, through
-from crossover_jax.islands.state import Pieces, Receiver, Spoiled
-from crossover_jax.islands.stream import Head, LinkError, OtherVersion
-from crossover_jax.islands.transport import Tcp, Tls
+from crossover_jax.islands.gossip.payload import Payload
+from crossover_jax.islands.lifecycle.ending import Mean
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.network.roster import OBSERVER, Roster, through
+from crossover_jax.islands.network.stream import Head, LinkError, OtherVersion
+from crossover_jax.islands.network.transport import Tcp, Tls
+from crossover_jax.islands.protocol.heads import PARAMS, as_dict, hosts_in, is_address, is_island
+from crossover_jax.islands.protocol.layout import Layout
+from crossover_jax.islands.transfer.state import Pieces, Receiver, Spoiled
 
 _NOT_FINITE = "its parameters must be finite, and are not"
 _NOTHING = Layout("", "", (), lambda segment, offered, *_: offered, lambda segment, bits: 0.0)

@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 
 from crossover_jax._base.leaves import PyTree
-from crossover_jax.islands.boxes import Slice
-from crossover_jax.islands.ending import Ending
 from crossover_jax.islands.island import Island
-from crossover_jax.islands.roster import Roster
-from crossover_jax.islands.stream import Head, LinkError, bytes_of
-from crossover_jax.islands.transport import Conversation
+from crossover_jax.islands.lifecycle.ending import Ending
+from crossover_jax.islands.network.roster import Roster
+from crossover_jax.islands.network.stream import Head, LinkError, bytes_of
+from crossover_jax.islands.network.transport import Conversation
+from crossover_jax.islands.transfer.boxes import Slice
 
 
 class VirtualTime(asyncio.SelectorEventLoop):

@@ -7,13 +7,13 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypeGuard
 
 from crossover_jax._base.text_tables import as_table
-from crossover_jax.islands.census import is_row
-from crossover_jax.islands.clock import Clock
-from crossover_jax.islands.heads import as_dict, is_island, short
+from crossover_jax.islands.membership.census import is_row
+from crossover_jax.islands.network.roster import Roster
+from crossover_jax.islands.network.stream import Head
+from crossover_jax.islands.network.transport import Tls
 from crossover_jax.islands.observe import look
-from crossover_jax.islands.roster import Roster
-from crossover_jax.islands.stream import Head
-from crossover_jax.islands.transport import Tls
+from crossover_jax.islands.protocol.clock import Clock
+from crossover_jax.islands.protocol.heads import as_dict, is_island, short
 
 TIMEOUT = 5.0  # seconds that one island may take to answer
 HEADER = ("island", "steps", "clock", "age", "participation", "delivered", "distance", "state from")

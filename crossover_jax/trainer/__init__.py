@@ -14,8 +14,6 @@ import sys
 from types import ModuleType
 from typing import Any
 
-from crossover_jax.deprecated import modules as _old_modules
-
 # The module that defines each public name. `__init__.pyi` says the same to type checkers.
 _HOMES = {
     "load_config": "settings.loading",
@@ -74,4 +72,3 @@ def __dir__() -> list[str]:
 
 
 sys.modules[__name__].__class__ = _Package
-_old_modules.install(__name__)

@@ -11,7 +11,7 @@ import pytest
 import crossover_jax as cj
 from crossover_jax.backends.cpu_forms import all_finite, concatenate, unpack
 from crossover_jax.commands.device_checks import _largest_errors
-from crossover_jax.islands.reference import largest_of
+from crossover_jax.islands.gossip.reference import largest_of
 from tests.backends.test_gpu_overlap import compiled_for
 from tests.gpus import all_reduce_operations
 

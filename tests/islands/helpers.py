@@ -4,9 +4,9 @@ import asyncio
 
 import numpy as np
 
-from crossover_jax.islands.layout import Layout
-from crossover_jax.islands.ledger import Publication
-from crossover_jax.islands.node import Node
+from crossover_jax.islands.gossip.ledger import Publication
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.protocol.layout import Layout
 from crossover_jax.islands.simulated import Network, VirtualTime
 
 SIZE = 16  # values per segment

@@ -12,7 +12,7 @@ from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax import by_size, islands
-from crossover_jax.islands import hosts
+from crossover_jax.islands.transfer import hosts
 
 STEPS, DEVICES = 120, 2
 NEWER, LEAD = 7.0, 10_000  # the last state of island a, and the training that it has more than b's

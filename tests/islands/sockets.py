@@ -9,11 +9,11 @@ import time
 
 import numpy as np
 
-from crossover_jax.islands.layout import Layout
-from crossover_jax.islands.ledger import Publication
-from crossover_jax.islands.node import Node
-from crossover_jax.islands.state import Pieces, Receiver
-from crossover_jax.islands.transport import Tcp, Tls
+from crossover_jax.islands.gossip.ledger import Publication
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.network.transport import Tcp, Tls
+from crossover_jax.islands.protocol.layout import Layout
+from crossover_jax.islands.transfer.state import Pieces, Receiver
 
 SEGMENTS, SIZE = 8, 16
 

@@ -7,8 +7,9 @@ import numpy as np
 import pytest
 
 from crossover_jax import whole
-from crossover_jax.islands import boxes, through, view
+from crossover_jax.islands import through, view
 from crossover_jax.islands.simulated import Network, SimulatedIsland
+from crossover_jax.islands.transfer import boxes
 from tests.islands.helpers import run
 
 MESSAGE = 1024

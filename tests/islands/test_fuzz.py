@@ -7,7 +7,7 @@ import itertools
 import numpy as np
 import pytest
 
-from crossover_jax.islands.transport import split_address
+from crossover_jax.islands.network.transport import split_address
 from tests.islands.sockets import SEGMENTS, Peer, exchanges, receiver, run, until
 
 CASES, AT_ONCE = 400, 16

@@ -16,12 +16,13 @@ import numpy as np
 import pytest
 
 from crossover_jax.exchange.cuts import by_size
-from crossover_jax.islands import Island, Superseded, keys, static
-from crossover_jax.islands.layout import PROTOCOL
-from crossover_jax.islands.ledger import Publication
-from crossover_jax.islands.payload import Payload
-from crossover_jax.islands.stream import LinkError
-from crossover_jax.islands.transport import WAITING, Tls, split_address
+from crossover_jax.islands import Island, Superseded, static
+from crossover_jax.islands.gossip.ledger import Publication
+from crossover_jax.islands.gossip.payload import Payload
+from crossover_jax.islands.network import keys
+from crossover_jax.islands.network.stream import LinkError
+from crossover_jax.islands.network.transport import WAITING, Tls, split_address
+from crossover_jax.islands.protocol.layout import PROTOCOL
 from tests.islands.sockets import SEGMENTS, SIZE, Peer, exchanges, layout, pair, receiver, run, until
 
 PARAMS = {"w": jnp.ones((8, 8))}

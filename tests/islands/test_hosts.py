@@ -84,7 +84,7 @@ def test_the_application_trains_islands_of_two_processes_each(tmp_path):
 
 ALONG_A_RING = """
 import sys, jax, numpy as np
-from crossover_jax.islands.hosts import Hosts
+from crossover_jax.islands.transfer.hosts import Hosts
 process = int(sys.argv[2])
 jax.distributed.initialize(f"127.0.0.1:{sys.argv[1]}", 3, process, cluster_detection_method="deactivate")
 mesh = jax.sharding.Mesh(np.array(jax.devices())[[0, 2, 1]], "d")

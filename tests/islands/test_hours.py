@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from crossover_jax import whole
-from crossover_jax.islands import LinkError, LongAway, Mismatch, census, static, through
+from crossover_jax.islands import LinkError, LongAway, Mismatch, static, through
+from crossover_jax.islands.membership import census
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 from tests.islands.helpers import run
 

@@ -288,7 +288,7 @@ def dns_of(hosts, monkeypatch):
         return [(socket.AF_INET, type, 6, "", (address, port)) for address in hosts]
 
     monkeypatch.setattr(
-        "crossover_jax.islands.roster.socket", types.SimpleNamespace(getaddrinfo=getaddrinfo, SOCK_STREAM=1)
+        "crossover_jax.islands.network.roster.socket", types.SimpleNamespace(getaddrinfo=getaddrinfo, SOCK_STREAM=1)
     )
     return dns(f"trainers:{free_port()}")
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from crossover_jax.islands.joining import Action, Deadlines, Poll, decide
+from crossover_jax.islands.lifecycle.joining import Action, Deadlines, Poll, decide
 
 DEADLINES = Deadlines(settle=10.0, give_up=20.0)
 EARLY, LATE, TOO_LATE = 5.0, 15.0, 25.0

@@ -11,8 +11,8 @@ import sys
 import pytest
 
 from crossover_jax.__main__ import main
-from crossover_jax.islands import keys
-from crossover_jax.islands.transport import Tls
+from crossover_jax.islands.network import keys
+from crossover_jax.islands.network.transport import Tls
 
 
 def contexts(directory, server, client):

@@ -11,11 +11,12 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax import by_size, whole
-from crossover_jax.islands import NoState, boxes, handover, static
-from crossover_jax.islands.ledger import Arrival
-from crossover_jax.islands.payload import Payload
+from crossover_jax.islands import NoState, static
+from crossover_jax.islands.gossip.ledger import Arrival
+from crossover_jax.islands.gossip.payload import Payload
 from crossover_jax.islands.simulated import Network, SimulatedIsland
-from crossover_jax.islands.state import Pieces, Receiver
+from crossover_jax.islands.transfer import boxes, handover
+from crossover_jax.islands.transfer.state import Pieces, Receiver
 from tests.islands.helpers import run
 
 MESSAGE = 256

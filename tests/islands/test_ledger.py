@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from crossover_jax.islands.ledger import Ledger, Publication
+from crossover_jax.islands.gossip.ledger import Ledger, Publication
 
 
 def mixed(segment, offered, mine, theirs, fraction):

@@ -6,7 +6,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from crossover_jax.islands.ledger import ABORTED, COMMITTED, Ledger, Publication
+from crossover_jax.islands.gossip.ledger import ABORTED, COMMITTED, Ledger, Publication
 
 SEGMENTS = 2
 ISLANDS = st.integers(0, 2)

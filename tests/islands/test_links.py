@@ -5,8 +5,8 @@ import logging
 import numpy as np
 import pytest
 
-from crossover_jax.islands import links as links_module
-from crossover_jax.islands.links import TRIED, Links
+from crossover_jax.islands.protocol import links as links_module
+from crossover_jax.islands.protocol.links import TRIED, Links
 from crossover_jax.islands.simulated import Network
 from tests.islands.helpers import exchange, run
 from tests.islands.sockets import run as run_with_sockets

@@ -7,8 +7,8 @@ import json
 import numpy as np
 import pytest
 
+from crossover_jax.islands.network.stream import LONGEST_HEAD, LinkError
 from crossover_jax.islands.simulated import Network
-from crossover_jax.islands.stream import LONGEST_HEAD, LinkError
 from tests.islands.helpers import SIZE, Values, exchange, run, stacked
 
 

@@ -5,8 +5,8 @@ import pytest
 
 from crossover_jax import by_module, by_rows, by_size, whole
 from crossover_jax.exchange.wire import Wire
-from crossover_jax.islands.ledger import Arrival
-from crossover_jax.islands.payload import Payload
+from crossover_jax.islands.gossip.ledger import Arrival
+from crossover_jax.islands.gossip.payload import Payload
 
 WIRES = (None, "bfloat16", "float16", "int8", "int4")
 

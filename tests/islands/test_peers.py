@@ -3,7 +3,7 @@ import itertools
 import numpy as np
 import pytest
 
-from crossover_jax.islands.peers import TRIES, asks, deal
+from crossover_jax.islands.gossip.peers import TRIES, asks, deal
 
 
 def names(n):

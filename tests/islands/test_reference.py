@@ -9,8 +9,8 @@ import pytest
 from crossover_jax import whole
 from crossover_jax.exchange.wire import Wire
 from crossover_jax.islands import NoState, static
-from crossover_jax.islands.ledger import Arrival
-from crossover_jax.islands.payload import Payload
+from crossover_jax.islands.gossip.ledger import Arrival
+from crossover_jax.islands.gossip.payload import Payload
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 from tests.islands.helpers import run
 

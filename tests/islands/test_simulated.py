@@ -12,7 +12,7 @@ import pytest
 from crossover_jax import whole
 from crossover_jax.islands import LinkError, LongAway, NoState, Superseded, static
 from crossover_jax.islands.simulated import Network, SimulatedIsland
-from crossover_jax.islands.state import Pieces, Receiver
+from crossover_jax.islands.transfer.state import Pieces, Receiver
 from tests.islands.helpers import run
 
 ROSTER = static({"a": "a:1", "b": "b:1"})

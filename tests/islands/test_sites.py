@@ -9,9 +9,11 @@ import numpy as np
 import pytest
 
 from crossover_jax import by_size
-from crossover_jax.islands import LongAway, boxes, members, static, through
+from crossover_jax.islands import LongAway, static, through
+from crossover_jax.islands.membership import members
+from crossover_jax.islands.network.stream import LONGEST_HEAD
 from crossover_jax.islands.simulated import Network, SimulatedIsland
-from crossover_jax.islands.stream import LONGEST_HEAD
+from crossover_jax.islands.transfer import boxes
 from tests.islands.helpers import run
 
 

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from crossover_jax import whole
-from crossover_jax.islands import ending, spreading, static
+from crossover_jax.islands import static
+from crossover_jax.islands.lifecycle import ending, spreading
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 from tests.islands.helpers import run
 

@@ -9,7 +9,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax.islands import LinkError
-from crossover_jax.islands.state import Pieces, Receiver
+from crossover_jax.islands.transfer.state import Pieces, Receiver
 
 
 def travelled(state, like):

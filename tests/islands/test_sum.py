@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from crossover_jax import by_size
-from crossover_jax.islands import Island, directory, stream
+from crossover_jax.islands import Island, directory
+from crossover_jax.islands.network import stream
 
 # Uses sockets for most of a minute: run by `make test-tools`.
 pytestmark = pytest.mark.tools

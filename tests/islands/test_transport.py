@@ -15,9 +15,9 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from crossover_jax.islands import keys
-from crossover_jax.islands.stream import CHUNK, LONGEST_HEAD, LinkError, Stream
-from crossover_jax.islands.transport import WAITING, Tcp, Tls, split_address
+from crossover_jax.islands.network import keys
+from crossover_jax.islands.network.stream import CHUNK, LONGEST_HEAD, LinkError, Stream
+from crossover_jax.islands.network.transport import WAITING, Tcp, Tls, split_address
 from tests.islands.sockets import run, until
 
 
@@ -146,14 +146,14 @@ def test_a_connection_is_kept_for_the_next_conversation_and_no_longer_than_half_
             await until(lambda: not tcp._answering and not client._kept, 4.0)
             await ask(6)
             before = len({id(one) for one in opened})
-            monkeypatch.setattr("crossover_jax.islands.stream.OLDEST", 0.0)
+            monkeypatch.setattr("crossover_jax.islands.network.stream.OLDEST", 0.0)
             for stream in client._kept:
                 stream._until = 0.0
             await ask(7)
             await ask(8)
             assert len({id(one) for one in opened}) == before + 2  # because each earlier connection was too old
             monkeypatch.undo()
-            monkeypatch.setattr("crossover_jax.islands.transport.KEPT", 3)
+            monkeypatch.setattr("crossover_jax.islands.network.transport.KEPT", 3)
             await asyncio.gather(*map(ask, range(6)))
             assert len(client._kept) == 3
             await client.close()

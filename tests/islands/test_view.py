@@ -11,8 +11,9 @@ import pytest
 
 from crossover_jax.__main__ import main
 from crossover_jax.exchange.cuts import by_size
-from crossover_jax.islands import Island, directory, keys, view
-from crossover_jax.islands.transport import Tls
+from crossover_jax.islands import Island, directory, view
+from crossover_jax.islands.network import keys
+from crossover_jax.islands.network.transport import Tls
 
 PARAMS = {"w": jnp.arange(64.0)}
 

@@ -99,3 +99,10 @@ def test_a_config_imports_a_shipped_one_by_its_old_path_outside_of_a_clone(tmp_p
         [sys.executable, "-c", program], cwd=tmp_path, env=environment, capture_output=True, text=True
     )
     assert done.stdout == "800 []\n", done.stderr
+
+
+def test_a_module_of_islands_is_still_an_attribute_of_the_package():
+    from crossover_jax import islands
+
+    with pytest.warns(DeprecationWarning, match=r"use `crossover_jax\.islands\.network\.transport`"):
+        assert islands.__getattr__("transport").Tls is islands.Tls

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from absl import app
 
 from crossover_jax import islands
-from crossover_jax.islands.transport import Transport
+from crossover_jax.islands.network.transport import Transport
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.cli import flags, island_flags

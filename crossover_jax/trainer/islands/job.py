@@ -9,7 +9,7 @@ import jax
 import numpy as np
 
 from crossover_jax import islands
-from crossover_jax.islands.stream import OTHER, PURPOSES
+from crossover_jax.islands.network.stream import OTHER, PURPOSES
 from crossover_jax.trainer import hooks, processes
 from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.core.step import TrainState

@@ -11,7 +11,7 @@ import ml_collections
 from tqdm import tqdm
 
 from crossover_jax import islands
-from crossover_jax.islands.stream import OtherVersion
+from crossover_jax.islands.network.stream import OtherVersion
 from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.configs.config import Setting, as_given, given_values, is_open, put
 from crossover_jax.trainer.configs.declaration import ABSENT

@@ -8,7 +8,7 @@ import collections
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from crossover_jax.islands.census import Entry
+from crossover_jax.islands.membership.census import Entry
 
 LONGEST_PAUSE = 10.0  # seconds after a step: a signal to end must not wait for longer
 # The range of each figure that a peer tells.

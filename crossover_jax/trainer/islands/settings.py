@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 from crossover_jax import islands
 from crossover_jax.islands.arguments import advertised
-from crossover_jax.islands.heads import is_island
-from crossover_jax.islands.roster import check_name
-from crossover_jax.islands.transport import Transport
-from crossover_jax.islands.validity import check_keys
+from crossover_jax.islands.network.roster import check_name
+from crossover_jax.islands.network.transport import Transport
+from crossover_jax.islands.network.validity import check_keys
+from crossover_jax.islands.protocol.heads import is_island
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.islands.objective import BOUNDS
 

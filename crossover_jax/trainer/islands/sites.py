@@ -9,8 +9,8 @@ import jax
 import numpy as np
 
 from crossover_jax import islands
-from crossover_jax.islands.heads import HEAVIEST, LIGHTEST
-from crossover_jax.islands.joining import CHECKPOINT
+from crossover_jax.islands.lifecycle.joining import CHECKPOINT
+from crossover_jax.islands.protocol.heads import HEAVIEST, LIGHTEST
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.islands import objective

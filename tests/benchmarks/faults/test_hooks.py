@@ -15,7 +15,7 @@ from benchmarks.faults import transports
 from benchmarks.faults.control import Control
 from benchmarks.faults.saves import SaveWatcher
 from crossover_jax import islands, whole
-from crossover_jax.islands.transport import Tcp
+from crossover_jax.islands.network.transport import Tcp
 from crossover_jax.trainer import checkpoints
 from tests.trainer.stand_in import wait_until
 

@@ -17,8 +17,9 @@ import pytest
 from PIL import Image
 
 from crossover_jax import islands, trainer, whole
-from crossover_jax.islands import keys, view
-from crossover_jax.islands.validity import check_keys
+from crossover_jax.islands import view
+from crossover_jax.islands.network import keys
+from crossover_jax.islands.network.validity import check_keys
 from crossover_jax.trainer import checkpoints, island
 from crossover_jax.trainer.checkpoints.model import read_model
 from crossover_jax.trainer.islands.terms import terms_of

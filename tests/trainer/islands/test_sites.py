@@ -8,7 +8,7 @@ import jax
 import numpy as np
 import pytest
 
-from crossover_jax.islands.keys import make_keys
+from crossover_jax.islands.network.keys import make_keys
 from crossover_jax.trainer.checkpoints.model import read_model
 from crossover_jax.trainer.launch import job
 

@@ -6,7 +6,7 @@ import math
 import pytest
 
 from crossover_jax import trainer, whole
-from crossover_jax.islands.census import Entry
+from crossover_jax.islands.membership.census import Entry
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 from crossover_jax.trainer.islands import objective
 from crossover_jax.trainer.islands.program import make_island_program

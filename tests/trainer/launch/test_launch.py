@@ -19,7 +19,7 @@ from typing import NamedTuple
 import pytest
 from absl import flags
 
-from crossover_jax.islands.roster import check_name
+from crossover_jax.islands.network.roster import check_name
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.cli import island  # noqa: F401  # its flags
 from crossover_jax.trainer.configs import default

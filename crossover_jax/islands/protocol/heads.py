@@ -5,9 +5,9 @@ import reprlib
 from collections.abc import Mapping
 from typing import Any, TypeGuard
 
-from crossover_jax.islands.layout import PROTOCOL, VERSIONS, Layout
-from crossover_jax.islands.roster import NAME, OBSERVER
-from crossover_jax.islands.stream import Head
+from crossover_jax.islands.network.roster import NAME, OBSERVER
+from crossover_jax.islands.network.stream import Head
+from crossover_jax.islands.protocol.layout import PROTOCOL, VERSIONS, Layout
 
 STATE, PARAMS = "state", "params"
 FINAL, MEAN = "last parameters", "mean"  # of an island that has finished

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from crossover_jax.islands.node import Node
-from crossover_jax.islands.peers import asks
-from crossover_jax.islands.stream import Head, LinkError
-from crossover_jax.islands.transport import Conversation
+from crossover_jax.islands.gossip.peers import asks
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.network.stream import Head, LinkError
+from crossover_jax.islands.network.transport import Conversation
 
 IN_FLIGHT = 4  # exchanges that an island asks for at once
 WITH_ONE_PEER = 2  # of them: one sends while the other waits for an answer

@@ -8,7 +8,7 @@ import statistics
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from crossover_jax.islands.heads import OTHERS
+from crossover_jax.islands.protocol.heads import OTHERS
 
 log = logging.getLogger("crossover_jax.islands")
 TRIED = 64  # exchanges after which a link is judged; older ones count for less and less

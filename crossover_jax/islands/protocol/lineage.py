@@ -3,10 +3,10 @@
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeGuard
 
-from crossover_jax.islands.clock import Clock
-from crossover_jax.islands.heads import as_dict
-from crossover_jax.islands.layout import digest
-from crossover_jax.islands.stream import Head
+from crossover_jax.islands.network.stream import Head
+from crossover_jax.islands.protocol.clock import Clock
+from crossover_jax.islands.protocol.heads import as_dict
+from crossover_jax.islands.protocol.layout import digest
 
 Counts = Mapping[str, float]
 LEAD = 2  # a state is stale if another has trained more than so many times as much since they parted

@@ -4,10 +4,10 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
-from crossover_jax.islands.heads import as_dict, is_address, is_island, is_label
-from crossover_jax.islands.node import Node
-from crossover_jax.islands.stream import Head, LinkError
-from crossover_jax.islands.transport import Conversation
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.network.stream import Head, LinkError
+from crossover_jax.islands.network.transport import Conversation
+from crossover_jax.islands.protocol.heads import as_dict, is_address, is_island, is_label
 
 MOST = 256  # islands in each table, and in an answer
 

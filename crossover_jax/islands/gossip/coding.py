@@ -11,8 +11,8 @@ from jax import lax
 
 from crossover_jax._base.leaves import widened
 from crossover_jax.exchange.wire import BLOCK, LARGEST, Wire
-from crossover_jax.islands.boxes import Box
-from crossover_jax.islands.layout import Segment
+from crossover_jax.islands.protocol.layout import Segment
+from crossover_jax.islands.transfer.boxes import Box
 
 
 class Vector(NamedTuple):

@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from crossover_jax.islands.roster import OBSERVER, check_name
+from crossover_jax.islands.network.roster import OBSERVER, check_name
 
 AUTHORITY = "ca"
 YEARS = 10  # of the authority, whose certificate every island has

@@ -10,7 +10,7 @@ from jax import lax
 
 from crossover_jax._base.checksum import checksum_of_words
 from crossover_jax._base.leaves import PyTree, flatten, travels
-from crossover_jax.islands.layout import digest
+from crossover_jax.islands.protocol.layout import digest
 
 
 class Reference(NamedTuple):

@@ -10,12 +10,20 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from crossover_jax.islands.heads import SAME_VERSION, STATE, as_dict, is_address, is_incarnation, other_run, short
-from crossover_jax.islands.lineage import Counts, branches_in, counts_in, is_stale, lead
-from crossover_jax.islands.node import Node
-from crossover_jax.islands.roster import Roster
-from crossover_jax.islands.state import Receiver, Spoiled
-from crossover_jax.islands.stream import Head, LinkError
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.network.roster import Roster
+from crossover_jax.islands.network.stream import Head, LinkError
+from crossover_jax.islands.protocol.heads import (
+    SAME_VERSION,
+    STATE,
+    as_dict,
+    is_address,
+    is_incarnation,
+    other_run,
+    short,
+)
+from crossover_jax.islands.protocol.lineage import Counts, branches_in, counts_in, is_stale, lead
+from crossover_jax.islands.transfer.state import Receiver, Spoiled
 
 CHECKPOINT = "a checkpoint"
 _NO_STATE = (

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol, runtime_checkable
 
-from crossover_jax.islands.transport import split_address
+from crossover_jax.islands.network.transport import split_address
 
 OBSERVER = "observer"  # looks from outside, and is not an island
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")

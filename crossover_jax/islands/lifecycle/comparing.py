@@ -2,9 +2,9 @@
 
 import asyncio
 
-from crossover_jax.islands.node import Node
-from crossover_jax.islands.stream import Head, LinkError
-from crossover_jax.islands.transport import Conversation
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.network.stream import Head, LinkError
+from crossover_jax.islands.network.transport import Conversation
 
 
 class Comparisons:

@@ -11,9 +11,13 @@ from typing import Any
 
 import numpy as np
 
-from crossover_jax.islands import handover
-from crossover_jax.islands.clock import Clock
-from crossover_jax.islands.heads import (
+from crossover_jax.islands.gossip.ledger import ABORTED, COMMITTED, Ledger, Publication, Segment
+from crossover_jax.islands.gossip.peers import deal, deal_again
+from crossover_jax.islands.network.roster import OBSERVER, Superseded
+from crossover_jax.islands.network.stream import Head, LinkError, OtherVersion
+from crossover_jax.islands.network.transport import Conversation, Transport
+from crossover_jax.islands.protocol.clock import Clock
+from crossover_jax.islands.protocol.heads import (
     TREES,
     is_count,
     is_incarnation,
@@ -25,15 +29,11 @@ from crossover_jax.islands.heads import (
     short,
     weight_problem,
 )
-from crossover_jax.islands.layout import PROTOCOL, Layout
-from crossover_jax.islands.ledger import ABORTED, COMMITTED, Ledger, Publication, Segment
-from crossover_jax.islands.lineage import Lineage
-from crossover_jax.islands.links import Links
-from crossover_jax.islands.peers import deal, deal_again
-from crossover_jax.islands.roster import OBSERVER, Superseded
-from crossover_jax.islands.state import Receiver
-from crossover_jax.islands.stream import Head, LinkError, OtherVersion
-from crossover_jax.islands.transport import Conversation, Transport
+from crossover_jax.islands.protocol.layout import PROTOCOL, Layout
+from crossover_jax.islands.protocol.lineage import Lineage
+from crossover_jax.islands.protocol.links import Links
+from crossover_jax.islands.transfer import handover
+from crossover_jax.islands.transfer.state import Receiver
 
 TURN = 10.0  # seconds within which a caller must call again, if this island has a question for it
 Answer = Callable[[Conversation, Head], Awaitable[None]]

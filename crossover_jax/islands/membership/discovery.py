@@ -3,12 +3,12 @@
 import asyncio
 from collections.abc import Mapping
 
-from crossover_jax.islands.heads import hosts_in
-from crossover_jax.islands.hosts import Hosts
-from crossover_jax.islands.members import Members
-from crossover_jax.islands.node import Node
-from crossover_jax.islands.roster import Roster, through
-from crossover_jax.islands.stream import LinkError
+from crossover_jax.islands.membership.members import Members
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.network.roster import Roster, through
+from crossover_jax.islands.network.stream import LinkError
+from crossover_jax.islands.protocol.heads import hosts_in
+from crossover_jax.islands.transfer.hosts import Hosts
 
 
 class Discovery:

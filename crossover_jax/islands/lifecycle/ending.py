@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from crossover_jax._base.leaves import PyTree, widened
-from crossover_jax.islands.heads import FINAL, MEAN, as_dict, is_island
-from crossover_jax.islands.node import Node
-from crossover_jax.islands.spreading import Plan, Spread, digest_of, plan_in
-from crossover_jax.islands.state import Pieces, Receiver, Spoiled
-from crossover_jax.islands.stream import Head, LinkError
+from crossover_jax.islands.lifecycle.spreading import Plan, Spread, digest_of, plan_in
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.network.stream import Head, LinkError
+from crossover_jax.islands.protocol.heads import FINAL, MEAN, as_dict, is_island
+from crossover_jax.islands.transfer.state import Pieces, Receiver, Spoiled
 
 log = logging.getLogger("crossover_jax.islands")
 READY, AVERAGING, AVERAGED = "ready", "averaging", "averaged"

@@ -13,10 +13,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from crossover_jax._base.leaves import PyTree, flatten, seal, unseal
-from crossover_jax.islands import boxes
-from crossover_jax.islands.hosts import Hosts
-from crossover_jax.islands.layout import digest
-from crossover_jax.islands.stream import Head, LinkError, bytes_of
+from crossover_jax.islands.network.stream import Head, LinkError, bytes_of
+from crossover_jax.islands.protocol.layout import digest
+from crossover_jax.islands.transfer import boxes
+from crossover_jax.islands.transfer.hosts import Hosts
 
 PYTHON = (bool, int, float, complex, str)
 WIDE = ("int64", "uint64", "float64", "complex128")  # numpy has them, and JAX by default narrows them

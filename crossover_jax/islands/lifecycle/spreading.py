@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from crossover_jax._base.leaves import widened
-from crossover_jax.islands.handover import WORKING
-from crossover_jax.islands.heads import is_island, is_weight, short
-from crossover_jax.islands.node import Node
-from crossover_jax.islands.stream import Head, LinkError, bytes_of
-from crossover_jax.islands.transport import Conversation
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.network.stream import Head, LinkError, bytes_of
+from crossover_jax.islands.network.transport import Conversation
+from crossover_jax.islands.protocol.heads import is_island, is_weight, short
+from crossover_jax.islands.transfer.handover import WORKING
 
 CHUNK = 1 << 18  # values in a message
 BLOCK = 256  # differences that share a scale

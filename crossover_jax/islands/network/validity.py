@@ -5,8 +5,8 @@ import datetime
 import pathlib
 import ssl
 
-from crossover_jax.islands.stream import LinkError, as_link_error
-from crossover_jax.islands.transport import Tls
+from crossover_jax.islands.network.stream import LinkError, as_link_error
+from crossover_jax.islands.network.transport import Tls
 
 SOON = datetime.timedelta(days=14)
 _UTC_TIME = 0x17  # DER's tag for a date with two digits for the year

@@ -11,13 +11,14 @@ from jax.sharding import NamedSharding
 from crossover_jax._base.leaves import Constant, PyTree, flatten, seal, travels
 from crossover_jax.exchange.cuts import Cut
 from crossover_jax.exchange.wire import Wire, check_wire
-from crossover_jax.islands import boxes, coding
-from crossover_jax.islands.boxes import Box
-from crossover_jax.islands.coding import Vector
-from crossover_jax.islands.hosts import Hosts
-from crossover_jax.islands.layout import PROTOCOL, Layout, Segment, digest
-from crossover_jax.islands.ledger import Arrival
-from crossover_jax.islands.reference import largest_of, reference_of
+from crossover_jax.islands.gossip import coding
+from crossover_jax.islands.gossip.coding import Vector
+from crossover_jax.islands.gossip.ledger import Arrival
+from crossover_jax.islands.gossip.reference import largest_of, reference_of
+from crossover_jax.islands.protocol.layout import PROTOCOL, Layout, Segment, digest
+from crossover_jax.islands.transfer import boxes
+from crossover_jax.islands.transfer.boxes import Box
+from crossover_jax.islands.transfer.hosts import Hosts
 
 SMALL = 4  # a model of at most so many of the largest messages is packed whole
 Squares = dict[range, Any]  # ‖theirs − mine‖² of some segments

@@ -13,7 +13,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
-from crossover_jax.islands.stream import CHUNK, Head, LinkError, Stream, as_link_error
+from crossover_jax.islands.network.stream import CHUNK, Head, LinkError, Stream, as_link_error
 
 log = logging.getLogger("crossover_jax.islands")
 WAITING = 64  # connections that have not said anything yet

@@ -4,10 +4,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
-from crossover_jax.islands.heads import PARAMS, STATE
-from crossover_jax.islands.state import Batch, Receiver, checksum
-from crossover_jax.islands.stream import Head, LinkError
-from crossover_jax.islands.transport import Conversation
+from crossover_jax.islands.network.stream import Head, LinkError
+from crossover_jax.islands.network.transport import Conversation
+from crossover_jax.islands.protocol.heads import PARAMS, STATE
+from crossover_jax.islands.transfer.state import Batch, Receiver, checksum
 
 SMALLEST_BATCH = 1 << 24  # bytes; a state up to this size is of one step
 AT_ONCE = 32  # handovers, each of which holds two batches

@@ -6,10 +6,10 @@ import itertools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from crossover_jax.islands.heads import as_dict, is_count, is_incarnation, is_island, is_label
-from crossover_jax.islands.node import Node
-from crossover_jax.islands.stream import Head, LinkError
-from crossover_jax.islands.transport import Conversation
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.network.stream import Head, LinkError
+from crossover_jax.islands.network.transport import Conversation
+from crossover_jax.islands.protocol.heads import as_dict, is_count, is_incarnation, is_island, is_label
 
 MOST_ISLANDS = 256
 MOST_FIGURES = 12

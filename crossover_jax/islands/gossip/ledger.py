@@ -5,7 +5,7 @@ import threading
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
-from crossover_jax.islands.layout import Mixed, Segment
+from crossover_jax.islands.protocol.layout import Mixed, Segment
 
 COMMITTED, ABORTED = "committed", "aborted"
 KEPT = 1 << 16  # outcomes that are remembered

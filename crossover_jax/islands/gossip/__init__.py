@@ -1,0 +1,1 @@
+"""The exchange in which two islands at a time average a segment."""

@@ -1,0 +1,1 @@
+"""How an island gets its first state, notices a stale one, and ends with the mean of all."""

@@ -1,0 +1,1 @@
+"""One island among others: asking and answering, and who is there."""

@@ -1,0 +1,1 @@
+"""Connections between islands: addresses, certificates, and messages over TCP."""
