@@ -18,9 +18,10 @@ from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, travels
 from crossover_jax.exchange.cuts import Cut, check_cut
 from crossover_jax.islands import arguments
-from crossover_jax.islands.gossip.ledger import Publication, Segment
-from crossover_jax.islands.gossip.payload import Payload, Squares
-from crossover_jax.islands.gossip.sweep import Sweep
+from crossover_jax.islands.exchange import Exchange
+from crossover_jax.islands.gossip.exchange import Gossip
+from crossover_jax.islands.gossip.node import GossipNode
+from crossover_jax.islands.gossip.payload import Payload
 from crossover_jax.islands.lifecycle import ending
 from crossover_jax.islands.lifecycle.comparing import Comparisons
 from crossover_jax.islands.lifecycle.ending import Agreed, Ending
@@ -134,19 +135,29 @@ class Island:
         self._donate = donate
         self.max_lag = max_lag
         self._lag = Lag()
-        self._payload = Payload(like, cut, wire, reference, base, reference_is_seeded)
-        self._hosts = self._payload.hosts
+        self._payload = payload = Payload(like, cut, wire, reference, base, reference_is_seeded)
+        self._hosts = payload.hosts
+        self._like = payload.leaves_of(like)  # until the first `join`
+        self._places: list[int | None] = []
         arguments.check_place(roster, bind, advertise, self._hosts.count)
         if buffer is None:
-            buffer = max(BUFFER, sum(leaf.size * leaf.dtype.itemsize for leaf in self._payload.shapes) // 16)
+            buffer = max(BUFFER, sum(leaf.size * leaf.dtype.itemsize for leaf in payload.shapes) // 16)
         at_least(1, buffer=buffer)
         self._buffer = buffer
         transport = transport or Tcp(bind or "127.0.0.1:0", tls=tls, timeout=timeout)
         incarnation = self._first_incarnation() if self._hosts.is_first else 0  # until the first host tells its own
-        layout = self._payload.layout
-        self._node = node = Node(
-            name, incarnation, layout, transport, seed=seed, patience=patience, rounds=rounds, largest_batch=2 * buffer
+        node = GossipNode(
+            name,
+            incarnation,
+            payload.layout,
+            transport,
+            seed=seed,
+            patience=patience,
+            rounds=rounds,
+            largest_batch=2 * buffer,
         )
+        self._exchange: Exchange = Gossip(node, payload, self._do, buffer=buffer, seed=seed, donate=donate)
+        self._node: Node = node
         node.blocking = self._blocking
         node.label = label
         node.terms = terms
@@ -158,15 +169,10 @@ class Island:
         self._look_around = Discovery(node, roster, self._members, self._hosts).look_around
         self._comparisons = Comparisons(node, self._pause / 4)
         self._labels: dict[str, str] = {}
-        self._sweep = None
-        if self._payload.is_large:
-            self._sweep = Sweep(node, buffer, np.random.default_rng([seed, *name.encode()]))
-        self._number, self._total, self._address = 0, 0.0, ""
-        self._is_publishing = self._has_joined = self._has_left = self._is_away = False
-        self._is_open = self._is_measured = self._must_join = False
+        self._total, self._address = 0.0, ""
+        self._has_joined = self._has_left = self._is_away = False
+        self._is_open = self._must_join = False
         self._missed = 0.0  # of the clock, in the last stall
-        self._squares: Squares = {}  # of the last differences, on the devices
-        self._differences = np.full(len(layout.segments), np.nan)  # squared norm of the last one of each segment
         self._ticked_at = math.inf  # when this process was last seen to run
         self._failure: BaseException | None = None
         self._called_at: float | None = None
@@ -270,16 +276,27 @@ class Island:
             node.lineage.adopt(head["branches"], {})
         if head["taken"]:
             state = receiver.like.placed(told(hosts, receiver.like, receiver.values if hosts.is_first else None))
+        self._exchange.begin(self._parameters_in(state), head["taken"])
         self._wait_for(self._begin())
         return state
 
     def _receiver(self, state: PyTree, is_restored: bool, progress: Callable[[int, int], Any] | None) -> Receiver:
         """What takes a peer's state. A state of the run is kept until another one is whole; a fresh one need not be."""
+        if self._like:
+            places = {id(leaf): place for place, leaf in enumerate(jax.tree.leaves(state))}
+            self._places = [places.get(id(leaf)) for leaf in self._like]
+            self._like = []
         like = Pieces(state, self._payload.names)
         is_fresh = not is_restored and not self._has_joined
         is_large = sum(getattr(leaf, "nbytes", 0) for leaf in like.leaves) > self._buffer
         replace = self._donate and is_fresh and is_large and self._hosts.count == 1
         return Receiver(like, replace=replace, progress=progress)
+
+    def _parameters_in(self, state: PyTree) -> list[Any] | None:
+        """The leaves of a state at the places where the first one had the very arrays of `like`, if it had them."""
+        leaves = jax.tree.leaves(state)
+        parameters = [leaves[place] for place in self._places if place is not None and place < len(leaves)]
+        return parameters if len(parameters) == len(self._payload.names) else None
 
     def exchange(self, params: PyTree, state: PyTree, *, delivered: float | int = 1) -> PyTree:
         """The parameters plus what has arrived: train on with them. They are offered to others; this waits for nobody.
@@ -317,17 +334,9 @@ class Island:
             )
         node.is_behind = False
         self._hand_over(STATE, state, self._payload.names, *word.of_state)  # first: `params` may be donated
-        if not self._is_measured:
-            self._is_measured = True
-            self._payload.measure(params)
-        self._look_at_differences()
-        params, wanted = self._add_arrived(params)
+        params = self._exchange.receive(params, delivered)
         self._hand_over(PARAMS, self._payload.leaves_of(params), (), *word.of_params)
-        if self._hosts.count > 1 or not self._is_publishing:
-            packed = self._payload.pack(params, self._lacking() if wanted is None else wanted)
-            if not self._is_publishing:
-                self._is_publishing, self._number = True, self._number + 1
-                self._do(self._publish(self._number, packed))
+        self._exchange.offer(params)
         return params
 
     def _why_away(self) -> str:
@@ -336,25 +345,6 @@ class Island:
         if self._missed > self.max_lag:
             return f"has stalled while the clock advanced by {self._missed:g}, more than {self.max_lag:g}"
         return f"was away for longer than `patience`, {self.patience:g} s"
-
-    def _add_arrived(self, params: PyTree) -> tuple[PyTree, set[int] | None]:
-        """The parameters plus what has arrived; and the segments to pack, if several hosts had to agree on them."""
-        ledger = self._node.ledger
-        agreed = wanted = None
-        if self._sweep is not None and self._hosts.count > 1:
-            count = len(self._differences)
-            marks = self._hosts.united([*ledger.arrived(), *(count + k for k in self._lacking())], 2 * count)
-            agreed = {k for k in marks if k < count}
-            wanted = {k - count for k in marks if k >= count}
-        arrived = ledger.take(self._number + 1, agreed)
-        if arrived or self._hosts.count > 1:
-            params, self._squares = self._payload.add(params, arrived, ledger.rounds, agreed, donate=self._donate)
-        return params, wanted
-
-    def _lacking(self) -> list[int]:
-        """The segments of a large model that are about to be sent, and are not packed yet."""
-        wanted = self._sweep.wanted if self._sweep is not None else ()
-        return [segment for segment in wanted if not self._node.ledger.is_packed(segment)]
 
     def _hand_over(self, what: str, tree: PyTree, parameters: Sequence[str], first: int, num_bytes: int) -> None:
         """Copy the pieces that a peer has ordered, if any. What goes wrong is its answer, not the loop's concern."""
@@ -365,16 +355,6 @@ class Island:
         except Exception as error:
             batch = f"its {what} could not be copied: {type(error).__name__}: {error}"
         self._loop.call_soon_threadsafe(self._node.donor.deliver, what, first, batch)
-
-    def _look_at_differences(self) -> None:
-        """Estimate the distance for `status`: two islands differ by √2 times their distance to the mean."""
-        if self._squares and all(squares.is_ready() for squares in self._squares.values()):
-            for segments, squares in self._squares.items():
-                found = np.asarray(squares)
-                self._differences[segments] = np.where(found > 0, found, self._differences[segments])
-            self._squares = {}
-            known = self._differences[np.isfinite(self._differences)]
-            self._node.distance = float(np.sqrt(known.mean() * len(self._differences) / 2)) if known.size else math.nan
 
     @contextlib.contextmanager
     def working(self) -> Iterator[None]:
@@ -401,17 +381,14 @@ class Island:
         self._wait_for(self._settle())
         like, own = self._last(params, model_state)
         hosts = self._hosts
-        references = self._payload.references_on_host()
+        references = self._exchange.references()
         mean, *names = self._wait_for(self._agree(own, references, within)) if hosts.is_first else (None,)
         names = hosts.tell({"names": names})[0]["names"]
         return self._ending(params, model_state, like, Agreed(told(hosts, like, mean), *names))
 
     def _last(self, params: PyTree, model_state: PyTree) -> tuple[Pieces, list[np.ndarray]]:
         """All that is averaged at the end, with the last differences added, and a copy of it on the host."""
-        ledger = self._node.ledger
-        arrived = ledger.take(self._number + 1)
-        if arrived or self._hosts.count > 1:
-            params, _ = self._payload.add(params, arrived, ledger.rounds, donate=self._donate)
+        params = self._exchange.last(params)
         leaves = self._payload.leaves_of(params) + [leaf for leaf in jax.tree.leaves(model_state) if _is_averaged(leaf)]
         return Pieces(leaves), self._hosts.copied(leaves)
 
@@ -440,7 +417,7 @@ class Island:
             raise RuntimeError(f"island {self.name!r} failed in the background: {self._failure!r}") from self._failure
         if self._called_at is None or self._has_left:
             raise RuntimeError(_NOT_JOINED)
-        if self._node.ledger.is_closed:
+        if self._node.is_closed:
             raise RuntimeError(f"island {self.name!r} has finished: only `leave` is left to call.")
         node = self._node
         now = self._loop.time()
@@ -483,17 +460,6 @@ class Island:
     async def _blocking(self, function: Callable, *args: Any) -> Any:
         return await asyncio.to_thread(function, *args)
 
-    async def _publish(self, number: int, packed: list[Segment | None]) -> None:
-        try:
-            publication = await self._blocking(self._publication, number, packed)
-            self._node.publish(publication, self._sweep.wanted if self._sweep is not None else ())
-        finally:
-            self._is_publishing = False
-
-    def _publication(self, number: int, packed: list[Segment | None]) -> Publication:
-        segments = [None if segment is None else tuple(map(self._hosts.own_rows, segment)) for segment in packed]
-        return Publication(number, segments, self._payload.scale(segments))
-
     async def _open(self, clock: Mapping[str, float] | None, slices: Sequence[boxes.Slice] = ()) -> None:
         """Make this island reachable, and give it an incarnation of its own."""
         node = self._node
@@ -516,9 +482,8 @@ class Island:
 
     async def _compile(self, slices: Sequence[boxes.Slice]) -> None:
         """Compile while this island joins. Else its loop would stall for each new kind of piece or segment."""
-        payload = self._payload
         compilations = [functools.partial(boxes.compile_slice, leaf, shape) for leaf, shape in slices]
-        compilations += [functools.partial(payload.compile, k, donate=self._donate) for k in payload.kinds()]
+        compilations += self._exchange.compilations()
         for compilation in compilations:
             try:
                 await self._blocking(compilation)
@@ -530,19 +495,18 @@ class Island:
         if not self._has_joined:
             await self._announce()
             self._has_joined = True
-            self._spawn(self._node.gossip() if self._sweep is None else self._sweep.run())
+            self._spawn(self._exchange.run())
             self._spawn(self._beat())
             self._spawn(self._tick())
             self._spawn(self.census.run())
             if self._hosts.is_first:
                 self._spawn(self._comparisons.run())
-        self._node.ledger.outdate(self._number + 1)
         self._node.lineage.overtaken_by = ""
         self._node.is_joining = False
         await self.census.greet()
         self._labels = self._members.labels()
         self._ticked_at = self._loop.time()
-        self._is_measured = self._must_join = False
+        self._must_join = False
         self._lag.begin(self._node.clock.total)
         self._called_at, self._is_away = math.inf, False  # the first step may take as long to compile as it likes
 
@@ -593,11 +557,11 @@ class Island:
     async def _settle(self) -> None:
         """Begin no more exchanges, and wait until those under way are decided."""
         node = self._node
-        node.ledger.is_closed = True
+        node.close()
         node.is_working = True
         node.is_behind |= self._is_away
         node.donor.close("its run has ended")
-        while node.ledger.is_busy:
+        while self._exchange.is_busy:
             await asyncio.sleep(self._pause / 10)
 
     async def _agree(self, own: list[np.ndarray], references: Sequence[np.ndarray | None], within: float) -> Agreed:
@@ -609,8 +573,8 @@ class Island:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        if not self._node.ledger.is_closed:  # the run goes on without it
-            self._node.ledger.is_closed = True
+        if not self._node.is_closed:  # the run goes on without it
+            self._node.close()
             await self.census.say_goodbye()
         with contextlib.suppress(Exception):
             if self._hosts.is_first:

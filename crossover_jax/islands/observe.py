@@ -8,8 +8,6 @@ from collections.abc import Coroutine
 from typing import Any
 
 from crossover_jax._base.leaves import PyTree
-from crossover_jax.exchange.cuts import whole
-from crossover_jax.islands.gossip.payload import Payload
 from crossover_jax.islands.lifecycle.ending import Mean
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.roster import OBSERVER, Roster, through
@@ -17,10 +15,11 @@ from crossover_jax.islands.network.stream import Head, LinkError, OtherVersion
 from crossover_jax.islands.network.transport import Tcp, Tls
 from crossover_jax.islands.protocol.heads import PARAMS, as_dict, hosts_in, is_address, is_island
 from crossover_jax.islands.protocol.layout import Layout
+from crossover_jax.islands.transfer.parameters import Parameters
 from crossover_jax.islands.transfer.state import Pieces, Receiver, Spoiled
 
 _NOT_FINITE = "its parameters must be finite, and are not"
-_NOTHING = Layout("", "", (), lambda segment, offered, *_: offered, lambda segment, bits: 0.0)
+_NOTHING = Layout("", "")
 
 
 def look(roster: Roster, *, tls: Tls | None, timeout: float = 10.0) -> dict[str, Head]:
@@ -38,9 +37,9 @@ def gather_mean(
     not answer, whose training loop has ended, or whose parameters are not finite is left out. Raises `LinkError` if
     none is left.
     """
-    payload = Payload(like, whole(), None)
-    mean = _run(_gather(roster, Pieces(payload.shapes), _observer(payload.layout, tls, timeout, patience)))
-    return payload.with_leaves(like, mean)
+    parameters = Parameters(like)
+    observer = _observer(Layout(parameters.model, ""), tls, timeout, patience)
+    return parameters.with_leaves(like, _run(_gather(roster, Pieces(parameters.shapes), observer)))
 
 
 def settings_of(roster: Roster, name: str, *, tls: Tls | None, timeout: float = 10.0) -> Any:

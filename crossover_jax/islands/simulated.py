@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from crossover_jax._base.leaves import PyTree
+from crossover_jax.islands.gossip.payload import Payload
 from crossover_jax.islands.island import Island
 from crossover_jax.islands.lifecycle.ending import Ending
 from crossover_jax.islands.network.roster import Roster
@@ -224,7 +225,9 @@ class SimulatedIsland(Island):
         return function(*args)
 
     async def _compile(self, slices: Sequence[Slice]) -> None:
-        if self._payload.is_large:  # the programs of a small model stall nobody in virtual time
+        if (
+            isinstance(self._payload, Payload) and self._payload.is_large
+        ):  # the programs of a small model stall nobody in virtual time
             await super()._compile(slices)
 
     def _is_running(self) -> bool:
@@ -236,15 +239,17 @@ class SimulatedIsland(Island):
         await self._open(clock, receiver.like.slices())
         self._node.hosts = [self._address]
         is_taken = await self._first_state(receiver, clock is not None, found)
+        state = receiver.like.placed(receiver.values) if is_taken else state
+        self._exchange.begin(self._parameters_in(state), is_taken)
         await self._begin()
-        return receiver.like.placed(receiver.values) if is_taken else state
+        return state
 
     async def finished(self, params: PyTree, model_state: PyTree = None, *, within: float = 60.0) -> Ending:
         """As `Island.finish`."""
         self._raise_if_over()
         await self._settle()
         like, own = self._last(params, model_state)
-        agreed = await self._agree(own, self._payload.references_on_host(), within)
+        agreed = await self._agree(own, self._exchange.references(), within)
         return self._ending(params, model_state, like, agreed)
 
     async def left(self) -> None:

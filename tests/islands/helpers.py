@@ -5,7 +5,7 @@ import asyncio
 import numpy as np
 
 from crossover_jax.islands.gossip.ledger import Publication
-from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.gossip.node import GossipNode
 from crossover_jax.islands.protocol.layout import Layout
 from crossover_jax.islands.simulated import Network, VirtualTime
 
@@ -28,7 +28,7 @@ class Values:
     def __init__(self, network, name, values, names, *, period=1.0, incarnation=1, seed=0, **keys):
         self.values, self.period, self.number = values, period, 0
         self.rng = np.random.default_rng([seed, *name.encode()])
-        self.node = Node(name, incarnation, layout(len(values)), network.transport(name), seed=seed, **keys)
+        self.node = GossipNode(name, incarnation, layout(len(values)), network.transport(name), seed=seed, **keys)
         self.node.origin = "its first values"
         self.node.links.members = {other: f"{other}:1" for other in names if other != name}
         self.applied = []  # the segments added before each publication

@@ -10,7 +10,7 @@ import time
 import numpy as np
 
 from crossover_jax.islands.gossip.ledger import Publication
-from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.gossip.node import GossipNode
 from crossover_jax.islands.network.transport import Tcp, Tls
 from crossover_jax.islands.protocol.layout import Layout
 from crossover_jax.islands.transfer.state import Pieces, Receiver
@@ -39,7 +39,7 @@ class Peer:
     def __init__(self, name, *, keys=None, incarnation=1, timeout=5.0, layout=None, tls=None, patience=30.0):
         tls = tls or (Tls.of(str(keys), name) if keys else None)
         self.name, self.tcp = name, Tcp("127.0.0.1:0", tls=tls, timeout=timeout)
-        self.node = Node(name, incarnation, layout or globals()["layout"](), self.tcp, patience=patience)
+        self.node = GossipNode(name, incarnation, layout or globals()["layout"](), self.tcp, patience=patience)
         self.node.origin = "its first values"
         self.values = np.random.default_rng([*name.encode()]).standard_normal((SEGMENTS, SIZE))
         self.number, self.tasks = 0, []

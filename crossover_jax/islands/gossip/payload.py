@@ -3,12 +3,10 @@
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
-import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import NamedSharding
 
-from crossover_jax._base.leaves import Constant, PyTree, flatten, seal, travels
+from crossover_jax._base.leaves import PyTree
 from crossover_jax.exchange.cuts import Cut
 from crossover_jax.exchange.wire import Wire, check_wire
 from crossover_jax.islands.gossip import coding
@@ -18,7 +16,7 @@ from crossover_jax.islands.gossip.reference import largest_of, reference_of
 from crossover_jax.islands.protocol.layout import PROTOCOL, Layout, Segment, digest
 from crossover_jax.islands.transfer import boxes
 from crossover_jax.islands.transfer.boxes import Box
-from crossover_jax.islands.transfer.hosts import Hosts
+from crossover_jax.islands.transfer.parameters import Parameters, named_sharding
 
 SMALL = 4  # a model of at most so many of the largest messages is packed whole
 Squares = dict[range, Any]  # ‖theirs − mine‖² of some segments
@@ -33,7 +31,7 @@ class _Group(NamedTuple):
     shift: tuple[int, ...] | None
 
 
-class Payload:
+class Payload(Parameters):
     """How a tree of parameters, cut and encoded, travels between islands.
 
     A segment is one vector of bits for each dtype of its leaves. With several hosts, it has one such vector for each
@@ -51,30 +49,18 @@ class Payload:
         base: str = "",
         is_seeded: bool = False,
     ):
-        self.hosts = hosts = Hosts(like)
-        names, _, self._tree = flatten(like)
-        shapes = {
-            i: jax.ShapeDtypeStruct(np.shape(leaf), jnp.result_type(leaf))
-            for i, leaf in enumerate(self._tree.flatten_up_to(seal(like)))
-            if not isinstance(leaf, Constant)  # a function in an Equinox module stays at home
-        }
-        self._moving = [i for i, leaf in shapes.items() if travels(leaf)]
-        if not self._moving:
-            raise ValueError("`like` must have a leaf of floating-point numbers, or nothing would travel; it has none.")
+        super().__init__(like)
+        hosts = self.hosts
         check_wire(wire)
         self._wire = Wire(wire)
-        self.names = [names[i] for i in self._moving]
-        self.shapes = [shapes[i] for i in self._moving]
-        self._shardings = [boxes.committed_sharding(leaf) for leaf in self.leaves_of(like)]
         self._reference = reference_of(reference, self.names, [leaf.shape for leaf in self.shapes], is_seeded=is_seeded)
         segments, self.is_large = self._cut(cut)
         self.vectors = [self._vectors(segment) for segment in segments]
         self._groups = self._grouped(segments)
-        model = digest([[names[i], list(x.shape), str(x.dtype)] for i, x in shapes.items()])
-        said = [PROTOCOL, model, wire, segments, *([hosts.rows, hosts.own] if hosts.count > 1 else [])]
+        said = [PROTOCOL, self.model, wire, segments, *([hosts.rows, hosts.own] if hosts.count > 1 else [])]
         bits = [[(np.dtype(x.bits.dtype), len(hosts.own) * x.bits.size) for x in each] for each in self.vectors]
         base = digest([base, self._reference.digest]) if base or self._reference.digest else ""
-        self.layout = Layout(model, digest(said), bits, self.mixed, self.largest, base)
+        self.layout = Layout(self.model, digest(said), bits, self.mixed, self.largest, base)
         self._largest = np.zeros(len(segments))  # of each segment, when it was last packed
 
     def _cut(self, cut: Cut) -> tuple[list[list[Box]], bool]:
@@ -122,11 +108,11 @@ class Payload:
     def compile(self, k: int, *, donate: bool) -> None:
         """Compile what packs and adds segment `k`, one of `kinds`, on one host, for leaves that lie as in `like`."""
         group = self._groups[k]
-        leaves = [self.shapes[i].update(sharding=self._shardings[i]) for i in group.leaves]
+        leaves = [self.shapes[i].update(sharding=self.shardings[i]) for i in group.leaves]
         references = [self._reference.leaves[i] for i in group.leaves]
         coding.packer(group.program, self.hosts.along).lower(leaves, references, group.shift).compile()
         bits = [tuple(vector.bits for vector in self.vectors[segment]) for segment in group.segments]
-        add = coding.adder(group.program, tuple(map(_named_sharding, leaves)), donate)
+        add = coding.adder(group.program, tuple(map(named_sharding, leaves)), donate)
         add.lower(leaves, bits, bits, np.zeros(len(bits), jnp.result_type(float)), group.shift).compile()
 
     def pack(self, params: PyTree, wanted: Collection[int] | None = None) -> list[Segment | None]:
@@ -165,7 +151,7 @@ class Payload:
             for turn in range(max(map(len, arrivals)) if self.hosts.count == 1 else rounds):
                 own = [leaves[i] for i in group.leaves]
                 in_place = donate or (self.is_large and copied.issuperset(group.leaves))
-                add = coding.adder(group.program, tuple(map(_named_sharding, own)), in_place)
+                add = coding.adder(group.program, tuple(map(named_sharding, own)), in_place)
                 mine, theirs, fractions = self._sides(group, arrivals, turn)
                 own, of_these = self.hosts.in_order(add(own, mine, theirs, fractions, group.shift))
                 squares.setdefault(group.segments, of_these)
@@ -229,22 +215,3 @@ class Payload:
 
     def _rows(self, bits: np.ndarray) -> np.ndarray:
         return bits.reshape(len(self.hosts.own), -1)
-
-    def leaves_of(self, params: PyTree) -> list[Any]:
-        """The leaves that travel. Raises `ValueError` for another tree than `like`."""
-        leaves = jax.tree.leaves(params)
-        if len(leaves) != self._tree.num_leaves:
-            raise ValueError(f"`params` must have the {self._tree.num_leaves} leaves of `like`, got {len(leaves)}.")
-        return [leaves[i] for i in self._moving]
-
-    def with_leaves(self, params: PyTree, moved: Sequence[Any]) -> PyTree:
-        """The parameters with other leaves in the place of those that travel."""
-        leaves = jax.tree.leaves(params)
-        for i, leaf in zip(self._moving, moved, strict=True):
-            leaves[i] = leaf
-        return self._tree.unflatten(leaves)
-
-
-def _named_sharding(leaf: Any) -> NamedSharding | None:
-    sharding = getattr(leaf, "sharding", None)
-    return sharding if isinstance(sharding, NamedSharding) else None

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from crossover_jax.islands.gossip.node import GossipNode
 from crossover_jax.islands.gossip.peers import asks
-from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
 
@@ -39,7 +39,7 @@ class Sweep:
     model. Appointments only save work: the ledger alone keeps the sum, whatever becomes of them.
     """
 
-    def __init__(self, node: Node, buffer: int, rng: np.random.Generator):
+    def __init__(self, node: GossipNode, buffer: int, rng: np.random.Generator):
         self.wanted: frozenset[int] = frozenset()  # replaced, not changed: the training loop reads it
         self._node = node
         self._rng = rng

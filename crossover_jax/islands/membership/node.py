@@ -3,23 +3,17 @@
 import asyncio
 import collections
 import contextlib
-import itertools
 import math
 import statistics
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any
 
-import numpy as np
-
-from crossover_jax.islands.gossip.ledger import ABORTED, COMMITTED, Ledger, Publication, Segment
-from crossover_jax.islands.gossip.peers import deal, deal_again
 from crossover_jax.islands.network.roster import OBSERVER, Superseded
 from crossover_jax.islands.network.stream import Head, LinkError, OtherVersion
 from crossover_jax.islands.network.transport import Conversation, Transport
 from crossover_jax.islands.protocol.clock import Clock
 from crossover_jax.islands.protocol.heads import (
     TREES,
-    is_count,
     is_incarnation,
     is_label,
     is_name,
@@ -40,13 +34,7 @@ Answer = Callable[[Conversation, Head], Awaitable[None]]
 
 
 class Node:
-    """One life of an island, as other islands see it.
-
-    One conversation exchanges one segment. The asker has reserved its own; the other island reserves and says so, or is
-    busy. Both send their bits at once and check what has come. The asker confirms, the other commits and says so, and
-    then the asker commits. If that last message is lost, the asker asks for it, and keeps its segment reserved until it
-    knows. If a conversation ends before that, the exchange did not happen.
-    """
+    """One life of an island, as other islands see it. The parts above it add their requests to `answers`."""
 
     def __init__(
         self,
@@ -55,15 +43,13 @@ class Node:
         layout: Layout,
         transport: Transport,
         *,
-        seed: int = 0,
         patience: float = 30.0,
         limit: float = 100.0,
-        rounds: int = 1,
         largest_batch: int = 0,
     ):
         self.name, self.incarnation, self.layout, self.transport = name, incarnation, layout, transport
         self.patience, self.limit = patience, limit
-        self.ledger, self.clock = Ledger(len(layout.segments), rounds, layout.mixed), Clock()
+        self.clock = Clock()
         self.links = Links(name)
         self.incarnations: dict[str, int] = {}  # the newest known one, by name
         self.over: Exception | None = None  # why this life must end
@@ -85,9 +71,9 @@ class Node:
         self.answers: dict[str, Answer] = {}
         self.listeners: list[Callable[[Head], None]] = []  # of each first message from an island of this run
         self.more_status: Callable[[], Head] = dict
-        self.on_exchanged: Callable[[int, str], None] = lambda segment, peer: None
-        self.on_published: Callable[[], None] = lambda: None
-        self.is_offered_again: Callable[[], bool] = lambda: True  # in a further round
+        self.more_hello: Callable[[], Head] = dict
+        self.is_closed = False  # it has finished, or leaves
+        self.publication: int | None = None  # the number of the last parameters that the loop has offered
         self.is_working = False  # the training loop has said that it evaluates or saves
         self.is_behind = False  # it was away, and has neither taken a peer's state nor gone on from its own
         self.longest_step = 0.0  # seconds between two of its calls
@@ -95,25 +81,22 @@ class Node:
         self._published_at, self._interval = -math.inf, 1.0  # when the last one was, and seconds between two
         self._intervals = collections.deque([self._interval], 5)
         self._turns: dict[str, list[asyncio.Future]] = {}  # who waits for a caller's next call
-        self._asking, self._published = 0.0, asyncio.Event()  # seconds to an answer
-        self._dealt: tuple[int, list[list[str]]] = -1, []
-        self._rng = np.random.default_rng([seed, incarnation % (1 << 32), *name.encode()])
-        self._ids = itertools.count()
+        self._asking = 0.0  # seconds to an answer
 
     # What the island calls
 
-    def publish(self, publication: Publication, kept: Collection[int] = ()) -> None:
-        """Offer what has just been packed, and the `kept` segments of the last publication."""
-        self.ledger.publish(publication, kept)
+    def note_publication(self, number: int) -> None:
+        """The training loop has offered its parameters."""
         now = asyncio.get_running_loop().time()
         if now > self._published_at > -math.inf:
             self._interval = now - self._published_at
             self._intervals.append(self._interval)
         self._published_at = now
-        self.due += len(self.layout.segments) * self.ledger.rounds if self.links.peers else 0
-        self._published.set()
-        self._published = asyncio.Event()
-        self.on_published()
+        self.publication = number
+
+    def close(self) -> None:
+        """Offer no further parameters."""
+        self.is_closed = True
 
     @property
     def interval(self) -> float:
@@ -129,12 +112,6 @@ class Node:
         """Whether the training loop seems to have ended."""
         return not self.is_working and now - self.called_at > self.longest_pause
 
-    def is_current(self) -> bool:
-        """Whether the last publication is recent enough to be exchanged."""
-        age = asyncio.get_running_loop().time() - self._published_at
-        is_withdrawn = self.ledger.is_closed or self.is_joining or self.lineage.overtaken_by
-        return not is_withdrawn and age <= self.longest_pause
-
     def is_reachable(self) -> bool:
         """Whether all peers can dial this island, as far as it knows."""
         return self.listens and not self.links.one_way
@@ -143,47 +120,9 @@ class Node:
         """Whether the sender of a message trains what this island trains."""
         return not other_run(head, self.layout)
 
-    def _reserve(self, segment: int, id: str) -> Publication | None:
-        return self.ledger.reserve(segment, id) if self.is_current() else None
-
-    def _commit(self, id: str, theirs: Segment, fraction: float, segment: int, peer: str) -> bool:
-        if not self.ledger.commit(id, theirs, fraction, again=self.is_offered_again()):
-            return False
-        self.exchanged += 1
-        self.on_exchanged(segment, peer)
-        return True
-
     def is_donor(self) -> bool:
         """Whether newcomers prefer this island's state: it has met another or began the run, and is not behind."""
         return (self.exchanged > 0 or self.is_founder) and not self.is_behind and not self.lineage.overtaken_by
-
-    async def gossip(self) -> None:
-        """Exchange every segment of every publication, forever. A peer that hangs delays only one segment."""
-        async with asyncio.TaskGroup() as group:
-            for segment in range(len(self.layout.segments)):
-                group.create_task(self._gossip_of(segment))
-
-    async def _gossip_of(self, segment: int) -> None:
-        while True:
-            published, now = self._published, self.ledger.now
-            peers = self._peers(now.number, segment) if now else []
-            while not published.is_set():
-                for peer in peers:
-                    if published.is_set() or not self.ledger.is_offered(segment):
-                        break
-                    await self.exchange(segment, peer)
-                # A segment that has met no peer by then draws again. Not sooner than asking takes: an asker is busy.
-                wait = max(0.1 * self._interval, 4 * self._asking) * self._rng.uniform(0.5, 1.5)
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(wait):
-                        await published.wait()
-                peers = deal_again(self.name, self.living(), segment, self._rng, self.links.one_way)
-
-    def _peers(self, number: int, segment: int) -> list[str]:
-        if self._dealt[0] != number:
-            count = len(self.layout.segments)
-            self._dealt = number, deal(self.name, self.living(), count, self._rng, self.links.one_way)
-        return self._dealt[1][segment]
 
     def living(self) -> list[str]:
         """The peers that this island can dial, and that are not known to be away."""
@@ -191,88 +130,10 @@ class Node:
 
     # Asking
 
-    async def exchange(self, segment: int, peer: str) -> bool:
-        """Exchange one segment with one peer; returns whether the exchange took place."""
-        id = f"{self.name}@{self.incarnation}:{next(self._ids)}"
-        publication = self._reserve(segment, id)
-        if publication is None:
-            return False
-        theirs, granted, outcome = None, None, ABORTED
-        fraction = 0.0
-        weight = self.weight  # read once: both sides must use the same two weights
-        request: Head = {
-            "segment": segment,
-            "id": id,
-            "weight": weight,
-            "round_trip": round(self.links.round_trip(peer), 5),
-        }
-        try:
-            async with self.ask(peer, "exchange", **request) as (conversation, head):
-                if "granted" in head:
-                    fraction = _fraction(weight, head)
-                    theirs = await self._swap(conversation, peer, segment, publication)
-                    granted = head.get("incarnation")
-                    await conversation.send({"confirm": True})
-                    head, _ = await conversation.receive()
-                    granted = None  # the other has answered: no need to ask for the outcome
-                    self._raise_if_refused(head)
-                    outcome = head.get("outcome", ABORTED)
-                self.links.counts["busy"] += "busy" in head
-        except LinkError as error:
-            self.failed(peer, error)
-            if granted is not None:
-                outcome = await self._outcome(peer, id, granted)
-        finally:
-            took_place = (
-                outcome == COMMITTED and theirs is not None and self._commit(id, theirs, fraction, segment, peer)
-            )
-            if not took_place:
-                self.ledger.abort(id)
-        if took_place:
-            self.links.works(peer)  # not sooner: a peer may answer, and yet be unable to exchange
-        return took_place
-
     def failed(self, peer: str, error: LinkError) -> None:
         """Note a link's error, and ask that peer for nothing for a while."""
         self.links.leave_alone(peer, asyncio.get_running_loop().time())
         self.links.keep_error(peer, str(error), "failed")
-
-    async def _swap(self, conversation: Conversation, peer: str, segment: int, publication: Publication) -> Segment:
-        """Send our segment and receive theirs at the same time; returns theirs if it is valid. Raises `LinkError`."""
-        longest, began = self.layout.size(segment), asyncio.get_running_loop().time()
-        sending = asyncio.ensure_future(conversation.send({}, *publication.segments[segment]))
-        try:
-            with self.links.carrying(peer, longest, asyncio.get_running_loop().time):
-                _, body = await conversation.receive(longest)
-                await sending
-            seconds = asyncio.get_running_loop().time() - began
-            self.links.count(peer, longest, seconds, conversation.packets())
-        finally:
-            sending.cancel()
-            await asyncio.gather(sending, return_exceptions=True)  # raises only if this task itself is cancelled
-        problem = f"must have {longest} bytes; it has {len(body)}"
-        if len(body) == longest:
-            theirs = self.layout.split(segment, body)
-            problem = self.layout.problem(segment, theirs, publication.scale, self.limit)
-            if not problem:
-                return theirs
-        await conversation.send({"refused": f"segment {segment} {problem}"})
-        raise LinkError(f"refused: segment {segment} {problem}")
-
-    async def _outcome(self, peer: str, id: str, incarnation: int) -> str:
-        """The outcome of an exchange whose last message was lost; aborted if nobody is left who knows it."""
-        loop = asyncio.get_running_loop()
-        until, wait = loop.time() + self.patience, 0.1
-        while loop.time() < until and self.incarnations.get(peer, incarnation) == incarnation:
-            try:
-                async with self.ask(peer, "outcome", id=id) as (_, head):
-                    if head.get("incarnation") == incarnation:
-                        return head.get("outcome", ABORTED)
-            except LinkError:
-                await asyncio.sleep(wait)
-                wait = min(2 * wait, 2.0)
-        self.links.counts["outcomes that nobody knew"] += 1
-        return ABORTED
 
     async def status(self, peer: str, address: str | None = None) -> Head:
         """The status of a peer, or of the island at an address. Raises `LinkError`."""
@@ -290,7 +151,7 @@ class Node:
 
             async def receive(longest: int) -> tuple[Head, bytearray]:
                 head, body = await conversation.receive(longest)
-                self._raise_if_refused(head)
+                self.raise_if_refused(head)
                 return head, body
 
             head = await handover.take(receive, first, what, receiver, self.patience, self.blocking, len(checksums))
@@ -299,9 +160,20 @@ class Node:
 
     @contextlib.asynccontextmanager
     async def ask(
-        self, peer: str, do: str, address: str | None = None, /, *, at: str | None = None, **request: Any
+        self,
+        peer: str,
+        do: str,
+        address: str | None = None,
+        /,
+        *,
+        at: str | None = None,
+        body: Sequence[Any] = (),
+        **request: Any,
     ) -> AsyncIterator[tuple[Conversation, Head]]:
-        """A conversation and its first answer: with a peer, perhaps `at` a new place, or with anybody at `address`."""
+        """A conversation and its first answer: with a peer, perhaps `at` a new place, or with anybody at `address`.
+
+        A `body` follows the request at once, in a message of its own, so the peer can check the request first.
+        """
         where = address or at or self.links.members.get(peer)
         if where is None and peer not in self.links.callers:
             raise LinkError(f"{peer} is not in the roster")
@@ -310,12 +182,14 @@ class Node:
         async with opened as conversation:
             asked_at = asyncio.get_running_loop().time()
             await conversation.send(self.hello() | {"do": do} | request)
+            if body:
+                await conversation.send({}, *body)
             head, _ = await conversation.receive()
             if where:
                 self._asking += 0.1 * (asyncio.get_running_loop().time() - began - self._asking)
             if (self.name, do) != (OBSERVER, "status") and "from" in head and (why := other_version(head)):
                 raise OtherVersion(why)
-            self._raise_if_refused(head)
+            self.raise_if_refused(head)
             self.hear(head, conversation.peer or (None if address else peer))
             self.links.has_answered(head["from"], asyncio.get_running_loop().time() - asked_at)
             yield conversation, head
@@ -354,7 +228,7 @@ class Node:
 
         return None if turn is None else lend
 
-    def _raise_if_refused(self, head: Head) -> None:
+    def raise_if_refused(self, head: Head) -> None:
         if "refused" in head:
             self._supersede(head.get("superseded"))
             raise LinkError(f"refused: {short(head['refused'])}")
@@ -370,11 +244,7 @@ class Node:
             await conversation.send(self.hello() | refused)
             return
         self.hear(head)
-        if head["do"] == "exchange":
-            await self._answer_exchange(conversation, head)
-        elif head["do"] == "outcome":
-            await conversation.send(self.hello() | {"outcome": self.ledger.abort(head["id"])})
-        elif head["do"] == "status":
+        if head["do"] == "status":
             await conversation.send(self.hello() | self.describe(asyncio.get_running_loop().time()))
         elif head["do"] in TREES:
             await self._answer_fetch(conversation, head)
@@ -382,31 +252,6 @@ class Node:
             await self.answers[head["do"]](conversation, head)
         else:
             await conversation.send(self.hello() | {"refused": f"{head['do']} is nothing that can be asked for"})
-
-    async def _answer_exchange(self, conversation: Conversation, head: Head) -> None:
-        segment, id = head["segment"], head["id"]
-        round_trip = head.get("round_trip")
-        if head["from"] in self.links.callers and is_count(round_trip) and round_trip:  # only who asks can measure it
-            self.links.has_answered(head["from"], min(round_trip, self.patience))
-        publication = self._reserve(segment, id) if self.lineage.is_related(head) else None
-        if publication is None:
-            await conversation.send(self.hello() | {"busy": True})
-            return
-        hello = self.hello()
-        fraction = _fraction(hello["weight"], head)
-        try:
-            await conversation.send(hello | {"granted": publication.number})
-            theirs = await self._swap(conversation, head["from"], segment, publication)
-            said, _ = await conversation.receive()
-            self._raise_if_refused(said)
-            if said.get("confirm") is True and self._commit(id, theirs, fraction, segment, head["from"]):
-                self.links.errors.pop(head["from"], None)
-        except LinkError as error:
-            self.links.keep_error(head["from"], str(error), "failed")
-            raise
-        finally:
-            outcome = self.ledger.abort(id)  # does nothing once it has been committed
-        await conversation.send({"outcome": outcome})
 
     async def _answer_fetch(self, conversation: Conversation, head: Head) -> None:
         def waiting() -> Head:
@@ -437,6 +282,7 @@ class Node:
             "branch": self.lineage.branch,
             "weight": self.weight,
             **self.news,
+            **self.more_hello(),
         }
 
     def hear(self, head: Head, expected: str | None = None) -> None:
@@ -481,7 +327,7 @@ class Node:
             **self.lineage.summary(self.clock.counts),
             "terms": self.terms,
             "total": self.clock.total,
-            "publication": self.ledger.now.number if self.ledger.now else None,
+            "publication": self.publication,
             "age": round(age, 3) if math.isfinite(age) else None,
             "idle": self.is_idle(now),
             "ending": self.ending,
@@ -504,9 +350,3 @@ class Node:
             "hosts": self.hosts,
             **self.more_status(),
         }
-
-
-def _fraction(weight: float, head: Head) -> float:
-    """How far an island of this weight moves towards the sender of a checked message."""
-    peer_weight = head.get("weight", 1)
-    return peer_weight / (weight + peer_weight)

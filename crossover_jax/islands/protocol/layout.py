@@ -19,9 +19,9 @@ class Layout(NamedTuple):
 
     model: str  # digest of names, shapes and dtypes
     fingerprint: str  # digest of the model, cut, wire and protocol
-    segments: Sequence[Sequence[tuple[np.dtype, int]]]  # dtype and length of each vector
-    mixed: Mixed
-    largest: Callable[[int, Segment], float]  # largest magnitude in a segment; NaN or infinite if one number is
+    segments: Sequence[Sequence[tuple[np.dtype, int]]] = ()  # dtype and length of each vector that is gossiped
+    mixed: Mixed = lambda segment, offered, *_: offered
+    largest: Callable[[int, Segment], float] = lambda *_: 0.0  # magnitude in a segment; not finite if one number is not
     base: str = ""  # digest of what never travels and must be equal: a frozen model, the reference of differences
 
     def size(self, segment: int) -> int:

@@ -1,0 +1,123 @@
+"""The training loop's side of gossip: it adds the differences that have arrived, and packs what is offered next."""
+
+import functools
+import math
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any
+
+import numpy as np
+
+from crossover_jax._base.leaves import PyTree
+from crossover_jax.islands.gossip.ledger import Publication, Segment
+from crossover_jax.islands.gossip.node import GossipNode
+from crossover_jax.islands.gossip.payload import Payload, Squares
+from crossover_jax.islands.gossip.sweep import Sweep
+
+
+class Gossip:
+    """An island's `Exchange` by gossip. `start` runs a coroutine in the network's thread."""
+
+    def __init__(
+        self,
+        node: GossipNode,
+        payload: Payload,
+        start: Callable[[Coroutine], None],
+        *,
+        buffer: int,
+        seed: int,
+        donate: bool,
+    ):
+        self._node = node
+        self._payload = payload
+        self._hosts = payload.hosts
+        self._start = start
+        self._donate = donate
+        self._sweep = None
+        if payload.is_large:
+            self._sweep = Sweep(node, buffer, np.random.default_rng([seed, *node.name.encode()]))
+        self._number = 0  # of the last publication
+        self._is_publishing = self._is_measured = False
+        self._wanted: set[int] | None = None  # the segments that several hosts have agreed to pack
+        self._squares: Squares = {}  # of the last differences, on the devices
+        self._differences = np.full(len(payload.layout.segments), np.nan)  # squared norm of each segment's last one
+
+    @property
+    def is_busy(self) -> bool:
+        return self._node.ledger.is_busy
+
+    def compilations(self) -> list[Callable[[], Any]]:
+        return [functools.partial(self._payload.compile, k, donate=self._donate) for k in self._payload.kinds()]
+
+    def begin(self, leaves: Sequence[Any] | None, is_taken: bool) -> None:
+        del leaves, is_taken
+        self._node.ledger.outdate(self._number + 1)
+        self._is_measured = False
+
+    async def run(self) -> None:
+        await (self._node.gossip() if self._sweep is None else self._sweep.run())
+
+    def receive(self, params: PyTree, delivered: float) -> PyTree:
+        del delivered
+        if not self._is_measured:
+            self._is_measured = True
+            self._payload.measure(params)
+        self._look_at_differences()
+        params, self._wanted = self._add_arrived(params)
+        return params
+
+    def offer(self, params: PyTree) -> None:
+        if self._hosts.count > 1 or not self._is_publishing:
+            packed = self._payload.pack(params, self._lacking() if self._wanted is None else self._wanted)
+            if not self._is_publishing:
+                self._is_publishing, self._number = True, self._number + 1
+                self._start(self._publish(self._number, packed))
+
+    def last(self, params: PyTree) -> PyTree:
+        ledger = self._node.ledger
+        arrived = ledger.take(self._number + 1)
+        if arrived or self._hosts.count > 1:
+            params, _ = self._payload.add(params, arrived, ledger.rounds, donate=self._donate)
+        return params
+
+    def references(self) -> Sequence[np.ndarray | None]:
+        return self._payload.references_on_host()
+
+    def _add_arrived(self, params: PyTree) -> tuple[PyTree, set[int] | None]:
+        """The parameters plus what has arrived; and the segments to pack, if several hosts had to agree on them."""
+        ledger = self._node.ledger
+        agreed = wanted = None
+        if self._sweep is not None and self._hosts.count > 1:
+            count = len(self._differences)
+            marks = self._hosts.united([*ledger.arrived(), *(count + k for k in self._lacking())], 2 * count)
+            agreed = {k for k in marks if k < count}
+            wanted = {k - count for k in marks if k >= count}
+        arrived = ledger.take(self._number + 1, agreed)
+        if arrived or self._hosts.count > 1:
+            params, self._squares = self._payload.add(params, arrived, ledger.rounds, agreed, donate=self._donate)
+        return params, wanted
+
+    def _lacking(self) -> list[int]:
+        """The segments of a large model that are about to be sent, and are not packed yet."""
+        wanted = self._sweep.wanted if self._sweep is not None else ()
+        return [segment for segment in wanted if not self._node.ledger.is_packed(segment)]
+
+    def _look_at_differences(self) -> None:
+        """Estimate the distance for `status`: two islands differ by √2 times their distance to the mean."""
+        if self._squares and all(squares.is_ready() for squares in self._squares.values()):
+            for segments, squares in self._squares.items():
+                found = np.asarray(squares)
+                self._differences[segments] = np.where(found > 0, found, self._differences[segments])
+            self._squares = {}
+            known = self._differences[np.isfinite(self._differences)]
+            self._node.distance = float(np.sqrt(known.mean() * len(self._differences) / 2)) if known.size else math.nan
+
+    async def _publish(self, number: int, packed: list[Segment | None]) -> None:
+        try:
+            publication = await self._node.blocking(self._publication, number, packed)
+            self._node.publish(publication, self._sweep.wanted if self._sweep is not None else ())
+        finally:
+            self._is_publishing = False
+
+    def _publication(self, number: int, packed: list[Segment | None]) -> Publication:
+        segments = [None if segment is None else tuple(map(self._hosts.own_rows, segment)) for segment in packed]
+        return Publication(number, segments, self._payload.scale(segments))

@@ -1,0 +1,225 @@
+"""The conversation in which two islands exchange a segment."""
+
+import asyncio
+import contextlib
+import itertools
+from collections.abc import Callable, Collection
+
+import numpy as np
+
+from crossover_jax.islands.gossip.ledger import ABORTED, COMMITTED, Ledger, Publication, Segment
+from crossover_jax.islands.gossip.peers import deal, deal_again
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.network.stream import Head, LinkError
+from crossover_jax.islands.network.transport import Conversation, Transport
+from crossover_jax.islands.protocol.heads import is_count
+from crossover_jax.islands.protocol.layout import Layout
+
+
+class GossipNode(Node):
+    """An island that gossips.
+
+    One conversation exchanges one segment. The asker has reserved its own; the other island reserves and says so, or is
+    busy. Both send their bits at once and check what has come. The asker confirms, the other commits and says so, and
+    then the asker commits. If that last message is lost, the asker asks for it, and keeps its segment reserved until it
+    knows. If a conversation ends before that, the exchange did not happen.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        incarnation: int,
+        layout: Layout,
+        transport: Transport,
+        *,
+        seed: int = 0,
+        patience: float = 30.0,
+        limit: float = 100.0,
+        rounds: int = 1,
+        largest_batch: int = 0,
+    ):
+        super().__init__(
+            name, incarnation, layout, transport, patience=patience, limit=limit, largest_batch=largest_batch
+        )
+        self.ledger = Ledger(len(layout.segments), rounds, layout.mixed)
+        self.on_exchanged: Callable[[int, str], None] = lambda segment, peer: None
+        self.on_published: Callable[[], None] = lambda: None
+        self.is_offered_again: Callable[[], bool] = lambda: True  # in a further round
+        self.answers |= {"exchange": self._answer_exchange, "outcome": self._answer_outcome}
+        self._published = asyncio.Event()
+        self._dealt: tuple[int, list[list[str]]] = -1, []
+        self._rng = np.random.default_rng([seed, incarnation % (1 << 32), *name.encode()])
+        self._ids = itertools.count()
+
+    def publish(self, publication: Publication, kept: Collection[int] = ()) -> None:
+        """Offer what has just been packed, and the `kept` segments of the last publication."""
+        self.ledger.publish(publication, kept)
+        self.note_publication(publication.number)
+        self.due += len(self.layout.segments) * self.ledger.rounds if self.links.peers else 0
+        self._published.set()
+        self._published = asyncio.Event()
+        self.on_published()
+
+    def close(self) -> None:
+        super().close()
+        self.ledger.is_closed = True
+
+    def is_current(self) -> bool:
+        """Whether the last publication is recent enough to be exchanged."""
+        age = asyncio.get_running_loop().time() - self._published_at
+        is_withdrawn = self.ledger.is_closed or self.is_joining or self.lineage.overtaken_by
+        return not is_withdrawn and age <= self.longest_pause
+
+    def _reserve(self, segment: int, id: str) -> Publication | None:
+        return self.ledger.reserve(segment, id) if self.is_current() else None
+
+    def _commit(self, id: str, theirs: Segment, fraction: float, segment: int, peer: str) -> bool:
+        if not self.ledger.commit(id, theirs, fraction, again=self.is_offered_again()):
+            return False
+        self.exchanged += 1
+        self.on_exchanged(segment, peer)
+        return True
+
+    async def gossip(self) -> None:
+        """Exchange every segment of every publication, forever. A peer that hangs delays only one segment."""
+        async with asyncio.TaskGroup() as group:
+            for segment in range(len(self.layout.segments)):
+                group.create_task(self._gossip_of(segment))
+
+    async def _gossip_of(self, segment: int) -> None:
+        while True:
+            published, now = self._published, self.ledger.now
+            peers = self._peers(now.number, segment) if now else []
+            while not published.is_set():
+                for peer in peers:
+                    if published.is_set() or not self.ledger.is_offered(segment):
+                        break
+                    await self.exchange(segment, peer)
+                # A segment that has met no peer by then draws again. Not sooner than asking takes: an asker is busy.
+                wait = max(0.1 * self._interval, 4 * self._asking) * self._rng.uniform(0.5, 1.5)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(wait):
+                        await published.wait()
+                peers = deal_again(self.name, self.living(), segment, self._rng, self.links.one_way)
+
+    def _peers(self, number: int, segment: int) -> list[str]:
+        if self._dealt[0] != number:
+            count = len(self.layout.segments)
+            self._dealt = number, deal(self.name, self.living(), count, self._rng, self.links.one_way)
+        return self._dealt[1][segment]
+
+    # Asking
+
+    async def exchange(self, segment: int, peer: str) -> bool:
+        """Exchange one segment with one peer; returns whether the exchange took place."""
+        id = f"{self.name}@{self.incarnation}:{next(self._ids)}"
+        publication = self._reserve(segment, id)
+        if publication is None:
+            return False
+        theirs, granted, outcome = None, None, ABORTED
+        fraction = 0.0
+        weight = self.weight  # read once: both sides must use the same two weights
+        request: Head = {
+            "segment": segment,
+            "id": id,
+            "weight": weight,
+            "round_trip": round(self.links.round_trip(peer), 5),
+        }
+        try:
+            async with self.ask(peer, "exchange", **request) as (conversation, head):
+                if "granted" in head:
+                    fraction = _fraction(weight, head)
+                    theirs = await self._swap(conversation, peer, segment, publication)
+                    granted = head.get("incarnation")
+                    await conversation.send({"confirm": True})
+                    head, _ = await conversation.receive()
+                    granted = None  # the other has answered: no need to ask for the outcome
+                    self.raise_if_refused(head)
+                    outcome = head.get("outcome", ABORTED)
+                self.links.counts["busy"] += "busy" in head
+        except LinkError as error:
+            self.failed(peer, error)
+            if granted is not None:
+                outcome = await self._outcome(peer, id, granted)
+        finally:
+            took_place = (
+                outcome == COMMITTED and theirs is not None and self._commit(id, theirs, fraction, segment, peer)
+            )
+            if not took_place:
+                self.ledger.abort(id)
+        if took_place:
+            self.links.works(peer)  # not sooner: a peer may answer, and yet be unable to exchange
+        return took_place
+
+    async def _swap(self, conversation: Conversation, peer: str, segment: int, publication: Publication) -> Segment:
+        """Send our segment and receive theirs at the same time; returns theirs if it is valid. Raises `LinkError`."""
+        longest, began = self.layout.size(segment), asyncio.get_running_loop().time()
+        sending = asyncio.ensure_future(conversation.send({}, *publication.segments[segment]))
+        try:
+            with self.links.carrying(peer, longest, asyncio.get_running_loop().time):
+                _, body = await conversation.receive(longest)
+                await sending
+            seconds = asyncio.get_running_loop().time() - began
+            self.links.count(peer, longest, seconds, conversation.packets())
+        finally:
+            sending.cancel()
+            await asyncio.gather(sending, return_exceptions=True)  # raises only if this task itself is cancelled
+        problem = f"must have {longest} bytes; it has {len(body)}"
+        if len(body) == longest:
+            theirs = self.layout.split(segment, body)
+            problem = self.layout.problem(segment, theirs, publication.scale, self.limit)
+            if not problem:
+                return theirs
+        await conversation.send({"refused": f"segment {segment} {problem}"})
+        raise LinkError(f"refused: segment {segment} {problem}")
+
+    async def _outcome(self, peer: str, id: str, incarnation: int) -> str:
+        """The outcome of an exchange whose last message was lost; aborted if nobody is left who knows it."""
+        loop = asyncio.get_running_loop()
+        until, wait = loop.time() + self.patience, 0.1
+        while loop.time() < until and self.incarnations.get(peer, incarnation) == incarnation:
+            try:
+                async with self.ask(peer, "outcome", id=id) as (_, head):
+                    if head.get("incarnation") == incarnation:
+                        return head.get("outcome", ABORTED)
+            except LinkError:
+                await asyncio.sleep(wait)
+                wait = min(2 * wait, 2.0)
+        self.links.counts["outcomes that nobody knew"] += 1
+        return ABORTED
+
+    # Answering
+
+    async def _answer_exchange(self, conversation: Conversation, head: Head) -> None:
+        segment, id = head["segment"], head["id"]
+        round_trip = head.get("round_trip")
+        if head["from"] in self.links.callers and is_count(round_trip) and round_trip:  # only who asks can measure it
+            self.links.has_answered(head["from"], min(round_trip, self.patience))
+        publication = self._reserve(segment, id) if self.lineage.is_related(head) else None
+        if publication is None:
+            await conversation.send(self.hello() | {"busy": True})
+            return
+        hello = self.hello()
+        fraction = _fraction(hello["weight"], head)
+        try:
+            await conversation.send(hello | {"granted": publication.number})
+            theirs = await self._swap(conversation, head["from"], segment, publication)
+            said, _ = await conversation.receive()
+            self.raise_if_refused(said)
+            if said.get("confirm") is True and self._commit(id, theirs, fraction, segment, head["from"]):
+                self.links.errors.pop(head["from"], None)
+        except LinkError as error:
+            self.links.keep_error(head["from"], str(error), "failed")
+            raise
+        finally:
+            outcome = self.ledger.abort(id)  # does nothing once it has been committed
+        await conversation.send({"outcome": outcome})
+
+    async def _answer_outcome(self, conversation: Conversation, head: Head) -> None:
+        await conversation.send(self.hello() | {"outcome": self.ledger.abort(head["id"])})
+
+
+def _fraction(weight: float, head: Head) -> float:
+    """How far an island of this weight moves towards the sender of a checked message."""
+    peer_weight = head.get("weight", 1)
+    return peer_weight / (weight + peer_weight)

@@ -1,0 +1,53 @@
+"""The leaves of a model that travel between islands."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import NamedSharding
+
+from crossover_jax._base.leaves import Constant, PyTree, flatten, seal, travels
+from crossover_jax.islands.protocol.layout import digest
+from crossover_jax.islands.transfer import boxes
+from crossover_jax.islands.transfer.hosts import Hosts
+
+
+class Parameters:
+    """Names, shapes and shardings of the floating-point leaves of `like`. `model` is a digest of all of its leaves."""
+
+    def __init__(self, like: PyTree):
+        self.hosts = Hosts(like)
+        names, _, self._tree = flatten(like)
+        shapes = {
+            i: jax.ShapeDtypeStruct(np.shape(leaf), jnp.result_type(leaf))
+            for i, leaf in enumerate(self._tree.flatten_up_to(seal(like)))
+            if not isinstance(leaf, Constant)  # a function in an Equinox module stays at home
+        }
+        self._moving = [i for i, leaf in shapes.items() if travels(leaf)]
+        if not self._moving:
+            raise ValueError("`like` must have a leaf of floating-point numbers, or nothing would travel; it has none.")
+        self.names = [names[i] for i in self._moving]
+        self.shapes = [shapes[i] for i in self._moving]
+        self.shardings = [boxes.committed_sharding(leaf) for leaf in self.leaves_of(like)]
+        self.model = digest([[names[i], list(x.shape), str(x.dtype)] for i, x in shapes.items()])
+
+    def leaves_of(self, params: PyTree) -> list[Any]:
+        """The leaves that travel. Raises `ValueError` for another tree than `like`."""
+        leaves = jax.tree.leaves(params)
+        if len(leaves) != self._tree.num_leaves:
+            raise ValueError(f"`params` must have the {self._tree.num_leaves} leaves of `like`, got {len(leaves)}.")
+        return [leaves[i] for i in self._moving]
+
+    def with_leaves(self, params: PyTree, moved: Sequence[Any]) -> PyTree:
+        """The parameters with other leaves in the place of those that travel."""
+        leaves = jax.tree.leaves(params)
+        for i, leaf in zip(self._moving, moved, strict=True):
+            leaves[i] = leaf
+        return self._tree.unflatten(leaves)
+
+
+def named_sharding(leaf: Any) -> NamedSharding | None:
+    sharding = getattr(leaf, "sharding", None)
+    return sharding if isinstance(sharding, NamedSharding) else None
