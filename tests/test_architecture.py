@@ -15,7 +15,7 @@ ALLOWED = {  # which other folders each folder of the library may import
     "exchange": {"_base", "_jaxpr", "backends", "topology"},
     "workers": {"_base", "_jaxpr", "backends", "topology", "exchange"},
     "algorithms": {"_base", "_jaxpr", "backends", "topology", "exchange", "costs"},
-    "islands": {"_base", "topology", "exchange"},
+    "islands": {"_base", "topology", "exchange", "algorithms"},
     "commands": {"_base", "topology", "exchange", "costs", "workers", "islands"},
     "deprecated": {
         "_base",

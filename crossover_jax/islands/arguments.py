@@ -4,14 +4,33 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from crossover_jax.exchange.cuts import check_cut
 from crossover_jax.islands.network.roster import Roster, through
 from crossover_jax.islands.network.stream import LONGEST_HEAD
 from crossover_jax.islands.network.transport import split_address
+from crossover_jax.islands.outer.settings import Diloco
 from crossover_jax.islands.protocol.heads import HEAVIEST, LIGHTEST, LONGEST_LABEL, is_address, is_label, is_weight
 from crossover_jax.islands.protocol.layout import digest
 
 MOST_TERMS = 64
 LONGEST_TERM = 200  # characters; a longer one ends in a digest
+
+
+def check_algorithm(algorithm: Any, *, cut: Any, wire: Any, every: int, rounds: int, reference: Any) -> None:
+    if algorithm is None and cut is None:
+        raise ValueError(
+            "an island needs `cut=cj.by_size(8)` or another cut to gossip, or `algorithm=islands.Diloco()`."
+        )
+    if algorithm is None:
+        check_cut(cut)
+        return
+    if not isinstance(algorithm, Diloco):
+        raise ValueError(f"`algorithm` must be an `islands.Diloco()`, or None for gossip, got {algorithm!r}.")
+    is_given = {"cut": cut is not None, "wire": wire is not None, "reference": reference is not None}
+    for name in (name for name, given in (is_given | {"every": every != 1, "rounds": rounds != 1}).items() if given):
+        raise ValueError(
+            f"`{name}` is read only by gossip: leave it out. `islands.Diloco` has its own `every` and `wire`."
+        )
 
 
 def check_said(label: str, settings: Any) -> None:

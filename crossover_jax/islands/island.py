@@ -16,7 +16,7 @@ import numpy as np
 
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, travels
-from crossover_jax.exchange.cuts import Cut, check_cut
+from crossover_jax.exchange.cuts import Cut
 from crossover_jax.islands import arguments
 from crossover_jax.islands.exchange import Exchange
 from crossover_jax.islands.gossip.exchange import Gossip
@@ -34,6 +34,9 @@ from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.roster import Roster, Superseded, check_name, through
 from crossover_jax.islands.network.stream import Head
 from crossover_jax.islands.network.transport import Tcp, Tls, Transport
+from crossover_jax.islands.outer.exchange import OuterSteps
+from crossover_jax.islands.outer.segments import SegmentedParameters
+from crossover_jax.islands.outer.settings import Diloco
 from crossover_jax.islands.protocol.heads import PARAMS, STATE
 from crossover_jax.islands.transfer import boxes
 from crossover_jax.islands.transfer.hosts import Word
@@ -51,20 +54,24 @@ class LongAway(RuntimeError):
 class Island:
     """This process's place among islands that come and go.
 
-    An exchange moves two islands towards each other, the lighter one further: x_i ← x_i + w_j / (w_i + w_j) (Q(x_j) −
-    Q(x_i)), and its mirror, of segments packed since the last such step. This keeps Σ w x, whatever their speed. So an
-    island counts by its weight times its steps per second. Nobody waits for anybody.
+    By default islands gossip. An exchange moves two islands towards each other, the lighter one further: x_i ← x_i +
+    w_j / (w_i + w_j) (Q(x_j) − Q(x_i)), and its mirror, of segments packed since the last such step. This keeps Σ w x,
+    whatever their speed. With `algorithm=Diloco()` they take outer steps on the weighted mean of their changes instead.
+    Either way, an island counts by its weight times its steps per second. Nobody waits for anybody.
 
     If an island has several hosts, the processes of one `jax.distributed`, each makes its own `Island`, with the same
-    name and an address of its own, and calls the same methods at the same steps. Each host exchanges its own rows of
-    every segment; the first host speaks for all. All islands must have the same number of hosts and of devices.
+    name and an address of its own, and calls the same methods at the same steps. The first host speaks for all. In
+    gossip each host exchanges its own rows of every segment, so all islands must have the same numbers of hosts and
+    devices.
 
     Args:
       roster: lists the possible islands.
       name: of this island.
-      like: has the structure of the parameters.
-      cut: as on a mesh, and the same on all islands.
+      like: has the structure of the parameters. If these very arrays are in the state that `join` gets, `Diloco`
+        begins with the first step; otherwise a period later.
       tls: this island's certificate. None must be given explicitly, and means plain text.
+      algorithm: a `Diloco`. None: gossip, which alone reads `cut`, `wire`, `every`, `rounds` and `reference`.
+      cut: as on a mesh, and the same on all islands. Gossip needs one.
       wire: as on a mesh, and the same on all islands.
       every: so many calls of `exchange` offer current parameters once.
       rounds: exchanges of each offered segment. More keep islands closer, but send as many times more.
@@ -97,8 +104,9 @@ class Island:
         name: str,
         *,
         like: PyTree,
-        cut: Cut,
         tls: Tls | None,
+        algorithm: Diloco | None = None,
+        cut: Cut | None = None,
         wire: str | None = None,
         every: int = 1,
         rounds: int = 1,
@@ -120,14 +128,14 @@ class Island:
         terms: Mapping[str, str] | None = None,
     ):
         check_name(name)
-        check_cut(cut)
+        arguments.check_algorithm(algorithm, cut=cut, wire=wire, every=every, rounds=rounds, reference=reference)
         if not isinstance(roster, Roster):
             raise ValueError(f"`roster` must be one, as `islands.directory(path)`, got {roster!r}.")
         at_least(1, every=every, rounds=rounds)
         if not max_lag > 0:
             raise ValueError(f"`max_lag` must be positive, in the unit of `delivered`, got {max_lag}.")
         arguments.check_said(label, settings)
-        terms = arguments.checked_terms(terms or {})
+        terms = arguments.checked_terms({**(terms or {}), **(algorithm.terms if algorithm else {})})
         if terms:
             base = json.dumps([base, terms])
         self.name, self.every, self.patience = name, every, patience
@@ -135,7 +143,12 @@ class Island:
         self._donate = donate
         self.max_lag = max_lag
         self._lag = Lag()
-        self._payload = payload = Payload(like, cut, wire, reference, base, reference_is_seeded)
+        if algorithm is None:
+            assert cut is not None
+            payload = Payload(like, cut, wire, reference, base, reference_is_seeded)
+        else:
+            payload = SegmentedParameters(like, algorithm, base)
+        self._payload = payload
         self._hosts = payload.hosts
         self._like = payload.leaves_of(like)  # until the first `join`
         self._places: list[int | None] = []
@@ -146,17 +159,23 @@ class Island:
         self._buffer = buffer
         transport = transport or Tcp(bind or "127.0.0.1:0", tls=tls, timeout=timeout)
         incarnation = self._first_incarnation() if self._hosts.is_first else 0  # until the first host tells its own
-        node = GossipNode(
-            name,
-            incarnation,
-            payload.layout,
-            transport,
-            seed=seed,
-            patience=patience,
-            rounds=rounds,
-            largest_batch=2 * buffer,
-        )
-        self._exchange: Exchange = Gossip(node, payload, self._do, buffer=buffer, seed=seed, donate=donate)
+        if isinstance(payload, Payload):
+            node = GossipNode(
+                name,
+                incarnation,
+                payload.layout,
+                transport,
+                seed=seed,
+                patience=patience,
+                rounds=rounds,
+                largest_batch=2 * buffer,
+            )
+            self._exchange: Exchange = Gossip(node, payload, self._do, buffer=buffer, seed=seed, donate=donate)
+        else:
+            node = Node(name, incarnation, payload.layout, transport, patience=patience, largest_batch=2 * buffer)
+            self._exchange = OuterSteps(
+                node, payload, self._do, lambda: self._loop.time(), pause=self._pause, timeout=timeout, donate=donate
+            )
         self._node: Node = node
         node.blocking = self._blocking
         node.label = label

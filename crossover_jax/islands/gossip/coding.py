@@ -13,6 +13,7 @@ from crossover_jax._base.leaves import widened
 from crossover_jax.exchange.wire import BLOCK, LARGEST, Wire
 from crossover_jax.islands.protocol.layout import Segment
 from crossover_jax.islands.transfer.boxes import Box
+from crossover_jax.islands.transfer.hosts import cpu_device
 
 
 class Vector(NamedTuple):
@@ -78,7 +79,9 @@ class Vector(NamedTuple):
         if not self.is_narrowed:
             wide = widened(self.dtype)
             return (offered + (theirs.astype(wide) - mine.astype(wide)) * fraction).astype(mine.dtype)
-        with jax.default_device(_cpu()):  # an accelerator would first finish all steps that the loop has dispatched
+        with jax.default_device(
+            cpu_device()
+        ):  # an accelerator would first finish all steps that the loop has dispatched
             return _mix(self.wire, self.row, offered, mine, theirs, fraction)
 
     def largest(self, bits: np.ndarray) -> float:
@@ -182,10 +185,3 @@ def _mix(
 ) -> jax.Array:
     x, a, b = (wire.decode(bits, row) for bits in (offered, mine, theirs))
     return _encode(wire, (x + (b - a) * fraction).astype(row.dtype))
-
-
-def _cpu() -> jax.Device | None:
-    try:
-        return jax.local_devices(backend="cpu")[0]
-    except RuntimeError:  # JAX_PLATFORMS names only accelerators
-        return None

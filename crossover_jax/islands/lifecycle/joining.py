@@ -242,7 +242,8 @@ async def poll_peers(
         if has_no_address and asyncio.get_running_loop().time() > deadlines.settle:
             del problems["roster"]  # a DNS name has no address before its first island runs
     heads = await _ask_all(node, problems)
-    if node.terms and not node.origin:
+    has_outer_steps = any("outer" in head for head in heads.values())
+    if (node.terms or has_outer_steps) and not node.origin:
         await _check_terms(node, heads, problems)
     is_cut_off = not heads and any(_state_of(peer) not in spoiled for peer in node.links.peers or problems)
     has_begun = any(head.get("total") and node.is_same_run(head) for head in heads.values())

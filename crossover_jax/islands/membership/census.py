@@ -49,7 +49,7 @@ class Census:
         self._asking: set[str] = set()
         node.answers["census"] = self._answer
         node.listeners.append(self._hear)
-        node.more_status = lambda: {"census": self.table()}
+        node.more_status.append(lambda: {"census": self.table()})
 
     def tell(self, figures: Mapping[str, float]) -> None:
         """Replace this island's figures. Raises `ValueError` for what peers would not accept."""

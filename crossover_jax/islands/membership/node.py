@@ -70,7 +70,7 @@ class Node:
         # For the parts above this one: their requests, and what they must hear of.
         self.answers: dict[str, Answer] = {}
         self.listeners: list[Callable[[Head], None]] = []  # of each first message from an island of this run
-        self.more_status: Callable[[], Head] = dict
+        self.more_status: list[Callable[[], Head]] = []
         self.more_hello: Callable[[], Head] = dict
         self.is_closed = False  # it has finished, or leaves
         self.publication: int | None = None  # the number of the last parameters that the loop has offered
@@ -348,5 +348,5 @@ class Node:
             "addresses": self.links.members,
             "incarnations": self.incarnations.copy(),
             "hosts": self.hosts,
-            **self.more_status(),
+            **{key: value for more in self.more_status for key, value in more().items()},
         }

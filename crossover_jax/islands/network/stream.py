@@ -19,8 +19,8 @@ CHUNK = 1 << 18  # bytes that must get through within one time-out
 OLDEST = 600.0  # seconds that a connection may last: a new one checks both certificates again
 # What the bytes of a conversation count as, by the request that began it.
 PURPOSES = {
-    **dict.fromkeys(("exchange", "outcome", "prepare"), "exchange"),
-    **dict.fromkeys(("state", "settings"), "set_up"),
+    **dict.fromkeys(("exchange", "outcome", "prepare", "outer"), "exchange"),
+    **dict.fromkeys(("state", "settings", "repair"), "set_up"),
     **dict.fromkeys(("part", "last parameters", "mean"), "end"),
     "params": "evaluation",
 }

@@ -12,7 +12,8 @@ from crossover_jax.islands.protocol.layout import PROTOCOL, VERSIONS, Layout
 STATE, PARAMS = "state", "params"
 FINAL, MEAN = "last parameters", "mean"  # of an island that has finished
 TREES = (STATE, PARAMS, FINAL, MEAN)
-REQUESTS = ("exchange", "outcome", "prepare", "status", "members", "settings", "compare", "census", "part", *TREES)
+OF_GOSSIP, OF_OUTER_STEPS = ("exchange", "outcome", "prepare"), ("outer", "repair", "greet")
+REQUESTS = (*OF_GOSSIP, *OF_OUTER_STEPS, "status", "members", "settings", "compare", "census", "part", *TREES)
 LIGHTEST, HEAVIEST = 1e-9, 1e15  # weights
 SAME_VERSION = "install the same version on all"
 LONGEST_LABEL = 64
@@ -131,7 +132,8 @@ def refusal(head: Head, certified: str | None, layout: Layout, incarnations: Map
     id, life = head.get("id"), f"{name}@{incarnation}:"
     if do in ("exchange", "outcome") and not (isinstance(id, str) and id.startswith(life) and len(id) < 200):
         return {"refused": f"{short(id)} is no exchange of this asker"}
-    return _refusal_of_exchange(head, layout, incarnations.get(name, 0)) if do in ("exchange", "prepare") else None
+    is_exchange = do in ("exchange", "prepare", *OF_OUTER_STEPS)
+    return _refusal_of_exchange(head, layout, incarnations.get(name, 0)) if is_exchange else None
 
 
 def _refusal_of_exchange(head: Head, layout: Layout, newest: int) -> Head | None:
@@ -139,6 +141,8 @@ def _refusal_of_exchange(head: Head, layout: Layout, newest: int) -> Head | None
         return {"refused": "another cut, wire or version of the protocol: fingerprints differ"}
     if head["incarnation"] < newest:
         return {"refused": f"a newer process has the name {head['from']!r}", "superseded": newest}
+    if head["do"] in OF_OUTER_STEPS:
+        return None
     if head["do"] == "exchange":
         segments = [head.get("segment")]
     elif isinstance(head.get("count"), int) and all(isinstance(head.get(key), list) for key in ("segments", "kept")):

@@ -142,6 +142,13 @@ class Hosts:
         return [_head(each) for each in np.asarray(multihost_utils.process_allgather(own))[self._processes]]
 
 
+def cpu_device() -> jax.Device | None:
+    try:
+        return jax.local_devices(backend="cpu")[0]
+    except RuntimeError:  # JAX_PLATFORMS names only accelerators
+        return None
+
+
 def _is_spread(array: Any) -> bool:
     return isinstance(array, jax.Array) and not array.is_fully_addressable
 

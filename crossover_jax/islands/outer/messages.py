@@ -1,0 +1,122 @@
+"""The messages of outer steps, and the checks of what a peer has put into them. Readers raise `LinkError`."""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple, TypeGuard
+
+import numpy as np
+
+from crossover_jax.islands.network.stream import Head, LinkError
+from crossover_jax.islands.outer.replica import Mean, Part, Stamp, Version, version_of
+from crossover_jax.islands.protocol.heads import is_count, is_incarnation, is_island, short
+
+
+class Offer(NamedTuple):
+    """What a sender says of one row."""
+
+    row: int
+    stamp: Stamp | None
+    has_change: bool
+
+
+class Request(NamedTuple):
+    """A sender's rows of the segment that is due at `tick`. Their changes follow in one body."""
+
+    tick: int
+    offers: list[Offer]
+    norm: float
+    delivered: float
+
+
+class Reply(NamedTuple):
+    """What an owner or a donor says of one part. The messages of the means follow in one body."""
+
+    stamp: Stamp | None
+    means: list[Mean]  # from the asker's version to `stamp`
+    is_counted: bool = False
+
+    def as_json(self) -> list[Any]:
+        return [self.stamp, [[*mean.result, mean.message is not None] for mean in self.means], self.is_counted]
+
+    @property
+    def messages(self) -> list[np.ndarray]:
+        return [mean.message for mean in self.means if mean.message is not None]
+
+
+def reply_to(part: Part, theirs: Stamp | None, *, is_counted: bool = False) -> Reply:
+    return Reply(part.stamp, part.means_since(version_of(theirs)), is_counted)
+
+
+def is_tick(said: Any) -> TypeGuard[int]:
+    return isinstance(said, int) and is_incarnation(said + 1)
+
+
+def request_in(head: Head, num_rows: int) -> Request:
+    match head.get("request"):
+        case [tick, list() as said, norm, delivered] if is_tick(tick) and is_count(norm) and is_count(delivered):
+            offers = [_offer_in(offer, num_rows) for offer in said]
+            if len({offer.row for offer in offers}) == len(offers):
+                return Request(tick, offers, norm, delivered)
+    raise LinkError(f"a request must have a tick, distinct rows, a norm and a count, got {short(head.get('request'))}")
+
+
+def _offer_in(said: Any, num_rows: int) -> Offer:
+    match said:
+        case [int() as row, stamp, bool() as has_change] if 0 <= row < num_rows:
+            return Offer(row, stamp_in(stamp), has_change)
+    raise LinkError(f"an offer must have one of {num_rows} rows, a stamp and a flag, got {short(said)}")
+
+
+def stamp_in(said: Any) -> Stamp | None:
+    match said:
+        case None:
+            return None
+        case [tick, int() as digest, work, claim, owner] if is_tick(tick) and is_count(work) and is_count(claim):
+            if owner == "" or is_island(owner):
+                return Stamp(tick, digest, work, claim, owner)
+    raise LinkError(f"a stamp must have a tick, a digest, two counts and a name, got {short(said)}")
+
+
+def replies_in(said: Any, asked: Sequence[Stamp | None], body: bytearray, message_bytes: int) -> list[Reply]:
+    """The replies to an asker that has told these stamps."""
+    if not isinstance(said, list) or len(said) != len(asked):
+        raise LinkError(f"an answer must have {len(asked)} replies, got {short(said)}")
+    messages = [np.frombuffer(body, np.uint8, message_bytes, at).copy() for at in _starts(body, message_bytes)]
+    replies = [_reply_in(reply, version_of(stamp), messages) for reply, stamp in zip(said, asked, strict=True)]
+    if messages:
+        raise LinkError(f"an answer has {len(messages) * message_bytes} bytes more than its means")
+    return replies
+
+
+def changes_in(request: Request, body: bytearray, message_bytes: int) -> dict[int, np.ndarray]:
+    """The messages of a request, by row."""
+    rows = [offer.row for offer in request.offers if offer.has_change]
+    if len(body) != len(rows) * message_bytes:
+        raise LinkError(f"{len(rows)} changes must have {len(rows) * message_bytes} bytes, got {len(body)}")
+    return dict(zip(rows, np.frombuffer(body, np.uint8).reshape(len(rows), message_bytes), strict=True))
+
+
+def _starts(body: bytearray, message_bytes: int) -> range:
+    if len(body) % message_bytes:
+        raise LinkError(f"means must have {message_bytes} bytes each, got {len(body)} in all")
+    return range(0, len(body), message_bytes)
+
+
+def _reply_in(said: Any, parent: Version | None, messages: list[np.ndarray]) -> Reply:
+    """Takes its own from the front of `messages`."""
+    match said:
+        case [stamp, list() as steps, bool() as is_counted]:
+            stamp, means = stamp_in(stamp), []
+        case _:
+            raise LinkError(f"a reply must have a stamp, means and a flag, got {short(said)}")
+    for step in steps:
+        match step:
+            case [int() as tick, int() as digest, bool() as has_message] if parent and tick > parent[0]:
+                if has_message and not messages:
+                    raise LinkError("an answer has fewer bytes than its means")
+                means.append(Mean(parent, (tick, digest), messages.pop(0) if has_message else None))
+                parent = tick, digest
+            case _:
+                raise LinkError(f"a mean must lead to a later version than {parent}, got {short(step)}")
+    if means and parent != version_of(stamp):
+        raise LinkError(f"means must end at the version of their stamp, {short(stamp)}, got {parent}")
+    return Reply(stamp, means, is_counted)

@@ -1,0 +1,106 @@
+"""The conversation in which an island gets the parts that it lacks: by the last means if they suffice, else whole."""
+
+import asyncio
+from typing import Any
+
+import jax
+
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.network.stream import Head, LinkError
+from crossover_jax.islands.network.transport import Conversation
+from crossover_jax.islands.outer import messages
+from crossover_jax.islands.outer.arithmetic import Arithmetic
+from crossover_jax.islands.outer.replica import Part, Replica, Stamp
+from crossover_jax.islands.outer.updates import Updates
+from crossover_jax.islands.protocol.heads import short
+
+
+class Repairs:
+    """Serves newcomers, laggards, damaged memory, and the losers of a partition alike.
+
+    A part is read just before it is sent. So φ and its momentum are of one round, and are fresh on a slow link too.
+    """
+
+    def __init__(self, node: Node, replica: Replica, arithmetic: Arithmetic, updates: Updates):
+        self._node = node
+        self._replica = replica
+        self._arithmetic = arithmetic
+        self._updates = updates
+        self._asking: set[str] = set()
+
+    def new_donors(self) -> list[str]:
+        """The peers to `fetch` from, which are not being asked yet."""
+        donors = sorted({part.donor for part in self._replica if part.donor} - self._asking)
+        self._asking.update(donors)
+        return donors
+
+    async def fetch(self, donor: str) -> None:
+        """Ask a peer for all parts of which it is known to have a better state."""
+        parts = [part for part in self._replica if part.donor == donor]
+        try:
+            await self._ask(donor, parts, wants_whole=True)
+        finally:
+            self._asking.discard(donor)
+
+    async def compare(self, peer: str, part: Part) -> int | None:
+        """Swap the stamps of a part with a peer, and take its means; returns its `served_tick`, if it has answered."""
+        served_tick = (await self._ask(peer, [part], wants_whole=False)).get("served")
+        return served_tick if messages.is_tick(served_tick) else None
+
+    async def _ask(self, peer: str, parts: list[Part], *, wants_whole: bool) -> Head:
+        """Returns the head of the last part; an empty one after a failure."""
+        head: Head = {}
+        stamps = {part: part.stamp for part in parts}
+        wanted = [[part.segment, part.row, stamp] for part, stamp in stamps.items()]
+        try:
+            async with self._node.ask(peer, "repair", parts=wanted, whole=wants_whole) as (conversation, _):
+                for part, stamp in stamps.items():
+                    head = await self._take(conversation, peer, part, stamp)
+                    if wants_whole and part.donor == peer:
+                        part.donor = ""
+        except LinkError as error:
+            self._node.failed(peer, error)
+            for part in parts:
+                if part.donor == peer:
+                    part.donor = ""  # its next outer step shows who else has it
+            return {}
+        return head
+
+    async def _take(self, conversation: Conversation, donor: str, part: Part, stamp: Stamp | None) -> Head:
+        head, body = await conversation.receive(self._arithmetic.values_bytes)
+        if (whole := messages.stamp_in(head.get("whole"))) is not None:
+            await self._updates.take_values(part, whole, body)
+        else:
+            (reply,) = messages.replies_in(head.get("replies"), [stamp], body, self._arithmetic.message_bytes)
+            await self._updates.take_reply(part, reply, donor)
+        return head
+
+    async def answer(self, conversation: Conversation, head: Head) -> None:
+        node = self._node
+        try:
+            wanted = self._wanted_in(head.get("parts"))
+        except LinkError as error:
+            node.links.keep_error(head["from"], f"it was refused: {error}", "refused")
+            await conversation.send(node.hello() | {"refused": str(error)})
+            return
+        await conversation.send(node.hello())
+        for part, theirs in wanted.items():
+            await self._updates.verify([part])
+            self._replica.compare(part, theirs, head["from"])
+            state, reply = part.state, messages.reply_to(part, theirs)
+            is_better = state is not None and (theirs is None or state.stamp.rank > theirs.rank)
+            if state is None or reply.means or not is_better or head.get("whole") is not True:
+                await conversation.send({"replies": [reply.as_json()], "served": part.served_tick}, *reply.messages)
+            else:
+                await conversation.send({"whole": state.stamp}, *jax.tree.leaves(state.values))
+            await asyncio.sleep(0)  # a short message never waits, and other conversations need their turn
+
+    def _wanted_in(self, said: Any) -> dict[Part, Stamp | None]:
+        segments, wanted = self._replica.segments, {}
+        for entry in said if isinstance(said, list) else [said]:
+            match entry:
+                case [int() as s, int() as row, stamp] if 0 <= s < len(segments) and 0 <= row < len(segments[s]):
+                    wanted[segments[s][row]] = messages.stamp_in(stamp)
+                case _:
+                    raise LinkError(f"there is no part {short(entry)}")
+        return wanted

@@ -1,0 +1,67 @@
+"""What a user chooses of the outer steps between islands."""
+
+import dataclasses
+
+from crossover_jax._base.checks import at_least
+from crossover_jax.algorithms.diloco import unstable_feedback
+from crossover_jax.exchange.wire import FEEDBACK_WIRES, check_wire
+
+
+@dataclasses.dataclass(frozen=True)
+class Diloco:
+    """Streamed outer steps as in `cj.diloco(stream=True)`, for `Island(algorithm=...)`.
+
+    Each step sends the change of one of `every` segments, and the outer step on the islands' weighted mean overwrites
+    that segment some steps later. Every island keeps φ, the outer momentum, its error feedback and the last means in
+    its first host's memory: 3.5 models in float32.
+
+    Args:
+      every: the number of segments, and the steps of the fastest island between two outer steps of one. That period
+        grows by itself to four times the delay that links and slow islands cause.
+      delay: a segment is overwritten no sooner than so many steps after it has left.
+      learning_rate: of the outer step.
+      momentum: of the outer step, in Nesterov's form.
+      wire: the encoding of changes and means, as in `cj.diloco`. None: no quantization.
+      error_decay: what quantization leaves out is added to the next change, times this.
+
+    Raises:
+      ValueError: for a value out of its range.
+
+    >>> Diloco(every=10).terms["diloco.every"]
+    '10'
+    """
+
+    every: int = 20
+    delay: int = 2
+    learning_rate: float = 1.0
+    momentum: float = 0.5
+    wire: str | None = "int2"
+    error_decay: float = 0.9
+
+    def __post_init__(self) -> None:
+        check_wire(self.wire, FEEDBACK_WIRES)
+        at_least(2, every=self.every)
+        at_least(0, delay=self.delay)
+        if not 1 <= self.delay < self.every:
+            raise ValueError(
+                f"`delay` must be from 1 to {self.every - 1}, got {self.delay}: an island waits for no mean, and with "
+                f"`every` = {self.every} a longer delay would overwrite all inner steps."
+            )
+        if not 0 < self.learning_rate < float("inf"):
+            raise ValueError(f"`learning_rate` must be positive, got {self.learning_rate}.")
+        for name, value in (("momentum", self.momentum), ("error_decay", self.error_decay)):
+            if not 0 <= value <= 1:
+                raise ValueError(f"`{name}` must be from 0 to 1, got {value}.")
+        if problem := unstable_feedback("error_decay", self.error_decay, self.wire):
+            raise ValueError(problem)
+
+    @property
+    def terms(self) -> dict[str, str]:
+        """What must be equal on all islands. The others are each island's own affair."""
+        return {
+            "algorithm": "diloco",
+            "diloco.every": str(self.every),
+            "diloco.learning_rate": repr(float(self.learning_rate)),
+            "diloco.momentum": repr(float(self.momentum)),
+            "diloco.wire": str(self.wire),
+        }

@@ -1,0 +1,108 @@
+"""Every change of a replica's values. Each is computed in another thread, and kept if the part is still the same."""
+
+import logging
+from collections.abc import Sequence
+
+import numpy as np
+
+from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.network.stream import LinkError
+from crossover_jax.islands.outer.arithmetic import Arithmetic, Values
+from crossover_jax.islands.outer.messages import Reply
+from crossover_jax.islands.outer.replica import Mean, Part, Replica, Stamp, State
+from crossover_jax.islands.outer.segments import Arrays
+
+log = logging.getLogger("crossover_jax.islands")
+DAMAGED = "parts of φ that were damaged"
+DEVIATING = "outer steps that gave other bits here"
+FETCHED = "parts of φ that were fetched"
+
+
+class Updates:
+    """Applies what peers have sent to the parts of `replica`, and checks it."""
+
+    def __init__(self, node: Node, arithmetic: Arithmetic, replica: Replica):
+        self.largest = 0.0  # magnitude that this island's parameters have had
+        self.first_work = 0.0  # that its first state holds
+        self._node = node
+        self._arithmetic = arithmetic
+        self._replica = replica
+
+    def first_state(self, slow: Arrays) -> State:
+        """That of a part whose φ begins as this island's parameters."""
+        values = self._arithmetic.first_values(slow)
+        return State(Stamp(-1, values.digest(), self.first_work, 0.0, ""), values)
+
+    async def verify(self, parts: Sequence[Part]) -> None:
+        """Drop the states whose bits have changed. Otherwise an owner or a donor would give its fault to all."""
+        states = [(part, part.state) for part in parts if part.state is not None]
+        digests = await self._node.blocking(lambda: [state.values.digest() for _, state in states])
+        for (part, state), digest in zip(states, digests, strict=True):
+            if digest != state.stamp.digest and part.version == state.stamp.version:
+                part.replace(None)
+                self._count(DAMAGED, "bits of φ have changed in its memory: it takes those parts from its peers")
+
+    async def check_size(self, what: str, message: np.ndarray, row: int) -> None:
+        """Raise `LinkError` for a message that is not finite, or absurdly large."""
+        largest, limit = await self._node.blocking(self._arithmetic.largest, message, row), self._node.limit
+        if not np.isfinite(largest) or largest > limit * self.largest > 0:
+            raise LinkError(
+                f"{what} must be finite and at most {limit:g} times as large as our parameters, {self.largest:.3g}, "
+                f"and has {largest:g}"
+            )
+
+    async def take_reply(self, part: Part, reply: Reply, peer: str) -> None:
+        """Take the outer steps that a part lacks, and compare it with the peer's. Raises `LinkError`."""
+        for message in reply.messages:
+            await self.check_size("a mean", message, part.row)
+        state = part.state
+        means = [mean for mean in reply.means if state is not None and mean.parent[0] >= state.stamp.tick]
+        if state is not None and reply.stamp is not None and means and means[0].parent == state.stamp.version:
+            values, digest = await self._node.blocking(self._stepped, state.values, means, part.row)
+            if part.version != state.stamp.version:
+                return
+            if digest == reply.stamp.digest:
+                part.advance(means, State(reply.stamp, values))
+            else:
+                part.replace(None)
+                self._count(DEVIATING, f"an outer step gave other bits than on {peer}: it takes that part from there")
+        self._replica.compare(part, reply.stamp, peer)
+
+    async def take_values(self, part: Part, stamp: Stamp, body: bytearray) -> None:
+        """Take a peer's whole state of a part, if it is better. Raises `LinkError`."""
+        if len(body) != self._arithmetic.values_bytes:
+            raise LinkError(f"a part must have {self._arithmetic.values_bytes} bytes, got {len(body)}")
+        values = self._arithmetic.values_in(body)
+        if not await self._node.blocking(_is_whole, values, stamp.digest):
+            raise LinkError("a part must have the digest of its stamp and no NaN, and has not")
+        ours = part.stamp
+        if ours is None or (stamp.rank > ours.rank and not part.means_since(stamp.version)):
+            part.replace(State(stamp, values))
+            self._node.links.counts[FETCHED] += 1
+
+    async def step(self, part: Part, state: State, message: np.ndarray | None, stamp: Stamp) -> bool:
+        """An owner's outer step from `state` to `stamp`, which lacks its digest; returns whether it was taken."""
+        mean = Mean(state.stamp.version, stamp.version, message)
+        values, digest = await self._node.blocking(self._stepped, state.values, [mean], part.row)
+        await self.verify([part])
+        if part.version != mean.parent or not part.is_current:
+            return False
+        stamp = stamp._replace(digest=digest)
+        part.advance([mean._replace(result=stamp.version)], State(stamp, values))
+        return True
+
+    def _stepped(self, values: Values, means: Sequence[Mean], row: int) -> tuple[Values, int]:
+        for mean in means:
+            if mean.message is not None:
+                values = self._arithmetic.apply(values, mean.message, row)
+        return values, values.digest()
+
+    def _count(self, fault: str, sentence: str) -> None:
+        counts = self._node.links.counts
+        counts[fault] += 1
+        if counts[fault].bit_count() == 1:  # ever more seldom
+            log.warning("%s: %s (%d so far)", self._node.name, sentence, counts[fault])
+
+
+def _is_whole(values: Values, digest: int) -> bool:
+    return values.digest() == digest and not any(np.isnan(array).any() for array in values.slow)

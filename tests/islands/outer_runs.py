@@ -1,0 +1,146 @@
+"""Islands that train a quadratic with outer steps, in virtual time."""
+
+import asyncio
+import collections
+import contextlib
+import json
+
+import jax
+import numpy as np
+
+from crossover_jax.islands import Diloco, LongAway, static
+from crossover_jax.islands.simulated import Network, SimulatedIsland
+
+SHAPES = {"w": (12, 5), "b": (7,)}
+
+
+def first_params(shapes=SHAPES):
+    rng = np.random.default_rng(0)
+    return {name: rng.standard_normal(shape).astype(np.float32) for name, shape in shapes.items()}
+
+
+class CountingNetwork(Network):
+    """`heads` has the bytes of all heads as JSON, by sender."""
+
+    def __init__(self, **keys):
+        super().__init__(**keys)
+        self.heads = collections.Counter()
+
+    def loses(self, head):
+        self.heads[head.get("from")] += len(json.dumps(head))
+        return super().loses(head)
+
+
+class Trainer:
+    """One life of an island, which takes noisy steps towards `target`."""
+
+    def __init__(self, run, name, *, seconds=1.0, target=0.0, incarnation=1, **keys):
+        self.run, self.name, self.seconds, self.target = run, name, seconds, target
+        self.params = jax.tree.map(np.copy, run.first)
+        keys = {"algorithm": run.algorithm, "patience": run.patience} | keys
+        self.island = SimulatedIsland(run.network, run.roster, name, like=self.params, **keys)
+        self.island._node.incarnation = incarnation
+        self.rng = np.random.default_rng([run.seed, incarnation, *name.encode()])
+        self.steps, self.is_paused, self.has_joined = 0, False, False
+        self.task = None
+
+    @property
+    def replica(self):
+        return self.island._exchange.replica
+
+    @property
+    def counted(self):
+        return self.island.status()["exchanged"]
+
+    def slow(self):
+        """φ, part by part."""
+        return [None if part.state is None else part.state.values.slow[0].tobytes() for part in self.replica]
+
+    async def join(self, clock=None, **keys):
+        self.params = await self.island.joined(self.params, clock, **keys)
+        self.has_joined = True
+
+    def start(self, clock=None, **keys):
+        self.task = asyncio.create_task(self._live(clock, keys))
+        return self
+
+    async def _live(self, clock, keys):
+        if not self.has_joined:
+            await self.join(clock, **keys)
+        while True:
+            await asyncio.sleep(self.seconds * self.rng.uniform(0.9, 1.1))
+            if self.name not in self.run.network.stopped:
+                await self.step()
+
+    async def step(self):
+        if not self.is_paused:
+            self.params = jax.tree.map(self._stepped, self.params)
+            self.steps += 1
+        try:
+            self.params = self.island.exchange(self.params, self.params, delivered=int(not self.is_paused))
+        except LongAway:
+            await self.join(self.island.counts)
+
+    def _stepped(self, x):
+        x = np.asarray(x)
+        return (x - 0.05 * (x - self.target) + 0.01 * self.rng.standard_normal(x.shape)).astype(x.dtype)
+
+    async def stop(self):
+        self.task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await self.task
+
+    async def kill(self):
+        self.run.network.dead.add(self.name)
+        self.island.kill()
+        del self.run.trainers[self.name]
+        await self.stop()
+
+
+class Run:
+    def __init__(self, names, *, algorithm=None, network=None, shapes=SHAPES, patience=10.0, seed=0):
+        self.algorithm = algorithm or Diloco(every=8)
+        self.network = network or Network(latency=0.02, seed=seed)
+        self.roster = static({name: f"{name}:1" for name in names})
+        self.first, self.patience, self.seed = first_params(shapes), patience, seed
+        self.trainers = {}
+        self._lives = collections.Counter()
+
+    def __getitem__(self, name):
+        return self.trainers[name]
+
+    def add(self, name, **keys):
+        self._lives[name] += 1
+        self.network.dead.discard(name)
+        self.trainers[name] = Trainer(self, name, incarnation=self._lives[name], **keys)
+        return self.trainers[name]
+
+    async def gather(self, names, **keys_by_name):
+        """These islands begin with the same parameters, and know each other before their first step."""
+        await asyncio.gather(*(self.add(name, **keys_by_name.get(name, {})).join({}) for name in names))
+        await asyncio.sleep(5.0)
+
+    async def begin(self, names, **keys_by_name):
+        await self.gather(names, **keys_by_name)
+        for name in names:
+            self[name].start()
+
+    async def agrees(self):
+        """Whether all hold the same φ once nothing is under way. The islands go on afterwards."""
+        trainers = list(self.trainers.values())
+        for trainer in trainers:
+            trainer.is_paused = True
+        await asyncio.sleep(3 * max(trainer.seconds for trainer in trainers) + 5)
+        for trainer in trainers:
+            trainer.is_paused = False
+        slow = trainers[0].slow()
+        return None not in slow and all(trainer.slow() == slow for trainer in trainers)
+
+    async def finish(self):
+        trainers = list(self.trainers.values())
+        for trainer in trainers:
+            await trainer.stop()
+        return await asyncio.gather(*(trainer.island.finished(trainer.params) for trainer in trainers))
+
+    def count(self, what):
+        return sum(trainer.island.status()["counts"].get(what, 0) for trainer in self.trainers.values())

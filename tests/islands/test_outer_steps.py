@@ -1,0 +1,398 @@
+"""Outer steps between islands compute what `cj.diloco(stream=True)` does, and nobody waits."""
+
+import asyncio
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import crossover_jax as cj
+from crossover_jax.islands import Diloco, Mismatch, static, through
+from crossover_jax.islands.outer import updates
+from crossover_jax.islands.simulated import Network, SimulatedIsland
+from tests.islands.helpers import run
+from tests.islands.outer_runs import CountingNetwork, Run, first_params
+
+SEVERAL_ROWS = {"w": (520, 256), "b": (9,)}  # two in each of eight segments
+
+
+def distance(trainer, target=0.0):
+    return float(np.sqrt(np.mean((np.asarray(trainer.params["w"]) - target) ** 2)))
+
+
+@pytest.mark.parametrize(
+    ("names", "every", "delay", "shapes"),
+    [("abc", 8, 2, SEVERAL_ROWS), ("ab", 5, 1, {"w": (12, 5), "s": (), "none": (0, 3)}), ("abcde", 4, 3, {"w": (3,)})],
+)
+def test_islands_compute_the_simulated_streamed_diloco(names, every, delay, shapes):
+    steps, first = 3 * every + 2, first_params(shapes)
+    rng = np.random.default_rng(1)
+    targets = jax.tree.map(lambda x: rng.standard_normal((len(names), *x.shape)).astype(np.float32), first)
+    inner, outer = optax.sgd(0.1, momentum=0.5), optax.sgd(0.8, momentum=0.6, nesterov=True)
+
+    algorithm = cj.diloco(inner, outer, every, stream=True, delay=delay, wire=None)
+    expected = cj.copies(first, len(names))
+    state = jax.vmap(algorithm.init)(expected)
+    update = jax.jit(jax.vmap(algorithm.update, in_axes=(0, 0, 0, None), axis_name="worker"))
+    for t in range(steps):
+        expected, state = update(jax.tree.map(jnp.subtract, expected, targets), state, expected, t)
+
+    @jax.jit
+    def step(params, opt_state, i):
+        changes, opt_state = inner.update(
+            jax.tree.map(lambda x, y: x - y[i], params, jax.device_put(targets)), opt_state
+        )
+        return optax.apply_updates(params, changes), opt_state
+
+    async def scene():
+        settings = Diloco(every, delay, learning_rate=0.8, momentum=0.6, wire=None)
+        islands = Run(names, algorithm=settings, shapes=shapes)
+        await islands.gather(names)
+        states = [(first, inner.init(first)) for _ in names]
+        for _ in range(steps):
+            for i, name in enumerate(names):
+                params, opt_state = step(*states[i], i)
+                states[i] = islands[name].island.exchange(params, params), opt_state
+            await asyncio.sleep(1.0)
+        return jax.tree.map(lambda *each: np.stack(each), *(params for params, _ in states))
+
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=2e-6), run(scene()), expected)
+
+
+@pytest.mark.parametrize("wire", ["int2", "int8", None])
+def test_the_weights_give_the_optimum(wire):
+    async def scene():
+        islands = Run("ab", algorithm=Diloco(every=8, wire=wire))
+        await islands.begin("ab", a={"target": 1.0, "weight": 3.0}, b={"target": -1.0})
+        await asyncio.sleep(150)
+        assert await islands.agrees()
+        assert islands.count(updates.FETCHED) == 0
+        return await islands.finish()
+
+    first, second = run(scene())
+    np.testing.assert_allclose(first.params["w"].mean(), (3 * 1.0 - 1.0) / 4, atol=0.05)
+    np.testing.assert_array_equal(first.params["w"], second.params["w"])
+
+
+def test_error_feedback_sends_what_two_bits_have_left_out():
+    async def error(error_decay):
+        islands = Run("abc", algorithm=Diloco(every=4, delay=1, momentum=0.0, error_decay=error_decay))
+        await islands.gather("abc")
+        push = np.random.default_rng(2).standard_normal((12, 5)).astype(np.float32) / 100
+        for _ in range(160):
+            for trainer in islands.trainers.values():
+                params = trainer.params | {"w": trainer.params["w"] + push}
+                trainer.params = trainer.island.exchange(params, params)
+            await asyncio.sleep(1.0)
+        return np.abs(islands["a"].params["w"] - islands.first["w"] - 160 * 3 / 4 * push).mean()
+
+    assert run(error(0.95)) < run(error(0.0)) / 2
+
+
+@pytest.mark.parametrize("victims", ["a", "bcd", "abd"], ids=["the founder", "all others", "all but one"])
+def test_the_rest_train_on(victims):
+    async def scene():
+        islands = Run("abcd")
+        islands.add("a").start(found=True)
+        for name in "bcd":
+            islands.add(name).start()
+        await asyncio.sleep(40)
+        for name in victims:
+            await islands[name].kill()
+        for trainer in islands.trainers.values():
+            trainer.target = 2.0
+        before = {name: trainer.island.status() for name, trainer in islands.trainers.items()}
+        await asyncio.sleep(100)
+        for name, status in before.items():
+            steps, due, counted = (
+                islands[name].island.status()[key] - status[key] for key in ("steps", "due", "exchanged")
+            )
+            assert steps >= 97
+            assert counted >= due - 3 > 75  # islands that step at different moments have a delay of up to 2.5 steps
+            assert distance(islands[name], 2.0) < 0.1
+        assert await islands.agrees()
+
+    run(scene())
+
+
+def test_an_owner_dies_between_two_of_its_sends():
+    class Fatal(Network):
+        victim, is_armed, answers = None, False, 0
+
+        def loses(self, head):
+            if self.is_armed and head.get("from") == "b" and "replies" in head:
+                self.answers += 1
+                if self.answers == 2:
+                    self.victim = asyncio.get_running_loop().call_later(0.5, asyncio.create_task, islands["b"].kill())
+                return self.answers >= 2
+            return False
+
+    islands = Run("abcd", network=Fatal(latency=0.01))
+
+    async def scene():
+        await islands.begin("abcd")
+        await asyncio.sleep(20)
+        islands.network.is_armed = True
+        await asyncio.sleep(40)
+        assert list(islands.trainers) == ["a", "c", "d"]
+        assert await islands.agrees()
+
+    run(scene())
+
+
+def test_two_islands_outlive_each_other():
+    async def scene():
+        islands = Run("ab")
+        await islands.begin("ab", a={"target": 3.0}, b={"target": 3.0})
+        for name, other in "ab", "ba", "ab":
+            await asyncio.sleep(30)
+            await islands[name].kill()
+            counted = islands[other].counted
+            await asyncio.sleep(20)
+            assert islands[other].counted - counted >= 15
+            islands.add(name, target=3.0).start()
+        await asyncio.sleep(30)
+        assert await islands.agrees()
+        assert distance(islands["a"], 3.0) < 0.1
+
+    run(scene())
+
+
+@pytest.mark.parametrize(("seconds", "period"), [(2.0, 8), (6.0, 32)])
+def test_a_slow_island_counts_and_lengthens_only_the_period(seconds, period):
+    async def scene():
+        islands = Run("abc", algorithm=Diloco(every=20 if seconds == 2 else 8))
+        await islands.begin("abc", c={"seconds": seconds})
+        await asyncio.sleep(300)
+        return {name: trainer.island.status() for name, trainer in islands.trainers.items()}
+
+    status = run(scene())
+    assert status["a"]["steps"] >= 295
+    assert status["c"]["exchanged"] > 0.85 * status["c"]["due"] > 0
+    assert status["a"]["period"] <= (21 if seconds == 2 else period)
+
+
+def test_the_period_is_four_times_the_delay_of_a_slow_link():
+    async def scene():
+        islands = Run("ab", network=Network(round_trip=6.0, timeout=20.0), patience=60.0)
+        await islands.gather("ab")
+        await asyncio.sleep(40)
+        for trainer in islands.trainers.values():
+            trainer.start()
+        await asyncio.sleep(300)
+        return islands["a"].island.status()
+
+    status = run(scene())
+    assert 4 * 3 <= status["period"] <= 4 * 8  # a mean takes one way, or there and back
+    assert status["exchanged"] > 0.85 * status["due"]
+
+
+def test_a_loop_that_evaluates_holds_nobody_up_and_its_island_follows():
+    async def scene():
+        islands = Run("abc")
+        await islands.begin("abc", a={"target": 2.0}, b={"target": 2.0}, c={"target": 2.0})
+        await asyncio.sleep(10)
+        await islands["c"].stop()
+        counted = islands["a"].counted
+        await asyncio.sleep(100)
+        assert islands["a"].counted - counted >= 90
+        assert distance(islands["c"], 2.0) > 1
+        assert await islands.agrees()
+        for _ in range(islands.algorithm.delay):
+            await islands["c"].step()
+        assert distance(islands["c"], 2.0) < 0.3
+        assert islands.count(updates.FETCHED) == 0
+
+    run(scene())
+
+
+def test_a_newcomer_counts_after_one_period():
+    async def scene():
+        islands = Run("abc")
+        await islands.begin("ab")
+        await asyncio.sleep(50)
+        newcomer = islands.add("c")
+        await newcomer.join()
+        newcomer.start()
+        await asyncio.sleep(8)
+        assert newcomer.counted > 0
+        await asyncio.sleep(30)
+        assert islands.count(updates.FETCHED) == 8
+        assert await islands.agrees()
+
+    run(scene())
+
+
+def test_an_island_that_has_missed_some_means_replays_them():
+    async def scene():
+        islands = Run("abc", shapes=SEVERAL_ROWS, patience=60.0)
+        await islands.begin("abc")
+        await asyncio.sleep(10)
+        await islands["c"].stop()
+        for part in islands["c"].replica:
+            assert part.stamp.tick >= 0
+        behind = [(part, part.state) for part in islands["c"].replica]
+        await asyncio.sleep(24)
+        for part, state in behind:
+            part.replace(state)
+        islands["c"].start()
+        await asyncio.sleep(16)
+        assert await islands.agrees()
+        assert islands.count(updates.FETCHED) == 0
+
+    run(scene())
+
+
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("sides", [("ab", "cd"), ("a", "bcd")], ids=["equal sides", "one against three"])
+def test_one_side_of_a_partition_wins_as_a_whole(sides, seed):
+    async def scene():
+        islands = Run("abcd", algorithm=Diloco(every=8, learning_rate=0.5, momentum=0.0), seed=seed)
+        await islands.begin("abcd")
+        await asyncio.sleep(20)
+        islands.network.parts = [set(side) for side in sides]
+        for side, target in zip(sides, (-5.0, 5.0), strict=True):
+            for name in side:
+                islands[name].target = target
+        await asyncio.sleep(150 + seed)
+        for trainer in islands.trainers.values():
+            trainer._stepped = lambda x: x  # so φ keeps the sign of the side that it is from
+        islands.network.parts = []
+        await asyncio.sleep(80)
+        assert await islands.agrees()
+        return np.sign(islands["a"].params["w"])
+
+    signs = run(scene())
+    assert abs(signs.mean()) == 1
+    assert signs.mean() == 1 or len(sides[0]) == 2
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_a_flipped_bit_reaches_nobody(names):
+    async def scene():
+        islands = Run(names)
+        await islands.begin(names)
+        await asyncio.sleep(100)
+        assert await islands.agrees()
+        for part in islands["a"].replica:  # also those that it owns next
+            slow = np.array(part.state.values.slow[0])
+            slow[0] = 1e30
+            part.state = part.state._replace(values=part.state.values._replace(slow=[slow]))
+        await asyncio.sleep(30)
+        assert await islands.agrees()
+        assert islands.count(updates.DAMAGED) == 8
+        assert max(distance(trainer) for trainer in islands.trainers.values()) < 0.1
+
+    run(scene())
+
+
+def test_an_outlier_is_left_out_and_named():
+    async def scene():
+        islands = Run("abc")
+        await islands.begin("abc")
+        await asyncio.sleep(100)
+        islands["c"]._stepped = lambda x: x + 3.0
+        await asyncio.sleep(40)
+        return islands
+
+    islands = run(scene())
+    assert distance(islands["a"]) < 0.1
+    assert islands.count("changes that were refused") >= 30
+
+
+def test_islands_that_only_dial_out_take_part():
+    async def scene():
+        islands = Run("abc")
+        islands.roster = through()
+        islands.add("a", target=0.0).start(found=True)
+        await asyncio.sleep(10)
+        islands.roster = through("a:1")
+        for name in "bc":
+            islands.add(name, bind=None, target=3.0).start()
+        await asyncio.sleep(200)
+        assert await islands.agrees()
+        return await islands.finish()
+
+    endings = run(scene())
+    np.testing.assert_allclose(endings[0].params["w"].mean(), 2.0, atol=0.1)
+    assert endings[0].islands == ("a", "b", "c")
+
+
+def test_after_all_have_died_the_newest_checkpoint_wins():
+    async def scene():
+        islands = Run("ab")
+        for name, value, count in ("a", -4.0, 1000.0), ("b", 4.0, 1100.0):
+            islands.first = jax.tree.map(lambda x, value=value: np.full_like(x, value), islands.first)
+            trainer = islands.add(name)
+            trainer._stepped = lambda x: x
+            trainer.start({"a@0": 500.0, "b@0": 500.0, f"{name}@0": count})
+        await asyncio.sleep(60)
+        assert await islands.agrees()
+        return islands["a"].params["w"]
+
+    np.testing.assert_allclose(run(scene()), 4.0)
+
+
+def test_parameters_that_are_not_in_the_state_begin_a_period_later():
+    async def scene():
+        islands = Run("ab")
+        for name in "ab":
+            trainer = islands.add(name, target=1.0)
+            trainer.params = jax.tree.map(np.copy, trainer.params)
+            trainer.start({})
+        await asyncio.sleep(120)
+        assert await islands.agrees()
+        assert distance(islands["a"], 1.0) < 0.1
+
+    run(scene())
+
+
+def test_all_links_carry_the_same_with_any_number_of_islands():
+    async def sent(count):
+        names = [f"i{number}" for number in range(count)]
+        network = CountingNetwork(latency=0.01)
+        islands = Run(names, algorithm=Diloco(every=4, delay=1), network=network, shapes=SEVERAL_ROWS)
+        await islands.begin(names)
+        await asyncio.sleep(8)
+        network.sent.clear()
+        await asyncio.sleep(24)
+        return np.array([network.sent[name] for name in names]) / 24 * count / (count - 1)
+
+    ring = 2 * 4 * 520 * 256
+    for each in run(sent(2)), run(sent(7)):
+        np.testing.assert_allclose(each, ring / 4 / 15, rtol=0.15)
+
+
+@pytest.mark.parametrize(
+    ("theirs", "message"),
+    [
+        ({"algorithm": Diloco(every=10)}, "diloco.every must be as on a, 8, got 10"),
+        ({"algorithm": Diloco(every=8, momentum=0.9)}, "diloco.momentum must be as on a, 0.5, got 0.9"),
+        ({"algorithm": None, "cut": cj.whole()}, "algorithm must be as on a, diloco, got none"),
+    ],
+)
+def test_an_island_with_other_settings_is_told_which(theirs, message):
+    async def scene():
+        islands = Run("ab")
+        await islands.begin("a")
+        await islands.add("b", **theirs).join()
+
+    with pytest.raises(Mismatch, match=message):
+        run(scene())
+
+
+@pytest.mark.parametrize(
+    ("make", "message"),
+    [
+        (lambda: {}, "needs `cut=cj.by_size"),
+        (lambda: {"algorithm": "diloco"}, r"must be an `islands.Diloco\(\)`"),
+        (lambda: {"algorithm": Diloco(), "wire": "int8"}, "`wire` is read only by gossip"),
+        (lambda: {"algorithm": Diloco(delay=0)}, "`delay` must be from 1 to 19, got 0"),
+        (lambda: {"algorithm": Diloco(error_decay=1.0)}, "`error_decay` must be at most 0.95"),
+    ],
+)
+def test_bad_arguments_are_named(make, message):
+    with pytest.raises(ValueError, match=message):
+        SimulatedIsland(Network(), static({"a": "a:1"}), "a", like=first_params(), **make())
