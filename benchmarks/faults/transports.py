@@ -2,13 +2,15 @@
 
 import asyncio
 import contextlib
+import copy
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import Any
+from typing import Any, cast
 
 from benchmarks.faults.control import BETWEEN, FIRST, IDLE, RECEIVING, SENDING, Control
 from crossover_jax.islands.gossip.ledger import COMMITTED
 from crossover_jax.islands.network.stream import Head, LinkError, Stream
 from crossover_jax.islands.network.transport import Conversation, Tcp, Transport
+from crossover_jax.islands.outer.exchange import MOST_MEANS
 
 QUIET = 0.02  # seconds without a conversation that count as idle
 Answer = Callable[[Conversation], Awaitable[None]]
@@ -58,7 +60,7 @@ class Watched:
 
 
 class WatchedConversation:
-    """Either side of a conversation, read as the islands' `Node` defines it. In an exchange, a body is a segment."""
+    """Either side of a conversation, read as the islands' `Node` defines it. An exchange's bodies are a segment's."""
 
     def __init__(self, stream: Stream, control: Control):
         self._stream = stream
@@ -67,24 +69,29 @@ class WatchedConversation:
         self.peer = stream.peer
         self.has_committed = False
 
+    @property
+    def _is_exchange(self) -> bool:
+        return self._request.get("do") in ("exchange", "outer")
+
     async def send(self, head: Head, *body: Any) -> None:
         self._request = self._request or head
-        is_exchange = self._request.get("do") == "exchange"
-        if is_exchange:  # an answer to "outcome" only repeats what was decided here before
+        if self._is_exchange:  # an answer to "outcome" only repeats what was decided here before
             self._record_if_committed(head)
         stream = self._stream
-        if is_exchange and body and self._control.is_aimed(SENDING):
-            writer = HalfWriter(stream.writer, self._control, size=sum(part.nbytes for part in body))
-            stream = Stream(stream.reader, writer, stream.whom, stream.timeout)
+        if self._is_exchange and body and self._control.is_aimed(SENDING):
+            stream = copy.copy(stream)
+            stream.writer = cast(Any, HalfWriter(stream.writer, self._control, size=sum(part.nbytes for part in body)))
         await stream.send(head, *body)
-        if is_exchange and body and not self._control.exchanged:
+        if self._is_exchange and body and not self._control.exchanged:
             self._control.hit(FIRST)
 
     async def receive(self, longest: int = 0) -> tuple[Head, bytearray]:
         stream = self._stream
-        if self._request.get("do") == "exchange" and longest and self._control.is_aimed(RECEIVING):
-            reader = HalfReader(stream.reader, self._control, size=longest)
-            stream = Stream(reader, stream.writer, stream.whom, stream.timeout)
+        if self._is_exchange and longest and self._control.is_aimed(RECEIVING):
+            # Of the means that an answer to "outer" may have, it has one as a rule.
+            size = longest // MOST_MEANS if self._request["do"] == "outer" else longest
+            stream = copy.copy(stream)
+            stream.reader = cast(Any, HalfReader(stream.reader, self._control, size=size))
         head, body = await stream.receive(longest)
         self._request = self._request or head
         self._record_if_committed(head)
@@ -97,6 +104,9 @@ class WatchedConversation:
         if head.get("outcome") == COMMITTED:
             self.has_committed = True
             self._control.record_exchange(self._request["id"])
+        elif self._is_exchange and any(is_counted for *_, is_counted in head.get("replies", ())):
+            self.has_committed = True
+            self._control.record_exchange(f"{self._request['from']}:{self._request['request'][0]}")
 
 
 class HalfWriter:

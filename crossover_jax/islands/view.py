@@ -100,6 +100,7 @@ def as_text(found: Mapping[str, Any]) -> str:
         rows += [(short(name), *_row({"delivered": count, "origin": origin})) for name, count in counts.items()]
     lines = [f"{name} does not answer: {head['error']}" for name, head in islands.items() if "error" in head]
     for name, head in answer.items():
+        lines += [_outer_steps(name, head)] if "period" in head else []
         lines += [_link(name, peer, head) for peer, rate in as_dict(head.get("rates")).items() if _is_number(rate)]
         lines += [f"{name}, exchange with {peer}: {why}" for peer, why in as_dict(head.get("errors")).items()]
         lines += [f"{name}, link to {peer}: {why}" for peer, why in as_dict(head.get("impaired")).items()]
@@ -110,6 +111,11 @@ def as_text(found: Mapping[str, Any]) -> str:
     ]
     tables = [as_table(header, body) for header, body in ((HEADER, rows), (SITES, sites)) if body]
     return "\n\n".join([title, *tables, *(["\n".join(map(short, lines))] if lines else [])])
+
+
+def _outer_steps(name: str, head: Head) -> str:
+    missing = f"; it lacks {_shown(head, 'missing_parts', ',.0f')} parts of φ" if head.get("missing_parts") else ""
+    return f"{name} takes an outer step every {_shown(head, 'period', ',.0f')} of its steps{missing}"
 
 
 def _link(name: str, peer: str, head: Head) -> str:

@@ -1,8 +1,9 @@
 """Train one island of a run: a separate process that exchanges segments with other islands in the background.
 
-The config is that of `train`, for `config.num_workers` islands. Of `config.crossover`, islands use cut, segments, wire,
-rounds and `local_steps`. Learning rate, evaluations and end follow the run's clock, the examples of all islands
-together. After a crash, the same command resumes from a peer's state, or without peers from its own checkpoint.
+The config is that of `train`, for `config.num_workers` islands, which gossip or with `diloco` take outer steps. Of
+`config.crossover`, they use cut, segments, wire, rounds and `local_steps`. Learning rate, evaluations and end follow
+the run's clock, the examples of all islands together. After a crash, the same command resumes from a peer's state, or
+without peers from its own checkpoint.
 """
 
 import contextlib
@@ -31,6 +32,7 @@ from crossover_jax.trainer.hardware.environment import prepare_gpus
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.islands import joining as island_joining
 from crossover_jax.trainer.islands.ended import has_nothing_left, say_ended, warn_if_missed_the_mean
+from crossover_jax.trainer.islands.exchange import choose_fixed_keys
 from crossover_jax.trainer.islands.job import IslandJob
 from crossover_jax.trainer.islands.joining import say_above_bar
 from crossover_jax.trainer.islands.program import (
@@ -288,6 +290,7 @@ def set_up(
     config = resolve(
         config, choose_sizes=lambda unsized: choose_sizes(with_values(unsized, local_sizes), cluster), recorded=recorded
     )
+    choose_fixed_keys(config)
     if settings.local_batch_size is not None:  # so that the recipe leaves it
         put(config, "batch_size", setting(config, "batch_size")._replace(origin="user"))
     with processes.agreement():

@@ -8,7 +8,7 @@ import json
 import jax
 import numpy as np
 
-from crossover_jax.islands import Diloco, LongAway, static
+from crossover_jax.islands import Diloco, LongAway, NoState, static
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 
 SHAPES = {"w": (12, 5), "b": (7,)}
@@ -65,8 +65,9 @@ class Trainer:
         return self
 
     async def _live(self, clock, keys):
-        if not self.has_joined:
-            await self.join(clock, **keys)
+        while not self.has_joined:
+            with contextlib.suppress(NoState):  # its command is given again
+                await self.join(clock, **keys)
         while True:
             await asyncio.sleep(self.seconds * self.rng.uniform(0.9, 1.1))
             if self.name not in self.run.network.stopped:

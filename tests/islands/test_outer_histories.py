@@ -10,7 +10,7 @@ import os
 import numpy as np
 import pytest
 
-from crossover_jax.islands import Diloco, NoState
+from crossover_jax.islands import Diloco
 from crossover_jax.islands.outer import replica, segments
 from crossover_jax.islands.simulated import Network
 from tests.islands.helpers import run
@@ -56,7 +56,7 @@ class History:
         """From its checkpoint; an island that has never run joins."""
         dead = sorted(set(NAMES) - self.islands.trainers.keys())
         if dead:
-            name = name or self.rng.choice(dead)
+            name = name or str(self.rng.choice(dead))
             trainer = self.islands.add(name, **self._speed())
             trainer.params, clock = self.checkpoints.get(name, (trainer.params, None))
             trainer.start(clock, found=False)
@@ -96,12 +96,6 @@ class History:
             await self.faults[-1]()
         await asyncio.sleep(self.rng.exponential(4.0))
         await self.heal()
-        for trainer in list(self.islands.trainers.values()):
-            if trainer.task.done():  # it has found nobody with a state, and its command is given again
-                assert isinstance(trainer.task.exception(), NoState)
-                trainer.task = asyncio.create_task(asyncio.sleep(0))
-                await trainer.kill()
-                await self.restart(trainer.name)
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "12"))))

@@ -169,6 +169,7 @@ class IslandJob:
             "step_seconds": float(np.median(whole)),
             "step_seconds_p99": float(np.quantile(whole, 0.99)),
             "exchange_seconds": float(np.median(exchange)),
+            **({"period": status["period"]} if "period" in status else {}),
             "errors": status["errors"],
             "share": self.sites.share,
             "own_epochs": self.sites.epochs,

@@ -17,6 +17,7 @@ from crossover_jax.trainer.configs.config import Setting, as_given, given_values
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import KEYS, SITE_RECIPE, key_in_effect
 from crossover_jax.trainer.files.paths import run_path
+from crossover_jax.trainer.islands.exchange import ALGORITHMS
 from crossover_jax.trainer.settings.checks import as_json, completed
 
 
@@ -46,8 +47,8 @@ def config_of_run(
     known = completed({})
     if not isinstance(told, dict) or not all(key in known or key.startswith("model.options.") for key in told):
         raise ValueError("`--join` must name an island of `crossover-jax island` of this version, got another program.")
-    if told.get("algorithm") != "crossover":  # any other may name a file to run
-        raise ValueError("`--join` must name an island whose algorithm is 'crossover', got one with another.")
+    if told.get("algorithm") not in ALGORITHMS:  # any other may name a file to run
+        raise ValueError("`--join` must name an island whose algorithm is 'crossover' or 'diloco', got another.")
     mine = as_json(own)
     told = completed(told)
     site_keys = set(SITE_RECIPE).intersection(str(told["fitted"]).split(","))  # fitted to the peer's data

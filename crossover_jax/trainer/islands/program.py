@@ -13,7 +13,7 @@ import numpy as np
 import crossover_jax as cj
 from crossover_jax.trainer import data, processes, tasks
 from crossover_jax.trainer.configs.keys import DEFAULTS
-from crossover_jax.trainer.core.algorithms import CUTS, ROWS, narrow_wire, sends_differences
+from crossover_jax.trainer.core.algorithms import narrow_wire, sends_differences
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import make_schedule, optimizer_at, optimizer_definition
 from crossover_jax.trainer.core.program import (
@@ -26,6 +26,7 @@ from crossover_jax.trainer.core.program import (
     whole_steps,
 )
 from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.trainer.islands.exchange import exchange_of
 from crossover_jax.trainer.islands.recipe import fitted_keys
 from crossover_jax.trainer.settings.checks import as_json, check_settings, unread_keys, upgraded
 from crossover_jax.trainer.settings.length import fitted_epochs, fitted_warmup
@@ -57,7 +58,7 @@ class IslandProgram(NamedTuple):
     examples: int  # per step of one island
     total: int  # examples of all islands together at which the run ends, if all read this island's data
     steps_per_epoch: float  # in global batches
-    exchange: dict[str, Any]  # `cut`, `wire`, `every` and `rounds`
+    exchange: dict[str, Any]  # for `Island`
     record: dict[str, Any]  # for checkpoints: the config of a single island, the given one, and the data's digest
     batch_size: int  # the examples in one of the run's steps
     fixed_steps: int | None  # the run's length, unless it follows the data of all sites
@@ -80,8 +81,7 @@ class IslandProgram(NamedTuple):
 
 def check_island_settings(config: ml_collections.ConfigDict) -> None:
     """Raise `ValueError` for a setting that a mesh may have, and islands may not."""
-    if config.algorithm != "crossover":
-        raise ValueError(f"`config.algorithm` must be 'crossover' for islands, got {config.algorithm!r}.")
+    exchange_of(config)
     if optimizer_definition(config).divisor is None:
         raise ValueError(f"`config.optimizer` must be one that an island can run alone, got {config.optimizer!r}.")
     for key, reader in unread_keys(config, is_island=True):
@@ -103,7 +103,7 @@ def make_island_program(
     """The program of one of `config.num_workers` islands, which share `config.batch_size`.
 
     Args:
-      config: of the run. The exchange uses `cut`, `segments`, `wire`, `rounds` and `local_steps` of its `crossover`.
+      config: of the run.
       workers: a mesh of one worker, or 1.
       task: the config's, if it has been made already.
       run_batch_size: the examples in one of `config.steps`, if `config.batch_size` was changed for this island alone.
@@ -116,7 +116,6 @@ def make_island_program(
     config = upgraded(config)
     check_settings(config)
     check_island_settings(config)
-    own = config.crossover
     task = task or tasks.make_task(config)
     train_set = task.train_data
     given = config.copy_and_resolve_references()
@@ -190,12 +189,7 @@ def make_island_program(
         examples=alone.batch_size,
         total=num_steps * batch_size,
         steps_per_epoch=len(train_set) / batch_size,
-        exchange={
-            "cut": CUTS[own.cut](own.segments or ROWS),
-            "wire": own.wire,
-            "every": own.local_steps,
-            "rounds": own.rounds,
-        },
+        exchange=exchange_of(config),
         record=as_json(alone) | {"given": as_json(given), "data": tasks.digests(task)},
         batch_size=batch_size,
         fixed_steps=config.steps if is_pooled_length else num_steps,

@@ -44,7 +44,7 @@ def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps
     for line in _partial_effects(config, task, params, num_steps):
         processes.say(line)
     if not is_island:
-        for line in _advice(config):
+        for line in (*_means(config, num_steps), *_advice(config)):
             processes.say(line)
 
 
@@ -186,6 +186,9 @@ def _partial_effects(config: ConfigDict, task: Task, params: PyTree, num_steps: 
     cycle = algorithm_definition(config).cycle
     if cycle is not None and num_steps is not None and (every := cycle(own_keys(config))[0]) > num_steps:
         yield f"WARNING: {config.algorithm} exchanges every {every} steps, so never in this run of {num_steps}."
+
+
+def _means(config: ConfigDict, num_steps: int | None) -> Iterator[str]:
     every = algorithm_definition(config).agrees_every(own_keys(config))
     if every and num_steps and num_steps % every and config.num_workers > 1:
         yield f"note: {num_steps} steps are no multiple of {every}, so the run ends with one mean in float32"

@@ -337,7 +337,7 @@ def test_the_mean_of_all_islands_is_exported_as_a_runs(config, tmp_path):
 def test_another_algorithm_than_crossover_is_refused(config):
     config.algorithm = "alone"
     config.crossover.update(rounds=1, wire=None)
-    with pytest.raises(ValueError, match="must be 'crossover' for islands"):
+    with pytest.raises(ValueError, match="must be 'crossover' or 'diloco' for islands"):
         make_island_program(config)
 
 

@@ -1,0 +1,76 @@
+"""`island --algorithm=diloco`, in threads of one process."""
+
+import concurrent.futures
+
+import jax
+import numpy as np
+import pytest
+
+from crossover_jax import islands
+from crossover_jax.islands import view
+from crossover_jax.trainer import export, island
+from crossover_jax.trainer.configs import lm
+from crossover_jax.trainer.islands.program import check_island_settings
+from crossover_jax.trainer.reporting import report_page
+from crossover_jax.trainer.settings.resolve import with_plain_rules
+from tests.trainer.islands.test_island import rows
+
+
+@pytest.fixture
+def config(tmp_path):
+    config = lm.get_config()
+    text = tmp_path / "text.txt"
+    text.write_bytes(b"the quick brown fox jumps over the lazy dog. " * 4000)
+    config.dataset.data_dir = str(text)
+    config.dataset.eval_split = "validation[0%:5%]"
+    config.model.options.update(num_layers=1, width=16, num_heads=2, mlp_width=16)
+    config.num_workers, config.batch_size, config.steps, config.eval_every = 2, 16, 80, 10.0
+    config.log_every, config.checkpoint.every = 20, None  # orbax cannot run two saves at once in one process
+    return config
+
+
+def test_an_island_joins_by_one_address_and_both_end_with_one_model(config, tmp_path):
+    founders = config.copy_and_resolve_references()
+    founders.algorithm, founders.optimizer, founders.checkpoint.every = "diloco", "muon", 40
+    founders.diloco.every = 8
+    roster, shown = islands.directory(tmp_path / "roster"), []
+
+    def look(step):
+        if step.number == 30:
+            shown.append(view.as_text(view.overview(view.ask(roster, None))))
+
+    def train(name, own, roster, bind, **options):
+        settings = island.Settings(roster, name, None, bind, patience=20.0, pace=0.05, wait=240.0)
+        return island.train(own, tmp_path / name, settings, devices=jax.devices()[:1], **options)
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        first = pool.submit(train, "a", founders, roster, "127.0.0.1:0", on_step=look)
+        while not (tmp_path / "roster").exists() or not roster.members():
+            assert not concurrent.futures.wait([first], 0.2).done, first.result()
+        second = train("b", config, islands.through(roster.members()["a"]), None)  # as behind NAT
+    jax.tree.map(np.testing.assert_array_equal, first.result().params, second.params)
+    assert "a takes an outer step every" in shown[0]
+    for name in "ab":
+        last = rows(tmp_path / name)[-1]
+        assert last["participation"] > 0.6
+        assert last["period"] >= 4
+        assert last["eval/mean/loss"] < 0.5 * np.log(256)
+    assert rows(tmp_path / "a")[-1]["sent_bytes/exchange"] > 0
+    report_page.main([str(tmp_path / "a"), str(tmp_path / "b"), "--out", str(tmp_path / "page.html")])
+    assert "diloco" in (tmp_path / "page.html").read_text()
+    export.export(tmp_path / "a", tmp_path / "model")
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "message"),
+    [
+        ("stream", False, "`config.diloco.stream` must be True for islands"),
+        ("isotropic", True, "`config.diloco.isotropic` must be False for islands"),
+        ("delay", 0, "In `config.diloco`, `delay` must be from 1 to 19"),
+    ],
+)
+def test_what_only_a_mesh_can_do_is_refused(config, key, value, message):
+    config.algorithm = "diloco"
+    config.diloco[key] = value
+    with pytest.raises(ValueError, match=message):
+        check_island_settings(with_plain_rules(config))
