@@ -66,7 +66,8 @@ def island(args: argparse.Namespace) -> dict[str, Any]:
     state = jax.block_until_ready(step(first_state(args.layers)))
     memory = peak_memory()
     bind = f"{hosts.address(args.host) if args.rate else '127.0.0.1'}:0"
-    keys = {"cut": cj.by_size(8), "wire": "int8", "donate": True, "tls": None, "bind": bind}
+    keys = {"algorithm": islands.Diloco()} if args.algorithm == "diloco" else {"cut": cj.by_size(8), "wire": "int8"}
+    keys |= {"donate": True, "tls": None, "bind": bind}
     own = islands.Island(islands.directory(args.folder / "roster"), NAMES[args.host], like=state[0], **keys)
     is_training = args.folder / "training"
     while not is_founder and not is_training.exists():
@@ -173,6 +174,7 @@ def report(founder: dict[str, Any], newcomer: dict[str, Any], rate: str | None) 
 
 def main(argv: Sequence[str]) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--algorithm", choices=("crossover", "diloco"), default="crossover")
     parser.add_argument("--layers", type=int, default=3)
     parser.add_argument("--rate", help="of each island's link, as 100mbit; needs root. Default: the loopback")
     parser.add_argument("--steps", type=int, default=25, help="measured steps of the newcomer")

@@ -10,7 +10,7 @@ import pytest
 
 from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
-from tests.islands import island_of_hosts
+from tests.islands import island_of_hosts, outer_island_of_hosts
 from tests.islands.island_of_hosts import DEVICES, NEWER, STEPS, ramp
 
 # Processes that talk over sockets: run by `make test-tools`.
@@ -54,7 +54,27 @@ def test_hosts_exchange_each_their_rows_and_hold_the_same_model(tmp_path, wire):
         assert np.abs(a - b).max() < (2.0 if wire else 0.1)  # two of int8's 127 steps; 360 without exchanges
 
 
-def test_the_application_trains_islands_of_two_processes_each(tmp_path):
+def test_islands_with_other_numbers_of_hosts_take_outer_steps_together(tmp_path):
+    environment = job.environment(DEVICES) | {"PYTHONPATH": str(ROOT)}
+    port = job.free_port()
+    with ProcessGroup() as group:
+        for arguments in (HOSTS, 0, "a"), (HOSTS, 1, "a"), (1, 0, "b"):
+            words = map(str, (port, *arguments, tmp_path))
+            group.start([sys.executable, outer_island_of_hosts.__file__, *words], env=environment)
+        assert group.wait(grace=0, timeout=600)
+    assert group.first_failures == {}
+    first, second, other = (json.loads((tmp_path / f"{who}.json").read_text()) for who in ("a0", "a1", "b0"))
+    assert first["own"] == second["own"]
+    assert first["mean"] == second["mean"] == other["mean"]
+    assert first["places"] == second["places"] == [["d"], []]
+    for found in first, other:
+        assert found["status"]["exchanged"] > 0.7 * found["status"]["due"] > 30
+        for values in map(np.array, found["own"].values()):  # alone, they would be at 1 and at 3
+            assert abs(np.mean(values / ramp(values.shape)) - 2) < 0.65
+
+
+@pytest.mark.parametrize("algorithm", ["crossover", "diloco"])
+def test_the_application_trains_islands_of_two_processes_each(tmp_path, algorithm):
     text = tmp_path / "text.txt"
     text.write_bytes(np.random.default_rng(0).integers(97, 123, 200_000, np.uint8).tobytes())
     done = subprocess.run(
@@ -63,7 +83,7 @@ def test_the_application_trains_islands_of_two_processes_each(tmp_path):
             *["--islands=2", f"--processes={HOSTS}", f"--devices-per-process={DEVICES}"],
             *["--", f"--workdir={tmp_path}", "--config=lm", "--config.batch_size=16"],
             *["--config.steps=30", "--config.log_every=5", "--config.checkpoint.every=10"],
-            "--pace_ms=300",
+            *["--pace_ms=300", f"--algorithm={algorithm}"],
             *[f"--config.dataset.data_dir={text}", "--config.dataset.eval_split=validation[0%:5%]"],
             "--config.model.options={'num_layers': 1, 'width': 16, 'num_heads': 2, 'mlp_width': 16}",
         ],

@@ -8,6 +8,7 @@ import os
 import socket
 import ssl
 import struct
+import zlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -25,6 +26,10 @@ PURPOSES = {
     "params": "evaluation",
 }
 OTHER = "logging"
+# Outer steps send so little that their heads would add a quarter. From the first such request on, a connection's heads
+# are one deflated stream each way. Islands that only gossip never see one, so older versions can be among them.
+DEFLATING = "outer"
+DEFLATED = 1 << 31  # added to the length of such a head
 
 
 class LinkError(OSError):
@@ -53,6 +58,8 @@ class Stream:
         self._packets = 0, 0
         self._sent = collections.Counter() if sent is None else sent  # bytes, by purpose
         self._purpose = OTHER
+        self._deflater: Any = None
+        self._inflater = zlib.decompressobj(-zlib.MAX_WBITS)
         self._socket = writer.get_extra_info("socket")
         self._until = asyncio.get_running_loop().time() + OLDEST
         names = (writer.get_extra_info("peercert") or {}).get("subjectAltName", ())  # of a verified certificate
@@ -73,10 +80,12 @@ class Stream:
 
     async def send(self, head: Head, *body: Any) -> None:
         self._note_purpose(head)
-        coded = json.dumps(head).encode()
+        coded, flag = json.dumps(head).encode(), 0
+        if self._deflater is not None:
+            coded, flag = self._deflater.compress(coded) + self._deflater.flush(zlib.Z_SYNC_FLUSH), DEFLATED
         views = [bytes_of(part) for part in body]
         with as_link_error(self.whom, self.if_mute):
-            lengths = struct.pack("!IQ", len(coded), sum(map(len, views)))
+            lengths = struct.pack("!IQ", flag + len(coded), sum(map(len, views)))
             chunks = (view[start : start + CHUNK] for view in views for start in range(0, len(view), CHUNK))
             for part in (lengths + coded, *chunks):
                 self.writer.write(part)
@@ -90,10 +99,12 @@ class Stream:
                 begun, self._begun = self._begun, b""
                 lengths = begun + await self.reader.readexactly(12 - len(begun))
             of_head, of_body = struct.unpack("!IQ", lengths)
+            is_deflated, of_head = divmod(of_head, DEFLATED)
             if of_head > LONGEST_HEAD or of_body > longest:
                 raise LinkError(f"{self.whom}: a message of {of_head} + {of_body} bytes where {longest} were expected")
             async with asyncio.timeout(self.timeout):
-                head = json.loads(await self.reader.readexactly(of_head))
+                coded = await self.reader.readexactly(of_head)
+            head = json.loads(self._inflated(coded) if is_deflated else coded)
             if not isinstance(head, dict):
                 raise LinkError(f"{self.whom}: a message whose head is no JSON object")
             self.on_head()
@@ -109,6 +120,17 @@ class Stream:
     def _note_purpose(self, head: Head) -> None:
         if isinstance(head.get("do"), str):
             self._purpose = PURPOSES.get(head["do"], OTHER)
+        if head.get("do") == DEFLATING and self._deflater is None:
+            self._deflater = zlib.compressobj(wbits=-zlib.MAX_WBITS)
+
+    def _inflated(self, coded: bytes) -> bytes:
+        try:
+            head = self._inflater.decompress(coded, LONGEST_HEAD + 1)
+        except zlib.error as error:
+            raise LinkError(f"{self.whom}: a message whose head cannot be inflated") from error
+        if len(head) > LONGEST_HEAD:
+            raise LinkError(f"{self.whom}: a message whose head inflates to more than {LONGEST_HEAD} bytes")
+        return head
 
     def packets(self) -> tuple[int, int]:
         """Packets sent, and packets sent again, since the last call; zeros if the system does not say."""
