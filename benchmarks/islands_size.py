@@ -1,9 +1,10 @@
-"""What an island costs as its model grows: two islands in int8, whose step only scales the state and then sleeps.
+"""What an island costs as its model grows: two islands, whose step only scales the state and then sleeps.
 
     sudo python -m benchmarks.islands_size --layers=30 --rate=100mbit    # the shapes of SmolLM2-135M
     python -m benchmarks.islands_size --layers=3                         # 13 million parameters, on the loopback
 
-Island a founds the run, and b joins while it trains. The state has Adam's moments. Times need an idle machine.
+Island a founds the run, and b joins while it trains. The state has Adam's moments. They gossip in int8, or with
+--algorithm=diloco take outer steps. Times need an idle machine.
 """
 
 import argparse
@@ -69,7 +70,7 @@ def island(args: argparse.Namespace) -> dict[str, Any]:
     keys = {"algorithm": islands.Diloco()} if args.algorithm == "diloco" else {"cut": cj.by_size(8), "wire": "int8"}
     keys |= {"donate": True, "tls": None, "bind": bind}
     own = islands.Island(islands.directory(args.folder / "roster"), NAMES[args.host], like=state[0], **keys)
-    is_training = args.folder / "training"
+    is_training, has_ended = args.folder / "training", args.folder / "ended"
     while not is_founder and not is_training.exists():
         time.sleep(0.05)
 
@@ -77,17 +78,18 @@ def island(args: argparse.Namespace) -> dict[str, Any]:
     state = jax.block_until_ready(own.join(state, found=is_founder))
     joined = time.monotonic()
     calls = []
-    while own.clock < WARM_UP + args.steps:  # only the newcomer delivers, so both end together
+    while own.clock < WARM_UP + args.steps and not has_ended.exists():  # the clock counts the newcomer's steps
         due = time.monotonic() + args.step_seconds
         state = jax.block_until_ready(step(state))
         time.sleep(max(due - time.monotonic(), 0))
         called = time.monotonic()
-        state = jax.block_until_ready(own.exchange(state[0], state, delivered=int(not is_founder))), state[1]
+        state = jax.block_until_ready(own.exchange(state[0], state, delivered=1e-9 if is_founder else 1)), state[1]
         now = time.monotonic()
         calls.append(Call(now - called, own.clock, now, time.process_time(), hosts.sent_bytes() if args.rate else 0))
         is_training.touch()
     memory = peak_memory() - memory
-    time.sleep(2.0)  # so that the other one learns of the end
+    status = own.status()
+    has_ended.touch()
     own.leave()
 
     of_steps = []
@@ -101,6 +103,8 @@ def island(args: argparse.Namespace) -> dict[str, Any]:
         "memory": memory,
         "join": (began, joined),
         "calls": calls,
+        "period": status.get("period"),
+        "participation": status["exchanged"] / max(status["due"], 1),
         "step": statistics.median(of_steps),
     }
 
@@ -149,6 +153,8 @@ def figures(found: dict[str, Any], rate: str | None) -> dict[str, str]:
         "processor per step": f"{processor:.3f} s",
         "of which the step itself": f"{found['step']:.3f} s",
     }
+    if found["period"]:
+        shown |= {"period": f"{found['period']} steps", "participation": f"{found['participation']:.2f}"}
     if rate:
         bits = 8 * (calls[-1].sent - calls[0].sent) / (calls[-1].time - calls[0].time)
         shown["share of the link, with headers"] = f"{bits / bits_per_second(rate):.2f}"

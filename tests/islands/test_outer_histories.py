@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import itertools
 import logging
 import os
 
@@ -133,7 +134,7 @@ def test_all_islands_agree_soon_after_the_last_fault(seed, monkeypatch, caplog):
 
     endings = run(scene())
     for chain in applied.values():  # each mean has begun where the one before it ended, so none was applied twice
-        assert all(before[1] == after[0] < after[1] for before, after in zip(chain, chain[1:], strict=False))
+        assert all(before[1] == after[0] < after[1] for before, after in itertools.pairwise(chain))
     for ending in endings:
         assert np.abs(ending.params["w"]).max() < 4
         np.testing.assert_array_equal(ending.params["w"], endings[0].params["w"])

@@ -1,6 +1,7 @@
 """A message of outer steps that has the wrong length, version or size is refused and named, and changes nothing."""
 
 import asyncio
+import contextlib
 import json
 import struct
 import zlib
@@ -146,10 +147,8 @@ def test_whatever_a_peer_says_raises_nothing_but_a_link_error(said, size):
         lambda: messages.replies_in([said], [stamp], bytearray(size), 4),
         lambda: messages.replies_in([[list(stamp), [said], True]], [stamp], bytearray(size), 4),
     ):
-        try:
-            read()
-        except LinkError as error:
-            assert " must " in str(error) or "bytes" in str(error)
+        with contextlib.suppress(LinkError):
+            assert read() is not None
 
 
 def test_heads_are_deflated_from_the_first_outer_step_on_and_cannot_explode():

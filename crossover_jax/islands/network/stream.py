@@ -17,6 +17,7 @@ import numpy as np
 Head = dict[str, Any]
 LONGEST_HEAD = 1 << 20  # bytes
 CHUNK = 1 << 18  # bytes that must get through within one time-out
+SHORT = 1 << 16  # bytes of a message that is written at once
 OLDEST = 600.0  # seconds that a connection may last: a new one checks both certificates again
 # What the bytes of a conversation count as, by the request that began it.
 PURPOSES = {
@@ -87,7 +88,10 @@ class Stream:
         with as_link_error(self.whom, self.if_mute):
             lengths = struct.pack("!IQ", flag + len(coded), sum(map(len, views)))
             chunks = (view[start : start + CHUNK] for view in views for start in range(0, len(view), CHUNK))
-            for part in (lengths + coded, *chunks):
+            parts = [lengths + coded, *chunks]
+            if sum(map(len, parts)) <= SHORT:  # each write would be a packet, with its own headers
+                parts = [b"".join(parts)]
+            for part in parts:
                 self.writer.write(part)
                 self._sent[self._purpose] += len(part)
                 async with asyncio.timeout(self.timeout):
