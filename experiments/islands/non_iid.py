@@ -26,7 +26,7 @@ from crossover_jax.trainer.files.workdir import read_rows
 NUM_TRAINED = 3000
 NUM_HELD_OUT = 1000
 CLASS_SHARE = 0.98
-ARMS = ("pooled", "islands")
+ARMS = ("pooled", "islands", "diloco")
 
 
 class Case(NamedTuple):
@@ -67,7 +67,8 @@ def train(case: Case, arm: str, seed: int, photos: pathlib.Path, folder: pathlib
     flags = [f"--model={case.model}", f"--config.model.options.image_size={case.image_size}", f"--config.seed={seed}"]
     flags.append(f"--eval_data={photos / 'val'}")
     commands = {"pooled": ["train"]}
-    if arm == "islands":
+    if arm != "pooled":
+        flags += ["--algorithm=diloco"] if arm == "diloco" else []
         commands = {
             site: ["island", f"--name={site}", f"--roster={folder / 'roster'}", "--plain_text"] for site in "ab"
         }
@@ -93,7 +94,8 @@ def table(rows: Sequence[csv_rows.Row]) -> str:
         return f"{statistics.mean(percents):.1f}{spread}" if percents else ""
 
     lines = [[case.skew, f"`{case.model}`", *(cell(name, arm) for arm in ARMS)] for name, case in CASES.items()]
-    return markdown_table(["sites differ in", "model", "`train` on the pooled photos", "two islands"], lines)
+    header = ["sites differ in", "model", "`train` on the pooled photos", "two islands", "with `diloco`"]
+    return markdown_table(header, lines)
 
 
 def main(argv: Sequence[str]) -> None:
