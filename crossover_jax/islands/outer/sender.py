@@ -169,6 +169,7 @@ class Sender:
                 if "replies" not in head:
                     raise LinkError("it has not answered with a mean")
                 _, means = await conversation.receive(sum(size * (row.part.means.maxlen or 0) for row in rows))
+                node.links.count_packets(owner, conversation.packets())
         replies = messages.replies_in(head["replies"], [offer.stamp for offer in offers], means, size)
         for row, reply in zip(rows, replies, strict=True):
             await self._updates.take_reply(row.part, reply, owner)

@@ -219,6 +219,10 @@ class Links:
         if bool(why) != was_impaired:
             log.warning("%s, link to %s: %s", self.name, peer, why or "it is as good as others again")
 
+    def count_packets(self, peer: str, packets: tuple[int, int]) -> None:
+        """As `count`, for an exchange that has waited for others, and so says nothing of its link's pace."""
+        self.count(peer, 1, 1.0, packets)
+
     def forget_the_oldest(self, of_peers: dict[str, Any]) -> None:
         """Remove the first entry if there are many more than peers: anybody can invent names."""
         if len(of_peers) > OTHERS + len(self.members) + len(self.callers):
