@@ -6,7 +6,7 @@ what it gets, and sends that mean to all.
 >>> changes = [[jnp.array([1.0, -1.0, 2.0, 2.0])], [jnp.array([3.0, -3.0, 4.0, 4.0])]]  # two workers with one leaf
 >>> codec = Codec(changes[0], num_owners=2, wire=Wire("int2"))
 >>> sent = jnp.stack([encode_change(codec, codec.to_rows(change))[0] for change in changes])
->>> means = [encode_mean(codec, average_changes(codec, sent[:, j], j), j)[0] for j in range(2)]
+>>> means = [encode_row(codec, average_changes(codec, sent[:, j], j), j)[0] for j in range(2)]
 >>> codec.to_leaves(decode_mean(codec, jnp.stack(means)))[0].tolist()
 [2.0, -2.0, 3.0, 3.0]
 """
@@ -148,9 +148,9 @@ def average_changes(
     return [over_accepted(mean, is_accepted) for mean in means]
 
 
-def encode_mean(codec: Codec, mean: Rows, owner: Any) -> tuple[UInt8[Array, " bytes"], Rows]:
-    """An owner's message to all, and the values that it stands for."""
-    message = lax.optimization_barrier(codec.encode(mean, owner))
+def encode_row(codec: Codec, row: Rows, owner: Any) -> tuple[UInt8[Array, " bytes"], Rows]:
+    """The message of one row, such as an owner's mean, and the values that it stands for."""
+    message = lax.optimization_barrier(codec.encode(row, owner))
     return message, codec.decode(message, owner)
 
 

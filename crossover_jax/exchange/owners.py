@@ -95,7 +95,7 @@ class Owners:
     def _quantized_mean(self, parts: list[Array], squares: Array | None) -> tuple[list[Array], list[Array], Array]:
         codec, me = Codec(parts, self.num_workers, self.wire), self._index()
         change, sent, own_mean, is_accepted = self._to_owners(codec, parts, squares, None)
-        message, _ = changes.encode_mean(codec, own_mean, me)
+        message, _ = changes.encode_row(codec, own_mean, me)
         mean = changes.decode_mean(codec, self._all_gather(message))
 
         def error_of(change: Array, sent: Array, own_mean: Array, mean: Array) -> Array:
@@ -115,7 +115,7 @@ class Owners:
         codec, me = Codec(parts, self.num_workers, self.wire), self._index()
         error = codec.to_rows(self._varying(parts))
         own_mean = [rows[me] / self.num_workers for rows in error]
-        message, sent = changes.encode_mean(codec, own_mean, me)
+        message, sent = changes.encode_row(codec, own_mean, me)
         mean = changes.decode_mean(codec, send_early(self._all_gather, message, token))
         error = changes.with_row(error, me, [self.num_workers * (x - y) for x, y in zip(own_mean, sent, strict=True)])
         return codec.to_leaves(mean) + codec.to_leaves(error)

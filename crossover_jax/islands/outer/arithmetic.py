@@ -21,8 +21,6 @@ from crossover_jax.islands.outer.segments import Arrays
 from crossover_jax.islands.outer.settings import Diloco
 from crossover_jax.islands.transfer.hosts import cpu_device
 
-FEWEST_SENDERS = 4  # averages are compiled for so many, times a power of two
-
 
 class Values(NamedTuple):
     """What is the same on all islands, of one row."""
@@ -36,10 +34,10 @@ class Values(NamedTuple):
 
 
 class Encoded(NamedTuple):
-    """The change of a segment."""
+    """The change of a row."""
 
-    messages: np.ndarray  # `[rows, bytes]`
-    errors: Arrays  # what they leave out
+    message: np.ndarray
+    error: Arrays  # what it leaves out
     norm: np.ndarray  # of φ − θ
     largest: np.ndarray  # magnitude in θ
 
@@ -67,6 +65,7 @@ class Arithmetic:
         self._error_decay = settings.error_decay
         self._optimizer = optax.sgd(settings.learning_rate, settings.momentum, nesterov=True)
         self._like = Values(codec.row, jax.eval_shape(self._optimizer.init, codec.row))
+        self._first_optimizer_state = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._like.optimizer_state)
         self.message_bytes = jax.eval_shape(codec.encode, codec.row, 0).size
         self.row_bytes = sum(map(_bytes_in, codec.row))
         self.values_bytes = sum(map(_bytes_in, jax.tree.leaves(self._like)))
@@ -77,9 +76,8 @@ class Arithmetic:
         self._average_on_host = _on_host(self._average)
 
     def first_values(self, slow: Arrays) -> Values:
-        """Before any outer step."""
-        zeros = jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), self._like.optimizer_state)
-        return Values([np.array(array) for array in slow], zeros)
+        """Before any outer step. Nothing is copied, because no array of `Values` is ever changed."""
+        return Values(slow, self._first_optimizer_state)
 
     def values_in(self, body: bytearray) -> Values:
         """From `values_bytes` bytes, in which the leaves follow each other."""
@@ -87,33 +85,34 @@ class Arithmetic:
         starts = itertools.accumulate(map(_bytes_in, leaves), initial=0)
         return tree.unflatten(np.frombuffer(body, x.dtype, x.size, at) for x, at in zip(leaves, starts, strict=False))
 
-    def encode(self, slow: Arrays, fast: Arrays, errors: Arrays) -> Encoded:
-        """φ − θ of a whole segment, with error feedback."""
-        return Encoded(*self._encode_on_host(slow, fast, errors))
+    def encode(self, slow: Arrays, fast: Arrays, error: Arrays | None, row: int) -> Encoded:
+        """φ − θ, with error feedback."""
+        return Encoded(*self._encode_on_host(slow, fast, error or list(map(np.zeros_like, fast)), row))
 
     def average(self, sent: Sequence[Change], slow: Arrays, row: int) -> Average:
         """The weighted mean of the changes that are no outliers."""
-        count = max(FEWEST_SENDERS, 1 << (len(sent) - 1).bit_length())
+        count = max(2, 1 << (len(sent) - 1).bit_length())  # few programs serve all numbers of senders
         padded = [*sent, *[Change(sent[0].message, 0.0, 0.0, 0.0)] * (count - len(sent))]
         messages, weights, norms, _ = map(np.array, zip(*padded, strict=True))
         weights = np.float32(weights / weights.max())
         message, error, is_accepted = self._average_on_host(messages, weights, np.float32(norms), slow, row)
         return Average(message, error, is_accepted[: len(sent)])
 
-    def compile(self, zeros: Arrays) -> None:
-        """Run each program once, on a segment of `zeros`."""
-        message = self.encode(zeros, zeros, zeros).messages[0]
-        values = self.first_values([rows[0] for rows in zeros])
+    def compile(self) -> None:
+        """Run each program once, for up to four senders."""
+        values = self.first_values([np.zeros(row.shape, row.dtype) for row in self._codec.row])
+        message = self.encode(values.slow, values.slow, None, 0).message
         self.largest(message, 0)
-        self.average([Change(message, 1.0, 0.0, 0.0)], values.slow, 0)
+        for count in (2, 4):
+            self.average([Change(message, 1.0, 0.0, 0.0)] * count, values.slow, 0)
         self.apply(values, message, 0)
 
-    def _encode(self, slow: Rows, fast: Rows, errors: Rows) -> tuple:
+    def _encode(self, slow: Rows, fast: Rows, error: Rows, row: jax.Array) -> tuple:
         change = list(map(difference, slow, fast))
-        with_feedback = [x + self._error_decay * error for x, error in zip(change, errors, strict=True)]
-        messages, quantized = changes.encode_change(self._codec, with_feedback)
-        errors = list(map(jnp.subtract, with_feedback, quantized))
-        return messages, errors, _norm(change), _largest(list(map(_finite, fast)))
+        with_feedback = [x + self._error_decay * y for x, y in zip(change, error, strict=True)]
+        message, quantized = changes.encode_row(self._codec, with_feedback, row)
+        error = list(map(jnp.subtract, with_feedback, quantized))
+        return message, error, _norm(change), _largest(list(map(_finite, fast)))
 
     def _largest(self, message: jax.Array, row: jax.Array) -> jax.Array:
         return _largest(self._codec.decode(message, row))
@@ -122,7 +121,7 @@ class Arithmetic:
         segment_norm = _norm(list(map(_finite, slow))) * self._codec.num_owners**0.5
         is_accepted = changes.accepted(norms, segment_norm) & (weights > 0)
         mean = changes.average_changes(self._codec, messages, row, is_accepted, weights=weights)
-        message, quantized = changes.encode_mean(self._codec, mean, row)
+        message, quantized = changes.encode_row(self._codec, mean, row)
         return message, list(map(jnp.subtract, mean, quantized)), is_accepted
 
     def _apply(self, values: Values, message: jax.Array, row: jax.Array) -> Values:

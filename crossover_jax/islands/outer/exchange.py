@@ -15,7 +15,7 @@ from crossover_jax.islands.outer.arithmetic import arithmetic_of
 from crossover_jax.islands.outer.background import Background
 from crossover_jax.islands.outer.replica import Replica, State, Version
 from crossover_jax.islands.outer.schedule import Departure, Schedule
-from crossover_jax.islands.outer.segments import Arrays, SegmentedParameters, set_row
+from crossover_jax.islands.outer.segments import Arrays, SegmentedParameters
 from crossover_jax.islands.outer.sender import Snapshot
 
 MOST_MEANS = 8  # that are kept of each part, for islands that have missed them
@@ -71,7 +71,7 @@ class OuterSteps:
 
     def compilations(self) -> list[Callable[[], Any]]:
         on_devices = functools.partial(self._parameters.compile, donate=self._donate)
-        return [on_devices, lambda: self._arithmetic.compile(self._parameters.zeros())]
+        return [on_devices, self._arithmetic.compile]
 
     def begin(self, leaves: Sequence[Any] | None, is_taken: bool) -> None:
         """φ begins as the parameters, unless the run is under way: then the parts are fetched from the peers."""
@@ -157,7 +157,8 @@ class OuterSteps:
         for row, state in enumerate(states):
             if state is not None:
                 written[row] = state.stamp.version
-                set_row(rows, row, state.values.slow)
+                for array, slow in zip(rows, state.values.slow, strict=True):
+                    array[row] = slow
         return rows
 
     def _of_first_host(self, said: list[Any], rows: Arrays) -> tuple[list[Any], Arrays]:

@@ -69,10 +69,10 @@ class Repairs:
     async def _take(self, conversation: Conversation, donor: str, part: Part, stamp: Stamp | None) -> Head:
         head, body = await conversation.receive(self._arithmetic.values_bytes)
         if (whole := messages.stamp_in(head.get("whole"))) is not None:
-            await self._updates.take_values(part, whole, body)
+            self._updates.take_values(part, whole, body)
         else:
             (reply,) = messages.replies_in(head.get("replies"), [stamp], body, self._arithmetic.message_bytes)
-            await self._updates.take_reply(part, reply, donor)
+            await self._updates.take_replies({part: reply}, donor)
         return head
 
     async def answer(self, conversation: Conversation, head: Head) -> None:
@@ -85,7 +85,7 @@ class Repairs:
             return
         await conversation.send(node.hello())
         for part, theirs in wanted.items():
-            await self._updates.verify([part])
+            self._updates.verify_now(part)
             self._replica.compare(part, theirs, head["from"])
             state, reply = part.state, messages.reply_to(part, theirs)
             is_better = state is not None and (theirs is None or state.stamp.rank > theirs.rank)

@@ -1,9 +1,10 @@
 """The owner's side of an outer step: collect the changes of a part, and close its round with their mean."""
 
 import asyncio
+import contextlib
 import dataclasses
 import math
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from typing import NamedTuple
 
 from crossover_jax.islands.membership.node import Node
@@ -11,7 +12,7 @@ from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.outer import messages
 from crossover_jax.islands.outer.arithmetic import Arithmetic, Change
-from crossover_jax.islands.outer.messages import Offer, Request
+from crossover_jax.islands.outer.messages import Offer, Reply, Request
 from crossover_jax.islands.outer.peers import Peers
 from crossover_jax.islands.outer.replica import Part, Replica, State, Version, version_of
 from crossover_jax.islands.outer.segments import Arrays
@@ -162,22 +163,47 @@ class Rounds:
         node, sender = self._node, head["from"]
         try:
             request = messages.request_in(head, len(self._replica.segments[0]))
-            changes = await self._receive(conversation, head, request)
+            async with self._kept_alive(conversation):
+                replies = await self._replies(request, sender, await self._receive(conversation, head, request))
         except LinkError as error:
             self._peers.give_up(sender)
             node.links.keep_error(sender, f"it was refused: {error}", "refused")
             await conversation.send(node.hello() | {"refused": str(error)})
             raise
+        await conversation.send(node.hello() | {"replies": [reply.as_json() for reply in replies]})
+        await conversation.send({}, *(message for reply in replies for message in reply.messages))
+
+    @contextlib.asynccontextmanager
+    async def _kept_alive(self, conversation: Conversation) -> AsyncIterator[None]:
+        """Say every now and then that the answer will come."""
+
+        async def keep_alive() -> None:
+            with contextlib.suppress(LinkError):
+                while True:
+                    await asyncio.sleep(self._keep_alive)
+                    await conversation.send(self._node.hello() | {"wait": True})
+
+        task = asyncio.create_task(keep_alive())
+        try:
+            yield
+        finally:
+            task.cancel()
+
+    async def _replies(self, request: Request, sender: str, changes: dict[int, Change]) -> list[Reply]:
         parts = self._replica.segments[request.tick % len(self._replica.segments)]
         rounds = [self._offered(parts[x.row], x, request.tick, sender, changes.get(x.row)) for x in request.offers]
-        del changes
-        await self._wait(conversation, sender, [round for round in rounds if round is not None])
-        replies = [
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(2 * self._node.longest_pause):
+                    for round in filter(None, rounds):
+                        await round.has_ended.wait()
+        finally:
+            for round in filter(None, rounds):
+                round.changes.pop(sender, None)  # it sends that change to somebody else
+        return [
             messages.reply_to(parts[offer.row], offer.stamp, is_counted=round is not None and sender in round.counted)
             for offer, round in zip(request.offers, rounds, strict=True)
         ]
-        await conversation.send(node.hello() | {"replies": [reply.as_json() for reply in replies]})
-        await conversation.send({}, *(message for reply in replies for message in reply.messages))
 
     async def _receive(self, conversation: Conversation, head: Head, request: Request) -> dict[int, Change]:
         segment = request.tick % len(self._replica.segments)
@@ -188,8 +214,7 @@ class Rounds:
             count = sum(offer.has_change for offer in request.offers)
             body = (await conversation.receive(count * size))[1] if count else bytearray()
             changes = messages.changes_in(request, body, size)
-            for row, message in changes.items():
-                await self._updates.check_size("a change", message, row)
+            await self._updates.check_sizes("a change", list(changes.items()))
         weight = head.get("weight", 1)
         return {row: Change(message, weight, request.norm, request.delivered) for row, message in changes.items()}
 
@@ -206,18 +231,3 @@ class Rounds:
             self._peers.hear(sender, is_ready=False)  # it will fetch the part
         self._peers.notify()
         return None
-
-    async def _wait(self, conversation: Conversation, sender: str, rounds: list[_Round]) -> None:
-        now = asyncio.get_running_loop().time
-        until = now() + 2 * self._node.longest_pause
-        try:
-            for round in rounds:
-                while not round.has_ended.is_set() and now() < until:
-                    try:
-                        async with asyncio.timeout(self._keep_alive):
-                            await round.has_ended.wait()
-                    except TimeoutError:
-                        await conversation.send(self._node.hello() | {"wait": True})
-        finally:
-            for round in rounds:
-                round.changes.pop(sender, None)  # it sends that change to somebody else

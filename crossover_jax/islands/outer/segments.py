@@ -23,11 +23,6 @@ MOST_ROWS = 64
 Arrays = list[np.ndarray]  # one for each bucket of a `Codec`: `[rows, length]` of a segment, or `[length]` of a row
 
 
-def set_row(segment: Arrays, number: int, row: Arrays) -> None:
-    for rows, values in zip(segment, row, strict=True):
-        rows[number] = values
-
-
 class SegmentedParameters(Parameters):
     """The segments of `cj.diloco(stream=True)` on one device, whatever the hosts and devices of this island."""
 

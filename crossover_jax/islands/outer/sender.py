@@ -3,9 +3,10 @@
 import asyncio
 import collections
 import dataclasses
+import functools
 import math
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -15,18 +16,19 @@ from crossover_jax.islands.outer import messages
 from crossover_jax.islands.outer.arithmetic import Arithmetic, Change, Encoded
 from crossover_jax.islands.outer.messages import Offer, Request
 from crossover_jax.islands.outer.peers import Peers
-from crossover_jax.islands.outer.replica import Part, Replica, State, Version
+from crossover_jax.islands.outer.replica import Part, Replica, Version
 from crossover_jax.islands.outer.rounds import Rounds
 from crossover_jax.islands.outer.schedule import Departure
-from crossover_jax.islands.outer.segments import Arrays, set_row
+from crossover_jax.islands.outer.segments import Arrays
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.transfer.handover import WORKING
 
 
-class Snapshot(NamedTuple):
+@dataclasses.dataclass
+class Snapshot:
     """A segment of θ."""
 
-    rows: Sequence[Any]  # still on the devices
+    rows: Sequence[Any]  # on the devices, until they are encoded
     versions: list[Version | None]  # of the φ from which each row has trained
 
 
@@ -39,6 +41,7 @@ class _Row:
     change: Change | None = None
     error: Arrays | None = None  # what the change leaves out
     mean_error: Arrays | None = None  # what the mean leaves out, if this island has owned it
+    fast: Arrays | None = None  # θ, only if this island lacks φ
     is_counted: bool = False
     asked: set[tuple[str, Version | None]] = dataclasses.field(default_factory=set)
 
@@ -68,51 +71,49 @@ class Sender:
         rows = [_Row(part) for part in parts]
         await self._updates.verify(parts)
         if snapshot is not None:
-            snapshot = snapshot._replace(rows=await node.blocking(_on_host, snapshot.rows))
             await self._encode(rows, departure, snapshot)
         self._rounds.begin(segment, departure.tick)
         await self._deliver(rows, departure.tick)
         for row in rows:
             _keep_error(row)
-            if snapshot is not None and row.part.state is None and not row.part.donor:  # nobody has it
-                await self._begin_anew(row.part, [array[row.part.row] for array in snapshot.rows])
+            if row.fast is not None:
+                await self._begin_anew(row.part, row.fast)
         node.due += len(rows) if snapshot is not None else 0
         node.exchanged += sum(row.is_counted for row in rows)
 
     async def _encode(self, rows: list[_Row], departure: Departure, snapshot: Snapshot) -> None:
         node = self._node
-        states = [
-            row.part.state if row.part.is_current and row.part.version == version else None
-            for row, version in zip(rows, snapshot.versions, strict=True)
-        ]
-        encoded = await node.blocking(self._encoded, states, [row.part.error for row in rows], snapshot.rows)
-        self._updates.largest = max(self._updates.largest, float(encoded.largest))
-        if not np.isfinite(encoded.norm):
-            node.links.keep_error(
-                node.name, "its own change is not finite, and is not sent", "changes that were refused"
-            )
+        encoded = await node.blocking(self._encoded, rows, snapshot)
+        self._updates.largest = max([self._updates.largest, *(float(x.largest) for _, x in encoded)])
+        norm = math.hypot(*(float(x.norm) for _, x in encoded))
+        if not math.isfinite(norm):
+            why = "its own change is not finite, and is not sent"
+            node.links.keep_error(node.name, why, "changes that were refused")
             return
-        self._squares[rows[0].part.segment] = float(encoded.norm) ** 2
+        self._squares[rows[0].part.segment] = norm**2
         node.distance = math.sqrt(self._squares.sum())
-        norm = min(float(encoded.norm) * math.sqrt(len(self._squares) / departure.steps), 1e18)
-        for number, (row, state) in enumerate(zip(rows, states, strict=True)):
-            if state is not None:
-                row.base = state.stamp.version
-                row.change = Change(encoded.messages[number], node.weight, float(f"{norm:.3g}"), departure.delivered)
-                row.error = [errors[number] for errors in encoded.errors] if self._arithmetic.has_error else None
+        norm = float(f"{min(norm * math.sqrt(len(self._squares) / departure.steps), 1e18):.3g}")
+        for row, (message, error, _, _) in encoded:
+            row.change = Change(message, node.weight, norm, departure.delivered)
+            row.error = error if self._arithmetic.has_error else None
 
-    def _encoded(self, states: list[State | None], errors: list[Arrays | None], fast: Sequence[np.ndarray]) -> Encoded:
-        """A row without a state gets no change."""
-        slow, feedback = [np.array(rows) for rows in fast], [np.zeros_like(rows) for rows in fast]
-        for number, (state, error) in enumerate(zip(states, errors, strict=True)):
-            if state is not None:
-                set_row(slow, number, state.values.slow)
-            if state is not None and error is not None:
-                set_row(feedback, number, error)
-        return self._arithmetic.encode(slow, list(fast), feedback)
+    def _encoded(self, rows: list[_Row], snapshot: Snapshot) -> list[tuple[_Row, Encoded]]:
+        """The changes of those rows that have trained from the present φ. They take over its error feedback."""
+        segment, snapshot.rows = [np.asarray(array) for array in snapshot.rows], ()
+        encoded = []
+        for row, version in zip(rows, snapshot.versions, strict=True):
+            part, state = row.part, row.part.state
+            fast = [array[part.row] for array in segment]
+            if state is None and not part.donor:
+                row.fast = fast
+            elif state is not None and not part.donor and state.stamp.version == version:
+                encoded.append((row, self._arithmetic.encode(state.values.slow, fast, part.error, part.row)))
+                row.base, part.error = version, None
+        return encoded
 
     async def _begin_anew(self, part: Part, fast: Arrays) -> None:
-        if not any(np.isnan(array).any() for array in fast):
+        """Let φ begin as θ, if nobody has it."""
+        if part.state is None and not part.donor and not any(np.isnan(array).any() for array in fast):
             state = await self._node.blocking(self._updates.first_state, fast)
             if part.state is None and not part.donor:
                 part.replace(state)
@@ -171,21 +172,14 @@ class Sender:
                 _, means = await conversation.receive(sum(size * (row.part.means.maxlen or 0) for row in rows))
                 node.links.count_packets(owner, conversation.packets())
         replies = messages.replies_in(head["replies"], [offer.stamp for offer in offers], means, size)
+        await self._updates.take_replies({row.part: reply for row, reply in zip(rows, replies, strict=True)}, owner)
         for row, reply in zip(rows, replies, strict=True):
-            await self._updates.take_reply(row.part, reply, owner)
             row.is_counted |= reply.is_counted
         node.links.works(owner)
 
 
 def _keep_error(row: _Row) -> None:
     """Of a change that was not counted, nothing is sent again: the outer step has overwritten it."""
-    if row.change is not None:
-        row.part.error = row.error if row.is_counted else None
-    if row.mean_error is not None:
-        row.part.error = row.mean_error if row.part.error is None else list(map(np.add, row.part.error, row.mean_error))
-    elif row.change is not None and row.part.error is not None:
-        row.part.error = list(map(np.array, row.part.error))  # a view would keep its whole segment
-
-
-def _on_host(rows: Sequence[Any]) -> Arrays:
-    return [np.asarray(array) for array in rows]
+    errors = [row.part.error, row.error if row.is_counted else None, row.mean_error]
+    errors = [error for error in errors if error is not None]
+    row.part.error = [functools.reduce(np.add, arrays) for arrays in zip(*errors, strict=True)] or None

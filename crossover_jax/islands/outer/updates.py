@@ -1,7 +1,8 @@
-"""Every change of a replica's values. Each is computed in another thread, and kept if the part is still the same."""
+"""Every change of a replica's values. An outer step is computed in another thread, and kept if it is still due."""
 
+import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
@@ -35,26 +36,35 @@ class Updates:
 
     async def verify(self, parts: Sequence[Part]) -> None:
         """Drop the states whose bits have changed. Otherwise an owner or a donor would give its fault to all."""
-        states = [(part, part.state) for part in parts if part.state is not None]
-        digests = await self._node.blocking(lambda: [state.values.digest() for _, state in states])
-        for (part, state), digest in zip(states, digests, strict=True):
-            if digest != state.stamp.digest and part.version == state.stamp.version:
-                part.replace(None)
-                self._count(DAMAGED, "bits of φ have changed in its memory: it takes those parts from its peers")
+        for part in await self._node.blocking(lambda: list(filter(_is_damaged, parts))):
+            self.verify_now(part)
 
-    async def check_size(self, what: str, message: np.ndarray, row: int) -> None:
-        """Raise `LinkError` for a message that is not finite, or absurdly large."""
-        largest, limit = await self._node.blocking(self._arithmetic.largest, message, row), self._node.limit
+    def verify_now(self, part: Part) -> None:
+        """The same for one part, without waiting for a thread."""
+        if _is_damaged(part):
+            part.replace(None)
+            self._count(DAMAGED, "bits of φ have changed in its memory: it takes those parts from its peers")
+
+    async def check_sizes(self, what: str, sent: Sequence[tuple[int, np.ndarray]]) -> None:
+        """Raise `LinkError` if the message of a row is not finite, or absurdly large."""
+        if not sent:
+            return
+        largest = await self._node.blocking(lambda: max(self._arithmetic.largest(x, row) for row, x in sent))
+        limit = self._node.limit
         if not np.isfinite(largest) or largest > limit * self.largest > 0:
             raise LinkError(
                 f"{what} must be finite and at most {limit:g} times as large as our parameters, {self.largest:.3g}, "
                 f"and has {largest:g}"
             )
 
-    async def take_reply(self, part: Part, reply: Reply, peer: str) -> None:
-        """Take the outer steps that a part lacks, and compare it with the peer's. Raises `LinkError`."""
-        for message in reply.messages:
-            await self.check_size("a mean", message, part.row)
+    async def take_replies(self, replies: Mapping[Part, Reply], peer: str) -> None:
+        """Take the outer steps that parts lack, and compare them with the peer's. Raises `LinkError`."""
+        await self.check_sizes("a mean", [(part.row, x) for part, reply in replies.items() for x in reply.messages])
+        async with asyncio.TaskGroup() as group:
+            for part, reply in replies.items():
+                group.create_task(self._take_reply(part, reply, peer))
+
+    async def _take_reply(self, part: Part, reply: Reply, peer: str) -> None:
         state = part.state
         means = [mean for mean in reply.means if state is not None and mean.parent[0] >= state.stamp.tick]
         if state is not None and reply.stamp is not None and means and means[0].parent == state.stamp.version:
@@ -68,12 +78,12 @@ class Updates:
                 self._count(DEVIATING, f"an outer step gave other bits than on {peer}: it takes that part from there")
         self._replica.compare(part, reply.stamp, peer)
 
-    async def take_values(self, part: Part, stamp: Stamp, body: bytearray) -> None:
+    def take_values(self, part: Part, stamp: Stamp, body: bytearray) -> None:
         """Take a peer's whole state of a part, if it is better. Raises `LinkError`."""
         if len(body) != self._arithmetic.values_bytes:
             raise LinkError(f"a part must have {self._arithmetic.values_bytes} bytes, got {len(body)}")
         values = self._arithmetic.values_in(body)
-        if not await self._node.blocking(_is_whole, values, stamp.digest):
+        if values.digest() != stamp.digest or any(np.isnan(array).any() for array in values.slow):
             raise LinkError("a part must have the digest of its stamp and no NaN, and has not")
         ours = part.stamp
         if ours is None or (stamp.rank > ours.rank and not part.means_since(stamp.version)):
@@ -84,7 +94,7 @@ class Updates:
         """An owner's outer step from `state` to `stamp`, which lacks its digest; returns whether it was taken."""
         mean = Mean(state.stamp.version, stamp.version, message)
         values, digest = await self._node.blocking(self._stepped, state.values, [mean], part.row)
-        await self.verify([part])
+        self.verify_now(part)
         if part.version != mean.parent or not part.is_current:
             return False
         stamp = stamp._replace(digest=digest)
@@ -104,5 +114,6 @@ class Updates:
             log.warning("%s: %s (%d so far)", self._node.name, sentence, counts[fault])
 
 
-def _is_whole(values: Values, digest: int) -> bool:
-    return values.digest() == digest and not any(np.isnan(array).any() for array in values.slow)
+def _is_damaged(part: Part) -> bool:
+    state = part.state
+    return state is not None and state.values.digest() != state.stamp.digest
