@@ -39,6 +39,16 @@ class Segments(NamedTuple):
     def write(self, tree: PyTree, number: Any, segment: PyTree) -> PyTree:
         return self._map(self._write, number, tree, segment)
 
+    def has_rows(self, shape: tuple[int, ...]) -> bool:
+        """Whether a leaf is cut into whole rows along its last axis, and not as one vector."""
+        return math.prod(shape[:-1]) >= LEAST_ROWS * self.num_segments
+
+    def window(self, size: int, number: Array) -> tuple[Array, Array]:
+        """Where a slice of so many rows or values begins, and which of its places are the segment's."""
+        length = -(-size // self.num_segments)
+        start = jnp.clip(number * length, 0, size - length)
+        return start, (number >= 0) & (start + jnp.arange(length, dtype=jnp.int32) >= number * length)
+
     def _map(self, function: Callable[..., Array], number: Any, *trees: PyTree) -> PyTree:
         specs, lists = spec_of_each_leaf(self.specs, trees[0]), [jax.tree.leaves(tree) for tree in trees]
         leaves = on_shards(function, lists, specs, self.axis, jnp.asarray(number, jnp.int32))
@@ -61,9 +71,7 @@ class Segments(NamedTuple):
 
     def _window(self, leaf: Array, number: Array) -> tuple[Array, Array, Array]:
         """The leaf as rows or as a vector, where a slice of it begins, and which part of that slice is the segment."""
-        has_rows = math.prod(leaf.shape[:-1]) >= LEAST_ROWS * self.num_segments
+        has_rows = self.has_rows(leaf.shape)
         rows = leaf.reshape(-1, leaf.shape[-1]) if has_rows else leaf.reshape(-1)
-        length = -(-len(rows) // self.num_segments)
-        start = jnp.clip(number * length, 0, len(rows) - length)
-        is_inside = (number >= 0) & (start + jnp.arange(length, dtype=jnp.int32) >= number * length)
+        start, is_inside = self.window(len(rows), number)
         return rows, start, is_inside[:, None] if has_rows else is_inside

@@ -49,6 +49,7 @@ class Background:
         self._sender = Sender(node, self._peers, replica, arithmetic, self.updates, self._rounds)
         self._repairs = Repairs(node, replica, arithmetic, self.updates)
         self._greeting: set[str] = set()
+        self._reminders: dict[str, list[Part]] = {}  # by peer
         self._has_ticked = asyncio.Event()
         node.answers["outer"] = self._if_taking_part(self._rounds.answer)
         node.answers["repair"] = self._if_taking_part(self._repairs.answer)
@@ -88,14 +89,17 @@ class Background:
         self._repair()
 
     def _remind(self, peer: str, part: Part) -> None:
-        self._spawn(self._compare(peer, part))
+        if peer not in self._reminders:
+            self._spawn(self._compare(peer))
+        self._reminders.setdefault(peer, []).append(part)
 
-    async def _compare(self, peer: str, part: Part) -> None:
-        served_tick = await self._repairs.compare(peer, part)
-        if served_tick is None:
-            self._peers.give_up(peer)
-        else:
+    async def _compare(self, peer: str) -> None:
+        await asyncio.sleep(self._pause / 100)  # the rows of a segment share one conversation
+        served_ticks = await self._repairs.compare(peer, self._reminders.pop(peer))
+        for part, served_tick in served_ticks.items():
             self._rounds.excuse(peer, part, served_tick)
+        if not served_ticks:
+            self._peers.give_up(peer)
         self._peers.notify()
 
     async def _stand_in(self) -> None:

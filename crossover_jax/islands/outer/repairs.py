@@ -42,20 +42,18 @@ class Repairs:
         finally:
             self._asking.discard(donor)
 
-    async def compare(self, peer: str, part: Part) -> int | None:
-        """Swap the stamps of a part with a peer, and take its means; returns its `served_tick`, if it has answered."""
-        served_tick = (await self._ask(peer, [part], wants_whole=False)).get("served")
-        return served_tick if messages.is_tick(served_tick) else None
+    async def compare(self, peer: str, parts: list[Part]) -> dict[Part, int]:
+        """Swap the stamps of parts with a peer, and take its means; returns its `served_tick`s, if it has answered."""
+        heads = await self._ask(peer, parts, wants_whole=False)
+        return {part: head["served"] for part, head in heads.items() if messages.is_tick(head.get("served"))}
 
-    async def _ask(self, peer: str, parts: list[Part], *, wants_whole: bool) -> Head:
-        """Returns the head of the last part; an empty one after a failure."""
-        head: Head = {}
-        stamps = {part: part.stamp for part in parts}
+    async def _ask(self, peer: str, parts: list[Part], *, wants_whole: bool) -> dict[Part, Head]:
+        stamps, heads = {part: part.stamp for part in parts}, {}
         wanted = [[part.segment, part.row, stamp] for part, stamp in stamps.items()]
         try:
             async with self._node.ask(peer, "repair", parts=wanted, whole=wants_whole) as (conversation, _):
                 for part, stamp in stamps.items():
-                    head = await self._take(conversation, peer, part, stamp)
+                    heads[part] = await self._take(conversation, peer, part, stamp)
                     if wants_whole and part.donor == peer:
                         part.donor = ""
         except LinkError as error:
@@ -63,8 +61,7 @@ class Repairs:
             for part in parts:
                 if part.donor == peer:
                     part.donor = ""  # its next outer step shows who else has it
-            return {}
-        return head
+        return heads
 
     async def _take(self, conversation: Conversation, donor: str, part: Part, stamp: Stamp | None) -> Head:
         head, body = await conversation.receive(self._arithmetic.values_bytes)

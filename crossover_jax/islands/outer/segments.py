@@ -14,12 +14,14 @@ from crossover_jax._base.leaves import PyTree, widened
 from crossover_jax.exchange.changes import Codec
 from crossover_jax.exchange.segments import Segments
 from crossover_jax.exchange.wire import Wire
+from crossover_jax.islands.outer import shards
 from crossover_jax.islands.outer.settings import Diloco
 from crossover_jax.islands.protocol.layout import PROTOCOL, Layout, digest
 from crossover_jax.islands.transfer.parameters import Parameters, named_sharding
 
 SHORTEST_ROW = 8192  # values; shorter ones would pay too much for their heads
 MOST_ROWS = 64
+Shardings = tuple[NamedSharding | None, ...]
 Arrays = list[np.ndarray]  # one for each bucket of a `Codec`: `[rows, length]` of a segment, or `[length]` of a row
 
 
@@ -33,12 +35,12 @@ class SegmentedParameters(Parameters):
         self.codec = _codec(tuple(self.shapes), settings.every, settings.wire)
         said = [PROTOCOL, self.model, settings.terms, self.codec.num_owners]
         self.layout = Layout(self.model, digest(said), base=digest(base))
-        on_all_hosts = self.hosts.along and NamedSharding(self.hosts.along.mesh, P())
-        self._read = _reader(self.codec, self.every, on_all_hosts)
+        self._on_all_hosts = self.hosts.along and NamedSharding(self.hosts.along.mesh, P())
 
     def read(self, leaves: Sequence[Any], segment: int) -> list[jax.Array]:
         """A copy of a segment, so the leaves may be donated to the next step."""
-        return self.hosts.in_order(self._read(list(leaves), np.int32(segment)))
+        read = _reader(self.codec, self.every, tuple(map(named_sharding, leaves)), self._on_all_hosts)
+        return self.hosts.in_order(read(list(leaves), np.int32(segment)))
 
     def write(self, leaves: list[Any], segment: int, rows: Arrays, is_new: np.ndarray, *, donate: bool) -> list[Any]:
         """The leaves with those `rows` of a segment that are new."""
@@ -52,35 +54,36 @@ class SegmentedParameters(Parameters):
     def compile(self, *, donate: bool) -> None:
         """Compile `read` and `write` on one host, for leaves that lie as in `like`."""
         leaves = [leaf.update(sharding=sharding) for leaf, sharding in zip(self.shapes, self.shardings, strict=True)]
-        self._read.lower(leaves, np.int32(0)).compile()
-        write = _writer(self.codec, self.every, tuple(map(named_sharding, leaves)), donate)
+        shardings = tuple(map(named_sharding, leaves))
+        _reader(self.codec, self.every, shardings, self._on_all_hosts).lower(leaves, np.int32(0)).compile()
+        write = _writer(self.codec, self.every, shardings, donate)
         write.lower(leaves, np.int32(0), self.zeros(), np.zeros(self.codec.num_owners, bool)).compile()
 
 
 @functools.lru_cache(16)  # islands of one process share their programs
 def _codec(shapes: tuple[jax.ShapeDtypeStruct, ...], every: int, wire: str | None) -> Codec:
-    segment = jax.eval_shape(functools.partial(_widened_segment, every), list(shapes), 0)
+    segment = jax.eval_shape(Segments(every, axis="").read, list(shapes), 0)
+    segment = [jax.ShapeDtypeStruct(leaf.shape, widened(leaf.dtype)) for leaf in segment]
     fitting = max(sum(leaf.size for leaf in segment) // SHORTEST_ROW, 1)
     return Codec(segment, min(1 << fitting.bit_length() - 1, MOST_ROWS), Wire(wire, keeps_zeros=True))
 
 
-def _widened_segment(every: int, leaves: list[jax.Array], number: Any) -> list[jax.Array]:
-    return [leaf.astype(widened(leaf.dtype)) for leaf in Segments(every, axis="").read(leaves, number)]
-
-
 @functools.lru_cache(16)
-def _reader(codec: Codec, every: int, sharding: NamedSharding | None) -> jax.stages.Wrapped:
+def _reader(codec: Codec, every: int, shardings: Shardings, on_all_hosts: NamedSharding | None) -> jax.stages.Wrapped:
     def read(leaves: list[jax.Array], number: jax.Array) -> list[jax.Array]:
-        return codec.to_rows(_widened_segment(every, leaves, number))
+        segment = [shards.read(Segments(every, ""), *pair, number) for pair in zip(leaves, shardings, strict=True)]
+        return codec.to_rows([leaf.astype(widened(leaf.dtype)) for leaf in segment])
 
-    return jax.jit(read, out_shardings=sharding)
+    return jax.jit(read, out_shardings=on_all_hosts)
 
 
 @functools.lru_cache(16)
-def _writer(codec: Codec, every: int, shardings: tuple[Any, ...], donate: bool) -> jax.stages.Wrapped:
+def _writer(codec: Codec, every: int, shardings: Shardings, donate: bool) -> jax.stages.Wrapped:
     def write(leaves: list[jax.Array], number: jax.Array, rows: list[jax.Array], is_new: jax.Array) -> list[jax.Array]:
-        old_rows = codec.to_rows(_widened_segment(every, leaves, number))
-        rows = [jnp.where(is_new[:, None], new, old) for new, old in zip(rows, old_rows, strict=True)]
-        return Segments(every, axis="").write(leaves, number, codec.to_leaves(rows))
+        masks = codec.to_leaves([jnp.broadcast_to(is_new[:, None], array.shape) for array in rows])
+        return [
+            shards.write(Segments(every, ""), leaf, sharding, number, values, mask)
+            for leaf, sharding, values, mask in zip(leaves, shardings, codec.to_leaves(rows), masks, strict=True)
+        ]
 
     return jax.jit(write, out_shardings=list(shardings), donate_argnums=(0,) if donate else ())

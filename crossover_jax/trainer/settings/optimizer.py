@@ -5,12 +5,13 @@ Under gossip, plain AdamW divides by the noise of one worker's batch, so at AllR
 
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer.configs.config import choose, is_given, is_open, setting, settings, undo
-from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, FAMILIES, forms_of, key_in_effect
+from crossover_jax.trainer.configs.config import choose, is_open, setting, undo
+from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, FAMILIES, forms_of
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, own_keys
 from crossover_jax.trainer.core.optimizers import optimizer_definition, optimizer_for_allreduce
 from crossover_jax.trainer.settings.checks import drop_unread
-from crossover_jax.trainer.settings.stored import Recorded, has_muon_of_link, is_repeated
+from crossover_jax.trainer.settings.old_runs import keeps_hyperparameter
+from crossover_jax.trainer.settings.stored import Recorded, has_muon_of_link
 
 
 def gossips_at_every_step(config: ConfigDict, num_workers: int) -> bool:
@@ -44,28 +45,9 @@ def share_hyperparameters(config: ConfigDict, recorded: Recorded) -> None:
         source = max([target, *others], key=lambda each: setting(config, each).rank)
         if setting(config, source).origin == "default":  # the forms declare different ones
             source = f"{forms[0]}.{key}"
-        if _keeps_stored(config, source, target, recorded):
+        if keeps_hyperparameter(config, source, target, recorded):
             choose(config, target, recorded.values[f"{recorded.values['optimizer']}.{key}"], "stored")
         elif source != target:
             choose(config, target, config[source], setting(config, source).origin)
         for other in others:
             choose(config, other, DEFAULTS[other])
-
-
-def _keeps_stored(config: ConfigDict, source: str, target: str, recorded: Recorded) -> bool:
-    """Whether a stored run's hyperparameter holds, instead of that in the key `source`."""
-    stored_key = key_in_effect(target, recorded.values.get("optimizer", ""))
-    forms = forms_of(config["optimizer"])
-    if recorded.values.get("optimizer") not in forms or not recorded.has(stored_key) or not recorded.has(source):
-        return False
-    if is_open(config, source) or setting(config, source).was_merged:
-        return True
-    if is_given(config, source):  # versions 0.4 and 0.5 took a value that equals the default for unset
-        was_shared = source != stored_key or not source.startswith(forms[0])
-        # Once a dict had been assigned, they did not even record it as the user's.
-        was_forgotten = any((entry.replaced or entry).was_merged for entry in settings(config).values())
-        is_as_before = is_repeated(config, source, recorded) or (was_forgotten and source not in (recorded.given or {}))
-        return was_shared and config[source] == DEFAULTS[source] and is_as_before
-    # And they left the defaults to an optimizer that the user named.
-    had_default = source != stored_key and recorded.values[stored_key] == DEFAULTS[stored_key]
-    return had_default and stored_key not in (recorded.given or {})

@@ -24,10 +24,11 @@ from crossover_jax.trainer.settings.checks import (
     upgraded,
 )
 from crossover_jax.trainer.settings.diloco import check_error_decay, choose_streaming
+from crossover_jax.trainer.settings.old_runs import has_ignored_epochs
 from crossover_jax.trainer.settings.optimizer import choose_optimizer, share_hyperparameters
 from crossover_jax.trainer.settings.pretrained import protect_pretrained_layers
 from crossover_jax.trainer.settings.revisions import pin_revisions
-from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded, has_same_causes, is_repeated, keep_recorded
+from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded, has_same_causes, keep_recorded
 
 
 def resolve(
@@ -98,11 +99,10 @@ def _keep_pins_of_repeated_run(config: ConfigDict) -> None:
 
 
 def _let_epochs_decide(config: ConfigDict, recorded: Recorded) -> None:
-    """The user's epochs replace a preset's steps. Version 0.4 ignored assigned epochs, and its runs go on so."""
-    if is_given(config, "epochs") and setting(config, "steps").origin == "preset":
-        is_same = is_repeated(config, "epochs", recorded) and recorded.values["epochs"] == config.epochs
-        if not (is_same and recorded.values["steps"] == config.steps):
-            choose(config, "steps", None)
+    """The user's epochs replace a preset's steps."""
+    has_preset_steps = setting(config, "steps").origin == "preset"
+    if is_given(config, "epochs") and has_preset_steps and not has_ignored_epochs(config, recorded):
+        choose(config, "steps", None)
 
 
 def _leave_other_dataset(config: ConfigDict) -> None:

@@ -42,12 +42,12 @@ def stale_notes(sweep: Sweep) -> list[str]:
             if is_unwatched:
                 versions.append({"code": "0.6"})
             if keys := differing_keys(cell.workdir, cell.flags):
-                causes[f"Stale, since trained with another setting of {', '.join(keys)} than its command"].append(
-                    cell.name
-                )
-            elif keys := _outdated_keys(cell):
+                cause = f"Stale, since trained with another setting of {', '.join(keys)} than its command"
+                causes[cause].append(cell.name)
+                continue
+            if keys := _outdated_keys(cell):
                 causes[f"Trained with an earlier {', '.join(keys)} than its command takes today"].append(cell.name)
-            elif is_unwatched and _reads_users_files(cell):
+            if is_unwatched and _reads_users_files(cell):
                 causes[UNWATCHED].append(cell.name)
         configs = [_stored(cell.workdir / CONFIG) for cell in sweep.final_cells(arm).values() if cell.has_ended()]
         if keys := [key for key in _varying_keys(configs) if key != "seed"]:

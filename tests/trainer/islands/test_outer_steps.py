@@ -1,6 +1,8 @@
-"""`island --algorithm=diloco`, in threads of one process."""
+"""`island --algorithm=diloco`."""
 
 import concurrent.futures
+import sys
+import time
 
 import jax
 import numpy as np
@@ -8,9 +10,11 @@ import pytest
 
 from crossover_jax import islands
 from crossover_jax.islands import view
-from crossover_jax.trainer import export, island
+from crossover_jax.trainer import checkpoints, export, island
 from crossover_jax.trainer.configs import lm
 from crossover_jax.trainer.islands.program import check_island_settings
+from crossover_jax.trainer.launch import job
+from crossover_jax.trainer.launch.supervisor import ProcessGroup
 from crossover_jax.trainer.reporting import report_page
 from crossover_jax.trainer.settings.resolve import with_plain_rules
 from tests.trainer.islands.test_island import rows
@@ -59,6 +63,36 @@ def test_an_island_joins_by_one_address_and_both_end_with_one_model(config, tmp_
     report_page.main([str(tmp_path / "a"), str(tmp_path / "b"), "--out", str(tmp_path / "page.html")])
     assert "diloco" in (tmp_path / "page.html").read_text()
     export.export(tmp_path / "a", tmp_path / "model")
+
+
+@pytest.mark.slow
+def test_after_all_were_killed_the_same_commands_resume_from_the_newest_checkpoint(config, tmp_path):
+    def start(group, name):
+        words = ["-m", "crossover_jax", "island", f"--name={name}", f"--workdir={tmp_path / name}", "--plain-text"]
+        words += [f"--roster={tmp_path / 'roster'}", f"--step_log={tmp_path / name}.steps", "--pace_ms=100"]
+        words += ["--config=lm", "--algorithm=diloco", f"--config.dataset.data_dir={config.dataset.data_dir}"]
+        words += ["--config.model.options={'num_layers': 1, 'width': 16, 'num_heads': 2, 'mlp_width': 16}"]
+        keys = {"num_workers": 2, "batch_size": 16, "steps": 300, "checkpoint.every": 25, "eval_every": 100}
+        words += [f"--config.{key}={value}" for key, value in keys.items()]
+        return group.start([sys.executable, *words], env=job.environment(1))
+
+    with ProcessGroup() as group:
+        processes = [start(group, name) for name in "ab"]
+        while not all(max(checkpoints.steps(tmp_path / name), default=0) >= 100 for name in "ab"):
+            assert all(process.poll() is None for process in processes)
+            time.sleep(0.2)
+        group.kill()
+    saved = max(checkpoints.read_record(tmp_path / x, checkpoints.steps(tmp_path / x)[-1])["examples"] for x in "ab")
+    before = np.loadtxt(tmp_path / "a.steps")
+    with ProcessGroup() as group:
+        for name in "ab":
+            start(group, name)
+        assert group.wait(grace=0, timeout=600)
+    assert group.first_failures == {}
+    _, clock, _, _, loss = np.loadtxt(tmp_path / "a.steps")[len(before) :].T
+    assert clock[0] >= saved
+    assert loss[:40].max() < before[20:40, 4].mean()  # no part of the model has gone back to its beginning
+    assert rows(tmp_path / "a")[-1]["eval/mean/loss"] == rows(tmp_path / "b")[-1]["eval/mean/loss"]
 
 
 @pytest.mark.parametrize(

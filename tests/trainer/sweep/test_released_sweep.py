@@ -38,6 +38,12 @@ def test_its_cells_are_kept_and_named_as_possibly_stale(capsys):
     assert note in pathlib.Path("sweep/report.html").read_text()
 
 
+def test_cells_whose_weights_had_their_roles_by_name_are_named(capsys):
+    assert main(["report", "sweep", "--out=table.csv"]) == 0
+    (note,) = (line for line in capsys.readouterr().out.splitlines() if "earlier roles_by_use" in line)
+    assert note.endswith(CELLS)
+
+
 def test_more_seeds_join_its_cells_and_a_key_at_its_default_does_not(capsys):
     assert missing_folders(capsys, ["sweep", "--workdir=sweep", "--seeds=3"]) == [
         "sweep/allreduce-d8d062b43b23/seed2",
