@@ -2,7 +2,7 @@
 
     python -m benchmarks.faults.hooks CONTROL --config=... and so on, the flags of `island`
 
-The storm and this process communicate through the folder CONTROL, see control.py.
+The storm and this process communicate through the folder CONTROL, see control.py. Nothing is patched.
 """
 
 import pathlib

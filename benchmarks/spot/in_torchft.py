@@ -125,9 +125,11 @@ def main(folder: pathlib.Path, host: int) -> None:
             loss.backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             time.sleep(max(began + settings.pace_of(host) - time.time(), 0))
+            stepped = time.time()
             inner.step()  # its hook takes the outer steps
             own_steps += 1
-            log.write(f"{time.time():.4f} {step * settings.batch_size:.0f} {time.time() - began:.5f} 0 {loss.item()}\n")
+            ended = time.time()
+            print(ended, step * settings.batch_size, ended - began, ended - stepped, loss.item(), file=log)
     time.sleep(5.0)  # others may still read from this replica
 
 

@@ -46,10 +46,11 @@ def read(folder: pathlib.Path) -> Run:
     counts = [_numbers(folder / f"{host}.bytes", 2) for host in range(HOSTS)]
     began = min(own[0, 0] - own[0, 2] for own in steps)
     ended = max(own[-1, 0] for own in steps)
-    paced = lived = 0.0
+    stepped = paced = lived = 0.0
     away = []
     for host, (own, times) in enumerate(zip(steps, kills, strict=True)):
         lives = [life for life in np.split(own, np.searchsorted(own[:, 0], times)) if len(life)]
+        stepped += sum((life[1:, 2] - life[1:, 3]).sum() for life in lives)
         paced += sum(len(life) - 1 for life in lives) * settings.pace_of(host)
         lived += sum(life[-1, 0] - life[0, 0] for life in lives)
         away += [life[0, 0] - time for life, time in zip(lives[1:], times, strict=False)]
@@ -60,7 +61,8 @@ def read(folder: pathlib.Path) -> Run:
     while_training = np.mean([np.diff(np.interp([began, ended], *count.T)) for count in counts])
     figures = {
         "seconds": ended - began,
-        "share of time in steps": paced / lived,
+        "share of time in steps": stepped / lived,
+        "share of the paced speed": paced / lived,
         "seconds away": float(np.mean(away)) if away else np.nan,
         "1/bytes": RING_BYTES * settings.steps / np.mean([count[-1, 1] for count in counts]),
         "1/bytes while training": RING_BYTES * settings.steps / while_training,

@@ -17,7 +17,7 @@ import numpy as np
 Head = dict[str, Any]
 LONGEST_HEAD = 1 << 20  # bytes
 CHUNK = 1 << 18  # bytes that must get through within one time-out
-SHORT = 1 << 16  # bytes of a message that is written at once
+SHORT = 1 << 16  # bytes of a message that may share a write with others
 OLDEST = 600.0  # seconds that a connection may last: a new one checks both certificates again
 # What the bytes of a conversation count as, by the request that began it.
 PURPOSES = {
@@ -59,6 +59,7 @@ class Stream:
         self._packets = 0, 0
         self._sent = collections.Counter() if sent is None else sent  # bytes, by purpose
         self._purpose = OTHER
+        self._unwritten: list[Any] = []
         self._deflater: Any = None
         self._inflater = zlib.decompressobj(-zlib.MAX_WBITS)
         self._socket = writer.get_extra_info("socket")
@@ -89,13 +90,23 @@ class Stream:
             lengths = struct.pack("!IQ", flag + len(coded), sum(map(len, views)))
             chunks = (view[start : start + CHUNK] for view in views for start in range(0, len(view), CHUNK))
             parts = [lengths + coded, *chunks]
-            if sum(map(len, parts)) <= SHORT:  # each write would be a packet, with its own headers
-                parts = [b"".join(parts)]
+            self._sent[self._purpose] += sum(map(len, parts))
+            if self._deflater is not None and sum(map(len, parts)) <= SHORT:
+                # Each write would be a packet with its own headers, so messages that follow each other share one.
+                self._unwritten += parts
+                asyncio.get_running_loop().call_soon(self._flush)
+                parts = [b""]
+            else:
+                self._flush()
             for part in parts:
                 self.writer.write(part)
-                self._sent[self._purpose] += len(part)
                 async with asyncio.timeout(self.timeout):
                     await self.writer.drain()
+
+    def _flush(self) -> None:
+        if self._unwritten and not self.writer.is_closing():
+            self.writer.write(b"".join(self._unwritten))
+        self._unwritten.clear()
 
     async def receive(self, longest: int = 0) -> tuple[Head, bytearray]:
         with as_link_error(self.whom, self.if_mute):
@@ -151,6 +162,7 @@ class Stream:
     async def end(self, seconds: float) -> None:
         """Send what is left and close, within `seconds`: the other side may not read it."""
         try:
+            self._flush()
             self.writer.close()
             with contextlib.suppress(OSError):
                 async with asyncio.timeout(seconds):
