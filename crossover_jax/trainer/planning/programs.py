@@ -46,6 +46,7 @@ from crossover_jax.trainer.tasks.variables import by_name
 from crossover_jax.workers.mesh import Workers, mesh_of
 
 PyTree = Any
+OUTER_MODELS = 5  # in float32: the 3.5 of outer steps between islands, and what the allocator loses between them
 
 
 class DoesNotFit(ValueError):
@@ -84,6 +85,10 @@ class AbstractRun:
         self.planned_device = Device(devices[0].platform, available_memory(devices[0]))
         self._step_number = jax.ShapeDtypeStruct((), jnp.int32, sharding=NamedSharding(self.mesh, P()))
         self.island_bytes = 0  # per device: what an island holds outside of its state
+        self.island_host_bytes = 0  # and in the memory of its first host
+        if is_island and config.algorithm == "diloco":
+            num_values = sum(leaf.size for leaf in jax.tree.leaves(self.program.shapes.params))
+            self.island_host_bytes = OUTER_MODELS * 4 * num_values
         if is_island:
             self.island_bytes = island_buffers(num_bytes(self.program.shapes.params))
             if narrow_wire(config) is not None and sends_differences(config, task):

@@ -35,4 +35,4 @@ def host_bytes(run: AbstractRun, cluster: Cluster) -> int:
     """The peak of a host with one process: while it loads the largest leaf, or saves."""
     largest_leaf = max(map(num_bytes, jax.tree.leaves((run.pretrained, run.frozen))), default=0)
     loading = 2 * largest_leaf  # as it is read, and as it is staged for the devices
-    return PROCESS_BYTES + max(loading, save_bytes(run, cluster))
+    return PROCESS_BYTES + max(loading, save_bytes(run, cluster) + run.island_host_bytes)
