@@ -368,7 +368,7 @@ def test_the_commands_of_the_readme_s_table_are_understood():
     [
         (0, {"algorithm": "allreduce", "model.name": "decoder"}),
         (1, {"algorithm": "diloco", "optimizer": "muon", "model.name": "decoder"}),
-        (2, {"algorithm": "crossover", "num_workers": 2, "model.name": "decoder"}),
+        (2, {"algorithm": "diloco", "optimizer": "muon", "num_workers": 2, "model.name": "decoder"}),
         (3, {"algorithm": "crossover", "num_workers": 16, "model.name": "resnet8"}),
     ],
 )

@@ -46,7 +46,7 @@ from crossover_jax.trainer.tasks.variables import by_name
 from crossover_jax.workers.mesh import Workers, mesh_of
 
 PyTree = Any
-OUTER_MODELS = 5  # in float32: the 3.5 of outer steps between islands, and what the allocator loses between them
+OUTER_MODELS = 6  # in float32: the 3.5 of outer steps between islands, and what the allocator loses between them
 
 
 class DoesNotFit(ValueError):
