@@ -6,6 +6,7 @@ python -m benchmarks.spot.virtual
 import argparse
 import asyncio
 import collections
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -76,13 +77,13 @@ async def newcomer(pace: float, rate: float) -> tuple[float, float]:
     return joined - began, now() - began
 
 
-def main() -> None:
+def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--islands", nargs="*", type=int, default=[8, 64])
     parser.add_argument("--steps", type=int, default=32)
     parser.add_argument("--pace", type=float, default=0.3, help="seconds of a step")
     parser.add_argument("--megabits", type=float, default=50.0, help="per second, of each link")
-    args = parser.parse_args()
+    args = parser.parse_args(argv)
     rate = args.megabits * 1e6 / 8
     with asyncio.Runner(loop_factory=VirtualTime) as runner:
         state, counted = runner.run(newcomer(args.pace, rate))
