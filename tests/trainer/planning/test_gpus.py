@@ -100,7 +100,8 @@ def test_an_island_sends_nothing_in_its_step_and_holds_its_reference():
     config = linear_config()
     config.algorithm = "diloco"
     with_outer_steps = preflight.preflight(config, devices, island=True)
-    assert with_outer_steps["host_bytes"] - plain["host_bytes"] >= 3.5 * plain["parameter_bytes_per_chip"]
+    with_phi, without = (found["host_bytes"] - found["save_bytes"] for found in (with_outer_steps, plain))
+    assert with_phi - without >= 3.5 * plain["parameter_bytes_per_chip"]
     assert (plain["parameter_bytes_per_chip"], plain["step"]["collectives"]) == (4 * MIB, [])
     assert narrow["needed_bytes_per_chip"] - plain["needed_bytes_per_chip"] == 4 * MIB
 
