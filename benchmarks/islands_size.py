@@ -153,7 +153,7 @@ def figures(found: dict[str, Any], rate: str | None) -> dict[str, str]:
         "processor per step": f"{processor:.3f} s",
         "of which the step itself": f"{found['step']:.3f} s",
     }
-    if found["period"]:
+    if found.get("period"):
         shown |= {"period": f"{found['period']} steps", "participation": f"{found['participation']:.2f}"}
     if rate:
         bits = 8 * (calls[-1].sent - calls[0].sent) / (calls[-1].time - calls[0].time)
