@@ -27,9 +27,10 @@ def check_algorithm(algorithm: Any, *, cut: Any, wire: Any, every: int, rounds: 
     if not isinstance(algorithm, Diloco):
         raise ValueError(f"`algorithm` must be an `islands.Diloco()`, or None for gossip, got {algorithm!r}.")
     is_given = {"cut": cut is not None, "wire": wire is not None, "reference": reference is not None}
-    for name in (name for name, given in (is_given | {"every": every != 1, "rounds": rounds != 1}).items() if given):
+    is_given |= {"every": every != 1, "rounds": rounds != 1}
+    if names := [name for name in is_given if is_given[name]]:
         raise ValueError(
-            f"`{name}` is read only by gossip: leave it out. `islands.Diloco` has its own `every` and `wire`."
+            f"`{names[0]}` is read only by gossip: leave it out. `islands.Diloco` has its own `every` and `wire`."
         )
 
 

@@ -3,7 +3,6 @@
 import asyncio
 import collections
 import contextlib
-import json
 
 import jax
 import numpy as np
@@ -17,18 +16,6 @@ SHAPES = {"w": (12, 5), "b": (7,)}
 def first_params(shapes=SHAPES):
     rng = np.random.default_rng(0)
     return {name: rng.standard_normal(shape).astype(np.float32) for name, shape in shapes.items()}
-
-
-class CountingNetwork(Network):
-    """`heads` has the bytes of all heads as JSON, by sender."""
-
-    def __init__(self, **keys):
-        super().__init__(**keys)
-        self.heads = collections.Counter()
-
-    def loses(self, head):
-        self.heads[head.get("from")] += len(json.dumps(head))
-        return super().loses(head)
 
 
 class Trainer:

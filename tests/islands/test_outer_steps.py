@@ -13,7 +13,7 @@ from crossover_jax.islands import Diloco, Mismatch, static, through
 from crossover_jax.islands.outer import updates
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 from tests.islands.helpers import run
-from tests.islands.outer_runs import CountingNetwork, Run, first_params
+from tests.islands.outer_runs import Run, first_params
 
 SEVERAL_ROWS = {"w": (520, 256), "b": (9,)}  # two in each of eight segments
 
@@ -352,7 +352,7 @@ def test_parameters_that_are_not_in_the_state_begin_a_period_later():
 def test_all_links_carry_the_same_with_any_number_of_islands():
     async def sent(count):
         names = [f"i{number}" for number in range(count)]
-        network = CountingNetwork(latency=0.01)
+        network = Network(latency=0.01)
         islands = Run(names, algorithm=Diloco(every=4, delay=1), network=network, shapes=SEVERAL_ROWS)
         await islands.begin(names)
         await asyncio.sleep(8)

@@ -11,6 +11,7 @@ from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.outer.replica import Part
 
 MOST_PEERS = 256
+SHIFT_EVERY = 256  # ticks; without a shift, a number of owners that divides the parts would leave each with the same
 TIMED = 16  # changes of a peer, whose usual lateness it is allowed
 MARGIN = 3  # times that lateness, and times the pause of the background
 
@@ -81,7 +82,7 @@ class Peers:
     def next_owner(self, part: Part, tick: int, num_rows: int) -> str:
         """Whom this owner names for a part's next outer step. Parts are dealt in turn, so all links carry the same."""
         owners = sorted(self.ready.intersection(self._node.links.members) | self._self_if_dialled())
-        return owners[(tick * num_rows + part.row + tick // MOST_PEERS) % len(owners)] if owners else ""
+        return owners[(tick * num_rows + part.row + tick // SHIFT_EVERY) % len(owners)] if owners else ""
 
     def succession(self, part: Part, tick: int) -> list[str]:
         """Whom to ask for a part, in turn. The order does not depend on who is there, so none waits for the next."""
