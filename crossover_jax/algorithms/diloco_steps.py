@@ -12,6 +12,7 @@ from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.algorithms.outer_optimizers import apply_mean, apply_mean_to_segment, with_refusals
 from crossover_jax.backends.cpu_forms import all_finite
 from crossover_jax.backends.gpus import beside_gradient, fenced
+from crossover_jax.exchange.changes import finite_values
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.owners import Owners
 from crossover_jax.exchange.segments import Segments
@@ -58,7 +59,7 @@ class OuterStep(NamedTuple):
             return None
 
         def of_leaf(fast: jax.Array, slow: jax.Array) -> jax.Array:
-            both = difference(slow, fast), _finite(slow)  # a mask of −inf may be among the parameters
+            both = difference(slow, fast), finite_values(slow)
             return jnp.stack([jnp.square(jnp.abs(x).astype(jnp.float32)).sum() for x in both])
 
         return sums_by_device(of_leaf, lists, spec_of_each_leaf(self.owners.specs, slow), self.owners.axes[0])
@@ -93,7 +94,7 @@ class StreamedOuterStep:
         fast, slow, error, state = values
         owners, segments = self._whole.owners, self._segments
         change, squares = self._change or self._read_change(fast, slow)
-        change = jax.tree.map(_finite, self._whole.with_feedback(change, segments.read(error, self._leaving)))
+        change = jax.tree.map(finite_values, self._whole.with_feedback(change, segments.read(error, self._leaving)))
         waiting = jax.tree.map(_widened, segments.read(error, self._arriving))
         error, change, waiting = fenced((error, change, waiting))
 
@@ -122,7 +123,3 @@ def _change(fast: PyTree, slow: PyTree) -> PyTree:
 
 def _widened(x: jax.Array) -> jax.Array:
     return x.astype(widened(x.dtype))
-
-
-def _finite(x: jax.Array) -> jax.Array:
-    return jnp.where(jnp.isfinite(x), x, 0)

@@ -175,6 +175,11 @@ def accepted(norms: Float[Array, " senders"], weights_norm: Float[Array, ""]) ->
     return is_finite & (norms <= bound)
 
 
+def finite_values(weights: Array) -> Array:
+    """With zeros in place of NaN and infinities: a mask of −inf may be among the parameters."""
+    return jnp.where(jnp.isfinite(weights), weights, 0)
+
+
 def over_accepted(mean: Array, is_accepted: Bool[Array, " senders"]) -> Array:
     """The mean of the accepted changes, from that in which the others count as zero. If all are, no bit changes."""
     count = jnp.maximum(is_accepted.sum(), 1).astype(jnp.float32)

@@ -112,13 +112,13 @@ class Arithmetic:
         with_feedback = [x + self._error_decay * y for x, y in zip(change, error, strict=True)]
         message, quantized = changes.encode_row(self._codec, with_feedback, row)
         error = list(map(jnp.subtract, with_feedback, quantized))
-        return message, error, _norm(change), _largest(list(map(_finite, fast)))
+        return message, error, _norm(change), _largest(list(map(changes.finite_values, fast)))
 
     def _largest(self, message: jax.Array, row: jax.Array) -> jax.Array:
         return _largest(self._codec.decode(message, row))
 
     def _average(self, messages: jax.Array, weights: jax.Array, norms: jax.Array, slow: Rows, row: jax.Array) -> tuple:
-        segment_norm = _norm(list(map(_finite, slow))) * self._codec.num_owners**0.5
+        segment_norm = _norm(list(map(changes.finite_values, slow))) * self._codec.num_owners**0.5
         is_accepted = changes.accepted(norms, segment_norm) & (weights > 0)
         mean = changes.average_changes(self._codec, messages, row, is_accepted, weights=weights)
         message, quantized = changes.encode_row(self._codec, mean, row)
@@ -143,10 +143,6 @@ def _on_host(function: Callable) -> Callable:
 
 def _bytes_in(leaf: jax.ShapeDtypeStruct) -> int:
     return leaf.size * leaf.dtype.itemsize
-
-
-def _finite(x: jax.Array) -> jax.Array:
-    return jnp.where(jnp.isfinite(x), x, 0)  # a mask of −inf may be among the parameters
 
 
 def _norm(rows: Rows) -> jax.Array:
