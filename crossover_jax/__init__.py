@@ -55,6 +55,6 @@ from crossover_jax.workers.state import (
 )
 from crossover_jax.workers.step import in_place, per_worker
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 _old_names.install()  # last, because it builds on all of the above
