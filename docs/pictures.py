@@ -10,7 +10,7 @@ from crossover_jax.topology import Pool, latin, shuffle
 from crossover_jax.topology.tables import Table
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting import svg
-from crossover_jax.trainer.reporting.intervals import paired
+from crossover_jax.trainer.reporting.intervals import Interval, paired
 
 WORKERS, SEGMENTS = 4, 3
 COLOURS = ("#4477aa", "#ee8866", "#44aa77", "#aa4488", "#bbaa33", "#66bbdd", "#994433", "#777777")  # by worker
@@ -20,12 +20,13 @@ STYLE = 'font-family="sans-serif" font-size="13"'
 POOL_OF, ROUNDS, STEPS = 8, 7, 6  # of pool and table
 RESULTS = pathlib.Path(__file__).parents[1] / "experiments" / "results"
 BASELINE = "AllReduce, AdamW"
-ARMS = {  # of the study of language models: the end of its name that is at the point, and how far above that is
-    BASELINE: ("right", 8),
-    "AllReduce, Muon": ("right", -4),
-    "outer, Muon": ("left", 8),
-    "diloco every 10, Muon": ("left", -20),
-    "diloco, Muon": ("right", -20),
+RING_BYTES = 1_063_104  # per step, of AllReduce with eight workers
+ARMS = {  # of language models: its study, the end of its name that is at the point, and how far above that is
+    BASELINE: ("lm_bytes", "right", 8),
+    "AllReduce, Muon": ("lm_bytes", "right", -4),
+    "outer, Muon": ("lm_blocking", "left", -4),
+    "diloco every 10, Muon": ("lm_blocking", "left", -32),
+    "diloco, Muon": ("lm_bytes", "right", -20),
 }
 
 
@@ -128,15 +129,12 @@ def orders() -> str:
 
 def frontier() -> str:
     """What sending less costs a language model: bits per byte above AllReduce, against the share of its bytes."""
-    rows = csv_rows.read(RESULTS / "lm_bytes.csv")
-    bits = {arm: {row["seed"]: row["bits_per_byte"] for row in rows if row["arm"] == arm} for arm in ARMS}
-    sent = {row["arm"]: row["wire_bytes_per_step"] for row in rows}
     with svg.plain_style(font_size=13):
         figure = svg.figure_of_size(WIDTH, 300, "white")
         axes = figure.add_axes((0.1, 0.17, 0.87, 0.73), xscale="log", xlim=(1 / 900, 1.4))
         axes.axhline(0, color="#000000", linewidth=0.8, linestyle=":")
-        for arm, (side, above) in ARMS.items():
-            share, loss = sent[arm] / sent[BASELINE], paired(bits[arm], bits[BASELINE])
+        for arm, (study, side, above) in ARMS.items():
+            share, loss = _beside_allreduce(study, arm)
             colour = "#000000" if arm.startswith("AllReduce") else COLOURS[arm.startswith("outer")]
             axes.errorbar(share, loss.mean, loss.half, color=colour, marker="o", markersize=9, linewidth=2)
             offset = (10 if side == "left" else -10, above)
@@ -146,7 +144,15 @@ def frontier() -> str:
         axes.set_xlabel("share of the bytes of AllReduce in float32")
         axes.set_title("bits per byte above AllReduce with AdamW; lower is better", loc="left", fontsize=13)
         axes.grid(axis="y", color="#dddddd")
-        return svg.as_svg(figure, "diloco with Muon is level with AllReduce with AdamW, on 1/300 of its bytes") + "\n"
+        return svg.as_svg(figure, "diloco with Muon is level with AllReduce with AdamW, on 1/310 of its bytes") + "\n"
+
+
+def _beside_allreduce(study: str, arm: str) -> tuple[float, Interval]:
+    """An arm's share of the bytes, and its bits per byte above the baseline with the same seeds."""
+    rows = csv_rows.read(RESULTS / f"{study}.csv")
+    bits = [{row["seed"]: row["bits_per_byte"] for row in rows if row["arm"] == name} for name in (arm, BASELINE)]
+    sent = next(row["wire_bytes_per_step"] for row in rows if row["arm"] == arm)
+    return 1.0 if arm.startswith("AllReduce") else sent / RING_BYTES, paired(*bits)
 
 
 def _step(gradient: str, update: str, sent: str = "") -> list[tuple[float, float, str]]:

@@ -473,23 +473,30 @@ def by_arm_and_seed(study, metric, factor=1):
     return arms
 
 
-def test_rows_of_loss_against_bytes_are_those_of_their_sweep():
-    bits = by_arm_and_seed("lm_bytes", "bits_per_byte")
-    sent = {row["arm"]: row["wire_bytes_per_step"] for row in results("lm_bytes")}
-    shown = list(rows_below("experiments/studies", "minus AllReduce with AdamW"))
+@pytest.mark.parametrize(("study", "form"), [("lm_bytes", "streamed"), ("lm_blocking", "blocking")])
+def test_rows_of_loss_against_bytes_are_those_of_their_sweep(study, form):
+    bits = by_arm_and_seed(study, "bits_per_byte")
+    sent = {row["arm"]: row["wire_bytes_per_step"] for row in results(study)}
+    shown = list(rows_below("experiments/studies", rf"{form} \| bytes"))
     assert {arm for arm, *_ in shown} == bits.keys()
     for arm, share, score, *differences in shown:
-        ring = sent["AllReduce, AdamW"] * (31 / 32 / (7 / 8) if "32 workers" in arm else 1)
-        assert share == (f"1/{ring / sent[arm]:.0f}" if sent[arm] < ring else "1")
+        workers = 32 if "32 workers" in arm else 8
+        ring = 2 * (workers - 1) / workers * 4 * 151_872
+        assert share == ("1" if arm.startswith("AllReduce") else f"1/{ring / sent[arm]:.0f}")
         assert score == f"{np.mean(list(bits[arm].values())):.4f}"
         for difference, baseline in zip(differences, ("AllReduce, AdamW", "AllReduce, Muon"), strict=True):
             expected = with_minus(f"{paired(bits[arm], bits[baseline]):.4f}")
             assert difference in ("", expected)
 
 
-def test_rows_of_the_larger_decoder_are_those_of_its_sweep():
-    shown = [score for _, *scores in rows_below("experiments/studies", "learning rate of AdamW") for score in scores]
-    assert shown == [f"{row['bits_per_byte']:.4f}" for row in results("lm_1m")]
+def test_rows_of_the_widths_are_those_of_their_sweep():
+    bits = {row["arm"]: row["bits_per_byte"] for row in results("lm_widths")}
+    shown = list(rows_below("experiments/studies", "at twice the default"))
+    assert {width for width, *_ in shown} == {arm.partition(",")[0] for arm in bits}
+    for width, _, *scores in shown:
+        best_adamw = min(score for arm, score in bits.items() if arm.startswith(f"{width}, AdamW"))
+        measured = [*(bits[f"{width}, {rate}"] for rate in ("half", "default", "twice")), best_adamw]
+        assert scores == [f"{score:.4f}" for score in measured]
 
 
 @pytest.mark.parametrize(("study", "baseline"), [("gossip_lars", "AllReduce"), ("non_iid", "Crossover-SGD")])
