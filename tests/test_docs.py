@@ -482,7 +482,10 @@ def test_rows_of_loss_against_bytes_are_those_of_their_sweep(study, form):
     for arm, share, score, *differences in shown:
         workers = 32 if "32 workers" in arm else 8
         ring = 2 * (workers - 1) / workers * 4 * 151_872
-        assert share == ("1" if arm.startswith("AllReduce") else f"1/{ring / sent[arm]:.0f}")
+        # The streamed study's AllReduce is one worker with the whole batch, which sends nothing.
+        is_one_worker = form == "streamed" and arm.startswith("AllReduce")
+        assert (sent[arm] == 0) == is_one_worker
+        assert share == ("1" if sent[arm] in (0, ring) else f"1/{ring / sent[arm]:.0f}")
         assert score == f"{np.mean(list(bits[arm].values())):.4f}"
         for difference, baseline in zip(differences, ("AllReduce, AdamW", "AllReduce, Muon"), strict=True):
             expected = with_minus(f"{paired(bits[arm], bits[baseline]):.4f}")
