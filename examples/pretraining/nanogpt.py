@@ -17,6 +17,7 @@ import optax
 from flax import nnx
 
 import crossover_jax as cj
+from crossover_jax.costs.traced import wire_bytes
 
 WORKERS, BATCH, CONTEXT, HEADS = 4, 12, 64, 4
 
@@ -73,6 +74,18 @@ def make_optimizer(model: GPT, args: argparse.Namespace) -> optax.GradientTransf
     return optax.chain(optax.clip_by_global_norm(1.0), optimizer)
 
 
+def make_diloco(inner: optax.GradientTransformation, args: argparse.Namespace) -> cj.Algorithm:
+    outer = optax.sgd(1.0, momentum=args.outer_momentum, nesterov=True)
+    return cj.diloco(inner, outer, args.every, stream=True, delay=args.delay, wire=args.wire)
+
+
+def print_bytes(algorithm: cj.Algorithm, model: GPT) -> None:
+    params = nnx.state(model, nnx.Param)
+    sent = wire_bytes(lambda x: algorithm.update(x, algorithm.init(x), x, 0), params, num_workers=WORKERS)
+    by_allreduce = wire_bytes(lambda x: jax.lax.pmean(x, "worker"), params, num_workers=WORKERS)
+    print(f"a worker sends {sent:.0f} bytes per step, 1/{by_allreduce / sent:.0f} of AllReduce's")
+
+
 def windows(tokens: np.ndarray, starts: np.ndarray) -> np.ndarray:
     return tokens[starts[:, None] + np.arange(CONTEXT + 1)]
 
@@ -85,6 +98,8 @@ def main(argv: list[str] | None = None) -> float:
     parser.add_argument("--learning_rate", type=float, help="by default that of cj.muon_defaults")
     for name, default in {"steps": 2000, "layers": 4, "width": 128, "seed": 0}.items():
         parser.add_argument(f"--{name}", type=int, default=default)
+    for name, default in {"every": 20, "wire": "int2", "delay": 2, "outer_momentum": 0.5}.items():
+        parser.add_argument(f"--{name}", type=type(default), default=default, help="of cj.diloco, with its default")
     args = parser.parse_args(argv)
 
     alphabet, tokens = np.unique(np.frombuffer(args.text.read_bytes(), np.uint8), return_inverse=True)
@@ -92,7 +107,9 @@ def main(argv: list[str] | None = None) -> float:
     model = GPT(len(alphabet), args.width, args.layers, nnx.Rngs(args.seed))
     tx, workers = make_optimizer(model, args), 1  # AllReduce computes what one worker does with the whole batch
     if args.algorithm == "diloco":
-        tx, workers = cj.as_optax(cj.diloco(tx, stream=True)), WORKERS
+        algorithm = make_diloco(tx, args)
+        print_bytes(algorithm, model)
+        tx, workers = cj.as_optax(algorithm), WORKERS
     state = cj.copies((model, nnx.Optimizer(model, tx, wrt=nnx.Param)), workers)
     step = cj.per_worker(cj.in_place(train_step), workers, split=["batch"])
 
