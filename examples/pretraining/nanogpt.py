@@ -76,7 +76,7 @@ def make_optimizer(model: GPT, args: argparse.Namespace) -> optax.GradientTransf
 
 def make_diloco(inner: optax.GradientTransformation, args: argparse.Namespace) -> cj.Algorithm:
     outer = optax.sgd(1.0, momentum=args.outer_momentum, nesterov=True)
-    return cj.diloco(inner, outer, args.every, stream=True, delay=args.delay, wire=args.wire)
+    return cj.diloco(inner, outer, args.every, stream=True, wire=args.wire)
 
 
 def print_bytes(algorithm: cj.Algorithm, model: GPT) -> None:
@@ -98,7 +98,7 @@ def main(argv: list[str] | None = None) -> float:
     parser.add_argument("--learning_rate", type=float, help="by default that of cj.muon_defaults")
     for name, default in {"steps": 2000, "layers": 4, "width": 128, "seed": 0}.items():
         parser.add_argument(f"--{name}", type=int, default=default)
-    for name, default in {"every": 20, "wire": "int2", "delay": 2, "outer_momentum": 0.5}.items():
+    for name, default in {"every": 20, "wire": "int2", "outer_momentum": 0.5}.items():
         parser.add_argument(f"--{name}", type=type(default), default=default, help="of cj.diloco, with its default")
     args = parser.parse_args(argv)
 

@@ -19,9 +19,27 @@ arms:
   128, default: {model.options: {width: 128, mlp_width: 448}, algorithm: diloco, optimizer: muon}
   128, twice:
     {model.options: {width: 128, mlp_width: 448}, algorithm: diloco, optimizer: muon, schedule.learning_rate: 0.02}
-  128, AdamW:
+  128, AdamW at 0.008:
     {model.options: {width: 128, mlp_width: 448}, num_workers: 1, algorithm: allreduce, adamw.weight_decay: 0.2,
      schedule.learning_rate: 0.008}
   128, AdamW at 0.004:
     {model.options: {width: 128, mlp_width: 448}, num_workers: 1, algorithm: allreduce, adamw.weight_decay: 0.2,
      schedule.learning_rate: 0.004}
+  128, AdamW at 0.016:
+    {model.options: {width: 128, mlp_width: 448}, num_workers: 1, algorithm: allreduce, adamw.weight_decay: 0.2,
+     schedule.learning_rate: 0.016}
+
+  192, half:
+    {model.options: {width: 192, mlp_width: 672}, algorithm: diloco, optimizer: muon, schedule.learning_rate: 0.00325}
+  192, default: {model.options: {width: 192, mlp_width: 672}, algorithm: diloco, optimizer: muon}
+  192, twice:
+    {model.options: {width: 192, mlp_width: 672}, algorithm: diloco, optimizer: muon, schedule.learning_rate: 0.013}
+  192, AdamW at 0.002:
+    {model.options: {width: 192, mlp_width: 672}, num_workers: 1, algorithm: allreduce, adamw.weight_decay: 0.2,
+     schedule.learning_rate: 0.002}
+  192, AdamW at 0.004:
+    {model.options: {width: 192, mlp_width: 672}, num_workers: 1, algorithm: allreduce, adamw.weight_decay: 0.2,
+     schedule.learning_rate: 0.004}
+  192, AdamW at 0.008:
+    {model.options: {width: 192, mlp_width: 672}, num_workers: 1, algorithm: allreduce, adamw.weight_decay: 0.2,
+     schedule.learning_rate: 0.008}
