@@ -11,7 +11,7 @@ from ml_collections import ConfigDict
 import crossover_jax as cj
 from crossover_jax.algorithms.roles import overridden, traced_roles
 from crossover_jax.trainer.configs.config import recording_reads
-from crossover_jax.trainer.data.documents.packed import FIELDS
+from crossover_jax.trainer.data.documents.batch_shapes import batch_shapes
 from crossover_jax.trainer.task import Task, Variables, by_name
 from crossover_jax.trainer.tasks.loss import loss_terms
 from crossover_jax.trainer.tasks.variables import first_variables, shape_of
@@ -30,7 +30,7 @@ def with_roles(task: Task, config: ConfigDict) -> Task:
         overrides = parse_overrides(config.roles)
         rows = max(1, config.batch_size // config.num_workers // config.micro_batches)
         if task.train_data is None:  # a language model, of which only the layout is planned
-            batch = {name: jax.ShapeDtypeStruct((rows, config.dataset.sequence), x) for name, x in FIELDS.items()}
+            batch = batch_shapes(rows, config.dataset.sequence)
         else:
             batch = task.train_data.shapes(rows)
 

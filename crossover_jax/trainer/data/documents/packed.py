@@ -6,13 +6,12 @@ import pathlib
 import jax
 import numpy as np
 
+from crossover_jax.trainer.data.documents.batch_shapes import FIELDS, batch_shapes
 from crossover_jax.trainer.data.documents.encoder import TOKEN, UNTRAINED
 from crossover_jax.trainer.data.documents.packing import WINDOW
 from crossover_jax.trainer.data.documents.pieces import PIECE
 from crossover_jax.trainer.data.documents.store import OFFSET, Entry, Part
 from crossover_jax.trainer.data.split import Draw
-
-FIELDS = {"tokens": np.int32, "positions": np.int32, "segments": np.int32, "trained": np.bool_}
 
 
 class Packed:
@@ -44,7 +43,7 @@ class Packed:
         return self.part.rows
 
     def shapes(self, rows: int) -> dict[str, jax.ShapeDtypeStruct]:
-        return {name: jax.ShapeDtypeStruct((rows, self._sequence), dtype) for name, dtype in FIELDS.items()}
+        return batch_shapes(rows, self._sequence)
 
     def read(self, places: np.ndarray, draw: Draw | None) -> dict[str, np.ndarray]:
         del draw  # text is not augmented

@@ -1,0 +1,11 @@
+"""The arrays of a batch of packed documents. Every run imports this, so it must not need the extra `huggingface`."""
+
+import jax
+import numpy as np
+
+FIELDS = {"tokens": np.int32, "positions": np.int32, "segments": np.int32, "trained": np.bool_}
+
+
+def batch_shapes(rows: int, sequence: int) -> dict[str, jax.ShapeDtypeStruct]:
+    """What `packed.Packed.read` returns for `rows` rows of `sequence` tokens."""
+    return {name: jax.ShapeDtypeStruct((rows, sequence), dtype) for name, dtype in FIELDS.items()}
