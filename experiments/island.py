@@ -6,4 +6,5 @@ import sys
 
 if __name__ == "__main__":
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[1])  # this clone, whether or not it is installed
-    runpy.run_module("crossover_jax.trainer.island", run_name="__main__", alter_sys=True)
+    sys.argv.insert(1, "island")
+    runpy.run_module("crossover_jax", run_name="__main__", alter_sys=True)

@@ -14,6 +14,8 @@ import sys
 from types import ModuleType
 from typing import Any
 
+from crossover_jax.commands.extra import missing_trainer
+
 # The module that defines each public name. `__init__.pyi` says the same to type checkers.
 _HOMES = {
     "load_config": "settings.loading",
@@ -63,7 +65,12 @@ class _Package(_PicklableModule):
 def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    module = importlib.import_module(f"{__name__}.{_HOMES[name]}")
+    try:
+        module = importlib.import_module(f"{__name__}.{_HOMES[name]}")
+    except ModuleNotFoundError as error:
+        if problem := missing_trainer(f"trainer.{name}"):
+            raise ModuleNotFoundError(problem, name=error.name) from None
+        raise
     return module if _HOMES[name] == name else getattr(module, name)
 
 

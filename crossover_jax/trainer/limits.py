@@ -21,6 +21,10 @@ MAX_ARMS = 1000  # of a sweep
 MAX_CELLS = 10_000
 
 
+class OverBudget(ValueError):
+    """A chat template exceeds a limit. Unlike its own errors, this one is no reason to try it with other messages."""
+
+
 def expands_too_far(unpacked: float, expansion: float) -> str:
     """The cause for which a part of `unpacked` bytes is refused; empty if it is not."""
     if unpacked <= MAX_UNPACKED or expansion <= MAX_EXPANSION:

@@ -71,7 +71,8 @@ def _cryptography() -> Any:
         from cryptography import x509
     except ImportError as error:
         raise ValueError(
-            "making keys needs the package `cryptography`, which is missing: pip install cryptography."
+            "making keys needs the extra `islands` (cryptography is missing): pip install '.[islands]' in a clone, or "
+            "pip install cryptography."
         ) from error
     return x509
 

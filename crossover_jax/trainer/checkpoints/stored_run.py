@@ -107,7 +107,7 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
         language_model = language_model.with_tokenizer(tokenizer.with_end_of_turn(end_of_turn))
     if language_model.source.tokenizer.meaning != facts["tokenizer"]:
         processes.say(f"WARNING: {config.model.name} has another tokenizer or chat template than the run trained with.")
-    from crossover_jax.trainer.tasks.language import LanguageTask, export_files  # needs the extra
+    from crossover_jax.trainer.tasks.language import LanguageTask, export_files  # slow to import
 
     assert isinstance(task, LanguageTask)
     return dataclasses.replace(

@@ -1,25 +1,24 @@
-"""Jinja's sandbox with a budget of time and text for each rendering."""
+"""Jinja's sandbox with what transformers adds to the language, and a budget of time and text for each rendering."""
 
+import json
 import time
-from collections.abc import Iterable, Sequence
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, ClassVar, NoReturn
 
 import jinja2
+import jinja2.ext
+import jinja2.parser
 import jinja2.runtime
 import jinja2.sandbox
 import jinja2.utils
 from jinja2 import nodes
 
-from crossover_jax.trainer.limits import MAX_RENDER_SECONDS, MAX_RENDERED
+from crossover_jax.trainer.limits import MAX_RENDER_SECONDS, MAX_RENDERED, OverBudget
 
 DICT_ATTRIBUTES = frozenset(dir(dict))
 STEPS = 64  # between two looks at the clock
 SEQUENCES = (str, list, tuple)
 MAX_BITS = 2**14  # of a number; Python prints none that is longer
-
-
-class OverBudget(ValueError):
-    """Unlike a template's own errors, this one is no reason to try it with other messages."""
 
 
 class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
@@ -30,12 +29,14 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
 
     intercepted_binops = frozenset(("*", "**"))
 
-    def __init__(self, origin: str, extensions: Sequence[Any]):
+    def __init__(self, origin: str):
+        extensions = [_GenerationTags, jinja2.ext.loopcontrols]
         super().__init__(trim_blocks=True, lstrip_blocks=True, extensions=extensions, optimized=False)
         self._origin = origin
         self._num_steps = 0
         self._deadline = 0.0
         self.filters["budgeted"] = self._budgeted
+        self.filters["tojson"] = _tojson
 
     def compile_with_budget(self, source: str) -> jinja2.Template:
         """Each pass of a loop, each call of a macro and each assignment is a step, at which the budget is checked."""
@@ -107,3 +108,28 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
             f"the chat template in the model's {self._origin} must render a chat within {limit}, and takes more: "
             "correct its loops, or split the chat"
         )
+
+
+class _GenerationTags(jinja2.ext.Extension):
+    """`{% generation %}…{% endgeneration %}` prints its body between two variables, which are usually undefined."""
+
+    tags: ClassVar[set[str]] = {"generation"}  # pyrefly: ignore  # Jinja declares it for instances
+
+    def parse(self, parser: jinja2.parser.Parser) -> nodes.Node:
+        line = next(parser.stream).lineno
+        body = parser.parse_statements(("name:endgeneration",), drop_needle=True)
+        opening = nodes.Output([nodes.Name("generation_open", "load")])
+        closing = nodes.Output([nodes.Name("generation_close", "load")])
+        return nodes.Scope([opening, *body, closing]).set_lineno(line)
+
+
+def _tojson(
+    value: Any, ensure_ascii: bool = False, indent: int | None = None, separators: Any = None, sort_keys: bool = False
+) -> str:
+    """Jinja's own filter sorts keys and escapes HTML."""
+    return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
+
+
+def raise_exception(message: str) -> NoReturn:
+    """By which a template refuses a conversation."""
+    raise jinja2.TemplateError(message)

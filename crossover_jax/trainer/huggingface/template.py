@@ -5,18 +5,11 @@ Templates are programs of strangers, so they run in Jinja's sandbox.
 
 import bisect
 import datetime
-import json
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, ClassVar, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
-import jinja2
-import jinja2.ext
-import jinja2.parser
-from jinja2 import nodes
-
-from crossover_jax.trainer.huggingface.sandbox import OverBudget, Sandbox
-from crossover_jax.trainer.limits import MAX_ENTANGLED_MESSAGES
+from crossover_jax.trainer.limits import MAX_ENTANGLED_MESSAGES, OverBudget
 
 Message = Mapping[str, Any]
 # Unicode reserves these noncharacters for a program's own use.
@@ -60,8 +53,11 @@ class Template:
         date: datetime.date | None = None,
         origin: str = "chat_template.jinja",
     ):
-        self._sandbox = environment = Sandbox(origin, [_GenerationTags, jinja2.ext.loopcontrols])
-        environment.filters["tojson"] = _tojson
+        import jinja2  # of the extra `huggingface`
+
+        from crossover_jax.trainer.huggingface.sandbox import Sandbox, raise_exception
+
+        self._sandbox = environment = Sandbox(origin)
         try:
             self._compiled = environment.compile_with_budget(source)
         except jinja2.TemplateSyntaxError as error:
@@ -70,7 +66,7 @@ class Template:
             raise TemplateError("the chat template is nested too deeply for Python") from None
         self._variables = {
             **environment.globals,
-            "raise_exception": _raise_exception,
+            "raise_exception": raise_exception,
             "strftime_now": (date or datetime.datetime.now()).strftime,  # the same for renderings that are compared
             "tools": None,
             "documents": None,
@@ -244,19 +240,6 @@ class Template:
         return text[span.start : span.stop].rstrip().endswith(self._special_tokens)
 
 
-class _GenerationTags(jinja2.ext.Extension):
-    """`{% generation %}…{% endgeneration %}` prints its body between two variables, which are usually undefined."""
-
-    tags: ClassVar[set[str]] = {"generation"}  # pyrefly: ignore  # Jinja declares it for instances
-
-    def parse(self, parser: jinja2.parser.Parser) -> nodes.Node:
-        line = next(parser.stream).lineno
-        body = parser.parse_statements(("name:endgeneration",), drop_needle=True)
-        opening = nodes.Output([nodes.Name("generation_open", "load")])
-        closing = nodes.Output([nodes.Name("generation_close", "load")])
-        return nodes.Scope([opening, *body, closing]).set_lineno(line)
-
-
 def _excerpts(messages: Sequence[Message], turns: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
     """For every few `turns`, the place of the first among them, and the numbers of the messages of a short chat.
 
@@ -282,14 +265,3 @@ def _as_templates_expect(message: Message) -> dict[str, Any]:
         if name in fields:
             return {"thinking": fields[name], **fields, "reasoning_content": fields[name]}
     return fields
-
-
-def _tojson(
-    value: Any, ensure_ascii: bool = False, indent: int | None = None, separators: Any = None, sort_keys: bool = False
-) -> str:
-    """Jinja's own filter sorts keys and escapes HTML."""
-    return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
-
-
-def _raise_exception(message: str) -> NoReturn:
-    raise jinja2.TemplateError(message)

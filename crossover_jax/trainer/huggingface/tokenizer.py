@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
-import tokenizers
 from jaxtyping import Int
 
 from crossover_jax.trainer.huggingface import hub, tokenizer_classes
@@ -240,7 +239,7 @@ class Tokenizer:
         return [width(0, place) for place in places]
 
     @functools.cached_property
-    def _added_tokens(self) -> dict[int, tokenizers.AddedToken]:
+    def _added_tokens(self) -> dict[int, Any]:
         if hasattr(self._backend, "added_tokens"):
             return self._backend.added_tokens
         return self._backend.get_added_tokens_decoder()
@@ -357,6 +356,8 @@ def _named_tokens(config: Mapping[str, Any]) -> dict[str, str]:
 
 def _backend(fields: Mapping[str, Any], config: Mapping[str, Any], named: Sequence[str]) -> Any:
     """The tokenizer of the library, with the tokens that only the config adds."""
+    import tokenizers  # of the extra `huggingface`
+
     backend = tokenizers.Tokenizer.from_str(json.dumps(fields))
     added = config.get("added_tokens_decoder", {})
     for number in sorted(added, key=int):

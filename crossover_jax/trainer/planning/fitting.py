@@ -15,6 +15,7 @@ from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.configs.config import basis, choose, is_open, setting, undo
 from crossover_jax.trainer.configs.keys import RUN_RECIPE, keys_with
 from crossover_jax.trainer.core.program import steps_of
+from crossover_jax.trainer.data import documents
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.islands.recipe import fitted_keys, stop_fitting, with_fitted_keys
 from crossover_jax.trainer.planning.few_examples import check_enough_examples
@@ -194,12 +195,10 @@ def _sequence(config: ConfigDict, task: Task, cluster: Cluster) -> int:
 
 def _measure(config: ConfigDict, task: Task, sequence: int) -> Text | None:
     """None if the text cannot be trained in rows of this length. Its tokens stay in the cache."""
-    from crossover_jax.trainer.data.documents import load_dataset  # which needs an extra
-
     source = task.language_model.source
     dataset = with_values(config, {"dataset.sequence": sequence}).dataset
     with contextlib.suppress(ValueError):
-        train, held_out = load_dataset(dataset, source.tokenizer, vocab_size=source.architecture.vocab_size)
+        train, held_out = documents.load_dataset(dataset, source.tokenizer, vocab_size=source.architecture.vocab_size)
         return Text(len(train), max(train.longest_document(), held_out.longest_document()))
     return None
 

@@ -29,10 +29,8 @@ def with_roles(task: Task, config: ConfigDict) -> Task:
             return dataclasses.replace(task, roles=None)
         overrides = parse_overrides(config.roles)
         rows = max(1, config.batch_size // config.num_workers // config.micro_batches)
-        if task.train_data is None:  # a language model, of which only the layout is planned
-            batch = batch_shapes(rows, config.dataset.sequence)
-        else:
-            batch = task.train_data.shapes(rows)
+        # Without data it is a language model, of which only the layout is planned.
+        batch = batch_shapes(rows, config.dataset.sequence) if task.train_data is None else task.train_data.shapes(rows)
 
     def loss(variables: Variables, batch: PyTree, key: jax.Array) -> jax.Array:
         return loss_terms(task.loss, variables, batch, key=key, train=True).value

@@ -15,7 +15,7 @@ __all__ = ["load", "load_dataset"]
 
 
 def __getattr__(name: str) -> Any:
-    """Tokenizing needs the extra `huggingface`. `formats`, which also reads the labels of images, does not."""
+    """Only a run on text imports all steps. Others need `formats` for the labels of images, or `batch_shapes`."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(f"{__name__}.loading"), name)

@@ -1,4 +1,4 @@
-"""The arrays of a batch of packed documents. Every run imports this, so it must not need the extra `huggingface`."""
+"""The arrays of a batch of packed documents. A run is planned with these, before any text is read."""
 
 import jax
 import numpy as np

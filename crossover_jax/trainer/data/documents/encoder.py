@@ -15,9 +15,9 @@ from crossover_jax.trainer.data.documents.dialect import Dialect
 from crossover_jax.trainer.data.documents.kinds import Chat, Completion, Message, Remark, Tally
 from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.documents.sources import BadInput
-from crossover_jax.trainer.huggingface.sandbox import OverBudget
 from crossover_jax.trainer.huggingface.template import Template, TemplateError
 from crossover_jax.trainer.huggingface.tokenizer import Ids, Tokenizer
+from crossover_jax.trainer.limits import OverBudget
 
 TOKEN = np.dtype("<u4")
 UNTRAINED = np.uint32(2**31)  # a bit of a stored token
