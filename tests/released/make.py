@@ -58,6 +58,7 @@ _SITE = (
     "-m crossover_jax island --roster=roster --plain_text --pace_ms=50 --config.num_workers=2 --config.epochs=20 "
     "--config.eval_every=20 --config.log_every=2 --config.checkpoint.keep=1 --config.schedule.learning_rate=0.01"
 )
+_OUTER_SITE = f"{_SITE} --algorithm=diloco --config.diloco.every=8"
 _HEADS = f"{_TRAIN} --task=heads.py --config.num_workers=4 --config.schedule.learning_rate=0.02"
 # Runs on a user's files (`inputs.py`). They leave to the trainer what it can choose, since a later one may choose anew.
 ON_FILES = {
@@ -98,13 +99,24 @@ ON_FILES = {
     "0.6-island": "-m crossover_jax island --workdir=run --task=mlp.py:make_task --config.steps=10 "
     "--config.log_every=2 --config.checkpoint.keep=1 --name=a --bind=127.0.0.1:0 --plain_text --found --patience=1 "
     "--pace_ms=50",
+    # At step 3, means are in flight, and some segments have yet to take their first outer step.
+    "0.7-stream": f"{_TRAIN} --config=lm --data=notes.txt --config.dataset.sequence=8 --optimizer=muon "
+    "--config.model.options.num_layers=1 --config.model.options.width=4 --config.model.options.num_heads=1 "
+    "--config.model.options.mlp_width=4 --config.num_workers=2 --config.batch_size=8 --algorithm=diloco "
+    "--config.diloco.every=4 --config.diloco.stream=True",
+    "0.7-muon": f"{_TRAIN} --task=heads.py --config.num_workers=4 --optimizer=muon",
+    "0.7-diloco-island": f"{_OUTER_SITE} --workdir=run --name=a --task=sites.py:large",
 }
 SWEEPS = {
     "0.6-sweep": "-m crossover_jax sweep --workdir=sweep --task=slope.py --grid algorithm=allreduce,crossover "
     "--seeds=2 --jobs=1 --config.steps=6 --config.num_workers=4",
 }
 # The command of a second island, which runs at the same time.
-PEERS = {"0.4-weighted-island": f"{_SITE} --workdir=peer --name=b --task=sites.py:small --weight=2"}
+PEERS = {
+    "0.4-weighted-island": f"{_SITE} --workdir=peer --name=b --task=sites.py:small --weight=2",
+    "0.7-diloco-island": f"{_OUTER_SITE} --workdir=peer --name=b --task=sites.py:small",
+}
+ROWS_BEFORE_STOP = {"0.7-diloco-island": 10}  # of each island, if not 2: here, until outer steps have been taken
 EXPORT = "-m experiments.export run exported --batch_norm=average"
 
 
@@ -158,8 +170,8 @@ def write_run(name, folder, tree):
     with started(name, folder, tree) as processes:
         if name.endswith("island"):
             for process, workdir in zip(processes, ("run", "peer"), strict=False):
-                rows = folder / workdir / "metrics.jsonl"
-                while process.poll() is None and not (rows.exists() and rows.read_text().count("\n") >= 2):
+                rows, wanted = folder / workdir / "metrics.jsonl", ROWS_BEFORE_STOP.get(name, 2)
+                while process.poll() is None and not (rows.exists() and rows.read_text().count("\n") >= wanted):
                     time.sleep(0.01)
             for process in processes:
                 process.send_signal(signal.SIGTERM)

@@ -28,7 +28,13 @@ ALGORITHMS = {
     "outer_relative": lambda: cj.outer(SGD, SGD, cj.crossover(WORKERS), every=2, relative=True),
     "diloco": lambda: cj.diloco(SGD, every=2),  # from version 0.6 on, as is the next
     "gossip_lars": lambda: cj.crossover_sgd(cj.gossip_lars(0.1, WORKERS), WORKERS),
+    "diloco_stream": lambda: cj.diloco(SGD, every=4, stream=True),  # from version 0.7 on, as is the next
+    "muon": lambda: cj.crossover_sgd(cj.muon(0.1, roles(), weight_decay=0.1), WORKERS),
 }
+
+
+def roles():
+    return {"kernel": cj.Role("matrix", (0,), (1,)), "bias": cj.Role("elementwise")}
 
 
 def records():

@@ -1,4 +1,4 @@
-"""Runs of versions 0.3 to 0.6 on a user's files resume by the same command, as they began, and export and report."""
+"""Runs of versions 0.3 to 0.7 on a user's files resume by the same command, as they began, and export and report."""
 
 import io
 import json
@@ -25,7 +25,7 @@ ROOT = pathlib.Path(__file__).parents[2]
 RUNS = list(make.ON_FILES)
 ON_A_MESH = [name for name in RUNS if not name.endswith("island")]
 RUN = pathlib.Path("run")
-RUNS_OF_0_6 = [name for name in ON_A_MESH if name.startswith("0.6")]
+COMMITS = {"0.6": "334a983", "0.7": "e4d6ffea"}  # of the versions that today's follows bit for bit
 
 
 @pytest.fixture
@@ -58,7 +58,12 @@ def resume(name, record):
 
 @pytest.mark.usefixtures("compiled_alike")
 @pytest.mark.parametrize(
-    "name", slow_except(ON_A_MESH, "0.3-lora-by-path", "0.4-algorithm", "0.5-nnx", "0.5-muon", "0.6-diloco", "0.6-muon")
+    "name",
+    slow_except(
+        ON_A_MESH,
+        *("0.3-lora-by-path", "0.4-algorithm", "0.5-nnx", "0.5-muon", "0.6-diloco", "0.6-muon"),
+        *("0.7-stream", "0.7-muon"),
+    ),
 )
 def test_the_same_command_goes_on_as_that_version_did(name, record):
     expected = read_rows(RUN)
@@ -76,13 +81,14 @@ def test_the_same_command_goes_on_as_that_version_did(name, record):
         assert newest_record()["config"]["schedule.learning_rate"] == 2e-5
 
 
-@pytest.fixture(scope="module")
-def version_0_6(tmp_path_factory):
-    """Its source, from the repository's history."""
-    archive = subprocess.run(["git", "archive", "334a983", "crossover_jax"], cwd=ROOT, capture_output=True)
+@pytest.fixture
+def old_source(name, tmp_path_factory):
+    """That of the run's version, from the repository's history."""
+    version = name.partition("-")[0]
+    archive = subprocess.run(["git", "archive", COMMITS[version], "crossover_jax"], cwd=ROOT, capture_output=True)
     if archive.returncode:
-        pytest.skip("this checkout lacks the commit of version 0.6")
-    tree = tmp_path_factory.mktemp("0.6")
+        pytest.skip(f"this checkout lacks the commit of version {version}")
+    tree = tmp_path_factory.mktemp(version)
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extractall(tree, filter="data")
     return tree
@@ -90,10 +96,10 @@ def version_0_6(tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("compiled_alike")
-@pytest.mark.parametrize("name", RUNS_OF_0_6)
-def test_it_goes_on_to_the_bits_that_version_0_6_reaches_on_this_processor(name, record, version_0_6, tmp_path_factory):
+@pytest.mark.parametrize("name", [name for name in ON_A_MESH if name.startswith(tuple(COMMITS))])
+def test_it_goes_on_to_the_bits_that_its_version_reaches_on_this_processor(name, record, old_source, tmp_path_factory):
     twin = shutil.copytree(".", tmp_path_factory.mktemp("twin"), symlinks=True, dirs_exist_ok=True)
-    with make.started(name, twin, version_0_6) as (process,):
+    with make.started(name, twin, old_source) as (process,):
         assert process.wait(900) == 0
     resume(name, record)
     params, expected = (make.parameters_in(run / "checkpoints/6/state") for run in (RUN, twin / RUN))
@@ -111,10 +117,12 @@ def test_an_island_goes_on_to_its_end(name, record):
     assert record["clock"].items() <= newest_record()["clock"].items()  # the examples of its earlier life still count
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("compiled_alike")
-@pytest.mark.parametrize("name", ["0.4-weighted-island"])
-def test_weighted_islands_go_on_to_the_optimum_of_their_weighted_data(name, record):
+@pytest.mark.parametrize(
+    ("name", "small_weight"),
+    [pytest.param("0.4-weighted-island", 2 * 128, marks=pytest.mark.slow), ("0.7-diloco-island", 128)],
+)
+def test_weighted_islands_go_on_to_the_optimum_of_their_weighted_data(name, small_weight, record):
     before = read_rows(RUN)
     resume(name, record)
     assert read_rows(RUN)[: len(before)] == before
@@ -122,7 +130,7 @@ def test_weighted_islands_go_on_to_the_optimum_of_their_weighted_data(name, reco
     assert newest_record()["mean_of"] == ["a", "b"]
     export.export("run", "again")
     slope = arrays_in(pathlib.Path("again"))["params/slope"].sum()
-    assert slope == pytest.approx((768 - 2 * 128) / (768 + 2 * 128), abs=0.1)  # 0.71 without --weight, 0 if equal
+    assert slope == pytest.approx((768 - small_weight) / (768 + small_weight), abs=0.1)  # 0 if the sites were equal
 
 
 def arrays_in(folder):
@@ -146,7 +154,7 @@ def test_it_exports_what_that_version_did(name, record):
         np.testing.assert_allclose(array, expected[key], rtol=1e-4, atol=1e-6 * np.abs(array).max(), err_msg=key)
     on_card = re.search(r"\| loss \| (\S+) \|(?: (\S+),)?", pathlib.Path("exported/README.md").read_text())
     loss = float(on_card[1])
-    if name != "0.6-island":  # its card has one model
+    if name not in ("0.6-island", "0.7-diloco-island"):  # their cards have one model
         assert figures.workers["eval/workers/loss"] == pytest.approx(float(on_card[2]), abs=2e-4)
     if keeps_average:
         assert figures.loss < loss
