@@ -1,0 +1,102 @@
+"""A user's task through the command, in several processes, of which one gets SIGKILL."""
+
+import os
+import pathlib
+import re
+import subprocess
+import sys
+
+import jax
+import numpy as np
+import pytest
+
+from crossover_jax.trainer import checkpoints
+from crossover_jax.trainer.checkpoints.model import read_model
+from tests.trainer.helpers import lasting, read_rows
+
+ROOT = pathlib.Path(__file__).parents[3]
+STEPS = 200
+# With weights, augmentation, and frozen and pretrained arrays. Its optimum makes frozen + params the identity.
+TASK = """
+import os, pathlib, signal, sys, time
+import jax, numpy as np
+from crossover_jax.trainer.task import Loss, Task, Variables
+
+FUSE, AWAY = pathlib.Path("fuse"), pathlib.Path("away")
+num_read = 0
+
+def die_once_after_a_checkpoint():
+    if FUSE.exists() and pathlib.Path(FUSE.read_text()).exists():
+        FUSE.rename(AWAY)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+def preprocess(x, rng):
+    global num_read
+    num_read += 1
+    if jax.process_index() == 1 or "--name=b" in sys.argv:
+        if num_read > 100:  # more than is read ahead, so it trains
+            AWAY.unlink(missing_ok=True)
+        die_once_after_a_checkpoint()
+    elif "--name=a" in sys.argv and AWAY.exists():
+        time.sleep(0.05)  # else it would end the run before b is back
+    return x if rng is None else x + rng.normal(0, 0.1, 4)
+
+def loss(variables, x, *, key, train):
+    noise = 0.1 * train * jax.random.normal(key, x.shape)
+    return Loss(((x + noise) @ (variables.frozen + variables.params) - x) ** 2, weight=x > 0)
+
+def make_task():
+    rng = np.random.default_rng(0)
+    data = rng.normal(size=(300, 4))
+    return Task(
+        init=lambda key: jax.random.normal(key, (4, 4)), loss=loss, train_data=data[:256], eval_data=data[256:],
+        preprocess=preprocess, frozen=rng.normal(size=(4, 4)), pretrained=Variables(np.zeros((4, 4))),
+    )
+"""
+ALGORITHMS = {
+    "crossover": ["--algorithm=crossover"],
+    # The first checkpoint lies within a period, while means are in flight.
+    "streamed diloco": ["--algorithm=diloco", "--config.diloco.stream=True", "--config.diloco.every=8"],
+}
+
+
+def launch(folder, how, workdir, flags):
+    """The output of the launcher and of its processes."""
+    (folder / "mine.py").write_text(TASK)
+    flags = [*flags, "--task=mine.py", f"--workdir={workdir}", f"--config.steps={STEPS}", "--config.batch_size=16"]
+    flags += ["--config.checkpoint.every=20", "--config.eval_every=100", "--config.schedule.learning_rate=0.1"]
+    command = [sys.executable, "-m", "crossover_jax", "launch", *how, "--restarts=1", "--grace=1", "--", *flags]
+    env = os.environ | {"PYTHONPATH": str(ROOT)}
+    done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=900)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def assert_is_the_optimum(variables):
+    np.testing.assert_allclose(variables.frozen + variables.params, np.eye(4), atol=0.15)
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_a_killed_run_of_two_processes_ends_with_the_bits_of_an_undisturbed_one(algorithm, tmp_path):
+    how = ("--processes=2", "--devices-per-process=1")
+    launch(tmp_path, how, "whole", ALGORITHMS[algorithm])
+    (tmp_path / "fuse").write_text("killed/checkpoints/20")
+    output = launch(tmp_path, how, "killed", ALGORITHMS[algorithm])
+    assert "killed by SIGKILL" in output
+    assert 0 < int(re.search(r"after step (\d+)", output)[1]) < STEPS  # a run that began anew would have these bits too
+    whole, killed = (checkpoints.read_record(tmp_path / name, STEPS) for name in ("whole", "killed"))
+    assert whole["num_workers"] == 2
+    assert killed["leaves"] == whole["leaves"]
+    assert lasting(read_rows(tmp_path / "killed")) == lasting(read_rows(tmp_path / "whole"))
+    assert_is_the_optimum(read_model(tmp_path / "killed")[2])
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_a_killed_island_returns_and_both_end_with_the_optimum(algorithm, tmp_path):
+    (tmp_path / "fuse").write_text("run/b/checkpoints/20")
+    output = launch(tmp_path, ["--islands=2"], "run", [*ALGORITHMS[algorithm], "--pace_ms=30"])
+    assert "island b was killed by SIGKILL; restart 1 of 1" in output
+    assert not (tmp_path / "away").exists()  # it has trained again
+    a, b = (read_model(tmp_path / "run" / name)[2] for name in "ab")
+    jax.tree.map(np.testing.assert_array_equal, a.params, b.params)
+    assert_is_the_optimum(a)
