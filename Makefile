@@ -5,7 +5,7 @@ BIN := .venv/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 PARTS := test-library test-islands test-trainer test-tools
 
-.PHONY: train lm finetune paper oracles gpu-compiler storm test test-rest test-newest test-all $(PARTS) lint format docs linkcheck .venv
+.PHONY: train lm finetune paper oracles gpu-compiler storm test test-wheel test-rest test-newest test-all $(PARTS) lint format docs linkcheck .venv
 
 .NOTPARALLEL:  # two pips must not write into .venv at once
 
@@ -70,10 +70,10 @@ gpu-compiler: .venv/for-gpu-compiler
 	.venv/newest/bin/python -m pip install --quiet --disable-pip-version-check --requirement constraints-newest.txt
 	@touch $@
 
-# What the command trains without flags. Its workers share the devices or cores that it finds.
+# What the command trains without flags; FLAGS adds some. Its workers share the devices or cores that it finds.
 train: RUN := fashion_mnist
 train: .venv/for-training
-	$(BIN)/crossover-jax train --config=fashion_mnist --workdir=$(WORKDIR)
+	$(BIN)/crossover-jax train --config=fashion_mnist --workdir=$(WORKDIR) $(FLAGS)
 
 # A small byte-level language model, some minutes; WORKDIR/curves.png has bits per byte, consensus and bytes per token.
 lm: RUN := lm
@@ -103,6 +103,10 @@ NEWEST_PYTEST := .venv/newest/bin/python -m pytest $(PARALLEL) -p tests.without_
 test: .venv/for-tests
 	$(PYTEST) --tier=quick
 
+# The README's program and commands, from the wheel, in a new environment with only the extra that they need.
+test-wheel:
+	$(PYTHON) -m tests.from_wheel
+
 # What CI runs after the quick tier: all other tests that are neither `slow` nor `tools`.
 test-rest: .venv/for-tests .venv/for-gpu-compiler
 	$(PYTEST) --tier=rest
@@ -113,7 +117,7 @@ test-newest: .venv/for-newest
 	$(NEWEST_PYTEST) -m 'not slow and not tools' tests/jaxpr
 
 # All tests, in parts that also run alone. build/PART.xml has the duration of each test.
-test-all: $(PARTS)
+test-all: test-wheel $(PARTS)
 
 $(PARTS): export CROSSOVER_JAX_ORACLE ?= $(CURDIR)/.venv/oracles/bin/python
 $(PARTS): test-%: .venv/for-tests .venv/for-gpu-compiler .venv/for-oracles

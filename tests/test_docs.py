@@ -8,9 +8,7 @@ import argparse
 import importlib
 import importlib.util
 import os
-import pathlib
 import re
-import shlex
 import subprocess
 import sys
 import tomllib
@@ -35,11 +33,11 @@ from experiments.finetuning import report
 from experiments.frontier import final_bits
 from experiments.paper import tables
 from experiments.paper.arms import PROBLEMS
+from tests.pages import ROOT, blocks, commands, commands_of_the_readme_s_table, config_files
 from tests.tiers import PARTS
 from tests.trainer import made_up
 from tests.trainer.images import photos
 
-ROOT = pathlib.Path(__file__).resolve().parents[1]
 PAGES = [
     *sorted(ROOT.glob("*.md")),
     *sorted((ROOT / "docs").glob("*.md")),
@@ -52,13 +50,6 @@ FREE_KEYS = ("model.options.", "algorithm_options.", "optimizer_options.")  # th
 
 def name_of(page):
     return str(page.relative_to(ROOT))
-
-
-def blocks(page, language):
-    """The code blocks of a page in one language, after enough empty lines to keep line numbers in tracebacks right."""
-    text = page.read_text()
-    for match in re.finditer(rf"^```{language}\n(.*?)^```$", text, re.DOTALL | re.MULTILINE):
-        yield "\n" * text.count("\n", 0, match.start(1)) + match[1]
 
 
 def is_marked(block):
@@ -211,28 +202,11 @@ QUICK = ("plan", "describe", "launch-files", "islands keys")  # run by `make tes
 NOT_RUN = ("pip", "make", "pytest", "export")  # what they name must exist
 
 
-def commands(block):
-    """The words of each line of a shell block, without comments, redirection and environment variables."""
-    for line in block.replace("\\\n", "").splitlines():
-        words = shlex.split(re.sub(r" > \S+$", "", line), comments=True)
-        while words and re.fullmatch(r"[A-Z_]+=.*", words[0]):
-            words.pop(0)
-        if words:
-            yield words
-
-
 def command_of(words):
     """The command that the words after `crossover-jax` choose, and the words that it gets."""
     by_name = {command.name: command for command in COMMANDS}
     length = 2 if " ".join(words[:2]) in by_name else 1
     return by_name[" ".join(words[:length])], words[length:]
-
-
-def config_files(page):
-    """The blocks of a page that begin with the name of a file, by that name."""
-    found = [*blocks(page, "python"), *blocks(page, "yaml")]
-    named = {re.match(r"\s*(?:# (\w+\.(?:py|yaml))\n)?", block)[1]: block for block in found}
-    return {name: block for name, block in named.items() if name}
 
 
 def check_flags(page, command, words):
@@ -350,33 +324,11 @@ def test_the_commands_of_a_page_run_in_a_short_form(page, images, tmp_path):
         run_short_form(words, tmp_path)
 
 
-def commands_of_the_readme_s_table():
-    cells = re.findall(r"^\|.* `crossover-jax (.*)` \|$", (ROOT / "README.md").read_text(), re.MULTILINE)
-    return [shlex.split(cell) for cell in cells]
-
-
 def test_the_commands_of_the_readme_s_table_are_understood():
     table = commands_of_the_readme_s_table()
     assert len(table) == 4
     for words in table:
         check_flags(ROOT / "README.md", *command_of(words))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("row", "expected"),
-    [
-        (0, {"algorithm": "allreduce", "model.name": "decoder"}),
-        (1, {"algorithm": "diloco", "optimizer": "muon", "model.name": "decoder"}),
-        (2, {"algorithm": "diloco", "optimizer": "muon", "num_workers": 2, "model.name": "decoder"}),
-        (3, {"algorithm": "crossover", "num_workers": 16, "model.name": "resnet8"}),
-    ],
-)
-def test_a_command_of_the_readme_s_table_trains_what_its_row_says(row, expected, images, tmp_path):
-    (tmp_path / "data").symlink_to(images)
-    run_short_form(["crossover-jax", *commands_of_the_readme_s_table()[row]], tmp_path)
-    configs = [config_formats.read(path) for path in (tmp_path / "runs").rglob("config.json")]
-    assert [{key: config[key] for key in expected} for config in configs] == [expected] * (2 if row == 2 else 1)
 
 
 # Figures

@@ -1,4 +1,4 @@
-"""The release: a typed wheel with the library and the trainer, one version, and how to cite."""
+"""The release: one version, how to cite, and the bounds of its dependencies. `from_wheel.py` tries the wheel."""
 
 import importlib.metadata
 import os
@@ -8,7 +8,6 @@ import shutil
 import subprocess
 import sys
 import tomllib
-import zipfile
 
 import pytest
 import yaml
@@ -77,71 +76,6 @@ def test_make_train_installs_the_trainer_alone_and_tests_the_libtpu_that_jax_ask
         assert ".venv/bin/crossover-jax train" in planned(target)
     assert "'jax[tpu]'" in planned("test")
     assert "libtpu" not in (ROOT / "constraints.txt").read_text()
-
-
-@pytest.fixture(scope="module")
-def wheel(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("wheel")
-    sources = folder / "sources"  # a copy: setuptools adds leftovers of earlier builds to the next one
-    shutil.copytree(ROOT / "crossover_jax", sources / "crossover_jax", ignore=shutil.ignore_patterns("__pycache__"))
-    shutil.copytree(ROOT / "experiments", sources / "experiments", ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, sources)
-    command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", f"--wheel-dir={folder}", sources]
-    subprocess.run(command, check=True)
-    (path,) = folder.glob("*.whl")
-    return path
-
-
-@pytest.mark.tools
-def test_the_wheel_is_typed_and_holds_the_trainer_with_all_its_files(wheel):
-    with zipfile.ZipFile(wheel) as archive:
-        names = {pathlib.PurePath(name) for name in archive.namelist()}
-    assert {name.parts[0] for name in names} == {"crossover_jax", f"crossover_jax-{cj.__version__}.dist-info"}
-    packed = {name.relative_to("crossover_jax").as_posix() for name in names if name.parts[0] == "crossover_jax"}
-    package = ROOT / "crossover_jax"
-    files = [path for path in package.rglob("*") if path.is_file() and "__pycache__" not in path.parts]
-    assert packed == {path.relative_to(package).as_posix() for path in files}
-    assert {"py.typed", "trainer/train.py", "trainer/configs/lm.py", "trainer/reporting/report_page.css"} <= packed
-    assert {"trainer/launch/templates/Dockerfile", "trainer/launch/templates/slurm.sbatch"} <= packed
-
-
-@pytest.mark.tools
-def test_the_wheel_runs_the_first_program_where_there_are_the_core_dependencies_alone(wheel, tmp_path):
-    """Installs what a user's `pip install` would, from the registry, which must be reachable."""
-    subprocess.run([sys.executable, "-m", "venv", tmp_path / "venv"], check=True)
-    python = tmp_path / "venv" / "bin" / "python"
-    # Without -I, pip would find a clone on PYTHONPATH and install nothing.
-    install = [python, "-I", "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-    subprocess.run([*install, f"--constraint={ROOT / 'constraints.txt'}", wheel], check=True)
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "JAX_", "XLA_"))}
-    environment["JAX_PLATFORMS"] = "cpu"
-
-    def run(*arguments, program=python):
-        command = [program, *arguments]
-        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=600)
-
-    done = run(ROOT / "examples" / "first.py")
-    assert done.returncode == 0, done.stderr
-    assert float(done.stdout.split()[-1]) < 0.05
-    for module in ("flax", "matplotlib", "experiments"):
-        assert run("-c", f"import {module}").returncode == 1
-    told = run("-c", "import crossover_jax, importlib.metadata as m; print(m.version('crossover_jax'))")
-    assert told.stdout.strip() == cj.__version__
-    described = run("-m", "crossover_jax", "describe", "latin", "--workers", "8", "--plot", "latin.png")
-    assert described.returncode == 2
-    assert described.stderr == "`--plot` needs matplotlib, which is missing: `pip install matplotlib`.\n"
-    script = python.with_name("crossover-jax")
-    assert run("--version", program=script).stdout == f"crossover-jax {cj.__version__}\n"
-    assert run("train", "--help", program=script).stdout.startswith("usage: crossover-jax train")
-    for command in ("train", "report"):
-        refused = run(command, program=script)
-        (said,) = refused.stderr.splitlines()
-        assert refused.returncode == 2
-        assert said.startswith(f"`{command}` needs the extra `trainer`")
-        assert "pip install '.[trainer]'" in said
-    assert run("launch-files", "launch", "slurm.sbatch", program=script).stdout == "launch/slurm.sbatch\n"
-    assert (tmp_path / "launch" / "slurm.sbatch").read_text().startswith("#!")
 
 
 @pytest.mark.tools

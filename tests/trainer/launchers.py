@@ -201,14 +201,6 @@ def installer_settings(environment):
     return {name: value for name, value in environment.items() if name.upper().startswith(INSTALLER_SETTINGS)}
 
 
-def copy_of_the_clone(folder):
-    """What a wheel is built from. setuptools would add leftovers of earlier builds in the clone itself."""
-    shutil.copytree(ROOT / "crossover_jax", folder / "crossover_jax", ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, folder)
-    return folder
-
-
 def write_wheel(path, content=""):
     """Stands in for a wheel of the package, with its constraints."""
     with zipfile.ZipFile(path, "w") as archive:

@@ -15,7 +15,7 @@ from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.muon import B2, DECAY, RATE, with_muon_defaults
 from crossover_jax.trainer.task import by_name
 from tests.oracles import assert_first_muon_step
-from tests.test_docs import ROOT, blocks
+from tests.pages import ROOT, blocks
 from tests.trainer.core.test_roles import DECODER, params_of
 from tests.trainer.language import tiny
 from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved

@@ -10,11 +10,11 @@ import sys
 import pytest
 
 from crossover_jax.trainer.launch import files
+from tests.from_wheel import copy_of_the_clone
 from tests.trainer.helpers import read_rows
 from tests.trainer.launchers import (
     ROOT,
     TINY,
-    copy_of_the_clone,
     documents,
     free_port,
     installer_settings,

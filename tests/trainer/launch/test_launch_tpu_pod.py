@@ -9,11 +9,11 @@ import zipfile
 
 import pytest
 
+from tests.from_wheel import copy_of_the_clone
 from tests.trainer.launchers import (
     ROOT,
     TINY,
     Pod,
-    copy_of_the_clone,
     free_port,
     installer_settings,
     python_of,
