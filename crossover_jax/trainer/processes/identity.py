@@ -1,5 +1,6 @@
 """Digests that identify the code and abbreviate long values."""
 
+import functools
 import hashlib
 import pathlib
 
@@ -16,7 +17,8 @@ def digest(*parts: bytes | np.ndarray) -> str:
     return found.hexdigest()[:12]
 
 
+@functools.cache
 def code_version() -> str:
-    """A digest of the source code of the library and of the trainer."""
+    """A digest of the source code of the library and of the trainer, as it was when this process first asked."""
     files = sorted(path for source in SOURCES for path in source.rglob("*.py"))
     return digest(*(part for path in files for part in (path.name.encode(), path.read_bytes())))

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
-from scipy import stats
+from scipy import special  # scipy.stats takes half a second to import
 
 
 class Interval(NamedTuple):
@@ -27,7 +27,7 @@ def interval(values: Sequence[float] | np.ndarray) -> Interval:
     +2.00 ± 2.48
     """
     x = np.asarray(values, float)
-    half = stats.t.ppf(0.975, len(x) - 1) * x.std(ddof=1) / np.sqrt(len(x)) if len(x) > 1 else np.inf
+    half = special.stdtrit(len(x) - 1, 0.975) * x.std(ddof=1) / np.sqrt(len(x)) if len(x) > 1 else np.inf
     return Interval(float(x.mean()), float(half))
 
 

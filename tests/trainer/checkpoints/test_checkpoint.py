@@ -32,6 +32,7 @@ from crossover_jax.trainer.files import storage
 from crossover_jax.trainer.files import workdir as workdir_module
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.settings import checks as settings
+from crossover_jax.trainer.settings.resolve import take_new_defaults
 from tests.trainer.helpers import assert_same_bits, lasting, sigterm_at
 from tests.trainer.made_up import NUM_TRAIN
 
@@ -376,6 +377,8 @@ def made_of():
     """`first_or_restored` for a config and a workdir, without compiling a step."""
 
     def start(config, workdir, options=resume.SAME, devices=None, data_now=None):
+        config = config.copy_and_resolve_references()
+        take_new_defaults(config)  # as `train` did for the stored run
         train_set = data.load(config.dataset.name, "train", data_dir=config.dataset.data_dir)
         where = program.place_workers(config, devices or jax.devices())
         made = {"data": data_now or checkpoints.read_record(workdir, min(checkpoints.steps(workdir)))["config"]["data"]}
