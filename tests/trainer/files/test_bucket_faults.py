@@ -14,22 +14,30 @@ from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
+from tests.trainer import line
 from tests.trainer.helpers import lasting, read_rows
 
 pytestmark = [pytest.mark.usefixtures("compiled_alike"), pytest.mark.filterwarnings("ignore:the load_module")]
 PATIENCE = 900  # seconds; only against hanging
+LINE = [f"--task={line.__file__}", "--config.eval_every=2.5"]  # ten steps
 
 
-def flags_of(data_dir, steps):
+def images_in(data_dir):
     return [
         f"--config.dataset.data_dir={data_dir}",
         "--config.dataset.eval_split=test[:128]",
         "--config.model.name=mlp",
         "--config.model.options={'hidden': (16,)}",
+        "--config.eval_every=0.1",  # ten steps
+    ]
+
+
+def flags_of(task, steps):
+    return [
+        *task,
         "--config.num_workers=2",
         "--config.batch_size=64",
         "--config.eval_batch_size=64",
-        "--config.eval_every=0.1",  # ten steps
         "--config.log_every=3",
         "--heartbeat_timeout=600",  # a test stops a process
         "--config.checkpoint.every=4",
@@ -42,8 +50,8 @@ def started(words, workdir, output):
     port = job.free_port()
     with ProcessGroup() as group, open(output, "w") as file:
         for i in range(2):
-            line = job.command([*words, f"--workdir={workdir}"], port, 2, i)
-            group.start(line, env=job.environment(1), stdout=file, stderr=subprocess.STDOUT)
+            command = job.command([*words, f"--workdir={workdir}"], port, 2, i)
+            group.start(command, env=job.environment(1), stdout=file, stderr=subprocess.STDOUT)
         yield group
 
 
@@ -67,6 +75,7 @@ def unfinished(bucket):
 
 
 def kill_in_a_save(group, bucket, output):
+    wait_for(lambda: "set up in" in output.read_text(), group, output)  # cheaper than to list the bucket meanwhile
     while True:
         wait_for(lambda: unfinished(bucket), group, output)
         with group.frozen():
@@ -88,8 +97,8 @@ def assert_as_on_a_disk(words, bucket, tmp_path):
     assert not buckets.children(bucket / "damaged")
 
 
-def test_a_run_that_is_killed_in_a_save_ends_as_on_a_disk(data_dir, bucket, tmp_path):
-    words, output = flags_of(data_dir, steps=12), tmp_path / "output"
+def test_a_run_that_is_killed_in_a_save_ends_as_on_a_disk(bucket, tmp_path):
+    words, output = flags_of(LINE, steps=12), tmp_path / "output"
     with started(words, bucket, output) as group:
         kill_in_a_save(group, bucket, output)
     with started(words, bucket, output) as group:
@@ -100,7 +109,7 @@ def test_a_run_that_is_killed_in_a_save_ends_as_on_a_disk(data_dir, bucket, tmp_
 
 @pytest.mark.slow
 def test_a_run_outlasts_kills_a_second_run_an_outage_and_sigterm(data_dir, bucket, gcs, tmp_path):
-    words, output = flags_of(data_dir, steps=64), tmp_path / "output"
+    words, output = flags_of(images_in(data_dir), steps=64), tmp_path / "output"
     rng = np.random.default_rng(0)
 
     def has_saved_again():

@@ -10,11 +10,10 @@ import sys
 import jax
 import pytest
 
-from crossover_jax.trainer import train
-from crossover_jax.trainer.configs import lm
+from crossover_jax.trainer import load_config, train
 from crossover_jax.trainer.processes.log import LOG
 from crossover_jax.trainer.reporting import profiling, progress
-from tests.trainer.helpers import changed
+from tests.trainer import line
 
 ROOT = pathlib.Path(__file__).parents[3]
 
@@ -78,7 +77,7 @@ def test_an_island_whose_clock_stands_still_or_passes_the_end_tells_nothing_fals
     for steps in (0, 12, 1):
         shown.tick(steps)
     shown.close()
-    assert [line.split(",")[0] for line in lines] == ["step 10 of 10"]
+    assert [text.split(",")[0] for text in lines] == ["step 10 of 10"]
 
 
 def test_a_terminal_that_tells_no_size_has_a_bar_too(monkeypatch):
@@ -98,48 +97,40 @@ def test_other_processes_tell_nothing(monkeypatch, capsys, lines):
     assert lines == []
 
 
-def in_a_process_of_its_own(function, folder):
-    """What it prints. If another test has loaded libtpu, the profiler ends the process (jaxlib 0.10.2)."""
-    code = f"from tests.trainer.reporting.test_progress import {function.__name__} as run; run({str(folder)!r})"
-    env = os.environ | {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1"}
-    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=env, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr[-2000:]
-    return done.stdout
-
-
 def profiled_run(folder):
-    folder = pathlib.Path(folder)
-    config = changed(lm.get_config(), algorithm="allreduce", crossover__rounds=1, crossover__wire=None)
-    config = changed(config, num_workers=2, batch_size=8, steps=18, simulate="yes", checkpoint__every=None)
-    config = changed(config, eval_every=10.0, eval_batch_size=4, dataset__eval_split="validation")
-    config = changed(config, dataset__data_dir=str(folder / "fox.txt"), dataset__sequence=16)
-    config.model.options.update({"num_layers": 1, "width": 8, "num_heads": 2, "mlp_width": 8})
-    train.train(config.lock(), folder, profile=True)
+    keys = {"algorithm": "allreduce", "num_workers": 2, "batch_size": 8, "steps": 18, "simulate": "yes"}
+    config = load_config(task=line.make_task, **keys, eval_every=10.0, checkpoint={"every": None})
+    train.train(config, folder, profile=True)
     (path,) = (folder / "profile").rglob("*.xplane.pb")
     profile = jax.profiler.ProfileData.from_file(str(path))  # must live as long as what is read from it
-    events = [event for plane in profile.planes for line in plane.lines for event in line.events]
+    events = [event for plane in profile.planes for row in plane.lines for event in row.events]
     print(sorted(v for event in events if event.name == "train" for name, v in event.stats if name == "step_num"))
 
 
-@pytest.mark.usefixtures("compiled_alike")
-def test_a_profile_has_steps_10_to_15(tmp_path):
-    (tmp_path / "fox.txt").write_text("the quick brown fox jumps over the lazy dog. " * 80)
-    printed = in_a_process_of_its_own(profiled_run, tmp_path)
-    assert printed.splitlines()[-1] == str([*range(10, 16)])
-    assert f"profile of steps from 10 on in {tmp_path / 'profile'}" in printed
-
-
 def profiled_loop(folder):
-    recording = profiling.Profile(pathlib.Path(folder), 100, is_wanted=True)
+    recording = profiling.Profile(folder, 100, is_wanted=True)
     for step in (109, 110, 111):
         with recording.named(step):
             result = jax.numpy.zeros(3) + step
         recording.end(step, result)
-        assert not (pathlib.Path(folder) / "profile").exists()
+        assert not (folder / "profile").exists()
     recording.close()
     recording.close()
 
 
-def test_a_run_that_ends_before_leaves_what_there_is(tmp_path):
-    assert in_a_process_of_its_own(profiled_loop, tmp_path).count("profile of steps from 110 on") == 1
-    assert len(list((tmp_path / "profile").rglob("*.xplane.pb"))) == 1
+@pytest.mark.usefixtures("compiled_alike")
+def test_a_profile_has_steps_10_to_15_and_a_run_that_ends_before_leaves_what_there_is(tmp_path):
+    """In a process of its own: if another test has loaded libtpu, the profiler ends the process (jaxlib 0.10.2)."""
+    code = """
+import pathlib, sys
+from tests.trainer.reporting.test_progress import profiled_loop, profiled_run
+profiled_loop(pathlib.Path(sys.argv[1], "short"))
+profiled_run(pathlib.Path(sys.argv[1], "whole"))
+"""
+    env = os.environ | {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1"}
+    done = subprocess.run([sys.executable, "-c", code, tmp_path], cwd=ROOT, env=env, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr[-2000:]
+    assert done.stdout.splitlines()[-1] == str([*range(10, 16)])
+    assert f"profile of steps from 10 on in {tmp_path / 'whole/profile'}" in done.stdout
+    assert done.stdout.count("profile of steps from 110 on") == 1
+    assert len(list((tmp_path / "short/profile").rglob("*.xplane.pb"))) == 1
