@@ -77,7 +77,8 @@ def test_the_loop_of_the_guide_and_the_trainer_give_the_same_parameters(tmp_path
         eval_data=examples[:8],
     )
     keys = {"num_workers": 4, "steps": 40, "batch_size": len(examples) // 40, "schedule.warmup": 0.0}
-    config = trainer.load_config(task=task, algorithm="diloco", optimizer="muon", **keys, **{"diloco.stream": True})
+    keys |= {"diloco.stream": True, "checkpoint.every": None}
+    config = trainer.load_config(task=task, algorithm="diloco", optimizer="muon", **keys)
     state, _ = trainer.train(config, tmp_path, devices=jax.devices()[:1])
     expected = by_name(nnx.state(guide["state"][0], nnx.Param))
     assert by_name(state.params).keys() == expected.keys()

@@ -1,5 +1,6 @@
 """What a run says that it has sent, against arithmetic and against the kernel's count."""
 
+import itertools
 import json
 import pathlib
 import subprocess
@@ -28,13 +29,13 @@ LABELS = (INPUTS[:, 0] * INPUTS[:, 1] > 0).astype(int)
 RUN = {"batch_size": 32, "epochs": 1.0, "eval_every": 0.25, "optimizer": "adamw"}  # 100 steps
 QUARTER = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True}
 DILOCO = {"algorithm": "diloco", "epochs": 4.0, "eval_every": 1.0}  # 20 outer steps
-SMALL_BYTES = 4 * (9 * 64 + 65 * 64 + 65 * 2)
+SMALL_BYTES = 4 * (9 * 512 + 513 * 2)
 
 
-def perceptron(width):
+def perceptron(*widths):
     def model(rngs):
-        first, second, last = (nnx.Linear(*shape, rngs=rngs) for shape in [(8, width), (width, width), (width, 2)])
-        return nnx.Sequential(first, nnx.relu, second, nnx.relu, last)
+        *hidden, last = (nnx.Linear(*shape, rngs=rngs) for shape in itertools.pairwise([8, *widths, 2]))
+        return nnx.Sequential(*(part for layer in hidden for part in (layer, nnx.relu)), last)
 
     def loss(model, batch):
         return Loss(optax.softmax_cross_entropy_with_integer_labels(model(batch["x"]), batch["y"]))
@@ -44,11 +45,11 @@ def perceptron(width):
 
 
 def small():
-    return perceptron(64)
+    return perceptron(512)  # tracing takes its time for each leaf, whatever its size
 
 
 def wide():
-    return perceptron(1024)
+    return perceptron(1024, 1024)
 
 
 def configured(keys):

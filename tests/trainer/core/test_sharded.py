@@ -3,7 +3,6 @@
 import functools
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
@@ -99,7 +98,7 @@ def test_sharding_inside_a_worker_does_not_change_the_training(algorithm, inside
 )
 def test_one_model_leaves_a_worker_in_a_round_and_nothing_is_gathered_between_workers(inside):
     program, mesh = make("crossover", *INSIDE[inside], devices=4 * WORKERS)
-    shapes = cj.copies(program.init, mesh, specs=program.specs)
+    shapes = cj.abstract_copies(program.shapes, mesh, specs=program.specs)
     batch = program.place_batch([next(batches())])
     rows = traffic(program.step.lower(shapes, batch, program.place_step(0)).compile().as_text(), mesh)
     between = [row for row in rows if "worker" in row.axes]
@@ -121,17 +120,17 @@ def test_evaluation_of_sharded_workers_is_that_of_whole_ones():
         {"image": t[:, :-1].astype(np.uint8), "label": t[:, 1:].astype(np.int32), "mask": np.arange(64) < 60}
         for t in text
     ]
+    program, mesh = make("crossover_paper")
+    first = jax.device_get(cj.copies(program.init, mesh, specs=program.specs))
+    apart = jax.tree.map(lambda x: np.stack([x[i] * (1 + 0.1 * i) for i in range(WORKERS)]), first.params)
     results = []
     for fsdp, tensor, devices in ((1, 1, WORKERS), (2, 2, 4 * WORKERS), (2, 1, 4 * WORKERS)):
         program, mesh = make("crossover_paper", fsdp, tensor, devices=devices)
-        state = cj.copies(program.init, mesh, specs=program.specs)
-        shift = lambda s: s._replace(
-            params=jax.tree.map(lambda x: x * (1 + 0.1 * jax.lax.axis_index("worker")), s.params)
-        )
-        state = cj.per_worker(shift, mesh, out_specs=program.specs)(state)
+        like = cj.abstract_copies(program.shapes, mesh, specs=program.specs)
+        state = jax.tree.map(lambda x, shape: jax.device_put(x, shape.sharding), first._replace(params=apart), like)
         apply = lambda *args: program.apply(*args, train=False)[0]
         results.append(make_evaluate(apply, program.algorithm, mesh, program.specs)(1, state, rows))
     for other in results[1:]:
         assert other == pytest.approx(results[0], rel=1e-3)
     assert results[0]["consensus_distance"] > 1
-    assert jnp.isfinite(results[0]["eval/mean/loss"])
+    assert np.isfinite(results[0]["eval/mean/loss"])
