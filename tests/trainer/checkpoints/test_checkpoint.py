@@ -35,6 +35,7 @@ from crossover_jax.trainer.settings import checks as settings
 from crossover_jax.trainer.settings.resolve import take_new_defaults
 from tests.trainer.helpers import assert_same_bits, lasting, sigterm_at
 from tests.trainer.made_up import NUM_TRAIN
+from tests.trainer.run.set_ups import sharing_set_ups
 
 ROOT = pathlib.Path(__file__).parents[3]
 N, STEPS = 8, 6
@@ -61,10 +62,22 @@ def changed(config, **changes):
 
 
 @pytest.fixture(scope="module")
-def undisturbed(config, tmp_path_factory):
+def jobs():
+    return {}
+
+
+@pytest.fixture
+def shared_set_ups(jobs):
+    with sharing_set_ups(jobs):
+        yield
+
+
+@pytest.fixture(scope="module")
+def undisturbed(config, jobs, tmp_path_factory):
     """`(workdir, state, rows)` of the whole run."""
     workdir = tmp_path_factory.mktemp("undisturbed")
-    return workdir, *train.train(changed(config), workdir)
+    with sharing_set_ups(jobs):
+        return workdir, *train.train(changed(config), workdir)
 
 
 def stopped_at(step, workdir, target):
@@ -115,6 +128,7 @@ def test_a_run_resumed_is_the_run_that_was_never_stopped(name, config, tmp_path)
     assert lasting(rows) == lasting(resumed_rows) == lasting(read_rows(workdir))
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_a_run_that_has_ended_is_not_run_again(undisturbed, config, tmp_path, capsys):
     workdir, state, rows = undisturbed
     workdir = stopped_at(STEPS, workdir, tmp_path / "ended")
@@ -124,6 +138,7 @@ def test_a_run_that_has_ended_is_not_run_again(undisturbed, config, tmp_path, ca
     assert f"training is already complete at step {STEPS}" in capsys.readouterr().out
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_metrics_behind_the_checkpoint_and_half_a_line_are_dropped(undisturbed, config, tmp_path):
     workdir, _, rows = undisturbed
     workdir = stopped_at(4, workdir, tmp_path / "stopped")
@@ -182,6 +197,7 @@ def test_a_checkpoint_that_cannot_be_deleted_is_said_once_and_fails_no_save(tmp_
     assert capsys.readouterr().out == "WARNING: the old checkpoint of step 1 could not be deleted: Permission denied\n"
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_the_best_model_that_could_be_saved_is_kept_beside_the_last(config, tmp_path, monkeypatch):
     accuracy = {2: 0.3, 3: 0.9, 4: 0.8, 6: 0.7}
     with_accuracies(monkeypatch, accuracy)
@@ -228,6 +244,7 @@ def test_the_record_says_where_the_run_is_and_what_made_it(undisturbed):
         (dict(steps=3), Resume(allow=["steps"]), "`config.steps` must be at least the 6 that .*, got 3"),
     ],
 )
+@pytest.mark.usefixtures("shared_set_ups")
 def test_another_config_is_refused_by_its_keys(changes, options, message, undisturbed, config, tmp_path):
     workdir = stopped_at(STEPS, undisturbed[0], tmp_path / "run")
     before = {path: path.read_bytes() for path in workdir.rglob("*") if path.is_file() and "logs" not in path.parts}
@@ -364,6 +381,7 @@ def fsdp_for_small():
     return lambda params, mesh, **_: whole(params, mesh, min_size=64)
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_a_run_on_other_workers_goes_on_to_its_end(undisturbed, config, tmp_path):
     workdir = stopped_at(4, undisturbed[0], tmp_path / "run")
     _, rows = train.train(changed(config, num_workers=4), workdir, resume=Resume("overlap"))
@@ -531,6 +549,7 @@ def test_where_all_are_damaged_nothing_is_deleted(undisturbed, restored, tmp_pat
     assert before == {path: path.read_bytes() for path in files(workdir, "*")}
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_a_save_that_was_interrupted_is_none(undisturbed, config, tmp_path):
     workdir = stopped_at(4, undisturbed[0], tmp_path / "run")
     shutil.copytree(undisturbed[0] / "checkpoints/6", workdir / "checkpoints/6.orbax-checkpoint-tmp")
@@ -626,6 +645,7 @@ def at_step(monkeypatch, step, act):
     monkeypatch.setattr(train, "train_batches", batches)
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_sigterm_ends_at_a_step_that_is_saved_and_the_run_goes_on(undisturbed, config, tmp_path, monkeypatch):
     errors = iter([OSError(28, "No space left on device")])  # for the row of step 3, but not for its checkpoint
 
@@ -678,6 +698,7 @@ with processes.Preemption() as preemption, preemption.setting_up():
 
 
 @pytest.mark.parametrize("step", [pytest.param(3, marks=pytest.mark.slow), STEPS])
+@pytest.mark.usefixtures("shared_set_ups")
 def test_sigterm_ends_an_evaluation_and_the_next_start_makes_up_for_it(step, config, tmp_path, monkeypatch):
     config = changed(config, eval_every=3 * 48 / NUM_TRAIN - 1e-9, eval_batch_size=40)
     state, rows = train.train(config, tmp_path / "whole")
@@ -755,6 +776,7 @@ def test_one_run_at_a_time(undisturbed, config):
             train.train(changed(config), workdir)
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_metrics_without_a_checkpoint_are_not_written_over(config, tmp_path):
     train.train(changed(config, steps=1, log_every=1), tmp_path)
     shutil.rmtree(tmp_path / "checkpoints")
@@ -778,6 +800,7 @@ def unknown_class(batch, *_):
     return batch | {"label": label}
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_a_loss_that_is_nan_leaves_the_last_good_checkpoint_and_names_where(config, tmp_path, monkeypatch):
     at_step(monkeypatch, 4, unknown_class)
     with pytest.raises(Diverged) as error:
@@ -825,6 +848,7 @@ def test_a_save_names_what_is_not_finite(large, tmp_path, monkeypatch):
     assert checkpoints.steps(tmp_path) == [1, 3]
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_rollback_goes_on_with_other_data(config, undisturbed, tmp_path, monkeypatch, capsys):
     at_step(monkeypatch, 5, lambda batch, rollbacks: None if rollbacks else unknown_class(batch))
     config = changed(config, on_nan="rollback")
@@ -914,6 +938,7 @@ def fill_the_disk(monkeypatch, refused=range(STEPS + 1)):
     monkeypatch.setattr(ocp.PyTreeCheckpointHandler, "async_save", refuse)
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_a_run_whose_first_checkpoint_cannot_be_written_does_not_go_on(config, tmp_path, monkeypatch):
     fill_the_disk(monkeypatch)
     with pytest.raises(
@@ -953,6 +978,7 @@ def test_one_process_does_not_ask_whether_it_shares_its_folder(tmp_path, monkeyp
     checkpoints.Checkpoints(tmp_path, keep=1).close()
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_what_orbax_stumbles_over_behind_a_failed_save_does_not_hide_why_it_failed(config, tmp_path, monkeypatch):
     """Its metadata thread may find that the unfinished folder is already gone."""
     fill_the_disk(monkeypatch)
@@ -965,6 +991,7 @@ def test_what_orbax_stumbles_over_behind_a_failed_save_does_not_hide_why_it_fail
         train.train(changed(config), tmp_path)
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_a_folder_of_checkpoints_that_cannot_be_made_is_one_sentence(config, tmp_path):
     (tmp_path / checkpoints.FOLDER).touch()
     with pytest.raises(checkpoints.NotSaved, match=r"/checkpoints must be a folder that can be written: ") as error:

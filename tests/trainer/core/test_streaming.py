@@ -2,7 +2,6 @@
 
 import jax
 import numpy as np
-import optax
 import pytest
 
 import crossover_jax as cj
@@ -14,6 +13,7 @@ from crossover_jax.trainer.settings.checks import completed
 from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.stored import Recorded
 from tests.trainer.core.test_sent_bytes import INPUTS, LABELS, SMALL_BYTES, configured
+from tests.trainer.run.set_ups import sharing_set_ups
 
 RUN = {"algorithm": "diloco", "diloco.every": 8, "steps": 50, "log_every": 25}
 
@@ -23,7 +23,7 @@ def held_out_loss(params):
     biases, kernels = jax.tree.leaves(params)[::2], jax.tree.leaves(params)[1::2]
     for i, (bias, kernel) in enumerate(zip(biases, kernels, strict=True)):
         x = (np.maximum(x, 0) if i else x) @ kernel + bias
-    return float(optax.softmax_cross_entropy_with_integer_labels(x, LABELS[3200:]).mean())
+    return float(np.mean(np.logaddexp.reduce(x, axis=1) - x[np.arange(len(x)), LABELS[3200:]]))
 
 
 def scores(rows):
@@ -60,22 +60,26 @@ class Killed(Exception):
 def test_evaluations_and_exports_take_phi_until_the_end_and_a_killed_run_resumes_bit_for_bit(simulate, tmp_path):
     config = configured(RUN | {"simulate": simulate, "checkpoint.every": 25, "diloco.wire": "int4"})
     devices = jax.devices()[:4]
-    whole, rows = trainer.train(config, tmp_path / "whole", devices=devices)
-    (_, of_phi), (_, of_mean) = scores(rows)
-    assert of_mean == pytest.approx(held_out_loss(cj.mean_over_workers(whole.params)), rel=1e-5)
-    assert (rows[-1]["sent_bytes/evaluation"], rows[-1]["sent_bytes/end"]) == (0, 1.5 * SMALL_BYTES)
-    assert 1 < rows[-1]["sent_bytes/exchange"] / (50 / 8 * 1.5 * SMALL_BYTES / 8) < 1.3  # with scales and norms
-    assert rows[-1]["refused_changes"] == 0
 
     def kill(step):
         if step.number == 30:
             raise Killed
 
-    with pytest.raises(Killed):
-        trainer.train(config, tmp_path / "run", devices=devices, on_step=kill)
+    with sharing_set_ups():
+        whole, rows = trainer.train(config, tmp_path / "whole", devices=devices)
+        with pytest.raises(Killed):
+            trainer.train(config, tmp_path / "run", devices=devices, on_step=kill)
+    (_, of_phi), (_, of_mean) = scores(rows)
+    assert of_mean == pytest.approx(held_out_loss(jax.jit(cj.mean_over_workers)(whole.params)), rel=1e-5)
+    assert (rows[-1]["sent_bytes/evaluation"], rows[-1]["sent_bytes/end"]) == (0, 1.5 * SMALL_BYTES)
+    assert 1 < rows[-1]["sent_bytes/exchange"] / (50 / 8 * 1.5 * SMALL_BYTES / 8) < 1.3  # with scales and norms
+    assert rows[-1]["refused_changes"] == 0
+
     _, _, model = read_model(tmp_path / "run")
     stored = restore(tmp_path / "run", "25").state
-    jax.tree.map(lambda x, slow: np.testing.assert_array_equal(x, slow[0]), model.params, stored.algorithm.slow)
+    jax.tree.map(
+        lambda x, slow: np.testing.assert_array_equal(x, np.asarray(slow)[0]), model.params, stored.algorithm.slow
+    )
     assert of_phi == pytest.approx(held_out_loss(model.params), rel=1e-5)
     resumed, _ = trainer.train(config, tmp_path / "run", devices=devices)
     jax.tree.map(np.testing.assert_array_equal, resumed, whole)
@@ -86,11 +90,16 @@ def test_evaluations_and_exports_take_phi_until_the_end_and_a_killed_run_resumes
 def test_a_worker_whose_phi_differs_is_named_and_mended(simulate, tmp_path, monkeypatch, capsys):
     step = loop.Loop.step
 
+    def shifted(leaf):
+        leaf = np.array(leaf)
+        leaf[0] += 1e-3
+        return leaf
+
     def with_fault(self, number, *arguments):
         state = step(self, number, *arguments)
         if number != 10:
             return state
-        slow = jax.tree.map(lambda x: jax.device_put(x.at[0].add(1e-3), x.sharding), state.algorithm.slow)
+        slow = jax.tree.map(lambda x: jax.device_put(shifted(x), x.sharding), state.algorithm.slow)
         return state._replace(algorithm=state.algorithm._replace(slow=slow))
 
     monkeypatch.setattr(loop.Loop, "step", with_fault)

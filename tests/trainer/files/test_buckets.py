@@ -13,6 +13,7 @@ from crossover_jax.trainer import checkpoints, train
 from crossover_jax.trainer.files import buckets, lease, paths, storage
 from crossover_jax.trainer.files.workdir import readable
 from tests.trainer.helpers import assert_same_bits, changed, lasting, read_rows, sigterm_at, small_config
+from tests.trainer.run.set_ups import sharing_set_ups
 
 
 @pytest.fixture(scope="module")
@@ -23,8 +24,20 @@ def config(data_dir):
 
 
 @pytest.fixture(scope="module")
-def on_a_disk(config, tmp_path_factory):
-    return train.train(config, tmp_path_factory.mktemp("disk"))
+def jobs():
+    return {}
+
+
+@pytest.fixture
+def shared_set_ups(jobs):
+    with sharing_set_ups(jobs):
+        yield
+
+
+@pytest.fixture(scope="module")
+def on_a_disk(config, jobs, tmp_path_factory):
+    with sharing_set_ups(jobs):
+        return train.train(config, tmp_path_factory.mktemp("disk"))
 
 
 @pytest.fixture
@@ -37,6 +50,7 @@ def names(folder):
     return sorted(path.name for path in buckets.children(folder))
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_a_run_that_is_preempted_and_killed_in_a_save_ends_as_on_a_disk(config, on_a_disk, bucket):
     with pytest.raises(train.Preempted, match="ended at step 3 by SIGTERM"):
         train.train(config, str(bucket), on_step=sigterm_at(3))
@@ -62,6 +76,7 @@ def test_a_run_that_is_preempted_and_killed_in_a_save_ends_as_on_a_disk(config, 
     assert (bucket / "damaged/4/record/metadata").read_text() == "[]"
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_a_run_waits_for_a_bucket_that_is_away_and_no_checkpoint_is_newer_than_its_rows(
     config, on_a_disk, bucket, gcs, short_lease, monkeypatch
 ):

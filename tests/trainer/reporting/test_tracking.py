@@ -12,6 +12,7 @@ from crossover_jax.trainer.data.convert import read_tfrecord
 from crossover_jax.trainer.reporting.report import TAGS, Events
 from crossover_jax.trainer.reporting.tracking import Wandb
 from tests.trainer.helpers import STEPS, Service, arguments, read_rows, small_config
+from tests.trainer.run.set_ups import sharing_set_ups
 
 
 def run(data_dir, workdir, service, monkeypatch, **changes):
@@ -30,6 +31,7 @@ def test_a_run_that_returns_to_a_step_tells_tensorboard_to_drop_what_follows(fir
     assert [x.step for x in events if x.session_log.status == SessionLog.START] == [first_step + 1]
 
 
+@sharing_set_ups()
 def test_the_service_has_the_rows_of_the_file_and_one_run_for_a_workdir(data_dir, tmp_path, monkeypatch):
     service = Service()
     rows = run(data_dir, tmp_path / "a", service, monkeypatch, steps=2, checkpoint={"every": 1})

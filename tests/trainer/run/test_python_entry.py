@@ -30,6 +30,7 @@ from tests.trainer import line
 from tests.trainer.helpers import assert_same_bits, lasting, read_rows, sigterm_at
 from tests.trainer.images import photos
 from tests.trainer.language import tiny
+from tests.trainer.run.set_ups import sharing_set_ups
 
 SMALL = {"steps": 3, "num_workers": 2, "batch_size": 8, "eval_batch_size": 8, "simulate": "yes", "log_every": 1}
 KINDS = ["task", "builtin", "images", "language"]
@@ -45,7 +46,8 @@ def keys(request, tmp_path, monkeypatch):
         data = {"dataset.data_dir": str(request.getfixturevalue("data_dir")), "dataset.eval_split": "test[:16]"}
         return SMALL | data | {"model": "mlp", "model.options.hidden": (4,)}
     if request.param == "images":
-        return SMALL | {"model": "mlp", "data": str(photos.write(tmp_path / "photos", {"cat": 10, "dog": 10}))}
+        model = {"model": "mlp", "model.options.hidden": (4,)}
+        return SMALL | model | {"data": str(photos.write(tmp_path / "photos", {"cat": 10, "dog": 10}))}
     rows = [json.dumps({"prompt": f"Double {n}", "completion": f" {2 * n}"}) for n in range(120)]
     (tmp_path / "rows.jsonl").write_text("\n".join(rows))
     files = {"model": str(tiny.write("llama", tmp_path / "base")), "data": str(tmp_path / "rows.jsonl")}
@@ -76,9 +78,10 @@ def test_the_command_a_file_and_python_give_the_same_config_and_metrics(keys, tm
 def test_each_kind_of_task_trains_resumes_and_exports(keys, tmp_path):
     config = trainer.load_config(**keys)
     before = as_json(config)
-    whole, rows = trainer.train(config, tmp_path / "whole")
-    with pytest.raises(trainer.Preempted):
-        trainer.train(config, tmp_path / "run", on_step=sigterm_at(2))
+    with sharing_set_ups():
+        whole, rows = trainer.train(config, tmp_path / "whole")
+        with pytest.raises(trainer.Preempted):
+            trainer.train(config, tmp_path / "run", on_step=sigterm_at(2))
     resumed, _ = trainer.train(config, tmp_path / "run")
     assert_same_bits(resumed, whole)
     assert as_json(config) == before
