@@ -136,8 +136,11 @@ def test_imagenet_compiles_for_as_many_accelerators_as_the_paper_had(name):
     assert found["step"]["peak_bytes_per_chip"] < found["memory_bytes_per_chip"]
 
 
-STUDIES = sorted(path.stem for path in pathlib.Path(study_module.__file__).parent.glob("[a-z]*.py"))
-STUDIES.remove("study")
+STUDIES = sorted(
+    path.stem
+    for path in pathlib.Path(study_module.__file__).parent.glob("*.py")
+    if "\ndef get_study(" in path.read_text()
+)
 
 
 def study_of(name):

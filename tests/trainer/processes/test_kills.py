@@ -10,6 +10,7 @@ import jax
 import numpy as np
 import pytest
 
+from crossover_jax import trainer
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.checkpoints.model import read_model
 from tests.trainer.helpers import lasting, read_rows
@@ -53,21 +54,28 @@ def make_task():
         preprocess=preprocess, frozen=rng.normal(size=(4, 4)), pretrained=Variables(np.zeros((4, 4))),
     )
 """
+KEYS = {"task": "mine.py", "num_workers": 2, "steps": STEPS, "batch_size": 16, "eval_every": 100}
+KEYS |= {"checkpoint.every": 20, "schedule.learning_rate": 0.1}
 ALGORITHMS = {
-    "crossover": ["--algorithm=crossover"],
+    "crossover": KEYS | {"algorithm": "crossover"},
     # The first checkpoint lies within a period, while means are in flight.
-    "streamed diloco": ["--algorithm=diloco", "--config.diloco.stream=True", "--config.diloco.every=8"],
+    "streamed diloco": KEYS | {"algorithm": "diloco", "diloco.stream": True, "diloco.every": 8},
 }
 
 
-def launch(folder, how, workdir, flags):
+@pytest.fixture(autouse=True)
+def _beside_the_task(tmp_path, monkeypatch, compiled_alike):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mine.py").write_text(TASK)
+
+
+def launch(how, workdir, keys, *flags):
     """The output of the launcher and of its processes."""
-    (folder / "mine.py").write_text(TASK)
-    flags = [*flags, "--task=mine.py", f"--workdir={workdir}", f"--config.steps={STEPS}", "--config.batch_size=16"]
-    flags += ["--config.checkpoint.every=20", "--config.eval_every=100", "--config.schedule.learning_rate=0.1"]
-    command = [sys.executable, "-m", "crossover_jax", "launch", *how, "--restarts=1", "--grace=1", "--", *flags]
+    settings = [f"--{key}={x}" if key == "task" else f"--config.{key}={x}" for key, x in keys.items()]
+    command = [sys.executable, "-m", "crossover_jax", "launch", *how, "--restarts=1", "--grace=1"]
+    command += ["--", f"--workdir={workdir}", *settings, *flags]
     env = os.environ | {"PYTHONPATH": str(ROOT)}
-    done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=900)
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout + done.stderr
 
@@ -78,14 +86,13 @@ def assert_is_the_optimum(variables):
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_a_killed_run_of_two_processes_ends_with_the_bits_of_an_undisturbed_one(algorithm, tmp_path):
-    how = ("--processes=2", "--devices-per-process=1")
-    launch(tmp_path, how, "whole", ALGORITHMS[algorithm])
+    trainer.train(trainer.load_config(**ALGORITHMS[algorithm]), "whole", devices=jax.devices()[:2])
     (tmp_path / "fuse").write_text("killed/checkpoints/20")
-    output = launch(tmp_path, how, "killed", ALGORITHMS[algorithm])
+    output = launch(["--processes=2", "--devices-per-process=1"], "killed", ALGORITHMS[algorithm])
     assert "killed by SIGKILL" in output
     assert 0 < int(re.search(r"after step (\d+)", output)[1]) < STEPS  # a run that began anew would have these bits too
     whole, killed = (checkpoints.read_record(tmp_path / name, STEPS) for name in ("whole", "killed"))
-    assert whole["num_workers"] == 2
+    assert "2 processes" in output
     assert killed["leaves"] == whole["leaves"]
     assert lasting(read_rows(tmp_path / "killed")) == lasting(read_rows(tmp_path / "whole"))
     assert_is_the_optimum(read_model(tmp_path / "killed")[2])
@@ -94,7 +101,7 @@ def test_a_killed_run_of_two_processes_ends_with_the_bits_of_an_undisturbed_one(
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_a_killed_island_returns_and_both_end_with_the_optimum(algorithm, tmp_path):
     (tmp_path / "fuse").write_text("run/b/checkpoints/20")
-    output = launch(tmp_path, ["--islands=2"], "run", [*ALGORITHMS[algorithm], "--pace_ms=30"])
+    output = launch(["--islands=2"], "run", ALGORITHMS[algorithm], "--pace_ms=30")
     assert "island b was killed by SIGKILL; restart 1 of 1" in output
     assert not (tmp_path / "away").exists()  # it has trained again
     a, b = (read_model(tmp_path / "run" / name)[2] for name in "ab")
