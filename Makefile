@@ -95,7 +95,7 @@ storm: .venv/for-tests
 	$(BIN)/python -m benchmarks.faults.storm --workdir=$(WORKDIR)
 
 # A file's tests run in one process, which makes their fixtures and compiles their programs once.
-PARALLEL := -n auto --maxprocesses=8 --dist loadfile
+PARALLEL := -n auto --maxprocesses=8 --dist loadfile --slowest-files=15
 PYTEST := $(BIN)/python -m pytest $(PARALLEL)
 NEWEST_PYTEST := .venv/newest/bin/python -m pytest $(PARALLEL) -p tests.without_flax
 
@@ -113,7 +113,7 @@ test-rest: .venv/for-tests .venv/for-gpu-compiler
 
 # The library on the newest JAX: its quick tests, and users' programs through every pass over jaxprs.
 test-newest: .venv/for-newest
-	$(NEWEST_PYTEST) --tier=quick $$(grep -Eo '^tests/[^:]+' tests/quick.txt | grep -Ev '^tests/(trainer|jaxpr)/' | uniq)
+	$(NEWEST_PYTEST) --tier=quick $$(grep -Eo '^tests/[^:]+' tests/quick.txt | grep -Ev '^tests/(trainer/|jaxpr/|test_extras)' | uniq)
 	$(NEWEST_PYTEST) -m 'not slow and not tools' tests/jaxpr
 
 # All tests, in parts that also run alone. build/PART.xml has the duration of each test.
