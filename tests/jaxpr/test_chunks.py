@@ -1,5 +1,6 @@
 """Simulated workers that take turns, against `jax.vmap` over all of them."""
 
+import functools
 import re
 
 import jax
@@ -108,23 +109,29 @@ IN_THE_LOSS = {
     "a callback": logging,
     "the worker's index": lambda x: x * (1 + lax.axis_index("worker")),
 }
+WEIGHTS, BATCH = normal(24, 4, 128), normal(24, 512, 4)
+
+
+def gradient_with(name):
+    return jax.grad(lambda w, x: IN_THE_LOSS[name](jnp.tanh(jnp.tanh(jnp.tanh(x @ w) @ w.T) @ w).mean()))
+
+
+@functools.cache
+def gradients_by_vmap(name):
+    return jax.jit(jax.vmap(gradient_with(name), axis_name="worker"))(WEIGHTS, BATCH)
 
 
 @pytest.mark.full_compilation
 @pytest.mark.parametrize("name", IN_THE_LOSS)
 def test_activations_that_would_not_fit_are_computed_in_chunks(name):
-    gradient = jax.grad(lambda w, x: IN_THE_LOSS[name](jnp.tanh(jnp.tanh(jnp.tanh(x @ w) @ w.T) @ w).mean()))
-    arguments = normal(24, 4, 128), normal(24, 512, 4)
-
     def compiled_for(memory_bytes):
         with holding(PLANNED_DEVICE, Device("gpu", memory_bytes)):
-            return cj.per_worker(gradient, 24, donate=False).lower(*arguments).compile()
+            return cj.per_worker(gradient_with(name), 24, donate=False).lower(WEIGHTS, BATCH).compile()
 
     roomy, tight = compiled_for(1 << 30), compiled_for(24 << 20)
     assert tight.memory_analysis().temp_size_in_bytes < 6 << 20 < roomy.memory_analysis().temp_size_in_bytes
-    np.testing.assert_allclose(
-        tight(*arguments), jax.jit(jax.vmap(gradient, axis_name="worker"))(*arguments), atol=1e-6
-    )
+    expected = gradients_by_vmap(name if name == "the worker's index" else "nothing")  # side effects change no value
+    np.testing.assert_allclose(tight(WEIGHTS, BATCH), expected, atol=1e-6)
 
 
 @pytest.mark.parametrize(("chunk_size", "lengths"), [(None, []), (6, []), (4, ["2"]), (2, ["3"]), ("auto", ["6"])])

@@ -4,6 +4,7 @@ CI runs this on the newest JAX too. An upgrade flag turns on what a later JAX wi
 """
 
 import contextlib
+import functools
 import re
 
 import jax
@@ -13,6 +14,7 @@ import pytest
 from jax import lax
 
 import crossover_jax as cj
+from crossover_jax._jaxpr import chunks
 from crossover_jax._jaxpr.convolutions import with_channels_last
 from crossover_jax.costs.traced import operations, wire_bytes
 
@@ -95,6 +97,19 @@ PROGRAMS = {
     "functions of jax.nn": (lambda w, x: gradient(lambda w, x: jax.nn.softmax(jax.nn.relu(x @ w)))(w, x), 0, 2),
 }
 WAYS = ["plain", "without jit", *UPGRADE_FLAGS]
+# Each of these flags changes a function of JAX that only one program calls, and no pass.
+ONLY_CALLER = {
+    "jax_remat3": "checkpoint",
+    "jax_custom_vjp3": "custom_vjp",
+    "jax_softmax_custom_jvp": "functions of jax.nn",
+    "jax_enable_custom_prng": "dropout",
+}
+
+
+def case(name, way):
+    """`slow` if it repeats the plain way. One gradient stays under every flag: a later JAX may widen its effect."""
+    is_repeat = way in ONLY_CALLER and name not in (ONLY_CALLER[way], "a gradient through a collective")
+    return pytest.param(name, way, marks=pytest.mark.slow if is_repeat else ())
 
 
 def places():
@@ -107,16 +122,29 @@ def by_vmap(program, weights=WEIGHTS, batch=BATCH):
     return jax.vmap(program, axis_name="worker")(weights, batch)
 
 
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("name", PROGRAMS)
-def test_a_program_gives_what_vmap_gives(name, way):
-    program, *_ = PROGRAMS[name]
-    expected, alone = by_vmap(program), by_vmap(program, WEIGHTS[:1], BATCH[:1])
-    with running(way):
+@functools.cache
+def of_all_and_of_one(program):
+    """What `vmap` gives for all workers, and for the first alone. Call it outside of `running`."""
+    return jax.jit(lambda w, x: (by_vmap(program, w, x), by_vmap(program, w[:1], x[:1])))(WEIGHTS, BATCH)
+
+
+@contextlib.contextmanager
+def unless_jax_fails_too(program, way):
+    try:
+        yield
+    except Exception:
         try:
             by_vmap(program)
         except NotImplementedError as error:
             pytest.skip(f"JAX itself cannot map this program under {way}: {error}")
+        raise
+
+
+@pytest.mark.parametrize(("name", "way"), [case(name, way) for name in PROGRAMS for way in WAYS])
+def test_a_program_gives_what_vmap_gives(name, way):
+    program, *_ = PROGRAMS[name]
+    expected, alone = of_all_and_of_one(program)
+    with running(way), unless_jax_fails_too(program, way):
         for workers in places():
             if way != "without jit" or workers == WORKERS:  # an eager `shard_map` compiles each operation
                 actual = cj.per_worker(program, workers, donate=False, chunk_size=1)(WEIGHTS, BATCH)
@@ -181,16 +209,20 @@ def test_a_program_is_exported_with_a_symbolic_batch(name):
     program, *_ = PROGRAMS[name]
     batch = jax.ShapeDtypeStruct(jax.export.symbolic_shape(f"{WORKERS}, rows, {WIDTH}"), np.float32)
     exported = jax.export.export(jax.jit(cj.per_worker(program, WORKERS, donate=False)))(WEIGHTS, batch)
-    np.testing.assert_allclose(exported.call(WEIGHTS, BATCH), by_vmap(program), atol=1e-5)
+    np.testing.assert_allclose(exported.call(WEIGHTS, BATCH), of_all_and_of_one(program)[0], atol=1e-5)
 
 
-def test_a_large_mlp_runs_without_jit():
-    batch = np.ones((WORKERS, 1 << 19, WIDTH), np.float32)
+def test_a_large_mlp_runs_without_jit(monkeypatch):
+    large = jax.ShapeDtypeStruct((WORKERS, 1 << 19, WIDTH), np.float32)
     program = gradient(lambda w, x: dense(w, dense(w, x)) / len(x))
+    assert "scan" in str(jax.make_jaxpr(cj.per_worker(program, WORKERS))(WEIGHTS, large))
+    # A batch and a budget that shrink alike give the same chunks.
+    batch = np.ones((WORKERS, large.shape[1] >> 13, WIDTH), np.float32)
+    monkeypatch.setattr(chunks, "CPU_ACTIVATION_BYTES", chunks.CPU_ACTIVATION_BYTES >> 13)
     assert "scan" in str(jax.make_jaxpr(cj.per_worker(program, WORKERS))(WEIGHTS, batch))
     with jax.disable_jit():
         actual = cj.per_worker(program, WORKERS, donate=False)(WEIGHTS, batch)
-    np.testing.assert_allclose(actual, by_vmap(program, batch=batch), atol=1e-6)
+    np.testing.assert_allclose(actual, jax.jit(functools.partial(by_vmap, program))(WEIGHTS, batch), atol=1e-6)
 
 
 def test_an_opaque_primitive_that_uses_the_axis_is_never_zero_bytes():
