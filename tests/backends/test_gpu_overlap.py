@@ -67,7 +67,7 @@ def compiled_for(name, card, num_workers):
 @pytest.mark.parametrize(
     ("name", "card", "num_workers"),
     [
-        ("int4", "h100", 4),
+        ("int4", "h100", 3),
         ("float32", "h100", 2),
         pytest.param("int4", "a100", 8, marks=pytest.mark.slow),
         pytest.param("outer", "h100", 2, marks=pytest.mark.slow),

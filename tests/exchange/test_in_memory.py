@@ -1,7 +1,6 @@
 """Exchanges that cross no link, against those of a mesh; and `repeat`, against its rounds one by one."""
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import pytest
 
@@ -9,10 +8,10 @@ import crossover_jax as cj
 from crossover_jax.costs.compiled import collectives
 from crossover_jax.exchange import in_memory
 
-WORKERS = 8
+WORKERS = 4
 SHAPES = {"a": (20,), "b": (70, 130), "c": (3,), "d": (0,), "e": (9, 1024), "f": (700,)}
 MIXES = {
-    "floats": lambda: cj.crossover(WORKERS),
+    "floats": lambda: cj.crossover(WORKERS, cut=cj.by_size(9)),  # some segments lie wholly inside a leaf
     "bfloat16 in two rounds": lambda: cj.repeat(2, cj.crossover(WORKERS, wire="bfloat16")),
     "the paper's cut": lambda: cj.gossip(cj.topology.balanced(WORKERS, 2), cj.by_module(tree(), 1), cj.topology.sample),
     "multi_gossip": lambda: cj.multi_gossip(WORKERS),
@@ -49,10 +48,12 @@ def test_the_values_are_those_of_a_mesh(name, monkeypatch):
 @pytest.mark.parametrize("inner", [{}, {"device": 2}])
 def test_repeat_packs_once_for_all_rounds(inner):
     mesh = cj.make_mesh(4, inner, devices=jax.devices()[: 4 * (1 + len(inner))])
-    once, leaves = cj.crossover(4, wire="int8"), jax.tree.map(lambda x: jnp.float32(x[:4]), tree())
-    steps = [cj.per_worker(cj.repeat(3, mix), mesh, 1, donate=False) for mix in (once, lambda *args: once(*args))]
-    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5), *(step(leaves, 2) for step in steps))
-    packings = [str(jax.make_jaxpr(step)(leaves, 2)).count("_concatenate_on_cpu") for step in steps]
-    assert packings == [1, 3]
+    once = cj.crossover(4, pool=cj.topology.latin(4, 2), table=cj.topology.rotate, wire="int8")  # its rounds differ
+    leaves = jax.tree.map(np.float32, tree())
+    steps = [cj.per_worker(cj.repeat(2, mix), mesh, 1, donate=False) for mix in (once, lambda *args: once(*args))]
+    traced = [step.trace(leaves, 3) for step in steps]
+    compiled = [each.lower().compile() for each in traced]
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5), *(step(leaves, 3) for step in compiled))
+    assert [str(each.jaxpr).count("_concatenate_on_cpu") for each in traced] == [1, 2]
     if inner:
-        assert [collectives(step.lower(leaves, 2).compile().as_text())["all-gather"] for step in steps] == [1, 3]
+        assert [collectives(step.as_text())["all-gather"] for step in compiled] == [1, 2]

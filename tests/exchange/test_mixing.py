@@ -363,7 +363,8 @@ def said_in_blocks(x, rounded=np.rint, most=127):
 def test_a_narrow_wire_takes_out_what_was_sent_in_both_compiled_forms(name, wire):
     pool = pool_of(name, 8)
     segments = pool.num_rounds
-    tree, table = random_tree(8, segments), cj.topology.shuffle(segments, pool.num_rounds, 8, seed=3)
+    # Two rows take every round, and give each segment's switch only two branches to compile.
+    tree, table = random_tree(8, segments), cj.topology.rotate(segments, pool.num_rounds)[:2]
     channels = cj.by_size(segments)
     switch = cj.by_module(jax.tree.map(lambda x: x[0], tree), lambda name: name)
     said = said_in(wire, tree, toward_zero=pool.share[:, 0].min() < 0.5)
@@ -507,7 +508,8 @@ def test_long_messages_of_rows_are_filled_up_to_whole_blocks(form, wire):
     """Messages of 16,384 values and more are padded. The padding belongs to no leaf."""
     rng, shapes = np.random.default_rng(0), {"a": (4, 16390), "b": (500, 8), "c": (3, 8)}
     tree = {name: rng.normal(size=(8, *shape)).astype(np.float32) for name, shape in shapes.items()}
-    pool, table, cut = cj.topology.latin(8, 4), TABLES[form], cj.by_rows(4)
+    pool, table, cut = cj.topology.latin(8, 4), TABLES[form][:2], cj.by_rows(4)  # a switch of two rounds at most
+    assert is_channels(table, cut) == (form == "channels")
     said = jax.tree.map(lambda x: x.astype(np.float64), tree)
     if wire:
         of_segment = cut.segment_of(jax.tree.map(lambda x: x[0], tree))
@@ -533,21 +535,22 @@ def test_long_messages_of_rows_are_filled_up_to_whole_blocks(form, wire):
     ("table", "wire"),
     [
         pytest.param(cj.topology.shuffle(12, 4, seed=1), "int8", marks=pytest.mark.slow),
-        (cj.topology.stream(12, 4, every=2), None),
+        (cj.topology.stream(8, 4, every=2), None),
     ],
     ids=["all", "some at home"],
 )
 def test_channels_in_groups_exchange_the_same_bits_as_all_at_once(table, wire):
-    mesh = places(8)["mesh"]
-    tree = jax.device_put(random_tree(8, 12), NamedSharding(mesh, P("worker")))
+    mesh, cut = places(8)["mesh"], cj.by_size(table.shape[1])
+    tree = jax.device_put(random_tree(8, cut.num_segments), NamedSharding(mesh, P("worker")))
+    assert is_channels(table, cut)  # a switch ignores `in_flight`
 
     def exchanged(in_flight):
-        mix = cj.gossip(cj.topology.latin(8, 4), cj.by_size(12), table, wire=wire, in_flight=in_flight)
+        mix = cj.gossip(cj.topology.latin(8, 4), cut, table, wire=wire, in_flight=in_flight)
         step = cj.per_worker(mix, mesh, (1,), donate=False)
         return [step(tree, jnp.int32(t)) for t in (0, 5)]
 
     at_once = exchanged(None)
-    for in_flight in (1, 4, 9):  # groups of 9 leave a smaller last group
+    for in_flight in (1, 3, 9):  # of four channels, groups of 3 leave a smaller last group
         jax.tree.map(np.testing.assert_array_equal, exchanged(in_flight), at_once)
 
 
