@@ -183,19 +183,25 @@ def random_params(dtype=np.float32):
     return jax.tree.map(lambda s: rng.normal(size=s).astype(dtype) / 2, shapes, is_leaf=lambda s: isinstance(s, tuple))
 
 
-def loss_fn(params, model_state, batch, key):
+def loss_fn(params, model_state, batch, key, dropout=True):
     """Softmax regression on hidden units with BatchNorm and dropout, in plain JAX."""
     x, label, own_key = batch
-    key = jnp.where(own_key.all(), key, jax.random.key(0))
     h = x @ params["body"]["w"]
     mean, var = h.mean(0), h.var(0)
     h = (h - mean[None]) / jnp.sqrt(var[None] + 1e-5) * params["body"]["scale"][None] + params["body"]["bias"][None]
     h = jax.nn.relu(h)
-    h = jnp.where(jax.random.bernoulli(key, 0.8, h.shape), h / 0.8, 0)
+    if dropout:
+        key = jnp.where(own_key.all(), key, jax.random.key(0))
+        h = jnp.where(jax.random.bernoulli(key, 0.8, h.shape), h / 0.8, 0)
     logits = h @ params["head"]["w"]
     loss = optax.softmax_cross_entropy_with_integer_labels(logits, label).mean()
     model_state = jax.tree.map(lambda old, new: 0.9 * old + 0.1 * new, model_state, {"mean": mean, "var": var})
     return loss, (model_state, {"loss": loss, "accuracy": (logits.argmax(-1) == label).mean()})
+
+
+# Keys are slow to compile, and no algorithm sees them. Each test that calls `train` has one of these among its cases.
+WITH_DROPOUT = ("sgp", "push_sum", "crossover")
+traced_once = jax.jit(loss_fn, static_argnames="dropout")
 
 
 def random_batch(step, num_workers=WORKERS, per_worker=8, dtype=np.float32):
@@ -219,7 +225,8 @@ def start(algorithm, where, dtype=np.float32):
 def train(name, where, steps, dtype=np.float32):
     (num_workers,) = axis_sizes(where, "worker")
     algorithm = ALGORITHMS[name].make(optimizer(), num_workers, random_params())
-    state, step = start(algorithm, where, dtype), make_train_step(loss_fn, algorithm, where)
+    loss = functools.partial(traced_once, dropout=name in WITH_DROPOUT)
+    state, step = start(algorithm, where, dtype), make_train_step(loss, algorithm, where)
     for t in range(steps):
         state, metrics = step(state, place(random_batch(t, num_workers, dtype=dtype), where), jnp.int32(t))
     return state, metrics, step, algorithm
@@ -240,11 +247,11 @@ def mixed_only(name, readings, tree):
         params, state = both
         return algorithm.update(jax.tree.map(jnp.ones_like, params), state, params, t)
 
-    model = jax.vmap(algorithm.model, axis_name="worker")
+    model = jax.jit(jax.vmap(algorithm.model, axis_name="worker"))
     run = cj.per_worker(step, WORKERS, replicated=(1,))
     both, read = (jax.tree.map(jnp.asarray, tree), state), []
     for t in range(max(readings)):
-        both = run(both, jnp.int32(t))
+        both = run(both, np.int32(t))
         if t + 1 in readings:
             read.append(jax.device_get((both[0], model(*both))))  # a copy: the next step reuses the buffers
     return read
@@ -348,14 +355,14 @@ def test_mesh_is_simulation_in_float32_over_3_steps(name):
 
 
 @functools.cache
-def plain_optax(steps):
+def plain_optax(steps, dropout):
     """The parameters that a single worker must reach, whatever the algorithm."""
     tx = optimizer()
 
     @jax.jit
     def step(params, model_state, opt, batch, t):
         key = functools.reduce(jax.random.fold_in, [t, 0, 0], jax.random.key(0))
-        grads, (model_state, _) = jax.grad(loss_fn, has_aux=True)(params, model_state, batch, key)
+        grads, (model_state, _) = jax.grad(loss_fn, has_aux=True)(params, model_state, batch, key, dropout)
         updates, opt = tx.update(grads, opt, params)
         return optax.apply_updates(params, updates), model_state, opt
 
@@ -369,7 +376,7 @@ def plain_optax(steps):
 @pytest.mark.parametrize("name", slow_except(ALGORITHMS, "allreduce", "push_sum", "crossover", "relative", "outer"))
 def test_one_worker_is_plain_optax(name):
     state, _, _, _ = train(name, 1, 5)
-    expected = plain_optax(5)
+    expected = plain_optax(5, name in WITH_DROPOUT)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a[0], b, rtol=1e-5, atol=1e-6), state.params, expected)
 
 
@@ -597,18 +604,19 @@ def test_push_sum_divides_each_row_by_the_weight_of_its_segment():
     pool, table = cj.topology.pull(WORKERS, 4, seed=5).transpose(), cj.topology.sample(3, 4, seed=1)
     x = np.random.default_rng(0).normal(size=(WORKERS, 4, 9)).astype(np.float32)
 
-    def model(x, cut):
+    def models(starts, cut):
         algorithm = cj.push_sum(optax.sgd(0.1), pool, cut, table)
         step = cj.per_worker(lambda x, s, t: algorithm.update(algorithm.model(x, s) - 1, s, x, t), WORKERS, (2,))
-        state = cj.copies(algorithm.init(jnp.asarray(x[0])), WORKERS)
-        now = jnp.asarray(x)
-        for t in range(5):
-            now, state = step(now, state, jnp.int32(t))
-        return cj.per_worker(algorithm.model, WORKERS)(now, state)
+        model = cj.per_worker(algorithm.model, WORKERS)
+        for x in starts:
+            now, state = jnp.asarray(x), cj.copies(algorithm.init(x[0]), WORKERS)
+            for t in range(5):
+                now, state = step(now, state, jnp.int32(t))
+            yield np.asarray(model(now, state))
 
-    found = model(x, cj.by_rows(3, align=1))
-    for row in range(4):
-        np.testing.assert_allclose(found[:, row], model(x[:, row], cj.by_size(3)), rtol=1e-5, atol=1e-6)
+    (found,) = models([x], cj.by_rows(3, align=1))
+    for row, expected in enumerate(models(x.swapaxes(0, 1), cj.by_size(3))):
+        np.testing.assert_allclose(found[:, row], expected, rtol=1e-5, atol=1e-6)
 
 
 def test_push_sum_reaches_the_true_average_where_plain_mixing_does_not():

@@ -1,5 +1,7 @@
 """`diloco` against numpy, with and without quantization, wherever workers can lie."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -154,7 +156,7 @@ def test_with_quantization_it_is_two_hops_with_error_feedback_and_all_workers_ha
 @pytest.mark.parametrize("wire", ["int1", "int2"])
 def test_few_bits_keep_zero_leaves_and_finite_values_and_are_not_for_gossip(wire):
     x = jnp.array([3e38, -3e38, 0.0, 0.0, 1e-9, -1e-9, np.inf])
-    sent = Wire(wire).with_seams([2, 4, 6]).quantize(x)
+    sent = jax.jit(Wire(wire).with_seams([2, 4, 6]).quantize)(x)
     np.testing.assert_allclose(sent, [3e38, -3e38, 0, 0, 1e-9, -1e-9, 0], rtol=2**-8)
     with pytest.raises(ValueError, match="`wire` must be None or one of"):
         cj.crossover(4, wire=wire)
@@ -235,10 +237,15 @@ def test_as_optax_leaves_frozen_and_unchosen_leaves_out_of_the_outer_step():
     assert np.corrcoef(np.ravel(params["a"][0]), target["a"].mean(0).ravel())[0, 1] > 0.8
 
 
+@functools.cache
+def four_workers_inside_a_period():
+    algorithm = cj.diloco(optax.sgd(RATE), every=EVERY)
+    return algorithm, states(algorithm, 4, targets(4), 3)[-1]
+
+
 @pytest.mark.parametrize("num_workers", [3, 8])
 def test_other_workers_take_over_inside_a_period_with_the_same_phi_and_the_same_mean_error(num_workers):
-    algorithm = cj.diloco(optax.sgd(RATE), every=EVERY)
-    before = states(algorithm, 4, targets(4), 3)[-1]
+    algorithm, before = four_workers_inside_a_period()
     after = cj.resize(before, cj.overlap_matrix(4, num_workers))
     errors = [as_vectors(optax.tree.get(state, "error")).mean(0) for state in (before, after)]
     np.testing.assert_allclose(*errors, atol=1e-6)

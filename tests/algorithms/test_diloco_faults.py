@@ -116,7 +116,7 @@ def test_rows_without_a_gradient_stay_zero(options, is_isotropic):
 def test_singular_values_that_are_zero_stay_zero():
     equalize = cj.equalize_singular_values()
     change = np.outer([1, 2, 2], [0.3, 0.4]).astype(np.float32)
-    updates, _ = equalize.update([change, jnp.diag(jnp.array([3.0, 1.0, 0.0])), jnp.zeros((2, 2))], ())
+    updates, _ = jax.jit(equalize.update)([change, np.diag([3.0, 1.0, 0.0]), np.zeros((2, 2))], ())
     for found, expected in zip(updates, [change, np.diag([2, 2, 0]), np.zeros((2, 2))], strict=True):
         np.testing.assert_allclose(found, expected, atol=1e-6)
 

@@ -57,12 +57,12 @@ def test_overlap_averages_neighbours_copies_or_changes_nothing():
 def test_floating_point_leaves_are_multiplied_by_the_matrix_and_keep_their_mean(kind, n, m):
     matrix = MATRICES[kind](n, m)
     x, z = normal(n, 3, 5), normal(n, 2, seed=1) + 1j * normal(n, 2, seed=2)
-    low = np.asarray(jnp.asarray(x, jnp.bfloat16).astype(jnp.float32))
-    state = {"x": jnp.asarray(x), "low": jnp.asarray(x, jnp.bfloat16), "z": jnp.asarray(z, jnp.complex64)}
+    low = x.astype(jnp.bfloat16)
+    state = jax.device_put({"x": x, "low": low, "z": z.astype(np.complex64)})
     resized = cj.resize(state, matrix)
     assert jax.tree.map(lambda x: x.dtype, resized) == jax.tree.map(lambda x: x.dtype, state)
     for name, before, eps in [("x", x, 1e-6), ("low", low, 2.0**-8), ("z", z, 1e-6)]:
-        after = np.asarray(resized[name].astype(complex))
+        after = np.asarray(resized[name]).astype(complex)
         np.testing.assert_allclose(after, np.tensordot(matrix, before.astype(complex), 1), rtol=eps, atol=eps)
         np.testing.assert_allclose(after.mean(0), before.astype(complex).mean(0), rtol=eps, atol=eps)
 
@@ -193,19 +193,19 @@ def test_values_and_push_sum_weights_are_resized_together_and_training_goes_on(n
     n, matrix = 8, MATRICES[kind](8, m)
     state = trained_by_eight(name)
     resized = cj.resize(state, matrix)
-    np.testing.assert_allclose(resized[0].sum(0), state[0].sum(0) * m / n, rtol=1e-5, atol=1e-5)
+    np.testing.assert_allclose(np.asarray(resized[0]).sum(0), np.asarray(state[0]).sum(0) * m / n, rtol=1e-5, atol=1e-5)
     segments = cj.by_size(3) if name == "push_sum, pull" else cj.whole()
     w = np.ones((n, 9))
     if "pull" in name:
-        weights, new = np.asarray(state[1].weights, np.float64)[0], resized[1].weights
+        weights, new = np.asarray(state[1].weights, np.float64)[0], np.asarray(resized[1].weights)
         assert np.abs(weights - 1).max() > 0.1
         assert new.shape == (m, len(weights), m)
         cj.check_copies(new)
         np.testing.assert_allclose(new[0].sum(1), weights.sum(1) * m / n, rtol=1e-6)
-        w = weights[segments.segment_of(np.asarray(state[0][0]))].T
+        w = weights[segments.segment_of(np.asarray(state[0])[0])].T
     if m > 1:  # a pull needs a peer
         after = ALGORITHMS[name](m)
-        model = jax.vmap(after.model, axis_name="worker")(*resized)
+        model = jax.jit(jax.vmap(after.model, axis_name="worker"))(*resized)
         np.testing.assert_allclose(model, matrix @ np.asarray(state[0], np.float64) / (matrix @ w), rtol=1e-5)
         adam = lambda state: (state.optimizer if "pull" in name else state)[0]
         old, new = adam(state[1]), adam(resized[1])
@@ -225,7 +225,7 @@ def test_push_sum_workers_that_are_equal_stay_equal_in_model_and_weights(kind):
     state = (jnp.tile(jnp.asarray(normal(9)), (8, 1)), PushSumState((), weights))
     x, resized = cj.resize(state, MATRICES[kind](8, 6))
     np.testing.assert_array_equal(resized.weights, np.broadcast_to(weights[:1, :, :1], (6, 3, 6)))
-    model = jax.vmap(algorithm.model, axis_name="worker")(x, resized)
+    model = np.asarray(jax.jit(jax.vmap(algorithm.model, axis_name="worker"))(x, resized))
     np.testing.assert_array_equal(bits(model), np.tile(bits(model[:1]), (6, 1)))
 
 
@@ -253,11 +253,11 @@ def test_resized_on_a_mesh_it_is_what_it_is_on_the_host_in_every_bit(kind, n, m)
     specs = {"w": P("fsdp"), "b": P()}
     params = {"w": jnp.asarray(normal(16, 4)), "b": jnp.asarray(normal(4, seed=1), jnp.bfloat16)}
     shapes = (params, jax.eval_shape(algorithm.init, params))
-    state = cj.copies((params, algorithm.init(params)), n)
-    apart = lambda x: x + jnp.asarray(normal(*x.shape), x.dtype) if jnp.issubdtype(x.dtype, jnp.floating) else x
-    weights = jnp.broadcast_to(1 + jnp.arange(n) / n, (n, 3, n))
+    state = jax.device_get(cj.copies(lambda: (params, algorithm.init(params)), n))
+    apart = lambda x: x + normal(*x.shape).astype(x.dtype) if jnp.issubdtype(x.dtype, jnp.floating) else x
+    weights = np.tile(1 + np.arange(n, dtype=np.float32) / n, (n, 3, 1))
     params_of_workers, state_of_workers = jax.tree.map(apart, state)
-    state = params_of_workers, state_of_workers._replace(weights=weights)
+    state = jax.device_put((params_of_workers, state_of_workers._replace(weights=weights)))
     expected = jax.tree.map(np.asarray, cj.resize(state, matrix))
     abstract = cj.abstract_copies(shapes, new, specs=(specs, cj.state_specs(shapes[1], params, specs)))
     shardings = jax.tree.map(lambda x: x.sharding, abstract)
