@@ -88,11 +88,13 @@ def with_documents(tmp_path, monkeypatch):
     ],
     ids=range(5),
 )
-def test_text_gets_enough_steps_and_room_for_its_longest_document(lengths, expected, with_documents):
+def test_text_gets_enough_steps_and_room_for_its_longest_document(lengths, expected, with_documents, monkeypatch):
     keys = with_documents(lengths)
     config = fitting.fit_to_text(resolved(ONE_DEVICE, **keys), ONE_DEVICE)
     assert (config.dataset.sequence, config.batch_size, config.epochs, config.schedule.warmup) == expected
     assert trainer.inspect_data(trainer.load_config(**keys)).batch_size == config.batch_size
+    task = planned_language_task(config, ONE_DEVICE)  # each fit would trace the same model again
+    monkeypatch.setattr(fitting, "planned_language_task", lambda *_: task)
     for key in (*fitting.FITTED, "micro_batches"):
         given = {key: config[key], "eval_every": config.eval_every}
         again = fitting.fit_to_text(resolved(ONE_DEVICE, **keys, **given), ONE_DEVICE)

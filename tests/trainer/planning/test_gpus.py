@@ -8,6 +8,7 @@ import sys
 import jax
 import ml_collections
 import pytest
+from absl.testing import flagsaver
 from jax import lax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
@@ -15,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from benchmarks import which_gpu
 from benchmarks.which_gpu import Case
+from crossover_jax.__main__ import main
 from crossover_jax.costs.compiled import traffic
 from crossover_jax.trainer import preflight
 from crossover_jax.trainer.hardware.gpus import GIB, GPUS
@@ -56,15 +58,30 @@ def test_the_compiler_accepts_each_card(card):
     assert jax.jit(lambda x: x @ x.T).lower(matrix).compile().memory_analysis().argument_size_in_bytes == MIB
 
 
-def test_simulated_workers_take_turns_where_a_card_is_too_small(monkeypatch):
+@pytest.fixture
+def compile_once(monkeypatch):
+    """For several preflights on one list of devices, which have most of their programs in common."""
+    programs, original = {}, jax.stages.Lowered.compile
+
+    def cached(lowered):
+        key = lowered.as_text(), lowered.in_tree, lowered.out_tree
+        if key not in programs:
+            programs[key] = original(lowered)
+        return programs[key]
+
+    monkeypatch.setattr(jax.stages.Lowered, "compile", cached)
+
+
+def test_simulated_workers_take_turns_where_a_card_is_too_small(compile_once, monkeypatch):
+    devices = gpu_devices("h100")
     config = load_config("fashion_mnist", model="mlp", batch_size=2**16)
-    config.model.options = ml_collections.ConfigDict({"hidden": (2048, 64, 2048)})
-    together = preflight.preflight(config, gpu_devices("h100"))["needed_bytes_per_chip"]
+    config.model.options = ml_collections.ConfigDict({"hidden": (4096,)})
+    together = preflight.preflight(config, devices)["needed_bytes_per_chip"]
     monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", str(0.8 * together / GPUS["h100"].memory_bytes))
-    assert preflight.preflight(config, gpu_devices("h100"))["fits"]
+    assert preflight.preflight(config, devices)["fits"]
 
 
-def test_a_fit_needs_a_tenth_of_the_pool_to_spare(monkeypatch):
+def test_a_fit_needs_a_tenth_of_the_pool_to_spare(compile_once, monkeypatch):
     devices = gpu_devices("t4")
     needed = preflight.preflight(linear_config(), devices)["needed_bytes_per_chip"]
     for share, fits in ((0.89, True), (0.91, False)):
@@ -91,7 +108,7 @@ def test_the_table_has_the_overlap_and_all_that_a_run_sends():
     assert "collective-permute over worker, between hosts" in table
 
 
-def test_an_island_sends_nothing_in_its_step_and_holds_its_reference():
+def test_an_island_sends_nothing_in_its_step_and_holds_its_reference(compile_once):
     devices = gpu_devices("rtx4090")
     plain = preflight.preflight(linear_config(), devices, island=True)
     config = linear_config()
@@ -114,16 +131,13 @@ def test_without_the_compiler_one_line_names_the_extra():
     assert done.stderr.endswith("pip install 'crossover_jax[preflight-gpu]'.\n")
 
 
-def test_the_command_shards_8b_over_a_host_and_refuses_it_on_one_card(tmp_path):
+def test_the_command_shards_8b_over_a_host_and_refuses_it_on_one_card(tmp_path, capsys):
     """The layers are a loop, so the real size compiles as fast as a toy."""
     config = which_gpu.config_of(Case("8B", "full", ""), tmp_path)
+    words = ["preflight", f"--model={config.model.name}", f"--data={config.dataset.data_dir}", "--json"]
 
-    def command(topology):
-        flags = [f"--model={config.model.name}", f"--data={config.dataset.data_dir}", f"--topology={topology}"]
-        words = [sys.executable, "-m", "crossover_jax", "preflight", *flags, "--json"]
-        return subprocess.run(words, env=compiler_environment(), capture_output=True, text=True)
-
-    done = command("h100:1x8")
+    command = [sys.executable, "-m", "crossover_jax", *words, "--topology=h100:1x8"]
+    done = subprocess.run(command, env=compiler_environment(), capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     findings = json.loads(done.stdout)
     assert (findings["fits"], findings["inside"]) == (True, {"fsdp": 8})
@@ -131,9 +145,11 @@ def test_the_command_shards_8b_over_a_host_and_refuses_it_on_one_card(tmp_path):
     sent = {row["operation"]: row["bytes_per_chip"] for row in findings["step"]["collectives"]}
     assert sent["reduce-scatter"] > 7 / 8 * 2 * 6.97e9  # the layers' gradients, in bfloat16 at least
 
-    done = command("h100:1x1")
-    assert (done.returncode, json.loads(done.stdout)["fits"]) == (2, False)
-    assert "--lora=16" in done.stderr
+    with flagsaver.flagsaver(), pytest.raises(SystemExit) as ending:
+        main([*words, "--topology=h100:1x1"])
+    printed = capsys.readouterr()
+    assert (ending.value.code, json.loads(printed.out)["fits"]) == (2, False)
+    assert "--lora=16" in printed.err
 
 
 @pytest.mark.slow

@@ -21,11 +21,19 @@ from crossover_jax.trainer.settings.stored import Recorded
 WEIGHTS_8B = 8_030_261_248  # as published for Llama 3.1
 
 
-def planned(case, folder, given=(), recorded=None, cluster=None):
-    cluster = cluster or gpu_cluster(parse_topology(case.topology), is_island=case.island)
+def cluster_for(case):
+    return gpu_cluster(parse_topology(case.topology), is_island=case.island)
+
+
+def resolved(case, folder, given=(), recorded=None, cluster=None):
+    cluster = cluster or cluster_for(case)
     config = config_of(case, folder)
     config.update_from_flattened_dict(dict(given))
-    config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster), recorded=Recorded(recorded or {}))
+    return resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster), recorded=Recorded(recorded or {}))
+
+
+def planned(case, folder, given=()):
+    config, cluster = resolved(case, folder, given), cluster_for(case)
     return config, planned_language_task(config, cluster), cluster
 
 
@@ -56,18 +64,18 @@ def test_8b_in_full_is_sharded_over_a_host_and_holds_twelve_bytes_per_weight(tmp
     ids=str,
 )
 def test_open_keys_follow_the_memory_and_given_ones_stay(case, given, expected, tmp_path):
-    assert layout(planned(case, tmp_path, given)[0]) == expected
+    assert layout(resolved(case, tmp_path, given)) == expected
 
 
 def test_a_smaller_card_takes_the_same_batch_in_more_parts(tmp_path):
-    small, large = (planned(Case("8B", "LoRA", card), tmp_path)[0] for card in ("rtx4090", "h100"))
+    small, large = (resolved(Case("8B", "LoRA", card), tmp_path) for card in ("rtx4090", "h100"))
     assert small.batch_size == large.batch_size == 8
     assert small.micro_batches > large.micro_batches == 1
 
 
 def test_a_stored_run_keeps_its_layout(tmp_path):
     recorded = {"inner.fsdp": 2, "micro_batches": 4}
-    assert layout(planned(Case("8B", "LoRA", "h100:2"), tmp_path, recorded=recorded)[0]) == (1, 2, 4)
+    assert layout(resolved(Case("8B", "LoRA", "h100:2"), tmp_path, recorded=recorded)) == (1, 2, 4)
 
 
 @pytest.mark.parametrize(
@@ -76,13 +84,13 @@ def test_a_stored_run_keeps_its_layout(tmp_path):
 )
 def test_a_new_run_has_one_worker_for_each_slice(num_slices, given, recorded, num_workers, tmp_path):
     pod = Cluster(Target("tpu"), "TPU v5 lite", 4 * num_slices, 4, int(15.75 * GIB), num_slices=num_slices)
-    assert planned(Case("1B", "LoRA", ""), tmp_path, given, recorded, pod)[0].num_workers == num_workers
+    assert resolved(Case("1B", "LoRA", ""), tmp_path, given, recorded, pod).num_workers == num_workers
     assert choose_sizes(load_config(task=lambda: None), pod).num_workers == num_slices
 
 
 def test_a_worker_of_tpus_grows_within_its_slice(tmp_path):
     pod = Cluster(Target("tpu"), "TPU v5 lite", 8, 4, int(15.75 * GIB), num_slices=2)
-    config, _, _ = planned(Case("70B", "full", ""), tmp_path, cluster=pod)
+    config = resolved(Case("70B", "full", ""), tmp_path, cluster=pod)
     assert layout(config) == (2, 16, 1)
 
 
@@ -105,8 +113,9 @@ def test_advice_names_the_smallest_change_of_each_kind(case, given, expected, tm
 
 @pytest.mark.parametrize(("method", "per_weight"), [("full", 6), ("LoRA", 4)])
 def test_a_tokens_operations_are_those_of_the_usual_formula(method, per_weight, tmp_path):
-    config, _, cluster = planned(Case("8B", method, "h100:8"), tmp_path)
-    with planning(cluster.target):
+    case = Case("8B", method, "h100:8")
+    config = resolved(case, tmp_path)
+    with planning(cluster_for(case).target):
         task = tasks.make_task(config)
     multiplied_weights = WEIGHTS_8B - 128_256 * 4096  # the embedding is looked up
     causal_attention = 12 * 32 * 4096 * 1024 / 2
