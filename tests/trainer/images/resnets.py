@@ -81,6 +81,13 @@ def write(folder, name, tensors=None, **changes):
     return folder
 
 
+def write_one_block(folder):
+    """The model "original" without its first stage, for tests that train. Its block has a shortcut."""
+    kept = {key: tensor for key, tensor in tensors_of("original").items() if "stages.0" not in key}
+    tensors = {key.replace("stages.1", "stages.0"): tensor for key, tensor in kept.items()}
+    return write(folder, "original", tensors, hidden_sizes=[12], depths=[1], downsample_in_first_stage=True)
+
+
 def thinned(pixels):
     """At most 16 × 16 of the pixels `[height, width, channels]`."""
     step = -(-len(pixels) // 16)

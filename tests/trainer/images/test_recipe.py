@@ -19,7 +19,7 @@ from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved
 def files(tmp_path, monkeypatch):
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
     data = photos.write(tmp_path / "photos", {"cat": 9, "dog": 9})
-    return {"model": resnets.write(tmp_path / "base", "original"), "data": data}
+    return {"model": resnets.write_one_block(tmp_path / "base"), "data": data}
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,9 @@ from crossover_jax.trainer.islands.ended import ENDED
 from crossover_jax.trainer.islands.program import make_island_program
 from crossover_jax.trainer.reporting import report_page
 from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.loading import load_config
 from experiments.islands import virtual
+from tests.trainer import slopes
 from tests.trainer.helpers import Service, changed, scalars, sigterm_at
 
 
@@ -43,6 +45,13 @@ def config(tmp_path):
     config.num_workers, config.batch_size, config.steps = 2, 16, 30
     config.log_every, config.checkpoint.every = 10, 10
     return config
+
+
+@pytest.fixture
+def slope():
+    """The same sizes with the smallest of models, for tests that read nothing of a decoder or of text."""
+    keys = {"num_workers": 2, "batch_size": 16, "steps": 30, "log_every": 10, "checkpoint.every": 10, "eval_every": 100}
+    return load_config(task=slopes.small, **keys)
 
 
 def settings(tmp_path, name, **keys):
@@ -174,16 +183,16 @@ def test_an_island_that_is_started_again_after_the_end_says_if_it_has_missed_the
     assert "WARNING" not in capsys.readouterr().out
 
 
-def test_a_run_whose_only_island_was_killed_early_goes_on_from_its_first_checkpoint(config, tmp_path):
+def test_a_run_whose_only_island_was_killed_early_goes_on_from_its_first_checkpoint(slope, tmp_path):
     def killed_at_the_third(step):
         if step.number == 3:
             raise KeyboardInterrupt
 
-    config.steps = 4
+    slope.steps = 4
     with pytest.raises(KeyboardInterrupt):
-        train(config, tmp_path / "a", settings(tmp_path, "a"), on_step=killed_at_the_third)
+        train(slope, tmp_path / "a", settings(tmp_path, "a"), on_step=killed_at_the_third)
     (tmp_path / "roster" / "begun").touch()  # as a second later
-    train(config, tmp_path / "a", settings(tmp_path, "a"))
+    train(slope, tmp_path / "a", settings(tmp_path, "a"))
     assert rows(tmp_path / "a")[-1]["clock"] == 64
 
 
@@ -235,16 +244,16 @@ def test_the_flags_give_patience_to_the_roster_and_a_folder_by_the_name(monkeypa
     assert (str(workdir), own.roster.patience, own.patience) == ("runs/island-b", 300, 300)
 
 
-def test_a_checkpoint_has_the_clock_and_a_new_run_needs_new_folders(config, tmp_path):
-    config.steps = 2
-    train(config, tmp_path / "a", settings(tmp_path, "a"))
+def test_a_checkpoint_has_the_clock_and_a_new_run_needs_new_folders(slope, tmp_path):
+    slope.steps = 2
+    train(slope, tmp_path / "a", settings(tmp_path, "a"))
     record = checkpoints.read_record(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])
     assert sum(record["clock"].values()) == 32
     assert record["num_workers"] == 1
     assert record["config"]["algorithm"] == "alone"
     new = settings(tmp_path, "a")._replace(roster=islands.directory(tmp_path / "new"))
     with pytest.raises(ValueError, match=r"^`--workdir` must be a new folder for a new run, got .*/a, whose run has e"):
-        train(config, tmp_path / "a", new)
+        train(slope, tmp_path / "a", new)
 
 
 @pytest.mark.parametrize(("key", "value", "default"), [("crossover.stream", 4, 1), ("on_nan", "rollback", "'stop'")])
@@ -254,11 +263,11 @@ def test_a_key_that_islands_do_not_read_is_refused(key, value, default, config):
         make_island_program(config)
 
 
-def test_a_full_disk_ends_no_island(config, tmp_path, capsys):
+def test_a_full_disk_ends_no_island(slope, tmp_path, capsys):
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / "metrics.jsonl").symlink_to("/dev/full")
-    config.steps, config.checkpoint.every = 2, None
-    state = train(config, tmp_path / "a", settings(tmp_path, "a", step_log="/dev/full"))
+    slope.steps, slope.checkpoint.every = 2, None
+    state = train(slope, tmp_path / "a", settings(tmp_path, "a", step_log="/dev/full"))
     assert np.isfinite(jax.tree.leaves(state.params)[0]).all()
     said = capsys.readouterr().out
     assert said.count("WARNING: --step_log could not be written, the run goes on: No space left") == 4
@@ -283,14 +292,14 @@ def test_an_island_that_may_go_on_later_has_the_exit_code_that_says_start_again(
 
 
 @pytest.mark.parametrize(("number", "raised"), [(errno.ENOSPC, islands.NoState), (errno.EACCES, ValueError)])
-def test_only_a_roster_that_is_away_for_a_while_is_tried_again(number, raised, config, tmp_path, monkeypatch):
+def test_only_a_roster_that_is_away_for_a_while_is_tried_again(number, raised, slope, tmp_path, monkeypatch):
     def fail(*_, **__):
         raise OSError(number, os.strerror(number), "roster/.a.island")
 
     monkeypatch.setattr(islands.directory, "announce", fail)
-    config.checkpoint.every = None
+    slope.checkpoint.every = None
     with pytest.raises(raised, match=r"^`--roster` .*: '?roster/\.a\.island") as error:
-        train(config, tmp_path / "a", settings(tmp_path, "a"))
+        train(slope, tmp_path / "a", settings(tmp_path, "a"))
     assert str(error.value).startswith("`--roster` cannot be used now: ") == (number == errno.ENOSPC)
 
 

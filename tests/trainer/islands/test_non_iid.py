@@ -46,7 +46,7 @@ def test_given_values_win_and_stored_runs_keep_theirs(keys, expected):
 
 def test_a_pretrained_resnet_keeps_its_statistics_through_a_resume_and_an_export(tmp_path, monkeypatch):
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
-    base = resnets.write(tmp_path / "base", "original")
+    base = resnets.write_one_block(tmp_path / "base")
     config = trainer.load_config(model=base, data=photos.write(tmp_path / "photos", {"cat": 9, "dog": 9}), steps=3)
     options = {"devices": jax.devices()[:1], "patience": 1.0}
     with pytest.raises(trainer.Preempted):
@@ -65,7 +65,7 @@ def test_a_pretrained_resnet_keeps_its_statistics_through_a_resume_and_an_export
 def test_an_island_without_the_recipe_fine_tunes_as_those_of_version_0_4(tmp_path, monkeypatch):
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
     files = {
-        "model": resnets.write(tmp_path / "base", "original"),
+        "model": resnets.write_one_block(tmp_path / "base"),
         "data": photos.write(tmp_path / "photos", {"cat": 9, "dog": 9}),
     }
     alone(trainer.load_config(**files, steps=1, fitted="none"), tmp_path / "a", devices=jax.devices()[:1], patience=1.0)
