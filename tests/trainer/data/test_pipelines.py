@@ -30,6 +30,7 @@ NUMBERS = grain.MapDataset.range(24)
 NOISY = NUMBERS.shuffle(seed=1).random_map(lambda number, rng: number + rng.random(), seed=2)
 SOME = NOISY.filter(lambda number: number > 5)
 MIX = grain.MapDataset.mix([NOISY.repeat(), NOISY.map(np.negative).repeat()], [3, 1])
+FEW_AHEAD = grain.ReadOptions(num_threads=2, prefetch_buffer_size=8)  # by default, each pass reads 500 in advance
 
 
 def task_on(train_data, eval_data=Y, **fields):
@@ -89,7 +90,7 @@ ORDERED = {
     "endless filter": (SOME.repeat().to_iter_dataset().batch(4), SOME.repeat()),
     "map of batches": (NOISY.batch(5).map(np.negative), NOISY.map(np.negative).repeat()),
     "own batch_fn": (NOISY.batch(5, batch_fn=np.negative), NOISY.map(np.negative).repeat()),
-    "iter": (MIX.to_iter_dataset().map(np.negative), MIX.map(np.negative)),
+    "iter": (MIX.to_iter_dataset(FEW_AHEAD).map(np.negative), MIX.map(np.negative)),
     "generator": (reusing_its_array, range(72)),
     "ending": (lambda: iter(range(13)), list(range(13)) * 6),
     "seeking": (lambda start: range(start, 50), list(range(50)) * 2),
@@ -100,10 +101,10 @@ ORDERED = {
 @pytest.mark.parametrize("name", ORDERED)
 def test_ordered_data_come_as_they_are_iterated_from_any_step_and_on_any_host(name):
     source, oracle = ORDERED[name]
-    expected = first(oracle)
-    np.testing.assert_array_equal(read(checked(source)), expected)
-    second_host = read(checked(source), 4, start_step=5, part=(slice(1, 2), slice(0, 4)))
+    task, expected = checked(source), first(oracle)
+    second_host = read(task, 4, start_step=5, part=(slice(1, 2), slice(0, 4)))  # first, as after a resume
     np.testing.assert_array_equal(second_host, expected.reshape(9, 2, 4)[5:, 1].ravel())
+    np.testing.assert_array_equal(read(task), expected)
 
 
 @pytest.mark.parametrize("source", [lambda start: itertools.count(start), grain.MapDataset.range(2**31).repeat()])

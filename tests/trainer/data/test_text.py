@@ -180,9 +180,13 @@ def test_bits_per_byte_are_the_averaged_model_s_log2_of_what_it_gave_the_bytes(r
     config, folder, state, rows = run
     held_out = data.load("text", "validation", data_dir=config.dataset.data_dir, sequence=SEQUENCE).source
     params = jax.tree.map(lambda x: np.asarray(x, np.float64).mean(0).astype(np.float32), state.params)
-    graphdef, *_ = models.build("decoder", num_classes=256, image_shape=(SEQUENCE,), seed=0, **config.model.options)
-    logits, _ = models.apply(graphdef, params, {}, held_out.image, train=False, key=None)
-    p = np.exp(np.asarray(logits, np.float64))
+
+    @jax.jit
+    def logits(params, tokens):
+        graphdef, *_ = models.build("decoder", num_classes=256, image_shape=(SEQUENCE,), seed=0, **config.model.options)
+        return models.apply(graphdef, params, {}, tokens, train=False, key=None)[0]
+
+    p = np.exp(np.asarray(logits(params, held_out.image), np.float64))
     p /= p.sum(-1, keepdims=True)
     expected = -np.log2(np.take_along_axis(p, held_out.label[..., None], -1)).mean()
     assert rows[-1]["bits_per_byte"] == pytest.approx(expected, rel=1e-5)

@@ -67,13 +67,14 @@ def test_exports_have_the_reported_loss_and_the_runs_answer(config, run, tmp_pat
         return jax.jit(lambda variables: mean_loss(task, variables, batch))(variables_of(task))
 
     assert rows[-1]["eval/mean/loss"] < loss_of(config.model.name) - 0.05
+    of_run = answer(capsys, workdir)
     for merge in (False, True):
         out = tmp_path / str(merge)
         export(workdir, out, merge=merge)
         assert (out / "adapter_config.json").exists() != merge
         assert loss_of(out) == pytest.approx(rows[-1]["eval/mean/loss"], abs=1e-4)
-        assert answer(capsys, out) == answer(capsys, workdir)
-    sampled = [answer(capsys, workdir, "--temperature=2", f"--seed={seed}") for seed in (1, 1, 2)]
+        assert answer(capsys, out) == of_run
+    sampled = [answer(capsys, out, "--temperature=2", f"--seed={seed}") for seed in (1, 1, 2)]
     assert sampled[0] == sampled[1] != sampled[2]
 
 

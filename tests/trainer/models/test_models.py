@@ -1,5 +1,6 @@
 import math
 from collections import Counter
+from functools import cache
 from itertools import pairwise
 
 import jax
@@ -42,6 +43,7 @@ COARSE = {
 }
 
 
+@cache
 def abstract(name, **options):
     """What `build` returns, with shapes instead of arrays."""
     image_shape, num_classes = SHAPES.get(name, ((32, 32, 3), 10))
@@ -259,7 +261,7 @@ def on_mesh(step):
 )
 def test_workers_on_a_mesh_are_workers_under_vmap(name, options):
     graphdef, params, state = build(name, num_classes=3, image_shape=IMAGE, seed=0, **options)
-    params, state = jax.tree.map(lambda a: jnp.stack([a] * WORKERS), (params, state))
+    params, state = jax.tree.map(lambda a: np.stack([a] * WORKERS), (params, state))
     x, y = pictures(1, BATCH).repeat(WORKERS, 0), np.ones((WORKERS, BATCH), np.float32)
     step = worker_step(graphdef)
     simulated = jax.jit(jax.vmap(step, axis_name="worker"))(params, state, x, y)
