@@ -67,7 +67,8 @@ class Owners:
         def on_device(_: list[str], parts: list[Array], *others: Any) -> list[Array]:
             if squares is None:
                 return list(itertools.chain(*function(parts, None, *others)[0]))
-            lists, is_accepted = function(parts[:-1], parts[-1][0], *others)
+            # Without `specs`, a device's row of the squares arrives flat, as every whole leaf does.
+            lists, is_accepted = function(parts[:-1], parts[-1].reshape(-1), *others)
             count = jnp.full_like(parts[-1], jnp.sum(~is_accepted))  # it comes back in the place of the squares
             return [part for parts in lists for part in (*parts, count)]
 

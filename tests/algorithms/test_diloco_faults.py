@@ -45,6 +45,24 @@ def test_the_mean_is_that_of_the_other_workers_if_one_is_far_off(stream, wire, b
     assert wire is None or np.abs(optax.tree.get(state, "error")).max() < 1e-5
 
 
+@pytest.mark.each_value_once
+@pytest.mark.parametrize("inner", [{"data": 2}, {"data": 2, "tensor": 2}], ids=str)
+@pytest.mark.parametrize("wire", [None, "int4"])
+@both_forms
+def test_workers_of_several_devices_need_no_specs_for_whole_leaves(stream, wire, inner):
+    mesh = cj.make_mesh(4, inner, devices=jax.devices()[: 4 * 2 ** len(inner)])
+    outer_optimizer = optax.chain(optax.sgd(1.0), cj.count_refusals())
+    algorithm = cj.diloco(optax.sgd(0.0), outer_optimizer, every=3, stream=stream, delay=0, wire=wire)
+    params = np.full((4, 12), 7, np.float32)  # which int4 holds exactly
+    params[2, -1] = 1e4  # in the part of one device
+    step = cj.per_worker(lambda x, state, t: algorithm.update(jnp.zeros(12), state, x, t), mesh, "t", donate=False)
+    state = cj.copies(lambda: algorithm.init(jnp.zeros(12)), mesh)
+    for t in range(3):
+        params, state = step(params, state, jnp.int32(t))
+    np.testing.assert_allclose(params, 7, rtol=1e-6)
+    assert np.all(np.asarray(optax.tree.get(state, "total_refused")) >= 1)
+
+
 @pytest.mark.slow
 @both_forms
 def test_a_worker_whose_changes_are_1000_times_too_large_for_100_steps_costs_less_than_one_percent(stream):
