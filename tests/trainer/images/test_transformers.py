@@ -66,7 +66,7 @@ def test_resnet_50_of_transformers_and_of_timm_has_the_logits_of_transformers(tm
 
 def test_transformers_runs_the_card_of_an_export_and_finds_its_held_out_loss(tmp_path):
     base = resnets.write(tmp_path / "base", "bottleneck", id2label={0: "a", 1: "b", 2: "c"})
-    trained = run(tmp_path, base, {"image_size": 40}, steps=20, schedule__learning_rate=0.03)
+    trained = run(tmp_path, base, {"image_size": 40}, steps=20, schedule__learning_rate=0.003)  # steps of 3 %
     photos.photo(1234, colour=photos.COLOURS["dog"]).save(trained.out / "photo.jpg")
     _, with_transformers = blocks_of_card(trained.out)
     answer, loss = ask_transformers(with_transformers + LOSS, trained.out)
