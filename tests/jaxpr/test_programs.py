@@ -97,19 +97,6 @@ PROGRAMS = {
     "functions of jax.nn": (lambda w, x: gradient(lambda w, x: jax.nn.softmax(jax.nn.relu(x @ w)))(w, x), 0, 2),
 }
 WAYS = ["plain", "without jit", *UPGRADE_FLAGS]
-# Each of these flags changes a function of JAX that only one program calls, and no pass.
-ONLY_CALLER = {
-    "jax_remat3": "checkpoint",
-    "jax_custom_vjp3": "custom_vjp",
-    "jax_softmax_custom_jvp": "functions of jax.nn",
-    "jax_enable_custom_prng": "dropout",
-}
-
-
-def case(name, way):
-    """`slow` if it repeats the plain way. One gradient stays under every flag: a later JAX may widen its effect."""
-    is_repeat = way in ONLY_CALLER and name not in (ONLY_CALLER[way], "a gradient through a collective")
-    return pytest.param(name, way, marks=pytest.mark.slow if is_repeat else ())
 
 
 def places():
@@ -140,7 +127,8 @@ def unless_jax_fails_too(program, way):
         raise
 
 
-@pytest.mark.parametrize(("name", "way"), [case(name, way) for name in PROGRAMS for way in WAYS])
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("name", PROGRAMS)
 def test_a_program_gives_what_vmap_gives(name, way):
     program, *_ = PROGRAMS[name]
     expected, alone = of_all_and_of_one(program)
