@@ -57,7 +57,7 @@ class Values:
         for task in self.tasks:
             task.cancel()
 
-    async def settle(self, seconds=20.0):
+    async def settle(self, seconds=2.0):
         """Stop publishing, let exchanges under way end, and add what has arrived."""
         self.tasks[1].cancel()
         await asyncio.sleep(seconds)
@@ -80,7 +80,8 @@ async def exchange(n, seconds, *, num_segments=8, network=None, seed=0, periods=
         period = periods[k] if periods else 1.0
         islands.append(await Values(network, name, first[k].copy(), names, period=period, seed=seed, **keys).start())
     await asyncio.sleep(seconds)
-    await asyncio.gather(*(island.settle(20 + 40 * network.latency) for island in islands))
+    longest = (20 if network.loss else 2) + 40 * network.latency  # after a loss, an exchange waits for time-outs
+    await asyncio.gather(*(island.settle(longest) for island in islands))
     for island in islands:
         island.stop()
     return islands, first

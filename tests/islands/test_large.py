@@ -86,7 +86,7 @@ def test_the_sum_is_kept_and_all_agree(count, rounds, loss):
         network = Network(latency=0.01, rate=2e4)
         islands = await fleet(network, values, rounds=rounds)
         network.loss = loss
-        await train(islands, values, 40)
+        await train(islands, values, 20)
         return first, await settled(islands, values)
 
     first, found = run(scene())

@@ -23,7 +23,7 @@ def test_the_sum_is_kept_and_all_agree(n):
 @pytest.mark.parametrize("latency", [0.0, 0.3, 3.0])
 def test_delays_of_any_length_neither_move_the_sum_nor_diverge(latency):
     network = Network(latency=latency, timeout=30.0, seed=1)
-    islands, first = run(exchange(6, 100, num_segments=2, network=network, patience=100.0))
+    islands, first = run(exchange(6, 100 if latency else 30, num_segments=2, network=network, patience=100.0))
     np.testing.assert_allclose(stacked(islands).mean(0), first.mean(0), atol=1e-13)
     assert stacked(islands).std(0).mean() < 0.6 * first.std(0).mean()
 
@@ -62,7 +62,7 @@ def test_the_same_seed_is_the_same_run():
 @pytest.mark.parametrize("loss", [0.01, 0.05])
 def test_a_lost_last_word_is_asked_for_so_that_lost_messages_do_not_move_the_sum(loss):
     network = Network(latency=0.02, loss=loss, seed=2)
-    islands, first = run(exchange(4, 100, num_segments=4, network=network))
+    islands, first = run(exchange(4, 100 if loss == 0.01 else 40, num_segments=4, network=network))
     assert sum(island.node.links.counts["failed"] for island in islands) > 5
     assert sum(island.node.links.counts["outcomes that nobody knew"] for island in islands) == 0
     np.testing.assert_allclose(stacked(islands).mean(0), first.mean(0), atol=1e-12)
@@ -201,10 +201,10 @@ def test_a_partition_that_heals_is_one_run_again():
         first = np.random.default_rng(5).standard_normal((6, 2, SIZE))
         islands = [await Values(network, name, first[k].copy(), names).start() for k, name in enumerate(names)]
         network.parts = [set(names[:3]), set(names[3:])]
-        await asyncio.sleep(60)
+        await asyncio.sleep(45)  # by then a failed link is left alone for the longest time, 30 s
         halves = stacked(islands)
         network.parts = []
-        await asyncio.sleep(100)
+        await asyncio.sleep(55)
         await asyncio.gather(*(island.settle() for island in islands))
         for island in islands:
             island.stop()

@@ -3,19 +3,28 @@
 import asyncio
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
 
 import crossover_jax as cj
 from crossover_jax.islands import Diloco, Mismatch, static, through
-from crossover_jax.islands.outer import updates
+from crossover_jax.islands.outer import segments, updates
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 from tests.islands.helpers import run
 from tests.islands.outer_runs import Run, first_params
 
 SEVERAL_ROWS = {"w": (520, 256), "b": (9,)}  # two in each of eight segments
+
+
+@pytest.fixture
+def short_rows(monkeypatch):
+    """Shapes with four short rows in each of four segments.
+
+    The cut is cached by shapes, so no test uses these without this fixture.
+    """
+    monkeypatch.setattr(segments, "SHORTEST_ROW", segments.SHORTEST_ROW // 8)
+    return {"w": (72, 256), "b": (9,)}
 
 
 def distance(trainer, target=0.0):
@@ -33,11 +42,11 @@ def test_islands_compute_the_simulated_streamed_diloco(names, every, delay, shap
     inner, outer = optax.sgd(0.1, momentum=0.5), optax.sgd(0.8, momentum=0.6, nesterov=True)
 
     algorithm = cj.diloco(inner, outer, every, stream=True, delay=delay, wire=None)
-    expected = cj.copies(first, len(names))
-    state = jax.vmap(algorithm.init)(expected)
+    expected = jax.tree.map(lambda x: np.stack([x] * len(names)), first)
+    state = jax.jit(jax.vmap(algorithm.init))(expected)
     update = jax.jit(jax.vmap(algorithm.update, in_axes=(0, 0, 0, None), axis_name="worker"))
     for t in range(steps):
-        expected, state = update(jax.tree.map(jnp.subtract, expected, targets), state, expected, t)
+        expected, state = update(jax.tree.map(np.subtract, expected, targets), state, expected, t)
 
     @jax.jit
     def step(params, opt_state, i):
@@ -50,7 +59,7 @@ def test_islands_compute_the_simulated_streamed_diloco(names, every, delay, shap
         settings = Diloco(every, delay, learning_rate=0.8, momentum=0.6, wire=None)
         islands = Run(names, algorithm=settings, shapes=shapes)
         await islands.gather(names)
-        states = [(first, inner.init(first)) for _ in names]
+        states = [(first, jax.jit(inner.init)(first))] * len(names)
         for _ in range(steps):
             for i, name in enumerate(names):
                 params, opt_state = step(*states[i], i)
@@ -81,12 +90,12 @@ def test_error_feedback_sends_what_two_bits_have_left_out():
         islands = Run("abc", algorithm=Diloco(every=4, delay=1, momentum=0.0, error_decay=error_decay))
         await islands.gather("abc")
         push = np.random.default_rng(2).standard_normal((12, 5)).astype(np.float32) / 100
-        for _ in range(160):
+        for _ in range(80):
             for trainer in islands.trainers.values():
                 params = trainer.params | {"w": trainer.params["w"] + push}
                 trainer.params = trainer.island.exchange(params, params)
             await asyncio.sleep(1.0)
-        return np.abs(islands["a"].params["w"] - islands.first["w"] - 160 * 3 / 4 * push).mean()
+        return np.abs(islands["a"].params["w"] - islands.first["w"] - 80 * 3 / 4 * push).mean()
 
     assert run(error(0.95)) < run(error(0.0)) / 2
 
@@ -163,7 +172,7 @@ def test_two_islands_outlive_each_other():
 @pytest.mark.parametrize(("seconds", "period"), [(2.0, 8), (6.0, 32)])
 def test_a_slow_island_counts_and_lengthens_only_the_period(seconds, period):
     async def scene():
-        islands = Run("abc", algorithm=Diloco(every=20 if seconds == 2 else 8))
+        islands = Run("abc", algorithm=Diloco(every=20 if seconds == 2 else 8, wire=None))
         await islands.begin("abc", c={"seconds": seconds})
         await asyncio.sleep(300)
         return {name: trainer.island.status() for name, trainer in islands.trainers.items()}
@@ -225,16 +234,16 @@ def test_a_newcomer_counts_after_one_period():
     run(scene())
 
 
-def test_an_island_that_has_missed_some_means_replays_them():
+def test_an_island_that_has_missed_some_means_replays_them(short_rows):
     async def scene():
-        islands = Run("abc", shapes=SEVERAL_ROWS, patience=60.0)
+        islands = Run("abc", algorithm=Diloco(every=4, delay=1), shapes=short_rows, patience=60.0)
         await islands.begin("abc")
         await asyncio.sleep(10)
         await islands["c"].stop()
         for part in islands["c"].replica:
             assert part.stamp.tick >= 0
         behind = [(part, part.state) for part in islands["c"].replica]
-        await asyncio.sleep(24)
+        await asyncio.sleep(3 * islands.algorithm.every)
         for part, state in behind:
             part.replace(state)
         islands["c"].start()
@@ -249,7 +258,7 @@ def test_an_island_that_has_missed_some_means_replays_them():
 @pytest.mark.parametrize("sides", [("ab", "cd"), ("a", "bcd")], ids=["equal sides", "one against three"])
 def test_one_side_of_a_partition_wins_as_a_whole(sides, seed):
     async def scene():
-        islands = Run("abcd", algorithm=Diloco(every=8, learning_rate=0.5, momentum=0.0), seed=seed)
+        islands = Run("abcd", algorithm=Diloco(every=8, learning_rate=0.5, momentum=0.0, wire=None), seed=seed)
         await islands.begin("abcd")
         await asyncio.sleep(20)
         islands.network.parts = [set(side) for side in sides]
@@ -311,7 +320,7 @@ def test_islands_that_only_dial_out_take_part():
         islands.roster = through("a:1")
         for name in "bc":
             islands.add(name, bind=None, target=3.0).start()
-        await asyncio.sleep(200)
+        await asyncio.sleep(100)
         assert await islands.agrees()
         return await islands.finish()
 
@@ -349,18 +358,18 @@ def test_parameters_that_are_not_in_the_state_begin_a_period_later():
     run(scene())
 
 
-def test_all_links_carry_the_same_with_any_number_of_islands():
+def test_all_links_carry_the_same_with_any_number_of_islands(short_rows):
     async def sent(count):
         names = [f"i{number}" for number in range(count)]
         network = Network(latency=0.01)
-        islands = Run(names, algorithm=Diloco(every=4, delay=1), network=network, shapes=SEVERAL_ROWS)
+        islands = Run(names, algorithm=Diloco(every=4, delay=1), network=network, shapes=short_rows)
         await islands.begin(names)
         await asyncio.sleep(8)
         network.sent.clear()
         await asyncio.sleep(24)
         return np.array([network.sent[name] for name in names]) / 24 * count / (count - 1)
 
-    ring = 2 * 4 * 520 * 256
+    ring = 2 * 4 * np.prod(short_rows["w"])
     for each in run(sent(2)), run(sent(7)):
         np.testing.assert_allclose(each, ring / 4 / 15, rtol=0.15)
 
