@@ -36,6 +36,7 @@ def source_of(name):
     source = re.sub(r"^jax\.config\.update\(\"jax_(platforms|num_cpu_devices)\".*\n", "", source, flags=re.MULTILINE)
     source = re.sub(r"^length = 16", "length = 2", source, flags=re.MULTILINE)
     source = source.replace("layers = 32, 64, 2", "layers = 32, 64, 1")  # compilation takes most of the time
+    source = source.replace("params = net.init(", "params = jax.jit(net.init)(")  # else each operation is compiled
     source, count = re.subn(
         r"^(\w+, steps = .*), \d+(?=$|  #)", rf"\1, {STEPS.get(name, 4)}", source, flags=re.MULTILINE
     )

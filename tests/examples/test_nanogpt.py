@@ -11,8 +11,9 @@ from examples.pretraining import nanogpt
 @pytest.mark.parametrize(
     "flags", [[], pytest.param(["--algorithm=allreduce", "--optimizer=adamw"], marks=pytest.mark.slow)]
 )
-def test_the_loss_falls_far_below_that_of_guessing(flags, tmp_path):
-    (tmp_path / "input.txt").write_text("abcdefg" * 1000)
+def test_the_loss_falls_far_below_that_of_guessing(flags, tmp_path, monkeypatch):
+    monkeypatch.setattr(nanogpt, "CONTEXT", 16)
+    (tmp_path / "input.txt").write_text("abcdefg" * 190)  # eight held-out windows, so their batches have one shape
     loss = nanogpt.main([str(tmp_path / "input.txt"), "--steps=80", "--layers=1", "--width=16", *flags])
     assert loss < math.log(7) / 4
 

@@ -86,6 +86,7 @@ def test_a_study_resumes_after_a_failure_tunes_without_the_test_set_and_judges(s
     assert of_paper.lines[1].get_ydata()[-1] == 74.0555
 
     monkeypatch.setattr(slots, "_find_devices", pytest.fail)
+    monkeypatch.setattr("experiments.paper.page.page_of", lambda *_: "")  # the same rows have just been drawn
     assert study() == (0, rows)
     monkeypatch.setitem(arms.PROBLEMS, "fashion_mnist", TINY._replace(epochs=3.0))
     assert study() == (1, rows)

@@ -29,14 +29,22 @@ def ring(x):
     return lax.ppermute(x, AXIS, [(i, (i + 1) % WORKERS) for i in range(WORKERS)])
 
 
+def drawn_by_numpy(key, shape, dtype):
+    """An initializer that is not compiled with the step, as random bits and a QR decomposition would be."""
+    return jnp.asarray(np.random.default_rng(shape).normal(scale=0.4, size=shape), dtype)
+
+
+INITIALIZERS = {"kernel_init": drawn_by_numpy, "recurrent_kernel_init": drawn_by_numpy}
+
+
 def lstm(x):
-    cell = nn.RNN(nn.LSTMCell(3))
+    cell = nn.RNN(nn.LSTMCell(3, **INITIALIZERS))
     params = cell.init(jax.random.key(0), jnp.zeros((1, 2, 5)))
     return jax.grad(lambda p: (cell.apply(p, x[None]) ** 2).sum())(params)
 
 
 def gru_of_nnx(x):
-    return jax.grad(lambda x: (nnx.RNN(nnx.GRUCell(5, 3, rngs=nnx.Rngs(0)))(x[None]) ** 2).sum())(x)
+    return jax.grad(lambda x: (nnx.RNN(nnx.GRUCell(5, 3, rngs=nnx.Rngs(0), **INITIALIZERS))(x[None]) ** 2).sum())(x)
 
 
 def ctc(x):

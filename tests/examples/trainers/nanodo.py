@@ -23,6 +23,7 @@ class TransformerDo(nn.Module):
         return nn.Dense(32, use_bias=False)(x)
 
 
+@partial(jax.jit, static_argnums=1)
 def loss_of(params, apply_fn, tokens):
     return cross_entropy(apply_fn({"params": params}, tokens[:, :-1]), tokens[:, 1:])
 
@@ -58,7 +59,7 @@ class Trainer:
 net, opt = TransformerDo(), optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(1e-2, eps=1e-4))
 # was: tx = optax.MultiSteps(opt, every_k_schedule=2)
 tx = cj.as_optax(cj.crossover_sgd(optax.MultiSteps(opt, 2).gradient_transformation(), n))
-params = net.init(jax.random.key(0), text(0)[:, :-1])["params"]
+params = jax.jit(net.init)(jax.random.key(0), text(0)[:, :-1])["params"]
 before = float(loss_of(params, net.apply, text(100)))
 state = TrainState.create(apply_fn=net.apply, params=params, tx=tx)
 state = cj.copies(state, workers)  # new
