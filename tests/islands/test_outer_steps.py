@@ -172,7 +172,7 @@ def test_two_islands_outlive_each_other():
 @pytest.mark.parametrize(("seconds", "period"), [(2.0, 8), (6.0, 32)])
 def test_a_slow_island_counts_and_lengthens_only_the_period(seconds, period):
     async def scene():
-        islands = Run("abc", algorithm=Diloco(every=20 if seconds == 2 else 8, wire=None))
+        islands = Run("abc", algorithm=Diloco(every=20 if seconds == 2 else 8))
         await islands.begin("abc", c={"seconds": seconds})
         await asyncio.sleep(300)
         return {name: trainer.island.status() for name, trainer in islands.trainers.items()}
@@ -258,14 +258,14 @@ def test_an_island_that_has_missed_some_means_replays_them(short_rows):
 @pytest.mark.parametrize("sides", [("ab", "cd"), ("a", "bcd")], ids=["equal sides", "one against three"])
 def test_one_side_of_a_partition_wins_as_a_whole(sides, seed):
     async def scene():
-        islands = Run("abcd", algorithm=Diloco(every=8, learning_rate=0.5, momentum=0.0, wire=None), seed=seed)
+        islands = Run("abcd", algorithm=Diloco(every=8, learning_rate=0.5, momentum=0.0), seed=seed)
         await islands.begin("abcd")
-        await asyncio.sleep(20)
+        await asyncio.sleep(12)
         islands.network.parts = [set(side) for side in sides]
         for side, target in zip(sides, (-5.0, 5.0), strict=True):
             for name in side:
                 islands[name].target = target
-        await asyncio.sleep(150 + seed)
+        await asyncio.sleep(48 + seed)  # by then a failed link is left alone for the longest time, 30 s
         for trainer in islands.trainers.values():
             trainer._stepped = lambda x: x  # so φ keeps the sign of the side that it is from
         islands.network.parts = []

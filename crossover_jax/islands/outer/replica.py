@@ -144,5 +144,7 @@ class Replica:
             return  # it has lost a comparison, or one has been won already
         work = max(stamp.work for stamp in stamps)
         gain = max(*(part.gain for part in self), 1e-6 * work, 1e-6)
+        if min(stamp.work for stamp in stamps) < work - LEAD * gain:
+            return  # it has fetched some parts from the side that is ahead, and has yet to compare the others
         for part in self:
             part.lift(0.0, work + (LEAD + self._fraction) * gain)  # no two islands claim the same
