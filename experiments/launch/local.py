@@ -6,5 +6,4 @@ import sys
 
 if __name__ == "__main__":
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[2])  # this clone, whether or not it is installed
-    sys.argv.insert(1, "launch")
-    runpy.run_module("crossover_jax", run_name="__main__", alter_sys=True)
+    runpy.run_module("crossover_jax.trainer.launch.local", run_name="__main__", alter_sys=True)
