@@ -245,7 +245,8 @@ def test_a_module_has_other_dropout_for_each_key_and_none_in_evaluation():
 
 @pytest.mark.slow
 def test_one_worker_is_a_plain_optax_loop(tmp_path):
-    config = example_config("linen_task", num_workers=1, schedule__warmup=0.0, schedule__cosine__end=1.0)
+    constant_rate = {"schedule__learning_rate": 1e-3, "schedule__warmup": 0.0, "schedule__cosine__end": 1.0}
+    config = example_config("linen_task", num_workers=1, **constant_rate)
     state, _ = train.train(config, tmp_path)
     task = tasks.make_task(config)
     params = cj.one_worker(program.first_state(program.program_of(config, task, 1, 6), 1).params, 0)
