@@ -20,7 +20,9 @@ def busy_with(activity: str, *, is_routine: bool = False) -> Iterator[None]:
     began = time.perf_counter()
 
     def write(line: str) -> None:
-        with contextlib.suppress(OSError), tqdm.external_write_mode():  # above a progress bar
+        # Above a progress bar. To make its lock, tqdm would import in this thread. While the block imports
+        # tensorflow_datasets, which makes all threads' imports lazy, that fails and leaves the lock taken for ever.
+        with contextlib.suppress(OSError), tqdm.external_write_mode(nolock=True):
             say(line)
 
     def report() -> None:

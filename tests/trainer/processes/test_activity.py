@@ -1,4 +1,6 @@
 import queue
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -29,3 +31,23 @@ def test_a_short_block_is_quiet_and_leaves_no_thread(lines, monkeypatch):
         raise KeyError
     assert lines.empty()
     assert set(threading.enumerate()) <= threads
+
+
+def test_a_line_is_written_while_tensorflow_datasets_makes_all_imports_lazy():
+    """As it does, for all threads, while it is imported. In a new process, where no progress bar has been made yet."""
+    program = """
+import time
+from etils import epy
+from tqdm import tqdm
+from crossover_jax.trainer.processes import activity
+
+said = []
+activity.QUIET_SECONDS, activity.say = 0.1, said.append
+with activity.busy_with("importing"), epy.lazy_imports():
+    for _ in range(200):
+        time.sleep(0 if said else 0.05)
+tqdm(disable=True)  # it would wait for ever for a lock that a failed thread has kept
+print(said)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=300)
+    assert done.stdout == "['importing ...']\n", done.stderr
