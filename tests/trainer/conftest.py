@@ -9,6 +9,7 @@ from crossover_jax.trainer.reporting import curves
 from tests.needs import unavailable
 from tests.trainer import made_up
 from tests.trainer.gcs import bucket, gcs  # noqa: F401  # fixtures
+from tests.trainer.run.set_ups import sharing_set_ups
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -24,6 +25,18 @@ def draw_curves():
 def pictures(draw_curves, monkeypatch):
     """For a test that looks at curves.png."""
     monkeypatch.setattr(curves, "draw_curves", draw_curves)
+
+
+@pytest.fixture(scope="module")
+def jobs():
+    """The set-ups that the runs of one file share."""
+    return {}
+
+
+@pytest.fixture
+def shared_set_ups(jobs):
+    with sharing_set_ups(jobs):
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -62,17 +62,6 @@ def changed(config, **changes):
 
 
 @pytest.fixture(scope="module")
-def jobs():
-    return {}
-
-
-@pytest.fixture
-def shared_set_ups(jobs):
-    with sharing_set_ups(jobs):
-        yield
-
-
-@pytest.fixture(scope="module")
 def undisturbed(config, jobs, tmp_path_factory):
     """`(workdir, state, rows)` of the whole run."""
     workdir = tmp_path_factory.mktemp("undisturbed")

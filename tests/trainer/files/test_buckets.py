@@ -24,17 +24,6 @@ def config(data_dir):
 
 
 @pytest.fixture(scope="module")
-def jobs():
-    return {}
-
-
-@pytest.fixture
-def shared_set_ups(jobs):
-    with sharing_set_ups(jobs):
-        yield
-
-
-@pytest.fixture(scope="module")
 def on_a_disk(config, jobs, tmp_path_factory):
     with sharing_set_ups(jobs):
         return train.train(config, tmp_path_factory.mktemp("disk"))
