@@ -123,7 +123,7 @@ def average_changes(
     owner: Any,
     is_accepted: Bool[Array, " senders"] | None = None,
     own: tuple[Any, Rows] | None = None,
-    weights: Float[Array, " senders"] | None = None,
+    shares: Float[Array, " senders"] | None = None,
 ) -> Rows:
     """An owner's mean of the changes. There may be any number of senders.
 
@@ -133,17 +133,15 @@ def average_changes(
       owner: its row.
       is_accepted: which changes count, as `accepted` gives it. None: all.
       own: its place among the senders and its own row, which does not travel and so need not be quantized.
-      weights: of the changes; only their ratios matter. None: equal ones.
+      shares: of the changes in the mean, in place of `is_accepted`. None: equal ones.
     """
     changes = jax.vmap(codec.decode, in_axes=(0, None))(messages, owner)
     if own is not None:
         changes = with_row(changes, *own)
+    if shares is not None:
+        return [add_rows(x * shares[:, None].astype(x.dtype)) for x in changes]
     if is_accepted is None:
         is_accepted = jnp.ones(len(messages), bool)
-    if weights is not None:
-        weights = jnp.where(is_accepted, weights, 0)
-        shares = weights / jnp.where(weights.any(), weights.sum(), 1)
-        return [add_rows(jnp.where(is_accepted[:, None], x * shares[:, None].astype(x.dtype), 0)) for x in changes]
     means = [add_rows(jnp.where(is_accepted[:, None], x, 0) / len(messages)) for x in changes]
     return [over_accepted(mean, is_accepted) for mean in means]
 

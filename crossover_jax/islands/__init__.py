@@ -63,4 +63,5 @@ from crossover_jax.islands.network.roster import Roster, Superseded, directory, 
 from crossover_jax.islands.network.stream import LinkError
 from crossover_jax.islands.network.transport import Tls, Transport
 from crossover_jax.islands.observe import gather_mean, look, settings_of
+from crossover_jax.islands.outer.saved import OuterState
 from crossover_jax.islands.outer.settings import Diloco

@@ -6,29 +6,38 @@ from typing import Any, Protocol
 import numpy as np
 
 from crossover_jax._base.leaves import PyTree
+from crossover_jax.islands.outer.saved import OuterState
 
 
 class Exchange(Protocol):
-    """The training loop calls all but `run` and `is_busy`, on all hosts at the same steps. None waits for a peer."""
-
-    @property
-    def is_busy(self) -> bool:
-        """Whether something is undecided that the last mean must wait for."""
+    """The training loop calls all but `run` and `settle`, on all hosts at the same steps. None waits for a peer."""
 
     def compilations(self) -> list[Callable[[], Any]]:
         """What compiles its programs ahead of their first call."""
 
-    def begin(self, leaves: Sequence[Any] | None, is_taken: bool) -> None:
+    def check(self, outer_state: OuterState | None) -> None:
+        """Raise `ValueError` if it cannot resume from this."""
+
+    def begin(self, leaves: Sequence[Any] | None, is_taken: bool, outer_state: OuterState | None) -> None:
         """The island has joined, with a peer's state or its own. `leaves` are its parameters, if they are known."""
 
     async def run(self) -> None:
         """Talk to the peers, forever."""
+
+    def count(self, delivered: float) -> float:
+        """What a step adds to the run's clock."""
+
+    def outer_state(self) -> OuterState | None:
+        """What a checkpoint must hold beside the loop's own state."""
 
     def receive(self, params: PyTree, delivered: float) -> PyTree:
         """The parameters after a step, with what has arrived."""
 
     def offer(self, params: PyTree) -> None:
         """Copy what is to be sent of the parameters that `receive` has returned."""
+
+    async def settle(self, within: float) -> None:
+        """Wait for what the last mean needs; for islands that train on, at most so many seconds."""
 
     def last(self, params: PyTree) -> PyTree:
         """The parameters with all that has arrived, for the last mean."""

@@ -35,6 +35,7 @@ from crossover_jax.islands.network.roster import Roster, Superseded, check_name,
 from crossover_jax.islands.network.stream import Head
 from crossover_jax.islands.network.transport import Tcp, Tls, Transport
 from crossover_jax.islands.outer.exchange import OuterSteps
+from crossover_jax.islands.outer.saved import OuterState
 from crossover_jax.islands.outer.segments import SegmentedParameters
 from crossover_jax.islands.outer.settings import Diloco
 from crossover_jax.islands.protocol.heads import PARAMS, STATE
@@ -88,7 +89,8 @@ class Island:
       base: identifies whatever else must be equal and does not travel, such as a frozen model.
       donate: `exchange` changes `params` in place, and `join` may delete a fresh state: use only what they return.
       buffer: bytes of a large model on offer at a time. Twice as many are copied for a newcomer in one step.
-      label: a short text that peers see in `labels`.
+      label: a short text that peers see in `labels`. With `Diloco`, islands of one label stand in for each other, so
+        let it name their data.
       settings: JSON that a newcomer gets from `settings_of`.
       weight: of this island in exchanges and means. Only ratios matter. It may be set again at any step.
       terms: texts by name that must be equal on all islands, such as {"classes": "cat, dog"}. With any, `join` raises
@@ -170,7 +172,9 @@ class Island:
                 rounds=rounds,
                 largest_batch=2 * buffer,
             )
-            self._exchange: Exchange = Gossip(node, payload, self._do, buffer=buffer, seed=seed, donate=donate)
+            self._exchange: Exchange = Gossip(
+                node, payload, self._do, buffer=buffer, seed=seed, pause=self._pause, donate=donate
+            )
         else:
             node = Node(name, incarnation, payload.layout, transport, patience=patience, largest_batch=2 * buffer)
             self._exchange = OuterSteps(
@@ -214,7 +218,10 @@ class Island:
 
     @property
     def clock(self) -> float:
-        """What all islands have delivered in all their lives, as far as this one knows: the same on all its hosts."""
+        """What all islands have delivered in all their lives, as far as this one knows: the same on all its hosts.
+
+        With `Diloco`, work that is known to be lost does not count.
+        """
         return self._node.clock.total if self._hosts.count == 1 else self._total
 
     @property
@@ -249,9 +256,15 @@ class Island:
     # What the training loop calls
 
     def compile(self) -> None:
-        """Compile what packs and adds segments now, not while joining. Several hosts compile in their first steps."""
-        if self._hosts.count == 1:
-            self._wait_for(self._compile(()))
+        """Compile what packs and adds segments now, not while joining. Several hosts compile some in their steps."""
+        self._wait_for(self._compile(()))
+
+    def outer_state(self) -> OuterState | None:
+        """With `Diloco`: φ and its momentum. Keep them in a checkpoint with the parameters and `counts`, for `join`.
+
+        Call it between `exchange` and the next step. It is None for gossip, and until a newcomer has fetched φ.
+        """
+        return self._exchange.outer_state()
 
     def join(
         self,
@@ -260,18 +273,21 @@ class Island:
         *,
         found: bool | None = None,
         progress: Callable[[int, int], Any] | None = None,
+        outer_state: OuterState | None = None,
     ) -> PyTree:
         """The state to continue from: a peer's, or else the given one. Use what this returns from here on.
 
-        `state` is this island's own: from a checkpoint, with the `counts` saved beside it as `clock`, or fresh from the
-        run's seed, with None. A peer's state is taken unless this one has trained about as much, or more;
-        then learning rate and schedule continue where the run is. Only one island, the run's founder, uses a fresh
-        state, and only if nothing has been delivered; the roster decides who founds, or `found` says it. A large
-        state comes in pieces of different steps, and another thread tells `progress(done, total)` their bytes. Raises
-        `NoState` if there is nothing to begin with, `Mismatch`, and `ValueError` if a peer's state has other shapes.
+        `state` is this island's own: from a checkpoint, with the `counts` saved beside it as `clock` and with its
+        `outer_state`, or fresh from the run's seed, with None. A peer's state is taken unless this one has trained
+        about as much, or more; then learning rate and schedule continue where the run is. Only one island, the run's
+        founder, uses a fresh state, and only if nothing has been delivered; the roster decides who founds, or `found`
+        says it. A large state comes in pieces of different steps, and another thread tells `progress(done, total)`
+        their bytes. Raises `NoState` if there is nothing to begin with, `Mismatch`, and `ValueError` if a peer's state
+        has other shapes.
         """
         if self._has_left:
             raise RuntimeError(f"island {self.name!r} has left the run: make a new `Island` to join it again.")
+        self._exchange.check(outer_state)
         receiver = self._receiver(state, clock is not None, progress)
         self._wait_for(self._open(clock, receiver.like.slices()))
         hosts, node = self._hosts, self._node
@@ -295,7 +311,7 @@ class Island:
             node.lineage.adopt(head["branches"], {})
         if head["taken"]:
             state = receiver.like.placed(told(hosts, receiver.like, receiver.values if hosts.is_first else None))
-        self._exchange.begin(self._parameters_in(state), head["taken"])
+        self._exchange.begin(self._parameters_in(state), head["taken"], outer_state)
         self._wait_for(self._begin())
         return state
 
@@ -332,7 +348,7 @@ class Island:
         self._raise_if_over()
         if self._must_join:
             raise RuntimeError(_NOT_JOINED)
-        node.clock.add(self.life, delivered)
+        node.clock.add(self.life, self._exchange.count(float(delivered)))
         node.steps += 1
         if delivered and not self._is_away:
             node.lineage.advance(node.clock.counts)
@@ -390,6 +406,7 @@ class Island:
     def finish(self, params: PyTree, model_state: PyTree = None, *, within: float = 60.0) -> Ending:
         """End the run with one model: all islands that call this get their weighted mean, bit for bit.
 
+        With `Diloco` that is φ plus the last changes that are no outliers.
         `model_state`, such as BatchNorm's statistics, is averaged too. Islands that train on are waited for up to
         `within` seconds, and one in a long step, evaluation or save up to 60 times as long. Then each island averages a
         part of the model for all, which takes as long as the links need. An island that comes later
@@ -397,13 +414,14 @@ class Island:
         is. One that has got `LongAway`, and no peer's state since, takes the mean and is no part of it. Then `leave`.
         """
         self._raise_if_over()
-        self._wait_for(self._settle())
+        waited = self._wait_for(self._settle(within))
         like, own = self._last(params, model_state)
         hosts = self._hosts
         references = self._exchange.references()
-        mean, *names = self._wait_for(self._agree(own, references, within)) if hosts.is_first else (None,)
-        names = hosts.tell({"names": names})[0]["names"]
-        return self._ending(params, model_state, like, Agreed(told(hosts, like, mean), *names))
+        agreed = self._wait_for(self._agree(own, references, within, waited)) if hosts.is_first else None
+        islands, late = hosts.tell({"names": agreed and [agreed.islands, agreed.late]})[0]["names"]
+        mean = told(hosts, like, None if agreed is None else agreed.mean)
+        return self._ending(params, model_state, like, Agreed(mean, islands, late, self._node.last_work))
 
     def _last(self, params: PyTree, model_state: PyTree) -> tuple[Pieces, list[np.ndarray]]:
         """All that is averaged at the end, with the last differences added, and a copy of it on the host."""
@@ -496,8 +514,7 @@ class Island:
                     address = arguments.advertised(self._advertise, address)
                 self._address = self._members.address = address
             self._is_open = True
-            if self._hosts.count == 1:
-                self._spawn(self._compile(slices))
+            self._spawn(self._compile(slices if self._hosts.count == 1 else ()))
 
     async def _compile(self, slices: Sequence[boxes.Slice]) -> None:
         """Compile while this island joins. Else its loop would stall for each new kind of piece or segment."""
@@ -573,18 +590,20 @@ class Island:
             self._labels = self._members.labels()
             await asyncio.sleep(self._pause)
 
-    async def _settle(self) -> None:
-        """Begin no more exchanges, and wait until those under way are decided."""
-        node = self._node
+    async def _settle(self, within: float = 0.0) -> float:
+        """Begin no more exchanges, and wait until those under way are decided. Returns the seconds that took."""
+        node, began = self._node, self._loop.time()
         node.close()
         node.is_working = True
         node.is_behind |= self._is_away
         node.donor.close("its run has ended")
-        while self._exchange.is_busy:
-            await asyncio.sleep(self._pause / 10)
+        await self._exchange.settle(within)
+        return self._loop.time() - began
 
-    async def _agree(self, own: list[np.ndarray], references: Sequence[np.ndarray | None], within: float) -> Agreed:
-        return await ending.agree(self._node, own, references, within, self._pause / 4)
+    async def _agree(
+        self, own: list[np.ndarray], references: Sequence[np.ndarray | None], within: float, waited: float
+    ) -> Agreed:
+        return await ending.agree(self._node, own, references, within, self._pause / 4, waited)
 
     async def _leave(self) -> None:
         self._has_left = True

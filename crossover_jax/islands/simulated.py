@@ -16,6 +16,7 @@ from crossover_jax.islands.lifecycle.ending import Ending
 from crossover_jax.islands.network.roster import Roster
 from crossover_jax.islands.network.stream import Head, LinkError, bytes_of
 from crossover_jax.islands.network.transport import Conversation
+from crossover_jax.islands.outer.saved import OuterState
 from crossover_jax.islands.transfer.boxes import Slice
 
 
@@ -233,23 +234,31 @@ class SimulatedIsland(Island):
     def _is_running(self) -> bool:
         return self.name not in self.network.stopped
 
-    async def joined(self, state: PyTree, clock: Mapping[str, float] | None = None, *, found: bool | None = None):
+    async def joined(
+        self,
+        state: PyTree,
+        clock: Mapping[str, float] | None = None,
+        *,
+        found: bool | None = None,
+        outer_state: OuterState | None = None,
+    ) -> PyTree:
         """As `Island.join`."""
+        self._exchange.check(outer_state)
         receiver = self._receiver(state, clock is not None, None)
         await self._open(clock, receiver.like.slices())
         self._node.hosts = [self._address]
         is_taken = await self._first_state(receiver, clock is not None, found)
         state = receiver.like.placed(receiver.values) if is_taken else state
-        self._exchange.begin(self._parameters_in(state), is_taken)
+        self._exchange.begin(self._parameters_in(state), is_taken, outer_state)
         await self._begin()
         return state
 
     async def finished(self, params: PyTree, model_state: PyTree = None, *, within: float = 60.0) -> Ending:
         """As `Island.finish`."""
         self._raise_if_over()
-        await self._settle()
+        waited = await self._settle(within)
         like, own = self._last(params, model_state)
-        agreed = await self._agree(own, self._exchange.references(), within)
+        agreed = await self._agree(own, self._exchange.references(), within, waited)
         return self._ending(params, model_state, like, agreed)
 
     async def left(self) -> None:

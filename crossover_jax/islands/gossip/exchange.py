@@ -1,5 +1,6 @@
 """The training loop's side of gossip: it adds the differences that have arrived, and packs what is offered next."""
 
+import asyncio
 import functools
 import math
 from collections.abc import Callable, Coroutine, Sequence
@@ -25,12 +26,14 @@ class Gossip:
         *,
         buffer: int,
         seed: int,
+        pause: float,
         donate: bool,
     ):
         self._node = node
         self._payload = payload
         self._hosts = payload.hosts
         self._start = start
+        self._pause = pause
         self._donate = donate
         self._sweep = None
         if payload.is_large:
@@ -41,15 +44,22 @@ class Gossip:
         self._squares: Squares = {}  # of the last differences, on the devices
         self._differences = np.full(len(payload.layout.segments), np.nan)  # squared norm of each segment's last one
 
-    @property
-    def is_busy(self) -> bool:
-        return self._node.ledger.is_busy
-
     def compilations(self) -> list[Callable[[], Any]]:
-        return [functools.partial(self._payload.compile, k, donate=self._donate) for k in self._payload.kinds()]
+        kinds = self._payload.kinds() if self._hosts.count == 1 else ()
+        return [functools.partial(self._payload.compile, k, donate=self._donate) for k in kinds]
 
-    def begin(self, leaves: Sequence[Any] | None, is_taken: bool) -> None:
-        del leaves, is_taken
+    def check(self, outer_state: object) -> None:
+        if outer_state is not None:
+            raise ValueError("`outer_state` must be None for gossip, which has none: pass `algorithm=Diloco()` too.")
+
+    def outer_state(self) -> None:
+        return None
+
+    def count(self, delivered: float) -> float:
+        return delivered
+
+    def begin(self, leaves: Sequence[Any] | None, is_taken: bool, outer_state: object) -> None:
+        del leaves, is_taken, outer_state
         self._node.ledger.outdate(self._number + 1)
         self._is_measured = False
 
@@ -71,6 +81,11 @@ class Gossip:
             if not self._is_publishing:
                 self._is_publishing, self._number = True, self._number + 1
                 self._start(self._publish(self._number, packed))
+
+    async def settle(self, within: float) -> None:
+        del within  # islands that train on exchange no more with this one
+        while self._node.ledger.is_busy:
+            await asyncio.sleep(self._pause / 10)
 
     def last(self, params: PyTree) -> PyTree:
         ledger = self._node.ledger

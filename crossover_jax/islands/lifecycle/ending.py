@@ -13,7 +13,7 @@ from crossover_jax._base.leaves import PyTree, widened
 from crossover_jax.islands.lifecycle.spreading import Plan, Spread, digest_of, plan_in
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head, LinkError
-from crossover_jax.islands.protocol.heads import FINAL, MEAN, as_dict, is_island
+from crossover_jax.islands.protocol.heads import FINAL, MEAN, as_dict, is_count, is_island
 from crossover_jax.islands.transfer.state import Pieces, Receiver, Spoiled
 
 log = logging.getLogger("crossover_jax.islands")
@@ -41,12 +41,18 @@ class Agreed(NamedTuple):
     mean: list[np.ndarray]
     islands: list[str]
     late: list[str]
+    work: dict[str, float]  # that the mean holds, as `Node.last_work`
 
 
 async def agree(
-    node: Node, own: list[np.ndarray], references: Sequence[np.ndarray | None], within: float, pause: float
+    node: Node,
+    own: list[np.ndarray],
+    references: Sequence[np.ndarray | None],
+    within: float,
+    pause: float,
+    waited: float,
 ) -> Agreed:
-    """The mean of `own` and the arrays of the other islands.
+    """The mean of `own` and the arrays of the other islands, for which this one has `waited` some seconds already.
 
     The leader is the first by name of the islands that all can dial. It waits `within` seconds for those that still
     train, and longer for those that are on their way to the end. Every island decides from the status of the others,
@@ -54,7 +60,7 @@ async def agree(
     that fails, it fetches the parameters of all and computes the mean alone.
     """
     now = asyncio.get_running_loop().time
-    began = now()
+    began = now() - waited
     longest = LONGEST_WAIT * within
     like = Pieces(own)
     node.donor.kept[FINAL] = like.batch(0, EVERYTHING, list)
@@ -69,9 +75,11 @@ async def agree(
         peers = {*node.links.peers, *filter(survey.is_there, peers)}
         endings = await survey.of([peer for peer in sorted(peers) if failures[peer] < TRIES])
         phases = {peer: ending.get("phase") for peer, ending in endings.items()}
-        plans = [plan for plan in map(plan_in, endings.values()) if plan and node.name in (*plan.weights, *plan.late)]
+        plans = [(plan_in(ending), ending) for ending in endings.values()]
+        plans = [(plan, ending) for plan, ending in plans if plan and node.name in (*plan.weights, *plan.late)]
         if plans and spread.plan is None:
-            if agreed := await _follow(node, survey, spread, plans[0], within, pause):
+            plan, said = plans[0]
+            if agreed := await _follow(node, survey, spread, plan, _work_in(said), within, pause):
                 return agreed
             continue
         node.ending = _readiness(node, reference)  # it may just have learnt that it is stale
@@ -80,7 +88,7 @@ async def agree(
             mean = await _fetch(node, finished[0], MEAN, like)
             if mean is not None:
                 said = endings[finished[0]]
-                return _kept(node, Agreed(mean, _names(said.get("islands")), _names(said.get("late"))))
+                return _kept(node, Agreed(mean, _names(said.get("islands")), _names(said.get("late")), _work_in(said)))
             failures[finished[0]] += 1
             continue
         ready = {peer: endings[peer] for peer, phase in phases.items() if phase == READY}
@@ -95,10 +103,11 @@ async def agree(
                 log.warning("%s waits up to %g s for the last step of %s", node.name, longest, ", ".join(awaited))
         # A leader that never begins is given up, but only after its own time for waiting has passed.
         if AVERAGING not in phases.values() and not awaited and (is_leader or waited > 2 * longest + node.patience):
-            plan = _plan(node.name, ready | {node.name: node.ending})
-            if spread.plan is not None or not ready or sum(array.nbytes for array in own) <= SMALL:
-                return await _lead(node, survey, like, plan, within, pause)
-            if agreed := await _follow(node, survey, spread, plan, within, pause):
+            ready[node.name] = node.ending
+            plan, works = _plan(node.name, ready), {name: _work_in(ending) for name, ending in ready.items()}
+            if spread.plan is not None or len(ready) == 1 or sum(array.nbytes for array in own) <= SMALL:
+                return await _lead(node, survey, like, plan, works, within, pause)
+            if agreed := await _follow(node, survey, spread, plan, _mean_work(works, plan.weights), within, pause):
                 return agreed
         await asyncio.sleep(pause)
 
@@ -110,7 +119,21 @@ def _readiness(node: Node, reference: str) -> Head:
         "behind": node.is_behind or bool(node.lineage.overtaken_by),
         "weight": node.weight,
         "reference": reference,
+        "work": node.last_work,
     }
+
+
+def _work_in(ending: Head) -> dict[str, float]:
+    said = as_dict(ending.get("work")).items()
+    return {name: samples for name, samples in said if is_island(name) and is_count(samples)}
+
+
+def _mean_work(works: Mapping[str, Mapping[str, float]], weights: Mapping[str, float]) -> dict[str, float]:
+    mean: dict[str, float] = collections.defaultdict(float)
+    for island, weight in weights.items():
+        for name, samples in works[island].items():
+            mean[name] += samples * weight / sum(weights.values())
+    return dict(mean)
 
 
 def _plan(leader: str, endings: Mapping[str, Head]) -> Plan:
@@ -128,14 +151,14 @@ def _plan(leader: str, endings: Mapping[str, Head]) -> Plan:
 
 
 async def _follow(
-    node: Node, survey: "_Survey", spread: Spread, plan: Plan, within: float, pause: float
+    node: Node, survey: "_Survey", spread: Spread, plan: Plan, work: dict[str, float], within: float, pause: float
 ) -> Agreed | None:
-    node.ending = {"phase": AVERAGING, "plan": list(plan)}
+    node.ending = {"phase": AVERAGING, "plan": list(plan), "work": work}
     mean = await spread.follow(plan)
     if mean is None:
         node.ending = {"phase": AVERAGING}
         return None
-    agreed = _kept(node, Agreed(mean, list(plan.weights), plan.late))
+    agreed = _kept(node, Agreed(mean, list(plan.weights), plan.late, work))
     node.ending = node.ending | {"plan": list(plan)}
     if node.name in plan.owners:
         await _linger(node, survey, plan, within, pause)
@@ -145,7 +168,8 @@ async def _follow(
 def _kept(node: Node, agreed: Agreed) -> Agreed:
     """Offer the mean to whoever asks, until this island leaves."""
     node.donor.kept = {MEAN: Pieces(agreed.mean).batch(0, EVERYTHING, list)}
-    node.ending = {"phase": AVERAGED, "islands": agreed.islands, "late": agreed.late}
+    node.ending = {"phase": AVERAGED, "islands": agreed.islands, "late": agreed.late, "work": agreed.work}
+    node.last_work = agreed.work
     return agreed
 
 
@@ -204,7 +228,15 @@ class _Survey:
         self._snapshot[peer] = snapshot
 
 
-async def _lead(node: Node, survey: _Survey, like: Pieces, plan: Plan, within: float, pause: float) -> Agreed:
+async def _lead(
+    node: Node,
+    survey: _Survey,
+    like: Pieces,
+    plan: Plan,
+    works: Mapping[str, Mapping[str, float]],
+    within: float,
+    pause: float,
+) -> Agreed:
     node.ending = {"phase": AVERAGING}
     total = Mean()
     names = []
@@ -213,9 +245,10 @@ async def _lead(node: Node, survey: _Survey, like: Pieces, plan: Plan, within: f
         if arrays is not None and await node.blocking(total.add, arrays, weight):
             names.append(name)
     if names:
-        agreed = _kept(node, Agreed(await node.blocking(total.result), names, plan.late))
+        work = _mean_work(works, {name: plan.weights[name] for name in names})
+        agreed = _kept(node, Agreed(await node.blocking(total.result), names, plan.late, work))
     else:
-        agreed = _kept(node, Agreed(like.leaves, [node.name], []))
+        agreed = _kept(node, Agreed(like.leaves, [node.name], [], node.last_work))
     await _linger(node, survey, plan, within, pause)
     return agreed
 

@@ -344,6 +344,8 @@ def _unable(head: Head, node: Node) -> str:
         return f"it has {why}"
     if head.get("ending"):
         return "its run has ended"
+    if head.get("is_outlier"):
+        return "its changes are refused as outliers"
     return f"its training loop has not called `exchange` for {node.patience:g} s" if head.get("idle") else ""
 
 

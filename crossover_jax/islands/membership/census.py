@@ -12,7 +12,8 @@ from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.protocol.heads import as_dict, is_count, is_incarnation, is_island, is_label
 
 MOST_ISLANDS = 256
-MOST_FIGURES = 12
+MOST_FIGURES = 16
+PAUSED = "paused"  # a figure of an island whose loop evaluates or saves for longer than a step
 SILENCE = 15.0  # seconds without news after which an island is absent, unless `patience` is shorter
 
 
@@ -45,6 +46,7 @@ class Census:
         self._silence = min(SILENCE, node.patience)
         self._news: dict[str, _News] = {}  # replaced, not changed: the training loop reads it
         self._figures: Mapping[str, float] = {}
+        self._is_paused = False
         self._numbers = itertools.count()
         self._asking: set[str] = set()
         node.answers["census"] = self._answer
@@ -53,8 +55,10 @@ class Census:
 
     def tell(self, figures: Mapping[str, float]) -> None:
         """Replace this island's figures. Raises `ValueError` for what peers would not accept."""
-        if not _are_figures(dict(figures)):
-            raise ValueError(f"`figures` must be at most {MOST_FIGURES} named numbers from 0 to 1e18, got {figures}.")
+        if not _are_figures(dict(figures)) or len(figures) == MOST_FIGURES:
+            raise ValueError(
+                f"`figures` must be fewer than {MOST_FIGURES} named numbers from 0 to 1e18, got {figures}."
+            )
         self._figures = dict(figures)
         self._renew()
 
@@ -80,6 +84,7 @@ class Census:
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
+            group.create_task(self._watch_loop())
             for beat in itertools.count():
                 await asyncio.sleep(self._pause)
                 if not self._figures or self._node.is_idle(self._now()):
@@ -91,6 +96,15 @@ class Census:
                     is_silent = peer not in self._news or self._news[peer].expires_at < recent
                     if (is_silent or index == beat % len(peers)) and peer not in self._asking:
                         group.create_task(self._ask(peer))
+
+    async def _watch_loop(self) -> None:
+        node = self._node
+        while True:
+            await asyncio.sleep(min(max(node.interval / 2, self._pause / 20), self._pause))
+            is_paused = node.is_working and not node.is_closed and self._now() - node.called_at > node.interval
+            if self._figures and is_paused != self._is_paused:
+                self._is_paused = is_paused
+                self._renew()
 
     async def greet(self) -> None:
         """Swap tables with all peers before the first step. One that hangs is not waited for."""
@@ -114,7 +128,8 @@ class Census:
 
     def _renew(self) -> None:
         if not self._node.is_joining:  # until it has a state, others must not count on it
-            self._node.news = {"number": next(self._numbers), "figures": self._figures}
+            figures = {**self._figures, PAUSED: 1} if self._is_paused else self._figures
+            self._node.news = {"number": next(self._numbers), "figures": figures}
 
     def _hear(self, head: Head) -> None:
         seconds_left = 0.0 if head.get("leaves") else self._silence

@@ -65,6 +65,7 @@ class Node:
         self.labels: dict[str, str] = {}  # of others, by name
         self.listens = True
         self.ending: Head = {}  # how far this island is with the run's end
+        self.last_work: dict[str, float] = {}  # samples by island: in its last parameters, and then in their mean
         self.donor = handover.Donor(largest_batch)
         self.blocking: Callable[..., Awaitable[Any]] = asyncio.to_thread  # calls a function while others are answered
         # For the parts above this one: their requests, and what they must hear of.

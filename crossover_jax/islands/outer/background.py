@@ -1,6 +1,7 @@
 """Outer steps in the network's thread. They go on while the training loop compiles, evaluates or has finished."""
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -8,17 +9,20 @@ from crossover_jax.islands.membership.node import Answer, Node
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.outer.arithmetic import Arithmetic
-from crossover_jax.islands.outer.messages import is_tick
+from crossover_jax.islands.outer.messages import News, news_in
+from crossover_jax.islands.outer.norms import Norms, Report
 from crossover_jax.islands.outer.peers import Peers
 from crossover_jax.islands.outer.repairs import Repairs
 from crossover_jax.islands.outer.replica import Part, Replica
 from crossover_jax.islands.outer.rounds import Rounds
-from crossover_jax.islands.outer.schedule import Departure, Schedule
+from crossover_jax.islands.outer.schedule import Schedule
 from crossover_jax.islands.outer.sender import Sender, Snapshot
+from crossover_jax.islands.outer.shares import Member, Shares
 from crossover_jax.islands.outer.updates import Updates
-from crossover_jax.islands.protocol.heads import is_island
+from crossover_jax.islands.protocol.heads import is_island, is_label
 
 HOLD = 2  # usual steps, for which a segment that is due waits for the training loop
+SILENCE = 5  # pauses of the background; every island that lives calls in each
 
 
 class Background:
@@ -31,12 +35,15 @@ class Background:
         replica: Replica,
         arithmetic: Arithmetic,
         spawn: Callable[[Coroutine], Any],
+        now: Callable[[], float],
         *,
         pause: float,
         timeout: float,
     ):
         self.called_at = -float("inf")  # when the training loop last called
-        self.updates = Updates(node, arithmetic, replica)
+        self.norms = Norms(schedule.every)
+        self.shares = Shares(node.name, lambda: Member(node.label, *self.report()), now, node.patience)
+        self.updates = Updates(node, arithmetic, self.shares)
         self._node = node
         self._schedule = schedule
         self._replica = replica
@@ -44,11 +51,18 @@ class Background:
         self._pause = pause
         self._peers = Peers(node, pause)
         self._rounds = Rounds(
-            node, self._peers, replica, arithmetic, self.updates, remind=self._remind, keep_alive=min(1.0, timeout / 2)
+            node,
+            self._peers,
+            self.shares,
+            replica,
+            arithmetic,
+            self.updates,
+            remind=self._remind,
+            keep_alive=min(1.0, timeout / 2),
         )
-        self._sender = Sender(node, self._peers, replica, arithmetic, self.updates, self._rounds)
-        self._repairs = Repairs(node, replica, arithmetic, self.updates)
-        self._greeting: set[str] = set()
+        self._sender = Sender(node, self._peers, self.norms, replica, arithmetic, self.updates, self._rounds)
+        self._repairs = Repairs(node, replica, arithmetic, self.updates, self._greet_all)
+        self._greeting: dict[str, bool] = {}  # by peer: whether there is news since the greeting left
         self._reminders: dict[str, list[Part]] = {}  # by peer
         self._has_ticked = asyncio.Event()
         node.answers["outer"] = self._if_taking_part(self._rounds.answer)
@@ -61,23 +75,44 @@ class Background:
     def _takes_part(self) -> bool:
         return not self._node.is_joining and not self._node.lineage.overtaken_by
 
+    @property
+    def present(self) -> list[str]:
+        """The islands that take part and can be reached, this one included. Any thread may ask."""
+        return [self._node.name, *self._peers.present]
+
+    @property
+    def num_faults(self) -> int:
+        return self._sender.num_faults
+
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._stand_in())
             while True:
-                for peer in self._node.living() if self._takes_part else ():
-                    if not self._peers.is_present(peer) and peer not in self._greeting:
-                        self._greeting.add(peer)
-                        group.create_task(self._greet(peer))
+                for peer in self._node.living():
+                    if peer not in self.present or self._node.is_closed:
+                        self._greet(peer)
                 self._repair()
                 await asyncio.sleep(self._pause)
 
-    async def send(self, departure: Departure, snapshot: Snapshot | None) -> None:
-        """Take part in the outer step of a segment that is due."""
+    async def settle(self, within: float) -> None:
+        """Follow φ for up to so many seconds, while other islands train on. An older φ would undo their work."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(within):
+                self._greet_all()
+                while self._takes_part and (self._schedule.under_way or self._repairs.fetching or self._training()):
+                    await asyncio.sleep(self._pause / 10)
+
+    def _training(self) -> list[str]:
+        training = [peer for peer, news in self._peers.present.items() if not news.has_finished]
+        return [peer for peer in training if self.shares.silence(peer) < SILENCE * self._pause]
+
+    async def send(self, tick: int, snapshot: Snapshot | None) -> None:
+        """Take part in the outer step of the segment that is due."""
         try:
-            await self._sender.send(departure, snapshot)
+            await self._sender.send(tick, snapshot)
         finally:
-            self._schedule.arrive(departure.tick % self._schedule.every)
+            self._schedule.arrive(tick % self._schedule.every)
+        self.norms.peak = max(self.norms.peak, self.shares.median_norm)
         self._repair()
 
     def _repair(self) -> None:
@@ -112,12 +147,19 @@ class Background:
                 continue
             self._has_ticked.clear()
             for departure in self._schedule.departures() if self._takes_part else ():
-                self._spawn(self.send(departure, None))
+                self._spawn(self.send(departure.tick, None))
 
     # Who takes part
 
     def _hello(self) -> Head:
-        return {"outer": [self._schedule.tick, self._replica.is_current]} if self._takes_part else {}
+        if not self._takes_part:
+            return {}
+        tick, peak = self._schedule.tick, self.norms.peak
+        lacking, fetching = self._replica.lacking, self._repairs.fetching
+        return {"outer": News(tick, self.report(), peak, lacking, fetching, self._node.is_closed)}
+
+    def report(self) -> Report:
+        return self.norms.report(self._node.weight, has_peers=len(self.present) > 1)
 
     def _is_partner(self, head: Head) -> bool:
         node = self._node
@@ -128,16 +170,17 @@ class Background:
         )
 
     def _hear(self, head: Head) -> None:
-        match head.get("outer"):
-            case [tick, bool() as is_ready] if (
-                is_tick(tick) and self._is_partner(head) and head["from"] != self._node.name
-            ):
-                self._peers.hear(head["from"], is_ready=is_ready)
-                self._schedule.hear(tick)
-                if self._schedule.is_due:
-                    self._has_ticked.set()
-            case _:
-                self._peers.give_up(head["from"])
+        peer, news = head["from"], news_in(head)
+        if news is None or not self._is_partner(head) or peer == self._node.name:
+            self._peers.give_up(peer)
+            return
+        label = head["label"] if is_label(head.get("label")) else ""
+        self.shares.hear(peer, Member(label, *news.report))
+        self.norms.peak = max(self.norms.peak, news.peak)
+        self._peers.hear(peer, news)
+        self._schedule.hear(news.tick)
+        if self._schedule.is_due:
+            self._has_ticked.set()
 
     def _if_taking_part(self, answer: Answer) -> Answer:
         async def guarded(conversation: Conversation, head: Head) -> None:
@@ -149,14 +192,27 @@ class Background:
 
         return guarded
 
-    async def _greet(self, peer: str) -> None:
+    def _greet_all(self) -> None:
+        for peer in self._node.living():
+            self._greet(peer)
+
+    def _greet(self, peer: str) -> None:
+        if self._takes_part:
+            if peer not in self._greeting:
+                self._spawn(self._tell_news(peer))
+            self._greeting[peer] = True
+
+    async def _tell_news(self, peer: str) -> None:
         try:
-            async with self._node.ask(peer, "greet"):
-                pass  # `_hear` has read the answer
+            while self._greeting[peer]:
+                self._greeting[peer] = False
+                async with self._node.ask(peer, "greet"):
+                    pass  # `_hear` has read the answer
         except LinkError as error:
+            self._peers.give_up(peer)
             self._node.failed(peer, error)
         finally:
-            self._greeting.discard(peer)
+            del self._greeting[peer]
 
     async def _answer_greeting(self, conversation: Conversation, head: Head) -> None:
         del head

@@ -6,8 +6,21 @@ from typing import Any, NamedTuple, TypeGuard
 import numpy as np
 
 from crossover_jax.islands.network.stream import Head, LinkError
+from crossover_jax.islands.outer.ledger import MOST_NAMES, Ledger, Receipt, Work
+from crossover_jax.islands.outer.norms import Report
 from crossover_jax.islands.outer.replica import Mean, Part, Stamp, Version, version_of
-from crossover_jax.islands.protocol.heads import is_count, is_incarnation, is_island, short
+from crossover_jax.islands.protocol.heads import is_count, is_incarnation, is_island, is_weight, short
+
+
+class News(NamedTuple):
+    """What an island that takes part says in each of its requests and answers."""
+
+    tick: int
+    report: Report
+    peak: float  # as in `Norms`
+    lacking: list[int]  # segments
+    fetching: list[int]  # those of them whose bytes are on their way
+    has_finished: bool
 
 
 class Offer(NamedTuple):
@@ -15,7 +28,8 @@ class Offer(NamedTuple):
 
     row: int
     stamp: Stamp | None
-    has_change: bool
+    samples: float  # in its change
+    work: Work | None  # that its change adds to the ledger, times its share; None without a change
 
 
 class Request(NamedTuple):
@@ -23,8 +37,6 @@ class Request(NamedTuple):
 
     tick: int
     offers: list[Offer]
-    norm: float
-    delivered: float
 
 
 class Reply(NamedTuple):
@@ -32,48 +44,77 @@ class Reply(NamedTuple):
 
     stamp: Stamp | None
     means: list[Mean]  # from the asker's version to `stamp`
-    is_counted: bool = False
 
     def as_json(self) -> list[Any]:
-        return [self.stamp, [[*mean.result, mean.message is not None] for mean in self.means], self.is_counted]
+        return [self.stamp, [[*mean.result, mean.message is not None, mean.ledger] for mean in self.means]]
 
     @property
     def messages(self) -> list[np.ndarray]:
         return [mean.message for mean in self.means if mean.message is not None]
 
 
-def reply_to(part: Part, theirs: Stamp | None, *, is_counted: bool = False) -> Reply:
-    return Reply(part.stamp, part.means_since(version_of(theirs)), is_counted)
+def reply_to(part: Part, theirs: Stamp | None) -> Reply:
+    return Reply(part.stamp, part.means_since(version_of(theirs)))
 
 
 def is_tick(said: Any) -> TypeGuard[int]:
     return isinstance(said, int) and is_incarnation(said + 1)
 
 
+def news_in(head: Head) -> News | None:
+    """None if the sender does not take part."""
+    match head.get("outer"):
+        case [tick, [weight, norm, is_unusual], peak, list() as lacking, list() as fetching, bool() as has_finished]:
+            if is_tick(tick) and is_weight(weight) and is_count(norm) and is_count(peak):
+                return News(tick, Report(weight, norm, is_unusual is True), peak, lacking, fetching, has_finished)
+    return None
+
+
 def request_in(head: Head, num_rows: int) -> Request:
     match head.get("request"):
-        case [tick, list() as said, norm, delivered] if is_tick(tick) and is_count(norm) and is_count(delivered):
+        case [tick, list() as said] if is_tick(tick):
             offers = [_offer_in(offer, num_rows) for offer in said]
             if len({offer.row for offer in offers}) == len(offers):
-                return Request(tick, offers, norm, delivered)
-    raise LinkError(f"a request must have a tick, distinct rows, a norm and a count, got {short(head.get('request'))}")
+                return Request(tick, offers)
+    raise LinkError(f"a request must have a tick and distinct rows, got {short(head.get('request'))}")
 
 
 def _offer_in(said: Any, num_rows: int) -> Offer:
     match said:
-        case [int() as row, stamp, bool() as has_change] if 0 <= row < num_rows:
-            return Offer(row, stamp_in(stamp), has_change)
-    raise LinkError(f"an offer must have one of {num_rows} rows, a stamp and a flag, got {short(said)}")
+        case [int() as row, stamp, samples, work] if 0 <= row < num_rows and is_count(samples):
+            return Offer(row, stamp_in(stamp), samples, None if work is None else _work_in(work))
+    raise LinkError(f"an offer must have one of {num_rows} rows, a stamp, a count and work, got {short(said)}")
 
 
 def stamp_in(said: Any) -> Stamp | None:
     match said:
         case None:
             return None
-        case [tick, int() as digest, work, claim, owner] if is_tick(tick) and is_count(work) and is_count(claim):
+        case [tick, int() as digest, work, owner] if is_tick(tick) and is_count(work):
             if owner == "" or is_island(owner):
-                return Stamp(tick, digest, work, claim, owner)
-    raise LinkError(f"a stamp must have a tick, a digest, two counts and a name, got {short(said)}")
+                return Stamp(tick, digest, work, owner)
+    raise LinkError(f"a stamp must have a tick, a digest, a count and a name, got {short(said)}")
+
+
+def ledger_in(said: Any) -> Ledger:
+    match said:
+        case [work, dict() as receipts] if len(receipts) <= MOST_NAMES and all(map(is_island, receipts)):
+            return Ledger(_work_in(work), {name: _receipt_in(receipt) for name, receipt in receipts.items()})
+    raise LinkError(f"a ledger must have work and receipts by name, got {short(said)}")
+
+
+def _work_in(said: Any) -> Work:
+    has_names = isinstance(said, dict) and len(said) <= MOST_NAMES and all(map(is_island, said))
+    if has_names and all(isinstance(samples, int | float) and is_count(abs(samples)) for samples in said.values()):
+        return said
+    raise LinkError(f"work must be numbers of samples by name, got {short(said)}")
+
+
+def _receipt_in(said: Any) -> Receipt:
+    match said:
+        case [tick, weight, bool() as is_refused] if is_tick(tick) and is_weight(weight):
+            return Receipt(tick, weight, is_refused)
+    raise LinkError(f"a receipt must have a tick, a weight and a flag, got {short(said)}")
 
 
 def replies_in(said: Any, asked: Sequence[Stamp | None], body: bytearray, message_bytes: int) -> list[Reply]:
@@ -89,7 +130,7 @@ def replies_in(said: Any, asked: Sequence[Stamp | None], body: bytearray, messag
 
 def changes_in(request: Request, body: bytearray, message_bytes: int) -> dict[int, np.ndarray]:
     """The messages of a request, by row."""
-    rows = [offer.row for offer in request.offers if offer.has_change]
+    rows = [offer.row for offer in request.offers if offer.work is not None]
     if len(body) != len(rows) * message_bytes:
         raise LinkError(f"{len(rows)} changes must have {len(rows) * message_bytes} bytes, got {len(body)}")
     return dict(zip(rows, np.frombuffer(body, np.uint8).reshape(len(rows), message_bytes), strict=True))
@@ -104,19 +145,19 @@ def _starts(body: bytearray, message_bytes: int) -> range:
 def _reply_in(said: Any, parent: Version | None, messages: list[np.ndarray]) -> Reply:
     """Takes its own from the front of `messages`."""
     match said:
-        case [stamp, list() as steps, bool() as is_counted]:
+        case [stamp, list() as steps]:
             stamp, means = stamp_in(stamp), []
         case _:
-            raise LinkError(f"a reply must have a stamp, means and a flag, got {short(said)}")
+            raise LinkError(f"a reply must have a stamp and means, got {short(said)}")
     for step in steps:
         match step:
-            case [int() as tick, int() as digest, bool() as has_message] if parent and tick > parent[0]:
+            case [int() as tick, int() as digest, bool() as has_message, ledger] if parent and tick > parent[0]:
                 if has_message and not messages:
                     raise LinkError("an answer has fewer bytes than its means")
-                means.append(Mean(parent, (tick, digest), messages.pop(0) if has_message else None))
+                means.append(Mean(parent, (tick, digest), messages.pop(0) if has_message else None, ledger_in(ledger)))
                 parent = tick, digest
             case _:
                 raise LinkError(f"a mean must lead to a later version than {parent}, got {short(step)}")
     if means and parent != version_of(stamp):
         raise LinkError(f"means must end at the version of their stamp, {short(stamp)}, got {parent}")
-    return Reply(stamp, means, is_counted)
+    return Reply(stamp, means)

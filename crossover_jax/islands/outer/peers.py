@@ -8,10 +8,10 @@ import zlib
 from collections.abc import Iterator
 
 from crossover_jax.islands.membership.node import Node
+from crossover_jax.islands.outer.messages import News
 from crossover_jax.islands.outer.replica import Part
 
 MOST_PEERS = 256
-SHIFT_EVERY = 256  # ticks; without a shift, a number of owners that divides the parts would leave each with the same
 TIMED = 16  # changes of a peer, whose usual lateness it is allowed
 MARGIN = 3  # times that lateness, and times the pause of the background
 
@@ -22,28 +22,42 @@ class Peers:
     def __init__(self, node: Node, pause: float):
         self._node = node
         self._pause = pause
-        self._is_ready: dict[str, bool] = {}  # of those that are present: whether all of their parts are current
+        self._present: dict[str, News] = {}
+        self._overdue: set[str] = set()  # they have missed a deadline, and were not heard since
         self._lateness: dict[str, collections.deque[float]] = {}  # seconds
         self._sending: collections.Counter[tuple[str, int]] = collections.Counter()  # by peer and segment
         self._news = asyncio.Event()
 
     @property
-    def ready(self) -> set[str]:
-        """The peers whose changes an owner waits for."""
-        return {peer for peer, is_ready in self._is_ready.items() if is_ready}
+    def present(self) -> dict[str, News]:
+        """The latest news of each peer that takes part. Any thread may ask."""
+        return self._present.copy()
 
-    def is_present(self, peer: str) -> bool:
-        return peer in self._is_ready
+    def awaited(self, segment: int) -> set[str]:
+        """The peers that have a segment, and whose changes of it an owner waits for."""
+        return {peer for peer, news in self._present.items() if segment not in news.lacking} - self._overdue
 
-    def hear(self, peer: str, *, is_ready: bool) -> None:
-        is_news = self._is_ready.get(peer) != is_ready
-        if is_news and (peer in self._is_ready or len(self._is_ready) < MOST_PEERS):
-            self._is_ready[peer] = is_ready
+    def fetching(self, segment: int) -> set[str]:
+        return {peer for peer, news in self._present.items() if segment in news.fetching}
+
+    def hear(self, peer: str, news: News) -> None:
+        known = self._present.get(peer)
+        if known is None and len(self._present) >= MOST_PEERS:
+            return
+        self._present[peer] = news
+        self._overdue.discard(peer)
+        if known is None or (known.lacking, known.fetching) != (news.lacking, news.fetching):
             self.notify()
+
+    def miss_deadline(self, peer: str) -> None:
+        """Wait no more for a peer, until it is heard again."""
+        self._overdue.add(peer)
+        self.notify()
 
     def give_up(self, peer: str) -> None:
         """Go on without a peer, until it is heard again."""
-        if self._is_ready.pop(peer, None) is not None:
+        self._overdue.discard(peer)
+        if self._present.pop(peer, None) is not None:
             self.notify()
 
     def notify(self) -> None:
@@ -79,16 +93,21 @@ class Peers:
 
     # Owners
 
-    def next_owner(self, part: Part, tick: int, num_rows: int) -> str:
-        """Whom this owner names for a part's next outer step. Parts are dealt in turn, so all links carry the same."""
-        owners = sorted(self.ready.intersection(self._node.links.members) | self._self_if_dialled())
-        return owners[(tick * num_rows + part.row + tick // SHIFT_EVERY) % len(owners)] if owners else ""
+    def next_owner(self, part: Part, round_number: int, num_rows: int) -> str:
+        """Whom this owner names for a part's next outer step.
+
+        Parts are dealt in turn, so all links carry the same. They move on in each round, so an island that reaches
+        only some owners is counted in every part.
+        """
+        ready = {peer for peer, news in self._present.items() if not news.lacking} - self._overdue
+        owners = sorted(ready.intersection(self._node.links.members) | self._self_if_dialled())
+        return owners[(round_number + part.segment * num_rows + part.row) % len(owners)] if owners else ""
 
     def succession(self, part: Part, tick: int) -> list[str]:
         """Whom to ask for a part, in turn. The order does not depend on who is there, so none waits for the next."""
         node = self._node
         named = part.stamp and part.stamp.owner
-        present = self._is_ready.keys() & node.links.members.keys()
+        present = self._present.keys() & node.links.members.keys()
         if part.served_tick < tick:
             present |= self._self_if_dialled()
 

@@ -1,6 +1,7 @@
 """The conversation in which an island gets the parts that it lacks: by the last means if they suffice, else whole."""
 
 import asyncio
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -18,29 +19,39 @@ from crossover_jax.islands.protocol.heads import short
 class Repairs:
     """Serves newcomers, laggards, damaged memory, and the losers of a partition alike.
 
-    A part is read just before it is sent. So φ and its momentum are of one round, and are fresh on a slow link too.
+    Segments are fetched one by one, and their owners wait meanwhile. Otherwise, on a slow link, a part would be older
+    than the means that are kept by the time it has arrived. `announce` tells the peers what is being fetched.
     """
 
-    def __init__(self, node: Node, replica: Replica, arithmetic: Arithmetic, updates: Updates):
+    def __init__(
+        self, node: Node, replica: Replica, arithmetic: Arithmetic, updates: Updates, announce: Callable[[], None]
+    ):
         self._node = node
         self._replica = replica
         self._arithmetic = arithmetic
         self._updates = updates
-        self._asking: set[str] = set()
+        self._announce = announce
+        self._asking: dict[str, int] = {}  # the segment, by donor
+
+    @property
+    def fetching(self) -> list[int]:
+        return sorted(self._asking.copy().values())
 
     def new_donors(self) -> list[str]:
         """The peers to `fetch` from, which are not being asked yet."""
-        donors = sorted({part.donor for part in self._replica if part.donor} - self._asking)
-        self._asking.update(donors)
-        return donors
+        segments = {part.donor: part.segment for part in self._replica if part.donor and part.donor not in self._asking}
+        self._asking |= segments
+        return sorted(segments)
 
     async def fetch(self, donor: str) -> None:
-        """Ask a peer for all parts of which it is known to have a better state."""
-        parts = [part for part in self._replica if part.donor == donor]
+        """Ask a peer for the parts of one segment of which it is known to have a better state."""
+        parts = [part for part in self._replica.segments[self._asking[donor]] if part.donor == donor]
+        self._announce()
         try:
             await self._ask(donor, parts, wants_whole=True)
         finally:
-            self._asking.discard(donor)
+            del self._asking[donor]
+            self._announce()
 
     async def compare(self, peer: str, parts: list[Part]) -> dict[Part, int]:
         """Swap the stamps of parts with a peer, and take its means; returns its `served_tick`s, if it has answered."""
@@ -58,7 +69,7 @@ class Repairs:
                         part.donor = ""
         except LinkError as error:
             self._node.failed(peer, error)
-            for part in parts:
+            for part in self._replica:
                 if part.donor == peer:
                     part.donor = ""  # its next outer step shows who else has it
         return heads
@@ -66,7 +77,7 @@ class Repairs:
     async def _take(self, conversation: Conversation, donor: str, part: Part, stamp: Stamp | None) -> Head:
         head, body = await conversation.receive(self._arithmetic.values_bytes)
         if (whole := messages.stamp_in(head.get("whole"))) is not None:
-            self._updates.take_values(part, whole, body)
+            self._updates.take_values(part, whole, messages.ledger_in(head.get("ledger")), body)
         else:
             (reply,) = messages.replies_in(head.get("replies"), [stamp], body, self._arithmetic.message_bytes)
             await self._updates.take_replies({part: reply}, donor)
@@ -83,13 +94,13 @@ class Repairs:
         await conversation.send(node.hello())
         for part, theirs in wanted.items():
             self._updates.verify_now(part)
-            self._replica.compare(part, theirs, head["from"])
+            part.compare(theirs, head["from"])
             state, reply = part.state, messages.reply_to(part, theirs)
             is_better = state is not None and (theirs is None or state.stamp.rank > theirs.rank)
             if state is None or reply.means or not is_better or head.get("whole") is not True:
                 await conversation.send({"replies": [reply.as_json()], "served": part.served_tick}, *reply.messages)
             else:
-                await conversation.send({"whole": state.stamp}, *jax.tree.leaves(state.values))
+                await conversation.send({"whole": state.stamp, "ledger": state.ledger}, *jax.tree.leaves(state.values))
             await asyncio.sleep(0)  # a short message never waits, and other conversations need their turn
 
     def _wanted_in(self, said: Any) -> dict[Part, Stamp | None]:

@@ -4,19 +4,24 @@ import asyncio
 import contextlib
 import dataclasses
 import math
-from collections.abc import AsyncIterator, Callable
-from typing import NamedTuple
+from collections.abc import AsyncIterator, Callable, Iterator
 
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.outer import messages
 from crossover_jax.islands.outer.arithmetic import Arithmetic, Change
+from crossover_jax.islands.outer.ledger import Ledger, Receipt, rounded, weighted_sum
 from crossover_jax.islands.outer.messages import Offer, Reply, Request
 from crossover_jax.islands.outer.peers import Peers
-from crossover_jax.islands.outer.replica import Part, Replica, State, Version, version_of
+from crossover_jax.islands.outer.replica import Mean, Part, Replica, State, Version, version_of
 from crossover_jax.islands.outer.segments import Arrays
+from crossover_jax.islands.outer.shares import Shares
 from crossover_jax.islands.outer.updates import Updates
+
+REFUSED = "changes that were refused"
+MISSED = "changes that missed their deadline"
+TIMED_PERIODS = 4  # by which a change may be late, and still lengthen its sender's allowance
 
 
 @dataclasses.dataclass
@@ -26,15 +31,7 @@ class _Round:
     version: Version
     tick: int
     changes: dict[str, Change | None] = dataclasses.field(default_factory=dict)  # None: it only wants the mean
-    counted: set[str] = dataclasses.field(default_factory=set)
     has_ended: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
-
-
-class Closed(NamedTuple):
-    """What the owner keeps of a round."""
-
-    is_counted: bool  # its own change
-    error: Arrays | None = None  # what it must add to its next change, so that the mean's rounding is made up for
 
 
 class Rounds:
@@ -48,6 +45,7 @@ class Rounds:
         self,
         node: Node,
         peers: Peers,
+        shares: Shares,
         replica: Replica,
         arithmetic: Arithmetic,
         updates: Updates,
@@ -57,17 +55,28 @@ class Rounds:
     ):
         self._node = node
         self._peers = peers
+        self._shares = shares
         self._replica = replica
         self._arithmetic = arithmetic
         self._updates = updates
         self._remind = remind
         self._keep_alive = keep_alive
         self._rounds: dict[Part, _Round] = {}
-        self._began: dict[int, tuple[int, float]] = {}  # by segment: this island's last tick, and the time of it
+        self._began: dict[int, float] = {}  # by tick: when this island's own change was ready
+        self._delivering: set[int] = set()  # segments
 
-    def begin(self, segment: int, tick: int) -> None:
-        """This island's own change is ready."""
-        self._began[segment] = tick, asyncio.get_running_loop().time()
+    @contextlib.contextmanager
+    def delivering(self, tick: int) -> Iterator[None]:
+        """From when this island's own change is ready until it has the mean, or nobody is left to ask."""
+        every = len(self._replica.segments)
+        self._began[tick] = asyncio.get_running_loop().time()
+        if len(self._began) > TIMED_PERIODS * every:
+            del self._began[next(iter(self._began))]
+        self._delivering.add(tick % every)
+        try:
+            yield
+        finally:
+            self._delivering.discard(tick % every)
 
     def serve(self, part: Part, tick: int) -> None:
         """Answer all who ask for this tick of a part: this island has its mean, or will not get it."""
@@ -87,18 +96,19 @@ class Rounds:
 
     # Closing
 
-    async def close(self, part: Part, tick: int, change: Change | None) -> Closed:
-        """Wait for the peers' changes of a current part, and take the outer step on those that have come."""
+    async def close(self, part: Part, tick: int, change: Change | None) -> Arrays | None:
+        """Wait for the peers' changes of a current part, and take the outer step on those that have come.
+
+        Returns what this island must add to its next change, so that the rounding of the mean is made up for.
+        """
         node, state = self._node, part.state
         assert state is not None
         round = self._enter(part, state.stamp.version, tick, node.name, change)
         await self._gather(part, round)
-        closed = Closed(is_counted=False)
-        if self._is_open(part, round):
-            closed = await self._average(part, state, round)
+        error = await self._average(part, state, round) if self._is_open(part, round) else None
         if self._rounds.get(part) is round:
             self._end(part)
-        return closed
+        return error
 
     def _enter(self, part: Part, version: Version, tick: int, sender: str, change: Change | None) -> _Round:
         if part in self._rounds and self._rounds[part].version != version:
@@ -113,48 +123,66 @@ class Rounds:
         return part.is_current and part.version == round.version and not round.has_ended.is_set()
 
     async def _gather(self, part: Part, round: _Round) -> None:
-        now, peers = asyncio.get_running_loop().time, self._peers
-        began, awaited = now(), peers.ready
-        # A silent peer may not have heard that the segment is due, or may have a state that names another owner.
+        """Wait for the peers that have the part, and for those that are fetching it. Moving bytes have no deadline."""
+        now, peers, segment = asyncio.get_running_loop().time, self._peers, part.segment
+        began, awaited, fetching = now(), peers.awaited(segment), peers.fetching(segment)
+        # A silent peer may not know that the segment is due, have a state that names another owner, or be dead.
         has_missed_a_round = round.version[0] < round.tick - len(self._replica.segments)
         remind_at = began if has_missed_a_round else began + self._node.interval
-        while (awaited := awaited.intersection(peers.ready).difference(round.changes)) and self._is_open(part, round):
-            silent = [peer for peer in sorted(awaited) if not peers.is_sending(peer, part.segment)]
+        while self._is_open(part, round):
+            awaited = awaited.intersection(peers.awaited(segment)).difference(round.changes)
+            fetching &= peers.fetching(segment)
+            if not awaited and not fetching:
+                return
+            silent = [peer for peer in sorted(awaited) if not peers.is_sending(peer, segment)]
             left = {peer: began + peers.allowance(peer) - now() for peer in silent}
             overdue = [peer for peer, seconds in left.items() if seconds < 1e-3]
             for peer in overdue:
-                peers.hear(peer, is_ready=False)
-                self._node.links.counts["changes that missed their deadline"] += 1
+                peers.miss_deadline(peer)
+                self._node.links.counts[MISSED] += 1
             if remind_at - now() < 1e-3:
-                remind_at = math.inf
-                for peer in silent:
+                remind_at = now() + max(self._node.interval, 2 * self._keep_alive)
+                for peer in (*silent, *sorted(fetching)):
                     self._remind(peer, part)
             elif not overdue:
                 await peers.news(min([self._keep_alive, remind_at - now(), *left.values()]))
 
-    async def _average(self, part: Part, state: State, round: _Round) -> Closed:
+    async def _average(self, part: Part, state: State, round: _Round) -> Arrays | None:
         node = self._node
         sent = {sender: change for sender, change in sorted(round.changes.items()) if change is not None}
-        average, counted = None, {}
-        if sent:
-            average = await node.blocking(self._arithmetic.average, list(sent.values()), state.values.slow, part.row)
-            counted = {sender: sent[sender] for sender, ok in zip(sent, average.is_accepted, strict=True) if ok}
-        for sender in sorted(sent.keys() - counted.keys()):
-            why = f"its change was left out, because its norm {sent[sender].norm:.3g} is far above the others'"
-            node.links.keep_error(sender, why, "changes that were refused")
+        counted = {sender: change for sender, change in sent.items() if not self._refuses(sender, change)}
+        shares = self._shares.in_mean(counted)
+        average = None
+        if counted:
+            messages = [change.message for change in counted.values()]
+            average = await node.blocking(self._arithmetic.average, messages, list(shares.values()), part.row)
+        work = weighted_sum((shares[sender], change.work) for sender, change in counted.items())
+        ledger = Ledger(
+            {name: rounded(samples) for name, samples in work.items()},
+            {name: Receipt(x.tick, self._shares.weight_of(name), name not in counted) for name, x in sent.items()},
+        )
+        segments = self._replica.segments
         stamp = state.stamp._replace(
             tick=round.tick,
-            work=state.stamp.work + math.fsum(change.delivered for change in counted.values()),
-            owner=self._peers.next_owner(part, round.tick, len(self._replica.segments[0])),
+            work=float(f"{state.stamp.work + math.fsum(change.samples for change in counted.values()):.12g}"),
+            owner=self._peers.next_owner(part, round.tick // len(segments), len(segments[0])),
         )
-        if not await self._updates.step(part, state, average.message if average and counted else None, stamp):
-            return Closed(is_counted=False)
-        round.counted = set(counted)
-        if average is None or not counted or not self._arithmetic.has_error:
-            return Closed(node.name in counted)
+        mean = Mean(state.stamp.version, stamp.version, average and average.message, ledger)
+        is_taken = await self._updates.step(part, state, mean, stamp)
+        if not is_taken or average is None or not self._arithmetic.has_error:
+            return None
         # A light owner would need a large factor, which its weight may no longer undo by the next round.
-        factor = min(sum(change.weight for change in counted.values()) / node.weight, len(counted))
-        return Closed(node.name in counted, [factor * error for error in average.error])
+        factor = min(1 / shares.get(node.name, 1.0), len(counted))
+        return [factor * error for error in average.error]
+
+    def _refuses(self, sender: str, change: Change) -> bool:
+        if change.is_absurd:  # it was named when it came
+            return True
+        is_outlier = self._shares.is_outlier(sender)
+        if is_outlier:
+            why = "its change was left out, because its norm is far above the others' and its own earlier ones"
+            self._node.links.keep_error(sender, why, REFUSED)
+        return is_outlier
 
     # Answering
 
@@ -190,44 +218,47 @@ class Rounds:
             task.cancel()
 
     async def _replies(self, request: Request, sender: str, changes: dict[int, Change]) -> list[Reply]:
-        parts = self._replica.segments[request.tick % len(self._replica.segments)]
+        segment = request.tick % len(self._replica.segments)
+        parts = self._replica.segments[segment]
         rounds = [self._offered(parts[x.row], x, request.tick, sender, changes.get(x.row)) for x in request.offers]
+        rounds = list(filter(None, rounds))
         try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(2 * self._node.longest_pause):
-                    for round in filter(None, rounds):
-                        await round.has_ended.wait()
+            # While this island's own change is under way, bytes move or deadlines run: the sender would fork φ.
+            while not await self._have_ended(rounds) and segment in self._delivering:
+                pass
         finally:
-            for round in filter(None, rounds):
+            for round in rounds:
                 round.changes.pop(sender, None)  # it sends that change to somebody else
-        return [
-            messages.reply_to(parts[offer.row], offer.stamp, is_counted=round is not None and sender in round.counted)
-            for offer, round in zip(request.offers, rounds, strict=True)
-        ]
+        return [messages.reply_to(parts[offer.row], offer.stamp) for offer in request.offers]
+
+    async def _have_ended(self, rounds: list[_Round]) -> bool:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(2 * self._node.longest_pause):
+                for round in rounds:
+                    await round.has_ended.wait()
+                return True
+        return False
 
     async def _receive(self, conversation: Conversation, head: Head, request: Request) -> dict[int, Change]:
-        segment = request.tick % len(self._replica.segments)
-        tick, began = self._began.get(segment, (None, 0.0))
-        lateness = asyncio.get_running_loop().time() - began if tick == request.tick else 0.0
-        size = self._arithmetic.message_bytes
-        with self._peers.sending(head["from"], segment, lateness):
-            count = sum(offer.has_change for offer in request.offers)
-            body = (await conversation.receive(count * size))[1] if count else bytearray()
-            changes = messages.changes_in(request, body, size)
-            await self._updates.check_sizes("a change", list(changes.items()))
-        weight = head.get("weight", 1)
-        return {row: Change(message, weight, request.norm, request.delivered) for row, message in changes.items()}
+        sender, size, now = head["from"], self._arithmetic.message_bytes, asyncio.get_running_loop().time()
+        offers = [offer for offer in request.offers if offer.work is not None]
+        lateness = now - self._began.get(request.tick, now)
+        with self._peers.sending(sender, request.tick % len(self._replica.segments), lateness):
+            body = (await conversation.receive(len(offers) * size))[1] if offers else bytearray()
+            sent = messages.changes_in(request, body, size)
+            # Such a sender is refused and not dismissed: it would close rounds of its own, and spoil its φ.
+            if why := await self._updates.absurdity("a change", list(sent.items())):
+                self._node.links.keep_error(sender, why, REFUSED)
+        return {x.row: Change(sent[x.row], request.tick, x.samples, x.work or {}, bool(why)) for x in offers}
 
     def _offered(self, part: Part, offer: Offer, tick: int, sender: str, change: Change | None) -> _Round | None:
-        """The round that a row enters. There is none if it is late, or began from another state than this island's."""
-        self._replica.compare(part, offer.stamp, sender)
+        """The round that a row enters. There is none if it is late, or its sender has another state of the part."""
+        part.compare(offer.stamp, sender)
         if not part.is_current:  # the sender goes to a successor, and so must all others
             self.serve(part, tick)
         theirs = version_of(offer.stamp)
         if theirs is not None and theirs == part.version:
             is_open = part.is_current and tick > max(theirs[0], part.served_tick)
             return self._enter(part, theirs, tick, sender, change) if is_open else None
-        if part.is_current and not part.means_since(theirs):
-            self._peers.hear(sender, is_ready=False)  # it will fetch the part
         self._peers.notify()
         return None

@@ -3,15 +3,14 @@
 import threading
 from typing import NamedTuple
 
-DELAYS_IN_A_PERIOD = 4  # overwriting loses the steps of the delay
+DELAYS_IN_A_PERIOD = 4  # outer steps that come a whole period late are unstable
 
 
 class Departure(NamedTuple):
-    """A segment that is due, and what this island has done since it was due last."""
+    """A segment that is due, and this island's steps since it was due last."""
 
     tick: int
     steps: int
-    delivered: float
 
 
 class Schedule:
@@ -21,11 +20,11 @@ class Schedule:
     wait for their means, steps do not advance it. So the period is at least four times the delay.
 
     >>> schedule = Schedule(every=8)
-    >>> [[departure.tick for departure in schedule.step(1.0)] for _ in range(3)]
+    >>> [[departure.tick for departure in schedule.step(has_trained=True)] for _ in range(3)]
     [[0], [1], []]
     >>> schedule.hear(3)
-    >>> schedule.step(1.0)
-    [Departure(tick=2, steps=4, delivered=4.0), Departure(tick=3, steps=4, delivered=4.0)]
+    >>> schedule.step(has_trained=True)
+    [Departure(tick=2, steps=4), Departure(tick=3, steps=4)]
     """
 
     def __init__(self, every: int):
@@ -33,8 +32,7 @@ class Schedule:
         self.tick = -1  # the newest that is known
         self.steps = 0
         self.under_way: frozenset[int] = frozenset()  # segments
-        self._left = [Departure(-1, 0, 0.0)] * every  # when each last left, with this island's totals by then
-        self._delivered = 0.0
+        self._left = [Departure(-1, 0)] * every  # when each last left, with all steps of this island by then
         self._stepped_tick = -1  # at the last step
         self._served_tick = -1  # up to which segments have left
         self._lock = threading.Lock()
@@ -47,12 +45,17 @@ class Schedule:
         with self._lock:
             self.tick = max(self.tick, tick)
 
-    def step(self, delivered: float) -> list[Departure]:
-        """Count a call of the training loop; one that has delivered nothing is no step."""
+    def resume(self, tick: int) -> None:
+        """Go on after the tick of a checkpoint."""
         with self._lock:
-            if delivered:
+            self.tick = max(self.tick, tick)
+            self._stepped_tick = self._served_tick = tick
+
+    def step(self, *, has_trained: bool) -> list[Departure]:
+        """Count a call of the training loop."""
+        with self._lock:
+            if has_trained:
                 self.steps += 1
-                self._delivered += delivered
                 if len(self.under_way) < max(self.every // DELAYS_IN_A_PERIOD, 1):
                     self.tick = max(self.tick, self._stepped_tick + 1)
             self._stepped_tick = self.tick
@@ -65,9 +68,8 @@ class Schedule:
             for tick in range(max(self._served_tick, self.tick - self.every) + 1, self.tick + 1):
                 segment = tick % self.every
                 if segment not in self.under_way:
-                    last = self._left[segment]
-                    departures.append(Departure(tick, self.steps - last.steps, self._delivered - last.delivered))
-                    self._left[segment] = Departure(tick, self.steps, self._delivered)
+                    departures.append(Departure(tick, self.steps - self._left[segment].steps))
+                    self._left[segment] = Departure(tick, self.steps)
                     self.under_way |= {segment}
             self._served_tick = self.tick
             return departures

@@ -17,6 +17,7 @@ from crossover_jax.exchange.wire import Wire
 from crossover_jax.islands.outer import shards
 from crossover_jax.islands.outer.settings import Diloco
 from crossover_jax.islands.protocol.layout import PROTOCOL, Layout, digest
+from crossover_jax.islands.transfer.hosts import cpu_device, on_host
 from crossover_jax.islands.transfer.parameters import Parameters, named_sharding
 
 SHORTEST_ROW = 8192  # values; shorter ones would pay too much for their heads
@@ -42,10 +43,25 @@ class SegmentedParameters(Parameters):
         read = _reader(self.codec, self.every, tuple(map(named_sharding, leaves)), self._on_all_hosts)
         return self.hosts.in_order(read(list(leaves), np.int32(segment)))
 
-    def write(self, leaves: list[Any], segment: int, rows: Arrays, is_new: np.ndarray, *, donate: bool) -> list[Any]:
-        """The leaves with those `rows` of a segment that are new."""
+    def write(self, leaves: list[Any], segment: int, keep: np.ndarray, offset: Arrays, *, donate: bool) -> list[Any]:
+        """The leaves in which each row of a segment has become its `keep` × itself + its `offset`."""
         write = _writer(self.codec, self.every, tuple(map(named_sharding, leaves)), donate)
-        return self.hosts.in_order(write(leaves, np.int32(segment), rows, is_new))
+        return self.hosts.in_order(write(leaves, np.int32(segment), keep, offset))
+
+    def cut(self, leaves: Sequence[np.ndarray], segment: int) -> list[Arrays]:
+        """The rows of a segment of leaves in the host's memory."""
+        read = on_host(_reader(self.codec, self.every, (None,) * len(leaves), None))
+        return [list(map(np.array, row)) for row in zip(*read(list(leaves), np.int32(segment)), strict=True)]
+
+    def joined(self, segments: Sequence[Sequence[Arrays]]) -> list[np.ndarray]:
+        """The leaves that the rows of all segments make up, in the host's memory and in float32 or wider."""
+        write = _writer(self.codec, self.every, (None,) * len(self.shapes), donate=True)
+        with jax.default_device(cpu_device()):
+            leaves = [jnp.zeros(leaf.shape, widened(leaf.dtype)) for leaf in self.shapes]
+            for segment, rows in enumerate(segments):
+                offset = list(map(np.stack, zip(*rows, strict=True)))
+                leaves = jax.block_until_ready(write(leaves, np.int32(segment), np.zeros(len(rows), "f4"), offset))
+        return list(map(np.asarray, leaves))
 
     def zeros(self) -> Arrays:
         """A segment."""
@@ -57,7 +73,7 @@ class SegmentedParameters(Parameters):
         shardings = tuple(map(named_sharding, leaves))
         _reader(self.codec, self.every, shardings, self._on_all_hosts).lower(leaves, np.int32(0)).compile()
         write = _writer(self.codec, self.every, shardings, donate)
-        write.lower(leaves, np.int32(0), self.zeros(), np.zeros(self.codec.num_owners, bool)).compile()
+        write.lower(leaves, np.int32(0), np.zeros(self.codec.num_owners, "f4"), self.zeros()).compile()
 
 
 @functools.lru_cache(16)  # islands of one process share their programs
@@ -79,11 +95,11 @@ def _reader(codec: Codec, every: int, shardings: Shardings, on_all_hosts: NamedS
 
 @functools.lru_cache(16)
 def _writer(codec: Codec, every: int, shardings: Shardings, donate: bool) -> jax.stages.Wrapped:
-    def write(leaves: list[jax.Array], number: jax.Array, rows: list[jax.Array], is_new: jax.Array) -> list[jax.Array]:
-        masks = codec.to_leaves([jnp.broadcast_to(is_new[:, None], array.shape) for array in rows])
+    def write(leaves: list[jax.Array], number: jax.Array, keep: jax.Array, offset: list[jax.Array]) -> list[jax.Array]:
+        keeps = codec.to_leaves([jnp.broadcast_to(keep[:, None].astype(x.dtype), x.shape) for x in offset])
         return [
-            shards.write(Segments(every, ""), leaf, sharding, number, values, mask)
-            for leaf, sharding, values, mask in zip(leaves, shardings, codec.to_leaves(rows), masks, strict=True)
+            shards.write(Segments(every, ""), leaf, sharding, number, *factors)
+            for leaf, sharding, *factors in zip(leaves, shardings, keeps, codec.to_leaves(offset), strict=True)
         ]
 
     return jax.jit(write, out_shardings=list(shardings), donate_argnums=(0,) if donate else ())

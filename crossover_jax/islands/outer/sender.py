@@ -3,7 +3,6 @@
 import asyncio
 import collections
 import dataclasses
-import functools
 import math
 from collections.abc import Sequence
 from typing import Any
@@ -14,11 +13,13 @@ from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import LinkError
 from crossover_jax.islands.outer import messages
 from crossover_jax.islands.outer.arithmetic import Arithmetic, Change, Encoded
+from crossover_jax.islands.outer.ledger import Ledger
 from crossover_jax.islands.outer.messages import Offer, Request
+from crossover_jax.islands.outer.norms import Norms
 from crossover_jax.islands.outer.peers import Peers
 from crossover_jax.islands.outer.replica import Part, Replica, Version
-from crossover_jax.islands.outer.rounds import Rounds
-from crossover_jax.islands.outer.schedule import Departure
+from crossover_jax.islands.outer.rounds import REFUSED, Rounds
+from crossover_jax.islands.outer.rows import Outgoing
 from crossover_jax.islands.outer.segments import Arrays
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.transfer.handover import WORKING
@@ -28,8 +29,12 @@ from crossover_jax.islands.transfer.handover import WORKING
 class Snapshot:
     """A segment of θ."""
 
-    rows: Sequence[Any]  # on the devices, until they are encoded
-    versions: list[Version | None]  # of the φ from which each row has trained
+    arrays: Sequence[Any]  # on the devices, until a row is needed
+    outgoing: list[Outgoing | None] = dataclasses.field(default_factory=list)  # of each row
+
+    def row(self, row: int) -> Arrays:
+        self.arrays = arrays = list(map(np.asarray, self.arrays))
+        return [array[row] for array in arrays]
 
 
 @dataclasses.dataclass
@@ -37,85 +42,106 @@ class _Row:
     """A part on its way through one outer step."""
 
     part: Part
-    base: Version | None = None  # from which `change` began
+    name: str  # of this island
     change: Change | None = None
+    receipt_tick: int = 0  # of the φ from which `change` began
     error: Arrays | None = None  # what the change leaves out
     mean_error: Arrays | None = None  # what the mean leaves out, if this island has owned it
-    fast: Arrays | None = None  # θ, only if this island lacks φ
-    is_counted: bool = False
     asked: set[tuple[str, Version | None]] = dataclasses.field(default_factory=set)
 
     @property
     def valid_change(self) -> Change | None:
-        return self.change if self.base == self.part.version else None
+        """φ may have moved meanwhile, but not by this island's work: that would count twice."""
+        state = self.part.state
+        return self.change if state is not None and state.ledger.tick_of(self.name) == self.receipt_tick else None
+
+    def keep_error(self) -> bool:
+        """Returns whether the change was counted. If it was not even refused, θ still has it."""
+        part = self.part
+        receipt = part.state and part.state.ledger.receipts.get(self.name)
+        is_counted = False
+        if receipt and self.change and receipt.tick == self.change.tick:
+            is_counted = not receipt.is_refused
+            part.error = self.error if is_counted else None
+        if self.mean_error is not None:
+            part.error = list(map(np.add, part.error, self.mean_error)) if part.error else self.mean_error
+        return is_counted
 
 
 class Sender:
     """Takes part in the outer step of each segment, with a change or, if the training loop has none, without."""
 
     def __init__(
-        self, node: Node, peers: Peers, replica: Replica, arithmetic: Arithmetic, updates: Updates, rounds: Rounds
+        self,
+        node: Node,
+        peers: Peers,
+        norms: Norms,
+        replica: Replica,
+        arithmetic: Arithmetic,
+        updates: Updates,
+        rounds: Rounds,
     ):
+        self.num_faults = 0  # changes that were not finite
         self._node = node
         self._peers = peers
+        self._norms = norms
         self._replica = replica
         self._arithmetic = arithmetic
         self._updates = updates
         self._rounds = rounds
-        self._squares = np.zeros(len(replica.segments))  # of each segment's last change
 
-    async def send(self, departure: Departure, snapshot: Snapshot | None) -> None:
+    async def send(self, tick: int, snapshot: Snapshot | None) -> None:
         node = self._node
-        segment = departure.tick % len(self._replica.segments)
-        parts = self._replica.segments[segment]
-        rows = [_Row(part) for part in parts]
+        parts = self._replica.segments[tick % len(self._replica.segments)]
+        rows = [_Row(part, node.name) for part in parts]
         await self._updates.verify(parts)
         if snapshot is not None:
-            await self._encode(rows, departure, snapshot)
-        self._rounds.begin(segment, departure.tick)
-        await self._deliver(rows, departure.tick)
-        for row in rows:
-            _keep_error(row)
-            if row.fast is not None:
-                await self._begin_anew(row.part, row.fast)
-        node.due += len(rows) if snapshot is not None else 0
-        node.exchanged += sum(row.is_counted for row in rows)
+            await self._encode(rows, tick, snapshot)
+        with self._rounds.delivering(tick):
+            await self._deliver(rows, tick)
+        num_counted = sum(row.keep_error() for row in rows)
+        if num_counted:
+            self._norms.accept(node.weight)
+        node.exchanged += num_counted
+        if snapshot is not None:
+            node.due += sum(x is not None or not y.is_current for x, y in zip(snapshot.outgoing, parts, strict=True))
+            for part in parts:
+                await self._begin_anew(part, snapshot)
 
-    async def _encode(self, rows: list[_Row], departure: Departure, snapshot: Snapshot) -> None:
-        node = self._node
+    async def _encode(self, rows: list[_Row], tick: int, snapshot: Snapshot) -> None:
+        node, every = self._node, len(self._replica.segments)
         encoded = await node.blocking(self._encoded, rows, snapshot)
-        self._updates.largest = max([self._updates.largest, *(float(x.largest) for _, x in encoded)])
-        norm = math.hypot(*(float(x.norm) for _, x in encoded))
-        if not math.isfinite(norm):
-            why = "its own change is not finite, and is not sent"
-            node.links.keep_error(node.name, why, "changes that were refused")
+        if not all(math.isfinite(x.norm) for *_, x in encoded):
+            node.links.keep_error(node.name, "its own change is not finite, and is not sent", REFUSED)
+            self.num_faults += 1
             return
-        self._squares[rows[0].part.segment] = norm**2
-        node.distance = math.sqrt(self._squares.sum())
-        norm = float(f"{min(norm * math.sqrt(len(self._squares) / departure.steps), 1e18):.3g}")
-        for row, (message, error, _, _) in encoded:
-            row.change = Change(message, node.weight, norm, departure.delivered)
+        if measured := [(outgoing.steps, x) for _, outgoing, x in encoded if outgoing.steps]:
+            change_square = sum(float(x.norm) ** 2 * every / max(steps, 1) for steps, x in measured)
+            self._norms.measure(tick % every, change_square, sum(float(x.slow_norm) ** 2 for _, x in measured))
+            node.distance = self._norms.norm
+        for row, outgoing, (message, error, *_, largest) in encoded:
+            self._updates.largest = max(self._updates.largest, float(largest))
+            row.change = Change(message, tick, outgoing.samples, outgoing.work)
+            row.receipt_tick = outgoing.base.ledger.tick_of(node.name)
             row.error = error if self._arithmetic.has_error else None
 
-    def _encoded(self, rows: list[_Row], snapshot: Snapshot) -> list[tuple[_Row, Encoded]]:
-        """The changes of those rows that have trained from the present φ. They take over its error feedback."""
-        segment, snapshot.rows = [np.asarray(array) for array in snapshot.rows], ()
+    def _encoded(self, rows: list[_Row], snapshot: Snapshot) -> list[tuple[_Row, Outgoing, Encoded]]:
         encoded = []
-        for row, version in zip(rows, snapshot.versions, strict=True):
-            part, state = row.part, row.part.state
-            fast = [array[part.row] for array in segment]
-            if state is None and not part.donor:
-                row.fast = fast
-            elif state is not None and not part.donor and state.stamp.version == version:
-                encoded.append((row, self._arithmetic.encode(state.values.slow, fast, part.error, part.row)))
-                row.base, part.error = version, None
+        for row, outgoing in zip(rows, snapshot.outgoing, strict=True):
+            part = row.part
+            if outgoing is not None and part.is_current:
+                slow, fast = outgoing.base.values.slow, snapshot.row(part.row)
+                encoded.append(
+                    (row, outgoing, self._arithmetic.encode(slow, fast, outgoing.scale, part.error, part.row))
+                )
         return encoded
 
-    async def _begin_anew(self, part: Part, fast: Arrays) -> None:
+    async def _begin_anew(self, part: Part, snapshot: Snapshot) -> None:
         """Let φ begin as θ, if nobody has it."""
-        if part.state is None and not part.donor and not any(np.isnan(array).any() for array in fast):
-            state = await self._node.blocking(self._updates.first_state, fast)
-            if part.state is None and not part.donor:
+        if part.state is None and not part.donor:
+            fast = await self._node.blocking(snapshot.row, part.row)
+            state = await self._node.blocking(self._updates.first_state, fast, Ledger({}, {}))
+            if part.state is None and not part.donor and not any(np.isnan(array).any() for array in fast):
                 part.replace(state)
 
     # Finding the owner
@@ -143,8 +169,7 @@ class Sender:
 
     async def _close(self, row: _Row, tick: int) -> None:
         if row.part.is_current:
-            is_counted, row.mean_error = await self._rounds.close(row.part, tick, row.valid_change)
-            row.is_counted |= is_counted
+            row.mean_error = await self._rounds.close(row.part, tick, row.valid_change)
         await self._deliver([row], tick)
 
     async def _ask(self, owner: str, rows: list[_Row], tick: int) -> None:
@@ -157,10 +182,12 @@ class Sender:
 
     async def _converse(self, owner: str, rows: list[_Row], tick: int) -> None:
         node, size, now = self._node, self._arithmetic.message_bytes, asyncio.get_running_loop().time
-        offers = [Offer(row.part.row, row.part.stamp, row.valid_change is not None) for row in rows]
-        changes = [change for row in rows if (change := row.valid_change) is not None]
-        request = Request(tick, offers, *((changes[0].norm, changes[0].delivered) if changes else (0.0, 0.0)))
-        body = [change.message for change in changes]
+        changes = [row.valid_change for row in rows]
+        offers = [
+            Offer(row.part.row, row.part.stamp, *((change.samples, change.work) if change else (0, None)))
+            for row, change in zip(rows, changes, strict=True)
+        ]
+        request, body = Request(tick, offers), [change.message for change in changes if change]
         until = now() + WORKING * node.longest_pause
         with node.links.carrying(owner, len(body) * size, now):
             async with node.ask(owner, "outer", body=body, request=request) as (conversation, head):
@@ -173,13 +200,4 @@ class Sender:
                 node.links.count_packets(owner, conversation.packets())
         replies = messages.replies_in(head["replies"], [offer.stamp for offer in offers], means, size)
         await self._updates.take_replies({row.part: reply for row, reply in zip(rows, replies, strict=True)}, owner)
-        for row, reply in zip(rows, replies, strict=True):
-            row.is_counted |= reply.is_counted
         node.links.works(owner)
-
-
-def _keep_error(row: _Row) -> None:
-    """Of a change that was not counted, nothing is sent again: the outer step has overwritten it."""
-    errors = [row.part.error, row.error if row.is_counted else None, row.mean_error]
-    errors = [error for error in errors if error is not None]
-    row.part.error = [functools.reduce(np.add, arrays) for arrays in zip(*errors, strict=True)] or None

@@ -13,12 +13,12 @@ class Diloco:
 
     Each step sends the change of one of `every` segments, and the outer step on the islands' weighted mean overwrites
     that segment some steps later. Every island keeps φ, the outer momentum, its error feedback and the last means in
-    its first host's memory: 3.5 models in float32.
+    its first host's memory: 3.5 models in float32. For checkpoints, see `Island.outer_state`.
 
     Args:
       every: the number of segments, and the steps of the fastest island between two outer steps of one. That period
         grows by itself to four times the delay that links and slow islands cause.
-      delay: a segment is overwritten no sooner than so many steps after it has left.
+      delay: a segment is overwritten no sooner than so many steps after it has left. Later steps are kept.
       learning_rate: of the outer step.
       momentum: of the outer step, in Nesterov's form.
       wire: the encoding of changes and means, as in `cj.diloco`. None: no quantization.
@@ -56,10 +56,16 @@ class Diloco:
             raise ValueError(problem)
 
     @property
+    def gain(self) -> float:
+        """How far a mean moves φ over all later outer steps, in units of itself."""
+        return self.learning_rate / max(1 - self.momentum, 0.01)
+
+    @property
     def terms(self) -> dict[str, str]:
         """What must be equal on all islands. The others are each island's own affair."""
         return {
             "algorithm": "diloco",
+            "diloco.protocol": "2 (upgrade all islands to crossover-jax 0.8 or later)",  # 0.7 shows this to its user
             "diloco.every": str(self.every),
             "diloco.learning_rate": repr(float(self.learning_rate)),
             "diloco.momentum": repr(float(self.momentum)),

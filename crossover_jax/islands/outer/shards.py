@@ -40,15 +40,14 @@ def write(
     leaf: jax.Array,
     sharding: NamedSharding | None,
     number: jax.Array,
-    values: jax.Array,
-    is_new: jax.Array,
+    keep: jax.Array,
+    offset: jax.Array,
 ) -> jax.Array:
-    """The leaf with those `values` of a segment that are new. Nothing moves between devices."""
-    values = values.astype(leaf.dtype)
+    """The leaf with `keep` × its segment + `offset` in the place of that. Nothing moves between devices."""
     if sharding is None or sharding.is_fully_replicated or not leaf.size:
-        return segments.write(leaf, number, jnp.where(is_new, values, segments.read(leaf, number)))
+        return segments.write(leaf, number, _mixed(segments.read(leaf, number), keep, offset))
 
-    def on_device(shard: jax.Array, number: jax.Array, values: jax.Array, is_new: jax.Array) -> jax.Array:
+    def on_device(shard: jax.Array, number: jax.Array, keep: jax.Array, offset: jax.Array) -> jax.Array:
         index, axes = _places(segments, leaf.shape, shard.shape, sharding.spec, number)
         old = shard.at[index].get(mode="fill", fill_value=0)
 
@@ -58,10 +57,15 @@ def write(
             rows = whole.reshape(len(old), leaf.shape[-1])
             return lax.dynamic_slice_in_dim(rows, _offset(axes[-1], shard.shape[-1]), shard.shape[-1], axis=1)
 
-        return shard.at[index].set(jnp.where(own(is_new), own(values), old), mode="drop")
+        return shard.at[index].set(_mixed(old, own(keep), own(offset)), mode="drop")
 
     in_specs = (sharding.spec, P(), P(), P())
-    return _shard_map(on_device, sharding, in_specs=in_specs, out_specs=sharding.spec)(leaf, number, values, is_new)
+    return _shard_map(on_device, sharding, in_specs=in_specs, out_specs=sharding.spec)(leaf, number, keep, offset)
+
+
+def _mixed(old: jax.Array, keep: jax.Array, offset: jax.Array) -> jax.Array:
+    """What is not kept may be NaN."""
+    return jnp.where(keep == 0, offset, keep * old.astype(offset.dtype) + offset).astype(old.dtype)
 
 
 def _shard_map(function: Any, sharding: NamedSharding, **specs: Any) -> Any:

@@ -9,9 +9,11 @@ import numpy as np
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import LinkError
 from crossover_jax.islands.outer.arithmetic import Arithmetic, Values
+from crossover_jax.islands.outer.ledger import Ledger
 from crossover_jax.islands.outer.messages import Reply
-from crossover_jax.islands.outer.replica import Mean, Part, Replica, Stamp, State
+from crossover_jax.islands.outer.replica import Mean, Part, Stamp, State
 from crossover_jax.islands.outer.segments import Arrays
+from crossover_jax.islands.outer.shares import Shares
 
 log = logging.getLogger("crossover_jax.islands")
 DAMAGED = "parts of φ that were damaged"
@@ -20,19 +22,18 @@ FETCHED = "parts of φ that were fetched"
 
 
 class Updates:
-    """Applies what peers have sent to the parts of `replica`, and checks it."""
+    """Applies what peers have sent to this island's parts, and checks it."""
 
-    def __init__(self, node: Node, arithmetic: Arithmetic, replica: Replica):
+    def __init__(self, node: Node, arithmetic: Arithmetic, shares: Shares):
         self.largest = 0.0  # magnitude that this island's parameters have had
-        self.first_work = 0.0  # that its first state holds
         self._node = node
         self._arithmetic = arithmetic
-        self._replica = replica
+        self._shares = shares
 
-    def first_state(self, slow: Arrays) -> State:
+    def first_state(self, slow: Arrays, ledger: Ledger) -> State:
         """That of a part whose φ begins as this island's parameters."""
         values = self._arithmetic.first_values(slow)
-        return State(Stamp(-1, values.digest(), self.first_work, 0.0, ""), values)
+        return State(Stamp(-1, values.digest(), sum(ledger.work.values(), 0.0), ""), values, ledger)
 
     async def verify(self, parts: Sequence[Part]) -> None:
         """Drop the states whose bits have changed. Otherwise an owner or a donor would give its fault to all."""
@@ -45,21 +46,24 @@ class Updates:
             part.replace(None)
             self._count(DAMAGED, "bits of φ have changed in its memory: it takes those parts from its peers")
 
-    async def check_sizes(self, what: str, sent: Sequence[tuple[int, np.ndarray]]) -> None:
-        """Raise `LinkError` if the message of a row is not finite, or absurdly large."""
+    async def absurdity(self, what: str, sent: Sequence[tuple[int, np.ndarray]]) -> str:
+        """Why the messages of these rows cannot be used: they are not finite, or far too large. Empty if they can."""
         if not sent:
-            return
+            return ""
         largest = await self._node.blocking(lambda: max(self._arithmetic.largest(x, row) for row, x in sent))
         limit = self._node.limit
-        if not np.isfinite(largest) or largest > limit * self.largest > 0:
-            raise LinkError(
-                f"{what} must be finite and at most {limit:g} times as large as our parameters, {self.largest:.3g}, "
-                f"and has {largest:g}"
-            )
+        if np.isfinite(largest) and not largest > limit * self.largest > 0:
+            return ""
+        return (
+            f"{what} must be finite and at most {limit:g} times as large as our parameters, {self.largest:.3g}, "
+            f"and has {largest:g}"
+        )
 
     async def take_replies(self, replies: Mapping[Part, Reply], peer: str) -> None:
         """Take the outer steps that parts lack, and compare them with the peer's. Raises `LinkError`."""
-        await self.check_sizes("a mean", [(part.row, x) for part, reply in replies.items() for x in reply.messages])
+        sent = [(part.row, message) for part, reply in replies.items() for message in reply.messages]
+        if why := await self.absurdity("a mean", sent):
+            raise LinkError(why)
         async with asyncio.TaskGroup() as group:
             for part, reply in replies.items():
                 group.create_task(self._take_reply(part, reply, peer))
@@ -72,13 +76,15 @@ class Updates:
             if part.version != state.stamp.version:
                 return
             if digest == reply.stamp.digest:
-                part.advance(means, State(reply.stamp, values))
+                part.advance(means, reply.stamp, values)
+                for name, receipt in means[-1].ledger.receipts.items() if part.row == 0 else ():
+                    self._shares.hear_of(name, receipt.weight)
             else:
                 part.replace(None)
                 self._count(DEVIATING, f"an outer step gave other bits than on {peer}: it takes that part from there")
-        self._replica.compare(part, reply.stamp, peer)
+        part.compare(reply.stamp, peer)
 
-    def take_values(self, part: Part, stamp: Stamp, body: bytearray) -> None:
+    def take_values(self, part: Part, stamp: Stamp, ledger: Ledger, body: bytearray) -> None:
         """Take a peer's whole state of a part, if it is better. Raises `LinkError`."""
         if len(body) != self._arithmetic.values_bytes:
             raise LinkError(f"a part must have {self._arithmetic.values_bytes} bytes, got {len(body)}")
@@ -87,18 +93,17 @@ class Updates:
             raise LinkError("a part must have the digest of its stamp and no NaN, and has not")
         ours = part.stamp
         if ours is None or (stamp.rank > ours.rank and not part.means_since(stamp.version)):
-            part.replace(State(stamp, values))
+            part.replace(State(stamp, values, ledger))
             self._node.links.counts[FETCHED] += 1
 
-    async def step(self, part: Part, state: State, message: np.ndarray | None, stamp: Stamp) -> bool:
+    async def step(self, part: Part, state: State, mean: Mean, stamp: Stamp) -> bool:
         """An owner's outer step from `state` to `stamp`, which lacks its digest; returns whether it was taken."""
-        mean = Mean(state.stamp.version, stamp.version, message)
         values, digest = await self._node.blocking(self._stepped, state.values, [mean], part.row)
         self.verify_now(part)
         if part.version != mean.parent or not part.is_current:
             return False
         stamp = stamp._replace(digest=digest)
-        part.advance([mean._replace(result=stamp.version)], State(stamp, values))
+        part.advance([mean._replace(result=stamp.version)], stamp, values)
         return True
 
     def _stepped(self, values: Values, means: Sequence[Mean], row: int) -> tuple[Values, int]:
@@ -116,4 +121,4 @@ class Updates:
 
 def _is_damaged(part: Part) -> bool:
     state = part.state
-    return state is not None and state.values.digest() != state.stamp.digest
+    return state is not None and state.is_damaged()

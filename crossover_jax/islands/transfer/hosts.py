@@ -1,7 +1,7 @@
 """The hosts of one island: which rows of a segment each host exchanges, and what all hosts learn from the first."""
 
 import json
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, NamedTuple
 
 import jax
@@ -134,6 +134,15 @@ class Hosts:
             part[:] = multihost_utils.broadcast_one_to_all(part, is_source=self.is_first)
         return head, found
 
+    def broadcast(self, arrays: list[np.ndarray]) -> list[np.ndarray]:
+        """The first host's arrays. All hosts pass some of the same shapes and dtypes."""
+        if self.count == 1:
+            return arrays
+        body = b"".join(array.tobytes() for array in arrays) if self.is_first else b""
+        sizes = [array.nbytes for array in arrays]
+        pieces = np.split(self.tell({"body": sum(sizes)}, body)[1], np.cumsum(sizes[:-1], dtype=int))
+        return [piece.view(like.dtype).reshape(like.shape) for piece, like in zip(pieces, arrays, strict=True)]
+
     def gather(self, said: str) -> list[str]:
         """What each host has said, in the order of the hosts. All hosts wait for it."""
         if self.count == 1:
@@ -147,6 +156,16 @@ def cpu_device() -> jax.Device | None:
         return jax.local_devices(backend="cpu")[0]
     except RuntimeError:  # JAX_PLATFORMS names only accelerators
         return None
+
+
+def on_host(function: Callable) -> Callable:
+    """A jitted function that runs on the CPU, and returns numpy arrays."""
+
+    def call(*args: Any) -> Any:
+        with jax.default_device(cpu_device()):
+            return jax.tree.map(np.asarray, function(*args))
+
+    return call
 
 
 def _is_spread(array: Any) -> bool:

@@ -47,6 +47,11 @@ class Parameters:
             leaves[i] = leaf
         return self._tree.unflatten(leaves)
 
+    def tree_of(self, moving: Sequence[Any]) -> PyTree:
+        """A tree like the parameters, with None in the place of leaves that do not travel."""
+        leaves = dict(zip(self._moving, moving, strict=True))
+        return self._tree.unflatten(leaves.get(i) for i in range(self._tree.num_leaves))
+
 
 def named_sharding(leaf: Any) -> NamedSharding | None:
     sharding = getattr(leaf, "sharding", None)

@@ -33,6 +33,7 @@ class Member(NamedTuple):
     step_seconds: float = 0.0  # with evaluations and saves, without pauses; 0 until it is measured
     trained: float = 0.0  # examples, in all its lives
     absence: float = 0.0  # seconds
+    goodput: float = 1.0  # with outer steps
 
 
 class Pace(NamedTuple):
@@ -48,7 +49,8 @@ def members_of(entries: Mapping[str, Entry]) -> dict[str, Member]:
     members = {}
     for name, entry in entries.items():
         if all(low <= entry.figures.get(key, -1) <= high for key, (low, high) in BOUNDS.items()):
-            members[name] = Member(entry.label, absence=entry.absence, **{key: entry.figures[key] for key in BOUNDS})
+            figures = {key: entry.figures[key] for key in (*BOUNDS, "goodput") if key in entry.figures}
+            members[name] = Member(entry.label, absence=entry.absence, **figures)
     return members
 
 
@@ -88,8 +90,12 @@ def pace_of(member: Member, present: Collection[Member], weighting: str) -> Pace
     beat = min(island.step_seconds or usual for island in sites[slowest])
     period = max(seconds, min(beat, seconds / utilization, seconds + LONGEST_PAUSE))
     delivered = member.batch_size * utilization * (period / seconds)
-    per_example = member.terms_per_example if weighting == "data" else 1e6 / member.examples
-    return Pace(delivered, member.weight * per_example * delivered, period - seconds)
+    return Pace(delivered, sample_weight(member, weighting) * delivered, period - seconds)
+
+
+def sample_weight(member: Member, weighting: str) -> float:
+    """What one of an island's samples in the run's clock counts for."""
+    return member.weight * {"data": member.terms_per_example, "speed": 1.0}.get(weighting, 1e6 / member.examples)
 
 
 def share_of(member: Member, present: Collection[Member], weighting: str) -> float:

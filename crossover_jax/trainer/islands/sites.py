@@ -10,6 +10,7 @@ import numpy as np
 
 from crossover_jax import islands
 from crossover_jax.islands.lifecycle.joining import CHECKPOINT
+from crossover_jax.islands.membership.census import PAUSED
 from crossover_jax.islands.protocol.heads import HEAVIEST, LIGHTEST
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.core.step import TrainState
@@ -18,12 +19,14 @@ from crossover_jax.trainer.islands.normalization import Normalization
 from crossover_jax.trainer.islands.objective import Member, Pace
 from crossover_jax.trainer.islands.program import IslandProgram, Rows, in_order, label_of, warmup_of
 from crossover_jax.trainer.islands.recipe import fitted_keys
+from crossover_jax.trainer.islands.shares import ShareWatch, shares_of
 from crossover_jax.trainer.reporting.window import Metrics
 from crossover_jax.trainer.settings.length import warn_of_few_examples
 
 # An island joins again if it has missed this share of the run in one stall, and at least so many global batches.
 LARGEST_LAG = 0.25
 FEWEST_MISSED = 8
+LARGEST_DEFICIT = 0.01  # of the rest of the run, that a site may miss while it evaluates or saves
 # A speed is a mean over so many seconds, or steps if those take longer.
 TIMED_SECONDS = 30.0
 TIMED_STEPS = 20
@@ -82,6 +85,11 @@ class Sites:
         self._now = now
         self._say = say
         self._normalization = Normalization(made.config)
+        self._share_watch = ShareWatch(made.config.weighting)
+        self._algorithm: islands.Diloco | None = made.exchange.get("algorithm")
+        self._measured: dict[str, float] = {}  # once in a period
+        self._num_steps = 0
+        self._paused_since: dict[str, tuple[float, float]] = {}  # by site: the time, and the clock
         self._member = Member(
             label_of(made),
             examples=len(task.train_data),
@@ -157,6 +165,27 @@ class Sites:
         if self.turn.is_weighted:
             self._normalization.update(state.algorithm, metrics["grad_norm"])
         self._set_weight()
+        if self._algorithm is not None and self._num_steps % self._algorithm.every == 0:
+            self._measure_shares()
+        self._num_steps += 1
+
+    def _measure_shares(self) -> None:
+        status = self._island.status()
+        self._measured = self.measured(status)
+        clock, members = self._island.clock, self._members()
+        period_samples = status["period"] * self._clock_per_step
+        if not status["missing_parts"] and self._share_watch.is_due(clock, self.turn.total, period_samples):
+            for warning in self._share_watch.mark(clock, members, status["held"]):
+                self._say(warning)
+
+    def measured(self, status: Mapping[str, Any]) -> dict[str, float]:
+        """With outer steps: this island's goodput, and its part of the model's work beside `share`."""
+        members, held, name = self._members(), status.get("held", {}), self._island.name
+        own_sites = {each: member._replace(site=each) for each, member in members.items()}
+        shares = shares_of(own_sites, held, self._made.config.weighting)
+        figures = {"actual_share": share.actual for share in shares if share.site == name}
+        figures |= {} if status.get("goodput") is None else {"goodput": status["goodput"]}
+        return {key: round(value, 4) for key, value in figures.items()}
 
     def interrupt(self) -> None:
         """The time since the last step says nothing about this island's speed."""
@@ -167,27 +196,33 @@ class Sites:
         members = self._members()
         dropped = self._missing(members, self._wait)
         is_waiting = self._is_gathering(members) or self._has_done_its_part(members, dropped)
-        self.turn = _of_first_host(self._turn(members, dropped, is_waiting))
+        is_ahead = self._is_ahead(members)
+        self.turn = _of_first_host(self._turn(members, dropped, is_waiting or is_ahead))
         self._island.max_lag = max(LARGEST_LAG * self.turn.total, FEWEST_MISSED * self.turn.batch_size)
         self._set_weight()
         self._tell(members)
-        if self.turn.is_waiting:
+        if is_waiting:  # a wait for a pause counts in this island's speed, as the pause does in the other's
             self.interrupt()
         self._announce(members, dropped)
 
     def summary(self) -> str:
-        """What each site's data have counted for in the whole run; empty if all islands read the same."""
-        members = self._members()
+        """What each site's data have counted for in the whole run, and how many of this island's steps."""
+        members, status = self._members(), self._island.status()
         sites = objective.by_site(members.values())
+        lines = []
+        if status.get("goodput") is not None:
+            resets = f"; {status['resets']} of its changes were refused as outliers" if status["resets"] else ""
+            lines.append(f"the model holds {status['goodput']:.0%} of this island's steps since its start{resets}")
         if len(sites) == 1:
-            return ""
+            return "\n".join(lines)
         parts = []
         for site, alike in sites.items():
             names = [name for name, member in members.items() if member.site == site]
             read = sum(member.trained for member in alike) / alike[0].examples
             counted = self._delivered(names) / alike[0].examples
             parts.append(f"{'+'.join(names)} read {read:.2f}, counted as {counted:.2f}")
-        return f"epochs of each site's data: {'; '.join(parts)}"
+        lines.append(f"epochs of each site's data: {'; '.join(parts)}")
+        return "\n".join(lines + self._share_watch.summary(self.turn.total, members, status.get("held", {})))
 
     def pace(self, member: Member, present: Collection[Member]) -> Pace:
         return objective.pace_of(member, present, self._made.config.weighting)
@@ -264,7 +299,7 @@ class Sites:
         figures |= {"share": round(self.share, 6), "epochs": round(self.epochs, 4), "islands": len(members)}
         if self._member.step_seconds:  # until then, its weight is a guess
             figures["weight_per_share"] = min(self.turn.weight * self._normalization.factor / self.share, HEAVIEST)
-        self._island.census.tell(figures)
+        self._island.census.tell(figures | self._measured)
 
     # Waiting
 
@@ -303,6 +338,27 @@ class Sites:
         names = ", ".join(missing)
         self._say_once("wait", f"waiting up to {self._wait:g} s (--wait) for {names}, whose data the run still needs")
         return True
+
+    def _is_ahead(self, members: Mapping[str, Member]) -> bool:
+        """Whether another site has paused for so long that this one would draw the model to its own optimum.
+
+        Later steps undo that, so less is allowed towards the end. With gossip, the pace makes up for a pause later.
+        """
+        if self._algorithm is None or self._made.config.weighting == "speed":
+            return False
+        entries, clock, present = self._island.census.entries(), self._island.clock, self._present(members)
+        stepping = {x.site for name, x in present.items() if name not in entries or PAUSED not in entries[name].figures}
+        paused = {site: alike for site, alike in objective.by_site(present.values()).items() if site not in stepping}
+        self._paused_since = {site: self._paused_since.get(site, (self._now(), clock)) for site in paused}
+        for site, (since, clock_then) in self._paused_since.items():
+            share = sum(objective.share_of(x, present.values(), self._made.config.weighting) for x in paused[site])
+            is_long = share * (clock - clock_then) > LARGEST_DEFICIT * (self.turn.total - clock) > 0
+            if is_long and self._now() < since + self._wait:
+                return True
+        return False
+
+    def _present(self, members: Mapping[str, Member]) -> dict[str, Member]:
+        return {name: member for name, member in members.items() if not member.absence}
 
     def _announce(self, members: Mapping[str, Member], dropped: Collection[str]) -> None:
         if self.turn.is_waiting:

@@ -1,0 +1,59 @@
+"""What has become of an island's samples: φ holds them, θ still does, a mean has overwritten them, or they are lost."""
+
+TOLERANCE = 0.02  # of all samples: weights that change make the ledger that inexact
+WINDOW = 4  # periods, over which a gap must last
+LEAST_GOODPUT = 0.5
+
+
+class Goodput:
+    """The account of one life, in samples and as a mean over all rows. The training loop's thread owns it.
+
+    >>> account = Goodput(every=2)
+    >>> [account.count(10.0) for _ in range(5)]
+    [10.0, 10.0, 10.0, 10.0, 10.0]
+    >>> account.book(held=15.0, overwritten=0.0, lost=35.0)
+    >>> account.share, [round(account.count(10.0)) for _ in range(3)]
+    (0.3, [0, 7, 10])
+    """
+
+    def __init__(self, every: int):
+        self.period_samples = 0.0  # of `every` steps
+        self.samples = 0.0
+        self._every = every
+        self._held = 0.0
+        self._settled = 0.0  # the samples that θ alone no longer holds
+        self._debt = 0.0  # lost samples that the clock has counted
+        self._window = (0, 0.0, 0.0)  # where it began: tick, samples and held ones
+
+    @property
+    def share(self) -> float | None:
+        """Of the samples, without those that wait for their next regular turn; None before there are any."""
+        due = max(self._settled, self.samples - self.period_samples)
+        return min(max(self._held / due, 0.0), 1.0) if due > 0 else None
+
+    def count(self, samples: float) -> float:
+        """Count a step; returns what it adds to the run's clock. That cannot go back, so it pauses for losses."""
+        self.samples += samples
+        if samples:
+            self.period_samples = self._every * samples
+        tolerance = self.period_samples + TOLERANCE * self.samples
+        repaid = min(max(self._debt - tolerance, 0.0), samples)
+        self._debt = max(self._debt - repaid, -tolerance)
+        return samples - repaid
+
+    def book(self, *, held: float, overwritten: float, lost: float) -> None:
+        self._held += held
+        self._settled += held + overwritten + lost
+        self._debt += lost
+
+    def lasting_gap(self, tick: int, expected: float) -> float | None:
+        """The goodput of the last few periods, if it is far below the `expected` one and they have just ended."""
+        began, samples, held = self._window
+        if not samples:  # the first window begins after the first step
+            self._window = tick, self.samples, self._held
+        if not samples or tick < began + WINDOW * self._every:
+            return None
+        self._window = tick, self.samples, self._held
+        due = self.samples - samples - self.period_samples
+        goodput = max(self._held - held, 0.0) / due if due > 0 else 1.0
+        return goodput if goodput < LEAST_GOODPUT * expected else None

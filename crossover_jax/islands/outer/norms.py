@@ -1,0 +1,64 @@
+"""The norm of an island's change of the whole model, and whether it is unusual. Owners refuse outliers by these."""
+
+import collections
+import math
+from typing import NamedTuple
+
+import numpy as np
+
+from crossover_jax.exchange.changes import HARMLESS_SHARE, LEAST_RATIO
+from crossover_jax.islands.outer.ledger import rounded
+from crossover_jax.islands.protocol.heads import LIGHTEST
+
+GROWTH = 4  # of a healthy norm in two periods
+
+
+class Report(NamedTuple):
+    """What an island tells owners of itself."""
+
+    weight: float
+    norm: float  # as if each change had taken `every` steps
+    is_unusual: bool
+
+
+class _Accepted(NamedTuple):
+    norm: float
+    sample_weight: float
+
+
+class Norms:
+    """Of a model of `every` segments. One segment's norm would not do: it may have rows that one site alone trains."""
+
+    def __init__(self, every: int):
+        self.norm = 0.0
+        self.peak = 0.0  # the largest median of all islands' norms in this run
+        self.step_samples = 1.0  # in the last step
+        self._change_squares = np.zeros(every)  # of each segment's last change
+        self._slow_squares = np.zeros(every)
+        self._harmless = 0.0
+        self._accepted: collections.deque[_Accepted] = collections.deque(maxlen=2 * every)
+
+    def measure(self, segment: int, change_square: float, slow_square: float | None = None) -> None:
+        self._change_squares[segment] = change_square
+        self.norm = math.sqrt(self._change_squares.sum())
+        if slow_square is not None:
+            self._slow_squares[segment] = slow_square
+            self._harmless = HARMLESS_SHARE * math.sqrt(self._slow_squares.sum())
+
+    def accept(self, weight: float) -> None:
+        """An owner has counted a change with the present norm."""
+        self._accepted.append(_Accepted(self.norm, weight / self.step_samples))
+
+    def report(self, weight: float, *, has_peers: bool) -> Report:
+        """Beside the changes of two periods ago, or else beside the run's largest.
+
+        A weight may follow the size of the gradients, as the trainer's does under Adam. If it leaps, it counts as part
+        of the norm: a broken island must not become the majority.
+        """
+        norm, usual = self.norm, self.peak
+        if len(self._accepted) > len(self._change_squares):
+            earlier = self._accepted[0]
+            if (leap := weight / self.step_samples / earlier.sample_weight) > LEAST_RATIO:
+                weight, norm = max(weight / leap, LIGHTEST), norm * leap
+            usual = earlier.norm if has_peers else usual
+        return Report(rounded(weight), rounded(min(norm, 1e18)), norm > max(GROWTH * usual, self._harmless))

@@ -1,0 +1,109 @@
+"""Each island's share in a mean of changes: its site's planned weight, or none for an outlier. No input or output."""
+
+import collections
+import math
+from collections.abc import Callable, Collection
+from typing import NamedTuple
+
+from crossover_jax.exchange.changes import LEAST_RATIO
+from crossover_jax.islands.protocol.heads import LIGHTEST
+
+MOST_MEMBERS = 256
+REMEMBERED = 10  # times `patience`, for which an island that is gone still helps to tell outliers
+
+
+class Member(NamedTuple):
+    """The latest news of an island."""
+
+    label: str  # islands with the same one have the same data; one without is a site of its own
+    weight: float
+    norm: float = 0.0  # of its change of the whole model; 0 if that is unknown
+    is_unusual: bool = False  # that norm, beside its own earlier ones
+    heard_at: float = math.inf
+
+
+class Shares:
+    """The island `name`'s view of all weights. `own` tells its own news, and `now` the time.
+
+    An island keeps its weight while it pauses, recovers or is late, and until it has been silent for `patience`.
+
+    >>> shares = Shares("small", lambda: Member("y", weight=2.0), now=lambda: 0.0, patience=60.0)
+    >>> for name in "large-1", "large-2":
+    ...     shares.hear(name, Member("x", weight=49.0))
+    >>> shares.in_mean(["small"]), shares.in_mean(["small", "large-1"])
+    ({'small': 0.02}, {'small': 0.02, 'large-1': 0.98})
+    """
+
+    def __init__(self, name: str, own: Callable[[], Member], now: Callable[[], float], patience: float):
+        self._name = name
+        self._own = own
+        self._now = now
+        self._patience = patience
+        self._peers: dict[str, Member] = {}  # replaced, not changed: the training loop reads it
+
+    def hear(self, name: str, member: Member) -> None:
+        peers = dict(self._peers)
+        if name not in peers:  # a newcomer takes the place of an island of its site that is gone
+            gone = [peer for peer in peers.keys() - self._members().keys() if peers[peer].label == member.label]
+            if gone or len(peers) >= MOST_MEMBERS:
+                del peers[min(sorted(gone or peers), key=lambda peer: peers[peer].heard_at)]
+        self._peers = peers | {name: member._replace(heard_at=self._now())}
+
+    def hear_of(self, name: str, weight: float) -> None:
+        """A mean has had a change of this island, which may be unable to reach this one."""
+        if name != self._name:
+            self.hear(name, self._peers.get(name, Member("", weight))._replace(weight=weight))
+
+    def silence(self, peer: str) -> float:
+        """Seconds since the last news of a peer."""
+        return self._now() - self._peers[peer].heard_at if peer in self._peers else math.inf
+
+    @property
+    def planned(self) -> float:
+        """This island's share of a mean in which all take part, also those that are gone."""
+        weight = self._own().weight
+        return weight / (weight + sum(peer.weight for peer in self._peers.values()))
+
+    def weight_of(self, name: str) -> float:
+        return self._members(math.inf).get(name, Member("", LIGHTEST)).weight
+
+    def in_mean(self, senders: Collection[str]) -> dict[str, float]:
+        """The share of each of these islands' changes. A site without any counts as a change of zero."""
+        known = self._members(math.inf)
+        members = self._members() | {name: known.get(name, Member("", LIGHTEST)) for name in senders}
+        sites = {name: member.label or (name,) for name, member in members.items()}
+        planned: dict[object, float] = collections.defaultdict(float)
+        sent: dict[object, float] = collections.defaultdict(float)
+        for name, member in members.items():
+            planned[sites[name]] += member.weight
+            sent[sites[name]] += member.weight * (name in senders)
+        total = sum(planned.values())
+        return {name: planned[sites[name]] / total * (members[name].weight / sent[sites[name]]) for name in senders}
+
+    @property
+    def median_norm(self) -> float:
+        """At least half of the weight has a norm up to this one. Islands without any change do not lower it."""
+        members = sorted((x.norm, x.weight) for x in self._members(REMEMBERED).values() if x.norm > 0)
+        rest = sum(weight for _, weight in members) / 2
+        for norm, weight in members:
+            rest -= weight
+            if rest <= 1e-6 * weight:
+                return norm
+        return 0.0
+
+    def is_outlier(self, name: str) -> bool:
+        """Whether an island's change is unusual for it, far above the median, and pulls harder than all others.
+
+        A healthy site may have any two of these. One that has just joined a run that has converged is far above the
+        median. So is a small site whose gradient balances that of a large one, but weight × norm is the same for both.
+        """
+        members = self._members(REMEMBERED)
+        bound = LEAST_RATIO * self.median_norm
+        member = members.get(name)
+        if member is None or not member.is_unusual or member.norm <= bound:
+            return False
+        return member.weight * member.norm > 2 * sum(x.weight * x.norm for x in members.values() if x.norm <= bound)
+
+    def _members(self, patiences: float = 1.0) -> dict[str, Member]:
+        since = self._now() - patiences * self._patience
+        return {name: peer for name, peer in self._peers.items() if peer.heard_at >= since} | {self._name: self._own()}

@@ -1,0 +1,91 @@
+"""Each site's planned share of the objective, beside the share of the model's work that it really has."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from crossover_jax.trainer.islands import objective
+from crossover_jax.trainer.islands.objective import Member
+
+Held = Mapping[str, float]  # the samples that the model holds, by island
+STRETCHES = 9  # of a run, in each of which shares are measured
+SHORTEST_STRETCH = 4  # periods: a site's work arrives once in each
+LASTING_GAP = 0.5  # of its planned share, below which a site is named at once
+FINAL_GAP = 0.85  # and below which it is named at the end
+
+
+class Share(NamedTuple):
+    names: list[str]  # of the site's islands
+    planned: float
+    actual: float
+
+    @property
+    def site(self) -> str:
+        return "+".join(self.names)
+
+
+def shares_of(members: Mapping[str, Member], held: Held, weighting: str, since: Held | None = None) -> list[Share]:
+    """Of the work that the model has gained `since` it held that. Empty if there is none.
+
+    >>> members = {"a": Member("x", 900, 1, 1, 32), "b": Member("y", 100, 1, 1, 32)}
+    >>> [(share.site, share.planned, share.actual) for share in shares_of(members, {"a": 50.0, "b": 50.0}, "data")]
+    [('a', 0.9, 0.5), ('b', 0.1, 0.5)]
+    """
+    work = {
+        name: max(held.get(name, 0.0) - (since or {}).get(name, 0.0), 0.0) * objective.sample_weight(member, weighting)
+        for name, member in members.items()
+    }
+    total = sum(work.values())
+    shares = []
+    for site, alike in objective.by_site(members.values()).items() if total else ():
+        names = [name for name, member in members.items() if member.site == site]
+        planned = sum(objective.share_of(member, members.values(), weighting) for member in alike)
+        shares.append(Share(names, planned, sum(work[name] for name in names) / total))
+    return shares
+
+
+class ShareWatch:
+    """Measures the shares in each stretch of the run, and names the sites that fall short."""
+
+    def __init__(self, weighting: str):
+        self._weighting = weighting
+        self._named: set[str] = set()  # sites whose gap lasts
+        self._marks: list[tuple[float, Held]] = []  # the clock, and what was held then
+
+    def is_due(self, clock: float, total: float, period_samples: float) -> bool:
+        stretch = max(total / STRETCHES, SHORTEST_STRETCH * period_samples)
+        return not self._marks or clock >= self._marks[-1][0] + stretch
+
+    def mark(self, clock: float, members: Mapping[str, Member], held: Held) -> list[str]:
+        """End a stretch; returns a warning for each site that had a gap in it."""
+        shares = shares_of(members, held, self._weighting, self._marks[-1][1]) if self._marks else []
+        self._marks.append((clock, held))
+        short = [share for share in shares if share.actual < LASTING_GAP * share.planned]
+        named, self._named = self._named, {share.site for share in short}
+        new = [share for share in short if share.site not in named and self._weighting != "speed"]
+        return [_warning(share, "lately", members) for share in new]
+
+    def summary(self, total: float, members: Mapping[str, Member], held: Held) -> list[str]:
+        """The shares of the whole run, and the sites that fell short in it or in its last third, which weighs most."""
+        whole = shares_of(members, held, self._weighting)
+        told = "; ".join(f"{share.site} {share.actual:.1%} (planned {share.planned:.1%})" for share in whole)
+        lines = [f"shares of the model's work: {told}"] if whole else []
+        earlier = [then for clock, then in self._marks if 0 < clock <= 0.7 * total]
+        late = shares_of(members, held, self._weighting, earlier[-1]) if earlier else []
+        warnings = {}
+        for when, shares in (("in the last third of the run", late), ("in this run", whole)):
+            short = [share for share in shares if share.actual < FINAL_GAP * share.planned]
+            warnings |= {share.site: _warning(share, when, members) for share in short}
+        return lines + list(warnings.values()) * (self._weighting != "speed")
+
+
+def _warning(share: Share, when: str, members: Mapping[str, Member]) -> str:
+    if all(members[name].goodput < LASTING_GAP for name in share.names):
+        cause = "Its changes do not count: its own log says whether they are late or outliers"
+    elif all(members[name].absence for name in share.names):
+        cause = "It is absent or cut off: start it again, or mend its link"
+    else:
+        cause = "It has paused or been away: let it evaluate and save less often, and keep it running"
+    return (
+        f"WARNING: site {share.site} has fallen short {when}, with {share.actual:.1%} of the model's work where "
+        f"{share.planned:.1%} are planned, so the model favours the other sites. {cause}."
+    )
