@@ -12,12 +12,21 @@ from crossover_jax.islands.network.roster import Roster
 from crossover_jax.islands.network.stream import Head
 from crossover_jax.islands.network.transport import Tls
 from crossover_jax.islands.observe import look
+from crossover_jax.islands.outer.rounds import MISSED, REFUSED
+from crossover_jax.islands.outer.updates import FETCHED
 from crossover_jax.islands.protocol.clock import Clock
 from crossover_jax.islands.protocol.heads import as_dict, is_island, short
 
 TIMEOUT = 5.0  # seconds that one island may take to answer
 HEADER = ("island", "steps", "clock", "age", "participation", "delivered", "distance", "state from")
-SITES = ("site", "examples", "share", "epochs")
+SITES = {"examples": ",.0f", "share": ".1%", "actual_share": ".1%", "goodput": ".0%", "epochs": ".2f"}
+EVENTS = {
+    "missing_parts": "parts of φ that it lacks",
+    FETCHED: "parts fetched",
+    "resets": "own changes refused",
+    REFUSED: "changes that it refused",
+    MISSED: "changes that missed its deadline",
+}
 
 
 def ask(roster: Roster, tls: Tls | None) -> dict[str, Head]:
@@ -100,22 +109,29 @@ def as_text(found: Mapping[str, Any]) -> str:
         rows += [(short(name), *_row({"delivered": count, "origin": origin})) for name, count in counts.items()]
     lines = [f"{name} does not answer: {head['error']}" for name, head in islands.items() if "error" in head]
     for name, head in answer.items():
-        lines += [_outer_steps(name, head)] if "period" in head else []
+        lines += _outer_steps(name, head) if "period" in head else []
         lines += [_link(name, peer, head) for peer, rate in as_dict(head.get("rates")).items() if _is_number(rate)]
         lines += [f"{name}, exchange with {peer}: {why}" for peer, why in as_dict(head.get("errors")).items()]
         lines += [f"{name}, link to {peer}: {why}" for peer, why in as_dict(head.get("impaired")).items()]
         lines += [f"{name} has refused {why}" for why in as_dict(head.get("strangers")).values()]
-    sites = [
-        (short(name), _shown(site, "examples", ",.0f"), _shown(site, "share", ".1%"), _shown(site, "epochs", ".2f"))
-        for name, site in found.get("sites", {}).items()
-    ]
-    tables = [as_table(header, body) for header, body in ((HEADER, rows), (SITES, sites)) if body]
+    tables = [as_table(header, body) for header, body in ((HEADER, rows), _site_table(found.get("sites", {}))) if body]
     return "\n\n".join([title, *tables, *(["\n".join(map(short, lines))] if lines else [])])
 
 
-def _outer_steps(name: str, head: Head) -> str:
-    missing = f"; it lacks {_shown(head, 'missing_parts', ',.0f')} parts of φ" if head.get("missing_parts") else ""
-    return f"{name} takes an outer step every {_shown(head, 'period', ',.0f')} of its steps{missing}"
+def _site_table(sites: Mapping[str, Head]) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
+    """Only outer steps measure shares."""
+    is_measured = any("goodput" in site for site in sites.values())
+    columns = {key: form for key, form in SITES.items() if is_measured or key not in ("actual_share", "goodput")}
+    rows = [(short(name), *(_shown(site, *column) for column in columns.items())) for name, site in sites.items()]
+    return ("site", *(key.replace("_", " ") for key in columns)), rows
+
+
+def _outer_steps(name: str, head: Head) -> list[str]:
+    held = f"; the model holds {_shown(head, 'goodput', '.0%')} of them" if head.get("goodput") is not None else ""
+    figures = head | as_dict(head.get("counts"))
+    events = [f"{what} {_shown(figures, key, ',.0f')}" for key, what in EVENTS.items() if figures.get(key)]
+    pace = f"{name} takes an outer step every {_shown(head, 'period', ',.0f')} of its steps{held}"
+    return [pace, f"{name}: {', '.join(events)}"] if events else [pace]
 
 
 def _link(name: str, peer: str, head: Head) -> str:

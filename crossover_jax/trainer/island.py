@@ -209,7 +209,7 @@ def run_island(
             )  # once it has joined, others count on it
             island.compile()
             start = with_baseline(start, made.evaluate, made.program.task)
-            start = start._replace(state=join(island, start, settings))
+            start = start._replace(state=join(island, start, settings), outer_state=None)
             mark_roster(made.config, settings.roster)
             checkpoints.set_aside(run.storage.root, start.damaged)
         processes.say(f"{island.life} begins from {island.status()['origin']}, at {island.clock:.0f} examples")
@@ -350,7 +350,9 @@ def join(island: islands.Island, start: Start, settings: Settings) -> TrainState
     """The state to go on from. Raises `NoState` if the roster is away, and `ValueError` if it cannot ever be used."""
     try:
         with island_joining.progress_bar() as progress:
-            return island.join(start.state, start.clock, found=settings.found, progress=progress)
+            return island.join(
+                start.state, start.clock, found=settings.found, progress=progress, outer_state=start.outer_state
+            )
     except OSError as error:
         if error.errno in AWAY:
             raise islands.NoState(f"`--roster` cannot be used now: {error}") from error

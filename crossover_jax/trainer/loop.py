@@ -13,8 +13,9 @@ from typing import Any, NamedTuple, Protocol
 import jax
 import ml_collections
 
+from crossover_jax.islands import OuterState
 from crossover_jax.trainer import processes, tasks
-from crossover_jax.trainer.checkpoints import Checkpoints
+from crossover_jax.trainer.checkpoints import Checkpoints, outer_state
 from crossover_jax.trainer.checkpoints.resume import Start
 from crossover_jax.trainer.checkpoints.timing import SaveTimer
 from crossover_jax.trainer.configs.config import given_values
@@ -72,6 +73,9 @@ class Job(Protocol):
 
     def record(self, position: Position) -> dict[str, Any]:
         """What a checkpoint says about the run: examples, config, versions."""
+
+    def outer_state(self) -> OuterState | None:
+        """What a checkpoint must hold beside the state."""
 
 
 class _Stopping(Exception):
@@ -312,7 +316,8 @@ class Loop:
             record = self._job.record(position) | progress | {"directory": os.getcwd()}  # for relative paths
             record["given_values"] = given_values(self._run.config)
             record["fingerprint"] = self._fingerprint
-            self._checkpoints.save(position.step, state, record, score=score, wins_tie=wins_tie)
+            stored, outer_record = outer_state.joined(state, self._job.outer_state())
+            self._checkpoints.save(position.step, stored, record | outer_record, score=score, wins_tie=wins_tie)
 
     def _what_is_left(self, position: Position) -> str:
         cause = self._run.preemption.cause

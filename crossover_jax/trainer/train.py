@@ -291,6 +291,9 @@ class MeshJob:
             "model": model_facts(self.task, self.program.algorithm, is_shared_weights=streams and not position.is_last),
         }
 
+    def outer_state(self) -> None:
+        """That of a mesh is in its state."""
+
 
 def settle_config(run: Run, devices: Sequence[jax.Device]) -> tuple[ml_collections.ConfigDict, Task, Workers, Cluster]:
     """The config with nothing left to choose, its task, its workers and the devices that they use."""

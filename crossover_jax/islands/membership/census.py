@@ -40,6 +40,7 @@ class Census:
     """
 
     def __init__(self, node: Node, now: Callable[[], float], pause: float):
+        self.paused_seconds = 0.0  # for which this island has told that it is `PAUSED`
         self._node = node
         self._now = now
         self._pause = pause
@@ -100,7 +101,9 @@ class Census:
     async def _watch_loop(self) -> None:
         node = self._node
         while True:
-            await asyncio.sleep(min(max(node.interval / 2, self._pause / 20), self._pause))
+            seconds = min(max(node.interval / 2, self._pause / 20), self._pause)
+            self.paused_seconds += seconds * self._is_paused
+            await asyncio.sleep(seconds)
             is_paused = node.is_working and not node.is_closed and self._now() - node.called_at > node.interval
             if self._figures and is_paused != self._is_paused:
                 self._is_paused = is_paused

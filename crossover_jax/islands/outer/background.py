@@ -210,7 +210,8 @@ class Background:
                     pass  # `_hear` has read the answer
         except LinkError as error:
             self._peers.give_up(peer)
-            self._node.failed(peer, error)
+            if not self._node.is_closed:  # by then peers leave
+                self._node.failed(peer, error)
         finally:
             del self._greeting[peer]
 

@@ -87,20 +87,21 @@ class OuterSteps:
             saved.check(outer_state, self._parameters)
 
     def begin(self, leaves: Sequence[Any] | None, is_taken: bool, outer_state: OuterState | None) -> None:
-        """φ is the saved one, or begins as the parameters. In a run that is under way it is fetched from the peers."""
+        """φ is the saved one, or begins as the parameters. In a run that is under way, peers tell what it lacks."""
         if self._has_begun and not is_taken:
             return
         self._has_begun, self._has_rows = True, False
         for row in (row for rows in self._rows for row in rows):
             self._book(Outcome(Write(0.0, [])), row.pending(self._progress).samples)
         self._rows = []
-        for part in self.replica:
-            part.replace(None)
-            part.error = None
         total = self._node.clock.total
         is_fetched = self._hosts.tell({"fetched": is_taken and total > 0})[0]["fetched"]
+        if outer_state is not None and self._hosts.is_first:
+            self._restore(outer_state)
+        for part in self.replica:
+            part.is_confirmed, part.error = not is_fetched, None
         if outer_state is not None and not is_taken:
-            self._resume(outer_state)
+            self._resume_rows(Progress(*outer_state.record["pending"]))
         elif leaves is not None:
             self._begin_rows(leaves, is_provisional=is_fetched)
         if total and outer_state is None and not is_taken and self._hosts.is_first:
@@ -110,20 +111,21 @@ class OuterSteps:
                 self._node.name,
             )
 
-    def _resume(self, outer_state: OuterState) -> None:
-        self._has_rows = True
-        if not self._hosts.is_first:
-            return
-        pending = Progress(*outer_state.record["pending"])
-        origin = self._progress.minus(pending)
+    def _restore(self, outer_state: OuterState) -> None:
         for segment, parts in enumerate(self.replica.segments):
             states = saved.states_of(outer_state, segment, self._parameters, self._arithmetic)
             for part, state in zip(parts, states, strict=True):
                 part.replace(state)
-            self._rows.append([Row(self._node.name, state, origin, is_provisional=False) for state in states])
-        self._goodput.samples += pending.samples
         self._background.norms.peak = outer_state.record["peak"]
-        self._schedule.resume(outer_state.record["tick"])
+        self._schedule.resume(outer_state.record["due_tick"], served_tick=outer_state.record["tick"])
+
+    def _resume_rows(self, pending: Progress) -> None:
+        """θ has trained from the restored φ."""
+        self._has_rows = True
+        self._goodput.samples += pending.samples
+        origin = self._progress.minus(pending)
+        for parts in self.replica.segments if self._hosts.is_first else ():
+            self._rows.append([Row(self._node.name, x.state, origin, is_provisional=False) for x in parts if x.state])
 
     def _begin_rows(self, leaves: Sequence[Any], *, is_provisional: bool) -> None:
         """Let each row begin from these parameters, which are also φ unless they are provisional."""
@@ -148,7 +150,7 @@ class OuterSteps:
         if rows and not any(row.is_provisional for row in rows):
             pending = np.mean([row.pending(self._progress) for row in rows], 0).tolist()
             record = saved.record_of([row.base for row in rows])
-            record |= {"pending": pending, "peak": self._background.norms.peak}
+            record |= {"pending": pending, "peak": self._background.norms.peak, "due_tick": self._schedule.tick}
         return saved.on_all_hosts(self._bases(), record, self._parameters)
 
     def _bases(self) -> list[list[State]]:
@@ -216,7 +218,7 @@ class OuterSteps:
         for segment in segments:
             for row, part in zip(self._rows[segment], self.replica.segments[segment], strict=True):
                 state = part.state
-                if state is not None and not part.donor and not row.has_followed(state):
+                if state is not None and part.is_confirmed and not part.donor and not row.has_followed(state):
                     pending = row.pending(pace.progress).samples
                     outcome = row.follow(state, pace)
                     self._book(outcome, pending - row.pending(pace.progress).samples)
@@ -312,10 +314,11 @@ class OuterSteps:
             "period": statistics.median_low(self._periods),
             "missing_parts": sum(not part.is_current for part in self.replica),
             "digest": f"{zlib.crc32(repr(versions).encode()):08x}",
+            "planned_share": self._background.shares.planned,
             "goodput": self._goodput.share,
             "resets": self._num_resets,
             "is_outlier": self._background.shares.is_outlier(self._node.name),
-            "held": self._node.last_work or weighted_sum((1 / len(ledgers), ledger.work) for ledger in ledgers),
+            "work": self._node.last_work or weighted_sum((1 / len(ledgers), ledger.work) for ledger in ledgers),
         }
 
     def _warn_of_gap(self) -> None:

@@ -60,6 +60,7 @@ class Part:
         self.segment, self.row = segment, row
         self.state: State | None = None  # None if this island lacks it
         self.donor = ""  # a peer that has a better one
+        self.is_confirmed = True  # False: this island was away, and no peer has said yet how old its state is
         self.means: collections.deque[Mean] = collections.deque(maxlen=num_means)  # that led to it
         self.served_tick = -1  # up to which nobody is to wait for this island
         self.error: Arrays | None = None  # this island's error feedback
@@ -79,7 +80,7 @@ class Part:
 
     def replace(self, state: State | None) -> None:
         """Take a state that does not follow from this one."""
-        self.state, self.donor = state, ""
+        self.state, self.donor, self.is_confirmed = state, "", True
         self.means.clear()
 
     def advance(self, means: Sequence[Mean], stamp: Stamp, values: Values) -> None:
@@ -90,7 +91,7 @@ class Part:
         for mean in means:
             ledger = ledger.plus(mean.ledger)
         self.means.extend(means)
-        self.state, self.donor = State(stamp, values, ledger), ""
+        self.state, self.donor, self.is_confirmed = State(stamp, values, ledger), "", True
 
     def means_since(self, version: Version | None) -> list[Mean]:
         """What leads from an earlier version to this one; nothing if it is unknown."""
@@ -102,6 +103,7 @@ class Part:
         state = self.state
         if theirs is None:
             return
+        self.is_confirmed = True
         if state is not None and (theirs.version == self.version or self.means_since(theirs.version)):
             # Checkpoints of the same φ may tell different amounts.
             self.state = state._replace(stamp=state.stamp._replace(work=max(state.stamp.work, theirs.work)))

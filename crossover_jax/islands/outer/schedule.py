@@ -45,11 +45,11 @@ class Schedule:
         with self._lock:
             self.tick = max(self.tick, tick)
 
-    def resume(self, tick: int) -> None:
-        """Go on after the tick of a checkpoint."""
+    def resume(self, tick: int, served_tick: int) -> None:
+        """Go on from a checkpoint. The segments that were under way then leave again."""
         with self._lock:
             self.tick = max(self.tick, tick)
-            self._stepped_tick = self._served_tick = tick
+            self._stepped_tick, self._served_tick = tick, served_tick
 
     def step(self, *, has_trained: bool) -> list[Departure]:
         """Count a call of the training loop."""

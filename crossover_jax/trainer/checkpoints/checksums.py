@@ -14,6 +14,7 @@ from jax import lax
 
 from crossover_jax._base.leafwise import stacked_results
 from crossover_jax._base.leaves import travels
+from crossover_jax.islands.transfer.hosts import on_host
 
 PyTree = Any
 Summary = tuple[jax.Array, jax.Array, jax.Array]  # two checksums, and whether all values are finite
@@ -22,7 +23,12 @@ SEEDS = (1, 0x7F4A7C15)
 
 def inspect(state: PyTree) -> tuple[jax.Array, jax.Array, jax.Array]:
     """Checksums of leaves `[leaves, 2]` and of workers `[workers, 2]`, and which are finite, `[leaves, workers]`."""
-    return _totals(stacked_results(_leaf_summary, jax.tree.leaves(state)))
+    return _totals(stacked_results(_summary_in_place, jax.tree.leaves(state)))
+
+
+def _summary_in_place(leaf: Any) -> jax.Array:
+    """A leaf in the host's memory may be too large for one accelerator."""
+    return jnp.asarray(on_host(_leaf_summary)(leaf)) if isinstance(leaf, np.ndarray) else _leaf_summary(leaf)
 
 
 @jax.jit

@@ -12,7 +12,7 @@ import optax
 
 import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, data, processes, user_code
-from crossover_jax.trainer.checkpoints import Damaged
+from crossover_jax.trainer.checkpoints import Damaged, outer_state
 from crossover_jax.trainer.checkpoints.averaging import StoredModels
 from crossover_jax.trainer.checkpoints.errors import common_cause
 from crossover_jax.trainer.checkpoints.pieces import StoredLeaves
@@ -102,10 +102,10 @@ def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restore
         config = config_from(record, data_dir=data_dir)
         task = task_with_data(record, config)
         program = program_of(config, task, record["num_workers"], 1)
-        like = cj.abstract_copies(program.shapes, record["num_workers"])
+        like = outer_state.stored_like(record, cj.abstract_copies(program.shapes, record["num_workers"]))
         state = checkpoints.restore(workdir, record, like, None if task.pretrained is None else task.pretrained.params)
         checkpoints.verify(record, state)
-        return Restored(record, config, task.train_data, task.eval_data, program, state)
+        return Restored(record, config, task.train_data, task.eval_data, program, outer_state.split(record, state)[0])
 
     return at_step(workdir, step, read)
 

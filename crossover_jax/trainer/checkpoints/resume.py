@@ -12,8 +12,9 @@ import numpy as np
 
 import crossover_jax as cj
 from crossover_jax.deprecated.config_keys import todays_keys
+from crossover_jax.islands import OuterState
 from crossover_jax.trainer import checkpoints, processes
-from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, omissions
+from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, omissions, outer_state
 from crossover_jax.trainer.checkpoints.conversion import Conversion, can_convert
 from crossover_jax.trainer.checkpoints.errors import common_cause
 from crossover_jax.trainer.configs.keys import KEYS, key_in_effect, keys_with
@@ -56,6 +57,7 @@ class Start(NamedTuple):
     changed: Sequence[str] = ()  # the keys that differ from the checkpoint's, among them "data" and "task"
     fingerprint: Mapping[str, Any] | None = None  # of a user's task
     history: Mapping[str, Any] | None = None  # the evaluations that the verdict compares
+    outer_state: OuterState | None = None  # of an island that takes outer steps
 
 
 def first_or_restored(
@@ -133,11 +135,12 @@ def island_start(workdir: RunPath, described: dict[str, Any], first: TrainState,
     """
     now = described["given"] | {"data": described["data"]}
 
-    def like(record: dict[str, Any]) -> TrainState:
+    def like(record: dict[str, Any]) -> Any:
         if "clock" not in record:
             raise ValueError(f"`workdir` must be an island's, got {workdir} with a run of `train`: name another one.")
         check_config(record["config"]["given"] | {"data": record["config"]["data"]}, now, resume, resizes=False)
-        return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), first)
+        shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), first)
+        return outer_state.stored_like(record, shapes)
 
     found, damaged = read_newest(workdir, like)
     if found is None:
@@ -145,6 +148,7 @@ def island_start(workdir: RunPath, described: dict[str, Any], first: TrainState,
     checkpoints.set_aside(workdir, list(damaged))
     record, state = found
     assert state is not None  # islands omit nothing
+    state, saved_outer_state = outer_state.split(record, state)
     is_evaluation_due = record.get("evaluation_due", False)
     return Start(
         state,
@@ -153,6 +157,7 @@ def island_start(workdir: RunPath, described: dict[str, Any], first: TrainState,
         window=record["log"] if is_evaluation_due else None,
         is_evaluation_due=is_evaluation_due,
         clock=record["clock"],
+        outer_state=saved_outer_state,
         changed=_changed_keys(record["config"]["given"] | {"data": record["config"]["data"]}, now),
         fingerprint=record.get("fingerprint"),
         history=record.get("history") if _has_same_held_out(record, described["data"]) else None,

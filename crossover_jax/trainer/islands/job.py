@@ -169,7 +169,8 @@ class IslandJob:
             "step_seconds": float(np.median(whole)),
             "step_seconds_p99": float(np.quantile(whole, 0.99)),
             "exchange_seconds": float(np.median(exchange)),
-            **({"period": status["period"]} if "period" in status else {}),
+            **({"period": status["period"], "refused_changes": status["resets"]} if "period" in status else {}),
+            **self.sites.measured(status),
             "errors": status["errors"],
             "share": self.sites.share,
             "own_epochs": self.sites.epochs,
@@ -202,6 +203,9 @@ class IslandJob:
             "local_batch_size": self.settings.local_batch_size,
             **self.sites.record(),
         }
+
+    def outer_state(self) -> islands.OuterState | None:
+        return self.island.outer_state()
 
     def _log_step(self, path: str, metrics: Metrics) -> None:
         loss = float(np.mean(processes.fetch(metrics["loss"])))  # a program of all hosts, so all of them run it

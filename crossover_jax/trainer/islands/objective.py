@@ -8,7 +8,7 @@ import collections
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from crossover_jax.islands.membership.census import Entry
+from crossover_jax.islands.membership.census import PAUSED, Entry
 
 LONGEST_PAUSE = 10.0  # seconds after a step: a signal to end must not wait for longer
 # The range of each figure that a peer tells.
@@ -34,6 +34,7 @@ class Member(NamedTuple):
     trained: float = 0.0  # examples, in all its lives
     absence: float = 0.0  # seconds
     goodput: float = 1.0  # with outer steps
+    paused: float = 0.0  # 1 while it evaluates or saves
 
 
 class Pace(NamedTuple):
@@ -49,7 +50,7 @@ def members_of(entries: Mapping[str, Entry]) -> dict[str, Member]:
     members = {}
     for name, entry in entries.items():
         if all(low <= entry.figures.get(key, -1) <= high for key, (low, high) in BOUNDS.items()):
-            figures = {key: entry.figures[key] for key in (*BOUNDS, "goodput") if key in entry.figures}
+            figures = {key: entry.figures[key] for key in (*BOUNDS, "goodput", PAUSED) if key in entry.figures}
             members[name] = Member(entry.label, absence=entry.absence, **figures)
     return members
 

@@ -1,6 +1,6 @@
 """Each site's planned share of the objective, beside the share of the model's work that it really has."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from crossover_jax.trainer.islands import objective
@@ -11,6 +11,7 @@ STRETCHES = 9  # of a run, in each of which shares are measured
 SHORTEST_STRETCH = 4  # periods: a site's work arrives once in each
 LASTING_GAP = 0.5  # of its planned share, below which a site is named at once
 FINAL_GAP = 0.85  # and below which it is named at the end
+LATE = 2 / 3  # of the run; the steps after that may not undo what an absence has done
 
 
 class Share(NamedTuple):
@@ -48,8 +49,12 @@ class ShareWatch:
 
     def __init__(self, weighting: str):
         self._weighting = weighting
+        self._away_at: dict[str, float] = {}  # the clock, by island
         self._named: set[str] = set()  # sites whose gap lasts
         self._marks: list[tuple[float, Held]] = []  # the clock, and what was held then
+
+    def note_absence(self, names: Iterable[str], clock: float) -> None:
+        self._away_at |= dict.fromkeys(names, clock)
 
     def is_due(self, clock: float, total: float, period_samples: float) -> bool:
         stretch = max(total / STRETCHES, SHORTEST_STRETCH * period_samples)
@@ -69,12 +74,14 @@ class ShareWatch:
         whole = shares_of(members, held, self._weighting)
         told = "; ".join(f"{share.site} {share.actual:.1%} (planned {share.planned:.1%})" for share in whole)
         lines = [f"shares of the model's work: {told}"] if whole else []
-        earlier = [then for clock, then in self._marks if 0 < clock <= 0.7 * total]
+        earlier = [then for clock, then in self._marks if 0 < clock <= LATE * total]
         late = shares_of(members, held, self._weighting, earlier[-1]) if earlier else []
         warnings = {}
         for when, shares in (("in the last third of the run", late), ("in this run", whole)):
             short = [share for share in shares if share.actual < FINAL_GAP * share.planned]
             warnings |= {share.site: _warning(share, when, members) for share in short}
+        if away := [name for name, clock in sorted(self._away_at.items()) if clock > LATE * total]:
+            lines.append(f"away in the last third of the run, so the model may favour other sites: {', '.join(away)}")
         return lines + list(warnings.values()) * (self._weighting != "speed")
 
 

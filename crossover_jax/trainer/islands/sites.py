@@ -10,13 +10,13 @@ import numpy as np
 
 from crossover_jax import islands
 from crossover_jax.islands.lifecycle.joining import CHECKPOINT
-from crossover_jax.islands.membership.census import PAUSED
 from crossover_jax.islands.protocol.heads import HEAVIEST, LIGHTEST
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.islands import objective
 from crossover_jax.trainer.islands.normalization import Normalization
 from crossover_jax.trainer.islands.objective import Member, Pace
+from crossover_jax.trainer.islands.pauses import Pauses
 from crossover_jax.trainer.islands.program import IslandProgram, Rows, in_order, label_of, warmup_of
 from crossover_jax.trainer.islands.recipe import fitted_keys
 from crossover_jax.trainer.islands.shares import ShareWatch, shares_of
@@ -26,7 +26,6 @@ from crossover_jax.trainer.settings.length import warn_of_few_examples
 # An island joins again if it has missed this share of the run in one stall, and at least so many global batches.
 LARGEST_LAG = 0.25
 FEWEST_MISSED = 8
-LARGEST_DEFICIT = 0.01  # of the rest of the run, that a site may miss while it evaluates or saves
 # A speed is a mean over so many seconds, or steps if those take longer.
 TIMED_SECONDS = 30.0
 TIMED_STEPS = 20
@@ -88,8 +87,11 @@ class Sites:
         self._share_watch = ShareWatch(made.config.weighting)
         self._algorithm: islands.Diloco | None = made.exchange.get("algorithm")
         self._measured: dict[str, float] = {}  # once in a period
+        # With gossip, a pause counts in an island's speed instead, so that the pace makes up for it later.
+        self._waits_for_pauses = self._algorithm is not None and made.config.weighting != "speed"
         self._num_steps = 0
-        self._paused_since: dict[str, tuple[float, float]] = {}  # by site: the time, and the clock
+        self._pauses = Pauses(made.config.weighting, wait)
+        self._paused_seconds = 0.0  # of this island, up to its last step
         self._member = Member(
             label_of(made),
             examples=len(task.train_data),
@@ -138,6 +140,8 @@ class Sites:
         """The island has joined. All processes must call this, as they must `refresh` and `after_step`."""
         self._gathers_until = self._now() + self._wait
         self._stepped_clock = self._island.clock
+        if self._waits_for_pauses and self._member.trained:
+            self._share_watch.note_absence([self._island.name], self._island.clock)
         self._is_from_checkpoint = self._island.status()["origin"] == CHECKPOINT
         # Peers remember steps that came after the checkpoint.
         self._member = self._member._replace(trained=max(self._member.trained, self._delivered([self._island.name])))
@@ -147,6 +151,9 @@ class Sites:
         """Count and time a step whose pause is over, and set the weight for its exchange."""
         now = self._now()
         member = self._member._replace(trained=self._member.trained + self._made.examples)
+        paused_seconds, self._paused_seconds = self._paused_seconds, self._island.census.paused_seconds
+        if self._waits_for_pauses and self._paused_seconds > paused_seconds:
+            self.interrupt()
         if self._stepped_at is not None:
             seconds = max(now - self._stepped_at - self.turn.pause, 1e-6)
             keep = 1 - min(seconds / TIMED_SECONDS, 1 / TIMED_STEPS)
@@ -175,12 +182,12 @@ class Sites:
         clock, members = self._island.clock, self._members()
         period_samples = status["period"] * self._clock_per_step
         if not status["missing_parts"] and self._share_watch.is_due(clock, self.turn.total, period_samples):
-            for warning in self._share_watch.mark(clock, members, status["held"]):
+            for warning in self._share_watch.mark(clock, members, status["work"]):
                 self._say(warning)
 
     def measured(self, status: Mapping[str, Any]) -> dict[str, float]:
         """With outer steps: this island's goodput, and its part of the model's work beside `share`."""
-        members, held, name = self._members(), status.get("held", {}), self._island.name
+        members, held, name = self._members(), status.get("work", {}), self._island.name
         own_sites = {each: member._replace(site=each) for each, member in members.items()}
         shares = shares_of(own_sites, held, self._made.config.weighting)
         figures = {"actual_share": share.actual for share in shares if share.site == name}
@@ -196,12 +203,15 @@ class Sites:
         members = self._members()
         dropped = self._missing(members, self._wait)
         is_waiting = self._is_gathering(members) or self._has_done_its_part(members, dropped)
-        is_ahead = self._is_ahead(members)
-        self.turn = _of_first_host(self._turn(members, dropped, is_waiting or is_ahead))
+        if self._waits_for_pauses:
+            self._share_watch.note_absence(self._missing(members, 0.0), self._island.clock)
+            planned = self._planned(members)
+            is_waiting |= self._pauses.is_too_long(planned, self._island.clock, self.turn.total, self._now())
+        self.turn = _of_first_host(self._turn(members, dropped, is_waiting))
         self._island.max_lag = max(LARGEST_LAG * self.turn.total, FEWEST_MISSED * self.turn.batch_size)
         self._set_weight()
         self._tell(members)
-        if is_waiting:  # a wait for a pause counts in this island's speed, as the pause does in the other's
+        if self.turn.is_waiting:
             self.interrupt()
         self._announce(members, dropped)
 
@@ -222,7 +232,7 @@ class Sites:
             counted = self._delivered(names) / alike[0].examples
             parts.append(f"{'+'.join(names)} read {read:.2f}, counted as {counted:.2f}")
         lines.append(f"epochs of each site's data: {'; '.join(parts)}")
-        return "\n".join(lines + self._share_watch.summary(self.turn.total, members, status.get("held", {})))
+        return "\n".join(lines + self._share_watch.summary(self.turn.total, members, status.get("work", {})))
 
     def pace(self, member: Member, present: Collection[Member]) -> Pace:
         return objective.pace_of(member, present, self._made.config.weighting)
@@ -236,8 +246,17 @@ class Sites:
                 members[name] = members[name]._replace(step_seconds=seconds)
         return dict(sorted(members.items()))
 
-    def _turn(self, members: Mapping[str, Member], dropped: Collection[str], is_waiting: bool) -> Turn:
+    def _planned(self, members: Mapping[str, Member]) -> list[Member]:
+        """Those among whom pace and weight are shared. Outer steps keep the weight of a site for `patience`."""
         present = [member for member in members.values() if not member.absence]
+        if not self._waits_for_pauses:
+            return present
+        sites = {member.site for member in present}
+        recent = [member for member in members.values() if member.absence <= min(self._island.patience, self._wait)]
+        return present + [member._replace(paused=1.0) for member in recent if member.site not in sites]
+
+    def _turn(self, members: Mapping[str, Member], dropped: Collection[str], is_waiting: bool) -> Turn:
+        present = self._planned(members)
         alike = [name for name, member in members.items() if member.site == self._member.site]
         readers = in_order([name for name in alike if not members[name].absence])
         batch_sizes = [int(members[name].batch_size) for name in readers]
@@ -285,7 +304,7 @@ class Sites:
     def _weight_limit(self, total: float) -> float:
         peers = [peer.figures for peer in self._island.census.entries().values() if not peer.absence]
         weights_per_share = [figures["weight_per_share"] for figures in peers if figures.get("weight_per_share")]
-        if not weights_per_share or self._clock_per_step <= 0:
+        if not weights_per_share or self._clock_per_step <= 0 or self._algorithm is not None:
             return math.inf
         steps_left = (total - self._island.clock) / self._clock_per_step
         return objective.weight_limit(self.share, min(weights_per_share), steps_left)
@@ -338,27 +357,6 @@ class Sites:
         names = ", ".join(missing)
         self._say_once("wait", f"waiting up to {self._wait:g} s (--wait) for {names}, whose data the run still needs")
         return True
-
-    def _is_ahead(self, members: Mapping[str, Member]) -> bool:
-        """Whether another site has paused for so long that this one would draw the model to its own optimum.
-
-        Later steps undo that, so less is allowed towards the end. With gossip, the pace makes up for a pause later.
-        """
-        if self._algorithm is None or self._made.config.weighting == "speed":
-            return False
-        entries, clock, present = self._island.census.entries(), self._island.clock, self._present(members)
-        stepping = {x.site for name, x in present.items() if name not in entries or PAUSED not in entries[name].figures}
-        paused = {site: alike for site, alike in objective.by_site(present.values()).items() if site not in stepping}
-        self._paused_since = {site: self._paused_since.get(site, (self._now(), clock)) for site in paused}
-        for site, (since, clock_then) in self._paused_since.items():
-            share = sum(objective.share_of(x, present.values(), self._made.config.weighting) for x in paused[site])
-            is_long = share * (clock - clock_then) > LARGEST_DEFICIT * (self.turn.total - clock) > 0
-            if is_long and self._now() < since + self._wait:
-                return True
-        return False
-
-    def _present(self, members: Mapping[str, Member]) -> dict[str, Member]:
-        return {name: member for name, member in members.items() if not member.absence}
 
     def _announce(self, members: Mapping[str, Member], dropped: Collection[str]) -> None:
         if self.turn.is_waiting:

@@ -38,6 +38,8 @@ TAGS = {  # TensorBoard and other tools group tags by the part before the first 
     "step_seconds_p99": "progress/step_seconds_p99",
     "exchange_seconds": "islands/exchange_seconds",
     "participation": "islands/participation",
+    "goodput": "islands/goodput",
+    "actual_share": "islands/actual_share",
     "islands": "islands/in_view",
     "share": "islands/share",
     "own_epochs": "islands/own_epochs",

@@ -62,6 +62,8 @@ OF_ISLANDS = {  # key of a row: title and caption of its chart
     "step": ("own steps", "a slow island makes fewer; a restart goes back to its checkpoint"),
     "islands": ("islands in view", "how many each one finds in the roster, itself included"),
     "participation": ("participation", "exchanges that took place, of those that were due"),
+    "goodput": ("goodput", "the share of each island's steps since its start that the model holds"),
+    "actual_share": ("actual share", "of the work that the model holds"),
     "distance": ("consensus distance", "as each island estimates it from its exchanges"),
     "step_seconds": ("seconds per step", "median"),
 }
@@ -369,7 +371,8 @@ def island_results(runs: Sequence[Run]) -> str:
     """Each island's latest values. An island evaluates its own model."""
     known = {"clock": "global sample count", "train/loss": "training loss", "participation": "participation"}
     known |= {"eval/mean/accuracy": "accuracy", "eval/mean/loss": "held-out loss", "bits_per_byte": "bits per byte"}
-    known |= {"share": "share of the objective", "own_epochs": "epochs of its own data"}
+    known |= {"share": "share of the objective", "actual_share": "actual share", "goodput": "goodput"}
+    known |= {"refused_changes": "refused changes", "own_epochs": "epochs of its own data"}
     known |= {"sent_bytes/total": "bytes sent", "checkpoint_bytes": "bytes of a checkpoint"}
     latest = {run.name: {key: value for row in run.rows for key, value in row.items()} for run in runs}
     for run in runs:
