@@ -21,8 +21,9 @@ def first_params(shapes=SHAPES):
 class Trainer:
     """One life of an island, which takes noisy steps towards `target`."""
 
-    def __init__(self, run, name, *, seconds=1.0, target=0.0, incarnation=1, **keys):
+    def __init__(self, run, name, *, seconds=1.0, target=0.0, noise=0.01, incarnation=1, **keys):
         self.run, self.name, self.seconds, self.target = run, name, seconds, target
+        self.noise = noise
         self.params = jax.tree.map(np.copy, run.first)
         keys = {"algorithm": run.algorithm, "patience": run.patience} | keys
         self.island = SimulatedIsland(run.network, run.roster, name, like=self.params, **keys)
@@ -51,6 +52,13 @@ class Trainer:
         self.task = asyncio.create_task(self._live(clock, keys))
         return self
 
+    def checkpoint(self):
+        return jax.tree.map(np.array, self.params), self.island.counts, self.island.outer_state()
+
+    def resume(self, checkpoint):
+        self.params, clock, outer_state = checkpoint
+        return self.start(clock, outer_state=outer_state)
+
     async def _live(self, clock, keys):
         while not self.has_joined:
             with contextlib.suppress(NoState):  # its command is given again
@@ -62,16 +70,19 @@ class Trainer:
 
     async def step(self):
         if not self.is_paused:
-            self.params = jax.tree.map(self._stepped, self.params)
+            self.params = self.update(self.params)
             self.steps += 1
         try:
             self.params = self.island.exchange(self.params, self.params, delivered=int(not self.is_paused))
         except LongAway:
             await self.join(self.island.counts)
 
+    def update(self, params):
+        return jax.tree.map(self._stepped, params)
+
     def _stepped(self, x):
         x = np.asarray(x)
-        return (x - 0.05 * (x - self.target) + 0.01 * self.rng.standard_normal(x.shape)).astype(x.dtype)
+        return (x - 0.05 * (x - self.target) + self.noise * self.rng.standard_normal(x.shape)).astype(x.dtype)
 
     async def stop(self):
         self.task.cancel()

@@ -48,7 +48,7 @@ class History:
     async def kill(self):
         trainer = self._any()
         if trainer.has_joined:
-            self.checkpoints[trainer.name] = trainer.params, trainer.island.counts
+            self.checkpoints[trainer.name] = trainer.checkpoint()
         await trainer.kill()
         if not any(other.has_joined for other in self.islands.trainers.values()):
             await self.restart(trainer.name)
@@ -59,8 +59,8 @@ class History:
         if dead:
             name = name or str(self.rng.choice(dead))
             trainer = self.islands.add(name, **self._speed())
-            trainer.params, clock = self.checkpoints.get(name, (trainer.params, None))
-            trainer.start(clock, found=False)
+            trainer.params, clock, outer_state = self.checkpoints.get(name, (trainer.params, None, None))
+            trainer.start(clock, found=False, outer_state=outer_state)
 
     async def partition(self):
         side = {name for name in NAMES if self.rng.random() < 0.5}
@@ -104,10 +104,10 @@ def test_all_islands_agree_soon_after_the_last_fault(seed, monkeypatch, caplog):
     caplog.set_level(logging.ERROR)
     applied, advance = {}, replica.Part.advance
 
-    def watched(part, means, state):
+    def watched(part, means, *state):
         for mean in means:
             applied.setdefault(part, []).append((mean.parent, mean.result))
-        advance(part, means, state)
+        advance(part, means, *state)
 
     def forgetting(part, state, replace=replica.Part.replace):
         applied.pop(part, None)

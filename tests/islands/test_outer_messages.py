@@ -69,8 +69,10 @@ def scaled(factor):
         (in_bodies(lambda x: x[:-1], of_means=True), "means must have 36 bytes each, got 35"),
         (in_bodies(scaled(1e9), of_means=True), "a mean must be finite and at most 100 times as large"),
         (in_heads(protocol=2), "(protocol 2)"),
-        (in_heads(request=[3, [[7, None, False]], 0, 0]), "an offer must have one of 1 rows"),
-        (in_heads(replies=[[[99, 1, 0, 0, ""], [[-5, 1, False]], False]]), "a mean must lead to a later version"),
+        (in_heads(request=[3, [[7, None, 0, None]]]), "an offer must have one of 1 rows"),
+        (in_heads(request=[3, [[0, None, 0, {"b": "all"}]]]), "work must be numbers of samples by name"),
+        (in_heads(replies=[[[99, 1, 0, ""], [[-5, 1, False, [{}, {}]]]]]), "a mean must lead to a later version"),
+        (in_heads(replies=[[[99, 1, 0, ""], [[99, 1, False, [{}, {"a": 1}]]]]]), "a receipt must have a tick"),
     ],
 )
 def test_a_bad_message_is_named_and_not_applied(change, named, caplog):
@@ -92,16 +94,14 @@ def test_a_bad_message_is_named_and_not_applied(change, named, caplog):
 def test_a_change_from_another_version_is_not_counted():
     def older(head, body, _):
         if "request" in head:
-            tick, offers, *rest = head["request"]
-            head = head | {
-                "request": [tick, [[row, stamp._replace(digest=1, work=0), x] for row, stamp, x in offers], *rest]
-            }
+            tick, offers = head["request"]
+            head = head | {"request": [tick, [x._replace(stamp=x.stamp._replace(digest=1, work=0)) for x in offers]]}
         return head, body
 
     class Listening(Tampering):
         def loses(self, head):
             if head.get("from") == "a":
-                counted.extend(is_counted for *_, is_counted in head.get("replies", ()))
+                counted.extend("b" in ledger.work for _, means in head.get("replies", ()) for *_, ledger in means)
             return False
 
     async def scene(change):
@@ -110,10 +110,10 @@ def test_a_change_from_another_version_is_not_counted():
         await islands.begin("ab")
         await asyncio.sleep(20)
 
-    for change, expected in (None, {True}), (older, {False}):
+    for change, expected in (None, True), (older, False):
         counted = []
         run(scene(change))
-        assert set(counted) == expected
+        assert any(counted) == expected
 
 
 def test_means_that_wait_take_bounded_memory():
@@ -140,12 +140,15 @@ JSON = st.recursive(
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(said=JSON, size=st.integers(0, 9))
 def test_whatever_a_peer_says_raises_nothing_but_a_link_error(said, size):
-    stamp = messages.stamp_in([0, 1, 0, 0, "a"])
+    stamp = messages.stamp_in([0, 1, 0, "a"])
     for read in (
         lambda: messages.request_in({"request": said}, 2),
-        lambda: messages.request_in({"request": [0, [said], 0, 0]}, 2),
+        lambda: messages.request_in({"request": [0, [said]]}, 2),
         lambda: messages.replies_in([said], [stamp], bytearray(size), 4),
-        lambda: messages.replies_in([[list(stamp), [said], True]], [stamp], bytearray(size), 4),
+        lambda: messages.replies_in([[list(stamp), [said]]], [stamp], bytearray(size), 4),
+        lambda: messages.ledger_in([{"a": said}, {}]),
+        lambda: messages.ledger_in([{}, {"a": said}]),
+        lambda: [messages.news_in({"outer": said})],
     ):
         with contextlib.suppress(LinkError):
             assert read() is not None

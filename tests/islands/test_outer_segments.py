@@ -34,13 +34,13 @@ def test_sharded_leaves_are_read_and_written_as_on_one_device(axis_type):
     on_one, on_mesh = (segments.SegmentedParameters(like, Diloco(every=3), "") for like in (plain, sharded))
     assert on_one.layout.fingerprint == on_mesh.layout.fingerprint
     assert on_one.codec.num_owners == 4
-    is_new = np.array([True, False, True, True])
+    keep = np.array([0.0, 1.0, 0.0, 0.5], np.float32)
     for number in range(3):
         rows = on_one.read(plain, number)
         jax.tree.map(np.testing.assert_array_equal, on_mesh.read(sharded, number), rows)
-        rows = [2 * np.asarray(array) for array in rows]
-        expected = on_one.write(plain, number, rows, is_new, donate=False)
-        written = on_mesh.write(sharded, number, rows, is_new, donate=False)
+        offset = [(np.array([2.0, 0.0, 2.0, 1.5])[:, None] * array).astype(array.dtype) for array in rows]
+        expected = on_one.write(plain, number, keep, offset, donate=False)
+        written = on_mesh.write(sharded, number, keep, offset, donate=False)
         jax.tree.map(np.testing.assert_array_equal, written, expected)
         assert [leaf.sharding for leaf in written] == [leaf.sharding for leaf in sharded]
         doubled = sum(int((np.asarray(new) != old).sum()) for new, old in zip(expected, plain, strict=True))
@@ -53,7 +53,7 @@ def test_a_stack_of_layers_under_fsdp_is_not_gathered():
     parameters = segments.SegmentedParameters([leaf], Diloco(), "")
     codec, number = parameters.codec, np.int32(0)
     read = segments._reader(codec, 20, (sharding,), None).lower([leaf], number)
-    flags = np.ones(codec.num_owners, bool)
-    write = segments._writer(codec, 20, (sharding,), True).lower([leaf], number, parameters.zeros(), flags)
+    keep = np.ones(codec.num_owners, np.float32)
+    write = segments._writer(codec, 20, (sharding,), True).lower([leaf], number, keep, parameters.zeros())
     for program in read, write:
         assert program.compile().memory_analysis().temp_size_in_bytes < 4 * leaf.size / 4

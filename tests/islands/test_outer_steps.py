@@ -10,6 +10,7 @@ import pytest
 import crossover_jax as cj
 from crossover_jax.islands import Diloco, Mismatch, static, through
 from crossover_jax.islands.outer import segments, updates
+from crossover_jax.islands.outer.arithmetic import Arithmetic
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 from tests.islands.helpers import run
 from tests.islands.outer_runs import Run, first_params
@@ -31,32 +32,25 @@ def distance(trainer, target=0.0):
     return float(np.sqrt(np.mean((np.asarray(trainer.params["w"]) - target) ** 2)))
 
 
-@pytest.mark.parametrize(
-    ("names", "every", "delay", "shapes"),
-    [("abc", 8, 2, SEVERAL_ROWS), ("ab", 5, 1, {"w": (12, 5), "s": (), "none": (0, 3)}), ("abcde", 4, 3, {"w": (3,)})],
-)
-def test_islands_compute_the_simulated_streamed_diloco(names, every, delay, shapes):
-    steps, first = 3 * every + 2, first_params(shapes)
-    rng = np.random.default_rng(1)
-    targets = jax.tree.map(lambda x: rng.standard_normal((len(names), *x.shape)).astype(np.float32), first)
-    inner, outer = optax.sgd(0.1, momentum=0.5), optax.sgd(0.8, momentum=0.6, nesterov=True)
-
-    algorithm = cj.diloco(inner, outer, every, stream=True, delay=delay, wire=None)
+def simulated_and_islands(names, settings, shapes, steps, inner, gradient):
+    """The workers' θ after so many steps of `cj.diloco(stream=True)`, and a function that gives that of islands."""
+    first, rng = first_params(shapes), np.random.default_rng(1)
+    data = jax.tree.map(lambda x: rng.standard_normal((len(names), *x.shape)).astype(np.float32), first)
+    outer = optax.sgd(settings.learning_rate, momentum=settings.momentum, nesterov=True)
+    algorithm = cj.diloco(inner, outer, settings.every, stream=True, delay=settings.delay, wire=settings.wire)
     expected = jax.tree.map(lambda x: np.stack([x] * len(names)), first)
     state = jax.jit(jax.vmap(algorithm.init))(expected)
     update = jax.jit(jax.vmap(algorithm.update, in_axes=(0, 0, 0, None), axis_name="worker"))
     for t in range(steps):
-        expected, state = update(jax.tree.map(np.subtract, expected, targets), state, expected, t)
+        expected, state = update(jax.tree.map(gradient, expected, data), state, expected, t)
 
     @jax.jit
     def step(params, opt_state, i):
-        changes, opt_state = inner.update(
-            jax.tree.map(lambda x, y: x - y[i], params, jax.device_put(targets)), opt_state
-        )
+        gradients = jax.tree.map(lambda x, y: gradient(x, y[i]), params, jax.device_put(data))
+        changes, opt_state = inner.update(gradients, opt_state)
         return optax.apply_updates(params, changes), opt_state
 
     async def scene():
-        settings = Diloco(every, delay, learning_rate=0.8, momentum=0.6, wire=None)
         islands = Run(names, algorithm=settings, shapes=shapes)
         await islands.gather(names)
         states = [(first, jax.jit(inner.init)(first))] * len(names)
@@ -67,7 +61,39 @@ def test_islands_compute_the_simulated_streamed_diloco(names, every, delay, shap
             await asyncio.sleep(1.0)
         return jax.tree.map(lambda *each: np.stack(each), *(params for params, _ in states))
 
-    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=2e-6), run(scene()), expected)
+    return expected, lambda: run(scene())
+
+
+@pytest.mark.parametrize(
+    ("names", "every", "delay", "shapes"),
+    [("abc", 8, 2, SEVERAL_ROWS), ("ab", 5, 1, {"w": (12, 5), "s": (), "none": (0, 3)}), ("abcde", 4, 3, {"w": (3,)})],
+)
+def test_islands_compute_the_simulated_streamed_diloco(names, every, delay, shapes):
+    settings = Diloco(every, delay, learning_rate=0.8, momentum=0.6, wire=None)
+    inner = optax.sgd(0.1, momentum=0.5)
+    expected, of_islands = simulated_and_islands(names, settings, shapes, 3 * every + 2, inner, lambda x, y: x - y)
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=2e-6), of_islands(), expected)
+
+
+def test_in_two_bits_they_do_so_by_both_error_feedbacks(monkeypatch):
+    """Their blocks are others than a mesh's, so roundings differ. Those of constant gradients must not add up."""
+    settings, shapes = Diloco(every=4, delay=1), {"w": (64, 32)}
+    expected, of_islands = simulated_and_islands("abc", settings, shapes, 120, optax.sgd(0.01), lambda x, y: y)
+    moved = np.std(expected["w"] - first_params(shapes)["w"])
+
+    def deviation():
+        return np.std(of_islands()["w"] - expected["w"]) / moved
+
+    assert deviation() < 0.1
+    for method in "encode", "average":  # the sender's, and the owner's
+
+        def without_feedback(*arguments, method=getattr(Arithmetic, method)):  # noqa: B008
+            result = method(*arguments)
+            return result._replace(error=list(map(np.zeros_like, result.error)))
+
+        with monkeypatch.context() as patch:
+            patch.setattr(Arithmetic, method, without_feedback)
+            assert deviation() > 0.15
 
 
 @pytest.mark.parametrize("wire", ["int2", "int8", None])
@@ -83,21 +109,6 @@ def test_the_weights_give_the_optimum(wire):
     first, second = run(scene())
     np.testing.assert_allclose(first.params["w"].mean(), (3 * 1.0 - 1.0) / 4, atol=0.05)
     np.testing.assert_array_equal(first.params["w"], second.params["w"])
-
-
-def test_error_feedback_sends_what_two_bits_have_left_out():
-    async def error(error_decay):
-        islands = Run("abc", algorithm=Diloco(every=4, delay=1, momentum=0.0, error_decay=error_decay))
-        await islands.gather("abc")
-        push = np.random.default_rng(2).standard_normal((12, 5)).astype(np.float32) / 100
-        for _ in range(80):
-            for trainer in islands.trainers.values():
-                params = trainer.params | {"w": trainer.params["w"] + push}
-                trainer.params = trainer.island.exchange(params, params)
-            await asyncio.sleep(1.0)
-        return np.abs(islands["a"].params["w"] - islands.first["w"] - 80 * 3 / 4 * push).mean()
-
-    assert run(error(0.95)) < run(error(0.0)) / 2
 
 
 @pytest.mark.parametrize("victims", ["a", "bcd", "abd"], ids=["the founder", "all others", "all but one"])
@@ -254,30 +265,6 @@ def test_an_island_that_has_missed_some_means_replays_them(short_rows):
     run(scene())
 
 
-@pytest.mark.parametrize("seed", range(6))
-@pytest.mark.parametrize("sides", [("ab", "cd"), ("a", "bcd")], ids=["equal sides", "one against three"])
-def test_one_side_of_a_partition_wins_as_a_whole(sides, seed):
-    async def scene():
-        islands = Run("abcd", algorithm=Diloco(every=8, learning_rate=0.5, momentum=0.0), seed=seed)
-        await islands.begin("abcd")
-        await asyncio.sleep(12)
-        islands.network.parts = [set(side) for side in sides]
-        for side, target in zip(sides, (-5.0, 5.0), strict=True):
-            for name in side:
-                islands[name].target = target
-        await asyncio.sleep(48 + seed)  # by then a failed link is left alone for the longest time, 30 s
-        for trainer in islands.trainers.values():
-            trainer._stepped = lambda x: x  # so φ keeps the sign of the side that it is from
-        islands.network.parts = []
-        await asyncio.sleep(80)
-        assert await islands.agrees()
-        return np.sign(islands["a"].params["w"])
-
-    signs = run(scene())
-    assert abs(signs.mean()) == 1
-    assert signs.mean() == 1 or len(sides[0]) == 2
-
-
 @pytest.mark.parametrize("names", ["a", "abc"])
 def test_a_flipped_bit_reaches_nobody(names):
     async def scene():
@@ -327,21 +314,6 @@ def test_islands_that_only_dial_out_take_part():
     endings = run(scene())
     np.testing.assert_allclose(endings[0].params["w"].mean(), 2.0, atol=0.1)
     assert endings[0].islands == ("a", "b", "c")
-
-
-def test_after_all_have_died_the_newest_checkpoint_wins():
-    async def scene():
-        islands = Run("ab")
-        for name, value, count in ("a", -4.0, 1000.0), ("b", 4.0, 1100.0):
-            islands.first = jax.tree.map(lambda x, value=value: np.full_like(x, value), islands.first)
-            trainer = islands.add(name)
-            trainer._stepped = lambda x: x
-            trainer.start({"a@0": 500.0, "b@0": 500.0, f"{name}@0": count})
-        await asyncio.sleep(60)
-        assert await islands.agrees()
-        return islands["a"].params["w"]
-
-    np.testing.assert_allclose(run(scene()), 4.0)
 
 
 def test_parameters_that_are_not_in_the_state_begin_a_period_later():

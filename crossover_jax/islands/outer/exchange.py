@@ -1,10 +1,8 @@
 """The training loop's side of outer steps: θ follows the parts of φ that have moved, and due segments leave."""
 
-import collections
 import functools
 import logging
 import math
-import statistics
 import zlib
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any
@@ -17,10 +15,10 @@ from crossover_jax.islands.network.stream import Head
 from crossover_jax.islands.outer import saved
 from crossover_jax.islands.outer.arithmetic import arithmetic_of
 from crossover_jax.islands.outer.background import Background
-from crossover_jax.islands.outer.goodput import WINDOW, Goodput
 from crossover_jax.islands.outer.ledger import Ledger, Receipt, weighted_sum
-from crossover_jax.islands.outer.replica import Replica, State
-from crossover_jax.islands.outer.rows import Outcome, Pace, Progress, Row, Write
+from crossover_jax.islands.outer.local import LocalModel, Writes
+from crossover_jax.islands.outer.replica import Replica
+from crossover_jax.islands.outer.rows import Progress
 from crossover_jax.islands.outer.saved import OuterState
 from crossover_jax.islands.outer.schedule import Departure, Schedule
 from crossover_jax.islands.outer.segments import SegmentedParameters
@@ -28,7 +26,6 @@ from crossover_jax.islands.outer.sender import Snapshot
 
 log = logging.getLogger("crossover_jax.islands")
 MOST_MEANS = 8  # that are kept of each part, for islands that have missed them
-Writes = dict[int, dict[int, Write]]  # by segment and row
 
 
 class OuterSteps:
@@ -65,13 +62,9 @@ class OuterSteps:
         node.more_status.append(self._status)
         if not self._hosts.is_first:
             node.more_hello = dict
-        self._rows: list[list[Row]] = []  # by segment, on the first host
-        self._has_begun = self._has_rows = False
-        self._progress = Progress()
-        self._goodput = Goodput(settings.every)
-        self._periods = [settings.every] * settings.every  # own steps between the last two outer steps of each segment
-        self._counted_steps = collections.deque(map(float, self._periods), 3 * settings.every)  # in the last changes
-        self._num_faults = self._num_resets = self._num_reported_resets = 0
+        self._local = LocalModel(node.name, settings, self.replica, self._background.shares)  # of the first host
+        self._has_begun = self._has_bases = False
+        self._num_faults = 0  # of the background, that θ was reset for
         self._departures: list[Departure] = []
         self._to_read: list[int] = []
 
@@ -90,10 +83,7 @@ class OuterSteps:
         """φ is the saved one, or begins as the parameters. In a run that is under way, peers tell what it lacks."""
         if self._has_begun and not is_taken:
             return
-        self._has_begun, self._has_rows = True, False
-        for row in (row for rows in self._rows for row in rows):
-            self._book(Outcome(Write(0.0, [])), row.pending(self._progress).samples)
-        self._rows = []
+        self._has_begun, self._has_bases = True, False
         total = self._node.clock.total
         is_fetched = self._hosts.tell({"fetched": is_taken and total > 0})[0]["fetched"]
         if outer_state is not None and self._hosts.is_first:
@@ -101,9 +91,12 @@ class OuterSteps:
         for part in self.replica:
             part.is_confirmed, part.error = not is_fetched, None
         if outer_state is not None and not is_taken:
-            self._resume_rows(Progress(*outer_state.record["pending"]))
+            self._has_bases = True
+            bases = [[part.state for part in parts if part.state] for parts in self.replica.segments]
+            if self._hosts.is_first:
+                self._local.begin(bases, Progress(*outer_state.record["pending"]), is_provisional=False)
         elif leaves is not None:
-            self._begin_rows(leaves, is_provisional=is_fetched)
+            self._begin_from(leaves, is_provisional=is_fetched)
         if total and outer_state is None and not is_taken and self._hosts.is_first:
             log.warning(
                 "%s resumes without an `outer_state`, so φ begins anew from the islands' parameters, and its momentum "
@@ -119,42 +112,30 @@ class OuterSteps:
         self._background.norms.peak = outer_state.record["peak"]
         self._schedule.resume(outer_state.record["due_tick"], served_tick=outer_state.record["tick"])
 
-    def _resume_rows(self, pending: Progress) -> None:
-        """θ has trained from the restored φ."""
-        self._has_rows = True
-        self._goodput.samples += pending.samples
-        origin = self._progress.minus(pending)
-        for parts in self.replica.segments if self._hosts.is_first else ():
-            self._rows.append([Row(self._node.name, x.state, origin, is_provisional=False) for x in parts if x.state])
-
-    def _begin_rows(self, leaves: Sequence[Any], *, is_provisional: bool) -> None:
-        """Let each row begin from these parameters, which are also φ unless they are provisional."""
-        self._has_rows = True
+    def _begin_from(self, leaves: Sequence[Any], *, is_provisional: bool) -> None:
+        """Let θ begin as these parameters, which are also φ unless they are provisional."""
+        self._has_bases = True
         node, ledger = self._node, Ledger({}, {})
         if node.clock.total and not is_provisional:
             # By this receipt, which the others' φ lacks, the parameters of all islands that resume so are merged.
             work = weighted_sum((count, {life.rpartition("@")[0]: 1.0}) for life, count in node.clock.counts.items())
             ledger = Ledger(work, {node.name: Receipt(-1, node.weight, is_refused=False)})
+        bases = []
         for segment, parts in enumerate(self.replica.segments):
             snapshot = Snapshot(self._parameters.read(leaves, segment))
             if self._hosts.is_first:
-                states = [self._background.updates.first_state(snapshot.row(part.row), ledger) for part in parts]
-                self._rows.append([Row(node.name, x, self._progress, is_provisional=is_provisional) for x in states])
-                for part, state in zip(parts, states, strict=True) if not is_provisional else ():
+                bases.append([self._background.updates.first_state(snapshot.row(part.row), ledger) for part in parts])
+                for part, state in zip(parts, bases[-1], strict=True) if not is_provisional else ():
                     part.replace(state)
+        self._local.begin(bases, Progress(), is_provisional=is_provisional)
 
     def outer_state(self) -> OuterState | None:
-        """The φ from which θ has trained. It is at most a delay older than the newest."""
-        rows = [row for rows in self._rows for row in rows]
-        record = None
-        if rows and not any(row.is_provisional for row in rows):
-            pending = np.mean([row.pending(self._progress) for row in rows], 0).tolist()
-            record = saved.record_of([row.base for row in rows])
-            record |= {"pending": pending, "peak": self._background.norms.peak, "due_tick": self._schedule.tick}
-        return saved.on_all_hosts(self._bases(), record, self._parameters)
-
-    def _bases(self) -> list[list[State]]:
-        return [[row.base for row in rows] for rows in self._rows]
+        """The φ from which θ has trained."""
+        local, record = self._local, None
+        if self._has_bases and local.bases and not local.is_provisional:
+            record = saved.record_of([state for states in local.bases for state in states])
+            record |= {"pending": local.pending, "peak": self._background.norms.peak, "due_tick": self._schedule.tick}
+        return saved.on_all_hosts(local.bases, record, self._parameters)
 
     async def run(self) -> None:
         if self._hosts.is_first:
@@ -163,87 +144,39 @@ class OuterSteps:
     # Each step
 
     def count(self, delivered: float) -> float:
-        step = Progress(bool(delivered), delivered, delivered / self._background.shares.planned)
-        self._progress = self._progress.minus(step, -1.0)
-        self._background.norms.step_samples = delivered or self._background.norms.step_samples
-        return self._goodput.count(delivered)
+        if delivered:
+            self._background.norms.step_samples = delivered
+        return self._local.count(delivered)
 
     def receive(self, params: PyTree, delivered: float) -> PyTree:
         schedule = self._schedule
         self._background.called_at = self._now()
-        if not self._has_rows:  # `join` has not seen the parameters
-            self._begin_rows(self._parameters.leaves_of(params), is_provisional=True)
+        if not self._has_bases:  # `join` has not seen the parameters
+            self._begin_from(self._parameters.leaves_of(params), is_provisional=True)
         if not self._hosts.is_first:
             return self._write(params, {}, [])
         arrived = {x for x in range(schedule.every) if schedule.may_overwrite(x, self._settings.delay)}
         self._departures = schedule.step(has_trained=bool(delivered))
         leaving = [departure.tick % schedule.every for departure in self._departures]
         writes = self._follow(sorted(arrived.union(leaving)))
-        self._warn_of_gap()
+        self._local.warn_of_gap(schedule.tick)
         return self._write(params, writes, leaving)
 
     def offer(self, params: PyTree) -> None:
         leaves = self._parameters.leaves_of(params)
         snapshots = {segment: Snapshot(self._parameters.read(leaves, segment)) for segment in self._to_read}
-        for tick, steps in self._departures:
-            segment = tick % self._schedule.every
-            snapshot, pace = snapshots[segment], self._pace()
-            for number, row in enumerate(self._rows[segment]):
-                snapshot.outgoing.append(row.depart(tick, functools.partial(snapshot.row, number), pace))
-            self._start(self._background.send(tick, snapshot))
-            if steps and tick >= self._schedule.every:
-                self._periods[segment] = min(steps, round(self._progress.steps))
+        for departure in self._departures:
+            snapshot = snapshots[departure.tick % self._schedule.every]
+            self._local.depart(departure, snapshot)
+            self._start(self._background.send(departure.tick, snapshot))
         self._start(self._note_publication(self._node.steps))
 
     async def _note_publication(self, number: int) -> None:
         self._node.note_publication(number)
 
-    def _pace(self) -> Pace:
-        settings = self._settings
-        return Pace(
-            progress=self._progress,
-            usual_steps=statistics.median_low(self._counted_steps),
-            # A slow island loses the same share of its steps as a fast one, or its site would count for less.
-            overwritten_steps=settings.delay * min(1.0, statistics.median_high(self._periods) / settings.every),
-            period_samples=self._goodput.period_samples,
-            planned_share=self._background.shares.planned,
-            gain=settings.gain,
-        )
-
     def _follow(self, segments: Iterable[int]) -> Writes:
-        """What lets the rows of these segments go on from the newest φ. If a change was refused, all of θ is reset."""
-        pace, writes = self._pace(), collections.defaultdict(dict)
-        num_faults, self._num_faults = self._num_faults, self._background.num_faults
-        is_spoiled = self._num_faults > num_faults
-        for segment in segments:
-            for row, part in zip(self._rows[segment], self.replica.segments[segment], strict=True):
-                state = part.state
-                if state is not None and part.is_confirmed and not part.donor and not row.has_followed(state):
-                    pending = row.pending(pace.progress).samples
-                    outcome = row.follow(state, pace)
-                    self._book(outcome, pending - row.pending(pace.progress).samples)
-                    writes[segment][part.row] = outcome.write
-                    is_spoiled |= outcome.is_refused
-                    if outcome.counted_steps and not part.row:
-                        self._counted_steps.append(outcome.counted_steps)
-        return self._reset(pace) if is_spoiled else writes
-
-    def _reset(self, pace: Pace) -> Writes:
-        """θ ← φ in all rows. Otherwise its other segments would spoil the one that was overwritten."""
-        self._num_resets += 1
-        writes: Writes = collections.defaultdict(dict)
-        for part in self.replica:
-            row = self._rows[part.segment][part.row]
-            pending = row.pending(pace.progress).samples
-            writes[part.segment][part.row] = write = row.reset(pace)
-            self._book(Outcome(write), pending)
-        return writes
-
-    def _book(self, outcome: Outcome, samples: float) -> None:
-        """Account for so many samples that have left a row of θ."""
-        num_rows = len(self.replica.segments) * len(self.replica.segments[0])
-        held, overwritten = outcome.held / num_rows, outcome.overwritten / num_rows
-        self._goodput.book(held=held, overwritten=overwritten, lost=samples / num_rows - held - overwritten)
+        known, self._num_faults = self._num_faults, self._background.num_faults
+        return self._local.follow(segments, is_spoiled=self._num_faults > known)
 
     def _write(self, params: PyTree, writes: Writes, to_read: list[int]) -> PyTree:
         """Carry out the first host's writes on all hosts. All hear what to read afterwards."""
@@ -268,41 +201,26 @@ class OuterSteps:
 
     def last(self, params: PyTree) -> PyTree:
         """φ plus this island's last change, if that is no outlier. Absent sites keep their share of the last mean."""
-        background, every = self._background, self._schedule.every
-        params = self._write(params, self._follow(range(every) if self._rows else ()), [])
+        node, background, every = self._node, self._background, self._schedule.every
+        params = self._write(params, self._follow(range(every)), [])
         leaves = self._parameters.leaves_of(params)
         is_finite = True
         for segment in range(every):
-            snapshot = Snapshot(self._parameters.read(leaves, segment))
-            for rows in self._rows[segment : segment + 1]:
-                square = sum(row.square(snapshot.row(i), self._progress) for i, row in enumerate(rows))
-                is_finite &= math.isfinite(square)
-                background.norms.measure(segment, every * square if is_finite else 0.0)
+            square = self._local.square(segment, Snapshot(self._parameters.read(leaves, segment)))
+            is_finite &= math.isfinite(square)
+            background.norms.measure(segment, square if is_finite else 0.0)
         keep = sum(background.shares.in_mean(background.present).values())
-        if not is_finite or background.shares.is_outlier(self._node.name):
-            log.warning("%s: its last steps are left out of the model, because they are an outlier", self._node.name)
+        if not is_finite or background.shares.is_outlier(node.name):
+            log.warning("%s: its last steps are left out of the model, because they are an outlier", node.name)
             keep = 0.0
-        self._node.weight = background.report().weight
-        self._node.last_work = self._last_work(keep)
-        self._node.is_behind |= any(row.is_provisional for rows in self._rows for row in rows)
-        writes = {
-            segment: {number: row.towards_base(keep) for number, row in enumerate(rows)}
-            for segment, rows in enumerate(self._rows if keep < 1 - 1e-6 else ())
-        }
-        return self._write(params, writes, [])
-
-    def _last_work(self, keep: float) -> dict[str, float]:
-        """What this island brings into the last mean. The momentum has yet to apply a part of the last means."""
-        pace, terms = self._pace(), []
-        for part in self.replica if self._rows else ():
-            terms += self._rows[part.segment][part.row].work_in(keep, pace)
-            means = [mean for mean in reversed(part.means) if mean.message is not None]
-            terms += [(-(self._settings.momentum ** (age + 2)), mean.ledger.work) for age, mean in enumerate(means)]
-        num_parts = len(list(self.replica))
-        return weighted_sum((factor / num_parts, work) for factor, work in terms)
+        node.weight = background.report().weight
+        node.last_work = self._local.work(keep)
+        node.is_behind |= self._local.is_provisional
+        return self._write(params, self._local.shrunk(keep), [])
 
     def references(self) -> Sequence[np.ndarray | None]:
-        return saved.slow_leaves(self._bases(), self._parameters) if self._rows else []
+        bases = self._local.bases
+        return saved.slow_leaves(bases, self._parameters) if bases else []
 
     # What the operator sees
 
@@ -311,27 +229,12 @@ class OuterSteps:
         ledgers = [state.ledger for parts in self.replica.segments if (state := parts[0].state) is not None]
         return {
             "tick": self._schedule.tick,
-            "period": statistics.median_low(self._periods),
+            "period": self._local.period,
             "missing_parts": sum(not part.is_current for part in self.replica),
             "digest": f"{zlib.crc32(repr(versions).encode()):08x}",
             "planned_share": self._background.shares.planned,
-            "goodput": self._goodput.share,
-            "resets": self._num_resets,
+            "goodput": self._local.goodput.share,
+            "resets": self._local.num_resets,
             "is_outlier": self._background.shares.is_outlier(self._node.name),
             "work": self._node.last_work or weighted_sum((1 / len(ledgers), ledger.work) for ledger in ledgers),
         }
-
-    def _warn_of_gap(self) -> None:
-        settings = self._settings
-        goodput = self._goodput.lasting_gap(self._schedule.tick, expected=1 - settings.delay / settings.every)
-        if goodput is None:
-            return
-        if self._num_resets > self._num_reported_resets:
-            cause = "its changes are refused as outliers. Check its data and its learning rate"
-        elif self.replica.lacking:
-            cause = "it is still fetching φ. Its steps count once that has arrived, sooner on a faster link"
-        else:
-            cause = "its changes come too late, or it was cut off from other islands. Check its links in the status"
-        self._num_reported_resets = self._num_resets
-        sentence = "%s: the model holds %.0f %% of its steps of the last %d periods: %s."
-        log.warning(sentence, self._node.name, 100 * goodput, WINDOW, cause)

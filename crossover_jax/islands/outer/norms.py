@@ -46,8 +46,10 @@ class Norms:
             self._harmless = HARMLESS_SHARE * math.sqrt(self._slow_squares.sum())
 
     def accept(self, weight: float) -> None:
-        """An owner has counted a change with the present norm."""
-        self._accepted.append(_Accepted(self.norm, weight / self.step_samples))
+        """An owner has counted a change with the present norm. One just below the bound must not become the usual."""
+        usual = self._accepted[0].norm if len(self._accepted) == self._accepted.maxlen else math.inf
+        norm = usual if self.norm > GROWTH * usual > 0 else self.norm
+        self._accepted.append(_Accepted(norm, weight / self.step_samples))
 
     def report(self, weight: float, *, has_peers: bool) -> Report:
         """Beside the changes of two periods ago, or else beside the run's largest.

@@ -190,9 +190,9 @@ class Sites:
         members, held, name = self._members(), status.get("work", {}), self._island.name
         own_sites = {each: member._replace(site=each) for each, member in members.items()}
         shares = shares_of(own_sites, held, self._made.config.weighting)
-        figures = {"actual_share": share.actual for share in shares if share.site == name}
-        figures |= {} if status.get("goodput") is None else {"goodput": status["goodput"]}
-        return {key: round(value, 4) for key, value in figures.items()}
+        actual_share = next((share.actual for share in shares if share.site == name), None)
+        figures = {"actual_share": actual_share, "goodput": status.get("goodput")}
+        return {key: round(value, 4) for key, value in figures.items() if value is not None}
 
     def interrupt(self) -> None:
         """The time since the last step says nothing about this island's speed."""

@@ -1,0 +1,156 @@
+"""The account of an island's own model θ: which φ each row has trained from, and what has become of its steps."""
+
+import collections
+import logging
+import statistics
+from collections.abc import Iterable, Iterator, Sequence
+
+import numpy as np
+
+from crossover_jax.islands.outer.goodput import WINDOW, Goodput
+from crossover_jax.islands.outer.ledger import Work, weighted_sum
+from crossover_jax.islands.outer.replica import Part, Replica, State
+from crossover_jax.islands.outer.rows import Outcome, Pace, Progress, Row, Write
+from crossover_jax.islands.outer.schedule import Departure
+from crossover_jax.islands.outer.sender import Snapshot
+from crossover_jax.islands.outer.settings import Diloco
+from crossover_jax.islands.outer.shares import Shares
+
+log = logging.getLogger("crossover_jax.islands")
+Writes = dict[int, dict[int, Write]]  # by segment and row
+
+
+class LocalModel:
+    """Decides what is written into θ and what leaves it, but touches no device. The training loop's thread owns it."""
+
+    def __init__(self, name: str, settings: Diloco, replica: Replica, shares: Shares):
+        self.goodput = Goodput(settings.every)
+        self.num_resets = 0
+        self._name = name
+        self._settings = settings
+        self._replica = replica
+        self._shares = shares
+        self._rows: list[list[Row]] = []  # by segment; none before `begin`
+        self._progress = Progress()
+        self._periods = [settings.every] * settings.every  # own steps between the last two outer steps of each segment
+        self._counted_steps = collections.deque(map(float, self._periods), 3 * settings.every)  # in the last changes
+        self._num_reported_resets = 0
+
+    @property
+    def period(self) -> int:
+        return statistics.median_low(self._periods)
+
+    @property
+    def bases(self) -> list[list[State]]:
+        """What each row has trained from. It is at most a delay older than φ."""
+        return [[row.base for row in rows] for rows in self._rows]
+
+    @property
+    def is_provisional(self) -> bool:
+        """Whether some row has yet to get φ."""
+        return any(row.is_provisional for _, row in self._pairs())
+
+    @property
+    def pending(self) -> Progress:
+        """The own work that θ holds and φ lacks, as a mean over the rows."""
+        return Progress(*np.mean([row.pending(self._progress) for _, row in self._pairs()], 0).tolist())
+
+    def begin(self, bases: Sequence[Sequence[State]], pending: Progress, *, is_provisional: bool) -> None:
+        """θ is now these states plus some `pending` work. What it held before is lost."""
+        for _, row in self._pairs():
+            self._book(Outcome(Write(0.0, [])), row.pending(self._progress).samples)
+        self.goodput.samples += pending.samples
+        origin = self._progress.minus(pending)
+        self._rows = [[Row(self._name, x, origin, is_provisional=is_provisional) for x in states] for states in bases]
+
+    def count(self, samples: float) -> float:
+        """Count a step; returns what it adds to the run's clock."""
+        steps, earlier_samples, work = self._progress
+        self._progress = Progress(
+            steps + bool(samples), earlier_samples + samples, work + samples / self._shares.planned
+        )
+        return self.goodput.count(samples)
+
+    def depart(self, departure: Departure, snapshot: Snapshot) -> None:
+        """Note in the snapshot of a segment how the change of each row is made."""
+        segment, pace = departure.tick % self._settings.every, self._pace()
+        for number, row in enumerate(self._rows[segment]):
+            snapshot.outgoing.append(row.depart(departure.tick, lambda number=number: snapshot.row(number), pace))
+        if departure.steps and departure.steps < self._progress.steps:  # a first departure ends no whole period
+            self._periods[segment] = departure.steps
+
+    def follow(self, segments: Iterable[int], *, is_spoiled: bool) -> Writes:
+        """What lets these segments go on from the newest φ. If a change was refused, all of θ is reset."""
+        pace, writes = self._pace(), collections.defaultdict(dict)
+        for part, row in self._pairs(segments):
+            state = part.state
+            if state is not None and part.is_confirmed and not part.donor and not row.has_followed(state):
+                pending = row.pending(pace.progress).samples
+                outcome = row.follow(state, pace)
+                self._book(outcome, pending - row.pending(pace.progress).samples)
+                writes[part.segment][part.row] = outcome.write
+                is_spoiled |= outcome.is_refused
+                if outcome.counted_steps and not part.row:
+                    self._counted_steps.append(outcome.counted_steps)
+        if is_spoiled:  # otherwise the other segments would spoil the one that was overwritten
+            self.num_resets += 1
+            for part, row in self._pairs():
+                self._book(Outcome(Write(0.0, [])), row.pending(pace.progress).samples)
+                writes[part.segment][part.row] = row.reset(pace)
+        return writes
+
+    def square(self, segment: int, snapshot: Snapshot) -> float:
+        """The squared norm of a segment's change, as if it had taken `every` steps."""
+        squares = (row.square(snapshot.row(part.row), self._progress) for part, row in self._pairs([segment]))
+        return self._settings.every * sum(squares)
+
+    def shrunk(self, keep: float) -> Writes:
+        """What leaves only this share of θ's difference to φ."""
+        rows = self._rows if keep < 1 - 1e-6 else []
+        return {segment: dict(enumerate(row.towards_base(keep) for row in each)) for segment, each in enumerate(rows)}
+
+    def work(self, keep: float) -> dict[str, float]:
+        """Whose samples θ holds once it has `shrunk`. The momentum has yet to apply a part of the last means."""
+        pace, num_rows = self._pace(), len(list(self._replica))
+        terms: list[tuple[float, Work]] = []
+        for part, row in self._pairs():
+            terms += row.work_in(keep, pace)
+            means = [mean for mean in reversed(list(part.means)) if mean.message is not None]
+            terms += [(-(self._settings.momentum ** (age + 2)), mean.ledger.work) for age, mean in enumerate(means)]
+        return weighted_sum((factor / num_rows, work) for factor, work in terms)
+
+    def warn_of_gap(self, tick: int) -> None:
+        goodput = self.goodput.lasting_gap(tick, expected=1 - self._settings.delay / self._settings.every)
+        if goodput is None:
+            return
+        if self.num_resets > self._num_reported_resets:
+            cause = "its changes are refused as outliers. Check its data and its learning rate"
+        elif self._replica.lacking:
+            cause = "it is still fetching φ. Its steps count once that has arrived, sooner on a faster link"
+        else:
+            cause = "its changes come too late, or it was cut off from other islands. Check its links in the status"
+        self._num_reported_resets = self.num_resets
+        sentence = "%s: the model holds %.0f %% of its steps of the last %d periods: %s."
+        log.warning(sentence, self._name, 100 * goodput, WINDOW, cause)
+
+    def _pairs(self, segments: Iterable[int] | None = None) -> Iterator[tuple[Part, Row]]:
+        for segment in (range(len(self._rows)) if segments is None else segments) if self._rows else ():
+            yield from zip(self._replica.segments[segment], self._rows[segment], strict=True)
+
+    def _pace(self) -> Pace:
+        settings = self._settings
+        return Pace(
+            progress=self._progress,
+            usual_steps=statistics.median_low(self._counted_steps),
+            # A slow island loses the same share of its steps as a fast one, or its site would count for less.
+            overwritten_steps=settings.delay * min(1.0, statistics.median_high(self._periods) / settings.every),
+            period_samples=self.goodput.period_samples,
+            planned_share=self._shares.planned,
+            gain=settings.gain,
+        )
+
+    def _book(self, outcome: Outcome, samples: float) -> None:
+        """Account for so many samples that have left a row of θ."""
+        num_rows = len(self._rows) * len(self._rows[0])
+        held, overwritten = outcome.held / num_rows, outcome.overwritten / num_rows
+        self.goodput.book(held=held, overwritten=overwritten, lost=samples / num_rows - held - overwritten)

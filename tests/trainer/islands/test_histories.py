@@ -1,0 +1,38 @@
+"""Whatever happens to unlike sites, the run ends with the right model or says which site fell short.
+
+`CROSSOVER_JAX_HISTORIES=1000` plays so many, in place of the first dozen.
+"""
+
+import os
+
+import pytest
+
+from tests.trainer.islands.histories import Fault, History, Play, Site, draw, failures
+
+DEFAULTS = {"steps": 250, "settings": (("schedule.learning_rate", 0.02),)}  # AdamW, and a period of 20
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "12"))))
+def test_the_model_is_right_and_its_work_is_reported(seed):
+    assert failures(Play(draw(seed))) == [], draw(seed)
+
+
+@pytest.mark.parametrize("at", [0.6, 0.95])
+def test_a_small_site_does_not_take_the_model_while_a_large_one_evaluates(at):
+    sites = {"a": Site(8000, 1.0, 0.1, pauses=((at, 10.0),)), "b": Site(160, -1.0, 0.1)}
+    assert Play(History(sites, **DEFAULTS)).results["a"].slope == pytest.approx(0.96, abs=0.06)
+
+
+def test_a_site_with_few_rows_is_no_outlier_under_plain_gradient_steps():
+    sites = {"a": Site(4000, 1.0, 0.1), "b": Site(160, -1.0, 0.1)}
+    settings = ("schedule.learning_rate", 0.5), ("sgd.momentum", 0.0)
+    result = Play(History(sites, optimizer="sgd", steps=250, settings=settings)).results["b"]
+    assert result.status["resets"] == 0
+    assert result.slope == pytest.approx(0.923, abs=0.02)
+
+
+def test_a_site_whose_data_the_run_ends_without_is_named():
+    sites = {"a": Site(4000, 1.0), "b": Site(4000, -1.0)}
+    lines = Play(History(sites, (Fault("kill", "b", 0.3, 500.0),))).results["a"].lines
+    assert any(line.startswith("WARNING: site b has fallen short lately") and "absent" in line for line in lines)
+    assert "WARNING: site b has fallen short in this run" in lines[-1]
