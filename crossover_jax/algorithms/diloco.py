@@ -11,7 +11,7 @@ from crossover_jax._base.leaves import PyTree, holds
 from crossover_jax.algorithms import outer_optimizers
 from crossover_jax.algorithms.algorithm import Algorithm
 from crossover_jax.algorithms.diloco_steps import OuterStep, StreamedOuterStep, Values
-from crossover_jax.algorithms.optimizers import as_optimizer
+from crossover_jax.algorithms.optimizers import as_optimizer, updates_in_some_calls
 from crossover_jax.algorithms.outer_steps import OuterState, as_inner, first_slow_weights
 from crossover_jax.exchange.intervals import Step, after_each
 from crossover_jax.exchange.mixing import check_axis_and_leaves
@@ -20,6 +20,7 @@ from crossover_jax.exchange.packing import Leaves, moving_part
 from crossover_jax.exchange.wire import FEEDBACK_WIRES, SIGN_BITS, Wire, check_wire
 
 LARGEST_DECAY = 0.95  # in one or two bits; on quadratic losses, 0.97 diverges
+LEAST_DELAYS = 4  # in a streamed period: the steps of the delay are overwritten
 
 
 class ErrorFeedbackState(NamedTuple):
@@ -139,10 +140,22 @@ def diloco(
             must_begin_equal(state.slow)
         owners = Owners(all_axes(axis), Wire(wire, keeps_zeros=keep_zeros), specs)
         outer_step = OuterStep(owners, optimizer, error_decay, refuse_outliers)
+
+        def inner_step(inner_state: PyTree) -> tuple[PyTree, PyTree]:
+            return local.update(grads, inner_state, params, step, **extra)
+
         if stream:
-            outer_step = StreamedOuterStep(outer_step, same_on_all_workers(step), every, delay)
+            lag = delay if owners.num_workers > 1 else 0
+            keeps_work = lag > 0 and updates_in_some_calls(inner_step, state.inner)
+            if not keeps_work and every < LEAST_DELAYS * lag:
+                warn_caller(
+                    f"`every` should be at least {LEAST_DELAYS * delay} with `stream=True` and `delay` = {delay}, got "
+                    f"{every}: {delay / every:.0%} of the inner steps are overwritten. Raise it, lower `delay`, or pass "
+                    "`stream=False`."
+                )
+            outer_step = StreamedOuterStep(outer_step, same_on_all_workers(step), every, lag, keeps_work)
             grads, params = outer_step.before_inner_step(grads, params, moving_part(params, leaves), state.slow)
-        params, inner_state = local.update(grads, state.inner, params, step, **extra)
+        params, inner_state = inner_step(state.inner)
         feedback, optimizer_state = state.outer
         values = Values(moving_part(params, leaves), state.slow, feedback.error, optimizer_state)
         values = outer_step(values) if stream else after_each(every, step, lambda x, _: outer_step(x), values, axis)

@@ -69,31 +69,38 @@ class StreamedOuterStep:
     """The share of one step: a segment leaves for its owners, and the mean of an earlier one arrives.
 
     In between, a mean waits in its owner's error buffer. So streaming adds nothing to the state.
+
+    The mean overwrites the work of the delay. That costs all segments the same only if every step has an update. So
+    with `keeps_work`, a segment of θ restarts from φ when it leaves, and later takes the step that φ takes.
     """
 
-    def __init__(self, whole: OuterStep, step: Step, every: int, delay: int):
+    def __init__(self, whole: OuterStep, step: Step, every: int, delay: int, keeps_work: bool):
         def taken_after(earlier_step: Step) -> jax.Array:
             return jnp.where(earlier_step < 0, -1, earlier_step % every)
 
         self._whole = whole
         self._segments = Segments(every, whole.owners.axes[0], whole.owners.specs)
-        self._delay = delay if whole.owners.num_workers > 1 else 0
+        self._delay = delay
+        self._keeps_work = keeps_work
         self._leaving = taken_after(step - min(self._delay, 1))
         self._arriving = taken_after(step - self._delay)
-        self._change: tuple[PyTree, jax.Array | None] | None = None
+        self._read: tuple[PyTree, PyTree, jax.Array | None] | None = None
 
     def before_inner_step(self, grads: PyTree, params: PyTree, fast: PyTree, slow: PyTree) -> tuple[PyTree, PyTree]:
         """Take the change up to the last step. Returns gradients and parameters for this step's inner update."""
         if not self._delay:
             return grads, params
         # What is overwritten must wait until it has been read. Otherwise XLA:GPU reads from a copy of all of it.
-        params, self._change = fenced((params, self._read_change(*fenced((fast, slow)))))
+        params, self._read = fenced((params, self._read_leaving(*fenced((fast, slow)))))
         return fenced((grads, params))
 
     def __call__(self, values: Values) -> Values:
         fast, slow, error, state = values
         owners, segments = self._whole.owners, self._segments
-        change, squares = self._change or self._read_change(fast, slow)
+        change, before, squares = self._read or self._read_leaving(fast, slow)
+        if self._keeps_work:
+            restarted = _with_work(segments.read(slow, self._leaving), before, segments.read(fast, self._leaving))
+            fast = segments.write(fast, self._leaving, restarted)
         change = jax.tree.map(finite_values, self._whole.with_feedback(change, segments.read(error, self._leaving)))
         waiting = jax.tree.map(_widened, segments.read(error, self._arriving))
         error, change, waiting = fenced((error, change, waiting))
@@ -107,18 +114,29 @@ class StreamedOuterStep:
             mean, left = owners.gather(left)
         error = segments.write(error, self._arriving, left)
 
-        stepped, slow, state = apply_mean_to_segment(self._whole.optimizer, mean, slow, state, segments, self._arriving)
+        stepped, new_slow, state = apply_mean_to_segment(
+            self._whole.optimizer, mean, slow, state, segments, self._arriving
+        )
         state = with_refusals(state, jnp.where(self._leaving < 0, 0, num_refused))
-        return Values(segments.write(fast, self._arriving, stepped), slow, error, state)
+        if self._keeps_work:
+            stepped = _with_work(stepped, segments.read(slow, self._arriving), segments.read(fast, self._arriving))
+        return Values(segments.write(fast, self._arriving, stepped), new_slow, error, state)
 
-    def _read_change(self, fast: PyTree, slow: PyTree) -> tuple[PyTree, jax.Array | None]:
-        change = _change(self._segments.read(fast, self._leaving), self._segments.read(slow, self._leaving))
-        return change, self._whole.squares(fast, slow)
+    def _read_leaving(self, fast: PyTree, slow: PyTree) -> tuple[PyTree, PyTree, jax.Array | None]:
+        """The change of the segment that leaves, its θ if that is needed later, and the squared norms."""
+        segment = self._segments.read(fast, self._leaving)
+        change = _change(segment, self._segments.read(slow, self._leaving))
+        return change, segment if self._keeps_work else None, self._whole.squares(fast, slow)
 
 
 def _change(fast: PyTree, slow: PyTree) -> PyTree:
     """φ − θ."""
     return jax.tree.map(lambda x, y: _widened(difference(x, y).astype(x.dtype)), slow, fast)
+
+
+def _with_work(weights: PyTree, before: PyTree, after: PyTree) -> PyTree:
+    """weights + (after − before), where that difference is finite."""
+    return jax.tree.map(lambda x, old, new: _widened(x) + finite_values(difference(new, old)), weights, before, after)
 
 
 def _widened(x: jax.Array) -> jax.Array:

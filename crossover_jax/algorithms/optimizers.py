@@ -7,8 +7,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from crossover_jax._base.leaves import PyTree, flatten, holds, is_masked, travels, widened
+from crossover_jax._base.leaves import PyTree, arrays_of, flatten, holds, is_masked, travels, widened
 from crossover_jax._jaxpr.guard import depends_on_arguments
+from crossover_jax._jaxpr.pauses import pauses
 from crossover_jax.backends.cpu_forms import all_finite
 
 
@@ -204,6 +205,22 @@ def init_of(optimizer: optax.GradientTransformation) -> Callable[[PyTree], PyTre
         return state
 
     return init
+
+
+def updates_in_some_calls(update: Callable[[PyTree], tuple[PyTree, PyTree]], state: PyTree) -> bool:
+    """Whether `update(state) -> (params, state)` moves the parameters only in some calls, as `optax.MultiSteps` does."""
+    leaves, treedef = jax.tree.flatten(state)
+    places = [
+        i for i, x in enumerate(leaves) if getattr(x, "shape", None) == () and jnp.issubdtype(x.dtype, jnp.integer)
+    ]
+
+    def of_counters(*counters: jax.Array) -> list[jax.Array]:
+        by_place = dict(zip(places, counters, strict=True))
+        params, new = update(treedef.unflatten(by_place.get(i, x) for i, x in enumerate(leaves)))
+        new = treedef.flatten_up_to(new)
+        return [new[i] for i in places] + jax.tree.leaves(arrays_of(params))
+
+    return bool(places) and pauses(jax.make_jaxpr(of_counters)(*(leaves[i] for i in places)))
 
 
 def kept_parameters(optimizer: Any, params: PyTree) -> list[str]:

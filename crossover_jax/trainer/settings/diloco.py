@@ -2,12 +2,10 @@
 
 from ml_collections import ConfigDict
 
-from crossover_jax.algorithms.diloco import unstable_feedback
+from crossover_jax.algorithms.diloco import LEAST_DELAYS, unstable_feedback
 from crossover_jax.backends import cpu_hosts
 from crossover_jax.trainer.configs.config import choose, is_open
 from crossover_jax.trainer.settings.stored import Recorded
-
-LEAST_DELAYS = 4  # in a period: the steps of the delay are overwritten
 
 
 def can_stream(config: ConfigDict, every: int) -> bool:

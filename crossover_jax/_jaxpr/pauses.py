@@ -1,0 +1,90 @@
+"""Whether a traced optimizer pauses: it gives updates only in some calls, as one that accumulates gradients does.
+
+The sign is a value that is set to zero by a counter that wraps around. A schedule's counter only grows, so a warm-up is
+no pause. A preconditioner that is renewed in every tenth call is none either, since nothing is set to zero. What this
+cannot follow counts as no pause.
+"""
+
+import enum
+import functools
+import operator
+
+import jax
+import numpy as np
+
+from crossover_jax._base.leaves import travels
+from crossover_jax._jaxpr.evaluation import evaluate
+from crossover_jax._jaxpr.reading import CALLS, CHECKPOINTS, WITH_CUSTOM_DERIVATIVE, Equation, Program, bodies, jaxpr_of
+
+
+class _Is(enum.Flag):
+    """What is known of a value."""
+
+    # Results inherit these from their operands.
+    COUNTED = enum.auto()  # it depends on a counter
+    DATA = enum.auto()  # it depends on more than counters and constants
+    CYCLIC = enum.auto()  # it depends on a counter that wraps around
+    PAUSED = enum.auto()  # it depends on a value that such a counter sets to zero
+    # These hold only for the value itself.
+    ZERO = enum.auto()
+    RESTARTED = enum.auto()  # an integer for which the counters may choose zero
+
+
+_NOTHING = _Is(0)
+_INHERITED = _Is.COUNTED | _Is.DATA | _Is.CYCLIC | _Is.PAUSED
+_COPIES = ("broadcast_in_dim", "convert_element_type", "reshape", "copy", "pvary")
+
+
+def pauses(program: Program) -> bool:
+    """For a program from an optimizer's counters to their next values, followed by the new parameters.
+
+    >>> pauses(jax.make_jaxpr(lambda count: (count + 1, 0.1 * (count % 4 == 3)))(0))
+    True
+    >>> pauses(jax.make_jaxpr(lambda count: (count + 1, 0.1 * (count > 3)))(0))
+    False
+    """
+    num_counters = len(jaxpr_of(program).invars)
+    following = _run(program, [_Is.COUNTED] * num_counters)[:num_counters]
+    counters = [_Is.COUNTED | (_Is.CYCLIC if x & (_Is.CYCLIC | _Is.RESTARTED) else _NOTHING) for x in following]
+    return any(_Is.PAUSED in x for x in _run(program, counters)[num_counters:])
+
+
+def _run(program: Program, arguments: list[_Is]) -> list[_Is]:
+    return evaluate(program, arguments, _results, _constant)
+
+
+def _constant(value: object, _: object) -> _Is:
+    if value is None or isinstance(value, jax.core.Tracer) or np.ndim(value):
+        return _Is.DATA
+    # An array's value would have to be fetched from its device.
+    return _Is.ZERO if not isinstance(value, jax.Array) and value == 0 else _NOTHING
+
+
+def _results(equation: Equation, *operands: _Is) -> list[_Is]:
+    name = equation.primitive.name
+    is_quotient = equation.params.get("name") == "floor_divide"  # it only rounds by a remainder
+    if name in (*CALLS, *CHECKPOINTS, *WITH_CUSTOM_DERIVATIVE) and not is_quotient:
+        return _run(bodies(equation)[0], list(operands))
+    if name in ("cond", "select_n"):
+        cases = [_run(body, list(operands[1:])) for body in bodies(equation)] or [[x] for x in operands[1:]]
+        return [_chosen(operands[0], xs, travels(y.aval)) for y, *xs in zip(equation.outvars, *cases, strict=True)]
+    result = operands[0] if name in _COPIES else _any_of(operands) & _INHERITED
+    if name == "rem" and _Is.COUNTED in result:
+        result |= _Is.CYCLIC
+    if name == "convert_element_type" and _Is.CYCLIC in result and equation.invars[0].aval.dtype == bool:
+        result |= _Is.PAUSED  # a factor of 0 or 1
+    return [result] * len(equation.outvars)
+
+
+def _chosen(condition: _Is, cases: list[_Is], is_real: bool) -> _Is:
+    # The index of a conditional is a converted flag too, but no factor.
+    result = (condition & _INHERITED & ~_Is.PAUSED) | (_any_of(cases) & ~_Is.ZERO)
+    if _Is.ZERO not in _any_of(cases):
+        return result
+    if is_real:
+        return result | _Is.PAUSED if _Is.CYCLIC in condition else result
+    return result | _Is.RESTARTED if _Is.DATA not in condition else result
+
+
+def _any_of(values: list[_Is] | tuple[_Is, ...]) -> _Is:
+    return functools.reduce(operator.or_, values, _NOTHING)
