@@ -8,6 +8,8 @@ cannot follow counts as no pause.
 import enum
 import functools
 import operator
+from collections.abc import Iterable
+from typing import Any
 
 import jax
 import numpy as np
@@ -53,7 +55,7 @@ def _run(program: Program, arguments: list[_Is]) -> list[_Is]:
     return evaluate(program, arguments, _results, _constant)
 
 
-def _constant(value: object, _: object) -> _Is:
+def _constant(value: Any, _: Any) -> _Is:
     if value is None or isinstance(value, jax.core.Tracer) or np.ndim(value):
         return _Is.DATA
     # An array's value would have to be fetched from its device.
@@ -86,5 +88,5 @@ def _chosen(condition: _Is, cases: list[_Is], is_real: bool) -> _Is:
     return result | _Is.RESTARTED if _Is.DATA not in condition else result
 
 
-def _any_of(values: list[_Is] | tuple[_Is, ...]) -> _Is:
+def _any_of(values: Iterable[_Is]) -> _Is:
     return functools.reduce(operator.or_, values, _NOTHING)

@@ -68,7 +68,9 @@ def diloco(
 
     With `stream`, each of `every` segments has a part of every leaf. The change of segment t mod `every` is taken after
     step t, and its outer step overwrites that segment of θ after step t + `delay`. So a step has one all-to-all and one
-    all-gather, which need nothing of its gradient. Workers never agree: evaluate their mean, or φ in `state.slow`.
+    all-gather, which need nothing of its gradient. Workers never agree: end with `final_model`; φ is `state.slow`.
+    If `inner` updates only in some calls, as `optax.MultiSteps` does, nothing is overwritten: a segment of θ restarts
+    from φ when it leaves, and then takes the step that φ takes. `every` and `delay` count calls.
 
     Args:
       inner: an optimizer, or an algorithm with its own exchanges, as `allreduce_sgd(optimizer, "fast")` inside a group.
@@ -77,15 +79,17 @@ def diloco(
       every: the number of inner steps per outer step.
       stream: one segment takes its outer step in each step, instead of all in the last one.
       delay: with `stream`, the steps whose work on a segment is overwritten. 2 hides both collectives behind the
-        gradient, 1 only the all-to-all, and 0 neither. More hides no more. A single worker has no delay.
+        gradient, 1 only the all-to-all, and 0 neither. More hides no more. A single worker has no delay. A warning
+        says if it is above a quarter of `every`.
       wire: "int1" sends signs, and "int2" also chooses one of two magnitudes, which up to 256 values of a leaf share.
         The other wires are those of `gossip`. None: no quantization.
       error_decay: what quantization leaves out is added to the next change, times this. 0: no error feedback.
         Above 0.95, "int1" and "int2" diverge, and a warning says so.
       keep_zeros: a weight that no worker changes stays as it is. False: "int1" and "int2" send zero as a small value.
       refuse_outliers: leave a change out of the mean if its norm is not finite, or above both 16 times the workers'
-        median (n times, for more workers) and 1 % of φ's norm; see `count_refusals`. False: no norms are sent, and
-        what is not finite counts as zero.
+        median (n times, for more workers) and 1 % of φ's norm; see `count_refusals`. With `stream`, a worker that is
+        `every` times above that bound is reset to φ at once, and any other segment by segment. False: no norms are
+        sent, and what is not finite counts as zero.
       axis: the axis along which to average; by default all workers, also on two levels.
       leaves: a predicate on names that chooses what is sent. Other leaves take no outer step.
       specs: how leaves lie inside a worker of several devices, as in `gossip`.
@@ -138,7 +142,8 @@ def diloco(
             check_axis(name)
         if axis is None:  # groups may differ
             must_begin_equal(state.slow)
-        owners = Owners(all_axes(axis), Wire(wire, keeps_zeros=keep_zeros), specs)
+        # A reset worker is judged by a single step. So an earlier reset would let a lasting fault into the means.
+        owners = Owners(all_axes(axis), Wire(wire, keeps_zeros=keep_zeros), specs, far_off=every)
         outer_step = OuterStep(owners, optimizer, error_decay, refuse_outliers)
 
         def inner_step(inner_state: PyTree) -> tuple[PyTree, PyTree]:
@@ -150,8 +155,8 @@ def diloco(
             if not keeps_work and every < LEAST_DELAYS * lag:
                 warn_caller(
                     f"`every` should be at least {LEAST_DELAYS * delay} with `stream=True` and `delay` = {delay}, got "
-                    f"{every}: {delay / every:.0%} of the inner steps are overwritten. Raise it, lower `delay`, or pass "
-                    "`stream=False`."
+                    f"{every}: {delay / every:.0%} of the inner steps are overwritten. Raise it, lower `delay`, or "
+                    "pass `stream=False`."
                 )
             outer_step = StreamedOuterStep(outer_step, same_on_all_workers(step), every, lag, keeps_work)
             grads, params = outer_step.before_inner_step(grads, params, moving_part(params, leaves), state.slow)

@@ -98,15 +98,13 @@ class StreamedOuterStep:
         fast, slow, error, state = values
         owners, segments = self._whole.owners, self._segments
         change, before, squares = self._read or self._read_leaving(fast, slow)
-        if self._keeps_work:
-            restarted = _with_work(segments.read(slow, self._leaving), before, segments.read(fast, self._leaving))
-            fast = segments.write(fast, self._leaving, restarted)
         change = jax.tree.map(finite_values, self._whole.with_feedback(change, segments.read(error, self._leaving)))
         waiting = jax.tree.map(_widened, segments.read(error, self._arriving))
         error, change, waiting = fenced((error, change, waiting))
 
         hidden = partial(beside_gradient, updates=fast)
-        left, num_refused = hidden(owners.scatter, change, squares) if self._delay else owners.scatter(change, squares)
+        scatter = partial(hidden, owners.scatter) if self._delay else owners.scatter
+        left, num_refused, is_far_off = scatter(change, squares)
         if self._delay > 1:
             error = segments.write(error, self._leaving, left)
             mean, left = hidden(owners.gather, waiting)
@@ -114,13 +112,25 @@ class StreamedOuterStep:
             mean, left = owners.gather(left)
         error = segments.write(error, self._arriving, left)
 
-        stepped, new_slow, state = apply_mean_to_segment(
-            self._whole.optimizer, mean, slow, state, segments, self._arriving
-        )
-        state = with_refusals(state, jnp.where(self._leaving < 0, 0, num_refused))
+        old = None
         if self._keeps_work:
-            stepped = _with_work(stepped, segments.read(slow, self._arriving), segments.read(fast, self._arriving))
-        return Values(segments.write(fast, self._arriving, stepped), new_slow, error, state)
+            fast, slow, old = self._restart_leaving(fast, slow, before)
+        stepped, slow, state = apply_mean_to_segment(self._whole.optimizer, mean, slow, state, segments, self._arriving)
+        state = with_refusals(state, jnp.where(self._leaving < 0, 0, num_refused))
+        fast = segments.write(fast, self._arriving, stepped if old is None else _with_work(stepped, *old))
+        if squares is not None:  # the other segments of such a worker would spoil each one that is overwritten
+            fast, slow = fenced((fast, slow))  # fused with the reset, their writes would not be in place
+            fast = jax.tree.map(partial(jnp.where, is_far_off), slow, fast)
+        return Values(fast, slow, error, state)
+
+    def _restart_leaving(self, fast: PyTree, slow: PyTree, before: PyTree) -> tuple[PyTree, PyTree, list[PyTree]]:
+        """θ, whose leaving segment is now φ plus this step's update; φ; and the arriving segments of φ and θ."""
+        read = self._segments.read
+        # The numbers too: XLA:GPU fuses reads that share a mask, and the messages would wait for the gradient.
+        fast, slow, leaving, arriving = fenced((fast, slow, self._leaving, self._arriving))
+        fast, segment = fenced((fast, _with_work(read(slow, leaving), before, read(fast, leaving))))
+        fast = fenced(self._segments.write(fast, leaving, segment))
+        return fenced((fast, slow, [read(slow, arriving), read(fast, arriving)]))
 
     def _read_leaving(self, fast: PyTree, slow: PyTree) -> tuple[PyTree, PyTree, jax.Array | None]:
         """The change of the segment that leaves, its θ if that is needed later, and the squared norms."""

@@ -208,7 +208,7 @@ def init_of(optimizer: optax.GradientTransformation) -> Callable[[PyTree], PyTre
 
 
 def updates_in_some_calls(update: Callable[[PyTree], tuple[PyTree, PyTree]], state: PyTree) -> bool:
-    """Whether `update(state) -> (params, state)` moves the parameters only in some calls, as `optax.MultiSteps` does."""
+    """Whether `update(state) -> (params, state)` moves the parameters only in some calls, as `MultiSteps` does."""
     leaves, treedef = jax.tree.flatten(state)
     places = [
         i for i, x in enumerate(leaves) if getattr(x, "shape", None) == () and jnp.issubdtype(x.dtype, jnp.integer)

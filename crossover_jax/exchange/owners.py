@@ -9,7 +9,7 @@ import itertools
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -28,18 +28,26 @@ from crossover_jax.exchange.shards import inner_axes
 from crossover_jax.exchange.wire import Wire
 
 
+class Refusals(NamedTuple):
+    """The verdict on the changes of one mean."""
+
+    is_accepted: Array  # [workers]
+    is_far_off: Array  # whether this worker's change is refused also at a `1 / far_off` of its norm
+
+
 class Owners:
     """All workers along `axes`, each of which owns a row. Methods take one worker's tree, in float32 or wider.
 
     `squares` are `[devices, 2]`: the squared norms of the whole change and of φ in each device's shards. They are added
     only after they have arrived. XLA:GPU would merge an earlier sum with one of the gradient, and messages would wait
-    for that. With None for them, no change is refused.
+    for that. With None for them, no change is refused. A worker is *far off* if its norm is `far_off` times too large.
     """
 
-    def __init__(self, axes: tuple[str, ...], wire: Wire, specs: PyTree = None):
+    def __init__(self, axes: tuple[str, ...], wire: Wire, specs: PyTree = None, far_off: int = 1):
         self.axes = axes
         self.wire = wire
         self.specs = specs
+        self.far_off = far_off
         self.num_workers = math.prod(map(lax.axis_size, axes))
         self._inner_axes = tuple(inner_axes(axes[0]))
 
@@ -47,12 +55,12 @@ class Owners:
         """Both hops at once: the mean, this worker's error, and the number of refused changes."""
         if self.num_workers == 1:  # nothing is sent
             return change, jax.tree.map(jnp.zeros_like, change), jnp.int32(0)
-        return self._on_devices(self._mean, change, squares, results=2)
+        return self._on_devices(self._mean, change, squares, results=2)[:3]
 
-    def scatter(self, change: PyTree, squares: Array | None) -> tuple[PyTree, Array]:
-        """The first hop: this worker's error, with the mean of its row, and the number of refused changes."""
+    def scatter(self, change: PyTree, squares: Array | None) -> tuple[PyTree, Array, Array]:
+        """The first hop: this worker's error with its row's mean, the number of refusals, and whether it is far off."""
         if self.num_workers == 1:
-            return change, jnp.int32(0)
+            return change, jnp.int32(0), jnp.bool_(False)
         return self._on_devices(self._scatter, change, squares, gradient_token(), results=1)
 
     def gather(self, error: PyTree) -> tuple[PyTree, ...]:
@@ -62,40 +70,42 @@ class Owners:
         return map_parts(self._gather, error, self.axes[0], None, self.specs, gradient_token(), results=2)
 
     def _on_devices(self, function: Callable, tree: PyTree, squares: Array | None, *others: Any, results: int) -> tuple:
-        """The trees of `function(parts, squares, *others) -> (lists of parts, is_accepted)`, and the refusals."""
+        """The trees of `function(parts, squares, *others) -> (lists of parts, Refusals)`, and the latter's counts."""
 
         def on_device(_: list[str], parts: list[Array], *others: Any) -> list[Array]:
             if squares is None:
                 return list(itertools.chain(*function(parts, None, *others)[0]))
             # Without `specs`, a device's row of the squares arrives flat, as every whole leaf does.
-            lists, is_accepted = function(parts[:-1], parts[-1].reshape(-1), *others)
-            count = jnp.full_like(parts[-1], jnp.sum(~is_accepted))  # it comes back in the place of the squares
-            return [part for parts in lists for part in (*parts, count)]
+            lists, (is_accepted, is_far_off) = function(parts[:-1], parts[-1].reshape(-1), *others)
+            counts = jnp.stack([jnp.sum(x, dtype=jnp.float32) for x in (~is_accepted, is_far_off)])
+            counts = counts.reshape(parts[-1].shape)  # they come back in the place of the two squares
+            return [part for parts in lists for part in (*parts, counts)]
 
         specs = None if self.specs is None else (self.specs, P(self._inner_axes))
         pairs = map_parts(on_device, (tree, squares), self.axes[0], None, specs, *others, results=results)
-        num_refused = jnp.int32(0) if squares is None else pairs[0][1].astype(jnp.int32).max()
-        return *(tree for tree, _ in pairs), num_refused
+        num_refused, num_far_off = jnp.zeros(2, jnp.int32) if squares is None else pairs[0][1].astype(jnp.int32).max(0)
+        return *(tree for tree, _ in pairs), num_refused, num_far_off > 0
 
-    def _mean(self, parts: list[Array], squares: Array | None) -> tuple[list[list[Array]], Array]:
+    def _mean(self, parts: list[Array], squares: Array | None) -> tuple[list[list[Array]], Refusals]:
         is_quantized = [self.wire.is_narrower(part) for part in parts]
         quantized = [part for part, flag in zip(parts, is_quantized, strict=True) if flag]
         exact = [part for part, flag in zip(parts, is_quantized, strict=True) if not flag]
         if quantized:
-            mean, error, is_accepted = self._quantized_mean(quantized, squares)
+            mean, error, refusals = self._quantized_mean(quantized, squares)
         else:
-            mean, error, is_accepted = [], [], self._accepted_by_all_reduce(squares)
+            mean, error, refusals = [], [], self._refusals(squares, self._squares_by_all_reduce)
+        is_accepted = refusals.is_accepted
         exact = [_zero_unless(is_accepted[self._index()], part) for part in exact]
         for axis in self.axes:
             exact = means(exact, axis)
         of_quantized = zip(mean, error, strict=True)
         of_exact = ((changes.over_accepted(part, is_accepted), jnp.zeros_like(part)) for part in exact)
         pairs = [next(of_quantized if flag else of_exact) for flag in is_quantized]
-        return [[mean for mean, _ in pairs], [error for _, error in pairs]], is_accepted
+        return [[mean for mean, _ in pairs], [error for _, error in pairs]], refusals
 
-    def _quantized_mean(self, parts: list[Array], squares: Array | None) -> tuple[list[Array], list[Array], Array]:
+    def _quantized_mean(self, parts: list[Array], squares: Array | None) -> tuple[list[Array], list[Array], Refusals]:
         codec, me = Codec(parts, self.num_workers, self.wire), self._index()
-        change, sent, own_mean, is_accepted = self._to_owners(codec, parts, squares, None)
+        change, sent, own_mean, refusals = self._to_owners(codec, parts, squares, None)
         message, _ = changes.encode_row(codec, own_mean, me)
         mean = changes.decode_mean(codec, self._all_gather(message))
 
@@ -103,14 +113,14 @@ class Owners:
             # This is change − sent, by the roundings on which the bits of stored runs depend.
             return (change + (mean - sent)).at[me].add(self.num_workers * (own_mean - mean[me])) - mean
 
-        return codec.to_leaves(mean), codec.to_leaves(list(map(error_of, change, sent, own_mean, mean))), is_accepted
+        return codec.to_leaves(mean), codec.to_leaves(list(map(error_of, change, sent, own_mean, mean))), refusals
 
-    def _scatter(self, parts: list[Array], squares: Array | None, token: Array | None) -> tuple[list[list], Array]:
+    def _scatter(self, parts: list[Array], squares: Array | None, token: Array | None) -> tuple[list[list], Refusals]:
         codec = Codec(parts, self.num_workers, self.wire)
-        change, sent, own_mean, is_accepted = self._to_owners(codec, parts, squares, token)
+        change, sent, own_mean, refusals = self._to_owners(codec, parts, squares, token)
         error = list(map(jnp.subtract, change, sent))
         error = changes.with_row(error, self._index(), [self.num_workers * x for x in own_mean])
-        return [codec.to_leaves(error)], is_accepted
+        return [codec.to_leaves(error)], refusals
 
     def _gather(self, _: list[str], parts: list[Array], token: Array | None) -> list[Array]:
         codec, me = Codec(parts, self.num_workers, self.wire), self._index()
@@ -123,7 +133,7 @@ class Owners:
 
     def _to_owners(
         self, codec: Codec, parts: list[Array], squares: Array | None, token: Array | None
-    ) -> tuple[Rows, Rows, Rows, Array]:
+    ) -> tuple[Rows, Rows, Rows, Refusals]:
         """This worker's change, what the owners have got of it, the mean of its row, and which changes that has.
 
         A refused change is forgotten. Error feedback would send it again.
@@ -133,24 +143,27 @@ class Owners:
         own_row = [rows[me] for rows in change]
         messages, sent = changes.encode_change(codec, change, None if squares is None else jnp.sqrt(squares[0]))
         received = send_early(self._all_to_all, messages, token)
-        is_accepted = jnp.ones(self.num_workers, bool)
-        if squares is not None:
-            is_accepted = self._accepted(jnp.square(changes.norms_in(received)), squares[1])
+        refusals = self._refusals(squares, lambda _: jnp.square(changes.norms_in(received)))
+        is_accepted = refusals.is_accepted
         own_mean = changes.average_changes(codec, received, me, is_accepted, (me, own_row))
         sent = changes.with_row(sent, me, own_row)
         change, sent = jax.tree.map(partial(_zero_unless, is_accepted[me]), (change, sent))
-        return change, sent, own_mean, is_accepted
+        return change, sent, own_mean, refusals
 
-    def _accepted_by_all_reduce(self, squares: Array | None) -> Array:
-        if squares is None:
-            return jnp.ones(self.num_workers, bool)
-        is_own = jnp.arange(self.num_workers, dtype=jnp.int32) == self._index()
-        return self._accepted(lax.psum(_zero_unless(is_own, squares[0]), self.axes), squares[1])
+    def _squares_by_all_reduce(self, own: Array) -> Array:
+        return lax.psum(_zero_unless(self._is_own(), own), self.axes)
 
-    def _accepted(self, of_changes: Array, of_weights: Array) -> Array:
+    def _refusals(self, squares: Array | None, of_all_workers: Callable[[Array], Array]) -> Refusals:
         """By the squares of this device, to which those of the worker's other devices are added."""
-        norms = jnp.sqrt(lax.psum(jnp.append(of_changes, of_weights), self._inner_axes))
-        return changes.accepted(norms[:-1], norms[-1])
+        if squares is None:
+            return Refusals(jnp.ones(self.num_workers, bool), jnp.bool_(False))
+        norms = jnp.sqrt(lax.psum(jnp.append(of_all_workers(squares[0]), squares[1]), self._inner_axes))
+        of_changes, of_weights = norms[:-1], norms[-1]
+        reduced = jnp.where(self._is_own(), of_changes / self.far_off, of_changes)
+        return Refusals(changes.accepted(of_changes, of_weights), ~changes.accepted(reduced, of_weights)[self._index()])
+
+    def _is_own(self) -> Array:
+        return jnp.arange(self.num_workers, dtype=jnp.int32) == self._index()
 
     def _index(self) -> Array:
         return lax.axis_index(self.axes)

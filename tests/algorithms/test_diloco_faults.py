@@ -40,8 +40,9 @@ def test_the_mean_is_that_of_the_other_workers_if_one_is_far_off(stream, wire, b
     state = cj.copies(algorithm.init(jnp.zeros(3)), 4)
     for t in range(3):
         params, state = step(params, state, jnp.int32(t))
-    np.testing.assert_allclose(params, 3, rtol=1e-6)
-    assert optax.tree.get(state, "total_refused").tolist() == [3 if stream else 1] * 4
+    # In a stream the worker is reset after the first segment, and then has no change.
+    np.testing.assert_allclose(params, [[3, 9 / 4, 9 / 4] if stream else [3] * 3] * 4, rtol=1e-6)
+    assert optax.tree.get(state, "total_refused").tolist() == [1] * 4
     assert wire is None or np.abs(optax.tree.get(state, "error")).max() < 1e-5
 
 
@@ -59,8 +60,60 @@ def test_workers_of_several_devices_need_no_specs_for_whole_leaves(stream, wire,
     state = cj.copies(lambda: algorithm.init(jnp.zeros(12)), mesh)
     for t in range(3):
         params, state = step(params, state, jnp.int32(t))
-    np.testing.assert_allclose(params, 7, rtol=1e-6)
+    expected = np.repeat([7, 21 / 4, 21 / 4], 4) if stream else np.full(12, 7)  # once reset, it has no change
+    np.testing.assert_allclose(params, [expected] * 4, rtol=1e-6)
     assert np.all(np.asarray(optax.tree.get(state, "total_refused")) >= 1)
+
+
+def mlp_loss(params, x, y):
+    return jnp.square(jnp.tanh(x @ params[0]) @ params[1] - y).mean()
+
+
+def first_mlp(rng):
+    return [jnp.asarray(rng.normal(size=shape) / 4, jnp.float32) for shape in ((16, 16), (16,))]
+
+
+def trainer_with_faults(stream, num_steps):
+    """`train(params, (inputs, labels, factors))` for eight workers, whose updates are multiplied by the factors."""
+
+    def faulty(updates, state, params, *, factor):
+        return optax.tree.scale(factor, updates), state
+
+    fault = optax.GradientTransformationExtraArgs(optax.identity().init, faulty)
+    adam = optax.adam(optax.cosine_decay_schedule(0.02, num_steps))
+    algorithm = cj.diloco(optax.chain(optax.clip_by_global_norm(1.0), adam, fault), COUNTING, stream=stream)
+
+    def step(carry, data):
+        (params, state), (x, y, factor, t) = carry, data
+        return algorithm.update(jax.grad(mlp_loss)(params, x, y), state, params, t, factor=factor), None
+
+    def train(params, data):
+        return jax.lax.scan(step, (params, algorithm.init(params)), (*data, jnp.arange(num_steps)))[0]
+
+    return cj.per_worker(train, 8, replicated="params", donate=False)
+
+
+@pytest.mark.full_compilation
+@pytest.mark.parametrize(
+    ("stream", "num_seeds"),
+    [(False, 1), *(pytest.param(stream, 8, marks=pytest.mark.slow) for stream in (False, True))],
+)
+def test_on_fixed_private_data_a_fault_costs_what_it_costs_to_leave_out_that_workers_steps(stream, num_seeds):
+    train, losses = trainer_with_faults(stream, 400), []
+    # A stream also refuses the good steps that share a segment's period with a bad one: half a period on either side.
+    idle = slice(190, 310) if stream else slice(200, 300)
+    for seed in range(num_seeds):
+        rng = np.random.default_rng(seed)
+        inputs = rng.normal(size=(40, 32, 16))[:8].astype(np.float32)
+        labels, first = np.float32(np.sin(inputs @ rng.normal(size=16) / 3)), first_mlp(rng)
+        batches = [np.repeat(x[:, None], 400, axis=1) for x in (inputs, labels)]
+        for steps, factor in ((idle, 1), (slice(200, 300), 1000), (idle, 0)):
+            factors = np.ones((8, 400), np.float32)
+            factors[3, steps] = factor
+            losses.append(float(mlp_loss(cj.final_model(*train(first, (*batches, factors))), inputs, labels)))
+    calm, faulty, left_out = np.reshape(losses, (num_seeds, 3)).T
+    assert np.mean(faulty / calm) > 1.05
+    assert np.mean(faulty / left_out) == pytest.approx(1, abs=0.02)
 
 
 @pytest.mark.slow
@@ -69,29 +122,13 @@ def test_a_worker_whose_changes_are_1000_times_too_large_for_100_steps_costs_les
     rng = np.random.default_rng(0)
     inputs = rng.normal(size=(9, 800, 8, 16)).astype(np.float32)  # the last are held out
     labels = np.sin(inputs @ rng.normal(size=16) / 3) + 0.5 * rng.normal(size=inputs.shape[:-1])
-    first = [jnp.asarray(rng.normal(size=shape) / 4, jnp.float32) for shape in ((16, 16), (16,))]
-
-    def loss(params, x, y):
-        return jnp.square(jnp.tanh(x @ params[0]) @ params[1] - y).mean()
-
-    def faulty(updates, state, params, *, factor):
-        return optax.tree.scale(factor, updates), state
-
-    fault = optax.GradientTransformationExtraArgs(optax.identity().init, faulty)
-    inner = optax.chain(optax.clip_by_global_norm(1.0), optax.adam(optax.cosine_decay_schedule(0.02, 800)), fault)
-    algorithm = cj.diloco(inner, COUNTING, stream=stream)
-
-    def step(carry, data):
-        (params, state), (x, y, factor, t) = carry, data
-        return algorithm.update(jax.grad(loss)(params, x, y), state, params, t, factor=factor), None
-
-    run = cj.per_worker(lambda *data: jax.lax.scan(step, (first, algorithm.init(first)), data)[0], 8, 3, donate=False)
+    first, train = first_mlp(rng), trainer_with_faults(stream, 800)
     losses, refusals = [], []
     for factor in (1, 1000):
         factors = np.ones((8, 800), np.float32)
         factors[3, 200:300] = factor
-        params, state = run(inputs[:8], np.float32(labels[:8]), factors, jnp.arange(800))
-        losses.append(float(loss(cj.mean_over_workers(params), inputs[8], np.float32(labels[8]))))
+        params, state = train(first, (inputs[:8], np.float32(labels[:8]), factors))
+        losses.append(float(mlp_loss(cj.mean_over_workers(params), inputs[8], np.float32(labels[8]))))
         refusals.append(int(optax.tree.get(state, "total_refused")[0]))
     assert losses[1] == pytest.approx(losses[0], rel=0.01)
     assert refusals[0] == 0 < refusals[1]

@@ -24,6 +24,7 @@ ALGORITHMS = {
     "int4": lambda n: cj.mix_relative(ADAM, cj.crossover(n, wire="int4", stream=4, specs=SPECS), overlap=True),
     "outer": lambda n: cj.outer(ADAM, optax.sgd(0.7), cj.crossover(n, specs=SPECS), 4, overlap=True),
     "streamed": lambda n: cj.diloco(ADAM, stream=True, specs=SPECS),
+    "accumulated": lambda n: cj.diloco(optax.MultiSteps(ADAM, 4).gradient_transformation(), stream=True, specs=SPECS),
     "multi_gossip": lambda n: cj.mix_after(ADAM, cj.multi_gossip(n, specs=SPECS)),
     "after": lambda n: cj.mix_after(ADAM, cj.crossover(n, specs=SPECS)),
 }
@@ -81,9 +82,10 @@ def test_every_message_is_in_flight_during_the_gradient_on_a_stream_of_its_own(n
 
 
 @pytest.mark.full_compilation
-def test_both_collectives_of_streamed_outer_steps_are_in_flight_during_the_gradient(monkeypatch):
+@pytest.mark.parametrize("name", ["streamed", pytest.param("accumulated", marks=pytest.mark.slow)])
+def test_both_collectives_of_streamed_outer_steps_are_in_flight_during_the_gradient(name, monkeypatch):
     monkeypatch.setitem(SPECS, "head", P())  # the devices of a worker gather such a leaf after the exchange
-    text, mesh = compiled_for("streamed", "h100", 4)
+    text, mesh = compiled_for(name, "h100", 4)
     assert overlap(text, mesh) == Overlap(share=1.0, messages=2, dependent=0, least_share=1.0)
     annotated = re.findall(r' ([a-z\-]+)-start\(.*_xla_stream_annotation="1"', text)
     assert len(annotated) == 2
@@ -92,16 +94,19 @@ def test_both_collectives_of_streamed_outer_steps_are_in_flight_during_the_gradi
 
 @pytest.mark.slow
 @pytest.mark.full_compilation
-def test_streamed_outer_steps_need_less_than_a_quarter_of_a_model_in_temporaries():
+@pytest.mark.parametrize(
+    ("rate", "share"), [(0.1, 0.25), (lambda count: 0.1 * (count % 4 == 3), 0.4)], ids=["steady", "three more segments"]
+)
+def test_streamed_outer_steps_need_a_small_share_of_a_model_in_temporaries(rate, share):
     mesh = Mesh(np.reshape(gpu_devices("h100:8x8"), (8, 8)), ("worker", "fsdp"))
     params = jax.eval_shape(lambda: {"layers": jnp.zeros((32, 14336, 4096)), "head": jnp.zeros((128256, 4096))})
-    algorithm = cj.diloco(optax.sgd(0.1), stream=True, specs=SPECS)
+    algorithm = cj.diloco(optax.sgd(rate), stream=True, specs=SPECS)
     state = jax.eval_shape(algorithm.init, params)
     specs = (SPECS, cj.state_specs(state, params, SPECS))
     step = cj.per_worker(lambda s, grads, t: algorithm.update(grads, s[1], s[0], t), mesh, "t", out_specs=specs)
     arguments = cj.abstract_copies((params, state), mesh, specs=specs), cj.abstract_copies(params, mesh, specs=SPECS)
     compiled = step.lower(*arguments, jax.ShapeDtypeStruct((), "int32", sharding=NamedSharding(mesh, P()))).compile()
-    assert compiled.memory_analysis().temp_size_in_bytes < 0.25 * 4 * sum(x.size for x in params.values()) / 8
+    assert compiled.memory_analysis().temp_size_in_bytes < share * 4 * sum(x.size for x in params.values()) / 8
 
 
 @pytest.mark.full_compilation
