@@ -13,6 +13,7 @@ from crossover_jax.algorithms.algorithm import (
     mix_with_momentum,
 )
 from crossover_jax.algorithms.diloco import diloco
+from crossover_jax.algorithms.final_model import final_model
 from crossover_jax.algorithms.isotropy import equalize_singular_values
 from crossover_jax.algorithms.lars import gossip_lars, lars, scale_by_trust_ratio
 from crossover_jax.algorithms.muon import muon, muon_defaults

@@ -1,5 +1,5 @@
 """How an exchange meets the optimizer: `Algorithm`, the orders of step and exchange, and optimizers for gossip.
 
-Start at `presets`, which has the named algorithms. All code here but `resize` sees the values of one worker.
-It imports `_base`, `_jaxpr`, `backends`, `topology`, `exchange` and `costs`.
+Start at `presets`, which has the named algorithms. All code here but `resize` and `final_model` sees the values of one
+worker. It imports `_base`, `_jaxpr`, `backends`, `topology`, `exchange` and `costs`.
 """

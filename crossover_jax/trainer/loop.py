@@ -22,7 +22,7 @@ from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.configs.keys import BY_TIME
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.sent_bytes import Traffic
-from crossover_jax.trainer.core.shared_weights import RefusalWatch, mend_shared_weights
+from crossover_jax.trainer.core.shared_weights import RefusalWatch, mend_shared_weights, reset_outliers
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS, Row, rewrite, saying
 from crossover_jax.trainer.hooks import SAVE, Step
@@ -111,7 +111,7 @@ class Loop:
         self._traffic = traffic
         self._refusals = RefusalWatch()
         self._checked_step: int | None = None  # at which the shared weights were last compared
-        self._mended: TrainState | None = None  # of that step, if they differed
+        self._mended: TrainState | None = None  # of that step, if they differed or had outliers
         self._sent = collections.Counter((start.window or {}).get("sent_bytes", {}))
         if traffic is not None and not self._sent:  # older checkpoints have no count
             self._sent.update(traffic.of_steps(0, start.step))
@@ -226,12 +226,15 @@ class Loop:
         return scores
 
     def _checked(self, position: Position, state: TrainState) -> TrainState:
-        """The state, in which all workers have the same shared weights."""
+        """The state, in which all workers have the same shared weights, and at the end none is an outlier."""
         if self._checked_step != position.step:
             self._checked_step = position.step
             if mended := mend_shared_weights(position.step, state):
                 self._mended, num_bytes = mended
                 self._sent.update(evaluation=num_bytes)
+            config = self._run.config
+            if position.is_last and (config.algorithm != "diloco" or config.diloco.refuse_outliers):
+                self._mended = reset_outliers(position.step, self.latest(state)) or self._mended
         return self.latest(state)
 
     def _count_bytes(self, position: Position, *, has_evaluated: bool) -> None:

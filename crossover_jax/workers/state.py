@@ -233,6 +233,7 @@ def from_local(batch: PyTree, workers: Mesh | SharedDevices, spec: P | None = No
 def mean_over_workers(tree: PyTree) -> PyTree:
     """The averaged model: floating-point leaves are averaged in float32 at least, all others are the first worker's.
 
+    With `diloco`, take `final_model`, which leaves out refused workers.
     Counts in metrics of flax.nnx are averaged too, because workers may have seen different numbers of examples.
     Raises `ValueError` for leaves without a common leading axis of workers, such as those of an averaged model.
 

@@ -119,7 +119,7 @@ def main(argv: list[str] | None = None) -> float:
         if i % 200 == 0:
             print(f"step {i}: loss {loss.mean():.3f}", flush=True)
 
-    model = cj.mean_over_workers(state[0])
+    model = cj.final_model(*state)
     batches = np.array_split(windows(held_out, np.arange(0, len(held_out) - CONTEXT, CONTEXT)), 8)
     loss = np.average([nnx.jit(loss_fn)(model, batch) for batch in batches], weights=list(map(len, batches)))
     print(f"held-out loss {loss:.4f}")

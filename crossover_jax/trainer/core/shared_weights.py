@@ -10,12 +10,14 @@ import numpy as np
 from crossover_jax._base.leafwise import stacked_results
 from crossover_jax._base.leaves import flatten, is_none
 from crossover_jax.algorithms.diloco import is_diloco_state
+from crossover_jax.algorithms.final_model import describe_outliers, outlying_workers, with_workers_reset
 from crossover_jax.algorithms.outer_optimizers import is_refusals
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.workers.consensus import checksums
 
 PyTree = Any
+IF_HEALTHY = "If the workers' data explain it, pass --config.diloco.refuse_outliers=False."
 
 
 def mend_shared_weights(step: int, state: TrainState) -> tuple[TrainState, int] | None:
@@ -45,6 +47,22 @@ def mend_shared_weights(step: int, state: TrainState) -> tuple[TrainState, int] 
     shardings = jax.tree.map(lambda leaf: leaf.sharding, state)
     mend = jax.jit(lambda state: _mended(state, source, differs), out_shardings=shardings, donate_argnums=0)
     return mend(state), num_bytes
+
+
+def reset_outliers(step: int, state: TrainState) -> TrainState | None:
+    """The state, whose mean is `final_model`. So the last evaluation, the checkpoint and its export all get that model.
+
+    Returns None if no worker is an outlier. Otherwise `state` is donated. All processes must call this.
+    """
+    if not is_diloco_state(state.algorithm) or not (workers := outlying_workers(state.params, state.algorithm.slow)):
+        return None
+    processes.say(f"WARNING: at step {step}, {describe_outliers(workers)} {IF_HEALTHY}")
+
+    def reset(state: TrainState) -> TrainState:
+        params = with_workers_reset(state.params, state.algorithm.slow, workers)
+        return state._replace(params=params, model_state=with_workers_reset(state.model_state, None, workers))
+
+    return jax.jit(reset, out_shardings=jax.tree.map(lambda leaf: leaf.sharding, state), donate_argnums=0)(state)
 
 
 def _shared(state: TrainState) -> dict[str, PyTree]:
@@ -93,7 +111,6 @@ class RefusalWatch:
             self._has_warned = True
             processes.say(
                 f"WARNING: up to step {step}, {total} changes were left out of the outer steps, because they were not "
-                "finite or far larger than the other workers'. The metric refused_changes counts them. If the workers' "
-                "data explain it, pass --config.diloco.refuse_outliers=False."
+                f"finite or far larger than the other workers'. The metric refused_changes counts them. {IF_HEALTHY}"
             )
         return {"refused_changes": total}

@@ -2,6 +2,7 @@
 
 import jax
 import numpy as np
+import optax
 import pytest
 
 import crossover_jax as cj
@@ -109,3 +110,48 @@ def test_a_worker_whose_phi_differs_is_named_and_mended(simulate, tmp_path, monk
     assert output.count("the shared weights of worker") == 1
     assert "at step 25, the shared weights of worker 0 differ from those of worker 1, first in weights/" in output
     assert rows[-1]["sent_bytes/evaluation"] == 2 * SMALL_BYTES + 4  # φ, its momentum and a counter
+
+
+@pytest.mark.parametrize(
+    "keys", [{"simulate": "no"}, pytest.param({"diloco.stream": False}, marks=pytest.mark.slow)], ids=str
+)
+def test_the_last_evaluation_and_the_export_leave_out_a_worker_that_fails_in_the_last_step(
+    keys, tmp_path, monkeypatch, capsys
+):
+    step, expected = loop.Loop.step, []
+
+    def with_fault(self, number, *arguments):
+        state = step(self, number, *arguments)
+        if number != 50:
+            return state
+        fast, slow = jax.tree.map(np.array, (state.params, state.algorithm.slow))
+        expected.append(jax.tree.map(lambda x, shared: (x[1:].sum(0) + shared[0]) / 4, fast, slow))
+        spoiled = jax.tree.map(lambda x: np.concatenate([1000 * x[:1], x[1:]]), fast)
+        return state._replace(params=jax.device_put(spoiled, jax.tree.map(lambda x: x.sharding, state.params)))
+
+    monkeypatch.setattr(loop.Loop, "step", with_fault)
+    config = configured(RUN | {"checkpoint.every": 50} | keys)
+    state, rows = trainer.train(config, tmp_path, devices=jax.devices()[:4])
+    assert "at step 50, the final model leaves out the last changes of worker 0, because" in capsys.readouterr().out
+    assert rows[-1]["eval/mean/loss"] == pytest.approx(held_out_loss(expected[0]), rel=1e-5)
+    for model in (read_model(tmp_path)[2].params, cj.mean_over_workers(state.params)):
+        assert held_out_loss(model) == pytest.approx(held_out_loss(expected[0]), rel=1e-5)
+
+
+def equal_steps_in_every_20th_call(learning_rate):
+    ones = optax.stateless(lambda grads, _: optax.tree.ones_like(grads))
+    return optax.MultiSteps(optax.chain(ones, optax.sgd(1e-3)), 20)
+
+
+@pytest.mark.slow
+def test_all_weights_train_with_an_optimizer_that_accumulates_for_a_whole_period(tmp_path):
+    keys = {"diloco.every": 20, "diloco.momentum": 0.0, "diloco.wire": "float32", "steps": 61, "checkpoint.every": 61}
+    config = configured(RUN | keys | {"optimizer": f"{__file__}:equal_steps_in_every_20th_call"})
+    first = []
+    state, _ = trainer.train(
+        config, tmp_path, on_checkpoint=lambda step, _: step or first.append(restore(tmp_path, "0").state.params)
+    )
+    moved = jax.tree.map(lambda old, new: np.asarray(old) - np.asarray(new), first[0], state.params)
+    moved = np.concatenate(jax.tree.leaves(moved), axis=None)
+    assert np.mean(np.isclose(moved, 3e-3, atol=1e-6)) > 0.9
+    assert moved.min() == pytest.approx(2e-3, abs=1e-6)  # the last update of one segment is under way
