@@ -97,6 +97,8 @@ def _any_other(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> 
     name, count = equation.primitive.name, len(equation.outvars)
     if equation.params.get("name") == SAME and operands[0]:
         raise ValueError(message_of_step(frozenset(operands[0])))
+    if name == "optimization_barrier":  # it orders its operands, and mixes no values
+        return list(operands)
     together = SHARED.union(*operands)
     if _is_mark(equation):
         walk.marked.update(together)
