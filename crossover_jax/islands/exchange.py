@@ -15,8 +15,8 @@ class Exchange(Protocol):
     def compilations(self) -> list[Callable[[], Any]]:
         """What compiles its programs ahead of their first call."""
 
-    def check(self, outer_state: OuterState | None) -> None:
-        """Raise `ValueError` if it cannot resume from this."""
+    def prepare(self, state: PyTree, outer_state: OuterState | None) -> None:
+        """Look at what `join` was given. Raises `ValueError` if it cannot resume from that."""
 
     def begin(self, leaves: Sequence[Any] | None, is_taken: bool, outer_state: OuterState | None) -> None:
         """The island has joined, with a peer's state or its own. `leaves` are its parameters, if they are known."""

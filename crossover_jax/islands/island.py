@@ -287,7 +287,7 @@ class Island:
         """
         if self._has_left:
             raise RuntimeError(f"island {self.name!r} has left the run: make a new `Island` to join it again.")
-        self._exchange.check(outer_state)
+        self._exchange.prepare(state, outer_state)
         receiver = self._receiver(state, clock is not None, progress)
         self._wait_for(self._open(clock, receiver.like.slices()))
         hosts, node = self._hosts, self._node

@@ -243,7 +243,7 @@ class SimulatedIsland(Island):
         outer_state: OuterState | None = None,
     ) -> PyTree:
         """As `Island.join`."""
-        self._exchange.check(outer_state)
+        self._exchange.prepare(state, outer_state)
         receiver = self._receiver(state, clock is not None, None)
         await self._open(clock, receiver.like.slices())
         self._node.hosts = [self._address]

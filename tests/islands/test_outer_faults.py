@@ -4,6 +4,7 @@ import asyncio
 
 import jax
 import numpy as np
+import optax
 import pytest
 
 from crossover_jax.islands import Diloco, OuterState, through
@@ -241,6 +242,28 @@ def test_the_sides_of_a_partition_are_merged_by_their_weights(sides, fast, seed)
         return islands["a"].params["w"], np.mean(apart, 0)
 
     np.testing.assert_allclose(*run(scene()), atol=1.0)  # the sides were 10 apart
+
+
+@pytest.mark.parametrize("accumulated", [4, 40])
+def test_all_weights_move_alike_if_gradients_are_accumulated(accumulated):
+    optimizer = optax.MultiSteps(optax.sgd(STEP), accumulated)
+
+    @jax.jit
+    def step(params, opt_state):
+        changes, opt_state = optimizer.update({"w": -np.ones(40, np.float32)}, opt_state)
+        return optax.apply_updates(params, changes), opt_state
+
+    async def scene():
+        islands = defaults("a", algorithm=Diloco(momentum=0.0))
+        trainer = islands.add("a")
+        params, opt_state = await trainer.island.joined((trainer.params, optimizer.init(trainer.params)), {})
+        for _ in range(125):
+            params, opt_state = step(params, opt_state)
+            params = trainer.island.exchange(params, (params, opt_state))
+            await asyncio.sleep(0.1)
+        return params["w"] - islands.first["w"]
+
+    np.testing.assert_allclose(run(scene()), 125 // accumulated * STEP, rtol=0.02)
 
 
 def test_the_clock_does_not_count_work_that_is_refused(caplog):

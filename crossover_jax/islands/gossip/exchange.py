@@ -48,7 +48,8 @@ class Gossip:
         kinds = self._payload.kinds() if self._hosts.count == 1 else ()
         return [functools.partial(self._payload.compile, k, donate=self._donate) for k in kinds]
 
-    def check(self, outer_state: object) -> None:
+    def prepare(self, state: PyTree, outer_state: object) -> None:
+        del state
         if outer_state is not None:
             raise ValueError("`outer_state` must be None for gossip, which has none: pass `algorithm=Diloco()` too.")
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import itertools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -185,4 +186,9 @@ def is_row(said: Any) -> bool:
 def _are_figures(said: Any) -> bool:
     if not isinstance(said, dict) or not 0 < len(said) <= MOST_FIGURES:
         return False
-    return all(is_label(name) and name.isidentifier() and is_count(value) for name, value in said.items())
+    return _are_names(tuple(said)) and all(map(is_count, said.values()))
+
+
+@functools.lru_cache(16)  # every message has the same ones
+def _are_names(names: tuple[Any, ...]) -> bool:
+    return all(is_label(name) and name.isidentifier() for name in names)

@@ -134,7 +134,8 @@ class Node:
     def failed(self, peer: str, error: LinkError) -> None:
         """Note a link's error, and ask that peer for nothing for a while."""
         self.links.leave_alone(peer, asyncio.get_running_loop().time())
-        self.links.keep_error(peer, str(error), "failed")
+        if not self.is_closed:  # by then peers leave
+            self.links.keep_error(peer, str(error), "failed")
 
     async def status(self, peer: str, address: str | None = None) -> Head:
         """The status of a peer, or of the island at an address. Raises `LinkError`."""

@@ -210,8 +210,7 @@ class Background:
                     pass  # `_hear` has read the answer
         except LinkError as error:
             self._peers.give_up(peer)
-            if not self._node.is_closed:  # by then peers leave
-                self._node.failed(peer, error)
+            self._node.failed(peer, error)
         finally:
             del self._greeting[peer]
 

@@ -8,8 +8,9 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any
 
 import numpy as np
+import optax
 
-from crossover_jax._base.leaves import PyTree
+from crossover_jax._base.leaves import PyTree, holds
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head
 from crossover_jax.islands.outer import saved
@@ -26,6 +27,8 @@ from crossover_jax.islands.outer.sender import Snapshot
 
 log = logging.getLogger("crossover_jax.islands")
 MOST_MEANS = 8  # that are kept of each part, for islands that have missed them
+# With these, updates come only in some steps. Overwriting would always take them from the same segments.
+ACCUMULATING = optax.MultiStepsState, optax.ApplyEvery, optax.ConditionallyMaskState
 
 
 class OuterSteps:
@@ -75,7 +78,8 @@ class OuterSteps:
 
     # Beginning and resuming
 
-    def check(self, outer_state: OuterState | None) -> None:
+    def prepare(self, state: PyTree, outer_state: OuterState | None) -> None:
+        self._local.keeps_all_steps = holds(state, lambda node: isinstance(node, ACCUMULATING))
         if outer_state is not None:
             saved.check(outer_state, self._parameters)
 
@@ -97,6 +101,7 @@ class OuterSteps:
                 self._local.begin(bases, Progress(*outer_state.record["pending"]), is_provisional=False)
         elif leaves is not None:
             self._begin_from(leaves, is_provisional=is_fetched)
+        self._background.updates.note_size(state.values.slow for states in self._local.bases for state in states)
         if total and outer_state is None and not is_taken and self._hosts.is_first:
             log.warning(
                 "%s resumes without an `outer_state`, so φ begins anew from the islands' parameters, and its momentum "

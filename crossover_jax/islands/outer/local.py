@@ -26,6 +26,7 @@ class LocalModel:
     def __init__(self, name: str, settings: Diloco, replica: Replica, shares: Shares):
         self.goodput = Goodput(settings.every)
         self.num_resets = 0
+        self.keeps_all_steps = False  # also those of the regular delay
         self._name = name
         self._settings = settings
         self._replica = replica
@@ -139,11 +140,12 @@ class LocalModel:
 
     def _pace(self) -> Pace:
         settings = self._settings
+        delay = 0 if self.keeps_all_steps else settings.delay
         return Pace(
             progress=self._progress,
             usual_steps=statistics.median_low(self._counted_steps),
             # A slow island loses the same share of its steps as a fast one, or its site would count for less.
-            overwritten_steps=settings.delay * min(1.0, statistics.median_high(self._periods) / settings.every),
+            overwritten_steps=delay * min(1.0, statistics.median_high(self._periods) / settings.every),
             period_samples=self.goodput.period_samples,
             planned_share=self._shares.planned,
             gain=settings.gain,

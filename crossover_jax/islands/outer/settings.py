@@ -18,7 +18,8 @@ class Diloco:
     Args:
       every: the number of segments, and the steps of the fastest island between two outer steps of one. That period
         grows by itself to four times the delay that links and slow islands cause.
-      delay: a segment is overwritten no sooner than so many steps after it has left. Later steps are kept.
+      delay: a segment is overwritten no sooner than so many steps after it has left. Later steps are kept, and
+        all are if the state that `join` gets accumulates gradients, as that of `optax.MultiSteps` does.
       learning_rate: of the outer step.
       momentum: of the outer step, in Nesterov's form.
       wire: the encoding of changes and means, as in `cj.diloco`. None: no quantization.

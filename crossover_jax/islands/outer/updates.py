@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np
 
@@ -34,6 +34,11 @@ class Updates:
         """That of a part whose φ begins as this island's parameters."""
         values = self._arithmetic.first_values(slow)
         return State(Stamp(-1, values.digest(), sum(ledger.work.values(), 0.0), ""), values, ledger)
+
+    def note_size(self, parts: Iterable[Arrays]) -> None:
+        """Of the first parameters. The segments that leave first may be all but zero."""
+        sizes = (np.abs(array).max(initial=0, where=np.isfinite(array)) for part in parts for array in part)
+        self.largest = float(max(self.largest, *sizes, 0.0))
 
     async def verify(self, parts: Sequence[Part]) -> None:
         """Drop the states whose bits have changed. Otherwise an owner or a donor would give its fault to all."""

@@ -47,8 +47,10 @@ def shares_of(members: Mapping[str, Member], held: Held, weighting: str, since: 
 class ShareWatch:
     """Measures the shares in each stretch of the run, and names the sites that fall short."""
 
-    def __init__(self, weighting: str):
+    def __init__(self, weighting: str, every: int):
         self._weighting = weighting
+        self._shortest_ticks = SHORTEST_STRETCH * every
+        self._marked_at: tuple[float, int] | None = None  # the clock and the tick
         self._away_at: dict[str, float] = {}  # the clock, by island
         self._named: set[str] = set()  # sites whose gap lasts
         self._marks: list[tuple[float, Held]] = []  # the clock, and what was held then
@@ -56,12 +58,12 @@ class ShareWatch:
     def note_absence(self, names: Iterable[str], clock: float) -> None:
         self._away_at |= dict.fromkeys(names, clock)
 
-    def is_due(self, clock: float, total: float, period_samples: float) -> bool:
-        stretch = max(total / STRETCHES, SHORTEST_STRETCH * period_samples)
-        return not self._marks or clock >= self._marks[-1][0] + stretch
-
-    def mark(self, clock: float, members: Mapping[str, Member], held: Held) -> list[str]:
-        """End a stretch; returns a warning for each site that had a gap in it."""
+    def warnings(self, clock: float, total: float, tick: int, members: Mapping[str, Member], held: Held) -> list[str]:
+        """If a stretch has ended, one for each site that had a gap in it. The first begins after two periods."""
+        last_clock, last_tick = self._marked_at = self._marked_at or (-total, tick - self._shortest_ticks // 2)
+        if clock < last_clock + total / STRETCHES or tick < last_tick + self._shortest_ticks:
+            return []
+        self._marked_at = clock, tick
         shares = shares_of(members, held, self._weighting, self._marks[-1][1]) if self._marks else []
         self._marks.append((clock, held))
         short = [share for share in shares if share.actual < LASTING_GAP * share.planned]

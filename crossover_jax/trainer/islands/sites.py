@@ -84,8 +84,8 @@ class Sites:
         self._now = now
         self._say = say
         self._normalization = Normalization(made.config)
-        self._share_watch = ShareWatch(made.config.weighting)
         self._algorithm: islands.Diloco | None = made.exchange.get("algorithm")
+        self._share_watch = ShareWatch(made.config.weighting, self._algorithm.every if self._algorithm else 1)
         self._measured: dict[str, float] = {}  # once in a period
         # With gossip, a pause counts in an island's speed instead, so that the pace makes up for it later.
         self._waits_for_pauses = self._algorithm is not None and made.config.weighting != "speed"
@@ -179,10 +179,9 @@ class Sites:
     def _measure_shares(self) -> None:
         status = self._island.status()
         self._measured = self.measured(status)
-        clock, members = self._island.clock, self._members()
-        period_samples = status["period"] * self._clock_per_step
-        if not status["missing_parts"] and self._share_watch.is_due(clock, self.turn.total, period_samples):
-            for warning in self._share_watch.mark(clock, members, status["work"]):
+        if not status["missing_parts"]:
+            position = self._island.clock, self.turn.total, status["tick"]
+            for warning in self._share_watch.warnings(*position, self._members(), status["work"]):
                 self._say(warning)
 
     def measured(self, status: Mapping[str, Any]) -> dict[str, float]:

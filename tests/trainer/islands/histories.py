@@ -76,6 +76,10 @@ class History(NamedTuple):
         return np.average([site.optimum for site in healthy], weights=[site.rows for site in healthy])
 
 
+def _slowest(sites):
+    return max(sites.values(), key=lambda site: site.rows * site.seconds)
+
+
 def draw(seed):
     rng = np.random.default_rng(seed)
     names = NAMES[: rng.choice([2, 2, 3, 3, 4])]
@@ -97,12 +101,20 @@ def draw(seed):
         if kind != "partition":
             side = names if rng.random() < 0.3 else side[0]
         faults.append(Fault(kind, side, at, rng.choice([2.0, 10.0, 30.0])))
+    rate, round_trip = (
+        rng.choice([np.inf, np.inf, 16 * MESSAGE_BYTES, 4 * MESSAGE_BYTES]),
+        rng.choice([0.02, 0.15, 0.6]),
+    )
+    # Slow links and slow islands lengthen the period, and a run of only a few outer steps cannot converge.
+    delay = round_trip + len(sites) / 2 * MESSAGE_BYTES / rate + 0.75 * max(site.seconds for site in sites.values())
+    steps = round(STEPS * max(1.0, delay / (EVERY / 4) / _slowest(sites).seconds))
     return History(
         sites,
         tuple(faults),
         optimizer=rng.choice(list(SHORT_RUN)),
-        rate=rng.choice([np.inf, np.inf, 8 * MESSAGE_BYTES, 2 * MESSAGE_BYTES]),
-        round_trip=rng.choice([0.02, 0.15, 1.0]),
+        rate=rate,
+        round_trip=round_trip,
+        steps=steps,
         cut=names[-2:] if topology == "one cut" and len(names) > 2 else "",
         seed=seed,
     )
@@ -156,9 +168,8 @@ def _site_program(history, name, algorithm):
     """All sites share one compiled step."""
     made, site = _program(algorithm, history.optimizer, len(history.sites), history.settings), history.sites[name]
     task = dataclasses.replace(made.program.task, train_data=_Rows(site.rows, digest=name))
-    slowest = max(history.sites.values(), key=lambda site: site.rows * site.seconds)
     pooled = sum(site.rows for site in history.sites.values())
-    steps = round(history.steps * pooled / slowest.rows / len(history.sites))
+    steps = round(history.steps * pooled / _slowest(history.sites).rows / len(history.sites))
     return made._replace(program=made.program._replace(task=task), fixed_steps=steps)
 
 
@@ -187,7 +198,7 @@ class Play:
             stack.callback(logger.removeHandler, handler)
             logger.propagate = False
             logger.addHandler(handler)
-            run(asyncio.wait_for(self._play(), 20 * STEPS))
+            run(asyncio.wait_for(self._play(), 20 * history.steps))
 
     @property
     def progress(self):
