@@ -63,7 +63,7 @@ class Background:
         self._sender = Sender(node, self._peers, self.norms, replica, arithmetic, self.updates, self._rounds)
         self._repairs = Repairs(node, replica, arithmetic, self.updates, self._greet_all)
         self._greeting: dict[str, bool] = {}  # by peer: whether there is news since the greeting left
-        self._reminders: dict[str, list[Part]] = {}  # by peer
+        self._reminders: dict[str, dict[Part, None]] = {}  # by peer
         self._has_ticked = asyncio.Event()
         node.answers["outer"] = self._if_taking_part(self._rounds.answer)
         node.answers["repair"] = self._if_taking_part(self._repairs.answer)
@@ -126,16 +126,20 @@ class Background:
     def _remind(self, peer: str, part: Part) -> None:
         if peer not in self._reminders:
             self._spawn(self._compare(peer))
-        self._reminders.setdefault(peer, []).append(part)
+        self._reminders.setdefault(peer, {})[part] = None
 
     async def _compare(self, peer: str) -> None:
-        await asyncio.sleep(self._pause / 100)  # the rows of a segment share one conversation
-        served_ticks = await self._repairs.compare(peer, self._reminders.pop(peer))
-        for part, served_tick in served_ticks.items():
-            self._rounds.excuse(peer, part, served_tick)
-        if not served_ticks:
-            self._peers.give_up(peer)
-        self._peers.notify()
+        """One conversation at a time: a peer that only dials out lends one with each of its calls."""
+        await asyncio.sleep(self._pause / 100)  # the rows of a segment share it
+        while parts := [part for part in self._reminders[peer] if self._rounds.is_gathering(part)]:
+            self._reminders[peer] = {}
+            served_ticks = await self._repairs.compare(peer, parts)
+            for part, served_tick in served_ticks.items():
+                self._rounds.excuse(peer, part, served_tick)
+            if not served_ticks:
+                self._peers.give_up(peer)
+            self._peers.notify()
+        del self._reminders[peer]
 
     async def _stand_in(self) -> None:
         """Ask for the means without a change while the loop does not call, so that no owner waits for it."""

@@ -114,6 +114,7 @@ class OuterSteps:
             states = saved.states_of(outer_state, segment, self._parameters, self._arithmetic)
             for part, state in zip(parts, states, strict=True):
                 part.replace(state)
+        self._background.shares.restore(outer_state.record["peers"])
         self._background.norms.peak = outer_state.record["peak"]
         self._schedule.resume(outer_state.record["due_tick"], served_tick=outer_state.record["tick"])
 
@@ -140,6 +141,7 @@ class OuterSteps:
         if self._has_bases and local.bases and not local.is_provisional:
             record = saved.record_of([state for states in local.bases for state in states])
             record |= {"pending": local.pending, "peak": self._background.norms.peak, "due_tick": self._schedule.tick}
+            record |= {"peers": self._background.shares.record()}
         return saved.on_all_hosts(local.bases, record, self._parameters)
 
     async def run(self) -> None:

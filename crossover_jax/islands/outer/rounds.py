@@ -84,6 +84,9 @@ class Rounds:
         if part in self._rounds and (self._rounds[part].tick <= tick or self._rounds[part].version != part.version):
             self._end(part)
 
+    def is_gathering(self, part: Part) -> bool:
+        return part in self._rounds
+
     def excuse(self, peer: str, part: Part, served_tick: int) -> None:
         """Do not wait for a peer that has done what it could in this round."""
         if part in self._rounds and served_tick >= self._rounds[part].tick:

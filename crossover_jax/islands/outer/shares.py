@@ -2,7 +2,7 @@
 
 import collections
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from crossover_jax.exchange.changes import LEAST_RATIO
@@ -53,6 +53,15 @@ class Shares:
         """A mean has had a change of this island, which may be unable to reach this one."""
         if name != self._name:
             self.hear(name, self._peers.get(name, Member("", weight))._replace(weight=weight))
+
+    def record(self) -> dict[str, tuple[str, float]]:
+        """For a checkpoint: the label and weight of each peer that is not gone."""
+        return {name: (peer.label, peer.weight) for name, peer in self._members().items() if name != self._name}
+
+    def restore(self, record: Mapping[str, tuple[str, float]]) -> None:
+        """The peers of a checkpoint keep their weight while they start again too."""
+        for name in sorted(record.keys() - self._peers.keys()):
+            self.hear(name, Member(*record[name]))
 
     def silence(self, peer: str) -> float:
         """Seconds since the last news of a peer."""

@@ -33,9 +33,11 @@ EVERY = 8  # so a run has 20 periods; the defaults would take three times as lon
 UNIT = 1e-7  # of a table for a sample; so little that tables do not decide what is an outlier
 # The last third must be able to undo an error of 1, whatever came before. Adam's memory is short as the run is.
 SHORT_RUN = {
-    "adamw": {"schedule.learning_rate": float(os.environ.get("RA", 0.7)), "adamw.b1": 0.7, "adamw.b2": 0.99},
+    "adamw": {"schedule.learning_rate": float(os.environ.get("RA", 0.07)), "adamw.b1": 0.7, "adamw.b2": 0.99},
     "sgd": {"schedule.learning_rate": 5.0, "sgd.momentum": 0.0},
 }
+LENGTHS = {"adamw": 2.5, "sgd": 1.0}  # under Adam, weights are right only while a period moves a site little
+DIALLING = 3.0  # seconds after a link or an island is back, until it counts as connected
 MESSAGE_BYTES = 64  # of one segment
 
 
@@ -107,11 +109,12 @@ def draw(seed):
     )
     # Slow links and slow islands lengthen the period, and a run of only a few outer steps cannot converge.
     delay = round_trip + len(sites) / 2 * MESSAGE_BYTES / rate + 0.75 * max(site.seconds for site in sites.values())
-    steps = round(STEPS * max(1.0, delay / (EVERY / 4) / _slowest(sites).seconds))
+    optimizer = rng.choice(list(SHORT_RUN), p=[0.2, 0.8])
+    steps = round(STEPS * LENGTHS[optimizer] * max(1.0, delay / (EVERY / 4) / _slowest(sites).seconds))
     return History(
         sites,
         tuple(faults),
-        optimizer=rng.choice(list(SHORT_RUN)),
+        optimizer=optimizer,
         rate=rate,
         round_trip=round_trip,
         steps=steps,
@@ -232,6 +235,13 @@ class Play:
             parts = [x for part in parts or [set(self.history.sites)] for x in (part & set(side), part - set(side))]
         self._network.parts = parts
 
+    def _heal(self):
+        def note():
+            self.healed_at = max(self.healed_at, self.progress)
+
+        note()
+        asyncio.get_running_loop().call_later(DIALLING, note)
+
     def _start(self, name):
         self._network.dead.discard(name)
         self._tasks[name] = asyncio.create_task(self._live(name))
@@ -254,7 +264,7 @@ class Play:
             await asyncio.sleep(fault.seconds)
             self._connect()
             self._stopping.clear()
-            self.healed_at = max(self.healed_at, self.progress)
+            self._heal()
             for name in names if fault.kind != "partition" else ():
                 if name not in self.results:
                     self._start(name)
@@ -283,6 +293,8 @@ class Play:
                 self.results[name] = None
                 return
         view.begin()
+        if life > len(history.sites):
+            self._heal()
         rng, data = np.random.default_rng([history.seed, life]), _data(name, site.rows, site.optimum)
         for step in itertools.count():
             turn = view.turn
