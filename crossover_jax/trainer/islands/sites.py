@@ -26,6 +26,7 @@ from crossover_jax.trainer.settings.length import warn_of_few_examples
 # An island joins again if it has missed this share of the run in one stall, and at least so many global batches.
 LARGEST_LAG = 0.25
 FEWEST_MISSED = 8
+PLANNED_PATIENCES = 5  # after which the others go on at their own pace, also if they would wait for longer
 # A speed is a mean over so many seconds, or steps if those take longer.
 TIMED_SECONDS = 30.0
 TIMED_STEPS = 20
@@ -90,7 +91,7 @@ class Sites:
         # With gossip, a pause counts in an island's speed instead, so that the pace makes up for it later.
         self._waits_for_pauses = self._algorithm is not None and made.config.weighting != "speed"
         self._num_steps = 0
-        self._pauses = Pauses(made.config.weighting, wait)
+        self._pauses = Pauses(made.config.weighting, wait, island.patience)
         self._paused_seconds = 0.0  # of this island, up to its last step
         self._member = Member(
             label_of(made),
@@ -246,12 +247,13 @@ class Sites:
         return dict(sorted(members.items()))
 
     def _planned(self, members: Mapping[str, Member]) -> list[Member]:
-        """Those among whom pace and weight are shared. Outer steps keep the weight of a site for `patience`."""
+        """Those among whom pace and weight are shared. With outer steps, a site that may soon be back keeps both."""
         present = [member for member in members.values() if not member.absence]
         if not self._waits_for_pauses:
             return present
         sites = {member.site for member in present}
-        recent = [member for member in members.values() if member.absence <= min(self._island.patience, self._wait)]
+        longest = min(self._wait, PLANNED_PATIENCES * self._island.patience)
+        recent = [member for member in members.values() if member.absence <= longest]
         return present + [member._replace(paused=1.0) for member in recent if member.site not in sites]
 
     def _turn(self, members: Mapping[str, Member], dropped: Collection[str], is_waiting: bool) -> Turn:

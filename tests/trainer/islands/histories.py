@@ -11,7 +11,6 @@ import functools
 import io
 import itertools
 import logging
-import os
 from typing import NamedTuple
 
 import jax
@@ -33,7 +32,7 @@ EVERY = 8  # so a run has 20 periods; the defaults would take three times as lon
 UNIT = 1e-7  # of a table for a sample; so little that tables do not decide what is an outlier
 # The last third must be able to undo an error of 1, whatever came before. Adam's memory is short as the run is.
 SHORT_RUN = {
-    "adamw": {"schedule.learning_rate": float(os.environ.get("RA", 0.07)), "adamw.b1": 0.7, "adamw.b2": 0.99},
+    "adamw": {"schedule.learning_rate": 0.07, "adamw.b1": 0.7, "adamw.b2": 0.99},
     "sgd": {"schedule.learning_rate": 5.0, "sgd.momentum": 0.0},
 }
 LENGTHS = {"adamw": 2.5, "sgd": 1.0}  # under Adam, weights are right only while a period moves a site little
@@ -84,7 +83,7 @@ def _slowest(sites):
 
 def draw(seed):
     rng = np.random.default_rng(seed)
-    names = NAMES[: rng.choice([2, 2, 3, 3, 4])]
+    names = NAMES[: rng.choice([2, 3, 4], p=[0.5, 0.4, 0.1])]
     is_calm = rng.random() < 0.15
     optima = rng.permutation([1.0, -1.0, *rng.choice([1.0, -1.0], len(names) - 2)])
     topology = rng.choice(["all", "all", "one listens", "one cut"])
@@ -105,11 +104,11 @@ def draw(seed):
         faults.append(Fault(kind, side, at, rng.choice([2.0, 10.0, 30.0])))
     rate, round_trip = (
         rng.choice([np.inf, np.inf, 16 * MESSAGE_BYTES, 4 * MESSAGE_BYTES]),
-        rng.choice([0.02, 0.15, 0.6]),
+        rng.choice([0.02, 0.15, 0.6], p=[0.4, 0.4, 0.2]),
     )
     # Slow links and slow islands lengthen the period, and a run of only a few outer steps cannot converge.
     delay = round_trip + len(sites) / 2 * MESSAGE_BYTES / rate + 0.75 * max(site.seconds for site in sites.values())
-    optimizer = rng.choice(list(SHORT_RUN), p=[0.2, 0.8])
+    optimizer = rng.choice(list(SHORT_RUN), p=[0.15, 0.85])
     steps = round(STEPS * LENGTHS[optimizer] * max(1.0, delay / (EVERY / 4) / _slowest(sites).seconds))
     return History(
         sites,
@@ -321,19 +320,13 @@ class Play:
                 view.interrupt()
                 state = await island.joined(state, island.counts)
             view.refresh()
-            if os.environ.get("T") and step % int(os.environ["T"]) == 0:
-                print(
-                    f"{now():6.1f} {name} {island.clock / turn.total:.2f} w={float(np.mean(state.params['w'])):+.2f} wt={island.weight:7.2f} f={view._normalization.factor:.3f} d={turn.delivered:.1f} wait={turn.is_waiting:d} tick={island._exchange._schedule.tick} lack={len(island._exchange.replica.lacking)}",
-                    [round(float(np.mean(state.params[e])) / UNIT / 2) for e in history.sites],
-                    {k: round(v) for k, v in sorted(island.status()["work"].items())},
-                )
             for at, seconds in site.pauses:
                 if island.clock >= at * turn.total and (name, at) not in self._paused:
                     self._paused.add((name, at))
                     with island.working():
                         await asyncio.sleep(seconds)
         if island.clock >= view.turn.total:
-            params = (await island.finished(state.params)).params
+            params = (await island.finished(state.params, within=island.patience)).params
             gain = made.exchange["algorithm"].learning_rate * 2 if self.algorithm == "diloco" else 1.0
             tables = {each: float(np.mean(params[each])) / UNIT / gain for each in history.sites}
             lines = [*self._lines[name], view.summary()]
