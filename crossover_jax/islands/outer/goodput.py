@@ -13,7 +13,7 @@ class Goodput:
     [10.0, 10.0, 10.0, 10.0, 10.0]
     >>> account.book(held=15.0, overwritten=0.0, lost=35.0)
     >>> account.share, [round(account.count(10.0)) for _ in range(3)]
-    (0.3, [0, 7, 10])
+    (0.3, [0, 6, 10])
     """
 
     def __init__(self, every: int):
