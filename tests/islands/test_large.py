@@ -176,7 +176,7 @@ def test_exchanges_find_their_programs_compiled(place, caplog):
 @pytest.mark.parametrize("place", [jnp.asarray, over_two_devices])
 def test_a_donor_finds_its_programs_compiled(place, caplog):
     def compiled():
-        return sum("Finished XLA compilation of jit(dynamic_slice)" in line for line in caplog.messages)
+        return sum("Finished XLA compilation of jit(read)" in line for line in caplog.messages)
 
     weights = np.arange(22 * 70, dtype=np.float32).reshape(22, 70)
     state = {"w": place(weights)}

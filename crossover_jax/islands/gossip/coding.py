@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import lax
 
 from crossover_jax._base.leaves import widened
 from crossover_jax.exchange.wire import BLOCK, LARGEST, Wire
 from crossover_jax.islands.protocol.layout import Segment
+from crossover_jax.islands.transfer import shards
 from crossover_jax.islands.transfer.boxes import Box
 from crossover_jax.islands.transfer.hosts import cpu_device
 
@@ -105,7 +105,9 @@ Program = tuple[tuple[Vector, ...], ...]  # the segments that are packed, and ad
 
 
 @functools.lru_cache(256)
-def packer(program: Program, sharding: Any) -> jax.stages.Wrapped:
+def packer(
+    program: Program, shardings: tuple[Any, ...], of_references: tuple[Any, ...], of_bits: Any
+) -> jax.stages.Wrapped:
     """`pack(leaves, references, shift)`: the bits of each segment, of leaf − reference where there is one.
 
     `shift` is None, or moves every box. So the equal boxes of a large leaf share one program.
@@ -113,15 +115,15 @@ def packer(program: Program, sharding: Any) -> jax.stages.Wrapped:
 
     def pack(leaves: list[jax.Array], references: list[Any], shift: Any) -> list[Segment]:
         def part(box: Box) -> jax.Array:
-            values = _read(leaves[box.leaf], box, shift)
+            values = _read(leaves[box.leaf], box, shift, shardings[box.leaf])
             if references[box.leaf] is None:
                 return values
             wide = widened(values.dtype)
-            return values.astype(wide) - _read(references[box.leaf], box, shift).astype(wide)
+            return values.astype(wide) - _read(references[box.leaf], box, shift, of_references[box.leaf]).astype(wide)
 
         return [tuple(vector.encode([*map(part, vector.boxes)]) for vector in segment) for segment in program]
 
-    return jax.jit(pack, out_shardings=sharding)
+    return jax.jit(pack, out_shardings=of_bits)
 
 
 @functools.lru_cache(256)
@@ -144,26 +146,27 @@ def adder(program: Program, shardings: tuple[Any, ...], donate: bool) -> jax.sta
                 square += jnp.sum(jnp.abs(difference) ** 2).astype(jnp.float32)
                 moves = (difference.reshape(vector.rows, -1) * by_row[:, None].astype(difference.dtype)).reshape(-1)
                 for box, offset in zip(vector.boxes, vector.offsets, strict=True):
-                    leaf = leaves[box.leaf]
                     move = moves[offset : offset + box.size].reshape(box.shape)
-                    values = (_read(leaf, box, shift).astype(move.dtype) + move).astype(leaf.dtype)
-                    leaves[box.leaf] = _write(leaf, values, box, shift)
+                    leaves[box.leaf] = _moved(leaves[box.leaf], move, box, shift, shardings[box.leaf])
             squares.append(square)
         return leaves, jnp.stack(squares)
 
     return jax.jit(add, out_shardings=(list(shardings), None), donate_argnums=(0,) if donate else ())
 
 
-def _read(leaf: jax.Array, box: Box, shift: Any) -> jax.Array:
+def _read(leaf: jax.Array, box: Box, shift: Any, sharding: Any) -> jax.Array:
     if box.shape == leaf.shape:
         return leaf
-    return leaf[box.slices] if shift is None else lax.dynamic_slice(leaf, shift, box.shape)
+    return leaf[box.slices] if shift is None else shards.read(leaf, shift, box.shape, sharding)
 
 
-def _write(leaf: jax.Array, values: jax.Array, box: Box, shift: Any) -> jax.Array:
+def _moved(leaf: jax.Array, move: jax.Array, box: Box, shift: Any, sharding: Any) -> jax.Array:
+    def plus(values: jax.Array, move: jax.Array) -> jax.Array:
+        return (values.astype(move.dtype) + move).astype(values.dtype)
+
     if box.shape == leaf.shape:
-        return values
-    return lax.dynamic_update_slice(leaf, values, box.start if shift is None else shift)
+        return plus(leaf, move)
+    return shards.update(leaf, box.start if shift is None else shift, move, sharding, plus)
 
 
 def _encode(wire: Wire, row: jax.Array) -> jax.Array:

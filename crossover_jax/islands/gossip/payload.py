@@ -3,6 +3,7 @@
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 
@@ -103,26 +104,35 @@ class Payload(Parameters):
 
     def kinds(self) -> list[int]:
         """One segment for each program."""
-        return sorted({group.program: group.segments.start for group in self._groups}.values())
+        kinds = {(group.program, *self._like(group)): group.segments.start for group in self._groups}
+        return sorted(kinds.values())
+
+    def _like(self, group: _Group) -> list[jax.ShapeDtypeStruct]:
+        return [self.shapes[i].update(sharding=self.shardings[i]) for i in group.leaves]
 
     def compile(self, k: int, *, donate: bool) -> None:
         """Compile what packs and adds segment `k`, one of `kinds`, on one host, for leaves that lie as in `like`."""
         group = self._groups[k]
-        leaves = [self.shapes[i].update(sharding=self.shardings[i]) for i in group.leaves]
+        leaves = self._like(group)
         references = [self._reference.leaves[i] for i in group.leaves]
-        coding.packer(group.program, self.hosts.along).lower(leaves, references, group.shift).compile()
+        self._packer(group, leaves, references).lower(leaves, references, group.shift).compile()
         bits = [tuple(vector.bits for vector in self.vectors[segment]) for segment in group.segments]
+        fractions = np.zeros(len(bits), jnp.result_type(float))
         add = coding.adder(group.program, tuple(map(named_sharding, leaves)), donate)
-        add.lower(leaves, bits, bits, np.zeros(len(bits), jnp.result_type(float)), group.shift).compile()
+        add.lower(leaves, bits, bits, fractions, group.shift).compile()
+
+    def _packer(self, group: _Group, leaves: Sequence[Any], references: Sequence[Any]) -> jax.stages.Wrapped:
+        shardings, of_references = (tuple(map(named_sharding, arrays)) for arrays in (leaves, references))
+        return coding.packer(group.program, shardings, of_references, self.hosts.along)
 
     def pack(self, params: PyTree, wanted: Collection[int] | None = None) -> list[Segment | None]:
         """The encoded segments, still on the devices. Of a large model, those that are not `wanted` are None."""
         leaves = self.leaves_of(params)
         packed: list[Segment | None] = [None] * len(self.vectors)
         for group in self._groups_of(wanted):
-            pack = coding.packer(group.program, self.hosts.along)
+            own = [leaves[i] for i in group.leaves]
             references = [self._reference.leaves[i] for i in group.leaves]
-            bits = self.hosts.in_order(pack([leaves[i] for i in group.leaves], references, group.shift))
+            bits = self.hosts.in_order(self._packer(group, own, references)(own, references, group.shift))
             packed[group.segments.start : group.segments.stop] = bits
         return packed
 

@@ -2,14 +2,14 @@
 
 import functools
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from jax import lax
 
 from crossover_jax.exchange.cuts import Packing
+from crossover_jax.islands.transfer import shards
 
 LARGEST_MESSAGE = 1 << 21  # elements
 Shape = tuple[int, ...]
@@ -118,15 +118,17 @@ def sliced(leaf: Any, box: Box) -> Any:
     """A box of an array, on the devices or on the host; the array itself if the box covers it."""
     if box.shape == leaf.shape:
         return leaf
-    return _slice(leaf, box.start, box.shape) if isinstance(leaf, jax.Array) else leaf[box.slices]
+    if not isinstance(leaf, jax.Array):
+        return leaf[box.slices]
+    return reader(leaf, box.start, box.shape, committed_sharding(leaf))
 
 
-_slice = jax.jit(lax.dynamic_slice, static_argnums=2)  # one program for all boxes of a shape
+reader = jax.jit(shards.read, static_argnums=(2, 3))  # one program for all boxes of a shape
 
 
 def compile_slice(leaf: jax.ShapeDtypeStruct, shape: Shape) -> None:
     """Compile what `sliced` needs for the boxes of this shape."""
-    _slice.lower(leaf, (0,) * len(shape), shape).compile()
+    reader.lower(leaf, (0,) * len(shape), shape, leaf.sharding).compile()
 
 
 def committed_sharding(leaf: Any) -> Any:
@@ -138,10 +140,10 @@ def committed_sharding(leaf: Any) -> Any:
 
 def written(leaf: jax.Array, box: Box, values: np.ndarray) -> jax.Array:
     """The array with other values in a box. It is donated, and the result lies where it lay."""
-    write = _writer(committed_sharding(leaf))
-    return write(leaf, np.asarray(values, leaf.dtype), box.start)
+    return writer(committed_sharding(leaf))(leaf, box.start, np.asarray(values, leaf.dtype))
 
 
 @functools.lru_cache(256)
-def _writer(sharding: Any) -> Callable:
-    return jax.jit(lax.dynamic_update_slice, donate_argnums=0, out_shardings=sharding)
+def writer(sharding: Any) -> jax.stages.Wrapped:
+    """`write(leaf, start, values)`, in place."""
+    return jax.jit(functools.partial(shards.update, sharding=sharding), donate_argnums=0, out_shardings=sharding)

@@ -12,6 +12,7 @@ from jax.sharding import PartitionSpec as P
 from jaxtyping import Array
 
 from crossover_jax._base.leaves import PyTree
+from crossover_jax.islands.transfer import boxes
 
 HEAD_BYTES = 16384  # of the first host's message, and of an address: all hosts must send equally many bytes
 PART_BYTES = 1 << 28  # of a state that travels through the devices
@@ -85,8 +86,16 @@ class Hosts:
         return jax.make_array_from_callback((self.rows, parts.shape[1]), self.along, part, dtype=parts.dtype)
 
     def copied(self, arrays: Iterable[Any]) -> list[np.ndarray]:
-        """Copies in each host's memory. One by one, because devices may lack the room. All hosts must call this."""
-        return [np.array(self._replicated(x) if _is_spread(x) else x, order="C") for x in arrays]
+        """Copies in each host's memory. All hosts must call this."""
+        return [self._assembled(x) if _is_spread(x) else np.array(self.in_order(x), order="C") for x in arrays]
+
+    def _assembled(self, array: jax.Array) -> np.ndarray:
+        """Box by box, because a device may lack the room for a whole leaf."""
+        whole = np.empty(array.shape, array.dtype)
+        for (box,) in boxes.bounded([[0]], [array.shape]):
+            part = self.in_order(boxes.sliced(array, box))
+            whole[box.slices] = self.in_order(self._replicated(part) if _is_spread(part) else part)
+        return whole
 
     def in_order(self, tree: PyTree) -> PyTree:
         """`tree` itself. Several hosts with CPU devices first wait until it is computed.
@@ -120,7 +129,7 @@ class Hosts:
         self._marked = self.in_order(self._any(self.with_rows(np.tile(own, len(self.own)))))
         return set() if marked is None else set(np.flatnonzero(np.asarray(marked)).tolist())
 
-    def tell(self, head: dict[str, Any], body: bytes | bytearray = b"") -> tuple[dict, np.ndarray]:
+    def tell(self, head: dict[str, Any], body: bytes | bytearray | memoryview = b"") -> tuple[dict, np.ndarray]:
         """The first host's `head`, and its `body` of `head["body"]` bytes. All hosts wait for it."""
         if self.count == 1:
             return head, np.frombuffer(body, np.uint8)
@@ -169,14 +178,14 @@ def on_host(function: Callable) -> Callable:
 
 
 def _is_spread(array: Any) -> bool:
-    return isinstance(array, jax.Array) and not array.is_fully_addressable
+    return isinstance(array, jax.Array) and not (array.is_fully_addressable or array.is_fully_replicated)
 
 
 def _head(said: Any) -> Any:
     return json.loads(np.asarray(said, np.uint8).tobytes().split(b"\0", 1)[0])
 
 
-def _padded(said: bytes | bytearray, length: int) -> np.ndarray:
+def _padded(said: bytes | bytearray | memoryview, length: int) -> np.ndarray:
     whole = np.zeros(length, np.uint8)
     whole[: len(said)] = np.frombuffer(said, np.uint8)
     return whole

@@ -68,7 +68,8 @@ class Pieces:
         for piece in self.boxes[first:]:
             if pieces and num_bytes <= 0:
                 return Batch(self.describe(), pieces, None)
-            pieces.append(copied([boxes.sliced(_words(self.leaves[box.leaf]), box) for box in piece]))
+            # One after the other: on CPU hosts, the collectives of two programs could meet each other.
+            pieces.append([copied([boxes.sliced(_words(self.leaves[box.leaf]), box)])[0] for box in piece])
             num_bytes -= sum(box.size * jnp.dtype(self.dtypes[box.leaf]).itemsize for box in piece)
         scalars = [self.leaves[i] for i in self.scalars]
         values = [_as_json(copied([leaf])[0] if isinstance(leaf, jax.Array) else leaf) for leaf in scalars]
@@ -181,27 +182,26 @@ def checksum(parts: Sequence[Any]) -> str:
 
 
 def told(hosts: Hosts, like: Pieces, values: Sequence[Any] | None) -> list[Any]:
-    """The `values` that the first host has received, on all hosts. All of them must call this."""
+    """The `values` that the first host has received, on all hosts, for `like.placed`. All of them must call this.
+
+    Each leaf goes to the devices before the next one is told, so that no other host holds the whole tree.
+    """
     if hosts.count == 1:
         assert values is not None
         return list(values)
-    head, body = {}, b""
+    said = b""
     if values is not None:
-        arrays = [value for value, shape in zip(values, like.shapes, strict=True) if shape]
-        scalars = [_as_json(values[i]) for i in like.scalars]
-        said = json.dumps([[array.dtype.name for array in arrays], scalars]).encode()
-        body = b"".join([said, *map(bytes_of, arrays)])
-        head = {"body": len(body), "said": len(said)}
-    head, body = hosts.tell(head, body)
-    offset = head["said"]
-    dtypes, scalars = map(iter, json.loads(body[:offset].tobytes()))
+        plain = [x.dtype.name if shape else _as_json(x) for x, shape in zip(values, like.shapes, strict=True)]
+        said = json.dumps(plain).encode()
+    _, said = hosts.tell({"body": len(said)}, said)
     found = []
-    for leaf, shape in zip(like.leaves, like.shapes, strict=True):
+    for i, (leaf, shape, word) in enumerate(zip(like.leaves, like.shapes, json.loads(said.tobytes()), strict=True)):
         if shape:
-            found.append(np.frombuffer(body, jnp.dtype(next(dtypes)), math.prod(shape), offset).reshape(shape))
-            offset += found[-1].nbytes
+            body = b"" if values is None else bytes_of(values[i])
+            _, body = hosts.tell({"body": len(body)}, body)
+            found.append(_placed(body.view(jnp.dtype(word)).reshape(shape), leaf))
         else:
-            found.append(_from_json(next(scalars), leaf))
+            found.append(_from_json(word, leaf))
     return found
 
 
@@ -256,7 +256,7 @@ def _placed(value: Any, like: Any) -> Any:
     if isinstance(value, jax.Array) or not isinstance(like, jax.Array):
         return value
     if _is_typed(like):
-        return jax.random.wrap_key_data(jnp.asarray(value), impl=jax.random.key_impl(like))
+        return jax.random.wrap_key_data(_placed(value, _words(like)), impl=jax.random.key_impl(like))
     value = np.asarray(value, like.dtype)
     if like.sharding.is_fully_addressable:
         # `jit` moves uncommitted arrays, such as optax's counters, to the devices of the others.

@@ -1,0 +1,102 @@
+"""Reading and changing a box of a sharded leaf, at a traced place, inside a program.
+
+XLA would gather the whole leaf to slice a sharded dimension: 72 GiB on each GPU for a layer stack of Llama 70B. Here
+each device slices a window of its own shard that is no larger than the box, and has all that they share.
+"""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.sharding import NamedSharding
+from jax.sharding import PartitionSpec as P
+
+Start = Sequence[Any]  # an integer for each dimension; they may be traced
+Axes = dict[int, tuple[str, ...]]  # the mesh axes of each sharded dimension
+
+
+def read(leaf: jax.Array, start: Start, shape: tuple[int, ...], sharding: Any) -> jax.Array:
+    """A box of a leaf that lies as `sharding` says, whole on every device."""
+    if not isinstance(sharding, NamedSharding):
+        return lax.dynamic_slice(leaf, start, shape)
+    axes = _axes(sharding)
+
+    def on_device(shard: jax.Array, start: Start) -> jax.Array:
+        _, window, places = _window(shard, start, shape, axes)
+        return _united(window, lambda x: _moved(x, places, shape), sum(axes.values(), ()))
+
+    return _on_shards(on_device, sharding, P(), leaf, tuple(start))
+
+
+def update(
+    leaf: jax.Array,
+    start: Start,
+    values: jax.Array,
+    sharding: Any,
+    combine: Callable[[jax.Array, jax.Array], jax.Array] = lambda old, new: new,
+) -> jax.Array:
+    """The leaf with the elementwise `combine(box, values)` in a box. Every device needs all `values`, and no more."""
+    if not isinstance(sharding, NamedSharding):
+        return lax.dynamic_update_slice(leaf, combine(lax.dynamic_slice(leaf, start, values.shape), values), start)
+
+    def on_device(shard: jax.Array, start: Start, values: jax.Array) -> jax.Array:
+        corner, window, places = _window(shard, start, values.shape, _axes(sharding))
+        back = {dimension: -place for dimension, place in places.items()}
+        new, is_inside = (_moved(x, back, window.shape) for x in (values, jnp.ones(values.shape, bool)))
+        return lax.dynamic_update_slice(shard, lax.select(is_inside, combine(window, new), window), corner)
+
+    return _on_shards(on_device, sharding, sharding.spec, leaf, tuple(start), values)
+
+
+def _axes(sharding: NamedSharding) -> Axes:
+    sizes = sharding.mesh.shape
+    named = [tuple(name for name in jax.tree.leaves(entry) if sizes[name] > 1) for entry in sharding.spec]
+    return {dimension: names for dimension, names in enumerate(named) if names}
+
+
+def _on_shards(function: Callable, sharding: NamedSharding, out_spec: P, leaf: jax.Array, *whole: Any) -> jax.Array:
+    mesh = sharding.mesh
+    with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):  # the caller may have set another one
+        if mesh.explicit_axes:
+            whole = jax.sharding.reshard(whole, P())
+        in_specs = (sharding.spec, *[P()] * len(whole))
+        return jax.shard_map(function, mesh=mesh, in_specs=in_specs, out_specs=out_spec, check_vma=False)(leaf, *whole)
+
+
+def _window(
+    shard: jax.Array, start: Start, shape: tuple[int, ...], axes: Axes
+) -> tuple[Start, jax.Array, dict[int, jax.Array]]:
+    """Where the window begins in the shard; the window; and where it begins in the box, by sharded dimension."""
+    lengths = tuple(map(min, shape, shard.shape))
+    corner = [jnp.asarray(first, jnp.int32) for first in start]
+    places = {}
+    for dimension, names in axes.items():
+        size = shard.shape[dimension]
+        first = corner[dimension] - lax.axis_index(names) * size
+        corner[dimension] = jnp.clip(first, 0, size - lengths[dimension])
+        places[dimension] = corner[dimension] - first
+    return corner, lax.dynamic_slice(shard, corner, lengths), places
+
+
+def _moved(x: jax.Array, places: dict[int, jax.Array], shape: tuple[int, ...]) -> jax.Array:
+    """Zeros of this shape with `x` at these places, as far as it lies inside. Slices are faster than a gather."""
+    for dimension, place in places.items():
+        length = shape[dimension]
+        padded = jnp.pad(x, [(length, length) if d == dimension else (0, 0) for d in range(x.ndim)])
+        x = lax.dynamic_slice_in_dim(padded, jnp.maximum(length - place, 0), length, dimension)
+    return x
+
+
+def _united(window: jax.Array, into_box: Callable[[jax.Array], jax.Array], names: tuple[str, ...]) -> jax.Array:
+    """The sum of all devices' windows, each in its place. It adds bits: floats would lose −0 and subnormal numbers."""
+    united = functools.partial(_united, into_box=into_box, names=names)
+    if jnp.issubdtype(window.dtype, jnp.complexfloating):
+        return lax.complex(united(window.real), united(window.imag))
+    if jnp.issubdtype(window.dtype, jnp.floating):
+        bits = lax.bitcast_convert_type(window, jnp.dtype(f"uint{jnp.finfo(window.dtype).bits}"))
+        return lax.bitcast_convert_type(united(bits), window.dtype)
+    wide = window.astype(jnp.int32) if window.dtype.itemsize < 4 else window  # NCCL adds no integers of 16 bits
+    return lax.psum(into_box(wide), names).astype(window.dtype)
