@@ -34,6 +34,7 @@ def muon(
     beta: float = 0.95,
     b1: float = 0.9,
     b2: float = 0.99,
+    bfloat16: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
     """Muon for each hidden matrix, and AdamW with Nesterov momentum for tables, heads and all other weights.
 
@@ -48,6 +49,7 @@ def muon(
       beta: decay of Muon's momentum.
       b1: decay of AdamW's first moment.
       b2: decay of AdamW's second moment.
+      bfloat16: iterate in bfloat16, not float32, which is faster on TPUs and on GPUs from Ampere on. The state stays.
 
     `init` raises `ValueError` for a leaf without a role that fits it.
     References: Jordan et al., Muon, 2024; Liu et al., Muon is Scalable for LLM Training, arXiv:2502.16982.
@@ -65,7 +67,7 @@ def muon(
         del params
         names, leaves, treedef = flatten(momenta)
         leaf_roles = [role_of(name, leaf, roles) for name, leaf in zip(names, leaves, strict=True)]
-        steps = zip(orthogonalized(leaves, leaf_roles), leaf_roles, strict=True)
+        steps = zip(orthogonalized(leaves, leaf_roles, bfloat16=bfloat16), leaf_roles, strict=True)
         return treedef.unflatten(ADAM_RMS * math.sqrt(max(_sides(x, role))) * x for x, role in steps)
 
     of_matrices = optax.chain(optax.trace(beta, nesterov=True), optax.stateless(orthogonal_steps))

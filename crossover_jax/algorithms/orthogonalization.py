@@ -5,7 +5,7 @@ matrices of one shape form a stack, and an all-to-all gives each device whole ma
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -20,19 +20,24 @@ from crossover_jax._base.leaves import widened
 from crossover_jax.algorithms.roles import Role
 
 BYTES_AT_A_TIME = 1 << 28  # of matrices on a device; the iteration needs about four times that
+COEFFICIENTS, NUM_ITERATIONS = (3.4445, -4.7750, 2.0315), 5  # optax's, from Jordan et al.
 
 
-def orthogonalized(leaves: Sequence[jax.Array], roles: Sequence[Role]) -> list[jax.Array]:
-    """Each leaf with about U Vᵀ in the place of each of its matrices U S Vᵀ."""
+def orthogonalized(leaves: Sequence[jax.Array], roles: Sequence[Role], *, bfloat16: bool = False) -> list[jax.Array]:
+    """Each leaf with about U Vᵀ in the place of each of its matrices U S Vᵀ, computed in float32 or wider.
+
+    With `bfloat16`, real matrices travel between devices and are multiplied in that dtype.
+    """
     mesh = jax.sharding.get_abstract_mesh()
     if mesh.explicit_axes:  # whose types cannot follow a sharded leaf through reshapes
         specs = [jax.typeof(leaf).sharding.spec for leaf in leaves]
-        function = partial(orthogonalized, roles=roles)
+        function = partial(orthogonalized, roles=roles, bfloat16=bfloat16)
         on_automatic_axes: Any = jax.sharding.auto_axes(function, axes=mesh.explicit_axes, out_sharding=specs)
         return on_automatic_axes(leaves)
     results = {}
     for places in _equal_leaves(leaves, roles):
-        results.update(zip(places, _of_equal_leaves([leaves[i] for i in places], roles[places[0]]), strict=True))
+        equal = _of_equal_leaves([leaves[i] for i in places], roles[places[0]], bfloat16)
+        results.update(zip(places, equal, strict=True))
     return [results[i] for i in range(len(leaves))]
 
 
@@ -66,8 +71,8 @@ def _turns(num_matrices: int, matrix_bytes: int, num_devices: int) -> tuple[int,
     return num_turns, math.ceil(per_device / num_turns)
 
 
-@partial(jax.jit, static_argnames="role")
-def _of_equal_leaves(leaves: list[jax.Array], role: Role) -> list[jax.Array]:
+@partial(jax.jit, static_argnames=("role", "bfloat16"))
+def _of_equal_leaves(leaves: list[jax.Array], role: Role, bfloat16: bool) -> list[jax.Array]:
     shape, dtype = leaves[0].shape, leaves[0].dtype
     if not leaves[0].size:
         return leaves
@@ -75,6 +80,9 @@ def _of_equal_leaves(leaves: list[jax.Array], role: Role) -> list[jax.Array]:
     order = (*(axis for axis in range(len(shape)) if axis not in matrix_axes), *matrix_axes)
     matrix_shape = tuple(shape[axis] for axis in matrix_axes)
     stack = jnp.concatenate([leaf.transpose(order).reshape(-1, *matrix_shape) for leaf in leaves])
+    iterate = _newton_schulz
+    if bfloat16 and jnp.issubdtype(dtype, jnp.floating):
+        stack, iterate = stack.astype(jnp.bfloat16), _newton_schulz_in_bfloat16
 
     mesh = jax.sharding.get_abstract_mesh()
     num_devices = math.prod(mesh.shape[axis] for axis in mesh.auto_axes)
@@ -82,14 +90,14 @@ def _of_equal_leaves(leaves: list[jax.Array], role: Role) -> list[jax.Array]:
     num_turns, per_device = _turns(len(stack), matrix_bytes, num_devices)
     padding = num_turns * per_device * num_devices - len(stack)
     turns = jnp.pad(stack, [(0, padding)] + [(0, 0)] * len(matrix_shape)).reshape(num_turns, -1, *matrix_shape)
-    one_turn = partial(_of_stack, num_inputs=math.prod(shape[axis] for axis in role.inputs))
+    one_turn = partial(_of_stack, num_inputs=math.prod(shape[axis] for axis in role.inputs), iterate=iterate)
     turns = one_turn(turns[0]) if num_turns == 1 else lax.map(one_turn, turns)
 
-    parts = jnp.split(turns.reshape(-1, *matrix_shape)[: len(stack)], len(leaves))
+    parts = jnp.split(turns.reshape(-1, *matrix_shape)[: len(stack)].astype(dtype), len(leaves))
     return [part.reshape([shape[axis] for axis in order]).transpose(np.argsort(order).tolist()) for part in parts]
 
 
-def _of_stack(stack: jax.Array, num_inputs: int) -> jax.Array:
+def _of_stack(stack: jax.Array, num_inputs: int, iterate: Callable[[jax.Array], jax.Array]) -> jax.Array:
     mesh = jax.sharding.get_abstract_mesh()
     is_shared = any(mesh.shape[axis] > 1 for axis in mesh.auto_axes)
 
@@ -99,7 +107,7 @@ def _of_stack(stack: jax.Array, num_inputs: int) -> jax.Array:
     as_weights = P(None, *[P.UNCONSTRAINED] * (stack.ndim - 1))
     whole = placed(placed(stack, as_weights), P(mesh.auto_axes))
     matrices = whole.reshape(len(stack), num_inputs, -1).astype(widened(stack.dtype))
-    whole = jax.vmap(_newton_schulz)(matrices).astype(stack.dtype).reshape(stack.shape)
+    whole = jax.vmap(iterate)(matrices).astype(stack.dtype).reshape(stack.shape)
     return placed(placed(whole, P(mesh.auto_axes)), as_weights)
 
 
@@ -110,3 +118,19 @@ def _newton_schulz(matrix: jax.Array) -> jax.Array:
     )
     result, _ = iteration.update(matrix, iteration.init(matrix))
     return jnp.asarray(result)
+
+
+def _newton_schulz_in_bfloat16(matrix: jax.Array) -> jax.Array:
+    """X <- a X + (b A + c A²) X with A = X Xᵀ. optax would round a, b and c too, and err by 6 % instead of 2 %."""
+    if matrix.shape[0] > matrix.shape[1]:
+        return _newton_schulz_in_bfloat16(matrix.T).T
+
+    def product(left: jax.Array, right: jax.Array) -> jax.Array:
+        return jnp.matmul(left.astype(jnp.bfloat16), right.astype(jnp.bfloat16)).astype(matrix.dtype)
+
+    a, b, c = COEFFICIENTS
+    x = matrix / (jnp.linalg.norm(matrix) + 1e-8)
+    for _ in range(NUM_ITERATIONS):
+        gram = product(x, x.T)
+        x = (a * x + product(b * gram + c * product(gram, gram), x)).astype(jnp.bfloat16).astype(matrix.dtype)
+    return x

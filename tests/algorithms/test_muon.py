@@ -11,6 +11,7 @@ import pytest
 import crossover_jax as cj
 from crossover_jax.algorithms import orthogonalization
 from crossover_jax.costs.compiled import traffic
+from tests.gpus import gpu_devices
 from tests.oracles import muon_direction
 
 SHAPES = {"stack": (3, 16, 8), "heads": (16, 2, 4), "wide": (8, 16), "twin": (8, 16), "head": (8, 4), "gains": (3, 8)}
@@ -128,6 +129,33 @@ def test_narrow_weights_are_orthogonalized_in_float32():
     updates, _ = optimizer.update(grads, optimizer.init(grads), grads)
     assert updates["w"].dtype == jnp.bfloat16
     np.testing.assert_allclose(updates["w"].astype(float), -muon_direction(grads["w"], (1,), (0,)), rtol=0.02)
+
+
+def test_in_bfloat16_the_steps_are_near_those_of_numpy_also_of_rank_one():
+    matrix = random_tree(0, {"w": (64, 128)})["w"]
+    grads = {"w": np.stack([matrix, 1e-4 * matrix, np.outer(matrix[:, 0], matrix[0]), 0 * matrix])}
+    optimizer = cj.muon(1.0, {"w": cj.Role("matrix", (1,), (2,))}, beta=0.0, bfloat16=True)
+    steps = -jax.jit(optimizer.update)(grads, optimizer.init(grads), grads)[0]["w"]
+    assert steps.dtype == np.float32
+    expected = muon_direction(grads["w"], (1,), (2,))
+    errors = np.linalg.norm((steps - expected)[:2], axis=(1, 2)) / np.linalg.norm(expected[0])
+    assert 1e-3 < errors.min() <= errors.max() < 0.03
+    # The iteration magnifies the rounding errors of a matrix of low rank, but no singular value beyond its bound.
+    assert np.linalg.norm(steps[2], 2) < 1.25 * 0.2 * np.sqrt(128)
+    assert not steps[3].any()
+
+
+@pytest.mark.full_compilation
+def test_in_bfloat16_gpus_multiply_in_it_and_send_half_the_bytes():
+    shapes, axes, spec, num_matrices = LAYOUTS["a stack"]
+    mesh = cj.make_mesh(1, {"fsdp": 4}, devices=gpu_devices("h100:1x4"))
+    optimizer = cj.muon(0.1, {"w": cj.Role("matrix", *axes)}, bfloat16=True)
+    grads = cj.abstract_copies(random_tree(0, shapes), mesh, specs={"w": spec})
+    run = cj.per_worker(lambda x: optimizer.update(x, optimizer.init(x), x)[0], mesh, out_specs={"w": spec})
+    lowered = run.lower(grads)
+    assert set(re.findall(r"dot_general.*x(\w+)>\n", lowered.as_text())) == {"bf16"}
+    text = lowered.compile({"xla_gpu_enable_triton_gemm": False}).as_text()
+    assert sum(row.bytes_per_chip for row in traffic(text, mesh)) == 2 * 0.75 * num_matrices / 4 * 64 * 128 * 2
 
 
 @pytest.mark.parametrize(

@@ -347,8 +347,9 @@ OPTIMIZERS = [
         Key(
             "version",
             1,
-            "a new run takes 2, and a stored run keeps its own; 1 gives Muon only the scanned layers of a decoder",
-            Check("1 or 2", lambda version: version in (1, 2)),
+            "a new run takes 2, or 3 on accelerators with bfloat16, in which 3 orthogonalizes; a stored run keeps its "
+            "own; 1 gives Muon only the scanned layers of a decoder",
+            Check("1, 2 or 3", lambda version: version in (1, 2, 3)),
             is_open=True,
             for_new_runs=2,
         ),

@@ -25,7 +25,7 @@ def make_muon(
 ) -> optax.GradientTransformation:
     if roles is None or version == 1:
         return roles_by_name.muon(rate, version=version, include=include, exclude=exclude, **keys)
-    return cj.muon(rate, roles_for_muon(roles, include, exclude), **keys)
+    return cj.muon(rate, roles_for_muon(roles, include, exclude), bfloat16=version >= 3, **keys)
 
 
 def roles_for_muon(roles: Roles, include: str | None, exclude: str | None) -> dict[str, cj.Role]:

@@ -51,7 +51,7 @@ def make_fitted_task(
     warn_of_unread(config, task, read_keys)
     if with_data:
         config = fit_to_examples(config, len(task.train_data), cluster, read_keys)
-    config = with_muon_defaults(config, task, is_island=cluster.is_island)
+    config = with_muon_defaults(config, task, is_island=cluster.is_island, target=cluster.target)
     return choose_sharding(config, task, cluster), task
 
 

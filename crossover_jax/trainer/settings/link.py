@@ -19,6 +19,7 @@ from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.optimizers import optimizer_definition
 from crossover_jax.trainer.core.program import first_state, program_of, steps_of, train_batches
+from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
 from crossover_jax.trainer.settings.diloco import can_stream
 from crossover_jax.trainer.settings.muon import with_muon_defaults
@@ -108,7 +109,7 @@ def with_exchange(
     _suit_optimizer(chosen, recorded)
     if advice.is_diloco and from_scratch and not recorded.values:
         _suit_diloco(chosen)
-        chosen = with_muon_defaults(chosen, task)
+        chosen = with_muon_defaults(chosen, task, target=target.current())
     check_settings(chosen)
     processes.say(
         f"--link={config.link}: a step computes for {seconds:.3g} s on {num_params:,} trained parameters. "

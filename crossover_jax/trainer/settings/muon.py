@@ -1,4 +1,4 @@
-"""Muon's learning rate and weight decay, where the user has set none."""
+"""Muon's learning rate, weight decay and precision, where the user has set none."""
 
 from functools import partial
 
@@ -10,17 +10,24 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import as_given, basis, choose, setting
 from crossover_jax.trainer.core.muon import roles_for_muon
 from crossover_jax.trainer.core.program import steps_of
+from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import first_variables
 
 RATE, DECAY, B2 = "schedule.learning_rate", "muon.weight_decay", "muon.b2"
+VERSION, IN_BFLOAT16 = "muon.version", 3
 
 
-def with_muon_defaults(config: ConfigDict, task: Task, *, is_island: bool = False) -> ConfigDict:
+def with_muon_defaults(
+    config: ConfigDict, task: Task, *, is_island: bool = False, target: Target | None = None
+) -> ConfigDict:
     """The resolved config with `crossover_jax.muon_defaults`, or with the values of the run that it resumes."""
     if config.optimizer != "muon":
         return config
     config = config.copy_and_resolve_references()
+    has_bfloat16 = target is not None and target.platform != "cpu" and not target.emulates_bfloat16
+    if has_bfloat16 and task.roles is not None and setting(config, VERSION).origin == "chosen":
+        choose(config, VERSION, IN_BFLOAT16)
     keys = [key for key in (RATE, DECAY, B2) if setting(config, key).origin not in ("user", "stored")]
     stored = basis(config).stored
     if stored.get("optimizer") == "muon":

@@ -81,7 +81,7 @@ def _outdated_keys(cell: Cell) -> list[str]:
     values = completed(stored)
     origins = _stored(cell.workdir / ORIGINS).get("keys", {})
     keys = [key for key in KEYS.values() if stored and key.for_new_runs is not ABSENT and not key.unmet_readers(values)]
-    names = [key.name for key in keys if values[key.name] != key.for_new_runs]
+    names = [key.name for key in keys if values[key.name] < key.for_new_runs]
     # The roles of our own models' weights decide the same decay as their names did.
     if stored and not values["roles_by_use"] and (values["optimizer"] == "muon" or values["task"] is not None):
         names.append("roles_by_use")

@@ -11,6 +11,8 @@ from flax import nnx
 from crossover_jax import trainer
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.core.optimizers import optimizer_at
+from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.planning.admission import make_fitted_task
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.muon import B2, DECAY, RATE, with_muon_defaults
 from crossover_jax.trainer.task import by_name
@@ -19,6 +21,8 @@ from tests.pages import ROOT, blocks
 from tests.trainer.core.test_roles import DECODER, params_of
 from tests.trainer.language import tiny
 from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved
+
+CPU, H100 = Target("cpu"), Target("gpu", 9.0)
 
 
 def with_defaults(stored=None, **keys):
@@ -55,6 +59,30 @@ def test_pretrained_weights_keep_the_rate_and_the_decay_of_their_config(tmp_path
 def test_a_stored_run_keeps_its_values_also_if_it_is_extended(began_with):
     stored = as_json(with_defaults(config="lm")) | began_with
     assert as_json(with_defaults(stored, config="lm", steps=9000)) == stored | {"steps": 9000}
+
+
+@pytest.mark.parametrize(
+    ("target", "keys", "began_on", "dtype"),
+    [
+        (H100, {}, None, "bf16"),
+        (Target("tpu"), {}, None, "bf16"),
+        (Target("gpu", 7.5), {}, None, "f32"),
+        (CPU, {}, None, "f32"),
+        (H100, {"muon.version": 2}, None, "f32"),
+        (H100, {}, CPU, "f32"),
+        (CPU, {}, H100, "bf16"),
+    ],
+    ids=str,
+)
+def test_a_new_run_orthogonalizes_in_bfloat16_where_devices_have_it(target, keys, began_on, dtype):
+    def fitted(target, stored=None):
+        config = resolved(ONE_DEVICE, stored, optimizer="muon", config="lm", **keys)
+        return make_fitted_task(config, ONE_DEVICE._replace(target=target), with_data=False)
+
+    config, task = fitted(target, began_on and as_json(fitted(began_on)[0]))
+    optimizer = optimizer_at(config, 0.1, task.roles)
+    text = jax.jit(lambda x: optimizer.update(x, optimizer.init(x), x)).lower(params_of(task)).as_text()
+    assert set(re.findall(r"dot_general.*x(\w+)>\n", text)) == {dtype}
 
 
 def test_include_and_exclude_move_matrices_between_muon_and_adamw():
