@@ -100,14 +100,16 @@ def schedule(text: str) -> list[str]:
 def in_flight(text: str) -> int | None:
     """Bytes per chip of the messages in flight across a loop of a compiled program's entry; None without a loop.
 
-    Counts the buffers of permutes, sends and receives that start before the loop and finish after it. Outgoing data
-    count once however many messages carry them, even if they are a leaf of the state itself. Of several loops, the one
-    with the most bytes counts.
+    Counts the buffers of collectives, sends and receives that start before the loop and finish after it. Outgoing data
+    count once however many permutes or sends carry them, even if they are a leaf of the state itself. Of several loops,
+    the one with the most bytes counts.
 
     >>> start = " s = (f32[8]{0}, f32[8]{0}, u32[]) collective-permute-start(x)"
     >>> done, loop = " d = f32[8]{0} collective-permute-done(s)", " w = f32[] while(y), body=b"
     >>> [in_flight("\\n".join(["ENTRY", *x])) for x in ([start, loop, done], [start, done, loop], [start, done])]
     [64, 0, None]
+    >>> in_flight("\\n".join(["ENTRY", " s = (u8[1,8]{1,0}, u8[4,8]{1,0}) all-gather-start(x)", loop]))
+    40
     """
     buffers: dict[str, dict[str, int]] = {}  # by name, of each start that is not done yet
     found = None
@@ -117,15 +119,17 @@ def in_flight(text: str) -> int | None:
         if not (match := _OPERATION.match(line)):
             continue
         name, result, operation, operands = match.groups()
+        size = sum(_bytes(dtype, shape) for dtype, shape in _SHAPE.findall(result) if shape)  # skip contexts
         if operation == "while":
             alive = {key: size for own in buffers.values() for key, size in own.items()}
             found = max(found or 0, sum(alive.values()))
         elif operation in ("send", "recv", "collective-permute-start"):
-            size = sum(_bytes(dtype, shape) for dtype, shape in _SHAPE.findall(result) if shape)  # skip contexts
             size //= 2 if operation == "collective-permute-start" else 1  # its result lists the outgoing buffer too
             what = operands.split(",")[0] if operation == "send" else operands  # the other operand of a send is a token
             leaves, arrives = {f"of {what}": size}, {f"to {name}": size}
             buffers[name] = {"send": leaves, "recv": arrives}.get(operation, leaves | arrives)
+        elif operation.endswith("-start") and operation.removesuffix("-start") in _COLLECTIVES:
+            buffers[name] = {name: size}  # its result lists the outgoing buffer too; an all-reduce has only one
         elif operation.endswith("-done"):
             buffers.pop(operands, None)
     return found

@@ -13,6 +13,7 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax.backends import gpus
+from crossover_jax.costs.compiled import in_flight
 from crossover_jax.costs.overlap import Overlap, overlap
 from crossover_jax.workers import step as workers
 from tests.gpus import gpu_devices
@@ -89,6 +90,10 @@ def test_both_collectives_of_streamed_outer_steps_are_in_flight_during_the_gradi
     assert overlap(text, mesh) == Overlap(share=1.0, messages=2, dependent=0, least_share=1.0)
     annotated = re.findall(r' ([a-z\-]+)-start\(.*_xla_stream_annotation="1"', text)
     assert len(annotated) == 2
+    row = (
+        (4 * 512 * 512 // 2 + 512 * 512 // 2) / 20 / 4 * (2 / 8)
+    )  # a device's values, of a segment and an owner, in int2
+    assert 1 < in_flight(text) / ((4 + 4 + 1 + 4) * row) < 1.1  # out and in of both collectives, and their scales
     assert " conditional(" not in text
 
 
