@@ -17,7 +17,7 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 from jaxtyping import Array
 
-from crossover_jax._base.axes import vary
+from crossover_jax._base.axes import mesh_platform, vary
 from crossover_jax._base.leaves import PyTree
 from crossover_jax.backends.gpus import gradient_token, send_early
 from crossover_jax.exchange import changes
@@ -181,9 +181,12 @@ class Owners:
         return by_level.reshape(messages.shape)
 
     def _all_gather(self, message: Array) -> Array:
+        length = message.size
+        if mesh_platform() == "tpu":  # which gathers only multiples of 1024 elements, and reduces others
+            message = jnp.pad(message, (0, -length % 1024))
         for axis in reversed(self.axes):
             message = lax.all_gather(message, axis)
-        return message.reshape(self.num_workers, -1)
+        return message.reshape(self.num_workers, -1)[:, :length]
 
 
 def _zero_unless(condition: Array, values: Array) -> Array:

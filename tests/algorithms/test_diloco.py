@@ -1,6 +1,7 @@
 """`diloco` against numpy, with and without quantization, wherever workers can lie."""
 
 import functools
+import re
 
 import jax
 import jax.numpy as jnp
@@ -12,6 +13,7 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from crossover_jax.costs.compiled import collectives
 from crossover_jax.costs.traced import wire_bytes
+from crossover_jax.exchange import owners
 from crossover_jax.exchange.wire import Wire
 
 EVERY = 2
@@ -151,6 +153,17 @@ def test_with_quantization_it_is_two_hops_with_error_feedback_and_all_workers_ha
             assert {row.tobytes() for row in as_vectors(tree)} == {as_vectors(state.slow)[0].tobytes()}
     expected = numpy_diloco(target, 3, nesterov(), wire, decay)
     np.testing.assert_allclose(as_vectors(history[-1][0])[0], expected, rtol=1e-5, atol=1e-7)
+
+
+def test_for_tpus_the_owners_means_are_padded_to_what_they_gather(monkeypatch):
+    monkeypatch.setattr(owners, "mesh_platform", lambda: "tpu")
+    algorithm, mesh = cj.diloco(optax.sgd(RATE), every=EVERY), PLACES["mesh"](4)
+    with jax.enable_x64(True):
+        target = targets(4, np.float64)
+        state = states(algorithm, mesh, target, EVERY)[-1]
+        text = cj.per_worker(step_of(algorithm), mesh, ["t"]).lower(state, as_tree(target), jnp.int32(0)).as_text()
+    assert re.findall(r"all_gather.*-> tensor<(\w+)>", text) == ["4x1024xui8"]
+    np.testing.assert_allclose(as_vectors(state[0])[0], numpy_diloco(target, 1, nesterov(), "int2"), 1e-5, 1e-7)
 
 
 @pytest.mark.parametrize("wire", ["int1", "int2"])
