@@ -1,6 +1,7 @@
 """The launch files, run with stand-ins for srun, scontrol, mpirun, ssh and gcloud: what each process is started with,
 and what JAX's own detection makes of it."""
 
+import http.server
 import importlib
 import inspect
 import itertools
@@ -14,6 +15,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import threading
 from typing import NamedTuple
 
 import pytest
@@ -444,7 +446,7 @@ def test_every_island_has_flags_that_it_knows_and_a_name_a_folder_and_an_address
 def spot(tmp_path):
     """Start spot.sh. Its island does the next thing in `todo` at each start: end with a code, or wait."""
 
-    def start(*todo):
+    def start(*todo, **variables):
         script = tmp_path / "python"
         script.write_text(
             f"#!/bin/bash\ncd {tmp_path}\nset -- {' '.join(map(str, todo))}\nshift $(ls | grep -c ^start)\n"
@@ -454,7 +456,8 @@ def spot(tmp_path):
         )
         script.chmod(0o755)
         env = {"PATH": "/usr/bin:/bin", "PYTHON": str(script), "REPO": str(ROOT), "PAUSE": "0.1", "ROSTER": "r"}
-        return subprocess.Popen(["bash", LAUNCH / "spot.sh"], env=env | {"KEYS": "k", "NAME": "a", "ADDRESS": "b:1"})
+        env |= {"KEYS": "k", "NAME": "a", "ADDRESS": "b:1"}
+        return subprocess.Popen(["bash", LAUNCH / "spot.sh"], env=env | variables)
 
     start.number = lambda: len(list(tmp_path.glob("start-*")))
     return start
@@ -474,6 +477,36 @@ def test_a_spot_machines_notice_ends_its_island_and_nothing_is_started_again(spo
     process.terminate()
     assert process.wait(timeout=60) == 75
     assert spot.number() == 2
+
+
+@pytest.mark.skipif(not shutil.which("curl", path="/usr/bin:/bin"), reason="needs curl")
+def test_a_notice_in_the_metadata_of_ec2_ends_the_island(spot):
+    looks, notices = [], []
+
+    class Metadata(http.server.BaseHTTPRequestHandler):
+        def do_PUT(self):
+            is_right = self.path == "/latest/api/token" and "X-aws-ec2-metadata-token-ttl-seconds" in self.headers
+            self.answer(200 if is_right else 400)
+
+        def do_GET(self):
+            looks.append((self.path, self.headers["X-aws-ec2-metadata-token"]))
+            self.answer(200 if notices else 404)
+
+        def answer(self, code):
+            self.send_response_only(code)
+            self.end_headers()
+            self.wfile.write(b"word")
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Metadata) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        process = spot("wait", EC2_METADATA=f"http://127.0.0.1:{server.server_port}")
+        wait_for(lambda: spot.number() == 1 and len(looks) > 2)
+        assert process.poll() is None
+        notices.append("terminate")
+        assert process.wait(timeout=30) == 75
+        server.shutdown()
+    assert set(looks) == {("/latest/meta-data/spot/instance-action", "word")}
+    assert spot.number() == 1
 
 
 # Compiler flags

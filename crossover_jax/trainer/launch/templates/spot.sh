@@ -11,9 +11,11 @@
 #
 # Arguments after the command go to `island`, such as --advertise=HOST:PORT if others use another address.
 #
-# SIGTERM announces the end: the island writes a checkpoint, and this script ends with 75 without a restart. Clouds give
-# 30 to 120 s of notice, and systemd then sends services a SIGTERM. To start at every boot, use a unit, with
-# the variables above and PYTHON in its environment file:
+# SIGTERM announces the end: the island writes a checkpoint, and this script ends with 75 without a restart. systemd
+# sends it when the machine shuts down, which leaves about 25 s: too few for a large model on a slow disk. EC2 gives
+# 120 s of notice, but only in its metadata: set EC2_METADATA=http://169.254.169.254 to watch for it, with curl.
+#
+# To start at every boot, use a unit, with the variables above and PYTHON in its environment file:
 #
 #   [Unit]
 #   After=network-online.target remote-fs.target
@@ -43,7 +45,7 @@ CONFIG="${CONFIG:-}"  # the name of a config, or a file
 WORKDIR="${WORKDIR:-$REPO/runs/$NAME}"
 ISLANDS="${ISLANDS:-8}"                           # the expected number
 BATCH_SIZE="${BATCH_SIZE:-}"                      # over all islands
-PAUSE="${PAUSE:-5}"                               # seconds before a restart
+PAUSE="${PAUSE:-5}"                               # seconds before a restart, and between looks at EC2_METADATA
 
 # For your own model, data or task, the trainer chooses what CONFIG and BATCH_SIZE leave open.
 own_flags='--(model|data|task|flagfile|config.task)[= ]|--config=(finetune|images|task)[: ]'
@@ -63,10 +65,27 @@ if [ -n "$BATCH_SIZE" ]; then settings+=(--config.batch_size="$BATCH_SIZE"); fi
 # By default the cache keeps only what took a second to compile. With 0, a restarted island compiles nothing.
 export JAX_COMPILATION_CACHE_DIR="${JAX_COMPILATION_CACHE_DIR:-$REPO/runs/jax-cache}"
 export JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS="${JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS:-0}"
-export CROSSOVER_JAX_NOTICE="${CROSSOVER_JAX_NOTICE:-25}"  # TimeoutStopSec; the trainer warns if a save takes longer
+notice=25  # TimeoutStopSec
+[ -z "${EC2_METADATA:-}" ] || notice=110
+export CROSSOVER_JAX_NOTICE="${CROSSOVER_JAX_NOTICE:-$notice}"  # the trainer warns if a save takes longer
+
+has_ec2_notice() {
+  local ask=(curl --silent --fail --noproxy '*' --max-time 2) token
+  token="$("${ask[@]}" -X PUT -H 'X-aws-ec2-metadata-token-ttl-seconds: 60' "$EC2_METADATA/latest/api/token")" &&
+    "${ask[@]}" -H "X-aws-ec2-metadata-token: $token" "$EC2_METADATA/latest/meta-data/spot/instance-action" > /dev/null
+}
 
 told="" island=""
 trap 'told=yes; [ -z "$island" ] || kill -TERM "$island" 2> /dev/null || true' TERM INT
+if [ -n "${EC2_METADATA:-}" ]; then
+  command -v curl > /dev/null || { echo "spot.sh: EC2_METADATA needs curl, which is missing: install it" >&2; exit 1; }
+  (
+    until has_ec2_notice; do sleep "$PAUSE"; kill -0 $$ 2> /dev/null || exit; done
+    kill -TERM $$
+  ) &
+  watcher=$!
+  trap 'kill "$watcher" 2> /dev/null || true' EXIT
+fi
 while [ -z "$told" ]; do
   "$PYTHON" -m crossover_jax island \
     --roster="$ROSTER" \
