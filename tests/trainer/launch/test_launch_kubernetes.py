@@ -144,6 +144,11 @@ def test_kubernetes_replaces_an_island_alone_and_gives_up_none_for_another():
     assert 0 < budget["spec"]["minAvailable"] < spec["completions"] == spec["parallelism"]
 
 
+def test_an_island_requests_cores_and_memory_so_that_it_is_not_evicted_first():
+    [container] = island_job()["template"]["spec"]["containers"]
+    assert container["resources"]["requests"].keys() == {"cpu", "memory"}
+
+
 def test_a_pod_is_ready_that_has_made_a_step_and_has_its_keys_from_a_secret(tmp_path):
     pod = island_job()["template"]["spec"]
     [container] = pod["containers"]

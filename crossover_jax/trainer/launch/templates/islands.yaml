@@ -104,6 +104,8 @@ spec:
             exec: {command: [bash, -c, 'test -n "$(find /tmp/steps -mmin -1)"']}
             periodSeconds: 10
           resources:
+            # A pod that uses more memory than it requests is evicted first. Raise both to what your node can spare.
+            requests: {cpu: "16", memory: 64Gi}
             limits: {nvidia.com/gpu: 8}
           volumeMounts:
             - {name: shared, mountPath: /shared}
