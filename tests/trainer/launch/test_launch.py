@@ -500,7 +500,7 @@ def test_a_notice_in_the_metadata_of_ec2_ends_the_island(spot):
     with http.server.HTTPServer(("127.0.0.1", 0), Metadata) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         process = spot("wait", EC2_METADATA=f"http://127.0.0.1:{server.server_port}")
-        wait_for(lambda: spot.number() == 1 and len(looks) > 2)
+        wait_for(lambda: (spot.number() == 1 and len(looks) > 2) or process.poll() is not None)
         assert process.poll() is None
         notices.append("terminate")
         assert process.wait(timeout=30) == 75
