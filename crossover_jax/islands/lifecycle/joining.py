@@ -23,6 +23,7 @@ from crossover_jax.islands.protocol.heads import (
     short,
 )
 from crossover_jax.islands.protocol.lineage import Counts, branches_in, counts_in, is_stale, lead
+from crossover_jax.islands.transfer import handover
 from crossover_jax.islands.transfer.state import Receiver, Spoiled
 
 CHECKPOINT = "a checkpoint"
@@ -115,6 +116,31 @@ class Poll:
         return [peer for peer in self.states if self.heads[peer].get("origin") and not self.heads[peer].get("donor")]
 
 
+@dataclasses.dataclass
+class Progress:
+    """How far broken transfers of a state have come."""
+
+    num_pieces: int = 0  # that the next one may keep
+    branches: frozenset[int] = frozenset()  # of their last donor
+    began: float = 0.0
+    expires: float = 0.0
+    record: int = 0  # the most pieces that there ever were
+
+    def first_piece(self, donor: Head, now: float) -> int:
+        """Where a transfer goes on. States of unrelated branches, or of distant times, make no model together."""
+        return self.num_pieces if now <= self.expires and not self.branches.isdisjoint(branches_in(donor)) else 0
+
+    def note_break(self, donor: Head, num_pieces: int, asked_at: float, now: float, patience: float) -> None:
+        """The pieces are kept for as long as they took to come, and at least for `patience`."""
+        first = self.first_piece(donor, asked_at)
+        if not first:
+            self.began = asked_at
+        if num_pieces > first:
+            self.expires = now + max(patience, now - self.began)
+        self.num_pieces, self.branches = num_pieces, frozenset(branches_in(donor))
+        self.record = max(self.record, num_pieces)
+
+
 def decide(poll: Poll, is_restored: bool, now: float, deadlines: Deadlines) -> Action:
     """What to do after a poll. `is_restored` says whether this island has a state of the run."""
     if not poll.has_tried_fetching and (poll.donors or _last_resorts(poll, is_restored, now, deadlines)):
@@ -168,6 +194,7 @@ async def first_state(
     deadlines = _deadlines_from(now(), node.patience)
     rng = random.Random(f"{node.name}@{node.incarnation}")
     spoiled: dict[str, str] = {}  # states with a NaN
+    progress = Progress()
     while True:
         poll = await poll_peers(node, look_around, spoiled, deadlines)
         if is_restored:
@@ -177,8 +204,11 @@ async def first_state(
             if action is Action.FETCH:
                 last_resorts = _last_resorts(poll, is_restored, now(), deadlines)
                 peers = rng.sample(poll.donors, len(poll.donors)) + rng.sample(last_resorts, len(last_resorts))
-                if await _fetch(node, peers, receiver, poll, spoiled):
+                record = progress.record
+                if await _fetch(node, peers, receiver, poll, spoiled, progress):
                     return True
+                if progress.record > record and poll.donors:  # a transfer may take much longer than `patience`
+                    deadlines = _deadlines_from(now(), node.patience)
                 poll.has_tried_fetching = True
                 for peer in (peer for peer in peers if _state_of(peer) in spoiled):
                     node.lineage.relate(branches_in(poll.heads[peer]))  # or it would overtake this island for ever
@@ -301,18 +331,28 @@ def _check_same_run(node: Node, poll: Poll) -> None:
             raise NoState(_SECOND_RUN.format(peer=peer, name=node.name))
 
 
-async def _fetch(node: Node, peers: list[str], receiver: Receiver, poll: Poll, spoiled: dict[str, str]) -> bool:
+async def _fetch(
+    node: Node, peers: list[str], receiver: Receiver, poll: Poll, spoiled: dict[str, str], progress: Progress
+) -> bool:
     """Whether one of `peers`, asked in turn, has given a state without a NaN. Notes why they did not."""
+    now = asyncio.get_running_loop().time
     for peer in peers:
         checksums = []
         if not poll.has_begun:  # then the same seed has probably given both the same state
             with contextlib.suppress(Exception):  # slicing may need the caller's mesh, which is not set in this thread
                 checksums = await node.blocking(receiver.like.checksums)
+        asked_at, num_attempts, record = now(), receiver.num_attempts, progress.record
+        first = progress.first_piece(poll.heads[peer], asked_at)
         try:
-            head = await node.fetch(peer, STATE, receiver, checksums=checksums)
+            head = await node.fetch(peer, STATE, receiver, checksums=checksums, first=first)
         except LinkError as error:
             _note(node, poll.problems, peer, str(error))
+            if receiver.num_attempts > num_attempts and receiver.num_bytes > handover.SMALLEST_BATCH:
+                progress.note_break(poll.heads[peer], receiver.num_taken, asked_at, now(), node.patience)
+            if progress.record > record:
+                return False  # poll again: what the others have said may be hours old
         except Spoiled:
+            progress.num_pieces = 0
             _note(node, spoiled, _state_of(peer), "it has a NaN in it, and was not taken")
         else:
             node.origin = f"{peer}, at its step {short(head.get('steps'))}"

@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import contextlib
+import functools
 import math
 import statistics
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -143,21 +144,43 @@ class Node:
             return head
 
     async def fetch(
-        self, peer: str, what: str, receiver: Receiver, address: str | None = None, checksums: Sequence[str] = ()
+        self,
+        peer: str,
+        what: str,
+        receiver: Receiver,
+        address: str | None = None,
+        checksums: Sequence[str] = (),
+        first: int = 0,
     ) -> Head:
         """Fill `receiver` with one of a peer's `TREES`; returns the last head. Raises as `handover.take` does.
 
-        With the `checksums` of the receiver's own pieces, only those that differ travel.
+        It keeps the pieces before number `first`. With the `checksums` of its own, only pieces that differ travel.
         """
-        async with self.ask(peer, what, address, checksums=list(checksums)) as (conversation, first):
 
-            async def receive(longest: int) -> tuple[Head, bytearray]:
-                head, body = await conversation.receive(longest)
-                self.raise_if_refused(head)
-                return head, body
+        async def receive(conversation: Conversation, longest: int) -> tuple[Head, bytearray]:
+            head, body = await conversation.receive(longest)
+            self.raise_if_refused(head)
+            return head, body
 
-            head = await handover.take(receive, first, what, receiver, self.patience, self.blocking, len(checksums))
-            self.hear(head, first["from"])
+        @contextlib.asynccontextmanager
+        async def connect(number: int) -> AsyncIterator[handover.Receive]:
+            async with self.ask(peer, what, address, handover=number) as (further, _):
+                await further.send({"ready": True})
+                yield functools.partial(receive, further)
+
+        async with self.ask(peer, what, address, checksums=list(checksums), first=first) as (conversation, answer):
+            head = await handover.take(
+                functools.partial(receive, conversation),
+                connect if address or peer in self.links.members else None,  # a caller lends only one connection
+                answer,
+                what,
+                receiver,
+                patience=self.patience,
+                blocking=self.blocking,
+                first=first,
+                num_checksums=len(checksums),
+            )
+            self.hear(head, answer["from"])
             return head
 
     @contextlib.asynccontextmanager
@@ -265,8 +288,7 @@ class Node:
             return self.hello() | {"steps": self.steps} | self.lineage.summary(self.clock.counts)
 
         await conversation.send(self.hello() | {"wait": True})
-        checksums = head["checksums"] if isinstance(head.get("checksums"), list) else []
-        await self.donor.give(conversation, head["do"], waiting, last, lambda: self.interval, checksums)
+        await self.donor.give(conversation, head, waiting, last, lambda: self.interval)
 
     # What all messages carry
 

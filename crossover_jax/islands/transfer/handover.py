@@ -1,17 +1,31 @@
-"""The two sides of a conversation in which one island hands a whole tree to another, piece by piece."""
+"""The two sides of a conversation in which one island hands a whole tree to another, piece by piece.
+
+On a fast link the receiver opens further connections, and each carries the next piece that is due. The first one begins
+with the description and ends with the last piece: without the others, that is all that version 0.7 knows.
+"""
 
 import asyncio
+import collections
+import contextlib
+import itertools
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
+
+import numpy as np
 
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
-from crossover_jax.islands.protocol.heads import PARAMS, STATE
+from crossover_jax.islands.protocol.heads import PARAMS, STATE, short
 from crossover_jax.islands.transfer.state import Batch, Receiver, checksum
 
 SMALLEST_BATCH = 1 << 24  # bytes; a state up to this size is of one step
 AT_ONCE = 32  # handovers, each of which holds two batches
 WORKING = 60  # times `patience`: how long a donor may say that it is evaluating or saving
+CONNECTIONS = 8  # of one handover: with Linux's default buffers, each carries under 3 MB per round trip
+FAST = 1 << 21  # bytes per second. On a slower link, one of several connections could starve for the time-out.
+
+Receive = Callable[[int], Awaitable[tuple[Head, bytearray]]]  # the next message, of at most so many bytes
+Connect = Callable[[int], contextlib.AbstractAsyncContextManager[Receive]]  # one more, to the handover of this number
 
 
 class Order(NamedTuple):
@@ -32,7 +46,9 @@ class Donor:
     def __init__(self, largest_batch: int):
         self.orders: dict[str, list[Order]] = {STATE: [], PARAMS: []}  # replaced, not changed: the loop reads them
         self.kept: dict[str, Batch] = {}
-        self.active = 0
+        self.active = 0  # conversations
+        self._handovers: dict[tuple[str, int], _Handover] = {}  # by receiver and number
+        self._numbers = itertools.count()
         self._largest_batch = max(largest_batch, SMALLEST_BATCH)
         self._closed = ""
 
@@ -69,117 +85,276 @@ class Donor:
     async def give(
         self,
         conversation: Conversation,
-        what: str,
+        request: Head,
         waiting: Callable[[], Head],
         last: Callable[[], Head],
         interval: Callable[[], float],
-        checksums: Sequence[Any],
     ) -> None:
-        """Hand a tree over.
+        """Hand over the tree of a `request`, or help with the handover that it names.
 
         `waiting` is said every second without a batch, and may be a refusal. `last` goes with the last piece.
-        `interval` is the time between two chances to order. A piece is left out if it has the receiver's `checksums`.
+        `interval` is the time between two chances to order.
         """
-        if self.active >= AT_ONCE:
-            await conversation.send({"refused": f"it hands something over to {AT_ONCE} others"})
-            return
-        now = asyncio.get_running_loop().time
-        description = None
-        first = 0
-        rate = 0.0
         self.active += 1
-        future = self._order(what, first, 0)
         try:
-            while True:
-                batch = await _awaited(future, conversation, waiting)
-                if isinstance(batch, Batch) and description not in (None, batch.description):
-                    batch = "its names, shapes or dtypes have changed on the way"
-                if isinstance(batch, str):
-                    await conversation.send({"refused": batch})
-                    return
-                if description is None:
-                    description = batch.description
-                    await conversation.send({"ready": True} | description)
-                known = checksums[first : first + len(batch.pieces)]
-                first += len(batch.pieces)
-                if batch.values is not None:
-                    await _send(conversation, batch, known, lambda values=batch.values: last() | {"values": values})
-                    return
-                future = self._order(what, first, 1.5 * rate * interval())
-                began = now()
-                rate = await _send(conversation, batch, known, dict) / max(now() - began, 1e-6)
-                del batch  # before the next one is copied
+            if "handover" in request:
+                await self._help(conversation, request, waiting)
+            elif len(self._handovers) >= AT_ONCE:
+                await conversation.send({"refused": f"it hands something over to {AT_ONCE} others"})
+            else:
+                await self._lead(conversation, request, waiting, last, interval)
         finally:
             self.active -= 1
-            future.cancel()
+
+    async def _lead(
+        self,
+        conversation: Conversation,
+        request: Head,
+        waiting: Callable[[], Head],
+        last: Callable[[], Head],
+        interval: Callable[[], float],
+    ) -> None:
+        what, first, checksums = request["do"], request.get("first"), request.get("checksums")
+        if what in self.kept or not _is_number(first):
+            first = 0
+        number = next(self._numbers)
+        handover = self._handovers[request["from"], number] = _Handover(
+            lambda first, rate: self._order(what, first, 1.5 * rate * interval()),
+            first,
+            checksums if isinstance(checksums, list) else [],
+        )
+        try:
+            await handover.lead(conversation, waiting, {"first": first, "handover": number}, last)
+        finally:
+            del self._handovers[request["from"], number]
+            handover.close()
             if what in self.orders:
-                self.orders[what] = [order for order in self.orders[what] if order.future is not future]
+                self.orders[what] = [order for order in self.orders[what] if not order.future.done()]
+
+    async def _help(self, conversation: Conversation, request: Head, waiting: Callable[[], Head]) -> None:
+        await conversation.receive()  # no piece may be lost on a connection that the receiver has given up
+        number = request["handover"]
+        if _is_number(number) and (handover := self._handovers.get((request["from"], number))):
+            await handover.send_pieces(conversation, waiting)
+        await conversation.send({"end": True})
 
 
-async def _awaited(future: asyncio.Future, conversation: Conversation, waiting: Callable[[], Head]) -> Batch | str:
-    while not (await asyncio.wait([future], timeout=1.0))[0]:
-        head = waiting()
-        if "refused" in head:
-            return head["refused"]
-        await conversation.send(head)  # so that the other side sees that we are still here
-    return future.result()
+class _Handover:
+    """The pieces from number `first` on, for one receiver. A piece is left out if it has the receiver's `checksums`.
 
+    `order(first, rate)` orders a batch for connections that carry so many bytes per second.
+    """
 
-async def _send(conversation: Conversation, batch: Batch, checksums: Sequence[Any], last: Callable[[], Head]) -> int:
-    """Send the pieces of a batch; returns their bytes."""
-    for number, arrays in enumerate(batch.pieces):
-        head = last() if number == len(batch.pieces) - 1 else {}
-        if number < len(checksums) and checksums[number] == checksum(arrays):
-            await conversation.send(head | {"same": True})
+    def __init__(self, order: Callable[[int, float], asyncio.Future], first: int, checksums: Sequence[Any]):
+        self._order = order
+        self._checksums = checksums
+        self._number = first  # of the next piece
+        self._pieces: collections.deque[list[np.ndarray]] = collections.deque()
+        self._future = order(first, 0)
+        self._description: Head | None = None
+        self._values: list[Any] | None = None  # as soon as the last batch has come
+        self._refusal = ""
+        self._rates: dict[Conversation, float] = {}
+
+    async def lead(
+        self, conversation: Conversation, waiting: Callable[[], Head], ready: Head, last: Callable[[], Head]
+    ) -> None:
+        """The first connection's part."""
+        await self._await_pieces(conversation, waiting)
+        if self._description is not None:
+            await conversation.send({"ready": True} | ready | self._description)
+        await self.send_pieces(conversation, waiting)
+        if self._refusal:
+            await conversation.send({"refused": self._refusal})
+        else:
+            await self._send_next(conversation, last() | {"values": self._values})
+
+    async def send_pieces(self, conversation: Conversation, waiting: Callable[[], Head]) -> None:
+        """Send pieces until only the last one is left, or the handover has failed."""
+        now = asyncio.get_running_loop().time
+        num_bytes, seconds = 0, 1e-6
+        while True:
+            await self._await_pieces(conversation, waiting)
+            if self._refusal or (self._values is not None and len(self._pieces) <= 1):
+                return
+            began = now()
+            num_bytes += await self._send_next(conversation, {})
+            seconds += now() - began
+            self._rates[conversation] = num_bytes / seconds
+
+    def close(self) -> None:
+        self._refusal = "it has ended"
+        self._future.cancel()
+
+    async def _await_pieces(self, conversation: Conversation, waiting: Callable[[], Head]) -> None:
+        while not self._pieces and self._values is None and not self._refusal:
+            if self._future.done():
+                self._open(self._future.result())
+            elif not (await asyncio.wait([self._future], timeout=1.0))[0]:
+                head = waiting()
+                if "refused" in head:
+                    self._refusal = head["refused"]
+                else:
+                    await conversation.send(head)  # so that the other side sees that we are still here
+
+    def _open(self, batch: Batch | str) -> None:
+        """Begin with a batch that has come, and order the next one."""
+        if isinstance(batch, str):
+            self._refusal = batch
+        elif self._description not in (None, batch.description):
+            self._refusal = "its names, shapes or dtypes have changed on the way"
+        elif not batch.pieces:
+            self._description, self._refusal = batch.description, f"it has no piece number {self._number}"
+        else:
+            self._description, self._values = batch.description, batch.values
+            self._pieces.extend(batch.pieces)
+            if batch.values is None:
+                self._future = self._order(self._number + len(batch.pieces), sum(self._rates.values()))
+
+    async def _send_next(self, conversation: Conversation, head: Head) -> int:
+        """Returns the bytes of the piece."""
+        number, arrays = self._number, self._pieces.popleft()
+        self._number += 1
+        if number < len(self._checksums) and self._checksums[number] == checksum(arrays):
+            await conversation.send(head | {"piece": number, "same": True})
             await asyncio.sleep(0)  # so short a message never waits, and other conversations need their turn
         else:
-            await conversation.send(head, *arrays)
-    return sum(array.nbytes for arrays in batch.pieces for array in arrays)
+            await conversation.send(head | {"piece": number}, *arrays)
+        return sum(array.nbytes for array in arrays)
 
 
 async def take(
-    receive: Callable[[int], Awaitable[tuple[Head, bytearray]]],
+    receive: Receive,
+    connect: Connect | None,
     head: Head,
     what: str,
     receiver: Receiver,
+    *,
     patience: float,
     blocking: Callable[..., Awaitable[Any]],
+    first: int,
     num_checksums: int,
 ) -> Head:
-    """The side that takes, after the first answer `head`; returns the head of the last piece.
+    """The side that takes, after the answer `head` to a request for the pieces from `first` on.
 
-    Raises `LinkError`, `Spoiled`, and `ValueError` if the tree has other names, shapes or dtypes.
+    Returns the head of the last piece. Raises `LinkError`, `Spoiled`, and `ValueError` if the tree has other names,
+    shapes or dtypes.
     """
-    now = asyncio.get_running_loop().time
-
-    async def after_waits(longest: int) -> tuple[Head, bytearray]:
-        began = now()
-        seconds = patience
-        while True:
-            head, body = await receive(longest)
-            if "wait" not in head:
-                return head, body
-            if head.get("working") is True:
-                seconds = patience * WORKING
-            if now() - began > seconds:
-                raise LinkError(f"{what} was asked for, and not handed over within {seconds:g} s")
-
     name = head["from"]
     if "ready" not in head:
-        head, _ = await after_waits(0)
-    if "ready" not in head:
+        head, _ = await _after_waits(lambda: receive(0), what, patience)
+    if "ready" not in head or head.get("first", 0) not in (0, first):
         raise LinkError("an answer that is not in this protocol")
     if head.get("digest") != receiver.digest:
         raise ValueError(
             f"the {what} of island {name!r} must have this one's names, shapes and dtypes, and has others: start all "
             "islands with the same model and optimizer."
         )
-    for number, size in enumerate(receiver.begin(head)):
-        head, body = await after_waits(size)
-        if head.get("same") is True and number < num_checksums:
-            body = await blocking(receiver.like.body, number)
-        if len(body) != size:
-            raise LinkError(f"{what} of {size} bytes was asked for, and {len(body)} have come")
-        await blocking(receiver.take, number, body)
-    receiver.end(head.get("values"))
-    return head
+    first = first if head.get("first") else 0  # a donor of version 0.7 always sends all pieces
+    sizes = receiver.begin(head, first)
+    inbox = _Inbox(sizes, connect, head.get("handover"))
+    last = {}
+    try:
+        inbox.read(receive, first)
+        while receiver.missing:
+            head, body = await _after_waits(inbox.get, what, patience)
+            number = head["piece"]
+            if not _is_number(number) or number not in receiver.missing:
+                raise LinkError(f"piece {short(number)} of {what} has come, and was not asked for")
+            if head.get("same") is True and number < num_checksums:
+                body = await blocking(receiver.like.body, number)
+            if len(body) != sizes[number]:
+                raise LinkError(f"{what} of {sizes[number]} bytes was asked for, and {len(body)} have come")
+            if number == len(sizes) - 1:
+                last = head
+            await blocking(receiver.take, number, body)
+    finally:
+        await inbox.close()
+    receiver.end(last.get("values"))
+    return last
+
+
+async def _after_waits(
+    receive: Callable[[], Awaitable[tuple[Head, bytearray]]], what: str, patience: float
+) -> tuple[Head, bytearray]:
+    now = asyncio.get_running_loop().time
+    began = now()
+    seconds = patience
+    while True:
+        head, body = await receive()
+        if "wait" not in head:
+            return head, body
+        if head.get("working") is True:
+            seconds = patience * WORKING
+        if now() - began > seconds:
+            raise LinkError(f"{what} was asked for, and not handed over within {seconds:g} s")
+
+
+class _Inbox:
+    """The messages of all connections of a handover, one at a time: pieces are written into arrays that they share."""
+
+    def __init__(self, sizes: Sequence[int], connect: Connect | None, handover: Any):
+        self._longest, self._last = max(sizes), len(sizes) - 1
+        self._connect = connect if _is_number(handover) else None
+        self._handover = handover
+        self._queue: asyncio.Queue[tuple[Head, bytearray] | Exception | None] = asyncio.Queue(1)  # None: one has ended
+        self._tasks: list[asyncio.Task] = []
+        self._num_ended = 0
+
+    def read(self, receive: Receive, first: int) -> None:
+        """Begin with the first connection."""
+        self._tasks.append(asyncio.create_task(self._reported(self._read_first, receive, first)))
+
+    async def get(self) -> tuple[Head, bytearray]:
+        """A wait, or a piece with its number. Raises what has broken a connection."""
+        while self._num_ended < len(self._tasks):
+            message = await self._queue.get()
+            if isinstance(message, Exception):
+                raise message
+            if message is not None:
+                return message
+            self._num_ended += 1
+        raise LinkError("all connections have ended, and pieces are missing")
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _reported(self, read: Callable[..., Awaitable[None]], *args: Any) -> None:
+        try:
+            await read(*args)
+        except Exception as error:
+            await self._queue.put(error)
+        else:
+            await self._queue.put(None)
+
+    async def _read_first(self, receive: Receive, number: int) -> None:
+        now = asyncio.get_running_loop().time
+        began, num_bytes = now(), 0
+        while True:
+            head, body = await receive(self._longest)
+            num_bytes += len(body)
+            head = {"piece": number} | head  # a donor of version 0.7 does not number them
+            await self._queue.put((head, body))
+            if "wait" in head:
+                continue
+            if head["piece"] == self._last:
+                return
+            number += 1
+            if len(self._tasks) == 1 and self._connect and num_bytes >= FAST * max(now() - began, 1):
+                for _ in range(min(CONNECTIONS - 1, self._last - number - 1)):
+                    self._tasks.append(asyncio.create_task(self._reported(self._read_further, self._connect)))
+
+    async def _read_further(self, connect: Connect) -> None:
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                receive = await stack.enter_async_context(connect(self._handover))
+            except LinkError:  # the others go on without it
+                return
+            while "end" not in (message := await receive(self._longest))[0]:
+                await self._queue.put(({"piece": None} | message[0], message[1]))
+
+
+def _is_number(said: Any) -> TypeGuard[int]:
+    return isinstance(said, int) and 0 <= said < 1 << 31

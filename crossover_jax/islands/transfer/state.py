@@ -113,6 +113,8 @@ class Receiver:
         self.digest = like.digest
         self.values: list[Any] = []
         self.has_replaced = False
+        self.missing: set[int] = set()  # the numbers of pieces
+        self.num_attempts = self.num_bytes = self._done = 0
         self._replace = replace
         # An array that stands for several leaves, such as one tree of zeros for both moments, cannot be donated.
         uses = collections.Counter(map(id, like.leaves))
@@ -121,21 +123,34 @@ class Receiver:
         self._dtypes: dict[int, np.dtype] = {}
         self._sizes: list[int] = []
 
-    def begin(self, description: Head) -> list[int]:
-        """Begin, or begin again; returns the bytes of each piece. Raises `LinkError`."""
+    @property
+    def num_taken(self) -> int:
+        """Of the pieces before the first that is missing; 0 if none is, because the scalars come with the last."""
+        return min(self.missing, default=0)
+
+    def begin(self, description: Head, first: int = 0) -> list[int]:
+        """Begin, or begin again with piece number `first`; returns the bytes of each piece. Raises `LinkError`."""
         like = self.like
         wide = description.get("wide", {})
-        self._dtypes = {}
+        dtypes = {}
         for i in (i for i, shape in enumerate(like.shapes) if shape):
             own = like.dtypes[i]
             said = wide.get(str(i), own) if isinstance(wide, dict) else None
             if said != own and not (said in WIDE and jax.dtypes.canonicalize_dtype(said).name == own):
                 raise LinkError("a description of arrays that is not in this protocol")
-            self._dtypes[i] = jnp.dtype(said)
-        self.values = [None] * len(like.shapes)
-        for i in (i for i in self._dtypes if not math.prod(like.shapes[i])):
-            self.values[i] = np.empty(like.shapes[i], self._dtypes[i])
-        self._sizes = [sum(box.size * self._dtypes[box.leaf].itemsize for box in piece) for piece in like.boxes]
+            dtypes[i] = jnp.dtype(said)
+        self.num_attempts += 1
+        if not first:
+            self._dtypes = dtypes
+            self.values = [None] * len(like.shapes)
+            for i in (i for i in dtypes if not math.prod(like.shapes[i])):
+                self.values[i] = np.empty(like.shapes[i], dtypes[i])
+            self._sizes = [sum(box.size * dtypes[box.leaf].itemsize for box in piece) for piece in like.boxes]
+        elif dtypes != self._dtypes:
+            self.missing = set()
+            raise LinkError("its arrays have other widths than those that have come so far")
+        self.missing = set(range(first, len(like.boxes)))
+        self.num_bytes, self._done = sum(self._sizes), sum(self._sizes[:first])
         return self._sizes
 
     def take(self, number: int, body: bytearray) -> None:
@@ -147,8 +162,10 @@ class Receiver:
             offset += part.nbytes
             _check(part)
             self._write(box, part)
+        self.missing.remove(number)
+        self._done += len(body)
         if self._progress is not None:
-            self._progress(sum(self._sizes[: number + 1]), sum(self._sizes))
+            self._progress(self._done, self.num_bytes)
 
     def _write(self, box: boxes.Box, part: np.ndarray) -> None:
         i = box.leaf
