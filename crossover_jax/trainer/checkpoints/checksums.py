@@ -31,6 +31,16 @@ def _summary_in_place(leaf: Any) -> jax.Array:
     return jnp.asarray(on_host(_leaf_summary)(leaf)) if isinstance(leaf, np.ndarray) else _leaf_summary(leaf)
 
 
+def of_each_worker(leaves: Sequence[jax.Array]) -> jax.Array:
+    """Checksums `[leaves, workers, 2]` that are the same for workers with the same bits."""
+    return stacked_results(_without_worker, leaves)
+
+
+@jax.jit
+def _without_worker(x: jax.Array) -> jax.Array:
+    return jax.vmap(lambda own: _leaf_summary(own[None])[0, :2])(x)
+
+
 @jax.jit
 def _totals(summaries: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
     sums = summaries[..., :2]

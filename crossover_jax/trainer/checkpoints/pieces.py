@@ -16,6 +16,7 @@ import orbax.checkpoint as ocp
 import tensorstore as ts
 from etils import epath
 
+from crossover_jax.trainer.checkpoints import replicas
 from crossover_jax.trainer.checkpoints.checksums import piece_checksums
 from crossover_jax.trainer.checkpoints.errors import Damaged, reading
 from crossover_jax.trainer.checkpoints.folders import FOLDER
@@ -30,6 +31,7 @@ class StoredLeaves:
 
     def __init__(self, workdir: RunPath, record: dict[str, Any]):
         self._described = record["leaves"]
+        self._stored_once = record.get(replicas.KEY, ())
         self._folder = workdir / FOLDER / str(record["step"])
         self._verified: set[str] = set()
         state = str(self._folder / "state") if is_bucket(workdir) else os.path.abspath(self._folder / "state")
@@ -89,11 +91,14 @@ class StoredLeaves:
             store = {"driver": "ocdbt", "base": self._store, "path": f"{self._arrays[name]}/"}
             array: Any = ts.open({"driver": self._driver, "kvstore": store}, read=True).result()
             chunk_workers, *chunk_shape = array.chunk_layout.read_chunk.shape
-            groups = boxes(shape[:1], [chunk_workers])
+            is_once = name in self._stored_once
+            groups = boxes(shape[:1], shape[:1] if is_once else [chunk_workers])
             if only is not None and is_verified:
                 groups = [(slice(only, only + 1),)]
             for box, (workers,) in itertools.product(boxes(shape[1:], chunk_shape), groups):
-                chunk = array[workers, *box].read().result()
+                chunk = array[slice(1) if is_once else workers, *box].read().result()
+                if is_once:
+                    chunk = np.broadcast_to(chunk, (workers.stop - workers.start, *chunk.shape[1:]))
                 if not is_verified:
                     sums += _checksums(chunk, (workers, *box), shape)
                 for worker in range(workers.start, workers.stop):

@@ -17,7 +17,7 @@ from crossover_jax._base.leaves import flatten
 from crossover_jax.algorithms.optimizers import is_tracker
 from crossover_jax.deprecated import checkpoints as old_formats
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.checkpoints import omissions
+from crossover_jax.trainer.checkpoints import omissions, replicas
 from crossover_jax.trainer.checkpoints.checksums import inspect
 from crossover_jax.trainer.checkpoints.costs import gigabytes_in_reading
 from crossover_jax.trainer.checkpoints.errors import Damaged, reading, without_locals
@@ -30,8 +30,9 @@ from crossover_jax.workers.mesh import Workers, mesh_of
 
 PyTree = Any
 T = TypeVar("T")
-# Format 4 is format 3 that may omit leaves. One that changes a leaf needs a migration in deprecated/checkpoints.py.
-FORMAT = 4
+# Format 4 is format 3 that may omit leaves, and 5 may store them once for all workers. A format that changes a leaf
+# needs a migration in deprecated/checkpoints.py.
+FORMAT = 5
 
 
 def newest_whole(
@@ -66,7 +67,7 @@ def read_record(workdir: RunPath, step: int) -> dict[str, Any]:
         raise Damaged("its record is not as it was written")
     if record["format"] in old_formats.FORMATS:
         return old_formats.migrated_record(record, completed({}), lambda: _rows(workdir, step))
-    if record["format"] not in (3, FORMAT):
+    if record["format"] not in (3, 4, FORMAT):
         raise ValueError(
             f"the checkpoint of step {step} must have format {FORMAT} or an earlier one, got {record['format']}, of "
             "another version of this code: go on with that one, or name another `workdir`."
@@ -120,13 +121,15 @@ def _read_state(workdir: RunPath, record: dict[str, Any], like: PyTree) -> PyTre
     require_leaves(record, like)
     like = omissions.without(like, record.get("omitted", ()))
     path = workdir / FOLDER / str(record["step"]) / "state"
-    args = ocp.args.PyTreeRestore(like, restore_args=ocp.checkpoint_utils.construct_restore_args(like))
+    stored = replicas.once(like, record.get(replicas.KEY, ()))
+    args = ocp.args.PyTreeRestore(stored, restore_args=ocp.checkpoint_utils.construct_restore_args(stored))
     with (
         reading(path.parent),
         contextlib.closing(ocp.PyTreeCheckpointHandler(restore_concurrent_gb=gigabytes_in_reading(like))) as handler,
         jax.transfer_guard("allow"),
     ):
-        return handler.restore(epath.Path(path if is_bucket(path) else os.path.abspath(path)), args=args)
+        stored = handler.restore(epath.Path(path if is_bucket(path) else os.path.abspath(path)), args=args)
+    return replicas.repeated(stored, like) if record.get(replicas.KEY) else stored
 
 
 def verify(record: dict[str, Any], state: PyTree) -> None:

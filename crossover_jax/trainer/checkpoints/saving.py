@@ -16,7 +16,7 @@ import orbax.checkpoint as ocp
 
 from crossover_jax._base.leaves import flatten
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.checkpoints import costs, folders, omissions
+from crossover_jax.trainer.checkpoints import costs, folders, omissions, replicas
 from crossover_jax.trainer.checkpoints.checksums import inspect
 from crossover_jax.trainer.checkpoints.quiet import quieten
 from crossover_jax.trainer.checkpoints.reading import FORMAT, newest_whole, read_record, record_digest
@@ -128,6 +128,8 @@ class Checkpoints:
         self.wait()
         best = self._best_with(step, score, wins_tie)
         record = {**record, "best": best, "format": FORMAT, "step": step}
+        with jax.transfer_guard("allow"):
+            record[replicas.KEY] = replicas.equal_leaves(state)
         inspected = inspect(state)
         # The loop donates the state to the next step. It continues at once if the writer has a copy on the devices,
         # otherwise when orbax has its own copy on the host.
@@ -208,7 +210,7 @@ class Checkpoints:
             began = time.monotonic()  # after the checksums, which a first save has to compile
             record["omitted"] = omissions.omitted_leaves(record, self._last_record, _bytes_of(state))
             record["digest"] = record_digest(record)
-            saved = omissions.without(state, record["omitted"])
+            saved = replicas.once(omissions.without(state, record["omitted"]), record[replicas.KEY])
             items: dict[str, Any] = {"record": ocp.args.JsonSave(record)}
             if omissions.has_state(record):
                 items["state"] = ocp.args.PyTreeSave(_gathered(saved), save_args=in_chunks(saved))

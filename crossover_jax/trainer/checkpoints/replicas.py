@@ -1,0 +1,61 @@
+"""A large checkpoint holds φ and the outer optimizer's state once, as far as all workers have the same bits.
+
+The record lists these leaves under "stored_once". Its shapes and checksums remain those of all workers, so a restored
+state is verified like any other. Nothing here moves a leaf between devices, for workers may be far apart.
+"""
+
+from collections.abc import Collection
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax._base.leaves import flatten
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.checkpoints import omissions
+from crossover_jax.trainer.checkpoints.checksums import of_each_worker
+
+PyTree = Any
+KEY = "stored_once"
+OF_OUTER_STEPS = ("algorithm/slow", "algorithm/outer")
+
+
+def equal_leaves(state: PyTree) -> list[str]:
+    """The names of the leaves to store once. All processes must call this."""
+    names, leaves, _ = flatten(state)
+    pairs = zip(names, leaves, strict=True)
+    candidates = {name: x for name, x in pairs if name.startswith(OF_OUTER_STEPS) and len(x) > 1 and x.size}
+    if not candidates or sum(leaf.nbytes for leaf in leaves) < omissions.LARGE:
+        return []
+    sums = processes.fetch(of_each_worker(list(candidates.values())))
+    return [name for name, own in zip(candidates, sums, strict=True) if (own == own[:1]).all()]
+
+
+def once(state: PyTree, names: Collection[str]) -> PyTree:
+    """The state, or its shapes, with these leaves as `[1, ...]`. Every worker's devices hold them."""
+    all_names, leaves, treedef = flatten(state)
+    return treedef.unflatten(_one(x) if name in names else x for name, x in zip(all_names, leaves, strict=True))
+
+
+def repeated(stored: PyTree, like: PyTree) -> PyTree:
+    """The inverse of `once`, for a state that is placed as `like` says."""
+    return jax.tree.map(lambda x, own: x if x.shape == own.shape else _repeated(x, own), stored, like)
+
+
+def _one(leaf: Any) -> Any:
+    shape, sharding = (1, *leaf.shape[1:]), leaf.sharding
+    if isinstance(sharding, NamedSharding):
+        sharding = sharding.update(spec=P(None, *sharding.spec[1:]))
+    if isinstance(leaf, jax.ShapeDtypeStruct):
+        return jax.ShapeDtypeStruct(shape, leaf.dtype, sharding=sharding)
+    shards = [shard.data if len(shard.data) == 1 else shard.data[:1] for shard in leaf.addressable_shards]
+    return jax.make_array_from_single_device_arrays(shape, sharding, shards)
+
+
+def _repeated(leaf: jax.Array, like: jax.ShapeDtypeStruct) -> jax.Array:
+    sharding = like.sharding or leaf.sharding
+    shape = sharding.shard_shape(like.shape)
+    shards = [jnp.broadcast_to(shard.data, shape) for shard in leaf.addressable_shards]
+    return jax.make_array_from_single_device_arrays(like.shape, sharding, shards)

@@ -1,0 +1,108 @@
+"""φ and its momentum are stored once, and come back for all workers."""
+
+import contextlib
+import pathlib
+import sys
+
+import jax
+import numpy as np
+import pytest
+from jax.sharding import PartitionSpec as P
+
+import crossover_jax as cj
+from crossover_jax.algorithms.outer_steps import OuterState
+from crossover_jax.trainer import checkpoints
+from crossover_jax.trainer.checkpoints import omissions, pieces, reading, saving
+from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.trainer.launch import job
+from crossover_jax.trainer.launch.supervisor import ProcessGroup
+from tests.trainer.helpers import assert_same_bits
+
+N, SHAPE = 4, (64, 256)
+PLACES = {
+    "fsdp": lambda: cj.make_mesh(N, {"fsdp": 2}, devices=jax.devices()[: 2 * N]),
+    "shared devices": lambda: cj.on_devices(N, jax.devices()[:2]),
+    "simulated": lambda: N,
+}
+
+
+def drawn(seed, num_different):
+    values = np.random.default_rng(seed).integers(0, 1 << 30, (num_different, *SHAPE), np.uint32)  # nothing to compress
+    return np.broadcast_to(values.view(np.float32), (N, *SHAPE)).copy()
+
+
+ALMOST = drawn(3, 1)
+ALMOST[2, 5, 7] *= -1
+STATE = TrainState(
+    {"w": drawn(0, N)}, {}, OuterState(None, {"w": drawn(1, 1)}, {"trace": drawn(2, 1), "error": ALMOST})
+)
+
+
+def like(place):
+    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), STATE)
+    specs = jax.tree.map(lambda _: P("fsdp"), shapes) if place == "fsdp" else None
+    return cj.abstract_copies(shapes, PLACES[place](), specs=specs)
+
+
+def saved(workdir, place):
+    state = jax.tree.map(lambda x, own: jax.device_put(x, own.sharding), STATE, like(place))
+    with contextlib.closing(checkpoints.Checkpoints(workdir, keep=1)) as saves:
+        saves.save(1, state, {})
+        saves.end()
+    num_bytes = sum(path.stat().st_size for path in workdir.rglob("*") if path.is_file())
+    return checkpoints.read_record(workdir, 1), num_bytes / STATE.params["w"][0].nbytes
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_equal_leaves_take_one_workers_room_and_come_back_in_any_layout(place, tmp_path, monkeypatch):
+    monkeypatch.setattr(omissions, "LARGE", 0)
+    monkeypatch.setattr(saving, "SMALL", 0)
+    monkeypatch.setattr(saving, "CHUNK", 1 << 15)
+    record, num_models = saved(tmp_path, place)
+    assert record["stored_once"] == ["algorithm/slow/w", "algorithm/outer/trace"]
+    assert num_models < 2 * N + 2.5  # less where the nearly equal workers share a chunk, which is compressed
+    for target in *map(like, PLACES), checkpoints.spread(like("simulated"), PLACES["fsdp"]()):
+        state = checkpoints.restore(tmp_path, record, target)
+        checkpoints.verify(record, state)
+        assert_same_bits(state, STATE)
+        for leaf, own in zip(jax.tree.leaves(state), jax.tree.leaves(target), strict=True):
+            assert own.sharding in (None, leaf.sharding)
+    leaves = pieces.StoredLeaves(tmp_path, record)
+    for _ in range(2):  # with the checksums, and without
+        assert {worker for worker, _, _ in leaves.pieces("algorithm/slow/w", 2)} == {2}
+        assert_same_bits(leaves.whole("algorithm/slow/w"), STATE.algorithm.slow["w"])
+
+
+def test_a_small_state_is_stored_whole_and_format_4_still_opens(tmp_path, monkeypatch):
+    monkeypatch.setattr(saving, "FORMAT", 4)
+    record, _ = saved(tmp_path, "simulated")
+    assert (record["format"], record.pop("stored_once")) == (4, [])
+    assert_same_bits(reading.restore(tmp_path, record, like("fsdp")), STATE)
+
+
+TWO_PROCESSES = """
+import contextlib, pathlib, sys, jax, numpy as np
+jax.distributed.initialize(f"127.0.0.1:{sys.argv[1]}", 2, int(sys.argv[2]), cluster_detection_method="deactivate")
+from tests.trainer.checkpoints.test_replicas import STATE, checkpoints, like, omissions
+omissions.LARGE, workdir = 0, pathlib.Path(sys.argv[3])
+state = jax.tree.map(lambda x, y: jax.make_array_from_callback(x.shape, y.sharding, x.__getitem__), STATE, like("fsdp"))
+with contextlib.closing(checkpoints.Checkpoints(workdir, keep=1)) as saves:
+    saves.save(1, state, {})
+    saves.end()
+record = checkpoints.read_record(workdir, 1)
+checkpoints.verify(record, checkpoints.restore(workdir, record, like("fsdp")))
+"""
+
+
+@pytest.mark.tools
+def test_two_processes_store_one_copy_together(tmp_path):
+    environment = job.environment(N) | {"PYTHONPATH": str(pathlib.Path(__file__).parents[3])}
+    port = job.free_port()
+    with ProcessGroup() as group:
+        for process in range(2):
+            group.start([sys.executable, "-c", TWO_PROCESSES, str(port), str(process), str(tmp_path)], env=environment)
+        assert group.wait(grace=0, timeout=600)
+    assert group.first_failures == {}
+    record = checkpoints.read_record(tmp_path, 1)
+    assert len(record["stored_once"]) == 2
+    assert_same_bits(checkpoints.restore(tmp_path, record, like("simulated")), STATE)
