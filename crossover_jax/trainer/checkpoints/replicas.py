@@ -9,6 +9,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -54,8 +55,9 @@ def _one(leaf: Any) -> Any:
     return jax.make_array_from_single_device_arrays(shape, sharding, shards)
 
 
-def _repeated(leaf: jax.Array, like: jax.ShapeDtypeStruct) -> jax.Array:
-    sharding = like.sharding or leaf.sharding
-    shape = sharding.shard_shape(like.shape)
+def _repeated(leaf: jax.Array | np.ndarray, like: jax.ShapeDtypeStruct) -> jax.Array | np.ndarray:
+    if isinstance(leaf, np.ndarray):  # as orbax restores a shape without a sharding
+        return np.repeat(leaf, like.shape[0], axis=0)
+    shape = like.sharding.shard_shape(like.shape)
     shards = [jnp.broadcast_to(shard.data, shape) for shard in leaf.addressable_shards]
-    return jax.make_array_from_single_device_arrays(like.shape, sharding, shards)
+    return jax.make_array_from_single_device_arrays(like.shape, like.sharding, shards)

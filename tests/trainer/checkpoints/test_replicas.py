@@ -61,12 +61,13 @@ def test_equal_leaves_take_one_workers_room_and_come_back_in_any_layout(place, t
     record, num_models = saved(tmp_path, place)
     assert record["stored_once"] == ["algorithm/slow/w", "algorithm/outer/trace"]
     assert num_models < 2 * N + 2.5  # less where the nearly equal workers share a chunk, which is compressed
-    for target in *map(like, PLACES), checkpoints.spread(like("simulated"), PLACES["fsdp"]()):
+    unplaced = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), STATE)
+    for target in *map(like, PLACES), unplaced, checkpoints.spread(like("simulated"), PLACES["fsdp"]()):
         state = checkpoints.restore(tmp_path, record, target)
         checkpoints.verify(record, state)
         assert_same_bits(state, STATE)
         for leaf, own in zip(jax.tree.leaves(state), jax.tree.leaves(target), strict=True):
-            assert own.sharding in (None, leaf.sharding)
+            assert own.sharding is None or own.sharding == leaf.sharding
     leaves = pieces.StoredLeaves(tmp_path, record)
     for _ in range(2):  # with the checksums, and without
         assert {worker for worker, _, _ in leaves.pieces("algorithm/slow/w", 2)} == {2}
