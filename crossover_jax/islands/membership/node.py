@@ -288,7 +288,7 @@ class Node:
             return self.hello() | {"steps": self.steps} | self.lineage.summary(self.clock.counts)
 
         await conversation.send(self.hello() | {"wait": True})
-        await self.donor.give(conversation, head, waiting, last, lambda: self.interval)
+        await self.donor.give(conversation, head, waiting, last)
 
     # What all messages carry
 

@@ -7,6 +7,7 @@ with the description and ends with the last piece: without the others, that is a
 import asyncio
 import collections
 import contextlib
+import functools
 import itertools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple, TypeGuard
@@ -39,7 +40,7 @@ class Order(NamedTuple):
 class Donor:
     """The side that gives. Only the training loop can read its state, so each batch is ordered from the loop.
 
-    A batch is a little more than the link carries in a step, and the next one is ordered while it is sent. `kept` has
+    The next batch is ordered while one is sent, and they grow until the link need not wait for the loop. `kept` has
     trees that need no loop, because they do not change. Nobody is served after `close`.
     """
 
@@ -83,17 +84,11 @@ class Donor:
         return future
 
     async def give(
-        self,
-        conversation: Conversation,
-        request: Head,
-        waiting: Callable[[], Head],
-        last: Callable[[], Head],
-        interval: Callable[[], float],
+        self, conversation: Conversation, request: Head, waiting: Callable[[], Head], last: Callable[[], Head]
     ) -> None:
         """Hand over the tree of a `request`, or help with the handover that it names.
 
         `waiting` is said every second without a batch, and may be a refusal. `last` goes with the last piece.
-        `interval` is the time between two chances to order.
         """
         self.active += 1
         try:
@@ -102,27 +97,21 @@ class Donor:
             elif len(self._handovers) >= AT_ONCE:
                 await conversation.send({"refused": f"it hands something over to {AT_ONCE} others"})
             else:
-                await self._lead(conversation, request, waiting, last, interval)
+                await self._lead(conversation, request, waiting, last)
         finally:
             self.active -= 1
 
     async def _lead(
-        self,
-        conversation: Conversation,
-        request: Head,
-        waiting: Callable[[], Head],
-        last: Callable[[], Head],
-        interval: Callable[[], float],
+        self, conversation: Conversation, request: Head, waiting: Callable[[], Head], last: Callable[[], Head]
     ) -> None:
         what, first, checksums = request["do"], request.get("first"), request.get("checksums")
         if what in self.kept or not _is_number(first):
             first = 0
         number = next(self._numbers)
-        handover = self._handovers[request["from"], number] = _Handover(
-            lambda first, rate: self._order(what, first, 1.5 * rate * interval()),
-            first,
-            checksums if isinstance(checksums, list) else [],
+        handover = _Handover(
+            functools.partial(self._order, what), first, checksums if isinstance(checksums, list) else []
         )
+        self._handovers[request["from"], number] = handover
         try:
             await handover.lead(conversation, waiting, {"first": first, "handover": number}, last)
         finally:
@@ -142,7 +131,7 @@ class Donor:
 class _Handover:
     """The pieces from number `first` on, for one receiver. A piece is left out if it has the receiver's `checksums`.
 
-    `order(first, rate)` orders a batch for connections that carry so many bytes per second.
+    `order(first, num_bytes)` orders a batch.
     """
 
     def __init__(self, order: Callable[[int, float], asyncio.Future], first: int, checksums: Sequence[Any]):
@@ -154,7 +143,7 @@ class _Handover:
         self._description: Head | None = None
         self._values: list[Any] | None = None  # as soon as the last batch has come
         self._refusal = ""
-        self._rates: dict[Conversation, float] = {}
+        self._has_run_dry = False  # a connection has waited for the next batch
 
     async def lead(
         self, conversation: Conversation, waiting: Callable[[], Head], ready: Head, last: Callable[[], Head]
@@ -171,16 +160,11 @@ class _Handover:
 
     async def send_pieces(self, conversation: Conversation, waiting: Callable[[], Head]) -> None:
         """Send pieces until only the last one is left, or the handover has failed."""
-        now = asyncio.get_running_loop().time
-        num_bytes, seconds = 0, 1e-6
         while True:
             await self._await_pieces(conversation, waiting)
             if self._refusal or (self._values is not None and len(self._pieces) <= 1):
                 return
-            began = now()
-            num_bytes += await self._send_next(conversation, {})
-            seconds += now() - began
-            self._rates[conversation] = num_bytes / seconds
+            await self._send_next(conversation, {})
 
     def close(self) -> None:
         self._refusal = "it has ended"
@@ -190,7 +174,9 @@ class _Handover:
         while not self._pieces and self._values is None and not self._refusal:
             if self._future.done():
                 self._open(self._future.result())
-            elif not (await asyncio.wait([self._future], timeout=1.0))[0]:
+                continue
+            self._has_run_dry = self._description is not None
+            if not (await asyncio.wait([self._future], timeout=1.0))[0]:
                 head = waiting()
                 if "refused" in head:
                     self._refusal = head["refused"]
@@ -209,10 +195,14 @@ class _Handover:
             self._description, self._values = batch.description, batch.values
             self._pieces.extend(batch.pieces)
             if batch.values is None:
-                self._future = self._order(self._number + len(batch.pieces), sum(self._rates.values()))
+                # Not by a measured rate: TCP speeds up only if it has enough to send.
+                num_bytes = sum(array.nbytes for arrays in batch.pieces for array in arrays)
+                self._future = self._order(
+                    self._number + len(batch.pieces), (2 if self._has_run_dry else 0.9) * num_bytes
+                )
+                self._has_run_dry = False
 
-    async def _send_next(self, conversation: Conversation, head: Head) -> int:
-        """Returns the bytes of the piece."""
+    async def _send_next(self, conversation: Conversation, head: Head) -> None:
         number, arrays = self._number, self._pieces.popleft()
         self._number += 1
         if number < len(self._checksums) and self._checksums[number] == checksum(arrays):
@@ -220,7 +210,6 @@ class _Handover:
             await asyncio.sleep(0)  # so short a message never waits, and other conversations need their turn
         else:
             await conversation.send(head | {"piece": number}, *arrays)
-        return sum(array.nbytes for array in arrays)
 
 
 async def take(
