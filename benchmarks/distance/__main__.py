@@ -27,7 +27,7 @@ def measure(args: argparse.Namespace) -> None:
         for index in range(2):
             command = ["unshare", "--net", sys.executable, *sys.orig_argv[1:], f"--site={index}"]
             process = group.start(command, stdin=subprocess.PIPE, env=os.environ | {"JAX_PLATFORMS": "cpu"})
-            ends.append(link.plug(index, process.pid, args.congestion))
+            ends.append(link.plug(index, process.pid, args.congestion, args.mtu))
             process.stdin.close()
 
         def is_over() -> bool:
@@ -50,6 +50,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--round-trip-ms", type=float, default=150)
     parser.add_argument("--loss", type=float, default=0.0, help="share of packets, each way")
     parser.add_argument("--congestion", default="bbr", help="TCP's control, for islands and socket alike")
+    parser.add_argument("--mtu", type=int, default=1500, help="bytes; the relay needs larger packets for fast links")
     parser.add_argument("--step", type=float, default=0.5, help="seconds")
     parser.add_argument("--seconds", type=float, default=25, help="that are measured, after a warm-up")
     parser.add_argument("--site", type=int, help=argparse.SUPPRESS)

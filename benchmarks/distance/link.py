@@ -16,7 +16,7 @@ BARE_TUN = 0x1001  # IFF_TUN | IFF_NO_PI
 TICK = 0.001  # seconds: packets are relayed in batches
 
 
-def plug(index: int, pid: int, congestion: str) -> int:
+def plug(index: int, pid: int, congestion: str, mtu: int) -> int:
     """Give the namespace of a process its interface; returns the file descriptor of its far end."""
     hosts.wait_for_namespace(pid)
     name = f"far{index}"
@@ -25,7 +25,7 @@ def plug(index: int, pid: int, congestion: str) -> int:
     hosts.ip(f"link set {name} netns {pid}")
     hosts.ip(
         f"addr add {hosts.address(index)}/24 dev {name}",
-        f"link set {name} txqueuelen 10000 up",
+        f"link set {name} mtu {mtu} txqueuelen 10000 up",
         f"route change {hosts.NETWORK} dev {name} congctl {congestion}",
         inside=["nsenter", f"--net=/proc/{pid}/ns/net"],
     )
@@ -56,6 +56,6 @@ def _waiting(end: int) -> list[bytes]:
     packets = []
     try:
         while True:
-            packets.append(os.read(end, 2048))
+            packets.append(os.read(end, 1 << 16))
     except BlockingIOError:
         return packets
