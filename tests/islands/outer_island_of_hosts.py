@@ -45,6 +45,7 @@ def main(port, processes, index, name, folder):
         "places": [list(params[key].sharding.spec) for key in places],
         "status": island.status(),
     }
+    found["slow"] = {key: x.tolist() for key, x in island.outer_state().slow.items()}
     found["mean"] = {key: np.asarray(x).tolist() for key, x in whole(island.finish(params).params).items()}
     (folder / f"{name}{index}.json").write_text(json.dumps(found))
     island.leave()

@@ -77,7 +77,7 @@ def test_islands_with_the_same_data_stand_in_for_each_other():
 def test_an_island_that_returns_on_a_slow_link_counts_again():
     async def scene():
         network = Network(rate=600, packet=68, round_trip=0.002, timeout=1000.0)
-        islands = with_tables("ab", size=20 * 128, network=network, patience=600.0)
+        islands = with_tables("ab", size=8 * 128, network=network, patience=600.0, algorithm=Diloco(every=8))
         keys = {"seconds": 0.05, "timeout": 1000.0}
         await islands.begin("ab", a=keys, b=keys)
         for trainer in islands.trainers.values():
@@ -91,11 +91,11 @@ def test_an_island_that_returns_on_a_slow_link_counts_again():
         await moving_its_table(islands.add("b", **keys)).join()
         islands["a"].seconds = 0.05
         islands["b"].start()
-        await asyncio.sleep(100)
+        await asyncio.sleep(70)
         return islands["b"].island.status()
 
     status = run(scene())
-    assert status["counts"][updates.FETCHED] == 20
+    assert status["counts"][updates.FETCHED] == 8
     assert status["missing_parts"] == 0
     assert status["exchanged"] > 50
 
@@ -137,7 +137,7 @@ def test_nobody_is_dismissed_while_bytes_move():
 
 def test_a_late_change_counts_later():
     class Deaf(Network):
-        """Every third request of b is lost, and b gets the mean of a round without its change."""
+        """Every third request of b is late, so b gets the mean of a round without its change."""
 
         requests = 0
 
@@ -156,12 +156,12 @@ def test_a_late_change_counts_later():
 
     async def scene():
         islands = with_tables("ab", network=Deaf(latency=0.01, timeout=10.0), algorithm=Diloco(every=8, delay=1))
-        await islands.begin("ab", b={"bind": None})
+        await islands.begin("ab")
         for trainer in islands.trainers.values():
             moving_its_table(trainer)
         await asyncio.sleep(300)
         status = islands["b"].island.status()
-        assert status["exchanged"] < 0.8 * status["due"]
+        assert status["exchanged"] < 0.9 * status["due"]
         return steps_in(islands, (await islands.finish())[0].params, 0.5), islands["b"].steps
 
     held, steps = run(scene())
@@ -216,7 +216,7 @@ def test_a_stall_does_not_spoil_a_model_that_has_converged():
     assert run(error(stall=0.0)) < 0.005
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize(
     ("sides", "fast"), [(("ab", "cd"), ""), (("a", "bcd"), ""), (("a", "bcdefgh"), "a")], ids=["2:2", "1:3", "1:7"]
 )

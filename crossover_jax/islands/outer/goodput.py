@@ -1,7 +1,7 @@
 """What has become of an island's samples: φ holds them, θ still does, a mean has overwritten them, or they are lost."""
 
 TOLERANCE = 0.02  # of all samples: weights that change make the ledger that inexact
-WINDOW = 4  # periods, over which a gap must last
+WINDOW = 3  # periods; a gap lasts if it is in two in a row, since one may only have ended in a long round
 LEAST_GOODPUT = 0.5
 
 
@@ -24,6 +24,7 @@ class Goodput:
         self._settled = 0.0  # the samples that θ alone no longer holds
         self._debt = 0.0  # lost samples that the clock has counted
         self._window = (0, 0.0, 0.0)  # where it began: tick, samples and held ones
+        self._num_gaps = 0  # windows in a row
 
     @property
     def share(self) -> float | None:
@@ -47,7 +48,7 @@ class Goodput:
         self._debt += lost
 
     def lasting_gap(self, tick: int, expected: float) -> float | None:
-        """The goodput of the last few periods, if it is far below the `expected` one and they have just ended."""
+        """The goodput of the last window, once it has been far below the `expected` one in two."""
         began, samples, held = self._window
         if not samples:  # the first window begins after the first step
             self._window = tick, self.samples, self._held
@@ -56,4 +57,5 @@ class Goodput:
         self._window = tick, self.samples, self._held
         due = self.samples - samples - self.period_samples
         goodput = max(self._held - held, 0.0) / due if due > 0 else 1.0
-        return goodput if goodput < LEAST_GOODPUT * expected else None
+        self._num_gaps = self._num_gaps + 1 if goodput < LEAST_GOODPUT * expected else 0
+        return goodput if self._num_gaps == 2 else None

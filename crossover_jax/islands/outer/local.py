@@ -102,8 +102,8 @@ class LocalModel:
 
     def square(self, segment: int, snapshot: Snapshot) -> float:
         """The squared norm of a segment's change, as if it had taken `every` steps."""
-        squares = (row.square(snapshot.row(part.row), self._progress) for part, row in self._pairs([segment]))
-        return self._settings.every * sum(squares)
+        every = self._settings.every
+        return sum(row.square(snapshot.row(part.row), self._progress, every) for part, row in self._pairs([segment]))
 
     def shrunk(self, keep: float) -> Writes:
         """What leaves only this share of θ's difference to φ."""

@@ -15,11 +15,13 @@ from crossover_jax.islands.outer.replica import Part, Replica, Stamp
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.protocol.heads import short
 
+HELD_SECONDS = 2.0  # of a conversation; more segments in it would save round trips, but hold up more rounds
+
 
 class Repairs:
     """Serves newcomers, laggards, damaged memory, and the losers of a partition alike.
 
-    Segments are fetched one by one, and their owners wait meanwhile. Otherwise, on a slow link, a part would be older
+    Segments are fetched a few at a time, and their owners wait meanwhile. Otherwise, on a slow link, a part would be older
     than the means that are kept by the time it has arrived. `announce` tells the peers what is being fetched.
     """
 
@@ -31,26 +33,32 @@ class Repairs:
         self._arithmetic = arithmetic
         self._updates = updates
         self._announce = announce
-        self._asking: dict[str, int] = {}  # the segment, by donor
+        self._asking: dict[str, list[int]] = {}  # the segments, by donor
+        self._num_segments = 1  # in a conversation
 
     @property
     def fetching(self) -> list[int]:
-        return sorted(self._asking.copy().values())
+        return sorted({segment for segments in self._asking.copy().values() for segment in segments})
 
     def new_donors(self) -> list[str]:
         """The peers to `fetch` from, which are not being asked yet."""
-        segments = {part.donor: part.segment for part in self._replica if part.donor and part.donor not in self._asking}
-        self._asking |= segments
-        return sorted(segments)
+        donors = sorted({part.donor for part in self._replica if part.donor} - self._asking.keys())
+        for donor in donors:
+            segments = sorted({part.segment for part in self._replica if part.donor == donor})
+            self._asking[donor] = segments[: self._num_segments]
+        return donors
 
     async def fetch(self, donor: str) -> None:
-        """Ask a peer for the parts of one segment of which it is known to have a better state."""
-        parts = [part for part in self._replica.segments[self._asking[donor]] if part.donor == donor]
+        """Ask a peer for the parts of some segments, of which it is known to have a better state."""
+        parts = [part for part in self._replica if part.donor == donor and part.segment in self._asking[donor]]
+        now = asyncio.get_running_loop().time
+        began = now()
         self._announce()
         try:
             await self._ask(donor, parts, wants_whole=True)
         finally:
-            del self._asking[donor]
+            seconds_each = (now() - began) / len(self._asking.pop(donor))
+            self._num_segments = max(int(HELD_SECONDS / max(seconds_each, 1e-3)), 1)
             self._announce()
 
     async def compare(self, peer: str, parts: list[Part]) -> dict[Part, int]:

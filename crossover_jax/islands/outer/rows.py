@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from crossover_jax.islands.outer.ledger import Work, rounded, weighted_sum
+from crossover_jax.islands.outer.norms import per_period
 from crossover_jax.islands.outer.replica import State
 from crossover_jax.islands.outer.segments import Arrays
 from crossover_jax.islands.protocol.lineage import lead
@@ -94,11 +95,11 @@ class Row:
         forked = self._forked_work.get(self._name, 0.0) - self.base.ledger.work.get(self._name, 0.0)
         return pending._replace(samples=pending.samples + forked)
 
-    def square(self, fast: Arrays, progress: Progress) -> float:
-        """The squared norm of θ − `base`, per step. A difference between two sides says nothing of this island's."""
+    def square(self, fast: Arrays, progress: Progress, every: int) -> float:
+        """The squared norm of θ − `base`, `per_period`. A difference between two sides says nothing of this island's."""
         with np.errstate(all="ignore"):
             square = sum(float(np.square(np.abs(x)).sum()) for x in map(_difference, fast, self.base.values.slow))
-        return square / max(progress.steps - self._origin.steps, 1) * (self._forked_work is None)
+        return per_period(square, progress.steps - self._origin.steps, every) * (self._forked_work is None)
 
     def work_in(self, keep: float, pace: Pace) -> list[tuple[float, Work]]:
         """The terms of the work that `base` + `keep` × (θ − `base`) holds."""

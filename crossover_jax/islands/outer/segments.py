@@ -63,6 +63,13 @@ class SegmentedParameters(Parameters):
                 leaves = jax.block_until_ready(write(leaves, np.int32(segment), np.zeros(len(rows), "f4"), offset))
         return list(map(np.asarray, leaves))
 
+    def compile_joining(self) -> None:
+        """Compile `joined`, which the first checkpoint needs while peers train."""
+        leaves = [leaf.update(dtype=widened(leaf.dtype)) for leaf in self.shapes]
+        write = _writer(self.codec, self.every, (None,) * len(leaves), donate=True)
+        with jax.default_device(cpu_device()):
+            write.lower(leaves, np.int32(0), np.zeros(self.codec.num_owners, "f4"), self.zeros()).compile()
+
     def zeros(self) -> Arrays:
         """A segment."""
         return [np.zeros((self.codec.num_owners, *row.shape), row.dtype) for row in self.codec.row]

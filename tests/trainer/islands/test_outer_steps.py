@@ -11,6 +11,7 @@ import pytest
 from crossover_jax import islands
 from crossover_jax.islands import view
 from crossover_jax.trainer import checkpoints, export, island
+from crossover_jax.trainer.checkpoints import model as stored_model
 from crossover_jax.trainer.configs import lm
 from crossover_jax.trainer.islands.program import check_island_settings
 from crossover_jax.trainer.launch import job
@@ -58,8 +59,18 @@ def test_an_island_joins_by_one_address_and_both_end_with_one_model(config, tmp_
         last = rows(tmp_path / name)[-1]
         assert last["participation"] > 0.6
         assert last["period"] >= 4
+        assert 0.4 < last["goodput"] <= 1
+        assert last["refused_changes"] == 0
         assert last["eval/mean/loss"] < 0.5 * np.log(256)
     assert rows(tmp_path / "a")[-1]["sent_bytes/exchange"] > 0
+    assert sum(rows(tmp_path / name)[-1]["actual_share"] for name in "ab") == pytest.approx(1.0, abs=0.01)
+    assert "the model holds" in shown[0]
+    record = checkpoints.read_record(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])
+    shapes = {name: leaf["array"] for name, leaf in record["leaves"].items()}
+    for name in (name for name in shapes if name.startswith("params/")):
+        assert shapes[name.replace("params", "slow", 1)] == shapes[name.replace("params", "momentum", 1)] == shapes[name]
+    restored = stored_model.restore(tmp_path / "a", "last")
+    jax.tree.map(np.testing.assert_array_equal, restored.state.params, second.params)
     report_page.main([str(tmp_path / "a"), str(tmp_path / "b"), "--out", str(tmp_path / "page.html")])
     assert "diloco" in (tmp_path / "page.html").read_text()
     export.export(tmp_path / "a", tmp_path / "model")
@@ -91,6 +102,7 @@ def test_after_all_were_killed_the_same_commands_resume_from_the_newest_checkpoi
     assert group.first_failures == {}
     _, clock, _, _, loss = np.loadtxt(tmp_path / "a.steps")[len(before) :].T
     assert clock[0] >= saved
+    assert checkpoints.read_record(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])["outer_state"]["tick"] > 250
     assert loss[:40].max() < before[20:40, 4].mean()  # no part of the model has gone back to its beginning
     assert rows(tmp_path / "a")[-1]["eval/mean/loss"] == rows(tmp_path / "b")[-1]["eval/mean/loss"]
 
