@@ -76,7 +76,7 @@ class Network:
         self._answers: dict[str, Callable[[Conversation], Awaitable[None]]] = {}
         self._free_at: dict[str, float] = {}
         self._rng = np.random.default_rng(seed)
-        self._tasks: set[asyncio.Task] = set()
+        self._tasks: dict[asyncio.Task, str] = {}  # that answer, with the name of their island
 
     def transport(self, name: str) -> "SimulatedTransport":
         """This island's end of the network. Its address is its name and ":1"."""
@@ -109,8 +109,14 @@ class Network:
                 await answer(conversation)
 
         task = asyncio.get_running_loop().create_task(answered())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = conversation.name
+        task.add_done_callback(self._tasks.pop)
+
+    def hang_up(self, name: str) -> None:
+        """An island's process has ended, and so have its answers. They would go on in its next life."""
+        self._answers.pop(name, None)
+        for task in [task for task, island in self._tasks.items() if island == name]:
+            task.cancel()
 
 
 class SimulatedTransport:
@@ -145,7 +151,7 @@ class SimulatedTransport:
             mine.close()
 
     async def close(self) -> None:
-        self.network._answers.pop(self.name, None)
+        self.network.hang_up(self.name)
 
 
 class _Queues:
@@ -269,4 +275,4 @@ class SimulatedIsland(Island):
         """End this life without a word, as SIGKILL does."""
         for task in self._tasks:
             task.cancel()
-        self.network._answers.pop(self.name, None)
+        self.network.hang_up(self.name)

@@ -65,11 +65,14 @@ def test_islands_with_other_numbers_of_hosts_take_outer_steps_together(tmp_path)
     assert group.first_failures == {}
     first, second, other = (json.loads((tmp_path / f"{who}.json").read_text()) for who in ("a0", "a1", "b0"))
     assert first["own"] == second["own"]
+    assert first["slow"] == second["slow"]
     assert first["mean"] == second["mean"] == other["mean"]
     assert first["places"] == second["places"] == [["d"], []]
     for found in first, other:
         assert found["status"]["exchanged"] > 0.7 * found["status"]["due"] > 30
-        for values in map(np.array, found["own"].values()):  # alone, they would be at 1 and at 3
+        for values in map(
+            np.array, [*found["own"].values(), *found["slow"].values()]
+        ):  # alone, they would be at 1 and at 3
             assert abs(np.mean(values / ramp(values.shape)) - 2) < 0.65
 
 

@@ -278,7 +278,7 @@ def test_the_clock_does_not_count_work_that_is_refused(caplog):
     islands = run(scene())
     counts = islands["a"].island.counts
     assert counts["a@1"] == islands["a"].steps
-    assert 40 < counts["c@1"] < 70
+    assert 50 < counts["c@1"] < 75  # of 150
     assert islands["c"].island.status()["goodput"] == pytest.approx(45 * 0.75 / 150, abs=0.05)
     assert any(line.startswith("c: the model holds 0 %") and "outliers" in line for line in caplog.messages)
     assert not any(line.startswith(("a: the model", "b: the model")) for line in caplog.messages)

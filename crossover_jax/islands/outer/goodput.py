@@ -3,6 +3,7 @@
 TOLERANCE = 0.02  # of all samples: weights that change make the ledger that inexact
 WINDOW = 3  # periods; a gap lasts if it is in two in a row, since one may only have ended in a long round
 LEAST_GOODPUT = 0.5
+LEAST_COUNT = 0.05  # of a step in the clock, or a run in which all islands are broken would never end
 
 
 class Goodput:
@@ -38,7 +39,7 @@ class Goodput:
         if samples:
             self.period_samples = self._every * samples
         tolerance = self.period_samples + TOLERANCE * self.samples
-        repaid = min(max(self._debt - tolerance, 0.0), samples)
+        repaid = min(max(self._debt - tolerance, 0.0), (1 - LEAST_COUNT) * samples)
         self._debt = max(self._debt - repaid, -tolerance)
         return samples - repaid
 

@@ -1,6 +1,6 @@
 """Whatever happens to unlike sites, the run ends with the right model or says which site fell short.
 
-`CROSSOVER_JAX_HISTORIES=1000` plays so many, in place of the first dozen.
+`CROSSOVER_JAX_HISTORIES=1000` plays so many, in place of the first eight.
 """
 
 import os
@@ -12,9 +12,19 @@ from tests.trainer.islands.histories import Fault, History, Play, Site, draw, fa
 DEFAULTS = {"steps": 250, "settings": (("schedule.learning_rate", 0.02),)}  # AdamW, and a period of 20
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "12"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "8"))))
 def test_the_model_is_right_and_its_work_is_reported(seed):
     assert failures(Play(draw(seed))) == [], draw(seed)
+
+
+def test_the_only_reachable_island_restarts_twice_while_the_others_pause():
+    sites = {
+        "a": Site(160, -1.0, 0.5, pauses=((0.1, 4.0), (0.82, 12.0))),
+        "b": Site(1000, 1.0, 0.25, listens=False, pauses=((0.29, 20.0), (0.77, 20.0))),
+        "c": Site(160, 1.0, 0.5, listens=False, pauses=((0.63, 12.0),)),
+    }
+    faults = Fault("kill", "abc", 0.04, 10.0), Fault("kill", "a", 0.52, 30.0)
+    assert failures(Play(History(sites, faults, "sgd", rate=1024.0, round_trip=0.15, seed=53, steps=198))) == []
 
 
 @pytest.mark.parametrize("at", [0.6, 0.95])

@@ -68,7 +68,9 @@ def test_an_island_joins_by_one_address_and_both_end_with_one_model(config, tmp_
     record = checkpoints.read_record(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])
     shapes = {name: leaf["array"] for name, leaf in record["leaves"].items()}
     for name in (name for name in shapes if name.startswith("params/")):
-        assert shapes[name.replace("params", "slow", 1)] == shapes[name.replace("params", "momentum", 1)] == shapes[name]
+        assert (
+            shapes[name.replace("params", "slow", 1)] == shapes[name.replace("params", "momentum", 1)] == shapes[name]
+        )
     restored = stored_model.restore(tmp_path / "a", "last")
     jax.tree.map(np.testing.assert_array_equal, restored.state.params, second.params)
     report_page.main([str(tmp_path / "a"), str(tmp_path / "b"), "--out", str(tmp_path / "page.html")])
