@@ -3,7 +3,7 @@
 import json
 import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeGuard
 
 from crossover_jax._base.text_tables import as_table
@@ -118,7 +118,7 @@ def as_text(found: Mapping[str, Any]) -> str:
     return "\n\n".join([title, *tables, *(["\n".join(map(short, lines))] if lines else [])])
 
 
-def _site_table(sites: Mapping[str, Head]) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
+def _site_table(sites: Mapping[str, Head]) -> tuple[tuple[str, ...], Sequence[tuple[str, ...]]]:
     """Only outer steps measure shares."""
     is_measured = any("goodput" in site for site in sites.values())
     columns = {key: form for key, form in SITES.items() if is_measured or key not in ("actual_share", "goodput")}

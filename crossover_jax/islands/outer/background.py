@@ -60,7 +60,9 @@ class Background:
             remind=self._remind,
             keep_alive=min(1.0, timeout / 2),
         )
-        self._sender = Sender(node, self._peers, self.norms, replica, arithmetic, self.updates, self._rounds)
+        self._sender = Sender(
+            node, self._peers, self.shares, self.norms, replica, arithmetic, self.updates, self._rounds
+        )
         self._repairs = Repairs(node, replica, arithmetic, self.updates, self._greet_all)
         self._greeting: dict[str, bool] = {}  # by peer: whether there is news since the greeting left
         self._reminders: dict[str, dict[Part, None]] = {}  # by peer
@@ -112,7 +114,6 @@ class Background:
             await self._sender.send(tick, snapshot)
         finally:
             self._schedule.arrive(tick % self._schedule.every)
-        self.norms.peak = max(self.norms.peak, self.shares.median_norm)
         self._repair()
 
     def _repair(self) -> None:

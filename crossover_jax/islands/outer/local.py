@@ -34,7 +34,7 @@ class LocalModel:
         self._rows: list[list[Row]] = []  # by segment; none before `begin`
         self._progress = Progress()
         self._periods = [settings.every] * settings.every  # own steps between the last two outer steps of each segment
-        self._counted_steps = collections.deque(map(float, self._periods), 3 * settings.every)  # in the last changes
+        self._counted_steps = collections.deque[float](maxlen=3 * settings.every)  # in the last changes
         self._num_reported_resets = 0
 
     @property
@@ -141,9 +141,10 @@ class LocalModel:
     def _pace(self) -> Pace:
         settings = self._settings
         delay = 0 if self.keeps_all_steps else settings.delay
+        unknown = [min(self.period, settings.every)] * (3 * settings.every - len(self._counted_steps))
         return Pace(
             progress=self._progress,
-            usual_steps=statistics.median_low(self._counted_steps),
+            usual_steps=statistics.median_low([*self._counted_steps, *unknown]),
             # A slow island loses the same share of its steps as a fast one, or its site would count for less.
             overwritten_steps=delay * min(1.0, statistics.median_high(self._periods) / settings.every),
             period_samples=self.goodput.period_samples,

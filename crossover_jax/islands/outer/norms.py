@@ -1,6 +1,7 @@
 """The norm of an island's change of the whole model, and whether it is unusual. Owners refuse outliers by these."""
 
 import collections
+import itertools
 import math
 from typing import NamedTuple
 
@@ -45,6 +46,7 @@ class Norms:
         self._change_squares = np.zeros(every)  # of each segment's last change
         self._slow_squares = np.zeros(every)
         self._harmless = 0.0
+        self._usual: float | None = None  # the largest norm of the period before the last
         self._accepted: collections.deque[_Accepted] = collections.deque(maxlen=2 * every)
 
     def measure(self, segment: int, change_square: float, slow_square: float | None = None) -> None:
@@ -54,22 +56,23 @@ class Norms:
             self._slow_squares[segment] = slow_square
             self._harmless = HARMLESS_SHARE * math.sqrt(self._slow_squares.sum())
 
-    def accept(self, weight: float) -> None:
+    def accept(self, weight: float, median: float) -> None:
         """An owner has counted a change with the present norm. One just below the bound must not become the usual."""
-        usual = self._accepted[0].norm if len(self._accepted) == self._accepted.maxlen else math.inf
-        norm = usual if self.norm > GROWTH * usual > 0 else self.norm
+        norm = self.norm
+        if self._usual is not None and norm > GROWTH * max(self._usual, median):
+            norm = self._usual
         self._accepted.append(_Accepted(norm, weight / self.step_samples))
+        if len(self._accepted) == self._accepted.maxlen:
+            self._usual = max(x.norm for x in itertools.islice(self._accepted, len(self._change_squares)))
 
     def report(self, weight: float, *, has_peers: bool) -> Report:
-        """Beside the changes of two periods ago, or else beside the run's largest.
+        """Beside its own earlier changes, or else beside the run's largest.
 
         A weight may follow the size of the gradients, as the trainer's does under Adam. If it leaps, it counts as part
         of the norm: a broken island must not become the majority.
         """
-        norm, usual = self.norm, self.peak
-        if len(self._accepted) > len(self._change_squares):
-            earlier = self._accepted[0]
-            if (leap := weight / self.step_samples / earlier.sample_weight) > LEAST_RATIO:
-                weight, norm = max(weight / leap, LIGHTEST), norm * leap
-            usual = earlier.norm if has_peers else usual
+        norm, earlier = self.norm, self._accepted[0] if len(self._accepted) > len(self._change_squares) else None
+        if earlier is not None and (leap := weight / self.step_samples / earlier.sample_weight) > LEAST_RATIO:
+            weight, norm = max(weight / leap, LIGHTEST), norm * leap
+        usual = self._usual if has_peers and self._usual is not None else self.peak
         return Report(rounded(weight), rounded(min(norm, 1e18)), norm > max(GROWTH * usual, self._harmless))

@@ -21,8 +21,8 @@ HELD_SECONDS = 2.0  # of a conversation; more segments in it would save round tr
 class Repairs:
     """Serves newcomers, laggards, damaged memory, and the losers of a partition alike.
 
-    Segments are fetched a few at a time, and their owners wait meanwhile. Otherwise, on a slow link, a part would be older
-    than the means that are kept by the time it has arrived. `announce` tells the peers what is being fetched.
+    Segments are fetched a few at a time, and their owners wait meanwhile. Otherwise, on a slow link, a part would
+    arrive older than the means that are kept. `announce` tells the peers what is being fetched.
     """
 
     def __init__(
@@ -57,8 +57,8 @@ class Repairs:
         try:
             await self._ask(donor, parts, wants_whole=True)
         finally:
-            seconds_each = (now() - began) / len(self._asking.pop(donor))
-            self._num_segments = max(int(HELD_SECONDS / max(seconds_each, 1e-3)), 1)
+            count = len(self._asking.pop(donor))
+            self._num_segments = 4 * count if now() - began < HELD_SECONDS else max(count // 2, 1)
             self._announce()
 
     async def compare(self, peer: str, parts: list[Part]) -> dict[Part, int]:

@@ -96,7 +96,7 @@ class Row:
         return pending._replace(samples=pending.samples + forked)
 
     def square(self, fast: Arrays, progress: Progress, every: int) -> float:
-        """The squared norm of θ − `base`, `per_period`. A difference between two sides says nothing of this island's."""
+        """The squared norm of θ − `base`, `per_period`. That of a merge says nothing of this island's steps."""
         with np.errstate(all="ignore"):
             square = sum(float(np.square(np.abs(x)).sum()) for x in map(_difference, fast, self.base.values.slow))
         return per_period(square, progress.steps - self._origin.steps, every) * (self._forked_work is None)

@@ -21,6 +21,7 @@ from crossover_jax.islands.outer.replica import Part, Replica, Version
 from crossover_jax.islands.outer.rounds import REFUSED, Rounds
 from crossover_jax.islands.outer.rows import Outgoing
 from crossover_jax.islands.outer.segments import Arrays
+from crossover_jax.islands.outer.shares import Shares
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.transfer.handover import WORKING
 
@@ -58,7 +59,7 @@ class _Row:
     def keep_error(self) -> bool:
         """Returns whether the change was counted. If it was not even refused, θ still has it."""
         part = self.part
-        receipt = part.state and part.state.ledger.receipts.get(self.name)
+        receipt = None if part.state is None else part.state.ledger.receipts.get(self.name)
         is_counted = False
         if receipt and self.change and receipt.tick == self.change.tick:
             is_counted = not receipt.is_refused
@@ -75,6 +76,7 @@ class Sender:
         self,
         node: Node,
         peers: Peers,
+        shares: Shares,
         norms: Norms,
         replica: Replica,
         arithmetic: Arithmetic,
@@ -84,6 +86,7 @@ class Sender:
         self.num_faults = 0  # changes that were not finite
         self._node = node
         self._peers = peers
+        self._shares = shares
         self._norms = norms
         self._replica = replica
         self._arithmetic = arithmetic
@@ -101,7 +104,8 @@ class Sender:
             await self._deliver(rows, tick)
         num_counted = sum(row.keep_error() for row in rows)
         if num_counted:
-            self._norms.accept(node.weight)
+            self._norms.accept(node.weight, self._shares.median_norm)
+        self._norms.peak = max(self._norms.peak, self._shares.median_norm)
         node.exchanged += num_counted
         if snapshot is not None:
             node.due += sum(x is not None or not y.is_current for x, y in zip(snapshot.outgoing, parts, strict=True))

@@ -134,7 +134,7 @@ def _data(name, rows, optimum):
 def _task(data):
     return trainer.Task(
         init=lambda key: {"w": jnp.full(WIDTH, 0.1)} | {name: jnp.zeros(WIDTH) for name in NAMES},
-        loss=lambda variables, batch, **_: ((variables.params["w"] * batch["x"] - batch["y"]) ** 2).mean(1),
+        loss=lambda variables, batch, **_: ((variables.params["w"][None] * batch["x"] - batch["y"]) ** 2).mean(1),
         train_data=data,
         eval_data={key: values[:16] for key, values in data.items()},
     )
