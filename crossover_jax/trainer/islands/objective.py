@@ -35,6 +35,7 @@ class Member(NamedTuple):
     absence: float = 0.0  # seconds
     goodput: float = 1.0  # with outer steps
     paused: float = 0.0  # 1 while it evaluates or saves
+    waiting: float = 0.0  # 1 while it finds another's pause too long
 
 
 class Pace(NamedTuple):
@@ -50,7 +51,9 @@ def members_of(entries: Mapping[str, Entry]) -> dict[str, Member]:
     members = {}
     for name, entry in entries.items():
         if all(low <= entry.figures.get(key, -1) <= high for key, (low, high) in BOUNDS.items()):
-            figures = {key: entry.figures[key] for key in (*BOUNDS, "goodput", PAUSED) if key in entry.figures}
+            figures = {
+                key: entry.figures[key] for key in (*BOUNDS, "goodput", PAUSED, "waiting") if key in entry.figures
+            }
             members[name] = Member(entry.label, absence=entry.absence, **figures)
     return members
 

@@ -87,7 +87,7 @@ class Sites:
         self._normalization = Normalization(made.config)
         self._algorithm: islands.Diloco | None = made.exchange.get("algorithm")
         self._share_watch = ShareWatch(made.config.weighting, self._algorithm.every if self._algorithm else 1)
-        self._measured: dict[str, float] = {}  # once in a period
+        self._measured: dict[str, float] = {}  # for the census
         # With gossip, a pause counts in an island's speed instead, so that the pace makes up for it later.
         self._waits_for_pauses = self._algorithm is not None and made.config.weighting != "speed"
         self._num_steps = 0
@@ -179,7 +179,7 @@ class Sites:
 
     def _measure_shares(self) -> None:
         status = self._island.status()
-        self._measured = self.measured(status)
+        self._measured |= self.measured(status)
         if not status["missing_parts"]:
             position = self._island.clock, self.turn.total, status["tick"]
             for warning in self._share_watch.warnings(*position, self._members(), status["work"]):
@@ -206,7 +206,10 @@ class Sites:
         if self._waits_for_pauses:
             self._share_watch.note_absence(self._missing(members, 0.0), self._island.clock)
             planned = self._planned(members)
-            is_waiting |= self._pauses.is_too_long(planned, self._island.clock, self.turn.total, self._now())
+            is_too_long = self._pauses.is_too_long(planned, self._island.clock, self.turn.total, self._now())
+            self._measured["waiting"] = float(is_too_long)
+            # All wait or none, also one that has restarted and seen fewer pauses. It would take the others' share.
+            is_waiting |= is_too_long or any(member.waiting for member in planned if not member.absence)
         self.turn = _of_first_host(self._turn(members, dropped, is_waiting))
         self._island.max_lag = max(LARGEST_LAG * self.turn.total, FEWEST_MISSED * self.turn.batch_size)
         self._set_weight()
