@@ -243,6 +243,14 @@ class Island:
     def weight(self, weight: float) -> None:
         self._node.weight = arguments.checked_weight(weight)
 
+    def weigh(self, weight: float, gradient_scale: float | None) -> None:
+        """Set a `weight` that has a factor for the size of the gradients, as one needs under Adam.
+
+        With `Diloco`, an island whose factor leaps 16-fold gains no weight by that, and may be refused as an outlier.
+        """
+        self._node.gradient_scale = gradient_scale  # first: the network's thread must not see the leap without it
+        self.weight = weight
+
     @property
     def is_asked(self) -> bool:
         """Whether somebody waits for this island's state or parameters, which only `exchange` hands over."""

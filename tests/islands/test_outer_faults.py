@@ -302,6 +302,18 @@ def test_a_site_that_joins_a_run_that_has_converged_is_no_outlier(share):
     assert slope(run(scene())) == pytest.approx(2 * share - 1, abs=0.05)
 
 
+def test_an_island_whose_user_raises_its_weight_is_no_outlier():
+    async def scene():
+        islands = Run("abc")
+        await islands.begin("abc", c={"target": 1.0})
+        await asyncio.sleep(40)
+        islands["c"].island.weight = 98.0
+        await asyncio.sleep(60)
+        return (await islands.finish())[0].params
+
+    assert slope(run(scene())) == pytest.approx(0.98, abs=0.05)
+
+
 def test_sites_that_train_their_own_rows_of_one_table_are_no_outliers():
     async def scene():
         islands = defaults("abc", shapes={"w": (60, 4)})

@@ -58,6 +58,7 @@ class Node:
         self.is_founder, self.origin, self.steps, self.exchanged, self.due = False, "", 0, 0, 0
         self.distance = math.nan
         self.weight = 1.0
+        self.gradient_scale: float | None = None  # the factor in `weight` that follows the size of the gradients
         self.lineage = Lineage()
         self.is_joining = False
         self.terms: dict[str, str] = {}  # what must be equal on all islands, by name

@@ -164,6 +164,7 @@ class Background:
         return {"outer": News(tick, self.report(), peak, lacking, fetching, self._node.is_closed)}
 
     def report(self) -> Report:
+        self.norms.note_scale(self._node.gradient_scale)
         return self.norms.report(self._node.weight, has_peers=len(self.present) > 1)
 
     def _is_partner(self, head: Head) -> bool:

@@ -115,7 +115,7 @@ class OuterSteps:
             for part, state in zip(parts, states, strict=True):
                 part.replace(state)
         self._background.shares.restore(outer_state.record["peers"])
-        self._background.norms.peak = outer_state.record["peak"]
+        self._background.norms.restore(outer_state.record["norms"])
         self._schedule.resume(outer_state.record["due_tick"], served_tick=outer_state.record["tick"])
 
     def _begin_from(self, leaves: Sequence[Any], *, is_provisional: bool) -> None:
@@ -140,7 +140,11 @@ class OuterSteps:
         local, record = self._local, None
         if self._has_bases and local.bases and not local.is_provisional:
             record = saved.record_of([state for states in local.bases for state in states])
-            record |= {"pending": local.pending, "peak": self._background.norms.peak, "due_tick": self._schedule.tick}
+            record |= {
+                "pending": local.pending,
+                "norms": self._background.norms.record(),
+                "due_tick": self._schedule.tick,
+            }
             record |= {"peers": self._background.shares.record()}
         return saved.on_all_hosts(local.bases, record, self._parameters)
 
@@ -151,8 +155,6 @@ class OuterSteps:
     # Each step
 
     def count(self, delivered: float) -> float:
-        if delivered:
-            self._background.norms.step_samples = delivered
         return self._local.count(delivered)
 
     def receive(self, params: PyTree, delivered: float) -> PyTree:

@@ -3,7 +3,8 @@
 import collections
 import itertools
 import math
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -33,7 +34,7 @@ class Report(NamedTuple):
 
 class _Accepted(NamedTuple):
     norm: float
-    sample_weight: float
+    scale: float | None
 
 
 class Norms:
@@ -42,37 +43,52 @@ class Norms:
     def __init__(self, every: int):
         self.norm = 0.0
         self.peak = 0.0  # the largest median of all islands' norms in this run
-        self.step_samples = 1.0  # in the last step
         self._change_squares = np.zeros(every)  # of each segment's last change
         self._slow_squares = np.zeros(every)
         self._harmless = 0.0
         self._usual: float | None = None  # the largest norm of the period before the last
+        self._scale: float | None = None
+        self._usual_scale: float | None = None  # of two periods ago, or the first
         self._accepted: collections.deque[_Accepted] = collections.deque(maxlen=2 * every)
 
     def measure(self, segment: int, change_square: float, slow_square: float | None = None) -> None:
         self._change_squares[segment] = change_square
-        self.norm = math.sqrt(self._change_squares.sum())
+        self.norm = min(math.sqrt(self._change_squares.sum()), 1e18)
         if slow_square is not None:
             self._slow_squares[segment] = slow_square
             self._harmless = HARMLESS_SHARE * math.sqrt(self._slow_squares.sum())
 
-    def accept(self, weight: float, median: float) -> None:
+    def accept(self, median: float) -> None:
         """An owner has counted a change with the present norm. One just below the bound must not become the usual."""
         norm = self.norm
         if self._usual is not None and norm > GROWTH * max(self._usual, median):
             norm = self._usual
-        self._accepted.append(_Accepted(norm, weight / self.step_samples))
+        self._accepted.append(_Accepted(norm, self._scale))
+        self._usual_scale = self._accepted[0].scale or self._usual_scale
         if len(self._accepted) == self._accepted.maxlen:
             self._usual = max(x.norm for x in itertools.islice(self._accepted, len(self._change_squares)))
+
+    def note_scale(self, scale: float | None) -> None:
+        """As `Node.gradient_scale`."""
+        self._scale = scale
+        self._usual_scale = self._usual_scale or scale
 
     def report(self, weight: float, *, has_peers: bool) -> Report:
         """Beside its own earlier changes, or else beside the run's largest.
 
-        A weight may follow the size of the gradients, as the trainer's does under Adam. If it leaps, it counts as part
-        of the norm: a broken island must not become the majority.
+        If the gradients' scale leaps, that counts as part of the norm and not of the weight: a broken island must not
+        become the majority.
         """
-        norm, earlier = self.norm, self._accepted[0] if len(self._accepted) > len(self._change_squares) else None
-        if earlier is not None and (leap := weight / self.step_samples / earlier.sample_weight) > LEAST_RATIO:
+        norm, scale, usual_scale = self.norm, self._scale, self._usual_scale
+        if scale and usual_scale and (leap := scale / usual_scale) > LEAST_RATIO:
             weight, norm = max(weight / leap, LIGHTEST), norm * leap
         usual = self._usual if has_peers and self._usual is not None else self.peak
         return Report(rounded(weight), rounded(min(norm, 1e18)), norm > max(GROWTH * usual, self._harmless))
+
+    def record(self) -> list[float | None]:
+        """For a checkpoint: a restart must not make a fault the usual."""
+        return [self.norm, self.peak, self._usual_scale]
+
+    def restore(self, record: Sequence[Any]) -> None:
+        self.norm, self.peak, self._usual_scale = record
+        self._change_squares[:] = self.norm**2 / len(self._change_squares)

@@ -104,7 +104,7 @@ class Sender:
             await self._deliver(rows, tick)
         num_counted = sum(row.keep_error() for row in rows)
         if num_counted:
-            self._norms.accept(node.weight, self._shares.median_norm)
+            self._norms.accept(self._shares.median_norm)
         self._norms.peak = max(self._norms.peak, self._shares.median_norm)
         node.exchanged += num_counted
         if snapshot is not None:

@@ -54,11 +54,11 @@ class Shares:
         if name != self._name:
             self.hear(name, self._peers.get(name, Member("", weight))._replace(weight=weight))
 
-    def record(self) -> dict[str, tuple[str, float]]:
-        """For a checkpoint: the label and weight of each peer that is not gone."""
-        return {name: (peer.label, peer.weight) for name, peer in self._members().items() if name != self._name}
+    def record(self) -> dict[str, tuple[str, float, float]]:
+        """For a checkpoint: label, weight and norm of each peer that is not gone."""
+        return {name: peer[:3] for name, peer in self._members().items() if name != self._name}
 
-    def restore(self, record: Mapping[str, tuple[str, float]]) -> None:
+    def restore(self, record: Mapping[str, tuple[str, float, float]]) -> None:
         """The peers of a checkpoint keep their weight while they start again too."""
         for name in sorted(record.keys() - self._peers.keys()):
             self.hear(name, Member(*record[name]))

@@ -33,6 +33,10 @@ class Normalization:
         self._num_islands = config.num_workers
         self._norm: float | None = None
 
+    @property
+    def is_measured(self) -> bool:
+        return self._norm is not None
+
     def update(self, optimizer_state: PyTree, gradient_norm: jax.Array) -> None:
         """After a step. All processes must call this."""
         norm = float(np.mean(processes.fetch(gradient_norm)))

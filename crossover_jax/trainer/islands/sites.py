@@ -315,7 +315,8 @@ class Sites:
 
     def _set_weight(self) -> None:
         weight = min(self.turn.weight * self._normalization.factor, self.turn.weight_limit)
-        self._island.weight = min(max(weight, LIGHTEST), HEAVIEST)
+        gradient_scale = self._normalization.factor if self._normalization.is_measured else None
+        self._island.weigh(min(max(weight, LIGHTEST), HEAVIEST), gradient_scale)
 
     def _tell(self, members: Mapping[str, Member]) -> None:
         figures = {key: getattr(self._member, key) for key in objective.BOUNDS}

@@ -10,9 +10,10 @@ import pytest
 from tests.trainer.islands.histories import Fault, History, Play, Site, draw, failures
 
 DEFAULTS = {"steps": 250, "settings": (("schedule.learning_rate", 0.02),)}  # AdamW, and a period of 20
+ONCE_FAILED = [65, 569]
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "8"))))
+@pytest.mark.parametrize("seed", sorted({*range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "8"))), *ONCE_FAILED}))
 def test_the_model_is_right_and_its_work_is_reported(seed):
     assert failures(Play(draw(seed))) == [], draw(seed)
 
