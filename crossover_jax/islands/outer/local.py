@@ -97,13 +97,13 @@ class LocalModel:
             self.num_resets += 1
             for part, row in self._pairs():
                 self._book(Outcome(Write(0.0, [])), row.pending(pace.progress).samples)
-                writes[part.segment][part.row] = row.reset(pace)
+                writes[part.segment][part.row] = row.reset(pace, is_refused=True)
         return writes
 
     def square(self, segment: int, snapshot: Snapshot) -> float:
         """The squared norm of a segment's change, as if it had taken `every` steps."""
-        every = self._settings.every
-        return sum(row.square(snapshot.row(part.row), self._progress, every) for part, row in self._pairs([segment]))
+        pace = self._pace()
+        return sum(row.square(snapshot.row(part.row), pace) for part, row in self._pairs([segment]))
 
     def shrunk(self, keep: float) -> Writes:
         """What leaves only this share of θ's difference to φ."""
@@ -144,6 +144,7 @@ class LocalModel:
         unknown = [min(self.period, settings.every)] * (3 * settings.every - len(self._counted_steps))
         return Pace(
             progress=self._progress,
+            every=settings.every,
             usual_steps=statistics.median_low([*self._counted_steps, *unknown]),
             # A slow island loses the same share of its steps as a fast one, or its site would count for less.
             overwritten_steps=delay * min(1.0, statistics.median_high(self._periods) / settings.every),

@@ -15,15 +15,6 @@ from crossover_jax.islands.protocol.heads import LIGHTEST
 GROWTH = 4  # of a healthy norm in two periods
 
 
-def per_period(square: float, steps: float, every: int) -> float:
-    """The squared norm of a change, as if it had taken `every` steps.
-
-    Noise grows with the root of the steps, and a fault in proportion. An island that was just reset must not hide one.
-    """
-    ratio = every / max(steps, 1)
-    return square * ratio * max(ratio, 1.0)
-
-
 class Report(NamedTuple):
     """What an island tells owners of itself."""
 

@@ -114,7 +114,9 @@ class Peers:
         def place(name: str) -> tuple[bool, int, str]:
             return name != named, zlib.crc32(f"{name} {part.segment} {part.row} {name}".encode()), name
 
-        return sorted(present, key=place) + ([] if node.name in present else [node.name])
+        # Others could not fetch the mean from an island that only dials out. It rather sends its change again later.
+        is_last_resort = node.name not in present and (self._self_if_dialled() or not present)
+        return sorted(present, key=place) + ([node.name] if is_last_resort else [])
 
     def _self_if_dialled(self) -> set[str]:
         links = self._node.links

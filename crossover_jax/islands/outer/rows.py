@@ -4,13 +4,13 @@ There is one rule: work stays in θ until a change with it has been counted or r
 in the next round, and a side that loses its φ after a partition sends the difference as a change.
 """
 
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
 
 from crossover_jax.islands.outer.ledger import Work, rounded, weighted_sum
-from crossover_jax.islands.outer.norms import per_period
 from crossover_jax.islands.outer.replica import State
 from crossover_jax.islands.outer.segments import Arrays
 from crossover_jax.islands.protocol.lineage import lead
@@ -33,6 +33,7 @@ class Pace(NamedTuple):
     """What all rows need to know of their island."""
 
     progress: Progress  # of this life
+    every: int
     usual_steps: float  # in a change
     overwritten_steps: float  # by a mean: those of the regular delay
     period_samples: float
@@ -45,7 +46,7 @@ class Outgoing(NamedTuple):
 
     base: State
     scale: float
-    steps: float  # 0 if the change is not of this island's steps alone, so that its norm says nothing
+    to_period: float  # times its norm is that of `every` steps; 0 for a merge, which says nothing of this island's
     samples: float
     work: Work  # that it adds to the ledger, times its share of the mean
 
@@ -86,6 +87,7 @@ class Row:
         self._origin = origin
         self._forked_work: Work | None = None  # the ledger that θ stands for, if it has trained from another φ
         self._sent: _Sent | None = None
+        self._was_refused = False
 
     def pending(self, progress: Progress) -> Progress:
         """The own work that θ has, and `base` lacks."""
@@ -95,11 +97,11 @@ class Row:
         forked = self._forked_work.get(self._name, 0.0) - self.base.ledger.work.get(self._name, 0.0)
         return pending._replace(samples=pending.samples + forked)
 
-    def square(self, fast: Arrays, progress: Progress, every: int) -> float:
-        """The squared norm of θ − `base`, `per_period`. That of a merge says nothing of this island's steps."""
+    def square(self, fast: Arrays, pace: Pace) -> float:
+        """The squared norm of θ − `base`, as if it had taken `every` steps."""
         with np.errstate(all="ignore"):
             square = sum(float(np.square(np.abs(x)).sum()) for x in map(_difference, fast, self.base.values.slow))
-        return per_period(square, progress.steps - self._origin.steps, every) * (self._forked_work is None)
+        return square * self._to_period(pace) ** 2
 
     def work_in(self, keep: float, pace: Pace) -> list[tuple[float, Work]]:
         """The terms of the work that `base` + `keep` × (θ − `base`) holds."""
@@ -121,9 +123,8 @@ class Row:
         terms = [(scale, {self._name: own_work})]
         if self._forked_work is not None:
             terms += [(scale * pace.gain, self._forked_work), (-scale * pace.gain, self.base.ledger.work)]
-            steps = 0.0
         work = {name: rounded(amount) for name, amount in weighted_sum(terms).items() if amount}
-        return Outgoing(self.base, scale, steps, rounded(samples), work)
+        return Outgoing(self.base, scale, self._to_period(pace), rounded(samples), work)
 
     def follow(self, state: State, pace: Pace) -> Outcome:
         """Go on from a newer φ."""
@@ -147,8 +148,9 @@ class Row:
         self.is_provisional = False
         return Outcome(Write(1.0, offset), held)
 
-    def reset(self, pace: Pace) -> Write:
+    def reset(self, pace: Pace, *, is_refused: bool = False) -> Write:
         """θ ← `base`."""
+        self._was_refused = is_refused
         self._origin = pace.progress
         self._forked_work = self._sent = None
         return self.towards_base(0.0)
@@ -161,6 +163,11 @@ class Row:
         self.base = state
         self.is_provisional = False
         return self.reset(pace)
+
+    def _to_period(self, pace: Pace) -> float:
+        """Noise grows with the root of the steps, and a fault in proportion. A reset must not hide one."""
+        ratio = pace.every / max(pace.progress.steps - self._origin.steps, 1)
+        return (ratio if self._was_refused and ratio > 1 else math.sqrt(ratio)) * (self._forked_work is None)
 
     def _after_mean(self, state: State, sent: _Sent, pace: Pace) -> Outcome:
         """θ ← φ, plus what was learnt after the regular delay."""

@@ -15,7 +15,7 @@ from crossover_jax.islands.outer import messages
 from crossover_jax.islands.outer.arithmetic import Arithmetic, Change, Encoded
 from crossover_jax.islands.outer.ledger import Ledger
 from crossover_jax.islands.outer.messages import Offer, Request
-from crossover_jax.islands.outer.norms import Norms, per_period
+from crossover_jax.islands.outer.norms import Norms
 from crossover_jax.islands.outer.peers import Peers
 from crossover_jax.islands.outer.replica import Part, Replica, Version
 from crossover_jax.islands.outer.rounds import REFUSED, Rounds
@@ -119,8 +119,8 @@ class Sender:
             node.links.keep_error(node.name, "its own change is not finite, and is not sent", REFUSED)
             self.num_faults += 1
             return
-        if measured := [(outgoing.steps, x) for _, outgoing, x in encoded if outgoing.steps]:
-            change_square = sum(per_period(float(x.norm) ** 2, steps, every) for steps, x in measured)
+        if measured := [(outgoing.to_period, x) for _, outgoing, x in encoded if outgoing.to_period]:
+            change_square = sum((to_period * float(x.norm)) ** 2 for to_period, x in measured)
             self._norms.measure(tick % every, change_square, sum(float(x.slow_norm) ** 2 for _, x in measured))
             node.distance = self._norms.norm
         for row, outgoing, (message, error, *_, largest) in encoded:
