@@ -159,9 +159,9 @@ class Background:
     def _hello(self) -> Head:
         if not self._takes_part:
             return {}
-        tick, peak = self._schedule.tick, self.norms.peak
+        tick, peak, num_peers = self._schedule.tick, self.norms.peak, len(self._peers.present)
         lacking, fetching = self._replica.lacking, self._repairs.fetching
-        return {"outer": News(tick, self.report(), peak, lacking, fetching, self._node.is_closed)}
+        return {"outer": News(tick, self.report(), peak, lacking, fetching, num_peers, self._node.is_closed)}
 
     def report(self) -> Report:
         self.norms.note_scale(self._node.gradient_scale)

@@ -20,6 +20,7 @@ class News(NamedTuple):
     peak: float  # as in `Norms`
     lacking: list[int]  # segments
     fetching: list[int]  # those of them whose bytes are on their way
+    num_peers: int  # that are present for it
     has_finished: bool
 
 
@@ -64,9 +65,10 @@ def is_tick(said: Any) -> TypeGuard[int]:
 def news_in(head: Head) -> News | None:
     """None if the sender does not take part."""
     match head.get("outer"):
-        case [tick, [weight, norm, is_unusual], peak, list() as lacking, list() as fetching, bool() as has_finished]:
-            if is_tick(tick) and is_weight(weight) and is_count(norm) and is_count(peak):
-                return News(tick, Report(weight, norm, is_unusual is True), peak, lacking, fetching, has_finished)
+        case [tick, [weight, norm, is_unusual], peak, list() as lacking, list() as fetching, num_peers, has_finished]:
+            if is_tick(tick) and is_weight(weight) and all(map(is_count, (norm, peak, num_peers))):
+                report = Report(weight, norm, is_unusual is True)
+                return News(tick, report, peak, lacking, fetching, num_peers, has_finished is True)
     return None
 
 

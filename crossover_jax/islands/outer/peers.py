@@ -96,11 +96,13 @@ class Peers:
     def next_owner(self, part: Part, round_number: int, num_rows: int) -> str:
         """Whom this owner names for a part's next outer step.
 
-        Parts are dealt in turn, so all links carry the same. They move on in each round, so an island that reaches
-        only some owners is counted in every part.
+        Parts are dealt in turn, so all links carry the same. Only those that reach the most islands get any: a change
+        that cannot come to an owner must wait for the next.
         """
         ready = {peer for peer, news in self._present.items() if not news.lacking} - self._overdue
-        owners = sorted(ready.intersection(self._node.links.members) | self._self_if_dialled())
+        reach = {peer: self._present[peer].num_peers for peer in ready.intersection(self._node.links.members)}
+        reach |= dict.fromkeys(self._self_if_dialled(), len(self._present))
+        owners = sorted(name for name, num_peers in reach.items() if num_peers == max(reach.values()))
         return owners[(round_number + part.segment * num_rows + part.row) % len(owners)] if owners else ""
 
     def succession(self, part: Part, tick: int) -> list[str]:

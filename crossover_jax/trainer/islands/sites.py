@@ -91,6 +91,7 @@ class Sites:
         # With gossip, a pause counts in an island's speed instead, so that the pace makes up for it later.
         self._waits_for_pauses = self._algorithm is not None and made.config.weighting != "speed"
         self._num_steps = 0
+        self._lives: set[str] = set()  # in the clock
         self._pauses = Pauses(made.config.weighting, wait, island.patience)
         self._paused_seconds = 0.0  # of this island, up to its last step
         self._member = Member(
@@ -141,8 +142,7 @@ class Sites:
         """The island has joined. All processes must call this, as they must `refresh` and `after_step`."""
         self._gathers_until = self._now() + self._wait
         self._stepped_clock = self._island.clock
-        if self._waits_for_pauses and self._member.trained:
-            self._share_watch.note_absence([self._island.name], self._island.clock)
+        self._lives = set(self._island.counts)
         self._is_from_checkpoint = self._island.status()["origin"] == CHECKPOINT
         # Peers remember steps that came after the checkpoint.
         self._member = self._member._replace(trained=max(self._member.trained, self._delivered([self._island.name])))
@@ -204,7 +204,7 @@ class Sites:
         dropped = self._missing(members, self._wait)
         is_waiting = self._is_gathering(members) or self._has_done_its_part(members, dropped)
         if self._waits_for_pauses:
-            self._share_watch.note_absence(self._missing(members, 0.0), self._island.clock)
+            self._share_watch.note_absence([*self._missing(members, 0.0), *self._restarted()], self._island.clock)
             planned = self._planned(members)
             is_too_long = self._pauses.is_too_long(planned, self._island.clock, self.turn.total, self._now())
             self._measured["waiting"] = float(is_too_long)
@@ -297,6 +297,12 @@ class Sites:
 
     def _delivered(self, names: Collection[str]) -> float:
         return sum(count for life, count in self._island.counts.items() if life.rpartition("@")[0] in names)
+
+    def _restarted(self) -> set[str]:
+        """The islands that have begun another life since the last call. A short absence is seen only so."""
+        known, self._lives = self._lives, set(self._island.counts)
+        names = {life.rpartition("@")[0] for life in self._lives - known}
+        return {name for name in names if any(life.startswith(f"{name}@") for life in known)}
 
     def _missing(self, members: Mapping[str, Member], seconds: float) -> list[str]:
         """The islands whose data nobody has read for more than so many seconds."""
