@@ -52,12 +52,14 @@ def config_for(seed: int, learning_rate: float | None) -> ml_collections.ConfigD
     return config
 
 
-def tasks_for(config: ml_collections.ConfigDict, texts: Sequence[pathlib.Path], steps: int) -> tuple[Task, list[Task]]:
+def tasks_for(
+    config: ml_collections.ConfigDict, texts: Sequence[pathlib.Path], steps: float, shares: np.ndarray = SHARES
+) -> tuple[Task, list[Task]]:
     """The task of the pooled text, and those of the sites. All evaluate on the same held-out rows."""
     length = config.dataset.sequence + 1
     trained = []
     held_out = []
-    for path, share in zip(texts, SHARES, strict=True):
+    for path, share in zip(texts, shares, strict=True):
         text = np.fromfile(path, np.uint8).astype(np.int32)
         rows = np.random.default_rng(0).permutation(text[: len(text) // length * length].reshape(-1, length))
         count = round(share * HELD_OUT)

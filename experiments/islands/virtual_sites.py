@@ -23,7 +23,8 @@ class Site(NamedTuple):
     step_seconds: float
     weight: float = 1.0
     starts_at: float = 0.0
-    away: tuple[float, float] = (math.inf, math.inf)  # when it is stopped, and when it starts again from its checkpoint
+    away: tuple[float, ...] = ()  # by turns, when it is stopped and when it starts again from its checkpoint
+    pauses: Mapping[int, float] = {}  # seconds of other work, such as an evaluation, after these of its steps
 
 
 class Result(NamedTuple):
@@ -36,9 +37,18 @@ class Result(NamedTuple):
 
 
 def train(
-    sites: Mapping[str, Site], network: Network, *, kind: type[Sites] = Sites, wait: float = 300.0, **exchange: Any
+    sites: Mapping[str, Site],
+    network: Network,
+    *,
+    kind: type[Sites] = Sites,
+    wait: float = 300.0,
+    partition: tuple[float, float] | None = None,
+    **exchange: Any,
 ) -> dict[str, Result]:
-    """Train to the end; the first site founds. `kind` may have a `rate_factor`, which scales its learning rate."""
+    """Train to the end; the first site founds. `kind` may have a `rate_factor`, which scales its learning rate.
+
+    Between the two times of `partition`, no site reaches another.
+    """
     roster = islands.static({name: f"{name}:1" for name in sites})
 
     async def live(name: str, site: Site) -> Result:
@@ -47,18 +57,19 @@ def train(
         rng = np.random.default_rng([made.config.seed, *name.encode()])
         state = made.init()
         record: dict[str, Any] = {}
+        saved: dict[str, Any] = {}  # what else its checkpoint has for `joined`
         lines: list[str] = []
         steps = 0
         results = []  # of each life
-        for begin, end in ((site.starts_at, site.away[0]), (site.away[1], math.inf)):
+        for begin, end in zip((site.starts_at, *site.away[1::2]), (*site.away[::2], math.inf), strict=True):
             if begin == math.inf:
                 break
             await asyncio.sleep(begin - now())
-            keys = made.exchange | exchange | {"label": label_of(made), "seed": made.config.seed, "patience": 20.0}
+            keys = made.exchange | {"label": label_of(made), "seed": made.config.seed, "patience": 20.0} | exchange
             island = SimulatedIsland(network, roster, name, like=state.params, **keys)
-            island._node.incarnation += bool(record)  # as the wall clock would have it
+            island._node.incarnation += len(results)  # as the wall clock would have it
             view = kind(made, island, weight=site.weight, wait=wait, record=record, now=now, say=lines.append)
-            state = await island.joined(state, record.get("clock"), found=name == next(iter(sites)))
+            state = await island.joined(state, record.get("clock"), found=name == next(iter(sites)), **saved)
             view.begin()
             with contextlib.closing(made.batches(island.life, view.turn.site_trained, view.rows)) as batches:
                 while island.clock < view.turn.total and now() < end:
@@ -73,8 +84,13 @@ def train(
                         view.after_step(state, metrics)
                     state = await _exchanged(island, state, 0 if turn.is_waiting else turn.delivered)
                     view.refresh()
+                    if not turn.is_waiting and steps in site.pauses:
+                        with island.working():
+                            await asyncio.sleep(site.pauses[steps])
             seconds = now()
             record = view.record() | {"clock": island.counts}
+            if hasattr(island, "outer_state"):  # `interruptions.py` also runs against version 0.7
+                saved = {"outer_state": island.outer_state()}
             if seconds < end:
                 state = state._replace(params=(await island.finished(state.params)).params)
             await island.left()
@@ -82,6 +98,10 @@ def train(
         return results[-1]
 
     async def run() -> dict[str, Result]:
+        if partition:
+            loop = asyncio.get_running_loop()
+            loop.call_at(partition[0], network.parts.extend, [{name} for name in sites])
+            loop.call_at(partition[1], network.parts.clear)
         return dict(zip(sites, await asyncio.gather(*map(live, sites, sites.values())), strict=True))
 
     with asyncio.Runner(loop_factory=VirtualTime) as runner:
