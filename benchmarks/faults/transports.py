@@ -104,9 +104,13 @@ class WatchedConversation:
         if head.get("outcome") == COMMITTED:
             self.has_committed = True
             self._control.record_exchange(self._request["id"])
-        elif self._is_exchange and any(is_counted for *_, is_counted in head.get("replies", ())):
+        elif self._is_exchange and self._has_counted(head.get("replies", ())):
             self.has_committed = True
             self._control.record_exchange(f"{self._request['from']}:{self._request['request'][0]}")
+
+    def _has_counted(self, replies: Any) -> bool:
+        """Whether a mean of these replies has the work of the island that asked."""
+        return any(self._request["from"] in work for _, means in replies for *_, (work, _) in means)
 
 
 class HalfWriter:

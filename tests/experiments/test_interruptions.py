@@ -3,10 +3,13 @@
 import argparse
 import pathlib
 
+import pytest
+
 from crossover_jax.trainer.files import csv_rows
 from experiments.islands import interruptions
 
 
+@pytest.mark.slow
 def test_each_fault_changes_the_model_and_a_second_call_repeats_no_run(tmp_path, capsys):
     for name in ("dictionary", "python"):
         (tmp_path / f"{name}.txt").write_bytes(pathlib.Path(argparse.__file__).read_bytes())
