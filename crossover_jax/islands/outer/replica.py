@@ -104,8 +104,11 @@ class Part:
         if theirs is None:
             return
         self.is_confirmed = True
-        if state is not None and (theirs.version == self.version or self.means_since(theirs.version)):
-            # Checkpoints of the same φ may tell different amounts.
+        if state is not None and theirs.version == self.version:
+            # A state from a checkpoint names no owner, and tells only the mean work of all parts.
+            stamp, work = state.stamp, max(state.stamp.work, theirs.work)
+            self.state = state._replace(stamp=stamp._replace(work=work, owner=max(stamp.owner, theirs.owner)))
+        elif state is not None and self.means_since(theirs.version):
             self.state = state._replace(stamp=state.stamp._replace(work=max(state.stamp.work, theirs.work)))
         elif state is None or theirs.rank > state.stamp.rank:
             self.donor = peer

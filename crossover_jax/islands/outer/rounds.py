@@ -14,7 +14,7 @@ from crossover_jax.islands.outer.arithmetic import Arithmetic, Change
 from crossover_jax.islands.outer.ledger import Ledger, Receipt, rounded, weighted_sum
 from crossover_jax.islands.outer.messages import Offer, Reply, Request
 from crossover_jax.islands.outer.peers import Peers
-from crossover_jax.islands.outer.replica import Mean, Part, Replica, State, Version, version_of
+from crossover_jax.islands.outer.replica import Mean, Part, Replica, State, Version
 from crossover_jax.islands.outer.segments import Arrays
 from crossover_jax.islands.outer.shares import Shares
 from crossover_jax.islands.outer.updates import Updates
@@ -259,9 +259,10 @@ class Rounds:
         part.compare(offer.stamp, sender)
         if not part.is_current:  # the sender goes to a successor, and so must all others
             self.serve(part, tick)
-        theirs = version_of(offer.stamp)
-        if theirs is not None and theirs == part.version:
-            is_open = part.is_current and tick > max(theirs[0], part.served_tick)
-            return self._enter(part, theirs, tick, sender, change) if is_open else None
+        ours, theirs = part.stamp, offer.stamp
+        # Islands that take each other for the owner would wait for ever. The answer tells the sender whom to ask.
+        if ours is not None and theirs is not None and (ours.version, ours.owner) == (theirs.version, theirs.owner):
+            is_open = part.is_current and tick > max(theirs.tick, part.served_tick)
+            return self._enter(part, theirs.version, tick, sender, change) if is_open else None
         self._peers.notify()
         return None

@@ -48,7 +48,13 @@ class _Row:
     receipt_tick: int = 0  # of the φ from which `change` began
     error: Arrays | None = None  # what the change leaves out
     mean_error: Arrays | None = None  # what the mean leaves out, if this island has owned it
-    asked: set[tuple[str, Version | None]] = dataclasses.field(default_factory=set)
+    asked: set[tuple[str, Any]] = dataclasses.field(default_factory=set)
+
+    @property
+    def question(self) -> tuple[Version, str] | None:
+        """An island is asked again once the part's version or its named owner is another."""
+        stamp = self.part.stamp
+        return None if stamp is None else (stamp.version, stamp.owner)
 
     @property
     def valid_change(self) -> Change | None:
@@ -155,7 +161,7 @@ class Sender:
         by_owner = collections.defaultdict(list)
         for row in rows:
             if owner := self._next_owner(row, tick):
-                row.asked.add((owner, row.part.version))
+                row.asked.add((owner, row.question))
                 by_owner[owner].append(row)
             else:
                 self._rounds.serve(row.part, tick)
@@ -169,7 +175,7 @@ class Sender:
         part = row.part
         if part.donor or self._node.is_joining or (part.stamp is not None and part.stamp.tick >= tick):
             return ""
-        return next((name for name in self._peers.succession(part, tick) if (name, part.version) not in row.asked), "")
+        return next((name for name in self._peers.succession(part, tick) if (name, row.question) not in row.asked), "")
 
     async def _close(self, row: _Row, tick: int) -> None:
         if row.part.is_current:
