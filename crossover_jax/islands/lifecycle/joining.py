@@ -238,6 +238,8 @@ def _place_checkpoint(node: Node, poll: Poll) -> None:
         if not is_stale(counts, theirs) and not is_stale(theirs, counts):
             node.lineage.relate(branches_in(poll.heads[peer]))
     for head in poll.unable.values():
+        if head.get("is_outlier") and node.is_same_run(head):
+            node.lineage.relate(branches_in(head))  # or it would overtake this island for ever
         if head.get("ending") and node.is_same_run(head) and is_stale(counts, counts_in(head)):
             node.clock.merge(as_dict(head.get("clock")))
             node.is_behind = True

@@ -73,7 +73,8 @@ class OuterSteps:
 
     def compilations(self) -> list[Callable[[], Any]]:
         on_devices = functools.partial(self._parameters.compile, donate=self._donate)
-        on_host = [self._arithmetic.compile, self._parameters.compile_joining] if self._hosts.is_first else []
+        # On all hosts: the others would wait for the first in a collective, which times out on CPUs.
+        on_host = [self._arithmetic.compile, self._parameters.compile_joining]
         return [on_devices, *on_host] if self._hosts.count == 1 else on_host
 
     # Beginning and resuming

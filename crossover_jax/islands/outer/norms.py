@@ -12,7 +12,8 @@ from crossover_jax.exchange.changes import HARMLESS_SHARE, LEAST_RATIO
 from crossover_jax.islands.outer.ledger import rounded
 from crossover_jax.islands.protocol.heads import LIGHTEST
 
-GROWTH = 4  # of a healthy norm in two periods
+GROWTH = 4  # of a healthy norm, beyond its history
+HISTORY = 5  # periods. A shorter one would take the small changes of a warm-up for the usual.
 
 
 class Report(NamedTuple):
@@ -37,10 +38,10 @@ class Norms:
         self._change_squares = np.zeros(every)  # of each segment's last change
         self._slow_squares = np.zeros(every)
         self._harmless = 0.0
-        self._usual: float | None = None  # the largest norm of the period before the last
+        self._usual: float | None = None  # the largest norm of the history, without its last period
         self._scale: float | None = None
-        self._usual_scale: float | None = None  # of two periods ago, or the first
-        self._accepted: collections.deque[_Accepted] = collections.deque(maxlen=2 * every)
+        self._usual_scale: float | None = None  # the oldest of the history
+        self._accepted: collections.deque[_Accepted] = collections.deque(maxlen=HISTORY * every)
 
     def measure(self, segment: int, change_square: float, slow_square: float | None = None) -> None:
         self._change_squares[segment] = change_square
@@ -57,7 +58,8 @@ class Norms:
         self._accepted.append(_Accepted(norm, self._scale))
         self._usual_scale = self._accepted[0].scale or self._usual_scale
         if len(self._accepted) == self._accepted.maxlen:
-            self._usual = max(x.norm for x in itertools.islice(self._accepted, len(self._change_squares)))
+            older = itertools.islice(self._accepted, len(self._accepted) - len(self._change_squares))
+            self._usual = max(accepted.norm for accepted in older)
 
     def note_scale(self, scale: float | None) -> None:
         """As `Node.gradient_scale`."""

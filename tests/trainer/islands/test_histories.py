@@ -10,7 +10,7 @@ import pytest
 from tests.trainer.islands.histories import Fault, History, Play, Site, draw, failures
 
 DEFAULTS = {"steps": 250, "settings": (("schedule.learning_rate", 0.02),)}  # AdamW, and a period of 20
-ONCE_FAILED = [65, 88, 159, 569, 597, 601, 608]
+ONCE_FAILED = [65, 88, 159, 460, 569, 597, 601, 608]
 
 
 @pytest.mark.parametrize("seed", sorted({*range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "8"))), *ONCE_FAILED}))
