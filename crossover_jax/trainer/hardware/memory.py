@@ -87,7 +87,8 @@ def bytes_per_chip(tree: PyTree) -> int:
     """What one device holds of these arrays or shapes. It holds all of one without a sharding."""
     total = 0
     for leaf in jax.tree.leaves(tree):
-        shape = leaf.shape if leaf.sharding is None else leaf.sharding.shard_shape(leaf.shape)
+        sharding = getattr(leaf, "sharding", None)  # an island's φ is in its hosts' memory
+        shape = leaf.shape if sharding is None else sharding.shard_shape(leaf.shape)
         total += math.prod(shape) * leaf.dtype.itemsize
     return total
 
