@@ -144,7 +144,7 @@ def _task(data):
 def _program(algorithm, optimizer, count, settings):
     keys = {f"{optimizer}.weight_decay": 0.0} | dict(SHORT_RUN[optimizer] if settings is None else settings)
     if algorithm == "crossover":
-        keys["crossover.cut"] = "whole"
+        keys["crossover.segments"] = 2
     elif settings is None:
         keys |= {"diloco.every": EVERY, "diloco.delay": 1}
     task = _task(_data("a", 160, 1.0))
