@@ -15,7 +15,12 @@ from crossover_jax.islands.outer.segments import SegmentedParameters
 
 
 class OuterState(NamedTuple):
-    """What `Island.outer_state` returns, and `Island.join` takes."""
+    """What `Island.outer_state` returns, and `Island.join` takes.
+
+    >>> saved = OuterState(slow={"w": np.ones(2)}, momentum={"w": np.zeros(2)}, record={"tick": 7})
+    >>> saved.slow["w"].tolist()
+    [1.0, 1.0]
+    """
 
     slow: PyTree  # φ: numpy arrays like the parameters, in float32 or wider; None for leaves that do not travel
     momentum: PyTree  # likewise
