@@ -13,7 +13,7 @@ what it gets, and sends that mean to all.
 
 import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -84,14 +84,21 @@ class Codec:
         return jnp.concatenate([values.view(jnp.uint8) for values in encoded])
 
     def decode(self, message: UInt8[Array, " bytes"], owner: Any) -> Rows:
-        row, start = [], 0
+        return [wire.decode(encoded, row).astype(row.dtype) for wire, encoded, row in self._split(message, owner)]
+
+    def largest(self, message: UInt8[Array, " bytes"], owner: Any) -> Float[Array, ""]:
+        """The largest magnitude in a message. It is infinite if one is not finite: a maximum may drop NaN."""
+        sizes = [wire.magnitudes(encoded, row) for wire, encoded, row in self._split(message, owner)]
+        return jnp.stack([jnp.where(jnp.isfinite(x), x, jnp.inf).max().astype(jnp.float32) for x in sizes]).max()
+
+    def _split(self, message: UInt8[Array, " bytes"], owner: Any) -> Iterator[tuple[Wire, Array, jax.ShapeDtypeStruct]]:
+        start = 0
         for bucket in self._buckets:
             wire = self._wire_of(bucket, owner)
             encoded = jax.eval_shape(self._wire_of(bucket, 0).encode, bucket.row)
             end = start + encoded.size * encoded.dtype.itemsize
-            row.append(wire.decode(message[start:end].view(encoded.dtype), bucket.row).astype(bucket.row.dtype))
+            yield wire, message[start:end].view(encoded.dtype), bucket.row
             start = end
-        return row
 
     def _wire_of(self, bucket: _Bucket, owner: Any) -> Wire:
         return self._wire._replace(seams=bucket.seams and bucket.seams.of(owner))

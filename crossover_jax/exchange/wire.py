@@ -230,6 +230,12 @@ class Wire(NamedTuple):
         rest = jnp.where(_after_seams(self.seams), blocks[self.seams.block], 0) * scale[count:, None]
         return values.at[self.seams.block].add(rest).reshape(-1)[: x.size]
 
+    def magnitudes(self, message: Array, x: Array | jax.ShapeDtypeStruct) -> Array:
+        """Those that occur in Q(x). One and two bits have few, which need no decoding."""
+        if self.name in SIGN_BITS and self.is_narrower(x):
+            return jnp.abs(signs.unpacked(message, x.size, SIGN_BITS[self.name])[1].astype(jnp.float32))
+        return jnp.abs(self.decode(message, x))
+
     def quantize(self, x: Array) -> Array:
         """Q(x), the vector that a message of `x` decodes to: `x` itself if nothing is lost."""
         return self.decode(self.encode(x), x) if self.is_narrower(x) else x

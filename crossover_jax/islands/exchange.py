@@ -39,6 +39,9 @@ class Exchange(Protocol):
     async def settle(self, within: float) -> None:
         """Wait for what the last mean needs; for islands that train on, at most so many seconds."""
 
+    def catch_up(self, params: PyTree) -> PyTree:
+        """The parameters with what has arrived. The loop calls this at least once while `settle` runs."""
+
     def last(self, params: PyTree) -> PyTree:
         """The parameters with all that has arrived, for the last mean."""
 

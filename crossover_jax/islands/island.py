@@ -1,6 +1,7 @@
 """An island: one JAX runtime that trains by itself and exchanges segments with others in the background."""
 
 import asyncio
+import concurrent.futures
 import contextlib
 import functools
 import json
@@ -422,9 +423,18 @@ class Island:
         is. One that has got `LongAway`, and no peer's state since, takes the mean and is no part of it. Then `leave`.
         """
         self._raise_if_over()
-        waited = self._wait_for(self._settle(within))
-        like, own = self._last(params, model_state)
         hosts = self._hosts
+        settling = asyncio.run_coroutine_threadsafe(self._settle(within), self._loop)
+        try:
+            is_settled = False
+            while not is_settled:  # peers may need parts of φ, which only this thread can read
+                params = self._exchange.catch_up(params)
+                is_done = bool(concurrent.futures.wait([settling], self._pause / 10).done)
+                is_settled = hosts.tell({"done": is_done})[0]["done"]
+            waited = settling.result()
+        finally:
+            settling.cancel()  # after Ctrl-C
+        like, own = self._last(params, model_state)
         references = self._exchange.references()
         agreed = self._wait_for(self._agree(own, references, within, waited)) if hosts.is_first else None
         islands, late = hosts.tell({"names": agreed and [agreed.islands, agreed.late]})[0]["names"]
@@ -435,7 +445,7 @@ class Island:
         """All that is averaged at the end, with the last differences added, and a copy of it on the host."""
         params = self._exchange.last(params)
         leaves = self._payload.leaves_of(params) + [leaf for leaf in jax.tree.leaves(model_state) if _is_averaged(leaf)]
-        return Pieces(leaves), self._hosts.copied(leaves)
+        return Pieces(leaves), self._hosts.copied(leaves, is_for_all=False)
 
     def _ending(self, params: PyTree, model_state: PyTree, like: Pieces, agreed: Agreed) -> Ending:
         placed = iter(like.placed(agreed.mean))

@@ -262,7 +262,11 @@ class SimulatedIsland(Island):
     async def finished(self, params: PyTree, model_state: PyTree = None, *, within: float = 60.0) -> Ending:
         """As `Island.finish`."""
         self._raise_if_over()
-        waited = await self._settle(within)
+        settling = self._spawn(self._settle(within))
+        while not settling.done():
+            params = self._exchange.catch_up(params)
+            await asyncio.wait([settling], timeout=self._pause / 10)
+        waited = settling.result()
         like, own = self._last(params, model_state)
         agreed = await self._agree(own, self._exchange.references(), within, waited)
         return self._ending(params, model_state, like, agreed)

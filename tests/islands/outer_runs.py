@@ -40,9 +40,26 @@ class Trainer:
     def counted(self):
         return self.island.status()["exchanged"]
 
-    def slow(self):
-        """φ, part by part."""
-        return [None if part.state is None else part.state.values.slow[0].tobytes() for part in self.replica]
+    def versions(self):
+        return [part.version for part in self.replica]
+
+    def bits(self):
+        """Of φ and the momentum on the devices, by part and version."""
+        store, local = self.island._exchange._store, self.island._exchange._local
+        bases = {part: local.base_of(part) for part in self.replica if local.bases}
+        return {
+            (x.segment, x.row, base.stamp.version): store.copy(x.segment, store.stripe_of(x.row))(x.row).tobytes()
+            for x, base in bases.items()
+            if base is not None
+        }
+
+    def damage(self, segment, row, change):
+        """`change` writes into the first vector of a part of φ on the device."""
+        shelf = self.island._exchange._store._values
+        first, *others = shelf[segment].slow
+        first = np.array(first)
+        change(first[0, row])
+        shelf[segment] = shelf[segment]._replace(slow=[jax.numpy.asarray(first), *others])
 
     async def join(self, clock=None, **keys):
         self.params = await self.island.joined(self.params, clock, **keys)
@@ -132,8 +149,12 @@ class Run:
         await asyncio.sleep(3 * max(trainer.seconds for trainer in trainers) + 5)
         for trainer in trainers:
             trainer.is_paused = False
-        slow = trainers[0].slow()
-        return None not in slow and all(trainer.slow() == slow for trainer in trainers)
+        versions, bits = trainers[0].versions(), [trainer.bits() for trainer in trainers]
+        return (
+            None not in versions
+            and all(trainer.versions() == versions for trainer in trainers)
+            and all(ours[key] == theirs.get(key, ours[key]) for ours in bits for theirs in bits for key in ours)
+        )
 
     async def finish(self):
         trainers = list(self.trainers.values())

@@ -26,9 +26,9 @@ SOON = 40.0  # steps after the last fault; a link that has failed often is tried
 def two_rows_in_a_small_segment():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(segments, "SHORTEST_ROW", 8)
-        segments._codec.cache_clear()
+        segments.segmentation_of.cache_clear()
         yield
-    segments._codec.cache_clear()
+    segments.segmentation_of.cache_clear()
 
 
 class History:
@@ -76,12 +76,12 @@ class History:
         self.network.latency = 0.7
 
     async def flip(self):
-        parts = [part for part in self._any().replica if part.state is not None]
-        if parts:
-            part = parts[self.rng.integers(len(parts))]
-            slow = np.array(part.state.values.slow[0])
+        def flip_one(slow):
             slow.view(np.uint32)[self.rng.integers(slow.size)] ^= np.uint32(1 << self.rng.integers(24))
-            part.state = part.state._replace(values=part.state.values._replace(slow=[slow]))
+
+        trainer = self._any()
+        if parts := list(trainer.bits()):
+            trainer.damage(*parts[self.rng.integers(len(parts))][:2], flip_one)
 
     async def heal(self):
         self.network.parts, self.network.loss, self.network.latency = [], 0.0, 0.02
@@ -109,12 +109,12 @@ def test_all_islands_agree_soon_after_the_last_fault(seed, monkeypatch, caplog):
             applied.setdefault(part, []).append((mean.parent, mean.result))
         advance(part, means, *state)
 
-    def forgetting(part, state, replace=replica.Part.replace):
+    def forgetting(part, drop=replica.Part.drop, **keys):
         applied.pop(part, None)
-        replace(part, state)
+        drop(part, **keys)
 
     monkeypatch.setattr(replica.Part, "advance", watched)
-    monkeypatch.setattr(replica.Part, "replace", forgetting)
+    monkeypatch.setattr(replica.Part, "drop", forgetting)
 
     async def scene():
         history = History(seed)

@@ -71,8 +71,8 @@ def scaled(factor):
         (in_heads(protocol=2), "(protocol 2)"),
         (in_heads(request=[3, [[7, None, 0, None]]]), "an offer must have one of 1 rows"),
         (in_heads(request=[3, [[0, None, 0, {"b": "all"}]]]), "work must be numbers of samples by name"),
-        (in_heads(replies=[[[99, 1, 0, ""], [[-5, 1, False, [{}, {}]]]]]), "a mean must lead to a later version"),
-        (in_heads(replies=[[[99, 1, 0, ""], [[99, 1, False, [{}, {"a": 1}]]]]]), "a receipt must have a tick"),
+        (in_heads(replies=[[[99, 1, 0, ""], [[-5, 1, False, [{}, {}], 0]]]]), "a mean must lead to a later version"),
+        (in_heads(replies=[[[99, 1, 0, ""], [[99, 1, False, [{}, {"a": 1}], 0]]]]), "a receipt must have a tick"),
     ],
 )
 def test_a_bad_message_is_named_and_not_applied(change, named, caplog):
@@ -101,7 +101,7 @@ def test_a_change_from_another_version_is_not_counted():
     class Listening(Tampering):
         def loses(self, head):
             if head.get("from") == "a":
-                counted.extend("b" in ledger.work for _, means in head.get("replies", ()) for *_, ledger in means)
+                counted.extend("b" in ledger.work for _, means in head.get("replies", ()) for *_, ledger, _ in means)
             return False
 
     async def scene(change):

@@ -10,7 +10,8 @@ import pytest
 import crossover_jax as cj
 from crossover_jax.islands import Diloco, Mismatch, static, through
 from crossover_jax.islands.outer import segments, updates
-from crossover_jax.islands.outer.arithmetic import Arithmetic
+from crossover_jax.islands.outer.averaging import Averaging
+from crossover_jax.islands.outer.store import Store
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 from tests.islands.helpers import run
 from tests.islands.outer_runs import Run, first_params
@@ -85,14 +86,19 @@ def test_in_two_bits_they_do_so_by_both_error_feedbacks(monkeypatch):
         return np.std(of_islands()["w"] - expected["w"]) / moved
 
     assert deviation() < 0.1
-    for method in "encode", "average":  # the sender's, and the owner's
+    encode, average = Store.encode, Averaging.average
 
-        def without_feedback(*arguments, method=getattr(Arithmetic, method)):  # noqa: B008
-            result = method(*arguments)
-            return result._replace(error=list(map(np.zeros_like, result.error)))
+    def without_the_senders(store, leaves, segment, scales):
+        encoded = encode(store, leaves, segment, scales)
+        store._sent[segment] = store._sent[segment]._replace(error=[0 * x for x in store._sent[segment].error])
+        return encoded
 
+    def without_the_owners(*arguments):
+        return average(*arguments)._replace(residual=None)
+
+    for change in (Store, "encode", without_the_senders), (Averaging, "average", without_the_owners):
         with monkeypatch.context() as patch:
-            patch.setattr(Arithmetic, method, without_feedback)
+            patch.setattr(*change)
             assert deviation() > 0.15
 
 
@@ -250,14 +256,10 @@ def test_an_island_that_has_missed_some_means_replays_them(short_rows):
         islands = Run("abc", algorithm=Diloco(every=4, delay=1), shapes=short_rows, patience=60.0)
         await islands.begin("abc")
         await asyncio.sleep(10)
-        await islands["c"].stop()
-        for part in islands["c"].replica:
-            assert part.stamp.tick >= 0
-        behind = [(part, part.state) for part in islands["c"].replica]
+        checkpoint = islands["c"].checkpoint()
         await asyncio.sleep(3 * islands.algorithm.every)
-        for part, state in behind:
-            part.replace(state)
-        islands["c"].start()
+        await islands["c"].kill()
+        islands.add("c").resume(checkpoint)
         await asyncio.sleep(16)
         assert await islands.agrees()
         assert islands.count(updates.FETCHED) == 0
@@ -273,9 +275,7 @@ def test_a_flipped_bit_reaches_nobody(names):
         await asyncio.sleep(100)
         assert await islands.agrees()
         for part in islands["a"].replica:  # also those that it owns next
-            slow = np.array(part.state.values.slow[0])
-            slow[0] = 1e30
-            part.state = part.state._replace(values=part.state.values._replace(slow=[slow]))
+            islands["a"].damage(part.segment, part.row, lambda slow: slow.put(0, 1e30))
         await asyncio.sleep(30)
         assert await islands.agrees()
         assert islands.count(updates.DAMAGED) == 8

@@ -88,6 +88,9 @@ class Gossip:
         while self._node.ledger.is_busy:
             await asyncio.sleep(self._pause / 10)
 
+    def catch_up(self, params: PyTree) -> PyTree:
+        return params
+
     def last(self, params: PyTree) -> PyTree:
         ledger = self._node.ledger
         arrived = ledger.take(self._number + 1)

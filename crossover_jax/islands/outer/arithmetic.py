@@ -1,140 +1,174 @@
-"""The outer step of one row, in the host's memory: encode a change, average changes, apply a mean."""
+"""What a device computes of one part: its encoded change, and its outer step. These are pure functions of vectors.
 
+Islands must get the same bits from an outer step, on any processor. So it relies on IEEE products and sums alone, no
+compiler can fuse the two, and no value comes near the subnormal range, which GPUs keep and CPUs and TPUs flush.
+"""
+
+import enum
 import functools
 import itertools
-import zlib
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
+from jax import lax
 
-from crossover_jax._base.leaves import PyTree
 from crossover_jax.algorithms.optimizers import difference
-from crossover_jax.algorithms.outer_optimizers import apply_mean
 from crossover_jax.exchange import changes
-from crossover_jax.exchange.changes import Codec, Rows
-from crossover_jax.islands.network.stream import bytes_of
-from crossover_jax.islands.outer.ledger import Work
-from crossover_jax.islands.outer.segments import Arrays
+from crossover_jax.exchange.changes import Rows
+from crossover_jax.exchange.wire import LARGEST, SIGN_BITS
+from crossover_jax.islands.outer.segments import Segmentation
 from crossover_jax.islands.outer.settings import Diloco
-from crossover_jax.islands.transfer.hosts import on_host
+
+SMALLEST = 2.0**-100  # magnitude in φ, the momentum and a mean; smaller ones become +0
+STATISTICS = np.dtype(  # behind the message of a change
+    [("norm", "f4"), ("slow_norm", "f4"), ("largest", "f4"), ("checksum", "u4"), ("is_damaged", "u4")]
+)
+TRAILER = np.dtype([("checksum", "u4"), ("is_damaged", "u4")])  # behind the values of a part
 
 
 class Values(NamedTuple):
-    """One part of φ and of the outer momentum. They have the same bits on all islands."""
+    """The outer state of one part; with two leading axes, that of a segment."""
 
-    slow: list[Any]  # φ, as `Arrays`
-    optimizer_state: PyTree
-
-    def digest(self) -> int:
-        """A checksum: it is to find faults, and members are trusted."""
-        return functools.reduce(lambda crc, leaf: zlib.crc32(bytes_of(leaf), crc), jax.tree.leaves(self), 0)
+    slow: Rows  # φ
+    momentum: Rows
+    error: Rows  # this island's error feedback; empty if the wire rounds nothing
+    checksum: jax.Array  # what φ and the momentum should have
 
 
-class Encoded(NamedTuple):
-    """The change of a row."""
+class Feedback(enum.IntEnum):
+    """What becomes of a part's error feedback when φ moves."""
 
-    message: np.ndarray
-    error: Arrays  # what it leaves out
-    norm: np.ndarray  # of φ − θ
-    slow_norm: np.ndarray
-    largest: np.ndarray  # magnitude in θ
+    KEEP = 0  # the last change was not in the mean
+    REPLACE = 1  # by what that change has left out
+    DROP = 2  # it was refused
 
 
-class Change(NamedTuple):
-    """One island's pseudo-gradient of one row."""
+class Write(NamedTuple):
+    """θ ← `keep` × θ + `slow` × φ + `shift` × (φ − the earlier φ) − `sent` × θ as it was sent."""
 
-    message: np.ndarray
-    tick: int
-    samples: float
-    work: Work  # that it adds to the ledger, times its share
-    is_absurd: bool = False  # far larger than the parameters
-
-
-class Average(NamedTuple):
-    message: np.ndarray
-    error: Arrays  # what it leaves out of the mean
+    keep: float = 1.0
+    slow: float = 0.0
+    shift: float = 0.0
+    sent: float = 0.0
+    is_from_origin: float = 0.0  # θ as it was at the join stands for the earlier φ
 
 
 class Arithmetic:
-    """Runs on the CPU: an accelerator would first finish the step that the loop has dispatched."""
+    """`row` is the number of a part in its segment."""
 
-    def __init__(self, codec: Codec, settings: Diloco):
-        self._codec = codec
-        self._error_decay = settings.error_decay
-        self._optimizer = optax.sgd(settings.learning_rate, settings.momentum, nesterov=True)
-        self._like = Values(codec.row, jax.eval_shape(self._optimizer.init, codec.row))
-        self._first_optimizer_state = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._like.optimizer_state)
-        self.message_bytes = jax.eval_shape(codec.encode, codec.row, 0).size
-        self.row_bytes = sum(map(_bytes_in, codec.row))
-        self.values_bytes = sum(map(_bytes_in, jax.tree.leaves(self._like)))
-        self.has_error = self.message_bytes != self.row_bytes and settings.error_decay > 0
-        self.largest: Callable[[np.ndarray, int], np.ndarray] = on_host(jax.jit(self._largest))
-        self.apply: Callable[[Values, np.ndarray, int], Values] = on_host(jax.jit(self._apply))
-        self._encode_on_host = on_host(jax.jit(self._encode))
-        self._average_on_host = on_host(jax.jit(self._average))
+    def __init__(self, segmentation: Segmentation, settings: Diloco):
+        self._codec = codec = segmentation.codec
+        self._settings = settings
+        self.has_error = segmentation.message_bytes != segmentation.row_bytes and settings.error_decay > 0
+        # Beside the rounding of a mean to eight bits or fewer, that to bfloat16 is nothing.
+        is_coarse = settings.wire in (*SIGN_BITS, *LARGEST)
+        self._narrow = [x.update(dtype=jnp.bfloat16) if is_coarse and x.dtype == np.float32 else x for x in codec.row]
+        self._sizes = [row.size * row.dtype.itemsize for row in (*codec.row, *self._narrow)]
+        self.values_bytes = sum(self._sizes) + TRAILER.itemsize
 
-    def first_values(self, slow: Arrays) -> Values:
-        """Before any outer step. Nothing is copied, because no array of `Values` is ever changed."""
-        return Values(slow, self._first_optimizer_state)
+    def begin(self, slow: Rows, momentum: Rows | None) -> tuple[Values, jax.Array]:
+        """The values of a part before its first outer step here, and the largest magnitude in φ."""
+        zeros = [jnp.zeros(row.shape, row.dtype) for row in self._narrow]
+        slow = list(map(_flushed, slow))
+        momentum = [_flushed(x).astype(y.dtype) for x, y in zip(momentum, zeros, strict=True)] if momentum else zeros
+        values = Values(slow, momentum, zeros if self.has_error else [], _checksum(slow, momentum))
+        return values, _largest(slow)
 
-    def values_of(self, slow: Arrays, momentum: Arrays) -> Values:
-        return jax.tree.structure(self._like).unflatten([*slow, *momentum])
+    def encode(self, row: jax.Array, values: Values, fast: Rows, scale: jax.Array) -> tuple[jax.Array, Rows]:
+        """The message of `scale` × (φ − θ) plus the error feedback, with `STATISTICS`; and what it leaves out."""
+        change = list(map(difference, values.slow, fast))
+        wanted = [scale.astype(x.dtype) * x for x in change]
+        for i, error in enumerate(values.error):
+            wanted[i] += self._settings.error_decay * error.astype(wanted[i].dtype)
+        message, quantized = changes.encode_row(self._codec, wanted, row)
+        error = [(x - y).astype(old.dtype) for x, y, old in zip(wanted, quantized, values.error, strict=False)]
+        sizes = jnp.stack([_norm(change), _norm(list(map(changes.finite_values, values.slow))), _largest(fast)])
+        return jnp.concatenate([message, sizes.view(jnp.uint8), _trailer(values)]), error
 
-    def values_in(self, body: bytearray) -> Values:
-        """From `values_bytes` bytes, in which the leaves follow each other."""
-        leaves, tree = jax.tree.flatten(self._like)
-        starts = itertools.accumulate(map(_bytes_in, leaves), initial=0)
-        return tree.unflatten(np.frombuffer(body, x.dtype, x.size, at) for x, at in zip(leaves, starts, strict=False))
+    def step(
+        self, row: jax.Array, values: Values, next_error: Rows, mean: jax.Array, residual: jax.Array, flags: jax.Array
+    ) -> tuple[Values, jax.Array]:
+        """Nesterov's step on the message of a mean; also returns whether the part is damaged.
 
-    def encode(self, slow: Arrays, fast: Arrays, scale: float, error: Arrays | None, row: int) -> Encoded:
-        """`scale` × (φ − θ), with error feedback."""
-        error = error or list(map(np.zeros_like, fast))
-        return Encoded(*self._encode_on_host(slow, fast, np.float32(scale), error, row))
+        `flags` say whether there is a mean at all, and the `Feedback`. `residual` is what the mean has left out, if
+        this island has owned it, and else zeros.
+        """
+        has_mean, feedback = flags[0] == 1, flags[1]
+        rate, decay = self._settings.learning_rate, self._settings.momentum
+        slow, momentum = [], []
+        for x, old, change in zip(values.slow, values.momentum, self._codec.decode(mean, row), strict=True):
+            change = _pinned(change)
+            new = _flushed(_pinned(decay * old.astype(x.dtype)) + change)
+            update = _pinned(rate * _flushed(_pinned(decay * new) + change))
+            slow.append(jnp.where(has_mean, _flushed(x - update), x))
+            momentum.append(jnp.where(has_mean, new.astype(old.dtype), old))
+        error = []
+        for old, new, rest in zip(values.error, next_error, self._codec.decode(residual, row), strict=False):
+            kept = jnp.where(feedback == Feedback.KEEP, old, jnp.where(feedback == Feedback.REPLACE, new, 0))
+            error.append((kept.astype(rest.dtype) + rest).astype(old.dtype))
+        damage = values.checksum - _checksum(values.slow, values.momentum)  # it is carried on, and never covered up
+        return Values(slow, momentum, error, _checksum(slow, momentum) + damage), damage != 0
 
-    def average(self, messages: Sequence[np.ndarray], shares: Sequence[float], row: int) -> Average:
-        """The sum of the changes times their shares, which may add up to less than 1."""
-        padding = max(2, 1 << (len(messages) - 1).bit_length()) - len(messages)  # few programs serve all numbers
-        padded = np.array([*messages, *[messages[0]] * padding]), np.array([*shares, *[0.0] * padding], np.float32)
-        return Average(*self._average_on_host(*padded, row))
+    def to_bytes(self, values: Values) -> jax.Array:
+        """φ and the momentum, with a `TRAILER`."""
+        return jnp.concatenate([*(x.view(jnp.uint8) for x in (*values.slow, *values.momentum)), _trailer(values)])
 
-    def compile(self) -> None:
-        """Run each program once, for up to four senders."""
-        values = self.first_values([np.zeros(row.shape, row.dtype) for row in self._codec.row])
-        message = self.encode(values.slow, values.slow, 1.0, None, 0).message
-        self.largest(message, 0)
-        for count in (2, 4):
-            self.average([message] * count, [1.0] * count, 0)
-        self.apply(values, message, 0)
-
-    def _encode(self, slow: Rows, fast: Rows, scale: jax.Array, error: Rows, row: jax.Array) -> tuple:
-        change = list(map(difference, slow, fast))
-        with_feedback = [scale.astype(x.dtype) * x + self._error_decay * y for x, y in zip(change, error, strict=True)]
-        message, quantized = changes.encode_row(self._codec, with_feedback, row)
-        error = list(map(jnp.subtract, with_feedback, quantized))
-        slow, fast = (list(map(changes.finite_values, rows)) for rows in (slow, fast))
-        return message, error, _norm(change), _norm(slow), _largest(fast)
-
-    def _largest(self, message: jax.Array, row: jax.Array) -> jax.Array:
-        return _largest(self._codec.decode(message, row))
-
-    def _average(self, messages: jax.Array, shares: jax.Array, row: jax.Array) -> tuple:
-        mean = changes.average_changes(self._codec, messages, row, shares=shares)
-        message, quantized = changes.encode_row(self._codec, mean, row)
-        return message, list(map(jnp.subtract, mean, quantized))
-
-    def _apply(self, values: Values, message: jax.Array, row: jax.Array) -> Values:
-        return Values(*apply_mean(self._optimizer, self._codec.decode(message, row), *values))
-
-
-arithmetic_of = functools.lru_cache(16)(Arithmetic)  # islands of one process share their programs
+    def with_bytes(self, values: Values, body: jax.Array, is_taken: jax.Array) -> Values:
+        """The part with what `to_bytes` has given elsewhere, if that `is_taken` and has no NaN."""
+        *pieces, trailer = jnp.split(body, list(itertools.accumulate(self._sizes)))
+        old = [*values.slow, *values.momentum]
+        new = [piece.view(x.dtype) for piece, x in zip(pieces, old, strict=True)]
+        is_taken = functools.reduce(jnp.logical_and, [~jnp.isnan(x).any() for x in new], is_taken)
+        rows = [jnp.where(is_taken, x, y) for x, y in zip(new, old, strict=True)]
+        checksum = jnp.where(is_taken, trailer.view(jnp.uint32)[0], values.checksum)
+        return Values(rows[: len(values.slow)], rows[len(values.slow) :], values.error, checksum)
 
 
-def _bytes_in(leaf: jax.ShapeDtypeStruct) -> int:
-    return leaf.size * leaf.dtype.itemsize
+def offset_of(write: Write, slow: jax.Array, earlier: jax.Array, origin: jax.Array, sent: jax.Array) -> jax.Array:
+    """What a `Write`, whose fields are arrays, adds to θ. A factor of zero also cancels what is not finite."""
+    shift = difference(slow, jnp.where(write.is_from_origin == 1, origin, earlier))
+    terms = (write.slow, slow), (write.shift, shift), (-write.sent, changes.finite_values(sent))
+    return functools.reduce(jnp.add, [jnp.where(x == 0, 0, jnp.asarray(x, slow.dtype) * y) for x, y in terms])
+
+
+def _by_bits(function: Callable[[jax.Array, jax.Array], jax.Array], x: jax.Array) -> jax.Array:
+    """`function(bits, those of SMALLEST)` for each real number in `x`."""
+    if jnp.iscomplexobj(x):
+        return lax.complex(_by_bits(function, x.real), _by_bits(function, x.imag))
+    words = jnp.dtype(f"uint{8 * x.dtype.itemsize}")
+    return function(x.view(words), jnp.asarray(SMALLEST, x.dtype).view(words)).view(x.dtype)
+
+
+def _flushed(x: jax.Array) -> jax.Array:
+    return _by_bits(lambda bits, smallest: jnp.where(bits << 1 < smallest << 1, 0, bits), x)
+
+
+def _pinned(product: jax.Array) -> jax.Array:
+    """Without its last bit, so it must be rounded before it is added. A fused multiply-add would not round it."""
+    return _by_bits(lambda bits, _: bits >> 1 << 1, _flushed(product))
+
+
+def _checksum(slow: Rows, momentum: Rows) -> jax.Array:
+    """Changes with any one value. It is to find faults, and members are trusted."""
+    total = jnp.uint32(0)
+    for x in (*slow, *momentum):
+        words = x.view(jnp.uint16).astype(jnp.uint32) if x.dtype.itemsize == 2 else x.view(jnp.uint32)
+        total = _scrambled(total) + _scrambled(words + _scrambled(lax.iota(jnp.uint32, words.size))).sum(dtype="u4")
+    return total
+
+
+def _scrambled(words: jax.Array) -> jax.Array:
+    """One to one."""
+    words = (words ^ words >> 16) * jnp.uint32(0x9E3779B1)
+    return words ^ words >> 15
+
+
+def _trailer(values: Values) -> jax.Array:
+    checksum = _checksum(values.slow, values.momentum)
+    return jnp.stack([checksum, (checksum != values.checksum).astype(jnp.uint32)]).view(jnp.uint8)
 
 
 def _norm(rows: Rows) -> jax.Array:
@@ -142,5 +176,5 @@ def _norm(rows: Rows) -> jax.Array:
 
 
 def _largest(rows: Rows) -> jax.Array:
-    """Infinite if a value is not finite: a maximum may drop NaN."""
-    return jnp.stack([jnp.where(jnp.isfinite(x), jnp.abs(x), jnp.inf).max().astype(jnp.float32) for x in rows]).max()
+    """Of the finite magnitudes."""
+    return jnp.stack([jnp.abs(changes.finite_values(x)).max().astype(jnp.float32) for x in rows]).max()

@@ -8,11 +8,12 @@ from typing import Any
 from crossover_jax.islands.membership.node import Answer, Node
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
-from crossover_jax.islands.outer.arithmetic import Arithmetic
+from crossover_jax.islands.outer.averaging import Averaging
+from crossover_jax.islands.outer.copies import Copies
 from crossover_jax.islands.outer.messages import News, news_in
 from crossover_jax.islands.outer.norms import Norms, Report
 from crossover_jax.islands.outer.peers import Peers
-from crossover_jax.islands.outer.repairs import Repairs
+from crossover_jax.islands.outer.repairs import Repairs, Sizes
 from crossover_jax.islands.outer.replica import Part, Replica
 from crossover_jax.islands.outer.rounds import Rounds
 from crossover_jax.islands.outer.schedule import Schedule
@@ -33,7 +34,8 @@ class Background:
         node: Node,
         schedule: Schedule,
         replica: Replica,
-        arithmetic: Arithmetic,
+        averaging: Averaging,
+        sizes: Sizes,
         spawn: Callable[[Coroutine], Any],
         now: Callable[[], float],
         *,
@@ -43,27 +45,30 @@ class Background:
         self.called_at = -float("inf")  # when the training loop last called
         self.norms = Norms(schedule.every)
         self.shares = Shares(node.name, lambda: Member(node.label, *self.report()), now, node.patience)
-        self.updates = Updates(node, arithmetic, self.shares)
+        self.updates = Updates(node, replica, averaging, self.shares)
+        self.copies = Copies()
         self._node = node
         self._schedule = schedule
         self._replica = replica
         self._spawn = spawn
         self._pause = pause
         self._peers = Peers(node, pause)
+        peers, updates, keep_alive = self._peers, self.updates, min(1.0, timeout / 2)
         self._rounds = Rounds(
+            node, peers, self.shares, replica, averaging, updates, remind=self._remind, keep_alive=keep_alive
+        )
+        self._sender = Sender(node, peers, self.shares, self.norms, replica, updates, self._rounds, sizes.message_bytes)
+        self._repairs = Repairs(
             node,
-            self._peers,
-            self.shares,
+            peers,
             replica,
-            arithmetic,
-            self.updates,
-            remind=self._remind,
-            keep_alive=min(1.0, timeout / 2),
+            updates,
+            self.copies,
+            sizes,
+            announce=self._greet_all,
+            pause=pause,
+            keep_alive=keep_alive,
         )
-        self._sender = Sender(
-            node, self._peers, self.shares, self.norms, replica, arithmetic, self.updates, self._rounds
-        )
-        self._repairs = Repairs(node, replica, arithmetic, self.updates, self._greet_all)
         self._greeting: dict[str, bool] = {}  # by peer: whether there is news since the greeting left
         self._reminders: dict[str, dict[Part, None]] = {}  # by peer
         self._has_ticked = asyncio.Event()
@@ -101,12 +106,17 @@ class Background:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within):
                 self._greet_all()
-                while self._takes_part and (self._schedule.under_way or self._repairs.fetching or self._training()):
+                while self._takes_part and (self._schedule.under_way or self._awaited() or self._needy_peers()):
                     await asyncio.sleep(self._pause / 10)
 
-    def _training(self) -> list[str]:
-        training = [peer for peer, news in self._peers.present.items() if not news.has_finished]
-        return [peer for peer in training if self.shares.silence(peer) < SILENCE * self._pause]
+    def _awaited(self) -> list[int]:
+        """The segments of which a peer has a better state."""
+        return sorted({part.segment for part in self._replica if part.donor})
+
+    def _needy_peers(self) -> list[str]:
+        """Those that train on, or may need this island's loop for a part."""
+        needy = [peer for peer, news in self._peers.present.items() if not news.has_finished or news.lacking]
+        return [peer for peer in needy if self.shares.silence(peer) < SILENCE * self._pause]
 
     async def send(self, tick: int, snapshot: Snapshot | None) -> None:
         """Take part in the outer step of the segment that is due."""
@@ -160,7 +170,7 @@ class Background:
         if not self._takes_part:
             return {}
         tick, peak, num_peers = self._schedule.tick, self.norms.peak, len(self._peers.present)
-        lacking, fetching = self._replica.lacking, self._repairs.fetching
+        lacking, fetching = self._awaited() if self._node.is_closed else self._replica.lacking, self._repairs.fetching
         return {"outer": News(tick, self.report(), peak, lacking, fetching, num_peers, self._node.is_closed)}
 
     def report(self) -> Report:

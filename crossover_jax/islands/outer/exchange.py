@@ -1,12 +1,14 @@
 """The training loop's side of outer steps: θ follows the parts of φ that have moved, and due segments leave."""
 
 import functools
+import json
 import logging
 import math
 import zlib
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any
 
+import jax
 import numpy as np
 import optax
 
@@ -14,25 +16,30 @@ from crossover_jax._base.leaves import PyTree, holds
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head
 from crossover_jax.islands.outer import saved
-from crossover_jax.islands.outer.arithmetic import arithmetic_of
+from crossover_jax.islands.outer.averaging import averaging_of
 from crossover_jax.islands.outer.background import Background
+from crossover_jax.islands.outer.copies import Copy
 from crossover_jax.islands.outer.ledger import Ledger, Receipt, weighted_sum
-from crossover_jax.islands.outer.local import LocalModel, Writes
-from crossover_jax.islands.outer.replica import Replica
+from crossover_jax.islands.outer.local import LocalModel, Updates
+from crossover_jax.islands.outer.repairs import Sizes
+from crossover_jax.islands.outer.replica import Part, Replica, Stamp, State
 from crossover_jax.islands.outer.rows import Progress
 from crossover_jax.islands.outer.saved import OuterState
 from crossover_jax.islands.outer.schedule import Departure, Schedule
 from crossover_jax.islands.outer.segments import SegmentedParameters
 from crossover_jax.islands.outer.sender import Snapshot
+from crossover_jax.islands.outer.store import Plan, Store
 
 log = logging.getLogger("crossover_jax.islands")
 MOST_MEANS = 8  # that are kept of each part, for islands that have missed them
+LEAST_BYTES = 1 << 26  # of the backlog, and of the parts that are copied for peers in a step
+STEPS_PER_COPY = 64  # of a large model, as a whole
 # With these, updates come only in some steps. Overwriting would always take them from the same segments.
 ACCUMULATING = optax.MultiStepsState, optax.ApplyEvery, optax.ConditionallyMaskState
 
 
 class OuterSteps:
-    """An island's `Exchange` by outer steps. Its first host alone keeps φ and talks to the peers.
+    """An island's `Exchange` by outer steps. Its first host alone decides, and talks to the peers.
 
     `start` runs a coroutine in the network's thread, and `now` tells that thread's time.
     """
@@ -55,12 +62,20 @@ class OuterSteps:
         self._start = start
         self._now = now
         self._donate = donate
-        self._arithmetic = arithmetic = arithmetic_of(parameters.codec, settings)
-        num_means = min(max(arithmetic.row_bytes // (2 * arithmetic.message_bytes), 1), MOST_MEANS)  # half a model
-        self.replica = Replica(settings.every, parameters.codec.num_owners, num_means)
+        self._store = Store(parameters)
+        segmentation, arithmetic = parameters.segmentation, self._store.arithmetic
+        self._averaging = averaging_of(segmentation, arithmetic.has_error)
+        num_parts = settings.every * segmentation.num_parts
+        # Kept means, and the backlog, may each take half of one host's share of a model.
+        spare_bytes = segmentation.row_bytes // (2 * self._hosts.count)
+        num_means = min(max(spare_bytes // segmentation.message_bytes, 1), MOST_MEANS)
+        capacity = max(num_parts * spare_bytes, LEAST_BYTES)
+        self.replica = Replica(settings.every, segmentation.num_parts, num_means, capacity)
+        parts_per_step = max(num_parts // STEPS_PER_COPY, LEAST_BYTES // arithmetic.values_bytes, 1)
+        self._sizes = Sizes(segmentation.message_bytes, arithmetic.values_bytes, parts_per_step)
         self._schedule = Schedule(settings.every)
         self._background = Background(
-            node, self._schedule, self.replica, arithmetic, start, now, pause=pause, timeout=timeout
+            node, self._schedule, self.replica, self._averaging, self._sizes, start, now, pause=pause, timeout=timeout
         )
         node.more_status.append(self._status)
         if not self._hosts.is_first:
@@ -69,13 +84,12 @@ class OuterSteps:
         self._has_begun = self._has_bases = False
         self._num_faults = 0  # of the background, that θ was reset for
         self._departures: list[Departure] = []
-        self._to_read: list[int] = []
+        self._leaving: list[int] = []  # their segments, on all hosts
 
     def compilations(self) -> list[Callable[[], Any]]:
-        on_devices = functools.partial(self._parameters.compile, donate=self._donate)
+        on_devices = self._store.compilations(donate=self._donate) if self._hosts.count == 1 else []
         # On all hosts: the others would wait for the first in a collective, which times out on CPUs.
-        on_host = [self._arithmetic.compile, self._parameters.compile_joining]
-        return [on_devices, *on_host] if self._hosts.count == 1 else on_host
+        return [*on_devices, self._averaging.compile]
 
     # Beginning and resuming
 
@@ -91,18 +105,16 @@ class OuterSteps:
         self._has_begun, self._has_bases = True, False
         total = self._node.clock.total
         is_fetched = self._hosts.tell({"fetched": is_taken and total > 0})[0]["fetched"]
-        if outer_state is not None and self._hosts.is_first:
-            self._restore(outer_state)
+        if outer_state is not None:
+            self._restore(outer_state, has_its_steps=not is_taken)
         for part in self.replica:
-            part.is_confirmed, part.error = not is_fetched, None
+            part.is_confirmed = not is_fetched
         if outer_state is not None and not is_taken:
             self._has_bases = True
-            bases = [[part.state for part in parts if part.state] for parts in self.replica.segments]
-            if self._hosts.is_first:
-                self._local.begin(bases, Progress(*outer_state.record["pending"]), is_provisional=False)
+        elif leaves is not None and is_fetched:
+            self._begin_provisionally(list(leaves))
         elif leaves is not None:
-            self._begin_from(leaves, is_provisional=is_fetched)
-        self._background.updates.note_size(state.values.slow for states in self._local.bases for state in states)
+            self._begin_from(list(leaves))
         if total and outer_state is None and not is_taken and self._hosts.is_first:
             log.warning(
                 "%s resumes without an `outer_state`, so φ begins anew from the islands' parameters, and its momentum "
@@ -110,44 +122,63 @@ class OuterSteps:
                 self._node.name,
             )
 
-    def _restore(self, outer_state: OuterState) -> None:
-        for segment, parts in enumerate(self.replica.segments):
-            states = saved.states_of(outer_state, segment, self._parameters, self._arithmetic)
-            for part, state in zip(parts, states, strict=True):
-                part.replace(state)
-        self._background.shares.restore(outer_state.record["peers"])
-        self._background.norms.restore(outer_state.record["norms"])
-        self._schedule.resume(outer_state.record["due_tick"], served_tick=outer_state.record["tick"])
+    def _restore(self, outer_state: OuterState, *, has_its_steps: bool) -> None:
+        record, background = outer_state.record, self._background
+        background.updates.note_size(self._store.restore(*map(jax.tree.leaves, outer_state[:2])))
+        pending = Progress(*record["pending"]) if has_its_steps else Progress()
+        self._begin_with(saved.states_of(record, self._store.checksums()), pending)
+        background.shares.restore(record["peers"])
+        background.norms.restore(record["norms"])
+        self._schedule.resume(record["due_tick"], served_tick=record["tick"])
 
-    def _begin_from(self, leaves: Sequence[Any], *, is_provisional: bool) -> None:
-        """Let θ begin as these parameters, which are also φ unless they are provisional."""
+    def _begin_from(self, leaves: list[Any]) -> None:
+        """Let φ begin as these parameters."""
         self._has_bases = True
         node, ledger = self._node, Ledger({}, {})
-        if node.clock.total and not is_provisional:
+        if node.clock.total:
             # By this receipt, which the others' φ lacks, the parameters of all islands that resume so are merged.
             work = weighted_sum((count, {life.rpartition("@")[0]: 1.0}) for life, count in node.clock.counts.items())
             ledger = Ledger(work, {node.name: Receipt(-1, node.weight, is_refused=False)})
-        bases = []
-        for segment, parts in enumerate(self.replica.segments):
-            snapshot = Snapshot(self._parameters.read(leaves, segment))
-            if self._hosts.is_first:
-                bases.append([self._background.updates.first_state(snapshot.row(part.row), ledger) for part in parts])
-                for part, state in zip(parts, bases[-1], strict=True) if not is_provisional else ():
-                    part.replace(state)
-        self._local.begin(bases, Progress(), is_provisional=is_provisional)
+        self._background.updates.note_size(self._store.begin(leaves))
+        samples, checksums = sum(ledger.work.values(), 0.0), self._store.checksums()
+        self._begin_with([[State(Stamp(-1, x, samples, ""), ledger) for x in each] for each in checksums], Progress())
+
+    def _begin_with(self, segments: Sequence[Sequence[State]], pending: Progress) -> None:
+        """The devices hold these states."""
+        bases = [
+            [part.begin(state.stamp, state.ledger) for part, state in zip(parts, states, strict=True)]
+            for parts, states in zip(self.replica.segments, segments, strict=True)
+        ]
+        self._local.begin(bases, pending, is_provisional=False)
+
+    def _begin_provisionally(self, leaves: list[Any]) -> None:
+        """Let θ train from these parameters until φ has come."""
+        self._has_bases = True
+        self._background.updates.note_size(self._store.begin_provisionally(leaves))
+        nothing = State(Stamp(-1, 0, 0.0, ""), Ledger({}, {}))
+        bases = self._local.bases or [[nothing] * len(parts) for parts in self.replica.segments]
+        self._local.begin(bases, Progress(), is_provisional=True)
 
     def outer_state(self) -> OuterState | None:
         """The φ from which θ has trained."""
-        local, record = self._local, None
-        if self._has_bases and local.bases and not local.is_provisional:
-            record = saved.record_of([state for states in local.bases for state in states])
-            record |= {
-                "pending": local.pending,
-                "norms": self._background.norms.record(),
-                "due_tick": self._schedule.tick,
-            }
-            record |= {"peers": self._background.shares.record()}
-        return saved.on_all_hosts(local.bases, record, self._parameters)
+        local, store, hosts = self._local, self._store, self._hosts
+        if not hosts.tell({"has": self._has_bases and not local.provisional})[0]["has"]:
+            return None
+        record = saved.record_of([state for states in local.bases for state in states], store.checksums())
+        record |= {
+            "pending": local.pending,
+            "norms": self._background.norms.record(),
+            "due_tick": self._schedule.tick,
+            "peers": self._background.shares.record(),
+        }
+        text = json.dumps(record).encode() if hosts.is_first else b""
+        record = json.loads(hosts.tell({"body": len(text)}, text)[1].tobytes())
+
+        def tree_of(field: str) -> PyTree:
+            leaves = store.leaves(field)
+            return self._parameters.tree_of(jax.device_get(leaves) if hosts.count == 1 else leaves)
+
+        return OuterState(tree_of("slow"), tree_of("momentum"), record)
 
     async def run(self) -> None:
         if self._hosts.is_first:
@@ -162,46 +193,69 @@ class OuterSteps:
         schedule = self._schedule
         self._background.called_at = self._now()
         if not self._has_bases:  # `join` has not seen the parameters
-            self._begin_from(self._parameters.leaves_of(params), is_provisional=True)
+            self._begin_provisionally(self._parameters.leaves_of(params))
         if not self._hosts.is_first:
-            return self._write(params, {}, [])
+            return self._carry_out(params, {})
         arrived = {x for x in range(schedule.every) if schedule.may_overwrite(x, self._settings.delay)}
         self._departures = schedule.step(has_trained=bool(delivered))
         leaving = [departure.tick % schedule.every for departure in self._departures]
-        writes = self._follow(sorted(arrived.union(leaving)))
+        updates = self._follow(sorted(arrived.union(leaving)))
         self._local.warn_of_gap(schedule.tick)
-        return self._write(params, writes, leaving)
+        return self._carry_out(params, updates, leaving)
 
     def offer(self, params: PyTree) -> None:
         leaves = self._parameters.leaves_of(params)
-        snapshots = {segment: Snapshot(self._parameters.read(leaves, segment)) for segment in self._to_read}
+        for segment in self._leaving if not self._hosts.is_first else ():
+            self._store.encode(leaves, segment, {})
         for departure in self._departures:
-            snapshot = snapshots[departure.tick % self._schedule.every]
-            self._local.depart(departure, snapshot)
-            self._start(self._background.send(departure.tick, snapshot))
+            outgoing = self._local.depart(departure)
+            scales = {row: change.scale for row, change in enumerate(outgoing) if change is not None}
+            encoded = self._store.encode(leaves, departure.tick % self._schedule.every, scales)
+            self._start(self._background.send(departure.tick, Snapshot(encoded, outgoing)))
         self._start(self._note_publication(self._node.steps))
 
     async def _note_publication(self, number: int) -> None:
         self._node.note_publication(number)
 
-    def _follow(self, segments: Iterable[int]) -> Writes:
+    def _follow(self, segments: Iterable[int]) -> Updates:
+        if not self._hosts.is_first:
+            return {}
         known, self._num_faults = self._num_faults, self._background.num_faults
-        return self._local.follow(segments, is_spoiled=self._num_faults > known)
+        return self._local.follow(list(segments), is_spoiled=self._num_faults > known)
 
-    def _write(self, params: PyTree, writes: Writes, to_read: list[int]) -> PyTree:
-        """Carry out the first host's writes on all hosts. All hear what to read afterwards."""
-        plan, _ = self._hosts.tell({"read": to_read, "write": list(writes)})
-        self._to_read = plan["read"]
+    def _carry_out(self, params: PyTree, updates: Updates, leaving: Sequence[int] = ()) -> PyTree:
+        """Run the first host's updates on all hosts, and copy what peers have ordered. All hear what leaves next."""
+        store, local = self._store, self._local
         leaves = self._parameters.leaves_of(params)
-        for segment in plan["write"]:
-            keep, offset = np.ones(self._parameters.codec.num_owners, np.float32), self._parameters.zeros()
-            for row, write in writes.pop(segment, {}).items():
-                keep[row] = write.keep
-                for array, values in zip(offset, write.offset, strict=True):
-                    array[row] = values
-            keep, *offset = self._hosts.broadcast([keep, *offset])
-            leaves = self._parameters.write(leaves, segment, keep, offset, donate=self._donate)
-        return self._parameters.with_leaves(params, leaves) if plan["write"] else params
+        store.enter(leaves)
+        ordered = {part: local.base_of(part) for part in self._background.copies.wanted[: self._sizes.parts_per_step]}
+        told, _ = self._hosts.tell(
+            {
+                "plans": [store.plan(segment, its_updates) for segment, its_updates in updates.items()],
+                "stripes": sorted({(x.segment, store.stripe_of(x.row)) for x, base in ordered.items() if base}),
+                "leaving": leaving,
+                "sent": local.sent,
+                "provisional": local.provisional,
+            }
+        )
+        self._leaving = told["leaving"]
+        for plan in (Plan(*plan) for plan in told["plans"]):
+            leaves = store.update(leaves, plan, updates.get(plan.segment, {}), donate=self._donate)
+        store.release(sent=told["sent"], origins=told["provisional"])
+        stripes = {(segment, stripe): store.copy(segment, stripe) for segment, stripe in told["stripes"]}
+        copies: dict[Part, Copy | None] = dict.fromkeys(ordered)
+        for part, base in ordered.items():
+            if base is not None:
+                copies[part] = Copy(base, functools.partial(stripes[part.segment, store.stripe_of(part.row)], part.row))
+        parts = [self.replica.segments[segment][row] for segment, rows in updates.items() for row in rows]
+        self._start(self._note_call({part: local.base_of(part) for part in parts}, copies))
+        return self._parameters.with_leaves(params, leaves) if told["plans"] else params
+
+    async def _note_call(self, bases: Mapping[Part, State | None], copies: Mapping[Part, Copy | None]) -> None:
+        for part, base in bases.items():
+            if base is not None:
+                part.note_applied(base.serial)
+        self._background.copies.deliver(copies, self._now())
 
     # The end
 
@@ -209,28 +263,34 @@ class OuterSteps:
         if self._hosts.is_first:
             await self._background.settle(within)
 
+    def catch_up(self, params: PyTree) -> PyTree:
+        if not self._has_bases:  # neither `join` nor `exchange` has seen the parameters
+            self._begin_provisionally(self._parameters.leaves_of(params))
+        under_way = self._schedule.under_way
+        return self._carry_out(params, self._follow(x for x in range(self._schedule.every) if x not in under_way))
+
     def last(self, params: PyTree) -> PyTree:
         """φ plus this island's last change, if that is no outlier. Absent sites keep their share of the last mean."""
         node, background, every = self._node, self._background, self._schedule.every
-        params = self._write(params, self._follow(range(every)), [])
+        params = self._carry_out(params, self._follow(range(every)))
         leaves = self._parameters.leaves_of(params)
         is_finite = True
         for segment in range(every):
-            square = self._local.square(segment, Snapshot(self._parameters.read(leaves, segment)))
+            square = self._local.square(segment, self._store.encode(leaves, segment, {})())
+            self._store.release(sent=(), origins=range(every))
             is_finite &= math.isfinite(square)
             background.norms.measure(segment, square if is_finite else 0.0)
         keep = sum(background.shares.in_mean(background.present).values())
-        if not is_finite or background.shares.is_outlier(node.name):
+        if self._hosts.is_first and (not is_finite or background.shares.is_outlier(node.name)):
             log.warning("%s: its last steps are left out of the model, because they are an outlier", node.name)
             keep = 0.0
         node.weight = background.report().weight
         node.last_work = self._local.work(keep)
-        node.is_behind |= self._local.is_provisional
-        return self._write(params, self._local.shrunk(keep), [])
+        node.is_behind |= bool(self._local.provisional)
+        return self._carry_out(params, self._local.shrunk(keep))
 
     def references(self) -> Sequence[np.ndarray | None]:
-        bases = self._local.bases
-        return saved.slow_leaves(bases, self._parameters) if bases else []
+        return self._hosts.copied(self._store.leaves("slow"), is_for_all=False)
 
     # What the operator sees
 

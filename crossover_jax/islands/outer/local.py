@@ -10,14 +10,14 @@ import numpy as np
 from crossover_jax.islands.outer.goodput import WINDOW, Goodput
 from crossover_jax.islands.outer.ledger import Work, weighted_sum
 from crossover_jax.islands.outer.replica import Part, Replica, State
-from crossover_jax.islands.outer.rows import Outcome, Pace, Progress, Row, Write
-from crossover_jax.islands.outer.schedule import Departure
-from crossover_jax.islands.outer.sender import Snapshot
+from crossover_jax.islands.outer.rows import Outcome, Outgoing, Pace, Progress, Row
+from crossover_jax.islands.outer.schedule import DELAYS_IN_A_PERIOD, Departure
 from crossover_jax.islands.outer.settings import Diloco
 from crossover_jax.islands.outer.shares import Shares
+from crossover_jax.islands.outer.store import Encoded, Update
 
 log = logging.getLogger("crossover_jax.islands")
-Writes = dict[int, dict[int, Write]]  # by segment and row
+Updates = dict[int, dict[int, Update]]  # by segment and row
 
 
 class LocalModel:
@@ -47,9 +47,19 @@ class LocalModel:
         return [[row.base for row in rows] for rows in self._rows]
 
     @property
-    def is_provisional(self) -> bool:
-        """Whether some row has yet to get φ."""
-        return any(row.is_provisional for _, row in self._pairs())
+    def provisional(self) -> list[int]:
+        """The segments in which some row has yet to get φ."""
+        return [segment for segment, rows in enumerate(self._rows) if any(row.is_provisional for row in rows)]
+
+    @property
+    def sent(self) -> list[int]:
+        """The segments of which a change may yet be counted."""
+        return [segment for segment, rows in enumerate(self._rows) if any(row.sent_tick is not None for row in rows)]
+
+    def base_of(self, part: Part) -> State | None:
+        """The state of φ that the devices hold, if θ has followed it."""
+        row = self._rows[part.segment][part.row]
+        return None if row.is_provisional else row.base
 
     @property
     def pending(self) -> Progress:
@@ -59,7 +69,7 @@ class LocalModel:
     def begin(self, bases: Sequence[Sequence[State]], pending: Progress, *, is_provisional: bool) -> None:
         """θ is now these states plus some `pending` work. What it held before is lost."""
         for _, row in self._pairs():
-            self._book(Outcome(Write(0.0, [])), row.pending(self._progress).samples)
+            self._book(row.pending(self._progress).samples)
         self.goodput.samples += pending.samples
         origin = self._progress.minus(pending)
         self._rows = [[Row(self._name, x, origin, is_provisional=is_provisional) for x in states] for states in bases]
@@ -72,43 +82,54 @@ class LocalModel:
         )
         return self.goodput.count(samples)
 
-    def depart(self, departure: Departure, snapshot: Snapshot) -> None:
-        """Note in the snapshot of a segment how the change of each row is made."""
+    def depart(self, departure: Departure) -> list[Outgoing | None]:
+        """How the change of each row of a segment is made."""
         segment, pace = departure.tick % self._settings.every, self._pace()
-        for number, row in enumerate(self._rows[segment]):
-            snapshot.outgoing.append(row.depart(departure.tick, lambda number=number: snapshot.row(number), pace))
         if departure.steps and departure.steps < self._progress.steps:  # a first departure ends no whole period
             self._periods[segment] = departure.steps
+        return [row.depart(departure.tick, pace) for row in self._rows[segment]]
 
-    def follow(self, segments: Iterable[int], *, is_spoiled: bool) -> Writes:
+    def follow(self, segments: Sequence[int], *, is_spoiled: bool) -> Updates:
         """What lets these segments go on from the newest φ. If a change was refused, all of θ is reset."""
-        pace, writes = self._pace(), collections.defaultdict(dict)
+        pace, updates = self._pace(), collections.defaultdict(dict)
         for part, row in self._pairs(segments):
             state = part.state
-            if state is not None and part.is_confirmed and not part.donor and not row.has_followed(state):
+            if state is not None and not row.has_followed(state) and part.is_confirmed and not part.donor:
                 pending = row.pending(pace.progress).samples
                 outcome = row.follow(state, pace)
-                self._book(outcome, pending - row.pending(pace.progress).samples)
-                writes[part.segment][part.row] = outcome.write
+                self._book(pending - row.pending(pace.progress).samples, outcome)
+                updates[part.segment][part.row] = outcome.update
                 is_spoiled |= outcome.is_refused
                 if outcome.counted_steps and not part.row:
                     self._counted_steps.append(outcome.counted_steps)
         if is_spoiled:  # otherwise the other segments would spoil the one that was overwritten
             self.num_resets += 1
             for part, row in self._pairs():
-                self._book(Outcome(Write(0.0, [])), row.pending(pace.progress).samples)
-                writes[part.segment][part.row] = row.reset(pace, is_refused=True)
-        return writes
+                self._book(row.pending(pace.progress).samples)
+                write = row.reset(pace, is_refused=True)
+                update = updates[part.segment].get(part.row, Update(write))
+                updates[part.segment][part.row] = update._replace(write=write)
+        self._forget_oldest_changes(segments)
+        return updates
 
-    def square(self, segment: int, snapshot: Snapshot) -> float:
+    def _forget_oldest_changes(self, segments: Sequence[int]) -> None:
+        """A change that has come back without a receipt seldom gets one later, and its θ takes room on the devices."""
+        ticks = {part.segment: row.sent_tick for part, row in self._pairs(segments) if row.sent_tick is not None}
+        oldest = sorted(ticks, key=ticks.__getitem__)[: -max(self._settings.every // DELAYS_IN_A_PERIOD, 2)]
+        for _, row in self._pairs(oldest):
+            row.forget_sent()
+
+    def square(self, segment: int, changes: Sequence[Encoded]) -> float:
         """The squared norm of a segment's change, as if it had taken `every` steps."""
-        pace = self._pace()
-        return sum(row.square(snapshot.row(part.row), pace) for part, row in self._pairs([segment]))
+        pace, pairs = self._pace(), zip(self._rows[segment], changes, strict=True)
+        return sum((change.norm * row.to_period(pace) * (not row.is_provisional)) ** 2 for row, change in pairs)
 
-    def shrunk(self, keep: float) -> Writes:
+    def shrunk(self, keep: float) -> Updates:
         """What leaves only this share of θ's difference to φ."""
-        rows = self._rows if keep < 1 - 1e-6 else []
-        return {segment: dict(enumerate(row.towards_base(keep) for row in each)) for segment, each in enumerate(rows)}
+        updates: Updates = collections.defaultdict(dict)
+        for part, row in self._pairs() if keep < 1 - 1e-6 else ():
+            updates[part.segment][part.row] = Update(row.towards_base(keep))
+        return updates
 
     def work(self, keep: float) -> dict[str, float]:
         """Whose samples θ holds once it has `shrunk`. The momentum has yet to apply a part of the last means."""
@@ -153,8 +174,8 @@ class LocalModel:
             gain=settings.gain,
         )
 
-    def _book(self, outcome: Outcome, samples: float) -> None:
+    def _book(self, samples: float, outcome: Outcome | None = None) -> None:
         """Account for so many samples that have left a row of θ."""
         num_rows = len(self._rows) * len(self._rows[0])
-        held, overwritten = outcome.held / num_rows, outcome.overwritten / num_rows
+        held, overwritten = (outcome.held / num_rows, outcome.overwritten / num_rows) if outcome else (0.0, 0.0)
         self.goodput.book(held=held, overwritten=overwritten, lost=samples / num_rows - held - overwritten)

@@ -47,7 +47,7 @@ class Reply(NamedTuple):
     means: list[Mean]  # from the asker's version to `stamp`
 
     def as_json(self) -> list[Any]:
-        return [self.stamp, [[*mean.result, mean.message is not None, mean.ledger] for mean in self.means]]
+        return [self.stamp, [[*x.result, x.message is not None, x.ledger, x.checksum] for x in self.means]]
 
     @property
     def messages(self) -> list[np.ndarray]:
@@ -153,10 +153,13 @@ def _reply_in(said: Any, parent: Version | None, messages: list[np.ndarray]) -> 
             raise LinkError(f"a reply must have a stamp and means, got {short(said)}")
     for step in steps:
         match step:
-            case [int() as tick, int() as digest, bool() as has_message, ledger] if parent and tick > parent[0]:
+            case [int() as tick, int() as digest, bool() as has_message, ledger, int() | None as checksum] if (
+                parent and tick > parent[0]
+            ):
                 if has_message and not messages:
                     raise LinkError("an answer has fewer bytes than its means")
-                means.append(Mean(parent, (tick, digest), messages.pop(0) if has_message else None, ledger_in(ledger)))
+                message = messages.pop(0) if has_message else None
+                means.append(Mean(parent, (tick, digest), message, ledger_in(ledger), checksum))
                 parent = tick, digest
             case _:
                 raise LinkError(f"a mean must lead to a later version than {parent}, got {short(step)}")

@@ -1,40 +1,68 @@
 """The conversation in which an island gets the parts that it lacks: by the last means if they suffice, else whole."""
 
 import asyncio
-from collections.abc import Callable
-from typing import Any
+import zlib
+from collections.abc import Callable, Collection
+from typing import Any, NamedTuple
 
-import jax
+import numpy as np
 
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.outer import messages
-from crossover_jax.islands.outer.arithmetic import Arithmetic
+from crossover_jax.islands.outer.arithmetic import TRAILER
+from crossover_jax.islands.outer.copies import Copies, Copy
+from crossover_jax.islands.outer.peers import Peers
 from crossover_jax.islands.outer.replica import Part, Replica, Stamp
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.protocol.heads import short
+from crossover_jax.islands.transfer.handover import CONNECTIONS, WORKING
 
-HELD_SECONDS = 2.0  # of a conversation; more segments in it would save round trips, but hold up more rounds
+HELD_SECONDS = 2.0  # of a fetch; more segments in it would save round trips, but hold up more rounds
+HELD_STEPS = 2  # usual ones, for which an order waits for the training loop
+CONNECTION_BYTES = 1 << 22  # fewer are not worth a connection of their own
+ROOM = 0.5  # of the backlog's capacity, which fetched parts leave to means
+
+
+class Sizes(NamedTuple):
+    message_bytes: int
+    values_bytes: int  # of a whole part
+    parts_per_step: int  # that a loop copies for peers
 
 
 class Repairs:
     """Serves newcomers, laggards, damaged memory, and the losers of a partition alike.
 
     Segments are fetched a few at a time, and their owners wait meanwhile. Otherwise, on a slow link, a part would
-    arrive older than the means that are kept. `announce` tells the peers what is being fetched.
+    arrive older than the means that are kept. `announce` tells the peers what is being fetched. A donor whose loop is
+    busy says so at once, and nobody waits for it.
     """
 
     def __init__(
-        self, node: Node, replica: Replica, arithmetic: Arithmetic, updates: Updates, announce: Callable[[], None]
+        self,
+        node: Node,
+        peers: Peers,
+        replica: Replica,
+        updates: Updates,
+        copies: Copies,
+        sizes: Sizes,
+        *,
+        announce: Callable[[], None],
+        pause: float,
+        keep_alive: float,
     ):
         self._node = node
+        self._peers = peers
         self._replica = replica
-        self._arithmetic = arithmetic
         self._updates = updates
+        self._copies = copies
+        self._sizes = sizes
         self._announce = announce
-        self._asking: dict[str, list[int]] = {}  # the segments, by donor
-        self._num_segments = 1  # in a conversation
+        self._pause = pause
+        self._keep_alive = keep_alive
+        self._asking: dict[str, list[int]] = {}  # the segments, by donor; none while it is left alone
+        self._num_segments = 1  # in a fetch
 
     @property
     def fetching(self) -> list[int]:
@@ -43,6 +71,8 @@ class Repairs:
     def new_donors(self) -> list[str]:
         """The peers to `fetch` from, which are not being asked yet."""
         donors = sorted({part.donor for part in self._replica if part.donor} - self._asking.keys())
+        if not donors or self._replica.fullness > ROOM:
+            return []
         for donor in donors:
             segments = sorted({part.segment for part in self._replica if part.donor == donor})
             self._asking[donor] = segments[: self._num_segments]
@@ -51,29 +81,49 @@ class Repairs:
     async def fetch(self, donor: str) -> None:
         """Ask a peer for the parts of some segments, of which it is known to have a better state."""
         parts = [part for part in self._replica if part.donor == donor and part.segment in self._asking[donor]]
+        parts = parts[: self._sizes.parts_per_step]
+        count = min(len(parts) * self._sizes.values_bytes // CONNECTION_BYTES, len(parts), CONNECTIONS)
+        if not count or donor not in self._node.links.members:  # a caller lends only one connection
+            count = 1
         now = asyncio.get_running_loop().time
-        began = now()
+        began, heads = now(), {}
+        self._asking[donor] = sorted({part.segment for part in parts})
         self._announce()
         try:
-            await self._ask(donor, parts, wants_whole=True)
+            for each in await asyncio.gather(*(self._ask(donor, parts[i::count], whole=True) for i in range(count))):
+                heads |= each
         finally:
-            count = len(self._asking.pop(donor))
-            self._num_segments = 4 * count if now() - began < HELD_SECONDS else max(count // 2, 1)
+            num_segments = len(self._asking.pop(donor))
+            self._num_segments = max(4 * num_segments if now() - began < HELD_SECONDS else num_segments // 2, 1)
             self._announce()
+        if any("busy" in head for head in heads.values()):
+            await self._pass_over(donor)
+
+    async def _pass_over(self, donor: str) -> None:
+        """Turn to the next peer that has the parts. If there is none, ask the same again after a pause."""
+        for part in self._replica:
+            if part.donor == donor:
+                holders = sorted(self._peers.awaited(part.segment) | {donor})
+                part.donor = holders[(holders.index(donor) + 1) % len(holders)]
+        self._asking[donor] = []
+        try:
+            await asyncio.sleep(self._pause)
+        finally:
+            del self._asking[donor]
 
     async def compare(self, peer: str, parts: list[Part]) -> dict[Part, int]:
         """Swap the stamps of parts with a peer, and take its means; returns its `served_tick`s, if it has answered."""
-        heads = await self._ask(peer, parts, wants_whole=False)
+        heads = await self._ask(peer, parts, whole=False)
         return {part: head["served"] for part, head in heads.items() if messages.is_tick(head.get("served"))}
 
-    async def _ask(self, peer: str, parts: list[Part], *, wants_whole: bool) -> dict[Part, Head]:
+    async def _ask(self, peer: str, parts: list[Part], *, whole: bool) -> dict[Part, Head]:
         stamps, heads = {part: part.stamp for part in parts}, {}
         wanted = [[part.segment, part.row, stamp] for part, stamp in stamps.items()]
         try:
-            async with self._node.ask(peer, "repair", parts=wanted, whole=wants_whole) as (conversation, _):
+            async with self._node.ask(peer, "repair", parts=wanted, whole=whole) as (conversation, _):
                 for part, stamp in stamps.items():
                     heads[part] = await self._take(conversation, peer, part, stamp)
-                    if wants_whole and part.donor == peer:
+                    if whole and part.donor == peer and "busy" not in heads[part]:
                         part.donor = ""
         except LinkError as error:
             self._node.failed(peer, error)
@@ -83,13 +133,25 @@ class Repairs:
         return heads
 
     async def _take(self, conversation: Conversation, donor: str, part: Part, stamp: Stamp | None) -> Head:
-        head, body = await conversation.receive(self._arithmetic.values_bytes)
-        if (whole := messages.stamp_in(head.get("whole"))) is not None:
-            self._updates.take_values(part, whole, messages.ledger_in(head.get("ledger")), body)
-        else:
-            (reply,) = messages.replies_in(head.get("replies"), [stamp], body, self._arithmetic.message_bytes)
+        message_bytes, values_bytes, _ = self._sizes
+        now = asyncio.get_running_loop().time
+        longest, until = values_bytes + (part.means.maxlen or 0) * message_bytes, now() + WORKING * self._node.patience
+        head, body = await conversation.receive(longest)
+        while "wait" in head and now() < until:
+            head, body = await conversation.receive(longest)
+        whole = messages.stamp_in(head.get("whole"))
+        if whole is None:
+            (reply,) = messages.replies_in(head.get("replies"), [stamp], body, message_bytes)
             await self._updates.take_replies({part: reply}, donor)
+            return head
+        if len(body) < values_bytes:
+            raise LinkError(f"a part must have {values_bytes} bytes, got {len(body)}")
+        (reply,) = messages.replies_in(head.get("replies"), [whole], body[values_bytes:], message_bytes)
+        values, ledger = np.frombuffer(body, np.uint8, values_bytes), messages.ledger_in(head.get("ledger"))
+        await self._updates.take_whole(part, whole, ledger, values, head.get("crc"), reply, donor)
         return head
+
+    # Answering
 
     async def answer(self, conversation: Conversation, head: Head) -> None:
         node = self._node
@@ -101,15 +163,42 @@ class Repairs:
             return
         await conversation.send(node.hello())
         for part, theirs in wanted.items():
-            self._updates.verify_now(part)
             part.compare(theirs, head["from"])
-            state, reply = part.state, messages.reply_to(part, theirs)
-            is_better = state is not None and (theirs is None or state.stamp.rank > theirs.rank)
-            if state is None or reply.means or not is_better or head.get("whole") is not True:
-                await conversation.send({"replies": [reply.as_json()], "served": part.served_tick}, *reply.messages)
-            else:
-                await conversation.send({"whole": state.stamp, "ledger": state.ledger}, *jax.tree.leaves(state.values))
+        needed = [part for part, theirs in wanted.items() if head.get("whole") is True and _needs_whole(part, theirs)]
+        with self._copies.ordered(needed[: self._sizes.parts_per_step]) as futures:
+            await self._await_loop(conversation, futures.values())
+            copies = {part: future.result() for part, future in futures.items() if future.done()}
+        for part, theirs in wanted.items():
+            if not await self._send_whole(conversation, part, copies.pop(part, None)):
+                reply = messages.reply_to(part, theirs)
+                said = {"replies": [reply.as_json()], "served": part.served_tick}
+                is_busy = part in needed and _needs_whole(part, theirs)
+                await conversation.send(said | {"busy": True} if is_busy else said, *reply.messages)
             await asyncio.sleep(0)  # a short message never waits, and other conversations need their turn
+
+    async def _await_loop(self, conversation: Conversation, futures: Collection[asyncio.Future]) -> None:
+        now = asyncio.get_running_loop().time
+        while pending := [future for future in futures if not future.done()]:
+            seconds = self._copies.offered_at + max(HELD_STEPS * self._node.interval, self._pause) - now()
+            if seconds < 1e-3:
+                return
+            if (await asyncio.wait(pending, timeout=min(seconds, self._keep_alive)))[1]:
+                await conversation.send({"wait": True})
+
+    async def _send_whole(self, conversation: Conversation, part: Part, copy: Copy | None) -> bool:
+        if copy is None:
+            return False
+        body = await self._node.blocking(copy.body)
+        if body[-TRAILER.itemsize :].view(TRAILER)["is_damaged"].item():
+            self._updates.drop_damaged(part)
+        crc = await self._node.blocking(zlib.crc32, body.data)
+        stamp = copy.state.stamp
+        reply = messages.reply_to(part, stamp)
+        if not reply.means and part.version != stamp.version:  # the devices have yet to catch up
+            return False
+        head = {"whole": stamp, "ledger": copy.state.ledger, "crc": crc, "replies": [reply.as_json()]}
+        await conversation.send(head, body, *reply.messages)
+        return True
 
     def _wanted_in(self, said: Any) -> dict[Part, Stamp | None]:
         segments, wanted = self._replica.segments, {}
@@ -120,3 +209,9 @@ class Repairs:
                 case _:
                     raise LinkError(f"there is no part {short(entry)}")
         return wanted
+
+
+def _needs_whole(part: Part, theirs: Stamp | None) -> bool:
+    """Whether this island's state is the better one, and no means lead to it from a peer's."""
+    ours = part.stamp
+    return ours is not None and (theirs is None or (ours.rank > theirs.rank and not part.means_since(theirs.version)))

@@ -1,23 +1,27 @@
-"""One island's copy of φ, part by part, and the order that decides between two copies. No input or output."""
+"""What an island knows of φ, part by part, and the order that decides between two states. No input or output.
+
+The network's thread keeps versions and encoded means, and no values. Those are on the devices, which the training loop
+brings up to date from each part's backlog. So outer steps go on while the loop is busy.
+"""
 
 import collections
+import zlib
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
-from crossover_jax.islands.outer.arithmetic import Values
 from crossover_jax.islands.outer.ledger import Ledger
-from crossover_jax.islands.outer.segments import Arrays
 
 Version = tuple[int, int]  # tick and digest
+ENTRY_BYTES = 1024  # of a backlog's entry, beside its arrays
 
 
 class Stamp(NamedTuple):
     """What islands tell each other of their state of a part."""
 
     tick: int  # of its last outer step; −1 before the first
-    digest: int  # of its values
+    digest: int  # of its first values, and of all means since
     work: float  # the samples in all its changes
     owner: str  # of its next outer step; empty before the first
 
@@ -35,13 +39,8 @@ def version_of(stamp: Stamp | None) -> Version | None:
     return None if stamp is None else stamp.version
 
 
-class State(NamedTuple):
-    stamp: Stamp
-    values: Values
-    ledger: Ledger
-
-    def is_damaged(self) -> bool:
-        return self.values.digest() != self.stamp.digest
+def digest_after(digest: int, message: np.ndarray | None) -> int:
+    return digest if message is None else zlib.crc32(message.data, digest % 2**32)
 
 
 class Mean(NamedTuple):
@@ -51,10 +50,29 @@ class Mean(NamedTuple):
     result: Version
     message: np.ndarray | None  # None if no change was accepted
     ledger: Ledger  # what it adds
+    checksum: int | None = None  # of the parent's values on the owner's devices, if these had got so far
+    residual: np.ndarray | None = None  # what `message` leaves out. It stays with the owner.
+
+
+class Restart(NamedTuple):
+    """Values that do not follow from the earlier ones."""
+
+    body: np.ndarray | None  # a peer's; None if φ begins anew as θ
+    follows_damage: bool
+
+
+class State(NamedTuple):
+    stamp: Stamp
+    ledger: Ledger
+    serial: int = 0  # counts the entries that the backlog has had
+    backlog: tuple[Mean | Restart, ...] = ()  # what the devices have yet to apply
+
+    def backlog_since(self, serial: int) -> tuple[Mean | Restart, ...]:
+        return self.backlog[max(len(self.backlog) - (self.serial - serial), 0) :]
 
 
 class Part:
-    """One row of one segment. `state` is replaced, not changed: other threads read it."""
+    """One row of one segment. `state` is replaced, not changed: the training loop reads it."""
 
     def __init__(self, segment: int, row: int, num_means: int):
         self.segment, self.row = segment, row
@@ -63,7 +81,10 @@ class Part:
         self.is_confirmed = True  # False: this island was away, and no peer has said yet how old its state is
         self.means: collections.deque[Mean] = collections.deque(maxlen=num_means)  # that led to it
         self.served_tick = -1  # up to which nobody is to wait for this island
-        self.error: Arrays | None = None  # this island's error feedback
+        self.checksums: dict[Version, int] = {}  # of the values that the devices have last encoded a change from
+        self.backlog_bytes = 0
+        self._serial = 0
+        self._is_damaged = False  # on the devices
 
     @property
     def stamp(self) -> Stamp | None:
@@ -78,20 +99,46 @@ class Part:
     def is_current(self) -> bool:
         return self.state is not None and not self.donor
 
-    def replace(self, state: State | None) -> None:
-        """Take a state that does not follow from this one."""
-        self.state, self.donor, self.is_confirmed = state, "", True
+    def begin(self, stamp: Stamp, ledger: Ledger) -> State:
+        """Take the state that the devices hold already."""
+        self.drop(is_damaged=False)
+        self._is_damaged = False
+        return self._take(stamp, ledger, ())
+
+    def drop(self, *, is_damaged: bool) -> None:
+        self.state, self.donor, self.is_confirmed, self.backlog_bytes = None, "", True, 0
+        self._is_damaged |= is_damaged
+        self.checksums = {}
         self.means.clear()
 
-    def advance(self, means: Sequence[Mean], stamp: Stamp, values: Values) -> None:
+    def restart(self, stamp: Stamp, ledger: Ledger, body: np.ndarray | None) -> None:
+        """Take a state that does not follow from this one."""
+        self.drop(is_damaged=False)
+        self._take(stamp, ledger, [Restart(body, self._is_damaged)])
+
+    def advance(self, means: Sequence[Mean], stamp: Stamp) -> None:
         """Take the state to which these means lead."""
         assert self.state is not None
         assert means[0].parent == self.version
         ledger = self.state.ledger
         for mean in means:
             ledger = ledger.plus(mean.ledger)
-        self.means.extend(means)
-        self.state, self.donor, self.is_confirmed = State(stamp, values, ledger), "", True
+        self.means.extend(mean._replace(residual=None) for mean in means)
+        self._take(stamp, ledger, means)
+
+    def note_applied(self, serial: int) -> None:
+        """The devices have applied the backlog up to this entry."""
+        if self.state is not None:
+            backlog = self.state.backlog_since(serial)
+            self._is_damaged &= any(isinstance(entry, Restart) for entry in backlog)
+            self.state, self.backlog_bytes = self.state._replace(backlog=backlog), sum(map(_bytes_in, backlog))
+
+    def _take(self, stamp: Stamp, ledger: Ledger, entries: Sequence[Mean | Restart]) -> State:
+        self._serial += len(entries)
+        self.backlog_bytes += sum(map(_bytes_in, entries))
+        backlog = (*(self.state.backlog if self.state else ()), *entries)
+        self.state, self.donor, self.is_confirmed = State(stamp, ledger, self._serial, backlog), "", True
+        return self.state
 
     def means_since(self, version: Version | None) -> list[Mean]:
         """What leads from an earlier version to this one; nothing if it is unknown."""
@@ -115,10 +162,11 @@ class Part:
 
 
 class Replica:
-    """All parts of an island, as `segments[segment][row]`."""
+    """All parts of an island, as `segments[segment][row]`. Their backlogs may have `capacity` bytes in all."""
 
-    def __init__(self, num_segments: int, num_rows: int, num_means: int):
+    def __init__(self, num_segments: int, num_rows: int, num_means: int, capacity: int):
         self.segments = [[Part(s, row, num_means) for row in range(num_rows)] for s in range(num_segments)]
+        self._capacity = capacity
 
     def __iter__(self) -> Iterator[Part]:
         return (part for parts in self.segments for part in parts)
@@ -126,4 +174,13 @@ class Replica:
     @property
     def lacking(self) -> list[int]:
         """The segments of which some part is not current."""
-        return [segment for segment, parts in enumerate(self.segments) if not all(part.is_current for part in parts)]
+        return [s for s, parts in enumerate(self.segments) if any(x.donor or x.state is None for x in parts)]
+
+    @property
+    def fullness(self) -> float:
+        """From 1 on, the loop has been away for so long that this island falls behind, and catches up afterwards."""
+        return sum(part.backlog_bytes for parts in self.segments for part in parts) / self._capacity
+
+
+def _bytes_in(entry: Mean | Restart) -> int:
+    return ENTRY_BYTES + sum(field.nbytes for field in entry if isinstance(field, np.ndarray))

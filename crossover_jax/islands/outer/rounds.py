@@ -5,23 +5,35 @@ import contextlib
 import dataclasses
 import math
 from collections.abc import AsyncIterator, Callable, Iterator
+from typing import NamedTuple
+
+import numpy as np
 
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.outer import messages
-from crossover_jax.islands.outer.arithmetic import Arithmetic, Change
-from crossover_jax.islands.outer.ledger import Ledger, Receipt, rounded, weighted_sum
+from crossover_jax.islands.outer.averaging import Average, Averaging
+from crossover_jax.islands.outer.ledger import Ledger, Receipt, Work, rounded, weighted_sum
 from crossover_jax.islands.outer.messages import Offer, Reply, Request
 from crossover_jax.islands.outer.peers import Peers
-from crossover_jax.islands.outer.replica import Mean, Part, Replica, State, Version
-from crossover_jax.islands.outer.segments import Arrays
+from crossover_jax.islands.outer.replica import Mean, Part, Replica, State, Version, digest_after
 from crossover_jax.islands.outer.shares import Shares
 from crossover_jax.islands.outer.updates import Updates
 
 REFUSED = "changes that were refused"
 MISSED = "changes that missed their deadline"
 TIMED_PERIODS = 4  # by which a change may be late, and still lengthen its sender's allowance
+
+
+class Change(NamedTuple):
+    """One island's pseudo-gradient of one row."""
+
+    message: np.ndarray
+    tick: int
+    samples: float
+    work: Work  # that it adds to the ledger, times its share
+    is_absurd: bool = False  # far larger than the parameters
 
 
 @dataclasses.dataclass
@@ -47,7 +59,7 @@ class Rounds:
         peers: Peers,
         shares: Shares,
         replica: Replica,
-        arithmetic: Arithmetic,
+        averaging: Averaging,
         updates: Updates,
         *,
         remind: Callable[[str, Part], None],
@@ -57,7 +69,7 @@ class Rounds:
         self._peers = peers
         self._shares = shares
         self._replica = replica
-        self._arithmetic = arithmetic
+        self._averaging = averaging
         self._updates = updates
         self._remind = remind
         self._keep_alive = keep_alive
@@ -99,19 +111,16 @@ class Rounds:
 
     # Closing
 
-    async def close(self, part: Part, tick: int, change: Change | None) -> Arrays | None:
-        """Wait for the peers' changes of a current part, and take the outer step on those that have come.
-
-        Returns what this island must add to its next change, so that the rounding of the mean is made up for.
-        """
+    async def close(self, part: Part, tick: int, change: Change | None) -> None:
+        """Wait for the peers' changes of a current part, and take the outer step on those that have come."""
         node, state = self._node, part.state
         assert state is not None
         round = self._enter(part, state.stamp.version, tick, node.name, change)
         await self._gather(part, round)
-        error = await self._average(part, state, round) if self._is_open(part, round) else None
+        if self._is_open(part, round):
+            await self._average(part, state, round)
         if self._rounds.get(part) is round:
             self._end(part)
-        return error
 
     def _enter(self, part: Part, version: Version, tick: int, sender: str, change: Change | None) -> _Round:
         if part in self._rounds and self._rounds[part].version != version:
@@ -150,15 +159,15 @@ class Rounds:
             elif not overdue:
                 await peers.news(min([self._keep_alive, remind_at - now(), *left.values()]))
 
-    async def _average(self, part: Part, state: State, round: _Round) -> Arrays | None:
+    async def _average(self, part: Part, state: State, round: _Round) -> None:
         node = self._node
         sent = {sender: change for sender, change in sorted(round.changes.items()) if change is not None}
         counted = {sender: change for sender, change in sent.items() if not self._refuses(sender, change)}
         shares = self._shares.in_mean(counted)
-        average = None
+        message = residual = None
+        digest = state.stamp.digest
         if counted:
-            messages = [change.message for change in counted.values()]
-            average = await node.blocking(self._arithmetic.average, messages, list(shares.values()), part.row)
+            (message, residual), digest = await node.blocking(self._averaged, part.row, digest, counted, shares)
         work = weighted_sum((shares[sender], change.work) for sender, change in counted.items())
         ledger = Ledger(
             {name: rounded(samples) for name, samples in work.items()},
@@ -167,16 +176,23 @@ class Rounds:
         segments = self._replica.segments
         stamp = state.stamp._replace(
             tick=round.tick,
+            digest=digest,
             work=float(f"{state.stamp.work + math.fsum(change.samples for change in counted.values()):.12g}"),
             owner=self._peers.next_owner(part, round.tick // len(segments), len(segments[0])),
         )
-        mean = Mean(state.stamp.version, stamp.version, average and average.message, ledger)
-        is_taken = await self._updates.step(part, state, mean, stamp)
-        if not is_taken or average is None or not self._arithmetic.has_error:
-            return None
+        parent = state.stamp.version
+        if part.version == parent and part.is_current:
+            part.advance([Mean(parent, stamp.version, message, ledger, part.checksums.get(parent), residual)], stamp)
+
+    def _averaged(
+        self, row: int, digest: int, changes: dict[str, Change], shares: dict[str, float]
+    ) -> tuple[Average, int]:
+        """The owner makes up for the mean's rounding in its own next change."""
         # A light owner would need a large factor, which its weight may no longer undo by the next round.
-        factor = min(1 / shares.get(node.name, 1.0), len(counted))
-        return [factor * error for error in average.error]
+        factor = min(1 / shares.get(self._node.name, 1.0), len(changes))
+        messages = [change.message for change in changes.values()]
+        average = self._averaging.average(messages, list(shares.values()), row, factor)
+        return average, digest_after(digest, average.message)
 
     def _refuses(self, sender: str, change: Change) -> bool:
         if change.is_absurd:  # it was named when it came
@@ -243,7 +259,7 @@ class Rounds:
         return False
 
     async def _receive(self, conversation: Conversation, head: Head, request: Request) -> dict[int, Change]:
-        sender, size, now = head["from"], self._arithmetic.message_bytes, asyncio.get_running_loop().time()
+        sender, size, now = head["from"], self._averaging.message_bytes, asyncio.get_running_loop().time()
         offers = [offer for offer in request.offers if offer.work is not None]
         lateness = now - self._began.get(request.tick, now)
         with self._peers.sending(sender, request.tick % len(self._replica.segments), lateness):

@@ -1,14 +1,13 @@
 """φ and its momentum for a checkpoint. They are kept in the parameters' shapes, and nothing depends on the cut."""
 
-import json
+import zlib
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from crossover_jax._base.leaves import PyTree, widened
-from crossover_jax.islands.outer.arithmetic import Arithmetic
+from crossover_jax._base.leaves import PyTree
 from crossover_jax.islands.outer.ledger import NEVER, Ledger, Receipt, weighted_sum
 from crossover_jax.islands.outer.replica import Stamp, State
 from crossover_jax.islands.outer.segments import SegmentedParameters
@@ -22,13 +21,15 @@ class OuterState(NamedTuple):
     [1.0, 1.0]
     """
 
-    slow: PyTree  # φ: numpy arrays like the parameters, in float32 or wider; None for leaves that do not travel
+    # φ, like the parameters but in float32 or wider; None for leaves that do not travel. One host gives numpy arrays,
+    # and several give arrays that are sharded as the parameters are.
+    slow: PyTree
     momentum: PyTree  # likewise
     record: dict[str, Any]  # JSON: how far φ is, and whose work it holds
 
 
-def record_of(states: Sequence[State]) -> dict[str, Any]:
-    """The mean or the latest over all parts."""
+def record_of(states: Sequence[State], checksums: Sequence[Sequence[int]]) -> dict[str, Any]:
+    """The mean or the latest over all parts; and each one's version, which holds for values with these checksums."""
     receipts: dict[str, Receipt] = {}
     for state in states:
         receipts = {**state.ledger.receipts, **receipts}
@@ -38,42 +39,31 @@ def record_of(states: Sequence[State]) -> dict[str, Any]:
         "samples": sum(state.stamp.work for state in states) / len(states),
         "work": weighted_sum((1 / len(states), state.ledger.work) for state in states),
         "receipts": {name: list(receipt) for name, receipt in receipts.items()},
+        "checksum": _checksum_of(checksums),
+        "versions": " ".join(f"{tick},{digest:x}" for tick, digest in (state.stamp.version for state in states)),
     }
 
 
-def slow_leaves(segments: Sequence[Sequence[State]], parameters: SegmentedParameters) -> list[np.ndarray]:
-    return parameters.joined([[state.values.slow for state in states] for states in segments])
+def states_of(record: dict[str, Any], checksums: Sequence[Sequence[int]]) -> list[list[State]]:
+    """By segment and row. Under another cut, islands that have saved the same φ still get the same versions."""
+    every, segments = len(checksums), []
+    versions = iter(record["versions"].split() if record.get("checksum") == _checksum_of(checksums) else ())
+    for segment, its_checksums in enumerate(checksums):
+
+        def last_turn(tick: int, segment: int = segment) -> int:
+            return max(tick - (tick - segment) % every, -1) if tick > NEVER else tick
+
+        receipts = {name: Receipt(last_turn(tick), *rest) for name, (tick, *rest) in record["receipts"].items()}
+        ledger, states = Ledger(record["work"], receipts), []
+        for checksum in its_checksums:
+            tick, digest = next(versions, f"{last_turn(record['tick'])},{checksum:x}").split(",")
+            states.append(State(Stamp(int(tick), int(digest, 16), record["samples"], ""), ledger))
+        segments.append(states)
+    return segments
 
 
-def on_all_hosts(
-    segments: Sequence[Sequence[State]], record: dict[str, Any] | None, parameters: SegmentedParameters
-) -> OuterState | None:
-    """The outer state of the first host's parts and record, if it has one. All hosts must call this."""
-    hosts, text = parameters.hosts, json.dumps(record).encode()
-    record = json.loads(hosts.tell({"body": len(text)}, text)[1].tobytes())
-    if record is None:
-        return None
-    if hosts.is_first:
-        momenta = [[jax.tree.leaves(state.values.optimizer_state) for state in states] for states in segments]
-        trees = [slow_leaves(segments, parameters), parameters.joined(momenta)]
-    else:
-        trees = [[np.empty(leaf.shape, widened(leaf.dtype)) for leaf in parameters.shapes]] * 2
-    slow, momentum = (parameters.tree_of(hosts.broadcast(leaves)) for leaves in trees)
-    return OuterState(slow, momentum, record)
-
-
-def states_of(saved: OuterState, segment: int, parameters: SegmentedParameters, arithmetic: Arithmetic) -> list[State]:
-    """The parts of a segment. Islands that have saved the same φ get the same versions, and so fetch nothing."""
-
-    def last_turn(tick: int) -> int:
-        return max(tick - (tick - segment) % parameters.every, -1) if tick > NEVER else tick
-
-    record = saved.record
-    receipts = {name: Receipt(last_turn(tick), *rest) for name, (tick, *rest) in record["receipts"].items()}
-    ledger = Ledger(record["work"], receipts)
-    slow, momentum = (parameters.cut(jax.tree.leaves(tree), segment) for tree in (saved.slow, saved.momentum))
-    parts = list(map(arithmetic.values_of, slow, momentum))
-    return [State(Stamp(last_turn(record["tick"]), x.digest(), record["samples"], ""), x, ledger) for x in parts]
+def _checksum_of(checksums: Sequence[Sequence[int]]) -> int:
+    return zlib.crc32(repr(checksums).encode())
 
 
 def check(saved: Any, parameters: SegmentedParameters) -> None:

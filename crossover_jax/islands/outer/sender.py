@@ -4,38 +4,33 @@ import asyncio
 import collections
 import dataclasses
 import math
-from collections.abc import Sequence
-from typing import Any
-
-import numpy as np
+import zlib
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import LinkError
 from crossover_jax.islands.outer import messages
-from crossover_jax.islands.outer.arithmetic import Arithmetic, Change, Encoded
 from crossover_jax.islands.outer.ledger import Ledger
 from crossover_jax.islands.outer.messages import Offer, Request
 from crossover_jax.islands.outer.norms import Norms
 from crossover_jax.islands.outer.peers import Peers
-from crossover_jax.islands.outer.replica import Part, Replica, Version
-from crossover_jax.islands.outer.rounds import REFUSED, Rounds
+from crossover_jax.islands.outer.replica import Part, Replica, Stamp, Version
+from crossover_jax.islands.outer.rounds import REFUSED, Change, Rounds
 from crossover_jax.islands.outer.rows import Outgoing
-from crossover_jax.islands.outer.segments import Arrays
 from crossover_jax.islands.outer.shares import Shares
+from crossover_jax.islands.outer.store import Encoded
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.transfer.handover import WORKING
 
+CHECKSUMS = 1 << 16  # values that travel; a deviation lasts, so a later round would find it
 
-@dataclasses.dataclass
-class Snapshot:
-    """A segment of θ."""
 
-    arrays: Sequence[Any]  # on the devices, until a row is needed
-    outgoing: list[Outgoing | None] = dataclasses.field(default_factory=list)  # of each row
+class Snapshot(NamedTuple):
+    """A segment of θ on its way from the devices."""
 
-    def row(self, row: int) -> Arrays:
-        self.arrays = arrays = list(map(np.asarray, self.arrays))
-        return [array[row] for array in arrays]
+    encoded: Callable[[], list[Encoded]]  # waits for them
+    outgoing: list[Outgoing | None]  # of each row
 
 
 @dataclasses.dataclass
@@ -46,8 +41,6 @@ class _Row:
     name: str  # of this island
     change: Change | None = None
     receipt_tick: int = 0  # of the φ from which `change` began
-    error: Arrays | None = None  # what the change leaves out
-    mean_error: Arrays | None = None  # what the mean leaves out, if this island has owned it
     asked: set[tuple[str, Any]] = dataclasses.field(default_factory=set)
 
     @property
@@ -62,17 +55,11 @@ class _Row:
         state = self.part.state
         return self.change if state is not None and state.ledger.tick_of(self.name) == self.receipt_tick else None
 
-    def keep_error(self) -> bool:
-        """Returns whether the change was counted. If it was not even refused, θ still has it."""
-        part = self.part
-        receipt = None if part.state is None else part.state.ledger.receipts.get(self.name)
-        is_counted = False
-        if receipt and self.change and receipt.tick == self.change.tick:
-            is_counted = not receipt.is_refused
-            part.error = self.error if is_counted else None
-        if self.mean_error is not None:
-            part.error = list(map(np.add, part.error, self.mean_error)) if part.error else self.mean_error
-        return is_counted
+    @property
+    def is_counted(self) -> bool:
+        state = self.part.state
+        receipt = None if state is None else state.ledger.receipts.get(self.name)
+        return bool(receipt and self.change and receipt.tick == self.change.tick and not receipt.is_refused)
 
 
 class Sender:
@@ -85,9 +72,9 @@ class Sender:
         shares: Shares,
         norms: Norms,
         replica: Replica,
-        arithmetic: Arithmetic,
         updates: Updates,
         rounds: Rounds,
+        message_bytes: int,
     ):
         self.num_faults = 0  # changes that were not finite
         self._node = node
@@ -95,7 +82,7 @@ class Sender:
         self._shares = shares
         self._norms = norms
         self._replica = replica
-        self._arithmetic = arithmetic
+        self._message_bytes = message_bytes
         self._updates = updates
         self._rounds = rounds
 
@@ -103,12 +90,11 @@ class Sender:
         node = self._node
         parts = self._replica.segments[tick % len(self._replica.segments)]
         rows = [_Row(part, node.name) for part in parts]
-        await self._updates.verify(parts)
         if snapshot is not None:
-            await self._encode(rows, tick, snapshot)
+            await self._take_changes(rows, tick, snapshot)
         with self._rounds.delivering(tick):
             await self._deliver(rows, tick)
-        num_counted = sum(row.keep_error() for row in rows)
+        num_counted = sum(row.is_counted for row in rows)
         if num_counted:
             self._norms.accept(self._shares.median_norm)
         self._norms.peak = max(self._norms.peak, self._shares.median_norm)
@@ -116,43 +102,35 @@ class Sender:
         if snapshot is not None:
             node.due += sum(x is not None or not y.is_current for x, y in zip(snapshot.outgoing, parts, strict=True))
             for part in parts:
-                await self._begin_anew(part, snapshot)
+                self._begin_anew(part, tick)
 
-    async def _encode(self, rows: list[_Row], tick: int, snapshot: Snapshot) -> None:
+    async def _take_changes(self, rows: list[_Row], tick: int, snapshot: Snapshot) -> None:
         node, every = self._node, len(self._replica.segments)
-        encoded = await node.blocking(self._encoded, rows, snapshot)
-        if not all(math.isfinite(x.norm) for *_, x in encoded):
+        changes: list[tuple[_Row, Outgoing, Encoded]] = []
+        for row, outgoing, encoded in zip(rows, snapshot.outgoing, await node.blocking(snapshot.encoded), strict=True):
+            if outgoing is not None and encoded.is_damaged:
+                self._updates.drop_damaged(row.part)
+            if outgoing is not None and row.part.is_current:
+                row.part.checksums = {outgoing.base.stamp.version: encoded.checksum % CHECKSUMS}
+                changes.append((row, outgoing, encoded))
+        if not all(math.isfinite(x.norm) for *_, x in changes):
             node.links.keep_error(node.name, "its own change is not finite, and is not sent", REFUSED)
             self.num_faults += 1
             return
-        if measured := [(outgoing.to_period, x) for _, outgoing, x in encoded if outgoing.to_period]:
-            change_square = sum((to_period * float(x.norm)) ** 2 for to_period, x in measured)
-            self._norms.measure(tick % every, change_square, sum(float(x.slow_norm) ** 2 for _, x in measured))
+        if measured := [(outgoing.to_period, x) for _, outgoing, x in changes if outgoing.to_period]:
+            change_square = sum((to_period * x.norm) ** 2 for to_period, x in measured)
+            self._norms.measure(tick % every, change_square, sum(x.slow_norm**2 for _, x in measured))
             node.distance = self._norms.norm
-        for row, outgoing, (message, error, *_, largest) in encoded:
-            self._updates.largest = max(self._updates.largest, float(largest))
-            row.change = Change(message, tick, outgoing.samples, outgoing.work)
+        for row, outgoing, encoded in changes:
+            self._updates.note_size(encoded.largest)
+            row.change = Change(encoded.message, tick, outgoing.samples, outgoing.work)
             row.receipt_tick = outgoing.base.ledger.tick_of(node.name)
-            row.error = error if self._arithmetic.has_error else None
 
-    def _encoded(self, rows: list[_Row], snapshot: Snapshot) -> list[tuple[_Row, Outgoing, Encoded]]:
-        encoded = []
-        for row, outgoing in zip(rows, snapshot.outgoing, strict=True):
-            part = row.part
-            if outgoing is not None and part.is_current:
-                slow, fast = outgoing.base.values.slow, snapshot.row(part.row)
-                encoded.append(
-                    (row, outgoing, self._arithmetic.encode(slow, fast, outgoing.scale, part.error, part.row))
-                )
-        return encoded
-
-    async def _begin_anew(self, part: Part, snapshot: Snapshot) -> None:
-        """Let φ begin as θ, if nobody has it."""
+    def _begin_anew(self, part: Part, tick: int) -> None:
+        """Let φ begin as θ, if nobody has it. No other island has those values, so none may have their digest."""
         if part.state is None and not part.donor:
-            fast = await self._node.blocking(snapshot.row, part.row)
-            state = await self._node.blocking(self._updates.first_state, fast, Ledger({}, {}))
-            if part.state is None and not part.donor and not any(np.isnan(array).any() for array in fast):
-                part.replace(state)
+            digest = zlib.crc32(f"{self._node.name} {self._node.incarnation} {tick}".encode())
+            part.restart(Stamp(-1, digest, 0.0, ""), Ledger({}, {}), body=None)
 
     # Finding the owner
 
@@ -166,8 +144,9 @@ class Sender:
             else:
                 self._rounds.serve(row.part, tick)
         async with asyncio.TaskGroup() as group:
+            has_room = self._node.name in by_owner and self._replica.fullness < 1
             for row in by_owner.pop(self._node.name, []):
-                group.create_task(self._close(row, tick))
+                group.create_task(self._close(row, tick, has_room=has_room))
             for owner, its_rows in by_owner.items():
                 group.create_task(self._ask(owner, its_rows, tick))
 
@@ -177,9 +156,9 @@ class Sender:
             return ""
         return next((name for name in self._peers.succession(part, tick) if (name, row.question) not in row.asked), "")
 
-    async def _close(self, row: _Row, tick: int) -> None:
-        if row.part.is_current:
-            row.mean_error = await self._rounds.close(row.part, tick, row.valid_change)
+    async def _close(self, row: _Row, tick: int, *, has_room: bool) -> None:
+        if row.part.is_current and has_room:
+            await self._rounds.close(row.part, tick, row.valid_change)
         await self._deliver([row], tick)
 
     async def _ask(self, owner: str, rows: list[_Row], tick: int) -> None:
@@ -191,7 +170,7 @@ class Sender:
         await self._deliver(rows, tick)
 
     async def _converse(self, owner: str, rows: list[_Row], tick: int) -> None:
-        node, size, now = self._node, self._arithmetic.message_bytes, asyncio.get_running_loop().time
+        node, size, now = self._node, self._message_bytes, asyncio.get_running_loop().time
         changes = [row.valid_change for row in rows]
         offers = [
             Offer(row.part.row, row.part.stamp, *((change.samples, change.work) if change else (0, None)))

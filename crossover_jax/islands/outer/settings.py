@@ -12,8 +12,8 @@ class Diloco:
     """Streamed outer steps as in `cj.diloco(stream=True)`, for `Island(algorithm=...)`.
 
     Each step sends the change of one of `every` segments, and the outer step on the islands' weighted mean overwrites
-    that segment some steps later. Every island keeps φ, the outer momentum, its error feedback and the last means in
-    its first host's memory: 3.5 models in float32. For checkpoints, see `Island.outer_state`.
+    that segment some steps later. Every island shards φ, the outer momentum and its error feedback over its devices:
+    two models in float32, or three for a wire of over eight bits. For checkpoints, see `Island.outer_state`.
 
     Args:
       every: the number of segments, and the steps of the fastest island between two outer steps of one. That period
@@ -24,6 +24,8 @@ class Diloco:
       momentum: of the outer step, in Nesterov's form.
       wire: the encoding of changes and means, as in `cj.diloco`. None: no quantization.
       error_decay: what quantization leaves out is added to the next change, times this.
+      offload: whether that state rests in the hosts' memory between its turns, which makes steps slower. None: if the
+        first steps leave no room for it on the devices.
 
     Raises:
       ValueError: for a value out of its range.
@@ -38,6 +40,7 @@ class Diloco:
     momentum: float = 0.5
     wire: str | None = "int2"
     error_decay: float = 0.9
+    offload: bool | None = None
 
     def __post_init__(self) -> None:
         check_wire(self.wire, FEEDBACK_WIRES)

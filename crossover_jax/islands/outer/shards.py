@@ -1,88 +1,95 @@
-"""A segment of one leaf that lies on any mesh. Left to itself, the compiler would gather the whole leaf to cut it."""
+"""Windows of a leaf that lies on any mesh, inside `shard_map`. Left to itself, the compiler would gather the leaf."""
 
 import functools
 import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 
 from crossover_jax.exchange.segments import Segments
 
-
-class _Places(NamedTuple):
-    """Where the rows or values of a segment lie in this device's shard."""
-
-    index: tuple[jax.Array, ...]  # along the leading axes; past their ends for what it does not hold
-    axes: list[tuple[str, ...]]  # of the mesh, over which each axis of the leaf is cut
+Axes = tuple[tuple[str, ...], ...]  # of the mesh, over which each axis of a leaf is sharded
 
 
-def read(segments: Segments, leaf: jax.Array, sharding: NamedSharding | None, number: jax.Array) -> jax.Array:
-    """As `Segments.read` on one device, and whole on all devices."""
-    if sharding is None or sharding.is_fully_replicated or not leaf.size:
-        return segments.read(leaf, number)
+class Windows(NamedTuple):
+    """A leaf in `count` vectors of equal size, whatever its sharding. Zeros fill them up where the leaf has ended.
 
-    def on_device(shard: jax.Array, number: jax.Array) -> jax.Array:
-        index, axes = _places(segments, leaf.shape, shard.shape, sharding.spec, number)
-        values = lax.psum(shard.at[index].get(mode="fill", fill_value=0), sum(axes[: len(index)], ()))
-        if len(index) < leaf.ndim and axes[-1]:
-            values = lax.all_gather(values, axes[-1], axis=1, tiled=True)
-        return values.reshape((1,) * (leaf.ndim - 1) + (-1,))
+    >>> windows, leaf = Windows((5,), count=3, has_rows=False), jnp.arange(1.0, 6.0)
+    >>> [windows.read(leaf, ((),), jnp.int32(number)).tolist() for number in range(3)]
+    [[1.0, 2.0], [3.0, 4.0], [0.0, 5.0]]
+    """
 
-    return _shard_map(on_device, sharding, in_specs=(sharding.spec, P()), out_specs=P())(leaf, number)
+    shape: tuple[int, ...]
+    count: int
+    has_rows: bool  # whole ones along the last axis; else the leaf is cut as one vector
 
+    @property
+    def size(self) -> int:
+        return -(-math.prod(self._leading) // self.count) * self._width
 
-def write(
-    segments: Segments,
-    leaf: jax.Array,
-    sharding: NamedSharding | None,
-    number: jax.Array,
-    keep: jax.Array,
-    offset: jax.Array,
-) -> jax.Array:
-    """The leaf with `keep` × its segment + `offset` in the place of that. Nothing moves between devices."""
-    if sharding is None or sharding.is_fully_replicated or not leaf.size:
-        return segments.write(leaf, number, _mixed(segments.read(leaf, number), keep, offset))
+    def read(self, shard: jax.Array, axes: Axes, number: jax.Array) -> jax.Array:
+        """A window, with zeros in the place of what other devices hold."""
+        if not shard.size:
+            return shard.reshape(0)
+        if not any(axes):
+            _, is_inside, rows = self._slice(shard, number)
+            return jnp.where(is_inside, rows, 0).reshape(-1)
+        values = shard.at[self._index(shard, axes, number)].get(mode="fill", fill_value=0)
+        if self.has_rows and axes[-1]:
+            whole = jnp.zeros((len(values), self._width), values.dtype)
+            values = lax.dynamic_update_slice_in_dim(whole, values, _offset(axes[-1], shard.shape[-1]), axis=1)
+        return values.reshape(-1)
 
-    def on_device(shard: jax.Array, number: jax.Array, keep: jax.Array, offset: jax.Array) -> jax.Array:
-        index, axes = _places(segments, leaf.shape, shard.shape, sharding.spec, number)
-        old = shard.at[index].get(mode="fill", fill_value=0)
+    def write(self, shard: jax.Array, axes: Axes, number: jax.Array, keep: jax.Array, offset: jax.Array) -> jax.Array:
+        """The shard, in which its values of a window have become `keep` × themselves + `offset`."""
+        if not shard.size:
+            return shard
+        if not any(axes):
+            start, is_inside, old = self._slice(shard, number)
+            new = jnp.where(is_inside, _mixed(old, keep.reshape(old.shape), offset.reshape(old.shape)), old)
+            return lax.dynamic_update_slice_in_dim(shard.reshape(-1, self._width), new, start, 0).reshape(shard.shape)
 
-        def own(whole: jax.Array) -> jax.Array:
-            if len(index) == leaf.ndim:
-                return whole.reshape(-1)
-            rows = whole.reshape(len(old), leaf.shape[-1])
+        def own_columns(window: jax.Array) -> jax.Array:
+            if not self.has_rows:
+                return window
+            rows = window.reshape(-1, self._width)
             return lax.dynamic_slice_in_dim(rows, _offset(axes[-1], shard.shape[-1]), shard.shape[-1], axis=1)
 
-        return shard.at[index].set(_mixed(old, own(keep), own(offset)), mode="drop")
+        place = shard.at[self._index(shard, axes, number)]
+        old = place.get(mode="fill", fill_value=0)
+        return place.set(_mixed(old, own_columns(keep), own_columns(offset)), mode="drop")
 
-    in_specs = (sharding.spec, P(), P(), P())
-    return _shard_map(on_device, sharding, in_specs=in_specs, out_specs=sharding.spec)(leaf, number, keep, offset)
+    @property
+    def _leading(self) -> tuple[int, ...]:
+        return self.shape[:-1] if self.has_rows else self.shape
+
+    @property
+    def _width(self) -> int:
+        return self.shape[-1] if self.has_rows else 1
+
+    def _rows(self, number: jax.Array) -> tuple[jax.Array, jax.Array]:
+        return Segments(self.count, axis="").window(math.prod(self._leading), number)
+
+    def _slice(self, leaf: jax.Array, number: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
+        """Where a slice of a whole leaf begins, which of its rows are the window's, and the slice."""
+        start, is_inside = self._rows(number)
+        return start, is_inside[:, None], lax.dynamic_slice_in_dim(leaf.reshape(-1, self._width), start, len(is_inside))
+
+    def _index(self, shard: jax.Array, axes: Axes, number: jax.Array) -> tuple[jax.Array, ...]:
+        """Where the rows of a window lie along the shard's leading axes; past their ends for those that it lacks."""
+        start, is_inside = self._rows(number)
+        places = jnp.unravel_index(start + jnp.arange(len(is_inside), dtype=jnp.int32), self._leading)
+        places = [x - _offset(names, size) for x, names, size in zip(places, axes, shard.shape, strict=False)]
+        is_held = [(x >= 0) & (x < size) for x, size in zip(places, shard.shape, strict=False)]
+        is_held = functools.reduce(jnp.logical_and, is_held, is_inside)
+        return tuple(jnp.where(is_held, x, size) for x, size in zip(places, shard.shape, strict=False))
 
 
 def _mixed(old: jax.Array, keep: jax.Array, offset: jax.Array) -> jax.Array:
     """What is not kept may be NaN."""
     return jnp.where(keep == 0, offset, keep * old.astype(offset.dtype) + offset).astype(old.dtype)
-
-
-def _shard_map(function: Any, sharding: NamedSharding, **specs: Any) -> Any:
-    return jax.shard_map(function, mesh=sharding.mesh, check_vma=False, **specs)
-
-
-def _places(
-    segments: Segments, shape: tuple[int, ...], shard_shape: tuple[int, ...], spec: P, number: jax.Array
-) -> _Places:
-    axes = [tuple(jax.tree.leaves(names)) for names in (*spec, *[None] * (len(shape) - len(spec)))]
-    leading = shape[:-1] if segments.has_rows(shape) else shape
-    start, is_inside = segments.window(math.prod(leading), number)
-    places = jnp.unravel_index(start + jnp.arange(len(is_inside), dtype=jnp.int32), leading)
-    places = [x - _offset(names, size) for x, names, size in zip(places, axes, shard_shape, strict=False)]
-    is_held = [(x >= 0) & (x < size) for x, size in zip(places, shard_shape, strict=False)]
-    is_held = functools.reduce(jnp.logical_and, is_held, is_inside)
-    return _Places(tuple(jnp.where(is_held, x, size) for x, size in zip(places, shard_shape, strict=False)), axes)
 
 
 def _offset(axes: tuple[str, ...], size: int) -> jax.Array | int:

@@ -85,16 +85,19 @@ class Hosts:
 
         return jax.make_array_from_callback((self.rows, parts.shape[1]), self.along, part, dtype=parts.dtype)
 
-    def copied(self, arrays: Iterable[Any]) -> list[np.ndarray]:
-        """Copies in each host's memory. All hosts must call this."""
-        return [self._assembled(x) if _is_spread(x) else np.array(self.in_order(x), order="C") for x in arrays]
+    def copied(self, arrays: Iterable[Any], *, is_for_all: bool = True) -> list[np.ndarray]:
+        """Copies in each host's memory, or only in the first's while the others get zeros. All hosts must call this."""
+        is_kept = is_for_all or self.is_first
+        return [self._assembled(x, is_kept) if _is_spread(x) else np.array(self.in_order(x), order="C") for x in arrays]
 
-    def _assembled(self, array: jax.Array) -> np.ndarray:
+    def _assembled(self, array: jax.Array, is_kept: bool) -> np.ndarray:
         """Box by box, because a device may lack the room for a whole leaf."""
-        whole = np.empty(array.shape, array.dtype)
+        whole = np.zeros(array.shape, array.dtype)  # it takes memory only when it is written
         for (box,) in boxes.bounded([[0]], [array.shape]):
             part = self.in_order(boxes.sliced(array, box))
-            whole[box.slices] = self.in_order(self._replicated(part) if _is_spread(part) else part)
+            part = jax.block_until_ready(self._replicated(part) if _is_spread(part) else part)
+            if is_kept:
+                whole[box.slices] = part
         return whole
 
     def in_order(self, tree: PyTree) -> PyTree:
@@ -142,15 +145,6 @@ class Hosts:
             part = found[start : start + PART_BYTES]
             part[:] = multihost_utils.broadcast_one_to_all(part, is_source=self.is_first)
         return head, found
-
-    def broadcast(self, arrays: list[np.ndarray]) -> list[np.ndarray]:
-        """The first host's arrays. All hosts pass some of the same shapes and dtypes."""
-        if self.count == 1:
-            return arrays
-        body = b"".join(array.tobytes() for array in arrays) if self.is_first else b""
-        sizes = [array.nbytes for array in arrays]
-        pieces = np.split(self.tell({"body": sum(sizes)}, body)[1], np.cumsum(sizes[:-1], dtype=int))
-        return [piece.view(like.dtype).reshape(like.shape) for piece, like in zip(pieces, arrays, strict=True)]
 
     def gather(self, said: str) -> list[str]:
         """What each host has said, in the order of the hosts. All hosts wait for it."""

@@ -1,0 +1,50 @@
+"""An owner's mean of encoded changes. It runs on the host: an accelerator would first finish its loop's step."""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import jax
+import numpy as np
+
+from crossover_jax.exchange import changes
+from crossover_jax.islands.outer.segments import Segmentation
+from crossover_jax.islands.transfer.hosts import on_host
+
+
+class Average(NamedTuple):
+    message: np.ndarray
+    residual: np.ndarray | None  # a message too: what the first leaves out of the mean, times a factor
+
+
+class Averaging:
+    """`largest(message, row)` bounds the magnitudes in a message, and is infinite if one is not finite."""
+
+    def __init__(self, segmentation: Segmentation, has_error: bool):
+        self.message_bytes = segmentation.message_bytes
+        self.largest: Callable[[np.ndarray, int], np.ndarray] = on_host(jax.jit(segmentation.codec.largest))
+        self._codec = segmentation.codec
+        self._has_error = has_error
+        self._average_on_host = on_host(jax.jit(self._average))
+
+    def average(self, messages: Sequence[np.ndarray], shares: Sequence[float], row: int, factor: float) -> Average:
+        """The sum of the changes times their shares, which may add up to less than 1."""
+        padding = max(2, 1 << (len(messages) - 1).bit_length()) - len(messages)  # few programs serve all numbers
+        padded = np.array([*messages, *[messages[0]] * padding]), np.array([*shares, *[0.0] * padding], np.float32)
+        return Average(*self._average_on_host(*padded, row, np.float32(factor)))
+
+    def compile(self) -> None:
+        """Run each program once, for up to four senders."""
+        message = np.zeros(self.message_bytes, np.uint8)
+        self.largest(message, 0)
+        for count in (2, 4):
+            self.average([message] * count, [1.0] * count, 0, 1.0)
+
+    def _average(self, messages: jax.Array, shares: jax.Array, row: jax.Array, factor: jax.Array) -> tuple:
+        mean = changes.average_changes(self._codec, messages, row, shares=shares)
+        message, quantized = changes.encode_row(self._codec, mean, row)
+        residual = [factor.astype(x.dtype) * (x - y) for x, y in zip(mean, quantized, strict=True)]
+        return message, self._codec.encode(residual, row) if self._has_error else None
+
+
+averaging_of = functools.lru_cache(16)(Averaging)  # islands of one process share their programs

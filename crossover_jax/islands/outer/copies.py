@@ -1,0 +1,50 @@
+"""Whole parts of φ for peers. Only the training loop reaches the devices, so they are ordered from it."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from crossover_jax.islands.outer.replica import Part, State
+
+
+class Copy(NamedTuple):
+    """A part as the devices hold it, which may be some means behind the replica."""
+
+    state: State
+    body: Callable[[], np.ndarray]  # waits for the devices
+
+
+class Copies:
+    """The network's thread owns the orders. The loop reads `wanted`, and has `deliver` run in that thread."""
+
+    def __init__(self) -> None:
+        self.wanted: list[Part] = []  # replaced, not changed
+        self.offered_at = -float("inf")  # when the loop last looked
+        self._orders: list[tuple[Part, asyncio.Future[Copy | None]]] = []
+
+    @contextlib.contextmanager
+    def ordered(self, parts: Sequence[Part]) -> Iterator[dict[Part, asyncio.Future[Copy | None]]]:
+        """A future for each part. Its result is None if the devices do not hold that part of φ."""
+        futures = {part: asyncio.get_running_loop().create_future() for part in parts}
+        self._orders += futures.items()
+        self._sort_out()
+        try:
+            yield futures
+        finally:
+            for future in futures.values():
+                future.cancel()
+            self._sort_out()
+
+    def deliver(self, copies: Mapping[Part, Copy | None], now: float) -> None:
+        self.offered_at = now
+        for part, future in self._orders:
+            if part in copies and not future.done():
+                future.set_result(copies[part])
+        self._sort_out()
+
+    def _sort_out(self) -> None:
+        self._orders = [(part, future) for part, future in self._orders if not future.done()]
+        self.wanted = list(dict.fromkeys(part for part, _ in self._orders))

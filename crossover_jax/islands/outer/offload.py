@@ -1,0 +1,113 @@
+"""Where the outer state rests between its turns: on the devices or, if these are full, in their own host's memory."""
+
+import logging
+from collections.abc import Callable, Collection, Iterator
+from typing import Any, Generic, TypeVar
+
+import jax
+import numpy as np
+
+log = logging.getLogger("crossover_jax.islands")
+OBSERVED_STEPS = 3  # after which the devices have had their peak
+HEADROOM = 1.25  # times the state, for the segments that are under way
+FULLEST = 0.9  # of a device's memory
+Tree = TypeVar("Tree")
+
+
+class _HostShards:
+    """This host's shards of an array."""
+
+    def __init__(self, array: jax.Array):
+        self._shape = array.shape
+        self._sharding = array.sharding if array.committed else None
+        self._shards = {shard.device: np.array(shard.data) for shard in array.addressable_shards}
+        self.bytes_per_device = next(iter(self._shards.values())).nbytes
+
+    def on_devices(self) -> jax.Array:
+        if self._sharding is None:
+            return jax.device_put(*self._shards.values())
+        shards = [jax.device_put(values, device) for device, values in self._shards.items()]
+        return jax.make_array_from_single_device_arrays(self._shape, self._sharding, shards)
+
+
+class Shelf(Generic[Tree]):
+    """A tree of arrays for each segment. No program takes part in moving them, so each host decides for itself.
+
+    If `is_offloaded` is None, they rest in the host's memory until the first steps have shown that they fit.
+    """
+
+    def __init__(self, is_offloaded: bool | None):
+        self._trees: dict[int, Any] = {}
+        self._is_undecided = is_offloaded is None and bool(_free_bytes())  # a CPU's memory is the host's
+        self._is_offloaded = self._is_undecided or bool(is_offloaded)
+        self._num_steps = 0
+        self._on_devices: set[int] = set()
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(sorted(self._trees))
+
+    def __len__(self) -> int:
+        return len(self._trees)
+
+    def __getitem__(self, segment: int) -> Tree:
+        return self.part_of(segment, lambda tree: tree)
+
+    def __setitem__(self, segment: int, tree: Tree) -> None:
+        self._trees[segment] = tree
+        if self._is_offloaded:
+            self._on_devices.add(segment)
+
+    def get(self, segment: int) -> Tree | None:
+        return self[segment] if segment in self._trees else None
+
+    def part_of(self, segment: int, select: Callable[[Tree], Any]) -> Any:
+        """Some arrays of a segment, on the devices."""
+        tree = select(self._trees[segment])
+        return jax.tree.map(_on_devices, tree) if self._is_offloaded else tree
+
+    def share(self, segment: int, other: "Shelf", select: Callable[[Any], Tree]) -> None:
+        """Hold some arrays of another shelf, without a copy."""
+        self._is_offloaded |= other._is_offloaded
+        self[segment] = select(other._trees[segment])
+
+    def keep_only(self, segments: Collection[int]) -> None:
+        self._trees = {segment: tree for segment, tree in self._trees.items() if segment in segments}
+        self._on_devices.intersection_update(segments)
+
+    def clear(self) -> None:
+        self.keep_only(())
+
+    def rest(self, *, may_return: bool = False) -> None:
+        """Take what was set since the last call off the devices. With `may_return`, count a step of the loop."""
+        while self._on_devices:
+            segment = self._on_devices.pop()
+            self._trees[segment] = jax.tree.map(_on_host, self._trees[segment])
+        self._num_steps += may_return
+        if self._is_undecided and self._num_steps >= OBSERVED_STEPS:
+            self._decide()
+
+    def _decide(self) -> None:
+        self._is_undecided = False
+        needed = sum(shards.bytes_per_device for shards in jax.tree.leaves(self._trees))
+        if HEADROOM * needed <= min(_free_bytes()):
+            self._trees = jax.tree.map(_on_devices, self._trees)
+            self._is_offloaded = False
+        else:
+            sentence = (
+                "the outer state rests in the host's memory: no device has room for its %.1f GiB. Steps are slower."
+            )
+            log.warning(sentence, needed / 2**30)
+
+
+def _on_host(array: Any) -> Any:
+    return _HostShards(array) if isinstance(array, jax.Array) else array
+
+
+def _on_devices(array: Any) -> jax.Array:
+    return array.on_devices() if isinstance(array, _HostShards) else array
+
+
+def _free_bytes() -> list[float]:
+    """Of each of this host's accelerators, at its fullest so far."""
+    statistics = [device.memory_stats() or {} for device in jax.local_devices()]
+    return [FULLEST * x["bytes_limit"] - x.get("peak_bytes_in_use", 0) for x in statistics if "bytes_limit" in x]

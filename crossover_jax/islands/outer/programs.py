@@ -1,0 +1,207 @@
+"""The programs that an island's devices run on a segment. Each device holds whole parts, and computes on these alone.
+
+A segment is a tree of arrays `[devices, depth, ...]`, in which part i lies at `[i % devices, i // devices]`. Only
+`read` and `write` communicate, to bring θ from the parameters' layout into this one and back, one window at a time.
+"""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax._base.leaves import PyTree, widened
+from crossover_jax.exchange.changes import Rows
+from crossover_jax.islands.outer.arithmetic import Arithmetic, Values, Write, offset_of
+from crossover_jax.islands.outer.segments import LONGEST_ROW, Bucket, Segmentation
+from crossover_jax.islands.outer.settings import Diloco
+from crossover_jax.islands.outer.shards import Axes
+
+Shardings = tuple[NamedSharding | None, ...]
+
+
+class Programs:
+    """For parameters that lie as `shardings` say. A `stripe` is one index along the depth: a part on each device."""
+
+    def __init__(self, segmentation: Segmentation, settings: Diloco, shardings: Shardings):
+        self.arithmetic = Arithmetic(segmentation, settings)
+        self._segmentation = segmentation
+        self._mesh = mesh = next((sharding.mesh for sharding in shardings if sharding is not None), None)
+        assert mesh is None or isinstance(mesh, Mesh)
+        self._names: tuple[str, ...] = tuple(x for x in mesh.axis_names if mesh.shape[x] > 1) if mesh else ()
+        self._specs = [x.spec if x is not None and x.mesh == mesh else P() for x in shardings]
+        self.num_devices: int = mesh.size if mesh else 1
+        self.depth = -(-segmentation.num_parts // self.num_devices)
+        parts = P(self._names or None)
+        self.sharding = NamedSharding(mesh, parts) if mesh else None
+
+        self.read = jax.jit(self._on_devices(self._read, (self._specs, P()), parts))
+        write = self._on_devices(self._write, (self._specs, P(), parts, parts, parts), self._specs)
+        self.write = {
+            donate: jax.jit(write, out_shardings=list(shardings), donate_argnums=(0,) if donate else ())
+            for donate in (False, True)
+        }
+        self.begin = self._by_part(lambda row, slow, momentum: self.arithmetic.begin(slow, momentum))
+        self.encode = self._by_part(self.arithmetic.encode)
+        self.step = self._by_part(self.arithmetic.step)
+        self.to_bytes = jax.jit(self._on_devices(self._to_bytes, (parts, P()), parts))
+        self.with_bytes = jax.jit(
+            self._on_devices(self._with_bytes, (parts, P(), parts, parts), parts), donate_argnums=0
+        )
+
+    def traced(self, leaves: Sequence[jax.ShapeDtypeStruct], *, donate: bool) -> dict[str, jax.stages.Traced]:
+        """All programs by name, in the order in which an island first needs them."""
+
+        def like(shapes: PyTree) -> PyTree:
+            return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=self.sharding), shapes)
+
+        def by_part(dtype: Any, *shape: int) -> jax.ShapeDtypeStruct:
+            return like(jax.ShapeDtypeStruct((self.num_devices, self.depth, *shape), dtype))
+
+        number, message = np.int32(0), by_part(np.uint8, self._segmentation.message_bytes)
+        read = self.read.trace(list(leaves), number)
+        rows = like(read.out_info)
+        begin = self.begin.trace(rows, None)
+        values = like(begin.out_info[0])
+        writes = by_part(np.float32, len(Write._fields))
+        to_bytes = self.to_bytes.trace(values, number)
+        is_taken = like(jax.ShapeDtypeStruct((self.num_devices,), bool))
+        return {
+            "read": read,
+            "begin": begin,
+            "encode": self.encode.trace(values, rows, by_part(np.float32)),
+            "step": self.step.trace(values, values.error, message, message, by_part(np.uint8, 2)),
+            "write": self.write[donate].trace(list(leaves), number, (rows,) * 4, by_part(bool), writes),
+            "to_bytes": to_bytes,
+            "with_bytes": self.with_bytes.trace(values, number, like(to_bytes.out_info), is_taken),
+        }
+
+    def _on_devices(self, function: Callable, in_specs: Any, out_specs: Any) -> Callable:
+        mesh = self._mesh
+        if mesh is None:
+            return function
+
+        @functools.wraps(function)
+        def on_devices(*args: Any) -> Any:
+            with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):  # the caller may have set another one
+                return jax.shard_map(function, mesh=mesh, in_specs=in_specs, out_specs=out_specs, check_vma=False)(
+                    *args
+                )
+
+        return on_devices
+
+    def _by_part(self, function: Callable) -> jax.stages.Wrapped:
+        """`function(row, *args)` for each part of a segment."""
+        segmentation, parts = self._segmentation, P(self._names or None)
+        at_a_time = max(LONGEST_ROW // sum(row.size for row in segmentation.codec.row), 1)
+
+        def by_part(*args: Any) -> Any:
+            rows = jnp.arange(self.depth, dtype=jnp.int32) * self.num_devices + self._device_number()
+            args = jnp.minimum(rows, segmentation.num_parts - 1), *jax.tree.map(lambda x: x[0], args)
+            if at_a_time >= self.depth:
+                results = jax.vmap(function)(*args)
+            else:
+                results = lax.map(lambda each: function(*each), args, batch_size=at_a_time)
+            return jax.tree.map(lambda x: x[None], results)
+
+        by_part.__name__ = function.__name__
+        return jax.jit(self._on_devices(by_part, parts, parts))
+
+    # Each of these sees one device's shards.
+
+    def _device_number(self) -> jax.Array | int:
+        return lax.axis_index(self._names) if self._names else 0
+
+    def _axes_of(self, leaf: int, rank: int) -> Axes:
+        entries = (*self._specs[leaf], *[None] * rank)[:rank]
+        return tuple(tuple(name for name in jax.tree.leaves(entry) if name in self._names) for entry in entries)
+
+    def _read(self, leaves: list[jax.Array], segment: jax.Array) -> Rows:
+        rows = []
+        for bucket in self._segmentation.buckets:
+            read = functools.partial(self._read_window, bucket, [leaves[i] for i in bucket.leaves])
+            numbers = self._window_numbers(bucket, segment)
+            windows = lax.map(read, numbers) if bucket.num_windows > 1 else read(segment)[None]
+            rows.append(windows.swapaxes(0, 1).reshape(1, self.depth, -1))
+        return rows
+
+    def _window_numbers(self, bucket: Bucket, segment: jax.Array) -> jax.Array:
+        return segment + self._segmentation.every * jnp.arange(bucket.num_windows, dtype=jnp.int32)
+
+    def _read_window(self, bucket: Bucket, shards: list[jax.Array], number: jax.Array) -> jax.Array:
+        axes = [self._axes_of(i, shard.ndim) for i, shard in zip(bucket.leaves, shards, strict=True)]
+        is_sharded, vectors = any(map(any, axes)), []
+        for windows, shard, its_axes in zip(bucket.windows, shards, axes, strict=True):
+            vector = windows.read(shard, its_axes, number).astype(widened(shard.dtype))
+            replicas = tuple(name for name in self._names if name not in sum(its_axes, ()))
+            vectors.append(jnp.where(lax.axis_index(replicas) == 0, vector, 0) if is_sharded and replicas else vector)
+        (rows,) = bucket.layout.to_rows(vectors)
+        rows = jnp.pad(rows, ((0, self.depth * self.num_devices - len(rows)), (0, 0)))
+        rows = rows.reshape(self.depth, self.num_devices, -1).swapaxes(0, 1)
+        return lax.psum_scatter(rows, self._names) if is_sharded else rows[self._device_number()]
+
+    def _write(
+        self,
+        leaves: list[jax.Array],
+        segment: jax.Array,
+        terms: tuple[Rows, Rows, Rows, Rows],
+        is_damaged: jax.Array,
+        writes: jax.Array,
+    ) -> list[jax.Array]:
+        """`terms` are the arguments of `offset_of`. A damaged part writes nothing."""
+        writes = jnp.where(is_damaged[0, :, None], jnp.array(Write(), writes.dtype), writes[0])
+        write, leaves = Write(*writes.T[:, :, None]), list(leaves)
+        keep = self._of_all_parts(jnp.asarray(write.keep))
+        for bucket, *its_terms in zip(self._segmentation.buckets, *terms, strict=True):
+            write_window = functools.partial(self._write_window, bucket, segment, write, keep, its_terms)
+            shards = [leaves[i] for i in bucket.leaves]
+            if bucket.num_windows > 1:
+                shards = lax.fori_loop(0, bucket.num_windows, write_window, shards)
+            else:
+                shards = write_window(0, shards)
+            for i, shard in zip(bucket.leaves, shards, strict=True):
+                leaves[i] = shard
+        return leaves
+
+    def _write_window(
+        self,
+        bucket: Bucket,
+        segment: jax.Array,
+        write: Write,
+        keep: jax.Array,
+        terms: list[jax.Array],
+        k: Any,
+        shards: list[jax.Array],
+    ) -> list[jax.Array]:
+        length = bucket.layout.row[0].size
+        offset = offset_of(write, *(lax.dynamic_slice_in_dim(x[0], k * length, length, axis=1) for x in terms))
+        offset = self._of_all_parts(offset)
+        keeps, offsets = (bucket.layout.to_leaves([jnp.broadcast_to(x, offset.shape)]) for x in (keep, offset))
+        number = self._window_numbers(bucket, segment)[k]
+        return [
+            windows.write(shard, self._axes_of(i, shard.ndim), number, its_keep.astype(offset.dtype), its_offset)
+            for i, windows, shard, its_keep, its_offset in zip(
+                bucket.leaves, bucket.windows, shards, keeps, offsets, strict=True
+            )
+        ]
+
+    def _of_all_parts(self, rows: jax.Array) -> jax.Array:
+        """`[parts, length]` from each device's `[depth, length]`."""
+        if self._names:
+            rows = lax.all_gather(rows, self._names).swapaxes(0, 1).reshape(-1, rows.shape[-1])
+        return rows[: self._segmentation.num_parts]
+
+    def _to_bytes(self, values: Values, stripe: jax.Array) -> jax.Array:
+        return self.arithmetic.to_bytes(jax.tree.map(lambda x: x[0, stripe], values))[None]
+
+    def _with_bytes(self, values: Values, stripe: jax.Array, body: jax.Array, is_taken: jax.Array) -> Values:
+        part = self.arithmetic.with_bytes(jax.tree.map(lambda x: x[0, stripe], values), body[0], is_taken[0])
+        return jax.tree.map(lambda x, new: lax.dynamic_update_index_in_dim(x, new[None], stripe, 1), values, part)
+
+
+programs_of = functools.lru_cache(16)(Programs)  # islands of one process share them

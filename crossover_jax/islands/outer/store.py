@@ -1,0 +1,274 @@
+"""φ, its momentum and the error feedback, sharded over an island's devices.
+
+Only the training loop's thread calls this, on all hosts at the same steps, so all launch their programs in one order.
+The first host decides, and the others pass nothing but the `Plan` that it has told them.
+"""
+
+import functools
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from crossover_jax._base.leaves import PyTree, widened
+from crossover_jax.exchange.changes import Rows
+from crossover_jax.islands.outer import offload
+from crossover_jax.islands.outer.arithmetic import STATISTICS, Feedback, Values, Write
+from crossover_jax.islands.outer.programs import programs_of
+from crossover_jax.islands.outer.replica import Mean, Restart
+from crossover_jax.islands.outer.segments import SegmentedParameters
+from crossover_jax.islands.transfer.parameters import named_sharding
+from crossover_jax.islands.transfer.relay import Relay
+
+Leaves = list[Any]
+
+
+class Update(NamedTuple):
+    """What the devices are to do with one part."""
+
+    write: Write
+    restart: Restart | None = None
+    means: Sequence[Mean] = ()  # after the restart
+    feedback: Feedback = Feedback.KEEP
+
+
+class Plan(NamedTuple):
+    """Which programs the updates of a segment need."""
+
+    segment: int
+    fetched: list[int]  # stripes
+    begun: list[int]  # stripes in which φ begins anew as θ
+    num_steps: int
+
+
+class Encoded(NamedTuple):
+    """The change of a part."""
+
+    message: np.ndarray
+    norm: float  # of φ − θ
+    slow_norm: float
+    largest: float  # magnitude in θ
+    checksum: int  # of φ and the momentum
+    is_damaged: int
+
+
+class _Sent(NamedTuple):
+    fast: Rows
+    error: Rows  # that holds if the change is counted
+
+
+class Store:
+    """Functions that it returns wait for the devices, and may be called by any thread of the first host."""
+
+    def __init__(self, parameters: SegmentedParameters):
+        self._parameters = parameters
+        self._segmentation = parameters.segmentation
+        self._in_order = parameters.hosts.in_order
+        self._values = offload.Shelf[Values](parameters.settings.offload)
+        self._origins = offload.Shelf[Rows](is_offloaded=None)  # θ at the join, until φ has come
+        self._sent: dict[int, _Sent] = {}
+        self._shardings = tuple(x if isinstance(x, jax.NamedSharding) else None for x in parameters.shardings)
+        self._programs = programs_of(self._segmentation, parameters.settings, self._shardings)
+        self._relay = Relay(parameters.hosts, self._programs.sharding)
+        self.arithmetic = self._programs.arithmetic
+
+    def compilations(self, *, donate: bool) -> list[Callable[[], Any]]:
+        """For one host, and leaves that lie as in `like`."""
+        parameters, programs = self._parameters, self._programs
+        leaves = [x.update(sharding=y) for x, y in zip(parameters.shapes, parameters.shardings, strict=True)]
+        return [lambda: [x.lower().compile() for x in programs.traced(leaves, donate=donate).values()]]
+
+    # Beginning
+
+    def begin(self, leaves: Leaves, momentum: Leaves | None = None) -> float:
+        """φ is these leaves. Returns their largest magnitude."""
+        self._follow_layout(leaves)
+        self._values.clear()
+        self.release(sent=(), origins=())
+        largest = 0.0
+        for segment in range(self._segmentation.every):
+            rows = self._read(leaves, segment), momentum and self._read(momentum, segment)
+            self._values[segment], sizes = self._programs.begin(*rows)
+            largest = max(largest, *map(float, self._on_first_host(sizes)()))
+            self._values.rest()
+        return largest
+
+    def restore(self, slow: Leaves, momentum: Leaves) -> float:
+        """Begin with arrays that lie anywhere."""
+        return self.begin(*([*map(_placed, leaves, self._shardings)] for leaves in (slow, momentum)))
+
+    def begin_provisionally(self, leaves: Leaves) -> float:
+        """θ trains from these leaves until φ has come. An older φ is kept: a few means may bring it up to date."""
+        if not self._values:
+            largest = self.begin(leaves)
+            for segment in range(self._segmentation.every):
+                self._origins.share(segment, self._values, lambda values: values.slow)
+            return largest
+        self._follow_layout(leaves)
+        self.release(sent=(), origins=())
+        for segment in range(self._segmentation.every):
+            values = self._values[segment]
+            self._values[segment] = values._replace(error=list(map(jnp.zeros_like, values.error)))
+            self._origins[segment] = self._read(leaves, segment)
+            self._values.rest()
+            self._origins.rest()
+        return 0.0
+
+    # Each step
+
+    def plan(self, segment: int, updates: Mapping[int, Update]) -> Plan:
+        restarts = {row: update.restart for row, update in updates.items() if update.restart is not None}
+        fetched = {self.stripe_of(row) for row, restart in restarts.items() if restart.body is not None}
+        begun = {self.stripe_of(row) for row, restart in restarts.items() if restart.body is None}
+        return Plan(segment, sorted(fetched), sorted(begun), max(len(update.means) for update in updates.values()))
+
+    def stripe_of(self, row: int) -> int:
+        return row // self._programs.num_devices
+
+    def enter(self, leaves: Leaves) -> None:
+        """At the start of a call, when the devices have run the programs of the last."""
+        self._follow_layout(leaves)
+        self._values.rest(may_return=True)
+        self._origins.rest()
+
+    def update(self, leaves: Leaves, plan: Plan, updates: Mapping[int, Update], *, donate: bool) -> Leaves:
+        """Bring a segment of φ up to date, and write into θ."""
+        segment, programs, size = plan.segment, self._programs, self._segmentation.message_bytes
+        earlier = self._values[segment]
+        values = self._restarted(earlier, leaves, plan, updates)
+        sent = self._sent.get(segment, _Sent(earlier.slow, earlier.error))
+        is_damaged = None
+        for number in range(max(plan.num_steps, 1)):
+            means = {row: x.means[number] for row, x in updates.items() if number < len(x.means)}
+            flags = {row: (row in means, Feedback.KEEP if number else x.feedback) for row, x in updates.items()}
+            arrays = [
+                self._by_part({row: mean.message for row, mean in means.items()}, np.uint8, size),
+                self._by_part({row: mean.residual for row, mean in means.items()}, np.uint8, size),
+                self._by_part(flags, np.uint8, 2),
+            ]
+            values, is_damaged = programs.step(values, sent.error, *self._relay.scatter(arrays))
+        self._values[segment] = values
+        origin = self._origins.get(segment) or earlier.slow
+        writes = self._writes({row: update.write for row, update in updates.items()}, others=Write())
+        terms = values.slow, earlier.slow, origin, sent.fast
+        return self._in_order(programs.write[donate](leaves, np.int32(segment), terms, is_damaged, writes))
+
+    def _restarted(self, values: Values, leaves: Leaves, plan: Plan, updates: Mapping[int, Update]) -> Values:
+        if not plan.fetched and not plan.begun:
+            return values
+        programs, count = self._programs, self._programs.num_devices
+        restarts = {row: update.restart for row, update in updates.items() if update.restart is not None}
+        values = jax.tree.map(jnp.copy, values)  # `with_bytes` works in place
+        for stripe in plan.fetched:
+            bodies, is_taken = np.zeros((count, self.arithmetic.values_bytes), np.uint8), np.zeros(count, bool)
+            for row, restart in restarts.items():
+                if self.stripe_of(row) == stripe and restart.body is not None:
+                    bodies[row % count], is_taken[row % count] = restart.body, True
+            values = programs.with_bytes(values, np.int32(stripe), *self._relay.scatter([bodies, is_taken]))
+        if plan.begun:
+            begun, _ = programs.begin(self._read(leaves, plan.segment), None)
+            is_begun = self._by_part({row: restart.body is None for row, restart in restarts.items()}, bool)
+            for stripe in plan.begun:
+                body = programs.to_bytes(begun, np.int32(stripe))
+                values = programs.with_bytes(values, np.int32(stripe), body, self._relay.scatter(is_begun[:, stripe]))
+        return values
+
+    def encode(self, leaves: Leaves, segment: int, scales: Mapping[int, float]) -> Callable[[], list[Encoded]]:
+        """The changes of a segment. The leaves may be donated to the next step."""
+        fast, on_devices = self._read(leaves, segment), self._relay.scatter(self._by_part(scales, np.float32))
+        messages, error = self._programs.encode(self._values[segment], fast, on_devices)
+        self._sent[segment] = _Sent(fast, error)
+        messages, size = self._on_first_host(messages), self._segmentation.message_bytes
+        return lambda: [Encoded(x[:size], *x[size:].view(STATISTICS).item()) for x in messages()]
+
+    def copy(self, segment: int, stripe: int) -> Callable[[int], np.ndarray]:
+        """By row, the bytes of a stripe for a peer."""
+        gathered = self._relay.gather(self._programs.to_bytes(self._values[segment], np.int32(stripe)))
+        rows = functools.cache(functools.partial(self._relay.rows, gathered))
+        return lambda row: rows()[row % len(rows())]
+
+    def release(self, *, sent: Collection[int], origins: Collection[int]) -> None:
+        """Free what is kept for other segments than these."""
+        self._sent = {segment: kept for segment, kept in self._sent.items() if segment in sent}
+        self._origins.keep_only(origins)
+
+    # For checkpoints and the end
+
+    def checksums(self) -> list[list[int]]:
+        """By segment and row."""
+        checksums = [self._values.part_of(segment, lambda values: values.checksum) for segment in self._values]
+        return [list(map(int, self._on_first_host(each)())) for each in checksums]
+
+    def leaves(self, field: str) -> Leaves:
+        """`"slow"` or `"momentum"` in the parameters' shapes and shardings, and in float32 or wider."""
+        shapes = zip(self._parameters.shapes, self._shardings, strict=True)
+        leaves = [jnp.zeros(leaf.shape, widened(leaf.dtype), device=sharding) for leaf, sharding in shapes]
+        writes = self._writes({}, others=Write(keep=0.0, slow=1.0))
+        is_damaged = self._relay.scatter(self._by_part({}, bool))
+        for segment in self._values:
+            rows = self._values.part_of(segment, lambda values: getattr(values, field))
+            terms = ([row.astype(widened(row.dtype)) for row in rows],) * 4
+            leaves = self._programs.write[True](leaves, np.int32(segment), terms, is_damaged, writes)
+            jax.block_until_ready(leaves)  # or the copies of all segments would be on the devices at once
+        return leaves
+
+    # Layouts
+
+    def _read(self, leaves: Leaves, segment: int) -> Rows:
+        return self._in_order(self._programs.read(leaves, np.int32(segment)))
+
+    def _by_part(self, by_row: Mapping[int, Any], dtype: Any, *shape: int) -> np.ndarray:
+        """A segment's array in the host's memory, with zeros for what is missing or None."""
+        count = self._programs.num_devices
+        array = np.zeros((count, self._programs.depth, *shape), dtype)
+        for row, value in by_row.items():
+            if value is not None:
+                array[row % count, row // count] = value
+        return array
+
+    def _writes(self, by_row: Mapping[int, Write], *, others: Write) -> Any:
+        writes = {row: by_row.get(row, others) for row in range(self._segmentation.num_parts)}
+        return self._relay.scatter(self._by_part(writes, np.float32, len(Write._fields)))
+
+    def _on_first_host(self, array: jax.Array) -> Callable[[], list[np.ndarray]]:
+        """A segment's array, by row."""
+        relay, gathered, num_parts = self._relay, self._relay.gather(array), self._segmentation.num_parts
+
+        def by_row() -> list[np.ndarray]:
+            devices = relay.rows(gathered)
+            return [devices[row % len(devices)][row // len(devices)] for row in range(num_parts)]
+
+        return by_row
+
+    def _follow_layout(self, leaves: Leaves) -> None:
+        """The parameters may come to lie otherwise than in `like`, as after a first step that shards them."""
+        shardings, before = tuple(map(named_sharding, leaves)), self._programs
+        if shardings == self._shardings:
+            return
+        self._shardings = shardings
+        self._programs = programs = programs_of(self._segmentation, self._parameters.settings, shardings)
+        if programs.sharding == before.sharding:
+            return
+        self._relay = Relay(self._parameters.hosts, programs.sharding)
+
+        def moved(array: Any) -> jax.Array:
+            if programs.num_devices != before.num_devices:
+                parts = np.asarray(array).swapaxes(0, 1).reshape(-1, *array.shape[2:])[: self._segmentation.num_parts]
+                array = self._by_part(dict(enumerate(parts)), array.dtype, *array.shape[2:])
+            return jax.device_put(array, programs.sharding) if programs.sharding else jnp.asarray(np.asarray(array))
+
+        self._sent = jax.tree.map(moved, self._sent)
+        for shelf in self._values, self._origins:
+            for segment in shelf:
+                shelf[segment] = jax.tree.map(moved, shelf[segment])
+                shelf.rest()
+
+
+def _placed(leaf: PyTree, sharding: jax.NamedSharding | None) -> jax.Array:
+    if sharding is None:
+        return jnp.asarray(np.asarray(leaf))
+    if isinstance(leaf, jax.Array):
+        return jax.device_put(leaf, sharding)
+    return jax.make_array_from_callback(np.shape(leaf), sharding, np.asarray(leaf).__getitem__)
