@@ -20,7 +20,7 @@ STYLE = 'font-family="sans-serif" font-size="13"'
 POOL_OF, ROUNDS, STEPS = 8, 7, 6  # of pool and table
 RESULTS = pathlib.Path(__file__).parents[1] / "experiments" / "results"
 BASELINE = "AllReduce, AdamW"
-RING_BYTES = 1_063_104  # per step, of AllReduce with eight workers
+RING_MEGABYTES = 1.063104  # per step, of AllReduce with eight workers
 ARMS = {  # of language models: its study, the end of its name that is at the point, and how far above that is
     BASELINE: ("lm_bytes", "right", 8),
     "AllReduce, Muon": ("lm_bytes", "right", -4),
@@ -141,18 +141,18 @@ def frontier() -> str:
             axes.annotate(arm, (share, loss.mean), offset, textcoords="offset points", ha=side, color=colour)
         axes.minorticks_off()
         axes.set_xticks([1 / 300, 1 / 100, 1 / 30, 1 / 10, 1 / 3, 1], ["1/300", "1/100", "1/30", "1/10", "1/3", "1"])
-        axes.set_xlabel("share of the bytes of AllReduce in float32")
+        axes.set_xlabel("bytes of the whole run, as a share of AllReduce's in float32")
         axes.set_title("bits per byte above AllReduce with AdamW; lower is better", loc="left", fontsize=13)
         axes.grid(axis="y", color="#dddddd")
-        return svg.as_svg(figure, "diloco with Muon is level with AllReduce with AdamW, on 1/310 of its bytes") + "\n"
+        return svg.as_svg(figure, "Bits per byte above AllReduce with AdamW, against the share of its bytes") + "\n"
 
 
 def _beside_allreduce(study: str, arm: str) -> tuple[float, Interval]:
-    """An arm's share of the bytes, and its bits per byte above the baseline with the same seeds."""
+    """An arm's share of a whole run's bytes, and its bits per byte above the baseline with the same seeds."""
     rows = csv_rows.read(RESULTS / f"{study}.csv")
     bits = [{row["seed"]: row["bits_per_byte"] for row in rows if row["arm"] == name} for name in (arm, BASELINE)]
-    sent = next(row["wire_bytes_per_step"] for row in rows if row["arm"] == arm)
-    return 1.0 if arm.startswith("AllReduce") else sent / RING_BYTES, paired(*bits)
+    sent = next(row["megabytes_sent"] / row["step"] for row in rows if row["arm"] == arm)
+    return 1.0 if arm.startswith("AllReduce") else sent / RING_MEGABYTES, paired(*bits)
 
 
 def _step(gradient: str, update: str, sent: str = "") -> list[tuple[float, float, str]]:

@@ -1,10 +1,11 @@
 """The pages are correct: programs and commands run, links resolve, and what they name exists.
 
-A block that cannot run here begins with a comment `# Needs ...`; its commands are only parsed. No test asks a page to
-show a figure, but the rows of results that a page does show must be those of the CSV files.
+A block that cannot run here begins with a comment `# Needs ...`; its commands are only parsed. The rows of results
+that a page shows must be those of the CSV files, and every figure of the README must follow from a stored result.
 """
 
 import argparse
+import fractions
 import importlib
 import importlib.util
 import os
@@ -15,6 +16,7 @@ import tomllib
 
 import numpy as np
 import pytest
+import yaml
 
 from benchmarks.headline import results as headline
 from benchmarks.network.defaults import results as defaults
@@ -23,6 +25,7 @@ from crossover_jax.__main__ import main as crossover_jax
 from crossover_jax.commands.parser import parse
 from crossover_jax.trainer.cli import parsing
 from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.core.sent_bytes import METRIC_BYTES
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting.intervals import paired
 from crossover_jax.trainer.settings import files as config_formats
@@ -31,7 +34,7 @@ from crossover_jax.trainer.sweep.arms import make_plan
 from crossover_jax.trainer.sweep.grid import read_grid
 from experiments.finetuning import report
 from experiments.frontier import final_bits
-from experiments.paper import tables
+from experiments.paper import gap, tables
 from experiments.paper.arms import PROBLEMS
 from tests.pages import ROOT, blocks, commands, commands_of_the_readme_s_table, config_files
 from tests.tiers import PARTS
@@ -333,6 +336,8 @@ def test_the_commands_of_the_readme_s_table_are_understood():
 
 # Figures
 
+DECODER_PARAMETERS = 151_872  # of the config `lm`
+
 
 def rows_below(folder, header):
     """The cells of the rows of the tables in a folder's README whose header matches."""
@@ -354,17 +359,104 @@ def with_minus(figure):
     return figure.replace("-", "\u2212")
 
 
-def test_the_figures_of_the_results_stand_on_the_pages_that_they_link_to():
-    """Numbers with decimals, intervals, times and percentages; signs aside, since a sentence may say "behind"."""
-    sections = re.split(r"^## ", (ROOT / "docs" / "results.md").read_text(), flags=re.MULTILINE)[1:]
-    checked = 0
-    for section in sections:
-        sources = "".join((ROOT / "docs" / path).read_text() for path in re.findall(r"\]\((\S+README\.md)", section))
-        if sources:
-            figures = re.findall(r"(?<![\d.])(?<!about )(?:\d+\.\d+(?: ± [\d.]+\d)?|\d+ [s%](?!\w))", section)
-            assert [figure for figure in figures if figure not in sources] == [], section
-            checked += len(figures)
-    assert checked > 10
+def ring_bytes(workers, model_bytes):
+    """What a worker sends in one all-reduce."""
+    return 2 * (workers - 1) / workers * model_bytes
+
+
+def share_of_a_run(row):
+    """All that a worker of the small decoder has sent, against an all-reduce at every step."""
+    ring = ring_bytes(32 if "32 workers" in row["arm"] else 8, 4 * DECODER_PARAMETERS)
+    return f"1/{ring * row['step'] / (1e6 * row['megabytes_sent']):.0f}"
+
+
+def verdict(difference):
+    return "undecided" if abs(difference.mean) <= difference.half else "higher" if difference.mean > 0 else "lower"
+
+
+def figures_from_scratch():
+    arm, baseline = "diloco, Muon", "AllReduce, Muon"
+    bits = by_arm_and_seed("lm_bytes", "bits_per_byte")
+    difference, percent = paired(bits[arm], bits[baseline]), np.mean(list(bits[baseline].values())) / 100
+    low, high = (difference.mean - difference.half) / percent, (difference.mean + difference.half) / percent
+    (share,) = {share_of_a_run(row) for row in results("lm_bytes") if row["arm"] == arm}
+    sweep = yaml.safe_load((ROOT / "experiments" / "studies" / "lm_bytes.yaml").read_text())
+    lower, higher = (f"{abs(end):.1f} % {'lower' if end < 0 else 'higher'}" for end in (low, high))
+    yield f"{DECODER_PARAMETERS / 1e6:.2f} million parameters"
+    yield f"every {sweep['arms'][arm]['diloco.every']} steps"
+    yield f"| {share} | {verdict(difference)}: from {lower} to {higher} loss"
+
+    # These single runs are stored in the study's table alone.
+    rows = list(rows_below("experiments/studies", r"flags \| bytes"))
+    (untuned,) = (float(loss) for method, *_, loss in rows if method == "`diloco`, Muon")
+    best = min(float(x) for *_, share, losses in rows if share == "1" for x in re.findall(r"[\d.]+", losses))
+    yield f"{100 * (untuned / best - 1):.1f} % higher on nanoGPT's recipe"
+
+
+def figures_of_slow_links():
+    rows = csv_rows.read(ROOT / "benchmarks" / "network" / "results" / "headline.csv")
+
+    def mean(arm, column):
+        return np.mean(list(headline.by_seed(rows, arm, column).values()))
+
+    ours, peer = (
+        paired(headline.by_seed(rows, arm, "loss"), headline.by_seed(rows, "ddp", "loss"))
+        for arm in ("islands", "powersgd")
+    )
+    (rate,) = {row["rate"] for row in rows}
+    yield f"{rate.removesuffix('mbit')} Mbit/s"
+    yield f"| 1/{mean('ddp', 'megabytes') / mean('islands', 'megabytes'):.0f} | {verdict(ours)} against PyTorch DDP"
+    yield f"({ours:.3f} nats), in {mean('islands', 'seconds'):.0f} s instead of {mean('ddp', 'seconds'):.0f} s"
+    yield f"PowerSGD takes {mean('powersgd', 'seconds'):.0f} s, for {peer:.3f} nats"
+
+
+def figures_of_many_workers():
+    rows = [row for row in results("resnet_fashion_mnist") if row["stage"] == "final"]
+    ours, paper, baseline = (
+        {row["seed"]: row["accuracy"] for row in rows if row["arm"] == arm}
+        for arm in (gap.WINNER, gap.ONE_EXCHANGE, gap.BASELINE)
+    )
+    last = {row["arm"]: row for row in rows}
+    workers, steps = int(re.search(r"num_workers=(\d+)", last[gap.WINNER]["flags"])[1]), 234
+    ring = ring_bytes(workers, last[gap.ONE_EXCHANGE]["wire_bytes_per_step"])  # one exchange is one model
+    sent = steps * (last[gap.WINNER]["wire_bytes_per_step"] + METRIC_BYTES * (workers - 1)) + ring
+    share = fractions.Fraction(sent / (steps * ring)).limit_denominator(10)
+    yield f"on {workers} workers"
+    yield f"| {share} | {verdict(paired(ours, baseline))}: {paired(ours, baseline):.2f} points"
+    yield f"Crossover-SGD has {paired(paper, baseline):.2f}"
+
+
+def figures_of_benchmarks():
+    rows = csv_rows.read(ROOT / "benchmarks" / "spot" / "results.csv")
+    seconds = {row["arm"]: row["seconds to the same loss"] for row in rows if row["weather"] == "calm"}
+    yield f"{seconds['diloco'] / seconds['torchft']:.2f} of torchft's time"
+
+    # These single runs are stored on their pages alone.
+    speed, sizes = ((ROOT / "benchmarks" / page).read_text() for page in ("speed/README.md", "README.md"))
+    accuracy = re.search(r"ends at ([\d.]+) % accuracy", speed)[1]
+    yield f"about {float(accuracy):.0f} %"
+    cost = re.search(r"[\d.]+ processor seconds per step", sizes)[0]
+    largest = re.search(r"^\| parameters \|.* (\d+ million) \|$", sizes, re.MULTILINE)[1]
+    yield f"{cost} at {largest} parameters"
+
+
+def test_every_figure_of_the_readme_follows_from_a_stored_result():
+    page = re.sub(r"\]\([^)]*\)", "]", (ROOT / "README.md").read_text())
+    measured = (figures_from_scratch, figures_of_slow_links, figures_of_many_workers, figures_of_benchmarks)
+    claims = " ".join(page[page.index("## Results") : page.index("## Documentation")].split())
+    page = " ".join(page.split())
+    for figure in (figure for figures in measured for figure in figures()):
+        figure = re.sub(r"-(?=\d)", "\u2212", figure)
+        assert figure in page
+        page, claims = page.replace(figure, ""), claims.replace(figure, "")
+    # Only a name and a definition remain. The other sections also have versions, flags and counts.
+    assert re.findall(r"(?<![\w.-])\d[\d.]*", claims.replace("Gemma 3", "").replace("95 % interval", "")) == []
+    assert re.findall(r"\d+ %|\d/\d|±|\d s\b|\d times", page) == ["95 %"]
+
+
+def test_the_page_of_results_links_to_its_figures_and_copies_none():
+    page = (ROOT / "docs" / "results.md").read_text()
+    assert re.findall(r"\d\.\d|\d/\d|±|\d+ [s%](?!\w)", page) == ["95 %"]
 
 
 @pytest.mark.parametrize(
@@ -428,16 +520,14 @@ def by_arm_and_seed(study, metric, factor=1):
 @pytest.mark.parametrize(("study", "form"), [("lm_bytes", "streamed"), ("lm_blocking", "blocking")])
 def test_rows_of_loss_against_bytes_are_those_of_their_sweep(study, form):
     bits = by_arm_and_seed(study, "bits_per_byte")
-    sent = {row["arm"]: row["wire_bytes_per_step"] for row in results(study)}
+    last = {row["arm"]: row for row in results(study)}
     shown = list(rows_below("experiments/studies", rf"{form} \| bytes"))
     assert {arm for arm, *_ in shown} == bits.keys()
     for arm, share, score, *differences in shown:
-        workers = 32 if "32 workers" in arm else 8
-        ring = 2 * (workers - 1) / workers * 4 * 151_872
         # The streamed study's AllReduce is one worker with the whole batch, which sends nothing.
         is_one_worker = form == "streamed" and arm.startswith("AllReduce")
-        assert (sent[arm] == 0) == is_one_worker
-        assert share == ("1" if sent[arm] in (0, ring) else f"1/{ring / sent[arm]:.0f}")
+        assert (last[arm]["megabytes_sent"] == 0) == is_one_worker
+        assert share == ("1" if arm.startswith("AllReduce") else share_of_a_run(last[arm]))
         assert score == f"{np.mean(list(bits[arm].values())):.4f}"
         for difference, baseline in zip(differences, ("AllReduce, AdamW", "AllReduce, Muon"), strict=True):
             expected = with_minus(f"{paired(bits[arm], bits[baseline]):.4f}")
