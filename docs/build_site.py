@@ -46,6 +46,7 @@ CONTENTS = {
         "export",
         "start",
         "algorithms",
+        "diloco",
         "topologies",
         "scaling",
         "cluster",

@@ -269,7 +269,7 @@ def test_the_guide_s_slowest_links_for_diloco_are_those_counted_by_hand(capsys):
     megabits, latencies = 1.75 * 25.6 * 17 / 8, 4 * 50e-6
     by_hand = [megabits / (20 * 0.01 - latencies), megabits / 20 / (0.21 - latencies)]
     assert [float(rate) for rate in printed.groups()] == pytest.approx(by_hand, rel=0.015)
-    page = " ".join((pathlib.Path(__file__).parents[2] / "docs" / "algorithms.md").read_text().split())
+    page = " ".join((pathlib.Path(__file__).parents[2] / "docs" / "diloco.md").read_text().split())
     assert flags in page
     assert all(f"{rate} Mbit/s" in page for rate in printed.groups())
     assert plan.slowest_link_for_diloco(1e6, 8, 0.2, plan.Link(1e9, 0.1), every=20, stream=True) is None

@@ -94,7 +94,7 @@ def test_include_and_exclude_move_matrices_between_muon_and_adamw():
 
 
 def test_the_loop_of_the_guide_and_the_trainer_give_the_same_parameters(tmp_path):
-    (block,) = (block for block in blocks(ROOT / "docs" / "start.md", "python") if "cj.muon(" in block)
+    (block,) = (block for block in blocks(ROOT / "docs" / "diloco.md", "python") if "cj.muon(" in block)
     guide = {}
     exec(re.sub(r"num_steps = \d+", "num_steps = 40", block), guide)
     examples = np.concatenate(guide["batches"])
