@@ -52,7 +52,7 @@ def test_the_reference_has_every_public_name_with_its_docstring(sources):
             if callable(value):
                 assert inspect.getdoc(value).split("\n")[0].replace("<-", "←") in text, name
     assert "* `pool`: who receives from whom; it must be row-stochastic" in reference
-    assert "\n".join(("```pycon", ">>> from crossover_jax import by_size, topology")) in reference
+    assert "\n".join(("```pycon", ">>> import crossover_jax as cj")) in reference
 
 
 def test_the_reference_has_constructors_and_methods(sources):

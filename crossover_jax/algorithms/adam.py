@@ -39,6 +39,19 @@ def gossip_adamw(
     the learning rate of AllReduce; plain AdamW under gossip needs one up to √n times as high. `allreduce_sgd`, whose
     optimizer sees the average gradient, refuses it.
 
+    Args:
+      learning_rate: a number or a schedule.
+      num_workers: how many workers gossip.
+      b1: decay of the first moment.
+      b2: decay of the second moment; optax's default is 0.999.
+      eps: is added to the second moment's root.
+      weight_decay: is multiplied by the learning rate, as in `optax.adamw`.
+      mask: which leaves decay, as a tree of booleans or a function of the parameters. None: all.
+
+    Returns:
+      An optax optimizer, whose updates have the shapes of one worker's parameters. It sends nothing itself. Its state
+      holds three models: both moments, and the previous gradient.
+
     >>> from crossover_jax import crossover_sgd
     >>> algorithm = crossover_sgd(gossip_adamw(1e-3, num_workers=8), num_workers=8)
     >>> state = algorithm.init({"w": jnp.zeros((100, 100))})

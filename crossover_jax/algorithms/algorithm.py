@@ -144,15 +144,21 @@ def mix_after(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
       optimizer: any optimizer of optax.
       mix: the exchange, as `crossover(8)`, or any function `(params, step) -> params`.
 
+    Returns:
+      An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
+      shapes.
+
     `init` raises `ValueError` for an optimizer that moves parameters of its own (`optax.contrib.schedule_free`): only x
     is sent, so the workers' own parameters would drift apart. Use `mix_with_momentum` there.
 
-    >>> from crossover_jax import average
-    >>> algorithm = mix_after(optax.sgd(1.0), average())
-    >>> x, grads = jnp.arange(4.0), jnp.ones(4)
-    >>> update = jax.vmap(algorithm.update, in_axes=(0, None, 0, None), axis_name="worker")
-    >>> update(grads, algorithm.init(x), x, 0)[0].tolist()
-    [0.5, 0.5, 0.5, 0.5]
+    >>> import crossover_jax as cj
+    >>> algorithm, x = cj.mix_after(optax.sgd(1.0), cj.average()), jnp.zeros(())
+    >>> x, state = cj.copies((x, algorithm.init(x)), 4)
+    >>> update = cj.per_worker(algorithm.update, 4, replicated=[3], donate=False)
+    >>> grads = jnp.arange(4.0)  # one for each worker
+    >>> x, state = update(grads, state, x, 0)
+    >>> x.tolist()
+    [-1.5, -1.5, -1.5, -1.5]
     """
     optimizer, mix = as_optimizer(optimizer), as_mix(mix)
 
@@ -171,11 +177,21 @@ def mix_during(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
     of `mix_after`. An optimizer's bounds, as of `optax.keep_params_nonnegative`, do not hold, because its update is
     added to other values than it sees. Warns if the mix compiles to a conditional, which cannot overlap with anything.
 
-    >>> from crossover_jax import average
-    >>> algorithm = mix_during(optax.sgd(1.0), average())
-    >>> x, grads = jnp.zeros(4), jnp.arange(4.0)
-    >>> update = jax.vmap(algorithm.update, in_axes=(0, None, 0, None), axis_name="worker")
-    >>> update(grads, algorithm.init(x), x, 0)[0].tolist()
+    Args:
+      optimizer: any optimizer of optax, with its schedule and clipping.
+      mix: the exchange, as `crossover(8)`, or any function `(params, step) -> params`.
+
+    Returns:
+      An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
+      shapes.
+
+    >>> import crossover_jax as cj
+    >>> algorithm, x = cj.mix_during(optax.sgd(1.0), cj.average()), jnp.zeros(())
+    >>> x, state = cj.copies((x, algorithm.init(x)), 4)
+    >>> update = cj.per_worker(algorithm.update, 4, replicated=[3], donate=False)
+    >>> grads = jnp.arange(4.0)  # one for each worker
+    >>> x, state = update(grads, state, x, 0)
+    >>> x.tolist()
     [0.0, -1.0, -2.0, -3.0]
     """
     optimizer = as_optimizer(optimizer)
@@ -290,21 +306,29 @@ def mix_relative(
     its mean at every step, and d is little more than one update.
 
     Args:
+      optimizer: any optimizer of optax, with its schedule and clipping.
+      mix: the exchange, as `crossover(8)`, or any function `(params, step) -> params`.
       renew_every: after so many steps an all-reduce, which no compute hides, sets r to the workers' average. None: no
         renewals and no all-reduce. That suits fine-tuning, where weights stay near the first ones.
+      overlap: send while the gradient is computed, as `mix_during` does.
       reference_dtype: keeps r in a narrower dtype. Nothing is lost if the first parameters came in that dtype;
         otherwise the differences also hold what its rounding left out.
+
+    Returns:
+      An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
+      shapes. `state.reference` is r, with the shapes of the parameters.
 
     Raises `ValueError` for `renew_every` below 1, and for a `reference_dtype` that is not floating-point. If parameters
     are narrower than float32, their differences are sent as float32, or in the wire's dtype. If a loop restores one
     worker's state from before r last changed, the sum over workers is still kept, but their agreement is not until the
     next renewal.
 
-    >>> from crossover_jax import average
-    >>> algorithm = mix_relative(optax.sgd(1.0), average(), renew_every=1)
-    >>> x, grads = jnp.zeros(4), jnp.arange(4.0)
-    >>> state = jax.vmap(algorithm.init)(x)
-    >>> x, state = jax.vmap(algorithm.update, in_axes=(0, 0, 0, None), axis_name="worker")(grads, state, x, 0)
+    >>> import crossover_jax as cj
+    >>> algorithm, x = cj.mix_relative(optax.sgd(1.0), cj.average(), renew_every=1), jnp.zeros(())
+    >>> x, state = cj.copies((x, algorithm.init(x)), 4)
+    >>> update = cj.per_worker(algorithm.update, 4, replicated=[3], donate=False)
+    >>> grads = jnp.arange(4.0)  # one for each worker
+    >>> x, state = update(grads, state, x, 0)
     >>> x.tolist(), state.reference.tolist()
     ([-1.5, -1.5, -1.5, -1.5], [-1.5, -1.5, -1.5, -1.5])
     """

@@ -52,7 +52,20 @@ def lars(
     """Layer-wise adaptive rate scaling: m <- β m + γ f (g + λ w), w <- w − m, with one trust ratio f per leaf.
 
     The buffer includes the learning rate, as in the paper and its reference code, so a change of the rate does not
-    rescale earlier terms. The arguments from `weight_decay` on are those of `scale_by_trust_ratio`.
+    rescale earlier terms.
+
+    Args:
+      learning_rate: γ, a number or a schedule.
+      momentum: β.
+      weight_decay: λ, a number or a schedule.
+      coefficient: η of the trust ratio f = η |w| / (|g| + λ |w| + ε).
+      eps: ε of that ratio.
+      nesterov: whether the momentum has Nesterov's form.
+      mask: a function of the parameters that says which leaves have a trust ratio and decay; by default matrices.
+      axis: a mesh axis over which the norms are averaged. None: each worker takes its own.
+
+    Returns:
+      An optax optimizer, whose updates have the shapes of one worker's parameters.
 
     Reference: You et al., Large Batch Training of Convolutional Networks, arXiv:1708.03888, Algorithm 1.
 
@@ -86,6 +99,20 @@ def gossip_lars(
     Use it with `mix_after(opt, multi_gossip(n))`, at half of AllReduce's learning rate. With one worker it is `lars`,
     whose arguments it has. The estimate is wrong if gradients differ by more than batch noise (non-IID data).
     `allreduce_sgd`, whose optimizer sees the mean gradient, refuses it.
+
+    Args:
+      learning_rate: a number or a schedule.
+      num_workers: how many workers gossip.
+      momentum: as in `lars`.
+      weight_decay: as in `lars`.
+      coefficient: as in `lars`.
+      eps: as in `lars`.
+      nesterov: as in `lars`.
+      mask: as in `lars`.
+
+    Returns:
+      An optax optimizer, whose updates have the shapes of one worker's parameters. It sends nothing itself.
+
     Raises `ValueError` for `num_workers` below 1, and in a step of several workers with another number.
 
     >>> from crossover_jax import mix_after, multi_gossip

@@ -47,10 +47,13 @@ def track_finite() -> optax.GradientTransformation:
     `apply_if_finite`. Outside of an algorithm nothing is skipped, and the state stays as it began. In the outer
     optimizer of `outer` it tracks the outer steps.
 
-    >>> from crossover_jax import average, mix_after
-    >>> algorithm = mix_after(optax.chain(optax.sgd(1.0), track_finite()), average())
-    >>> x, grads = jnp.zeros(3), jnp.array([1.0, jnp.nan, 1.0])
-    >>> _, state = jax.vmap(lambda g, x: algorithm.update(g, algorithm.init(x), x, 0), axis_name="worker")(grads, x)
+    Returns:
+      An optax transformation whose state, a `TrackFiniteState`, has these two scalars; outside a step, `[workers]`.
+
+    >>> import crossover_jax as cj
+    >>> algorithm = cj.mix_after(optax.chain(optax.sgd(1.0), cj.track_finite()), cj.average())
+    >>> update = cj.per_worker(lambda grads, x: algorithm.update(grads, algorithm.init(x), x, 0), 3)
+    >>> _, state = update(jnp.array([1.0, jnp.nan, 1.0]), jnp.zeros(3))
     >>> optax.tree.get(state, "last_finite").tolist(), optax.tree.get(state, "total_notfinite").tolist()
     ([True, False, True], [0, 1, 0])
     """

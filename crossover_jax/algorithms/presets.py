@@ -62,15 +62,19 @@ def crossover(
       leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
       specs: PartitionSpecs of the leaves, if they are sharded inside a worker.
 
+    Returns:
+      A `Mix`: `mix(params, step)` gives one worker's parameters after the exchange, in the same shapes and dtypes.
+
     Raises `ValueError` if `pool` is for another number of workers, for `stream` beside a `cut` or `table`, or if no
     good pool size divides the number of segments; the message names the nearest numbers that work.
     Reference: Crossover-SGD, arXiv:2012.15198.
 
-    >>> import jax, jax.numpy as jnp
-    >>> mix, x = crossover(8), jnp.arange(80.0).reshape(8, 10)
-    >>> y = jax.vmap(mix, in_axes=(0, None), axis_name="worker")(x, 0)
-    >>> bool(jnp.allclose(y.mean(0), x.mean(0)))
-    True
+    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> exchange = cj.per_worker(cj.crossover(8), 8, replicated=[1], donate=False)
+    >>> x = jnp.arange(80.0).reshape(8, 10)  # [workers, parameters]
+    >>> y = exchange(x, 0)
+    >>> bool(jnp.allclose(y.mean(0), x.mean(0))), bool(cj.consensus_distance(y) < cj.consensus_distance(x))
+    (True, True)
     """
     if cut is not None:
         check_cut(cut)
@@ -129,11 +133,20 @@ def crossover_sgd(
       leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
       specs: PartitionSpecs of the leaves, if they are sharded inside a worker.
 
-    >>> import jax.numpy as jnp, optax
-    >>> algorithm = crossover_sgd(optax.sgd(0.1, momentum=0.9), num_workers=8)
-    >>> state = algorithm.init({"w": jnp.zeros(100)})
-    >>> algorithm = crossover_sgd(optax.adam(1e-4), 8, wire="int4", relative=True, reference_dtype="bfloat16")
-    >>> algorithm.init({"w": jnp.zeros(100)}).reference["w"].dtype
+    Returns:
+      An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
+      shapes.
+
+    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> algorithm, x = cj.crossover_sgd(optax.sgd(1.0), num_workers=4), jnp.zeros(())
+    >>> x, state = cj.copies((x, algorithm.init(x)), 4)
+    >>> update = cj.per_worker(algorithm.update, 4, replicated=[3], donate=False)
+    >>> grads = jnp.arange(4.0)  # one for each worker
+    >>> x, state = update(grads, state, x, 0)
+    >>> x.mean().item(), bool(x.std() < grads.std())
+    (-1.5, True)
+    >>> to_fine_tune = cj.crossover_sgd(optax.adam(1e-4), 8, wire="int4", relative=True, reference_dtype="bfloat16")
+    >>> to_fine_tune.init({"w": jnp.zeros(100)}).reference["w"].dtype
     dtype(bfloat16)
     """
     check_reference_dtype(reference_dtype, relative=relative)
@@ -170,10 +183,13 @@ def multi_gossip(
       axis: the mesh axis along which to exchange; by default that of the workers.
       specs: PartitionSpecs of the leaves, if they are sharded inside a worker.
 
-    >>> import jax, jax.numpy as jnp, optax
-    >>> algorithm = mix_after(optax.sgd(0.1, momentum=0.9), multi_gossip(64))
-    >>> mix, x = multi_gossip(8, wire=None), jnp.arange(24.0).reshape(8, 3)
-    >>> jax.vmap(mix, in_axes=(0, None), axis_name="worker")(x, 0)[5].tolist()
+    Returns:
+      A `Mix`: `mix(params, step)` gives one worker's parameters after the exchange, in the same shapes and dtypes.
+
+    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> algorithm = cj.mix_after(optax.sgd(0.1, momentum=0.9), cj.multi_gossip(64))
+    >>> exchange = cj.per_worker(cj.multi_gossip(8, wire=None), 8, replicated=[1])
+    >>> exchange(jnp.arange(24.0).reshape(8, 3), 0)[5].tolist()
     [10.5, 11.5, 12.5]
     """
     at_least(1, rounds=rounds)
@@ -227,10 +243,24 @@ def crossover_sgd_paper(
     segment. Ablations: `load_balanced=False` pulls from independent random peers, which does not keep the mean;
     `cut=whole()` sends all segments to the same peer. Reference: arXiv:2012.15198, Algorithms 1 and 2.
 
-    >>> import jax, jax.numpy as jnp, optax
-    >>> from crossover_jax import by_size
-    >>> paper, x = crossover_sgd_paper(optax.sgd(0.0), 2, by_size(2)), jnp.array([[0.0, 2.0], [4.0, 6.0]])
-    >>> jax.vmap(lambda x: paper.update(x, paper.init(x), x, 0)[0], axis_name="worker")(x).tolist()
+    Args:
+      optimizer: any optimizer of optax, with its schedule and clipping.
+      num_workers: how many workers exchange.
+      cut: which elements are sent together; in the paper, `by_module(params)`.
+      pool_size: how many permutations are compiled.
+      load_balanced: whether every worker sends as much as it receives.
+      seed: draws the pool and the table. It must be the same on all processes.
+      axis: the mesh axis along which to exchange; by default that of the workers.
+      specs: PartitionSpecs of the leaves, if they are sharded inside a worker.
+
+    Returns:
+      An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
+      shapes.
+
+    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> algorithm = cj.crossover_sgd_paper(optax.sgd(0.0), 2, cj.by_size(2))
+    >>> update = cj.per_worker(lambda x: algorithm.update(x, algorithm.init(x), x, 0)[0], 2)
+    >>> update(jnp.array([[0.0, 2.0], [4.0, 6.0]])).tolist()
     [[2.0, 4.0], [2.0, 4.0]]
     """
     check_cut(cut)
@@ -272,11 +302,22 @@ def sgp(
     and are not stored. A `pool` that keeps only mass needs them (see `push_sum`).
     Reference: Assran et al., Stochastic Gradient Push, arXiv:1811.10792.
 
-    >>> import jax, jax.numpy as jnp, optax
-    >>> algorithm, x = sgp(optax.sgd(0.0), 4), jnp.arange(4.0)
-    >>> for t in range(2):
-    ...     x, _ = jax.vmap(lambda x: algorithm.update(x, algorithm.init(x), x, t), axis_name="worker")(x)
-    >>> x.tolist()
+    Args:
+      optimizer: any optimizer of optax, with its schedule and clipping.
+      num_workers: how many workers exchange.
+      peers: to how many peers a worker sends at each step.
+      pool: who receives from whom, in place of the exponential graph.
+      axis: the mesh axis along which to exchange; by default that of the workers.
+      specs: PartitionSpecs of the leaves, if they are sharded inside a worker.
+
+    Returns:
+      An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
+      shapes. With push-sum's weights, take the gradient at `algorithm.model(params, state)`.
+
+    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> algorithm, x = cj.sgp(optax.sgd(0.0), 4), jnp.arange(4.0)
+    >>> update = cj.per_worker(lambda x, t: algorithm.update(x, algorithm.init(x), x, t)[0], 4, replicated=["t"])
+    >>> update(update(x, 0), 1).tolist()
     [1.5, 1.5, 1.5, 1.5]
     """
     if pool is not None and peers != 1:
@@ -303,17 +344,30 @@ def d_psgd(optimizer: Optimizer, num_workers: int, *, axis: str | None = None, s
 def allreduce_sgd(optimizer: Optimizer, axis: str | None = None, *, specs: PyTree = None) -> Algorithm:
     """Synchronous data parallelism: every worker steps with the gradient averaged over all workers.
 
-    `specs` is as in `gossip`, but for gradients. If one gradient is not finite, no worker steps. Only gradients are
-    averaged: if the optimizer reads the loss, pass it the average, `value=jax.lax.pmean(loss, "worker")`.
+    If one gradient is not finite, no worker steps. Only gradients are averaged: if the optimizer reads the loss, pass
+    it the average, `value=jax.lax.pmean(loss, "worker")`.
+
+    Args:
+      optimizer: any optimizer of optax, with its schedule and clipping.
+      axis: the mesh axis over which to average; by default all workers.
+      specs: PartitionSpecs of the gradients, if they are sharded inside a worker.
+
+    Returns:
+      An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
+      shapes.
 
     `init` raises `ValueError` for optimizers whose steps would differ between workers, because they draw random numbers
     or search along a line: workers would drift apart for ever. It also raises it for `gossip_adamw`, which needs a
     worker's own gradient, unless `axis` is given (that of a group). `per_worker` warns if workers begin with different
     parameters, which would stay so.
 
-    >>> import jax, jax.numpy as jnp, optax
-    >>> algorithm, x, grads = allreduce_sgd(optax.sgd(1.0)), jnp.zeros(4), jnp.arange(4.0)
-    >>> jax.vmap(lambda g, x: algorithm.update(g, algorithm.init(x), x, 0)[0], axis_name="worker")(grads, x).tolist()
+    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> algorithm, x = cj.allreduce_sgd(optax.sgd(1.0)), jnp.zeros(())
+    >>> x, state = cj.copies((x, algorithm.init(x)), 4)
+    >>> update = cj.per_worker(algorithm.update, 4, replicated=[3], donate=False)
+    >>> grads = jnp.arange(4.0)  # one for each worker
+    >>> x, state = update(grads, state, x, 0)
+    >>> x.tolist()
     [-1.5, -1.5, -1.5, -1.5]
     """
     optimizer, mean = as_optimizer(optimizer), average(axis, specs=specs)
@@ -345,12 +399,27 @@ def local_sgd(
     optimizer: Optimizer, local_steps: int = 1, *, axis: str | None = None, specs: PyTree = None
 ) -> Algorithm:
     """Local SGD: all workers average their parameters after every `local_steps` steps; 1 is parameter averaging.
+
+    Args:
+      optimizer: any optimizer of optax, with its schedule and clipping.
+      local_steps: the number of steps per average.
+      axis: the mesh axis over which to average; by default all workers.
+      specs: PartitionSpecs of the leaves, if they are sharded inside a worker.
+
+    Returns:
+      An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
+      shapes.
+
     Reference: Stich, Local SGD Converges Fast and Communicates Little, arXiv:1805.09767.
 
-    >>> import jax, jax.numpy as jnp, optax
-    >>> algorithm, x, grads = local_sgd(optax.sgd(1.0), local_steps=2), jnp.zeros(4), jnp.arange(4.0)
-    >>> update = lambda t: jax.vmap(lambda g, x: algorithm.update(g, algorithm.init(x), x, t)[0], axis_name="worker")
-    >>> update(0)(grads, x).tolist(), update(1)(grads, x).tolist()
-    ([0.0, -1.0, -2.0, -3.0], [-1.5, -1.5, -1.5, -1.5])
+    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> algorithm, x = cj.local_sgd(optax.sgd(1.0), local_steps=2), jnp.zeros(())
+    >>> x, state = cj.copies((x, algorithm.init(x)), 4)
+    >>> update = cj.per_worker(algorithm.update, 4, replicated=[3], donate=False)
+    >>> grads = jnp.arange(4.0)  # one for each worker
+    >>> for t in range(2):
+    ...     x, state = update(grads, state, x, t)
+    >>> x.tolist()
+    [-3.0, -3.0, -3.0, -3.0]
     """
     return mix_after(optimizer, every(local_steps, average(axis, specs=specs)))

@@ -128,6 +128,9 @@ def check_cut(cut: Any) -> None:
 def whole() -> Cut:
     """One segment: the whole model goes to the same peer, as in SGP (arXiv:1811.10792).
 
+    Returns:
+      A `Cut`, for `gossip` or `crossover`.
+
     >>> whole().segment_of({"w": np.zeros(3)})
     {'w': array([0, 0, 0])}
     """
@@ -137,8 +140,14 @@ def whole() -> Cut:
 def by_size(num_segments: int, *, align: int = 1024) -> Cut:
     """`num_segments` equal segments of the packed vector, which lets an exchange compile without conditionals.
 
-    `align` is a number of elements: cuts at multiples of 1024 spare the TPU compiler a copy of every segment. Raises
-    `ValueError` for fewer than one segment or element.
+    Args:
+      num_segments: how many messages the model is cut into.
+      align: in elements: cuts at multiples of 1024 spare the TPU compiler a copy of every segment.
+
+    Returns:
+      A `Cut`, for `gossip` or `crossover`.
+
+    Raises `ValueError` for fewer than one segment or element.
 
     >>> by_size(3).segment_of({"w": np.zeros(6)})
     {'w': array([0, 0, 1, 1, 2, 2])}
@@ -152,7 +161,16 @@ def by_rows(num_segments: int, *, align: int = 1024) -> Cut:
 
     A leaf of at least `align` elements per segment is cut along its first dimension that `num_segments` divides; all
     other leaves are packed and cut as in `by_size`. This cut needs the least memory on TPUs with `in_flight=k`
-    (docs/exchange_reference.md), and the least time on CPUs with 1. Raises `ValueError` as `by_size` does.
+    (docs/exchange_reference.md), and the least time on CPUs with 1.
+
+    Args:
+      num_segments: how many messages the model is cut into.
+      align: as in `by_size`.
+
+    Returns:
+      A `Cut`, for `gossip` or `crossover`.
+
+    Raises `ValueError` as `by_size` does.
 
     >>> cut = by_rows(2, align=2)
     >>> cut.segment_of({"w": np.zeros((4, 2)), "b": np.zeros(3)})["w"].tolist()

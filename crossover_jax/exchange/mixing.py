@@ -106,14 +106,17 @@ def gossip(
         function `(num_segments, pool_size) -> table`, such as `topology.rotate`.
       axis: the axis along which to exchange; by default the one that names the workers.
       leaves: a predicate on names such as "layers/0/kernel" that chooses what is sent. Only floating-point leaves can.
-      specs: how leaves lie inside a worker of several devices: PartitionSpecs over the inner axes, or a prefix of such
-        a tree. None: whole on every device or, with Explicit axes, as their types say. Each device sends its own part,
+      specs: how parameters are sharded within a worker: PartitionSpecs over the inner axes, or a prefix of such a
+        tree. None: whole on every device or, with Explicit axes, as their types say. Each device sends its own part,
         and `by_size` cuts each device's part. JAX cannot differentiate through such an exchange.
       wire: dtype of the messages: "bfloat16", "float16", or "int8" and "int4", where up to 256 values of one leaf share
         a scale. Every wire keeps the sum over workers exactly: x_i <- x_i + Σ_j W[i, j] (Q(x_j) − Q(x_i)). Workers
         agree up to the rounding of Q. A wire that is not narrower than a leaf changes nothing.
       in_flight: how many channels are in flight at once (default: all, but one between CPU hosts, where that is
         fastest). Fewer take less memory; only the last groups overlap with compute on TPUs, and the first on GPUs.
+
+    Returns:
+      A `Mix`: `mix(params, step)` gives one worker's parameters after the exchange, in the same shapes and dtypes.
 
     If all segments are equal and every row of the table uses each round equally often (`is_channels`), each round
     compiles to one static permute, a channel; which segment it carries is random. Any other table compiles to one
@@ -124,12 +127,12 @@ def gossip(
     workers, and if `leaves` chooses no leaf.
     Reference: Crossover-SGD, arXiv:2012.15198.
 
-    >>> from crossover_jax import by_size, topology
-    >>> mix = gossip(topology.latin(8, 4), by_size(4))
-    >>> x = jnp.arange(32.0).reshape(8, 4)
-    >>> y = jax.vmap(mix, in_axes=(0, None), axis_name="worker")(x, 0)
-    >>> bool(jnp.allclose(y.mean(0), x.mean(0)))
-    True
+    >>> import crossover_jax as cj
+    >>> exchange = cj.per_worker(cj.gossip(cj.topology.latin(8, 4), cj.by_size(4)), 8, replicated=[1], donate=False)
+    >>> x = jnp.arange(80.0).reshape(8, 10)  # [workers, parameters]
+    >>> y = exchange(x, 0)
+    >>> bool(jnp.allclose(y.mean(0), x.mean(0))), bool(cj.consensus_distance(y) < cj.consensus_distance(x))
+    (True, True)
     """
     check_pool(pool)
     if not pool.keeps_agreement:
@@ -208,8 +211,17 @@ def every(k: int, mix: AnyMix) -> Mix:
     `every(k, average())` after an optimizer's update is Local SGD (arXiv:1805.09767). The step must be shared by all
     workers. Raises `ValueError` for k < 1.
 
-    >>> x, mix = jnp.arange(4.0), jax.vmap(every(2, average()), in_axes=(0, None), axis_name="worker")
-    >>> mix(x, jnp.int32(0)).tolist(), mix(x, jnp.int32(1)).tolist()
+    Args:
+      k: the number of steps per exchange.
+      mix: the exchange, as `crossover(8)`, or any function `(params, step) -> params`.
+
+    Returns:
+      A `Mix`: `mix(params, step)` gives one worker's parameters after the exchange, in the same shapes and dtypes.
+
+    >>> import crossover_jax as cj
+    >>> exchange = cj.per_worker(cj.every(2, cj.average()), 4, replicated=[1], donate=False)
+    >>> x = jnp.arange(4.0)
+    >>> exchange(x, 0).tolist(), exchange(x, 1).tolist()
     ([0.0, 1.0, 2.0, 3.0], [1.5, 1.5, 1.5, 1.5])
     """
     at_least(1, k=k)
@@ -268,8 +280,15 @@ def _all(masks: list[PyTree]) -> PyTree:
 def chain(*mixes: AnyMix) -> Mix:
     """Apply several mixes in order, all with the same step. An empty chain changes nothing.
 
-    >>> x, mix = jnp.arange(4.0), chain(average(), lambda x, step: x + step)
-    >>> jax.vmap(mix, in_axes=(0, None), axis_name="worker")(x, 10).tolist()
+    Args:
+      *mixes: exchanges, or any functions `(params, step) -> params`.
+
+    Returns:
+      A `Mix`: `mix(params, step)` gives one worker's parameters after the exchange, in the same shapes and dtypes.
+
+    >>> import crossover_jax as cj
+    >>> mix = cj.chain(cj.average(), lambda x, step: x + step)
+    >>> cj.per_worker(mix, 4, replicated=[1])(jnp.arange(4.0), 10).tolist()
     [11.5, 11.5, 11.5, 11.5]
     """
     known = [as_mix(mix) for mix in mixes] or [Mix(lambda tree, step: tree)]

@@ -19,6 +19,9 @@ def consensus_distance(tree: PyTree) -> jax.Array:
     Args:
       tree: the parameters, with a leading axis of workers. All floating-point leaves count, so pass no optimizer state.
 
+    Returns:
+      A scalar, which is 0 if all workers are equal.
+
     >>> consensus_distance({"w": jnp.array([[0.0, 0.0], [6.0, 8.0]])}).item()
     5.0
     """

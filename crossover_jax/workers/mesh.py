@@ -45,6 +45,9 @@ def on_devices(num_workers: int, devices: Sequence[jax.Device] | None = None, *,
       devices: the devices to use, also of several processes; by default all.
       axis: the name of the workers' axis.
 
+    Returns:
+      The `workers` for `copies` and `per_worker`: a `SharedDevices`, or with one worker on each device a mesh.
+
     Raises `ValueError` if the number of devices does not divide `num_workers`.
 
     >>> from crossover_jax import per_worker
@@ -99,6 +102,9 @@ def make_mesh(
       inner: names and sizes of the axes inside a worker, as {"fsdp": 4}. None: a worker is one device.
       devices: the devices to use; by default all.
       axis: the name of the workers' axis.
+
+    Returns:
+      A `jax.sharding.Mesh` of shape `[num_workers, *inner.values()]`, for `copies` and `per_worker`.
 
     Raises `ValueError` if workers × inner devices is not the number of `devices` (default: all of them), or if a worker
     would combine parts of two hosts or slices; the message names the worker counts that work.

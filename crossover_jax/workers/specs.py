@@ -14,7 +14,16 @@ def fsdp_specs(params: PyTree, mesh: Mesh, axis: str = "fsdp", *, min_size: int 
     """Specs that shard leaves of at least `min_size` elements over `axis`, along the largest dimension that it divides.
 
     Among equal dimensions it takes the first. All other leaves, and all leaves on a mesh without `axis`, lie whole on
-    every device. `params` are one worker's, arrays or shapes.
+    every device.
+
+    Args:
+      params: one worker's, as arrays or shapes.
+      mesh: from `make_mesh`.
+      axis: the axis inside a worker over which to shard.
+      min_size: the fewest elements of a sharded leaf.
+
+    Returns:
+      A tree like `params`, with a PartitionSpec for each leaf. None of them names the axis of workers.
 
     >>> mesh = jax.sharding.Mesh(np.array(jax.devices()[:8]).reshape(2, 4), ("worker", "fsdp"))
     >>> shape = jax.ShapeDtypeStruct
@@ -57,7 +66,15 @@ def state_specs(state: PyTree, params: PyTree, specs: PyTree) -> PyTree:
 
     A leaf of `state` mirrors a parameter if its name ends with the parameter's name and their shapes are equal: momenta
     and second moments, inside masks and partitions too. All else (counters, factored moments, push-sum weights) lies
-    whole on every device. `state` and `params` are one worker's, arrays or shapes: `jax.eval_shape(init, params)`.
+    whole on every device.
+
+    Args:
+      state: one worker's, as arrays or shapes: `jax.eval_shape(init, params)`.
+      params: one worker's, as arrays or shapes.
+      specs: the PartitionSpecs of `params`, or a prefix of such a tree.
+
+    Returns:
+      A tree like `state`, with a PartitionSpec for each leaf.
 
     >>> import optax
     >>> params, specs = {"w": jax.ShapeDtypeStruct((8, 4), "f4")}, {"w": P("fsdp")}

@@ -40,6 +40,9 @@ def copies(
       specs: PartitionSpecs that shard a copy inside its worker, or a prefix of such a tree. None: not sharded.
       axis: the mesh axis of the workers, or both axes of two levels.
 
+    Returns:
+      The same tree, in which each array of shape `[...]` has become `[workers, ...]`.
+
     Random keys are the exception: every worker except the first gets a different key, so that workers draw different
     noise. This holds for typed keys and for arrays that look like `jax.random.PRNGKey(0)`.
 
@@ -71,6 +74,9 @@ def abstract_copies(
       workers: a mesh, the number of workers to simulate, or `on_devices(num_workers)`.
       specs: PartitionSpecs that shard a copy inside its worker, or a prefix of such a tree. None: not sharded.
       axis: the mesh axis of the workers, or both axes of two levels.
+
+    Returns:
+      The same tree, with a `jax.ShapeDtypeStruct` of shape `[workers, ...]` for each array.
 
     >>> abstract_copies({"w": jax.ShapeDtypeStruct((3,), jnp.bfloat16)}, 4)["w"].shape
     (4, 3)
@@ -142,8 +148,18 @@ def _check_untied(tree: PyTree) -> None:
 def split(batch: PyTree, workers: Workers, spec: P | None = None, *, axis: Axis = "worker") -> PyTree:
     """Split a flat batch `[batch, ...]` among the workers, `[workers, per worker, ...]`, and place it on their devices.
 
-    Worker i gets the i-th block of consecutive examples. `spec` shards the dimensions after that of the workers over
-    the inner axes. Each process passes the whole batch (`from_local` takes parts). Raises `ValueError` for a remainder.
+    Worker i gets the i-th block of consecutive examples.
+
+    Args:
+      batch: a tree of arrays `[batch, ...]`, whole on each process; `from_local` takes parts.
+      workers: a mesh, the number of workers to simulate, or `on_devices(num_workers)`.
+      spec: shards the dimensions after that of the workers over the inner axes. None: not sharded.
+      axis: the mesh axis of the workers, or both axes of two levels.
+
+    Returns:
+      The same tree, with leaves `[workers, batch / workers, ...]`.
+
+    Raises `ValueError` for a remainder.
 
     >>> split({"image": np.zeros((32, 28, 28))}, 8)["image"].shape
     (8, 4, 28, 28)
@@ -191,9 +207,19 @@ def local_part(
 ) -> tuple[slice, ...]:
     """The part of a global array of shape `[workers, ...]` that the devices of this process hold.
 
-    `spec` shards the dimensions after that of the workers over the inner axes: `P("data")` for a batch
-    `[workers, per worker, ...]` that is split among a worker's devices. A process reads only this part, and
-    `from_local` puts it in place. Raises `ValueError` if the process does not hold one single block.
+    A process reads only this part, and `from_local` puts it in place.
+
+    Args:
+      shape: of the global array, `[workers, ...]`.
+      workers: a mesh, or `on_devices(num_workers)`.
+      spec: shards the dimensions after that of the workers over the inner axes: `P("data")` for a batch `[workers, per
+        worker, ...]` that is split among a worker's devices.
+      axis: the mesh axis of the workers, or both axes of two levels.
+
+    Returns:
+      One slice for each dimension of `shape`.
+
+    Raises `ValueError` if the process does not hold one single block.
 
     >>> mesh = jax.sharding.Mesh(np.array(jax.devices()[:8]).reshape(4, 2), ("worker", "data"))
     >>> local_part((4, 16), mesh, P("data"))
@@ -218,8 +244,16 @@ def _volume(box: Iterable[tuple[int, int]]) -> int:
 def from_local(batch: PyTree, workers: Mesh | SharedDevices, spec: P | None = None, *, axis: Axis = "worker") -> PyTree:
     """Global arrays `[workers, per worker, ...]`, made from the parts that the devices of each process hold.
 
-    `batch` holds this process's `local_part` of every leaf as numpy arrays: with one process, the whole array. `spec`
-    is that of `local_part`. Nothing is sent between processes.
+    Nothing is sent between processes.
+
+    Args:
+      batch: this process's `local_part` of every leaf, as numpy arrays; with one process, the whole array.
+      workers: a mesh, or `on_devices(num_workers)`.
+      spec: as in `local_part`.
+      axis: the mesh axis of the workers, or both axes of two levels.
+
+    Returns:
+      The same tree, with global arrays `[workers, per worker, ...]`.
 
     >>> mesh = jax.sharding.Mesh(np.array(jax.devices()[:8]).reshape(4, 2), ("worker", "data"))
     >>> from_local(np.zeros((4, 16, 3)), mesh, P("data")).sharding.spec == P("worker", "data")
@@ -240,6 +274,9 @@ def mean_over_workers(tree: PyTree) -> PyTree:
     Args:
       tree: a state or a part of it, whose leaves have a leading axis of workers.
 
+    Returns:
+      The same tree, in which each leaf `[workers, ...]` has become `[...]`.
+
     >>> mean_over_workers({"w": jnp.arange(4.0)})["w"].item()
     1.5
     """
@@ -253,6 +290,9 @@ def one_worker(tree: PyTree, i: int) -> PyTree:
     Args:
       tree: a state or a part of it, whose leaves have a leading axis of workers.
       i: the worker's index.
+
+    Returns:
+      The same tree, in which each leaf `[workers, ...]` has become `[...]`.
 
     >>> one_worker({"w": jnp.arange(4.0)}, 2)["w"].item()
     2.0

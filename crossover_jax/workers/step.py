@@ -63,6 +63,10 @@ def per_worker(
         turn. "auto": as many as leave room for their activations, and on CPUs one if the step has convolutions. None:
         all, by a plain `jax.vmap`.
 
+    Returns:
+      The jitted step of all workers, with the arguments of `step`. These are `[workers, ...]`, unless `replicated`,
+      `split` or `static` names them. Every leaf of the result is `[workers, ...]`, so a scalar loss is `[workers]`.
+
     Equinox modules are taken whole. As in `filter_jit`, leaves that are not arrays are compile-time constants: make a
     number that changes an array, or each of its values compiles the step again.
 
@@ -163,6 +167,9 @@ def in_place(step: Callable[..., Any]) -> Callable[..., tuple[PyTree, Any]]:
 
     Args:
       step: the step of one worker, as `train_step(model, optimizer, batch)`.
+
+    Returns:
+      A step for `per_worker`. It takes those arguments as its first one, and returns them beside the result of `step`.
 
     >>> import jax.numpy as jnp
     >>> def count(counter, more): counter["n"] += more
