@@ -389,12 +389,21 @@ def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
     Args:
       algorithm: an optimizer with its exchange, as `crossover_sgd(optax.adam(1e-3), 8)`.
 
+    Returns:
+      An optax optimizer for one worker: `update(grads, state, params)` gives `(updates, state)`, and the updates have
+      the shapes of `params`. `state.algorithm` is the algorithm's state.
+
     Raises `ValueError` for push-sum, whose loop needs `algorithm.model`, and for an `update` without parameters.
 
-    >>> from crossover_jax import crossover_sgd
-    >>> tx = as_optax(crossover_sgd(optax.adam(1e-3), num_workers=8))
-    >>> tx.init({"w": jnp.zeros(100)}).count.item()
-    0
+    >>> import crossover_jax as cj
+    >>> tx, x = cj.as_optax(cj.mix_after(optax.sgd(1.0), cj.average())), jnp.zeros(())
+    >>> def train_step(state, grads):
+    ...     x, opt_state = state
+    ...     updates, opt_state = tx.update(grads, opt_state, x)
+    ...     return optax.apply_updates(x, updates), opt_state
+    >>> x, opt_state = cj.per_worker(train_step, 4)(cj.copies((x, tx.init(x)), 4), jnp.arange(4.0))
+    >>> x.tolist()
+    [-1.5, -1.5, -1.5, -1.5]
     """
     if not isinstance(algorithm, Algorithm):
         got = type(algorithm).__name__

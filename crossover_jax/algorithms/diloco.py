@@ -61,6 +61,7 @@ def diloco(
 
     θ are a worker's parameters, φ those after the last outer step, and u is the outer optimizer's update. All workers
     must begin with the same parameters. They all decode the same mean, so φ has the same bits on all of them.
+    In the papers' terms, a change φ − θ is a pseudo-gradient, and a segment is a fragment (docs/diloco.md).
 
     Each of n workers owns 1/n of the values. It gets that part of all changes, and sends its mean to all. So it sends
     2 (n − 1)/n quantized models per outer step. The state has φ, the outer optimizer's state, and with error feedback
@@ -92,7 +93,11 @@ def diloco(
         sent, and what is not finite counts as zero.
       axis: the axis along which to average; by default all workers, also on two levels.
       leaves: a predicate on names that chooses what is sent. Other leaves take no outer step.
-      specs: how leaves lie inside a worker of several devices, as in `gossip`.
+      specs: how parameters are sharded within a worker, as in `gossip`.
+
+    Returns:
+      An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
+      shapes. `state.slow` is φ, with the shapes of the leaves that are sent.
 
     All workers skip an outer step that is not finite. Raises `ValueError` for an unknown wire, an `error_decay` outside
     of 0 to 1, and a `delay` that is not below `every`; `init` raises it for an outer optimizer that draws random
@@ -100,11 +105,11 @@ def diloco(
     References: Douillard et al., DiLoCo, arXiv:2311.08105, and Streaming DiLoCo, arXiv:2501.18512; Thérien et al.,
     MuLoCo, arXiv:2505.23725.
 
-    >>> import jax.numpy as jnp
-    >>> algorithm = diloco(optax.sgd(1.0), optax.sgd(0.5), every=2)
-    >>> x, grads = jnp.zeros(4), jnp.arange(4.0)
-    >>> state = jax.vmap(algorithm.init)(x)
-    >>> update = jax.vmap(algorithm.update, in_axes=(0, 0, 0, None), axis_name="worker")
+    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> algorithm, x = cj.diloco(optax.sgd(1.0), optax.sgd(0.5), every=2), jnp.zeros(())
+    >>> x, state = cj.copies((x, algorithm.init(x)), 4)
+    >>> update = cj.per_worker(algorithm.update, 4, replicated=[3], donate=False)
+    >>> grads = jnp.arange(4.0)  # one for each worker
     >>> for t in range(2):
     ...     x, state = update(grads, state, x, t)
     >>> x.tolist()

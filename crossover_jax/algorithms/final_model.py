@@ -33,10 +33,9 @@ def final_model(params: PyTree, state: PyTree) -> PyTree:
 
     Raises `ValueError` if `params` lacks a leaf of φ.
 
-    >>> import optax
-    >>> from crossover_jax import diloco
-    >>> state = jax.vmap(diloco(optax.sgd(0.1), stream=True).init)(jnp.zeros(4))
-    >>> final_model(jnp.array([1.0, 2.0, 3.0, 6.0]), state).item()
+    >>> import crossover_jax as cj, optax
+    >>> state = cj.copies(cj.diloco(optax.sgd(0.1), stream=True).init(jnp.zeros(())), 4)
+    >>> cj.final_model(jnp.array([1.0, 2.0, 3.0, 6.0]), state).item()
     3.0
     """
     params = on_automatic_axes(stacked(params))

@@ -63,21 +63,27 @@ def outer(
 
     Args:
       inner: an optimizer, or an algorithm with its own exchanges, as `allreduce_sgd(optimizer, "fast")` inside a group.
+      outer_optimizer: any optimizer of optax, which gets the pseudo-gradient φ − θ. None: only an exchange.
       mix: the exchange; its step is the number of earlier outer steps. Leaves that it does not send take no outer step.
       every: the number of inner steps per outer step.
+      overlap: mix φ from before the inner steps, so that the exchange need not wait for them.
       relative: send differences to the first parameters, as `mix_relative` does: the same in exact arithmetic, but a
         narrow wire rounds them more finely. The first parameters must be the same on all workers.
       reference_dtype: as in `mix_relative`.
+
+    Returns:
+      An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
+      shapes. `state.slow` is φ, with the shapes of the leaves that are sent.
 
     If an outer step is not finite, the worker skips it and continues from φ. Raises `ValueError` for `every` below 1
     and if `inner` is push-sum; `init` raises it if `mix` sends no leaf.
     Reference: Douillard et al., DiLoCo, arXiv:2311.08105, Algorithm 1.
 
-    >>> from crossover_jax import average
-    >>> algorithm = outer(optax.sgd(1.0), optax.sgd(0.5), average(), every=2)
-    >>> x, grads = jnp.zeros(4), jnp.arange(4.0)
-    >>> state = jax.vmap(algorithm.init)(x)
-    >>> update = jax.vmap(algorithm.update, in_axes=(0, 0, 0, None), axis_name="worker")
+    >>> import crossover_jax as cj
+    >>> algorithm, x = cj.outer(optax.sgd(1.0), optax.sgd(0.5), cj.average(), every=2), jnp.zeros(())
+    >>> x, state = cj.copies((x, algorithm.init(x)), 4)
+    >>> update = cj.per_worker(algorithm.update, 4, replicated=[3], donate=False)
+    >>> grads = jnp.arange(4.0)  # one for each worker
     >>> for t in range(2):
     ...     x, state = update(grads, state, x, t)
     >>> x.tolist()
