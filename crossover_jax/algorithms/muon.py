@@ -51,6 +51,9 @@ def muon(
       b2: decay of AdamW's second moment.
       bfloat16: iterate in bfloat16, not float32, which is faster on TPUs and on GPUs from Ampere on. The state stays.
 
+    Returns:
+      An optax optimizer, whose updates have the shapes of one worker's parameters.
+
     `init` raises `ValueError` for a leaf without a role that fits it.
     References: Jordan et al., Muon, 2024; Liu et al., Muon is Scalable for LLM Training, arXiv:2502.16982.
 
@@ -89,7 +92,10 @@ def muon_defaults(params: PyTree, roles: Roles, num_steps: int, learning_rate: f
       params: one worker's weights, or their shapes.
       roles: from `weight_roles`.
       num_steps: of the run.
-      learning_rate: a rate of your own, for which the decay is to be.
+      learning_rate: if given, only the weight decay is derived.
+
+    Returns:
+      `(learning_rate, weight_decay)`, as Python floats.
 
     >>> muon_defaults({"w": np.ones((128, 512))}, {"w": Role("matrix", (0,), (1,))}, num_steps=2000)
     MuonDefaults(learning_rate=0.0098, weight_decay=0.077)

@@ -37,6 +37,10 @@ def weight_roles(
         A kind alone keeps the leaf's axes.
       axes: the names that collectives in the loss use, besides that of the workers.
 
+    Returns:
+      A dict from each weight's name, such as "layers/0/kernel", to its `Role`. A matrix's role has its input and output
+      axes.
+
     Raises `ValueError` for an override that matches no leaf, or does not fit one.
 
     >>> params = {"a": np.ones((9, 4)), "b": np.ones((4, 4)), "c": np.ones((4, 9)), "d": np.ones((1, 9))}
@@ -103,6 +107,12 @@ def matching(names: Collection[str], pattern: str, argument: str) -> list[str]:
 
 def decay_mask(roles: Roles) -> Callable[[PyTree], PyTree]:
     """The `mask` of `optax.adamw` or `lars`: matrices, heads and tables, and unknown leaves of two axes or more.
+
+    Args:
+      roles: from `weight_roles`.
+
+    Returns:
+      A function from one worker's parameters to a tree like them, with one bool for each leaf.
 
     >>> roles = {"kernels": Role("matrix", (1,), (2,)), "gains": Role("elementwise")}
     >>> decay_mask(roles)({"kernels": np.ones((3, 4, 4)), "gains": np.ones((3, 4))})
