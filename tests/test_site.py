@@ -90,6 +90,26 @@ def test_every_public_name_has_an_example(site, package):
     assert {name for name in names - used if not examples(getattr(package, name).__doc__)} == set()
 
 
+def functions_of_the_guides(site):
+    pages = [ROOT / "README.md", *(ROOT / "docs" / f"{name}.md" for name in site.CONTENTS["Use it"])]
+    names = {name for page in pages for name in re.findall(r"\bcj\.(\w+)", page.read_text())}
+    return {name: getattr(cj, name) for name in names if inspect.isfunction(getattr(cj, name))}
+
+
+def test_the_functions_that_the_guides_teach_state_their_arguments_and_results(site):
+    functions, lacking = functions_of_the_guides(site), []
+    assert {"per_worker", "diloco", "muon"} <= functions.keys()
+    for name, function in functions.items():
+        docstring = inspect.getdoc(function)
+        listed = re.findall(r"^  \**(\w+): ", docstring, re.MULTILINE)
+        lacking += [(name, argument) for argument in inspect.signature(function).parameters if argument not in listed]
+        if "\nReturns:\n" not in docstring:
+            lacking.append((name, "Returns"))
+        if any("vmap" in example.source for example in doctest.DocTestParser().get_examples(docstring)):
+            lacking.append((name, "an example with per_worker"))
+    assert lacking == []
+
+
 def test_every_page_is_in_the_contents_and_every_link_leads_to_one(site, sources):
     pages = {path.stem for path in sources.glob("*.md")}
     assert {name for names in site.CONTENTS.values() for name in names} == pages - {"index"}

@@ -183,8 +183,14 @@ def by_module(tree: PyTree, depth: int | Callable[[str], str] = 1) -> Cut:
     """Segments at module boundaries: the parameters below one module, `depth` levels down, are sent together.
 
     Levels count from where the names part: "params/Dense_0/kernel" and "params/Dense_1/kernel" are two segments.
-    `tree` is the tree to be sent (arrays, or their shapes). `depth` may also be a function from a leaf's name,
-    "layer1/0/conv1/kernel", to the name of its segment. Segments are numbered in the order of the leaves.
+
+    Args:
+      tree: the tree to be sent, as one worker's arrays or shapes.
+      depth: a number of levels, or a function from a leaf's name, "layer1/0/conv1/kernel", to that of its segment.
+
+    Returns:
+      A `Cut`, for `gossip` or `crossover`. Its segments are numbered in the order of the leaves.
+
     Raises `ValueError` for a depth below 1. Reference: Crossover-SGD, arXiv:2012.15198, segment-wise model exchange.
 
     >>> params = {"stem": {"kernel": np.zeros(3)}, "head": {"kernel": np.zeros(2), "bias": np.zeros(1)}}

@@ -176,15 +176,25 @@ def by_segment(values: Array, like: Array, dimension: int, bounds: tuple[int, ..
 def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = None, wire: str | None = None) -> Mix:
     """Average over all workers, on two levels too, by all-reduce in float32 at least: x_i <- (1/n) Σ_j x_j.
 
-    `leaves` chooses leaves by name; leaves that are not floating-point stay as they are. If a worker has several
-    devices, each reduces its own part of every leaf, and `specs` says how leaves lie, as in `gossip`.
+    Leaves that are not floating-point stay as they are. Each device of a worker reduces its own part of every leaf.
 
     With a `wire`, as in `gossip`, messages are rounded twice: x_i <- x_i − Q(x_i) + Q((1/n) Σ_j Q(x_j)). For each value
     one worker also takes n times the error of the outer Q, so the sum over workers is kept. That error grows with the
-    values: use `mix_relative`, which keeps them small. Raises `ValueError` for a wire on two levels at once.
+    values: use `mix_relative`, which keeps them small.
 
-    >>> x = jnp.arange(4.0)
-    >>> jax.vmap(average(), in_axes=(0, None), axis_name="worker")(x, 0).tolist()
+    Args:
+      axis: the mesh axis over which to average; by default all workers.
+      leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
+      specs: PartitionSpecs of the leaves, if they are sharded inside a worker.
+      wire: the dtype of messages, as in `gossip`. None: an exact average.
+
+    Returns:
+      A `Mix`: `mix(params, step)` gives one worker's parameters after the exchange, in the same shapes and dtypes.
+
+    Raises `ValueError` for a wire on two levels at once.
+
+    >>> import crossover_jax as cj
+    >>> cj.per_worker(cj.average(), 4, replicated=[1])(jnp.arange(4.0), 0).tolist()
     [1.5, 1.5, 1.5, 1.5]
     """
     check_wire(wire)
