@@ -31,6 +31,7 @@ OTHERS = {
     "README.md": "index.md",
     **{page: f"{name}.md" for page, name in MEASUREMENTS.items()},
     "CONTRIBUTING.md": "contributing.md",
+    "SECURITY.md": "security.md",
     "CHANGELOG.md": "changes.md",
 }
 CONTENTS = {
@@ -76,7 +77,7 @@ CONTENTS = {
     ],
     "Studies": [name for name in MEASUREMENTS.values() if name.startswith("experiments")],
     "Benchmarks": [name for name in MEASUREMENTS.values() if name.startswith("benchmarks")],
-    "Development": ["design", "protocol", "contributing"],
+    "Development": ["design", "protocol", "security", "contributing"],
 }
 DEFAULTS = "crossover_jax/trainer/configs/keys.py"
 PARTS = {
