@@ -93,6 +93,11 @@ def test_every_page_is_in_the_readme_or_in_the_index_of_its_folder():
         assert page == index or page in linked_pages(index), page
 
 
+@pytest.mark.parametrize(("pattern", "limit"), [("docs/*.md", 42_000), ("README.md", 1_350)])
+def test_the_manual_is_short(pattern, limit):
+    assert sum(len(page.read_text().split()) for page in ROOT.glob(pattern)) <= limit
+
+
 def test_the_index_of_benchmarks_names_every_program():
     index = (ROOT / "benchmarks" / "README.md").read_text()
     programs = {path.name for path in ROOT.glob("benchmarks/*.py")} - {"tables.py"}
