@@ -161,12 +161,13 @@ def test_a_late_change_counts_later():
             moving_its_table(trainer)
         await asyncio.sleep(300)
         status = islands["b"].island.status()
-        assert status["exchanged"] < 0.9 * status["due"]
-        return steps_in(islands, (await islands.finish())[0].params, 0.5), islands["b"].steps
+        assert status["exchanged"] < 0.75 * status["due"]
+        return steps_in(islands, (await islands.finish())[0].params, 0.5), status
 
-    held, steps = run(scene())
-    assert held["b"] > 0.8 * steps
-    assert held["b"] == pytest.approx(held["a"], rel=0.1)
+    held, status = run(scene())
+    # A segment that is late many times in a row makes a long change, of which the outer momentum repeats less.
+    assert held["b"] / held["a"] > max(0.85, 0.15 + status["exchanged"] / status["due"])
+    assert held["b"] / status["steps"] == pytest.approx(status["goodput"], abs=0.05)
 
 
 def test_islands_behind_nat_keep_their_work_while_the_only_reachable_one_is_away():

@@ -137,7 +137,8 @@ class OuterSteps:
         node, ledger = self._node, Ledger({}, {})
         if node.clock.total:
             # By this receipt, which the others' φ lacks, the parameters of all islands that resume so are merged.
-            work = weighted_sum((count, {life.rpartition("@")[0]: 1.0}) for life, count in node.clock.counts.items())
+            kept = 1.0 if self._local.keeps_all_steps else 1 - self._settings.delay / self._settings.every
+            work = weighted_sum((count, {life.rpartition("@")[0]: kept}) for life, count in node.clock.counts.items())
             ledger = Ledger(work, {node.name: Receipt(-1, node.weight, is_refused=False)})
         self._background.updates.note_size(self._store.begin(leaves))
         samples, checksums = sum(ledger.work.values(), 0.0), self._store.checksums()

@@ -75,8 +75,9 @@ class Norms:
         norm, scale, usual_scale = self.norm, self._scale, self._usual_scale
         if scale and usual_scale and (leap := scale / usual_scale) > LEAST_RATIO:
             weight, norm = max(weight / leap, LIGHTEST), norm * leap
-        usual = self._usual if has_peers and self._usual is not None else self.peak
-        return Report(rounded(weight), rounded(min(norm, 1e18)), norm > max(GROWTH * usual, self._harmless))
+        # The others may have converged during their warm-up, with smaller changes than any at the full rate.
+        bound = GROWTH * self._usual if has_peers and self._usual is not None else LEAST_RATIO * self.peak
+        return Report(rounded(weight), rounded(min(norm, 1e18)), norm > max(bound, self._harmless))
 
     def record(self) -> list[float | None]:
         """For a checkpoint: a restart must not make a fault the usual."""

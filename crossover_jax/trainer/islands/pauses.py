@@ -25,19 +25,30 @@ class Pauses:
         self._weighting = weighting
         self._wait = wait
         self._patience = patience
-        self._clock = 0.0
+        self._last_steps: dict[str, tuple[float, float]] = {}  # of each site: its examples, and the clock by then
         self._began: dict[str, float] = {}  # the pause of each site that is in one
-        self._deficits: dict[str, float] = collections.defaultdict(float)
+        self._missed: dict[str, float] = {}  # since each site's last step
+        self._deficits: dict[str, float] = collections.defaultdict(float)  # of its earlier pauses
 
     def is_too_long(self, present: Collection[Member], clock: float, total: float, now: float) -> bool:
-        paused = {site: alike for site, alike in objective.by_site(present).items() if all(x.paused for x in alike)}
-        awaited = []
-        for site, alike in paused.items():
+        began, self._began, awaited = self._began, {}, []
+        for site, alike in objective.by_site(present).items():
+            trained = sum(member.trained for member in alike)
+            is_paused = all(member.paused for member in alike)
+            if site in began and not is_paused:
+                self._deficits[site] += self._missed[site]
+            if site not in self._last_steps or self._last_steps[site][0] != trained or (site in began) > is_paused:
+                self._last_steps[site] = trained, clock
+            # From its last step on: the news of a pause comes some steps later.
             share = sum(objective.share_of(member, present, self._weighting) for member in alike)
-            self._deficits[site] += share * (clock - self._clock) * (site in self._began)
-            is_cut_off = min(member.absence for member in alike) > self._patience and share <= DOMINANT
-            if now < self._began.get(site, now) + self._wait and not is_cut_off:
-                awaited.append(site)
-        self._clock = clock
-        self._began = {site: self._began.get(site, now) for site in paused}
-        return any(self._deficits[site] > LARGEST_DEFICIT * (total - clock) > 0 for site in awaited)
+            self._missed[site] = share * (clock - self._last_steps[site][1])
+            if is_paused:
+                self._began[site] = began.get(site, now)
+                is_cut_off = min(member.absence for member in alike) > self._patience and share <= DOMINANT
+                if now < self._began[site] + self._wait and not is_cut_off:
+                    awaited.append(site)
+        return any(self._deficits[x] + self._missed[x] > LARGEST_DEFICIT * (total - clock) > 0 for x in awaited)
+
+    def is_silent(self, site: str, total: float) -> bool:
+        """Whether a site has missed much of the run since it was last heard to step, as behind a short partition."""
+        return self._missed.get(site, 0.0) > LARGEST_DEFICIT * total

@@ -53,19 +53,21 @@ class ShareWatch:
         self._marked_at: tuple[float, int] | None = None  # the clock and the tick
         self._away_at: dict[str, float] = {}  # the clock, by island
         self._named: set[str] = set()  # sites whose gap lasts
-        self._marks: list[tuple[float, Held]] = []  # the clock, and what was held then
+        self._marks: list[tuple[float, int, Held]] = []  # the clock, the tick, and what was held then
 
     def note_absence(self, names: Iterable[str], clock: float) -> None:
         self._away_at |= dict.fromkeys(names, clock)
 
     def warnings(self, clock: float, total: float, tick: int, members: Mapping[str, Member], held: Held) -> list[str]:
-        """If a stretch has ended, one for each site that had a gap in it. The first begins after two periods."""
+        """If a stretch has ended, one for each site that has had a gap. The first begins after two periods."""
         last_clock, last_tick = self._marked_at = self._marked_at or (-total, tick - self._shortest_ticks // 2)
         if clock < last_clock + total / STRETCHES or tick < last_tick + self._shortest_ticks:
             return []
         self._marked_at = clock, tick
-        shares = shares_of(members, held, self._weighting, self._marks[-1][1]) if self._marks else []
-        self._marks.append((clock, held))
+        # Late changes count later, so only a gap that outlasts two of the shortest stretches is one.
+        earlier = [then for _, at, then in self._marks if at <= tick - 2 * self._shortest_ticks]
+        shares = shares_of(members, held, self._weighting, earlier[-1]) if earlier else []
+        self._marks.append((clock, tick, held))
         short = [share for share in shares if share.actual < LASTING_GAP * share.planned]
         named, self._named = self._named, {share.site for share in short}
         new = [share for share in short if share.site not in named and self._weighting != "speed"]
@@ -76,7 +78,7 @@ class ShareWatch:
         whole = shares_of(members, held, self._weighting)
         told = "; ".join(f"{share.site} {share.actual:.1%} (planned {share.planned:.1%})" for share in whole)
         lines = [f"shares of the model's work: {told}"] if whole else []
-        earlier = [then for clock, then in self._marks if 0 < clock <= LATE * total]
+        earlier = [then for clock, _, then in self._marks if 0 < clock <= LATE * total]
         late = shares_of(members, held, self._weighting, earlier[-1]) if earlier else []
         warnings = {}
         for when, shares in (("in the last third of the run", late), ("in this run", whole)):

@@ -204,12 +204,15 @@ class Sites:
         dropped = self._missing(members, self._wait)
         is_waiting = self._is_gathering(members) or self._has_done_its_part(members, dropped)
         if self._waits_for_pauses:
-            self._share_watch.note_absence([*self._missing(members, 0.0), *self._restarted()], self._island.clock)
             planned = self._planned(members)
             is_too_long = self._pauses.is_too_long(planned, self._island.clock, self.turn.total, self._now())
             self._measured["waiting"] = float(is_too_long)
+            silent = [name for name, member in members.items() if self._pauses.is_silent(member.site, self.turn.total)]
+            away = [*self._missing(members, 0.0), *self._restarted(), *silent]
+            self._share_watch.note_absence(away, self._island.clock)
             # All wait or none, also one that has restarted and seen fewer pauses. It would take the others' share.
-            is_waiting |= is_too_long or any(member.waiting for member in planned if not member.absence)
+            do_others_wait = any(member.waiting for member in planned if not member.absence)
+            is_waiting |= is_too_long or (do_others_wait and any(member.paused for member in planned))
         self.turn = _of_first_host(self._turn(members, dropped, is_waiting))
         self._island.max_lag = max(LARGEST_LAG * self.turn.total, FEWEST_MISSED * self.turn.batch_size)
         self._set_weight()

@@ -73,8 +73,16 @@ class History(NamedTuple):
 
     @property
     def optimum(self):
-        healthy = [site for site in self.sites.values() if not site.breaks]
-        return np.average([site.optimum for site in healthy], weights=[site.rows for site in healthy])
+        return _optimum_of([site for site in self.sites.values() if not site.breaks])
+
+    def error_of(self, slope):
+        """A site that breaks in the last third has done right work until then, which the model may still hold."""
+        sites = [site for site in self.sites.values() if not site.breaks or site.breaks[0] > 2 / 3]
+        return slope - np.clip(slope, *sorted([self.optimum, _optimum_of(sites)]))
+
+
+def _optimum_of(sites):
+    return np.average([site.optimum for site in sites], weights=[site.rows for site in sites])
 
 
 def _slowest(sites):
@@ -359,7 +367,7 @@ def failures(play):
     results = {name: x for name, x in play.results.items() if x is not None and not history.sites[name].breaks}
     for name, result in results.items():
         names_a_site = "has fallen short" in result.lines[-1] or "away in the last third" in result.lines[-1]
-        if not abs(result.slope - history.optimum) <= 0.1 and (play.healed_at <= 2 / 3 or not names_a_site):
+        if not abs(history.error_of(result.slope)) <= 0.1 and (play.healed_at <= 2 / 3 or not names_a_site):
             found.append(f"result: {name} ends at {result.slope:.3f}, the optimum is {history.optimum:.3f}")
         pooled = sum(site.rows for site in history.sites.values())
         for each, shown in result.tables.items() if "work" in result.status else ():
