@@ -65,3 +65,6 @@ from crossover_jax.islands.network.transport import Tls, Transport
 from crossover_jax.islands.observe import gather_mean, look, settings_of
 from crossover_jax.islands.outer.saved import OuterState
 from crossover_jax.islands.outer.settings import Diloco
+from crossover_jax.islands.transfer.hosts import allow_cpu_backend as _allow_cpu_backend
+
+_allow_cpu_backend()  # now, because the parameters that an `Island` is given have started JAX's backends

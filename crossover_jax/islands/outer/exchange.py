@@ -70,7 +70,7 @@ class OuterSteps:
         spare_bytes = segmentation.row_bytes // (2 * self._hosts.count)
         num_means = min(max(spare_bytes // segmentation.message_bytes, 1), MOST_MEANS)
         capacity = max(num_parts * spare_bytes, LEAST_BYTES)
-        self.replica = Replica(settings.every, segmentation.num_parts, num_means, capacity)
+        self.replica = Replica(settings, segmentation.num_parts, num_means, capacity)
         parts_per_step = max(num_parts // STEPS_PER_COPY, LEAST_BYTES // arithmetic.values_bytes, 1)
         self._sizes = Sizes(segmentation.message_bytes, arithmetic.values_bytes, parts_per_step)
         self._schedule = Schedule(settings.every)

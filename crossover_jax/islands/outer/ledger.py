@@ -22,21 +22,29 @@ class Receipt(NamedTuple):
 class Ledger(NamedTuple):
     """Of a state, or what one outer step adds to it. Its mappings are never changed.
 
-    >>> ledger = Ledger({"a": 64.0}, {"a": Receipt(3, 1.0, False)}).plus(Ledger({"a": 32.0, "b": 8.0}, {}))
-    >>> ledger.work, ledger.tick_of("a"), ledger.tick_of("b")
-    ({'a': 96.0, 'b': 8.0}, 3, -2)
+    >>> ledger = Ledger({"a": 64.0}, {"a": Receipt(3, 1.0, False)}).plus(Ledger({"a": 32.0, "b": 8.0}, {}), 0.5)
+    >>> ledger.work, ledger.applied, ledger.tick_of("a"), ledger.tick_of("b")
+    ({'a': 96.0, 'b': 8.0}, {'a': 88.0, 'b': 6.0}, 3, -2)
     """
 
     work: Work
     receipts: Mapping[str, Receipt]
+    in_momentum: Work = {}  # noqa: RUF012  # the part of `work` that later outer steps will bring into φ
 
-    def plus(self, step: "Ledger") -> "Ledger":
+    @property
+    def applied(self) -> Work:
+        return weighted_sum([(1.0, self.work), (-1.0, self.in_momentum)])
+
+    def plus(self, step: "Ledger", momentum: float) -> "Ledger":
+        """After one of Nesterov's steps, or after a round without any change."""
         work = weighted_sum([(1.0, self.work), (1.0, step.work)])
+        in_momentum = weighted_sum([(momentum if step.work else 1.0, self.in_momentum), (momentum**2, step.work)])
         receipts = {**self.receipts, **step.receipts}
         if len(work) > MOST_NAMES or len(receipts) > MOST_NAMES:
             work = dict(sorted(work.items(), key=lambda item: item[1])[-MOST_NAMES:])
             receipts = dict(sorted(receipts.items(), key=lambda item: item[1].tick)[-MOST_NAMES:])
-        return Ledger(work, receipts)
+            in_momentum = {name: samples for name, samples in in_momentum.items() if name in work}
+        return Ledger(work, receipts, in_momentum)
 
     def tick_of(self, name: str) -> int:
         """When an island sent the last change that this state has counted or refused."""

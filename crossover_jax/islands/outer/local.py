@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 
 from crossover_jax.islands.outer.goodput import WINDOW, Goodput
-from crossover_jax.islands.outer.ledger import Work, weighted_sum
+from crossover_jax.islands.outer.ledger import weighted_sum
 from crossover_jax.islands.outer.replica import Part, Replica, State
 from crossover_jax.islands.outer.rows import Outcome, Outgoing, Pace, Progress, Row
 from crossover_jax.islands.outer.schedule import DELAYS_IN_A_PERIOD, Departure
@@ -132,13 +132,9 @@ class LocalModel:
         return updates
 
     def work(self, keep: float) -> dict[str, float]:
-        """Whose samples θ holds once it has `shrunk`. The momentum has yet to apply a part of the last means."""
+        """Whose samples θ holds once it has `shrunk`."""
         pace, num_rows = self._pace(), len(list(self._replica))
-        terms: list[tuple[float, Work]] = []
-        for part, row in self._pairs():
-            terms += row.work_in(keep, pace)
-            means = [mean for mean in reversed(list(part.means)) if mean.message is not None]
-            terms += [(-(self._settings.momentum ** (age + 2)), mean.ledger.work) for age, mean in enumerate(means)]
+        terms = [term for _, row in self._pairs() for term in row.work_in(keep, pace)]
         return weighted_sum((factor / num_rows, work) for factor, work in terms)
 
     def warn_of_gap(self, tick: int) -> None:

@@ -47,7 +47,7 @@ class Reply(NamedTuple):
     means: list[Mean]  # from the asker's version to `stamp`
 
     def as_json(self) -> list[Any]:
-        return [self.stamp, [[*x.result, x.message is not None, x.ledger, x.checksum] for x in self.means]]
+        return [self.stamp, [[*x.result, x.message is not None, x.ledger[:2], x.checksum] for x in self.means]]
 
     @property
     def messages(self) -> list[np.ndarray]:
@@ -100,8 +100,9 @@ def stamp_in(said: Any) -> Stamp | None:
 
 def ledger_in(said: Any) -> Ledger:
     match said:
-        case [work, dict() as receipts] if len(receipts) <= MOST_NAMES and all(map(is_island, receipts)):
-            return Ledger(_work_in(work), {name: _receipt_in(receipt) for name, receipt in receipts.items()})
+        case [work, dict() as receipts, *rest] if len(receipts) <= MOST_NAMES and all(map(is_island, receipts)):
+            receipts = {name: _receipt_in(receipt) for name, receipt in receipts.items()}
+            return Ledger(_work_in(work), receipts, _work_in(rest[0]) if rest else {})
     raise LinkError(f"a ledger must have work and receipts by name, got {short(said)}")
 
 

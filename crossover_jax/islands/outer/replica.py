@@ -12,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from crossover_jax.islands.outer.ledger import Ledger
+from crossover_jax.islands.outer.settings import Diloco
 
 Version = tuple[int, int]  # tick and digest
 ENTRY_BYTES = 1024  # of a backlog's entry, beside its arrays
@@ -74,7 +75,7 @@ class State(NamedTuple):
 class Part:
     """One row of one segment. `state` is replaced, not changed: the training loop reads it."""
 
-    def __init__(self, segment: int, row: int, num_means: int):
+    def __init__(self, segment: int, row: int, num_means: int, momentum: float):
         self.segment, self.row = segment, row
         self.state: State | None = None  # None if this island lacks it
         self.donor = ""  # a peer that has a better one
@@ -83,6 +84,7 @@ class Part:
         self.served_tick = -1  # up to which nobody is to wait for this island
         self.checksums: dict[Version, int] = {}  # of the values that the devices have last encoded a change from
         self.backlog_bytes = 0
+        self._momentum = momentum
         self._serial = 0
         self._is_damaged = False  # on the devices
 
@@ -122,7 +124,7 @@ class Part:
         assert means[0].parent == self.version
         ledger = self.state.ledger
         for mean in means:
-            ledger = ledger.plus(mean.ledger)
+            ledger = ledger.plus(mean.ledger, self._momentum)
         self.means.extend(mean._replace(residual=None) for mean in means)
         self._take(stamp, ledger, means)
 
@@ -164,8 +166,10 @@ class Part:
 class Replica:
     """All parts of an island, as `segments[segment][row]`. Their backlogs may have `capacity` bytes in all."""
 
-    def __init__(self, num_segments: int, num_rows: int, num_means: int, capacity: int):
-        self.segments = [[Part(s, row, num_means) for row in range(num_rows)] for s in range(num_segments)]
+    def __init__(self, settings: Diloco, num_rows: int, num_means: int, capacity: int):
+        self.segments = [
+            [Part(s, row, num_means, settings.momentum) for row in range(num_rows)] for s in range(settings.every)
+        ]
         self._capacity = capacity
 
     def __iter__(self) -> Iterator[Part]:

@@ -84,12 +84,12 @@ class Row:
         pending = progress.minus(self._origin)
         if self._forked_work is None:
             return pending
-        forked = self._forked_work.get(self._name, 0.0) - self.base.ledger.work.get(self._name, 0.0)
+        forked = self._forked_work.get(self._name, 0.0) - self.base.ledger.applied.get(self._name, 0.0)
         return pending._replace(samples=pending.samples + forked)
 
     def work_in(self, keep: float, pace: Pace) -> list[tuple[float, Work]]:
         """The terms of the work that `base` + `keep` × (θ − `base`) holds."""
-        base, own = self.base.ledger.work, {self._name: pace.progress.minus(self._origin).work}
+        base, own = self.base.ledger.applied, {self._name: pace.progress.minus(self._origin).work}
         return [(1 - keep, base), (keep, self._forked_work or base), (keep / pace.gain, own)]
 
     def has_followed(self, state: State) -> bool:
@@ -114,7 +114,7 @@ class Row:
         scale = extrapolated + (1 - extrapolated) / max(pace.gain, 1.0)
         terms = [(scale, {self._name: own_work})]
         if self._forked_work is not None:
-            terms += [(scale * pace.gain, self._forked_work), (-scale * pace.gain, self.base.ledger.work)]
+            terms += [(scale * pace.gain, self._forked_work), (-scale * pace.gain, self.base.ledger.applied)]
         work = {name: rounded(amount) for name, amount in weighted_sum(terms).items() if amount}
         return Outgoing(self.base, scale, self.to_period(pace), rounded(samples), work)
 
@@ -188,9 +188,9 @@ class Row:
         With all of it, the two sides are averaged by their planned weights. An island that has hardly trained while
         they were apart keeps little: it would undo the work of the others.
         """
-        ours = self.base.ledger.work if self._forked_work is None else self._forked_work
-        theirs = state.ledger.work
+        ours = self.base.ledger.applied if self._forked_work is None else self._forked_work
+        theirs = state.ledger.applied
         own_lead = max(ours.get(self._name, 0.0) - theirs.get(self._name, 0.0), 0.0) + pace.period_samples
         pull = min(1.0, own_lead / max(pace.planned_share * lead(theirs, ours), 1e-30))
-        self._forked_work = weighted_sum([(1.0, ours), (1 - pull, theirs), (pull - 1, self.base.ledger.work)])
+        self._forked_work = weighted_sum([(1.0, ours), (1 - pull, theirs), (pull - 1, self.base.ledger.applied)])
         return pull

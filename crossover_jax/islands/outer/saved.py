@@ -38,6 +38,7 @@ def record_of(states: Sequence[State], checksums: Sequence[Sequence[int]]) -> di
         "tick": max(state.stamp.tick for state in states),
         "samples": sum(state.stamp.work for state in states) / len(states),
         "work": weighted_sum((1 / len(states), state.ledger.work) for state in states),
+        "in_momentum": weighted_sum((1 / len(states), state.ledger.in_momentum) for state in states),
         "receipts": {name: list(receipt) for name, receipt in receipts.items()},
         "checksum": _checksum_of(checksums),
         "versions": " ".join(f"{tick},{digest:x}" for tick, digest in (state.stamp.version for state in states)),
@@ -54,7 +55,7 @@ def states_of(record: dict[str, Any], checksums: Sequence[Sequence[int]]) -> lis
             return max(tick - (tick - segment) % every, -1) if tick > NEVER else tick
 
         receipts = {name: Receipt(last_turn(tick), *rest) for name, (tick, *rest) in record["receipts"].items()}
-        ledger, states = Ledger(record["work"], receipts), []
+        ledger, states = Ledger(record["work"], receipts, record["in_momentum"]), []
         for checksum in its_checksums:
             tick, digest = next(versions, f"{last_turn(record['tick'])},{checksum:x}").split(",")
             states.append(State(Stamp(int(tick), int(digest, 16), record["samples"], ""), ledger))

@@ -1,6 +1,8 @@
 """The hosts of one island: which rows of a segment each host exchanges, and what all hosts learn from the first."""
 
+import functools
 import json
+import logging
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, NamedTuple
 
@@ -154,10 +156,22 @@ class Hosts:
         return [_head(each) for each in np.asarray(multihost_utils.process_allgather(own))[self._processes]]
 
 
+def allow_cpu_backend() -> None:
+    """Add the CPU to a `JAX_PLATFORMS` that names only accelerators. The first one stays the default."""
+    platforms = jax.config.values["jax_platforms"]
+    if platforms and "cpu" not in platforms.split(","):
+        jax.config.update("jax_platforms", f"{platforms},cpu")
+
+
+@functools.cache
 def cpu_device() -> jax.Device | None:
     try:
         return jax.local_devices(backend="cpu")[0]
-    except RuntimeError:  # JAX_PLATFORMS names only accelerators
+    except RuntimeError:  # JAX had started before `allow_cpu_backend`
+        logging.getLogger("crossover_jax.islands").warning(
+            "JAX has started without its CPU backend, so exchanges queue behind the first accelerator's steps. Add "
+            "`cpu` at the end of JAX_PLATFORMS, or import `crossover_jax.islands` before the first array is made."
+        )
         return None
 
 

@@ -1,4 +1,4 @@
-"""φ and its momentum in an island's checkpoint: two more trees like the parameters, which stay in the hosts' memory."""
+"""φ and its momentum in an island's checkpoint: two more trees like the parameters."""
 
 from typing import Any, NamedTuple
 
@@ -33,10 +33,15 @@ def stored_like(record: dict[str, Any], like: TrainState) -> TrainState | Island
     """What the checkpoint with this record holds of a state."""
     if KEY not in record:
         return like
-    slow = jax.tree.map(
-        lambda x: np.broadcast_to(np.zeros((), widened(x.dtype)), x.shape) if travels(x) else None, like.params
-    )
+    slow = jax.tree.map(lambda leaf: _outer_like(leaf) if travels(leaf) else None, like.params)
     return IslandState(*like, slow, slow)
+
+
+def _outer_like(leaf: jax.ShapeDtypeStruct) -> Any:
+    """One host reads it into its own memory, which leaves the devices room. Of several, each reads only its shards."""
+    if jax.process_count() > 1:
+        return leaf.update(dtype=widened(leaf.dtype))
+    return np.broadcast_to(np.zeros((), widened(leaf.dtype)), leaf.shape)
 
 
 def split(record: dict[str, Any], stored: TrainState | IslandState) -> tuple[TrainState, OuterState | None]:

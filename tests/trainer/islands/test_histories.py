@@ -10,14 +10,11 @@ import pytest
 from tests.trainer.islands.histories import Fault, History, Play, Site, draw, failures
 
 DEFAULTS = {"steps": 250, "settings": (("schedule.learning_rate", 0.02),)}  # AdamW, and a period of 20
-ONCE_FAILED = [65, 88, 159, 460, 569, 597, 601, 608]
-# Results up to 0.19 off after a late pause or fault, reports that are off after a restart, and a false warning.
-STILL_FAILING = [184, 187, 350, 372, 403, 626, 721, 739, 927]
-SEEDS = sorted({*range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "8"))), *ONCE_FAILED} - {*STILL_FAILING})
-KNOWN_FAULT = [pytest.mark.slow, pytest.mark.xfail(reason="not mended yet", strict=False)]
+ONCE_FAILED = [65, 88, 159, 184, 187, 350, 372, 403, 460, 569, 597, 601, 608, 626, 721, 739, 927]
+SEEDS = sorted({*range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "8"))), *ONCE_FAILED})
 
 
-@pytest.mark.parametrize("seed", [*SEEDS, *(pytest.param(seed, marks=KNOWN_FAULT) for seed in STILL_FAILING)])
+@pytest.mark.parametrize("seed", SEEDS)
 def test_the_model_is_right_and_its_work_is_reported(seed):
     assert failures(Play(draw(seed))) == [], draw(seed)
 

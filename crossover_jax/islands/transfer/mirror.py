@@ -1,0 +1,75 @@
+"""A state that the first host receives, written into the devices of all hosts piece by piece. None holds it whole."""
+
+import concurrent.futures
+import contextlib
+import json
+import queue
+from collections.abc import Callable
+from typing import Any
+
+from crossover_jax.islands.network.stream import Head, LinkError
+from crossover_jax.islands.transfer.hosts import Hosts
+from crossover_jax.islands.transfer.state import Pieces, Receiver
+
+HEARTBEAT = 5.0  # seconds between two words to the other hosts, whose collectives would time out
+
+
+class MirroredReceiver(Receiver):
+    """Each host has one. The network calls the first host's, and `serve` repeats those calls on all in one order."""
+
+    def __init__(self, like: Pieces, hosts: Hosts, progress: Callable[[int, int], Any] | None):
+        super().__init__(like, replace=True, progress=progress if hosts.is_first else None)
+        self._hosts = hosts
+        self._calls: queue.SimpleQueue[tuple[Head, bytes | bytearray, concurrent.futures.Future] | None]
+        self._calls = queue.SimpleQueue()
+        self._has_stopped: concurrent.futures.Future[None] = concurrent.futures.Future()
+
+    def begin(self, description: Head, first: int = 0) -> list[int]:
+        return self._call({"do": "begin", "first": first}, json.dumps(description).encode())
+
+    def take(self, number: int, body: bytearray) -> None:
+        self._call({"do": "take", "number": number}, body)
+
+    def end(self, said: Any) -> None:
+        self._call({"do": "end"}, json.dumps(said).encode())
+
+    def serve(self, transfer: concurrent.futures.Future | None) -> None:
+        """In the training loop's thread of every host, until the first host's `transfer` is done."""
+        if transfer is not None:
+            transfer.add_done_callback(lambda _: self._calls.put(None))
+        try:
+            self._serve()
+        finally:
+            self._has_stopped.set_result(None)
+
+    def _serve(self) -> None:
+        while True:
+            call = {"do": "wait"}, b"", concurrent.futures.Future()
+            with contextlib.suppress(queue.Empty):
+                call = self._calls.get(timeout=HEARTBEAT) if self._hosts.is_first else call
+            head, body, result = call or ({"do": "stop"}, b"", concurrent.futures.Future())
+            head, body = self._hosts.tell(head | {"body": len(body)}, body)
+            if head["do"] == "stop":
+                return
+            try:
+                result.set_result(self._carry_out(head, bytearray(body.data)))
+            except Exception as error:  # on all hosts alike; the first decides what follows from it
+                result.set_exception(error)
+
+    def _call(self, head: Head, body: bytes | bytearray) -> Any:
+        result = concurrent.futures.Future()
+        self._calls.put((head, body, result))
+        concurrent.futures.wait([result, self._has_stopped], return_when=concurrent.futures.FIRST_COMPLETED)
+        if not result.done():  # after Ctrl-C
+            raise LinkError("this island has stopped joining")
+        return result.result()
+
+    def _carry_out(self, head: Head, body: bytearray) -> Any:
+        match head["do"]:
+            case "begin":
+                return super().begin(json.loads(body), head["first"])
+            case "take":
+                return super().take(head["number"], body)
+            case "end":
+                return super().end(json.loads(body))
+        return None
