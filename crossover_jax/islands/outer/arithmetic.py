@@ -61,6 +61,7 @@ class Arithmetic:
 
     def __init__(self, segmentation: Segmentation, settings: Diloco):
         self._codec = codec = segmentation.codec
+        self._residual_codec = segmentation.residual_codec
         self._settings = settings
         self.has_error = segmentation.message_bytes != segmentation.row_bytes and settings.error_decay > 0
         # Beside the rounding of a mean to eight bits or fewer, that to bfloat16 is nothing.
@@ -106,7 +107,7 @@ class Arithmetic:
             slow.append(jnp.where(has_mean, _flushed(x - update), x))
             momentum.append(jnp.where(has_mean, new.astype(old.dtype), old))
         error = []
-        for old, new, rest in zip(values.error, next_error, self._codec.decode(residual, row), strict=False):
+        for old, new, rest in zip(values.error, next_error, self._residual_codec.decode(residual, row), strict=False):
             kept = jnp.where(feedback == Feedback.KEEP, old, jnp.where(feedback == Feedback.REPLACE, new, 0))
             error.append((kept.astype(rest.dtype) + rest).astype(old.dtype))
         damage = values.checksum - _checksum(values.slow, values.momentum)  # it is carried on, and never covered up

@@ -14,7 +14,7 @@ from crossover_jax.islands.transfer.hosts import on_host
 
 class Average(NamedTuple):
     message: np.ndarray
-    residual: np.ndarray | None  # a message too: what the first leaves out of the mean, times a factor
+    residual: np.ndarray | None  # encoded too: what `message` leaves out of the mean, times a factor
 
 
 class Averaging:
@@ -24,6 +24,7 @@ class Averaging:
         self.message_bytes = segmentation.message_bytes
         self.largest: Callable[[np.ndarray, int], np.ndarray] = on_host(jax.jit(segmentation.codec.largest))
         self._codec = segmentation.codec
+        self._residual_codec = segmentation.residual_codec
         self._has_error = has_error
         self._average_on_host = on_host(jax.jit(self._average))
 
@@ -44,7 +45,7 @@ class Averaging:
         mean = changes.average_changes(self._codec, messages, row, shares=shares)
         message, quantized = changes.encode_row(self._codec, mean, row)
         residual = [factor.astype(x.dtype) * (x - y) for x, y in zip(mean, quantized, strict=True)]
-        return message, self._codec.encode(residual, row) if self._has_error else None
+        return message, self._residual_codec.encode(residual, row) if self._has_error else None
 
 
 averaging_of = functools.lru_cache(16)(Averaging)  # islands of one process share their programs

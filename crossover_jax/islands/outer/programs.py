@@ -64,6 +64,7 @@ class Programs:
             return like(jax.ShapeDtypeStruct((self.num_devices, self.depth, *shape), dtype))
 
         number, message = np.int32(0), by_part(np.uint8, self._segmentation.message_bytes)
+        residual = by_part(np.uint8, self._segmentation.residual_bytes)
         read = self.read.trace(list(leaves), number)
         rows = like(read.out_info)
         begin = self.begin.trace(rows, None)
@@ -75,7 +76,7 @@ class Programs:
             "read": read,
             "begin": begin,
             "encode": self.encode.trace(values, rows, by_part(np.float32)),
-            "step": self.step.trace(values, values.error, message, message, by_part(np.uint8, 2)),
+            "step": self.step.trace(values, values.error, message, residual, by_part(np.uint8, 2)),
             "write": self.write[donate].trace(list(leaves), number, (rows,) * 4, by_part(bool), writes),
             "to_bytes": to_bytes,
             "with_bytes": self.with_bytes.trace(values, number, like(to_bytes.out_info), is_taken),

@@ -20,6 +20,7 @@ SHORTEST_ROW = 8192  # values in a part; fewer would pay too much for their head
 LONGEST_ROW = 1 << 24  # a device holds whole parts, and works on one at a time
 MOST_ROWS = 64  # in a segment, unless they would be longer
 LARGEST_WINDOW = 1 << 23  # values that pass between an island's devices at a time
+RESIDUAL_WIRE = "int4"  # of what an owner's mean leaves out, on the way from its host to its devices
 
 
 class Bucket(NamedTuple):
@@ -48,6 +49,7 @@ class Segmentation:
             for vector, x in zip(vectors, windows, strict=True)
         ]
         self.codec = Codec(padded, num_parts, Wire(wire, keeps_zeros=True))
+        self.residual_codec = Codec(padded, num_parts, Wire(RESIDUAL_WIRE))
         self.buckets = [
             Bucket(
                 leaves,
@@ -58,6 +60,7 @@ class Segmentation:
             for leaves in buckets(padded, BUCKET_BYTES)
         ]
         self.message_bytes: int = jax.eval_shape(self.codec.encode, self.codec.row, 0).size
+        self.residual_bytes: int = jax.eval_shape(self.residual_codec.encode, self.codec.row, 0).size
         self.row_bytes = sum(row.size * row.dtype.itemsize for row in self.codec.row)
 
 

@@ -135,7 +135,7 @@ class Store:
 
     def update(self, leaves: Leaves, plan: Plan, updates: Mapping[int, Update], *, donate: bool) -> Leaves:
         """Bring a segment of φ up to date, and write into θ."""
-        segment, programs, size = plan.segment, self._programs, self._segmentation.message_bytes
+        segment, programs, sizes = plan.segment, self._programs, self._segmentation
         earlier = self._values[segment]
         values = self._restarted(earlier, leaves, plan, updates)
         sent = self._sent.get(segment, _Sent(earlier.slow, earlier.error))
@@ -144,8 +144,8 @@ class Store:
             means = {row: x.means[number] for row, x in updates.items() if number < len(x.means)}
             flags = {row: (row in means, Feedback.KEEP if number else x.feedback) for row, x in updates.items()}
             arrays = [
-                self._by_part({row: mean.message for row, mean in means.items()}, np.uint8, size),
-                self._by_part({row: mean.residual for row, mean in means.items()}, np.uint8, size),
+                self._by_part({row: mean.message for row, mean in means.items()}, np.uint8, sizes.message_bytes),
+                self._by_part({row: mean.residual for row, mean in means.items()}, np.uint8, sizes.residual_bytes),
                 self._by_part(flags, np.uint8, 2),
             ]
             values, is_damaged = programs.step(values, sent.error, *self._relay.scatter(arrays))
