@@ -9,7 +9,7 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax.islands import Diloco, Mismatch, static, through
-from crossover_jax.islands.outer import segments, updates
+from crossover_jax.islands.outer import exchange, segments, updates
 from crossover_jax.islands.outer.averaging import Averaging
 from crossover_jax.islands.outer.store import Store
 from crossover_jax.islands.simulated import Network, SimulatedIsland
@@ -230,6 +230,60 @@ def test_a_loop_that_evaluates_holds_nobody_up_and_its_island_follows():
             await islands["c"].step()
         assert distance(islands["c"], 2.0) < 0.3
         assert islands.count(updates.FETCHED) == 0
+
+    run(scene())
+
+
+def test_an_island_whose_loop_is_away_for_long_falls_behind_within_its_memory_and_catches_up(monkeypatch):
+    monkeypatch.setattr(exchange, "LEAST_BYTES", 40_000)  # four periods
+
+    async def scene():
+        islands = Run("abc")
+        await islands.begin("abc", a={"target": 2.0}, b={"target": 2.0}, c={"target": 2.0})
+        await asyncio.sleep(10)
+        await islands["c"].stop()
+        counted = islands["a"].counted
+        await asyncio.sleep(150)
+        assert islands["a"].counted - counted >= 135
+        assert 1 <= islands["c"].replica.fullness < 1.2
+        assert islands["c"].island.status()["missing_parts"] == 8
+        islands["c"].start()
+        await asyncio.sleep(20)
+        assert await islands.agrees()
+        assert distance(islands["c"], 2.0) < 0.1
+
+    run(scene())
+
+
+def test_a_donor_whose_loop_is_busy_holds_up_no_round_and_another_gives_its_parts():
+    async def scene():
+        islands = Run("abc", patience=60.0)
+        await islands.begin("ab")
+        await asyncio.sleep(30)
+        await islands.add("c").join()
+        await islands["a"].stop()
+        islands["c"].start()
+        counted = islands["b"].counted
+        await asyncio.sleep(24)
+        assert islands["b"].counted - counted >= 21
+        assert islands["c"].counted >= 12
+        assert await islands.agrees()
+
+    run(scene())
+
+
+def test_an_island_whose_processor_rounds_otherwise_is_told_and_takes_the_others_bits():
+    async def scene():
+        islands = Run("ab")
+        await islands.begin("ab")
+        await asyncio.sleep(20)
+        store = islands["b"].island._exchange._store
+        values = store._values[0]
+        store._values[0], _ = store._programs.begin([x * (1 + 2**-20) for x in values.slow], values.momentum)
+        assert not await islands.agrees()
+        await asyncio.sleep(24)
+        assert await islands.agrees()
+        assert islands.count(updates.DEVIATING) == islands.count(updates.FETCHED) == 1
 
     run(scene())
 

@@ -1,4 +1,5 @@
 import json
+import types
 
 import jax
 import jax.numpy as jnp
@@ -9,6 +10,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax.islands import LinkError
+from crossover_jax.islands.transfer import hosts
 from crossover_jax.islands.transfer.state import Pieces, Receiver
 
 
@@ -58,3 +60,12 @@ def test_a_counter_may_be_an_integer_before_the_first_step_and_an_array_after_it
 def test_a_leaf_that_cannot_travel_is_named_before_anybody_asks():
     with pytest.raises(ValueError, match=r"^a state must have only arrays, numbers and strings, got object at 'data'"):
         Pieces({"data": object()})
+
+
+@pytest.mark.parametrize(("given", "expected"), [("tpu", "tpu,cpu"), ("cuda,cpu", "cuda,cpu"), ("", "")])
+def test_the_cpu_is_added_to_platforms_that_name_only_accelerators(given, expected, monkeypatch):
+    values = {"jax_platforms": given}
+    monkeypatch.setattr(hosts.jax, "config", types.SimpleNamespace(values=values, update=values.__setitem__))
+    hosts.allow_cpu_backend()
+    monkeypatch.undo()
+    assert values == {"jax_platforms": expected}

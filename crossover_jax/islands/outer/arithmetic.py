@@ -66,8 +66,10 @@ class Arithmetic:
         self.has_error = segmentation.message_bytes != segmentation.row_bytes and settings.error_decay > 0
         # Beside the rounding of a mean to eight bits or fewer, that to bfloat16 is nothing.
         is_coarse = settings.wire in (*SIGN_BITS, *LARGEST)
-        self._narrow = [x.update(dtype=jnp.bfloat16) if is_coarse and x.dtype == np.float32 else x for x in codec.row]
-        self._sizes = [row.size * row.dtype.itemsize for row in (*codec.row, *self._narrow)]
+        self._narrow = [
+            x.update(dtype=jnp.bfloat16) if is_coarse and x.dtype == np.float32 else x for x in codec.vectors
+        ]
+        self._sizes = [row.size * row.dtype.itemsize for row in (*codec.vectors, *self._narrow)]
         self.values_bytes = sum(self._sizes) + TRAILER.itemsize
 
     def begin(self, slow: Rows, momentum: Rows | None) -> tuple[Values, jax.Array]:
@@ -84,7 +86,8 @@ class Arithmetic:
         wanted = [scale.astype(x.dtype) * x for x in change]
         for i, error in enumerate(values.error):
             wanted[i] += self._settings.error_decay * error.astype(wanted[i].dtype)
-        message, quantized = changes.encode_row(self._codec, wanted, row)
+        message = lax.optimization_barrier(self._codec.encode(wanted, row))  # or XLA:CPU encodes again to decode
+        quantized = self._codec.decode(message, row)
         error = [(x - y).astype(old.dtype) for x, y, old in zip(wanted, quantized, values.error, strict=False)]
         sizes = jnp.stack([_norm(change), _norm(list(map(changes.finite_values, values.slow))), _largest(fast)])
         return jnp.concatenate([message, sizes.view(jnp.uint8), _trailer(values)]), error

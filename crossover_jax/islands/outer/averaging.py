@@ -6,8 +6,11 @@ from typing import NamedTuple
 
 import jax
 import numpy as np
+from jax import lax
 
 from crossover_jax.exchange import changes
+from crossover_jax.exchange.changes import Codec
+from crossover_jax.islands.outer.coding import joined
 from crossover_jax.islands.outer.segments import Segmentation
 from crossover_jax.islands.transfer.hosts import on_host
 
@@ -42,10 +45,16 @@ class Averaging:
             self.average([message] * count, [1.0] * count, 0, 1.0)
 
     def _average(self, messages: jax.Array, shares: jax.Array, row: jax.Array, factor: jax.Array) -> tuple:
-        mean = changes.average_changes(self._codec, messages, row, shares=shares)
-        message, quantized = changes.encode_row(self._codec, mean, row)
-        residual = [factor.astype(x.dtype) * (x - y) for x, y in zip(mean, quantized, strict=True)]
-        return message, self._residual_codec.encode(residual, row) if self._has_error else None
+        def average(codec: Codec, residual_codec: Codec, windows: jax.Array) -> tuple[jax.Array, jax.Array]:
+            mean = changes.average_changes(codec, windows, row, shares=shares)
+            message, quantized = changes.encode_row(codec, mean, row)
+            residual = [factor.astype(x.dtype) * (x - y) for x, y in zip(mean, quantized, strict=True)]
+            return message, residual_codec.encode(residual, row)
+
+        buckets = zip(self._codec.codecs, self._residual_codec.codecs, self._codec.split(messages), strict=True)
+        averages = [lax.map(functools.partial(average, *codecs), x.swapaxes(0, 1)) for *codecs, x in buckets]
+        message, residual = map(joined, zip(*averages, strict=True))
+        return message, residual if self._has_error else None
 
 
 averaging_of = functools.lru_cache(16)(Averaging)  # islands of one process share their programs

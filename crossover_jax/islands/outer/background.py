@@ -14,11 +14,12 @@ from crossover_jax.islands.outer.messages import News, news_in
 from crossover_jax.islands.outer.norms import Norms, Report
 from crossover_jax.islands.outer.peers import Peers
 from crossover_jax.islands.outer.repairs import Repairs, Sizes
-from crossover_jax.islands.outer.replica import Part, Replica
+from crossover_jax.islands.outer.replica import Mean, Part, Replica
 from crossover_jax.islands.outer.rounds import Rounds
 from crossover_jax.islands.outer.schedule import Schedule
 from crossover_jax.islands.outer.sender import Sender, Snapshot
 from crossover_jax.islands.outer.shares import Member, Shares
+from crossover_jax.islands.outer.store import Upload
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.protocol.heads import is_island, is_label
 
@@ -38,6 +39,7 @@ class Background:
         sizes: Sizes,
         spawn: Callable[[Coroutine], Any],
         now: Callable[[], float],
+        upload: Callable[[dict[int, Mean]], Upload],
         *,
         pause: float,
         timeout: float,
@@ -47,6 +49,8 @@ class Background:
         self.shares = Shares(node.name, lambda: Member(node.label, *self.report()), now, node.patience)
         self.updates = Updates(node, replica, averaging, self.shares)
         self.copies = Copies()
+        self.uploads: dict[int, Upload] = {}  # by segment; the loop takes them out
+        self._upload = upload
         self._node = node
         self._schedule = schedule
         self._replica = replica
@@ -122,9 +126,16 @@ class Background:
         """Take part in the outer step of the segment that is due."""
         try:
             await self._sender.send(tick, snapshot)
+            if snapshot is not None:  # a loop that is away would let uploads pile up
+                await self._upload_ahead(tick % self._schedule.every)
         finally:
             self._schedule.arrive(tick % self._schedule.every)
         self._repair()
+
+    async def _upload_ahead(self, segment: int) -> None:
+        firsts = {x.row: x.state.backlog[0] for x in self._replica.segments[segment] if x.state and x.state.backlog}
+        if means := {row: x for row, x in firsts.items() if isinstance(x, Mean) and x.message is not None}:
+            self.uploads[segment] = await self._node.blocking(self._upload, means)
 
     def _repair(self) -> None:
         for donor in self._repairs.new_donors():

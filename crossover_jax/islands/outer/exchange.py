@@ -75,7 +75,16 @@ class OuterSteps:
         self._sizes = Sizes(segmentation.message_bytes, arithmetic.values_bytes, parts_per_step)
         self._schedule = Schedule(settings.every)
         self._background = Background(
-            node, self._schedule, self.replica, self._averaging, self._sizes, start, now, pause=pause, timeout=timeout
+            node,
+            self._schedule,
+            self.replica,
+            self._averaging,
+            self._sizes,
+            start,
+            now,
+            self._store.upload,
+            pause=pause,
+            timeout=timeout,
         )
         node.more_status.append(self._status)
         if not self._hosts.is_first:
@@ -241,7 +250,8 @@ class OuterSteps:
         )
         self._leaving = told["leaving"]
         for plan in (Plan(*plan) for plan in told["plans"]):
-            leaves = store.update(leaves, plan, updates.get(plan.segment, {}), donate=self._donate)
+            upload = self._background.uploads.pop(plan.segment, None)
+            leaves = store.update(leaves, plan, updates.get(plan.segment, {}), upload, donate=self._donate)
         store.release(sent=told["sent"], origins=told["provisional"])
         stripes = {(segment, stripe): store.copy(segment, stripe) for segment, stripe in told["stripes"]}
         copies: dict[Part, Copy | None] = dict.fromkeys(ordered)

@@ -99,7 +99,7 @@ class Programs:
     def _by_part(self, function: Callable) -> jax.stages.Wrapped:
         """`function(row, *args)` for each part of a segment."""
         segmentation, parts = self._segmentation, P(self._names or None)
-        at_a_time = max(LONGEST_ROW // sum(row.size for row in segmentation.codec.row), 1)
+        at_a_time = max(LONGEST_ROW // sum(row.size for row in segmentation.codec.vectors), 1)
 
         def by_part(*args: Any) -> Any:
             rows = jnp.arange(self.depth, dtype=jnp.int32) * self.num_devices + self._device_number()

@@ -11,6 +11,7 @@ from crossover_jax.exchange.changes import Codec
 from crossover_jax.exchange.means import BUCKET_BYTES, buckets
 from crossover_jax.exchange.segments import Segments
 from crossover_jax.exchange.wire import Wire
+from crossover_jax.islands.outer.coding import PartCodec
 from crossover_jax.islands.outer.settings import Diloco
 from crossover_jax.islands.outer.shards import Windows
 from crossover_jax.islands.protocol.layout import PROTOCOL, Layout, digest
@@ -33,10 +34,7 @@ class Bucket(NamedTuple):
 
 
 class Segmentation:
-    """The segments of `cj.diloco(stream=True)` on one device, apart from leaves that need several windows for one.
-
-    A part is one row of `codec`: a vector for each bucket.
-    """
+    """The segments of `cj.diloco(stream=True)` on one device, apart from leaves that need several windows for one."""
 
     def __init__(self, shapes: tuple[jax.ShapeDtypeStruct, ...], every: int, wire: str | None):
         self.every = every
@@ -44,24 +42,20 @@ class Segmentation:
         dtypes = [widened(leaf.dtype) for leaf in shapes]
         self.num_parts = num_parts = _num_parts(sum(x.size * x.count // every for x in windows))
         vectors = [jax.ShapeDtypeStruct((x.size,), dtype) for x, dtype in zip(windows, dtypes, strict=True)]
-        padded = [
-            vector if x.count == every else vector.update(shape=((x.size + -x.size % num_parts) * x.count // every,))
-            for vector, x in zip(vectors, windows, strict=True)
-        ]
-        self.codec = Codec(padded, num_parts, Wire(wire, keeps_zeros=True))
-        self.residual_codec = Codec(padded, num_parts, Wire(RESIDUAL_WIRE))
+        members = buckets(vectors, BUCKET_BYTES)
+        num_windows = [max(windows[i].count for i in leaves) // every for leaves in members]
+
+        def codecs(wire: Wire) -> list[Codec]:
+            return [Codec([vectors[i] for i in leaves], num_parts, wire) for leaves in members]
+
         self.buckets = [
-            Bucket(
-                leaves,
-                [windows[i] for i in leaves],
-                num_windows=windows[leaves[0]].count // every,
-                layout=Codec([vectors[i] for i in leaves], num_parts, Wire()),
-            )
-            for leaves in buckets(padded, BUCKET_BYTES)
+            Bucket(leaves, [windows[i] for i in leaves], count, layout)
+            for leaves, count, layout in zip(members, num_windows, codecs(Wire()), strict=True)
         ]
-        self.message_bytes: int = jax.eval_shape(self.codec.encode, self.codec.row, 0).size
-        self.residual_bytes: int = jax.eval_shape(self.residual_codec.encode, self.codec.row, 0).size
-        self.row_bytes = sum(row.size * row.dtype.itemsize for row in self.codec.row)
+        self.codec = PartCodec(codecs(Wire(wire, keeps_zeros=True)), num_windows)
+        self.residual_codec = PartCodec(codecs(Wire(RESIDUAL_WIRE)), num_windows)
+        self.message_bytes, self.residual_bytes = self.codec.message_bytes, self.residual_codec.message_bytes
+        self.row_bytes = sum(vector.size * vector.dtype.itemsize for vector in self.codec.vectors)
 
 
 segmentation_of = functools.lru_cache(16)(Segmentation)  # islands of one process share their programs

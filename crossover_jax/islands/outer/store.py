@@ -54,6 +54,18 @@ class Encoded(NamedTuple):
     is_damaged: int
 
 
+class Upload(NamedTuple):
+    """Means on the first host's devices."""
+
+    means: Mapping[int, Mean]
+    relay: Relay
+    arrays: list[jax.Array]
+
+    def is_of(self, means: Mapping[int, Mean], relay: Relay) -> bool:
+        is_alike = relay is self.relay and means.keys() == self.means.keys()
+        return is_alike and all(mean is self.means[row] for row, mean in means.items())
+
+
 class _Sent(NamedTuple):
     fast: Rows
     error: Rows  # that holds if the change is counted
@@ -133,9 +145,18 @@ class Store:
         self._values.rest(may_return=True)
         self._origins.rest()
 
-    def update(self, leaves: Leaves, plan: Plan, updates: Mapping[int, Update], *, donate: bool) -> Leaves:
-        """Bring a segment of φ up to date, and write into θ."""
-        segment, programs, sizes = plan.segment, self._programs, self._segmentation
+    def upload(self, means: Mapping[int, Mean]) -> Upload:
+        """One mean of each row. Another thread may do this ahead: at 70B it would cost the loop a third of a step."""
+        sizes, relay = self._segmentation, self._relay
+        messages = self._by_part({row: x.message for row, x in means.items()}, np.uint8, sizes.message_bytes)
+        residuals = self._by_part({row: x.residual for row, x in means.items()}, np.uint8, sizes.residual_bytes)
+        return Upload(means, relay, relay.upload([messages, residuals]))
+
+    def update(
+        self, leaves: Leaves, plan: Plan, updates: Mapping[int, Update], upload: Upload | None = None, *, donate: bool
+    ) -> Leaves:
+        """Bring a segment of φ up to date, and write into θ. An `upload` is used if it has the right means."""
+        segment, programs = plan.segment, self._programs
         earlier = self._values[segment]
         values = self._restarted(earlier, leaves, plan, updates)
         sent = self._sent.get(segment, _Sent(earlier.slow, earlier.error))
@@ -143,12 +164,10 @@ class Store:
         for number in range(max(plan.num_steps, 1)):
             means = {row: x.means[number] for row, x in updates.items() if number < len(x.means)}
             flags = {row: (row in means, Feedback.KEEP if number else x.feedback) for row, x in updates.items()}
-            arrays = [
-                self._by_part({row: mean.message for row, mean in means.items()}, np.uint8, sizes.message_bytes),
-                self._by_part({row: mean.residual for row, mean in means.items()}, np.uint8, sizes.residual_bytes),
-                self._by_part(flags, np.uint8, 2),
-            ]
-            values, is_damaged = programs.step(values, sent.error, *self._relay.scatter(arrays))
+            if upload is None or not upload.is_of(means, self._relay):
+                upload = self.upload(means)
+            on_devices = *self._relay.pass_on(upload.arrays), self._relay.scatter(self._by_part(flags, np.uint8, 2))
+            values, is_damaged = programs.step(values, sent.error, *on_devices)
         self._values[segment] = values
         origin = self._origins.get(segment) or earlier.slow
         writes = self._writes({row: update.write for row, update in updates.items()}, others=Write())

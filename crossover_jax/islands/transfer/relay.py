@@ -4,6 +4,7 @@ import functools
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax import lax
 from jax.sharding import Mesh, NamedSharding
@@ -17,7 +18,7 @@ class Relay:
     """For arrays `[devices, ...]` that lie as `sharding` says; None stands for a single device.
 
     With several hosts, the first host's n-th device passes on the rows of every host's n-th device. All hosts must then
-    call `scatter` and `gather` in the same order.
+    call `scatter`, `pass_on` and `gather` in the same order.
     """
 
     def __init__(self, hosts: Hosts, sharding: NamedSharding | None):
@@ -36,10 +37,20 @@ class Relay:
 
     def scatter(self, tree: PyTree) -> PyTree:
         """The first host's numpy arrays, on the devices. Other hosts pass any of the same shapes and dtypes."""
+        return self.pass_on(self.upload(tree)) if self._sharding else tree
+
+    def upload(self, tree: PyTree) -> PyTree:
+        """The first half of `scatter`. On the first host it starts no program, so any thread may call it."""
         if self._hosts.count == 1:
-            return jax.device_put(tree, self._sharding) if self._sharding else tree
+            return jax.device_put(tree, self._sharding)
+        return jax.tree.map(self._on_own_devices, tree)
+
+    def pass_on(self, uploaded: PyTree) -> PyTree:
+        """The second half."""
+        if self._hosts.count == 1:
+            return uploaded
         with jax.set_mesh(self._mesh):
-            tree = self._hosts.in_order(_scatterer(self._mesh)(jax.tree.map(self._on_own_devices, tree)))
+            tree = self._hosts.in_order(_scatterer(self._mesh)(uploaded))
         return jax.tree.map(lambda array: _relabelled(array, self._sharding), tree)
 
     def gather(self, array: jax.Array) -> jax.Array:
@@ -64,7 +75,14 @@ class Relay:
         return [rows[number] for number in range(len(rows))]
 
     def _on_own_devices(self, array: np.ndarray) -> jax.Array:
-        shards = [jax.device_put(array[numbers], device) for device, numbers in self._passing.items()]
+        shards = []
+        for device, numbers in self._passing.items():
+            if self._hosts.is_first:
+                shards.append(jax.device_put(array[numbers], device))
+            else:
+                with jax.set_mesh(Mesh([device], ("device",))):  # the caller may have set one of all hosts
+                    zeros = jnp.zeros((len(numbers), *array.shape[1:]), array.dtype)
+                shards.append(zeros.addressable_data(0))
         shape = (self._hosts.count * len(array), *array.shape[1:])
         return jax.make_array_from_single_device_arrays(shape, self._on_grid, shards)
 

@@ -1,0 +1,53 @@
+"""The message of one part. Each window of a large leaf is encoded apart, so a host can average within its cache."""
+
+import functools
+import itertools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from crossover_jax.exchange.changes import Codec, Rows
+
+
+class PartCodec:
+    """`codecs` encode one window of each bucket, of which a part has `num_windows`. `row` is the part's number."""
+
+    def __init__(self, codecs: Sequence[Codec], num_windows: Sequence[int]):
+        self.codecs = codecs
+        self._num_windows = num_windows
+        self._sizes = []
+        self.vectors: list[jax.ShapeDtypeStruct] = []  # of a part: one for each bucket
+        for codec, count in zip(codecs, num_windows, strict=True):
+            (window,) = codec.row
+            self.vectors.append(window.update(shape=(count * window.size,)))
+            self._sizes.append(count * jax.eval_shape(codec.encode, codec.row, 0).size)
+        self.message_bytes: int = sum(self._sizes)
+
+    def encode(self, vectors: Rows, row: Any) -> jax.Array:
+        buckets = zip(self.codecs, vectors, self._num_windows, strict=True)
+        return joined([_by_window(codec.encode, [x.reshape(count, -1)], row) for codec, x, count in buckets])
+
+    def decode(self, message: jax.Array, row: Any) -> Rows:
+        buckets = zip(self.codecs, self.split(message), strict=True)
+        return [_by_window(codec.decode, windows, row)[0].reshape(-1) for codec, windows in buckets]
+
+    def largest(self, message: jax.Array, row: Any) -> jax.Array:
+        """As `Codec.largest`."""
+        buckets = zip(self.codecs, self.split(message), strict=True)
+        return functools.reduce(jnp.maximum, [_by_window(codec.largest, x, row).max() for codec, x in buckets])
+
+    def split(self, messages: jax.Array) -> list[jax.Array]:
+        """`[..., windows, bytes]` of each bucket."""
+        pieces = jnp.split(messages, list(itertools.accumulate(self._sizes[:-1])), axis=-1)
+        return [x.reshape(*x.shape[:-1], count, -1) for x, count in zip(pieces, self._num_windows, strict=True)]
+
+
+def joined(buckets: Sequence[jax.Array]) -> jax.Array:
+    """The message that `PartCodec.split` would cut into these."""
+    return jnp.concatenate([windows.reshape(-1) for windows in buckets])
+
+
+def _by_window(function: Callable, windows: Any, row: Any) -> Any:
+    return jax.vmap(function, in_axes=(0, None))(windows, row)
