@@ -2,6 +2,7 @@
 
 import ast
 import pathlib
+import re
 
 import pytest
 
@@ -117,6 +118,28 @@ def test_private_names_of_jax_and_versions_are_in_no_room_but_axes():
         assert path.name == "cudnn.py" or "jax._src" not in text, path
         assert "BatchTracer" not in text, path
         assert path.name == "axes.py" or "manual_axis_type" not in text, path
+
+
+def assignments_to_a_node(source):
+    """Lines that assign to what `node`, `self._node` or one of their parts holds. The tables of parts are left out."""
+    for target in ast.walk(ast.parse(source)):
+        if isinstance(target, ast.Attribute | ast.Subscript) and not isinstance(target.ctx, ast.Load):
+            pattern = r"(.*\.)?_?node(\.\w+)*" if isinstance(target, ast.Attribute) else r"(.*\.)?_?node\.\w+"
+            if re.fullmatch(pattern, ast.unparse(target.value)):
+                yield target.lineno
+
+
+@pytest.mark.parametrize(
+    "line", ["node.label = x", "self._node.stats.due += 1", "x, node.over = y", "node.labels[x] = y", "del node.over"]
+)
+def test_an_assignment_to_a_node_is_found(line):
+    assert list(assignments_to_a_node(f"self._node = node\n{line}\nx = node.label")) == [2]
+
+
+def test_only_a_node_and_its_parts_assign_to_their_attributes():
+    for path in SOURCES:
+        if part_of(path) == "islands":
+            assert not list(assignments_to_a_node(path.read_text())), path
 
 
 # The trainer, and what lies above it

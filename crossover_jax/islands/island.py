@@ -27,7 +27,7 @@ from crossover_jax.islands.lifecycle import ending
 from crossover_jax.islands.lifecycle.comparing import Comparisons
 from crossover_jax.islands.lifecycle.ending import Agreed, Ending
 from crossover_jax.islands.lifecycle.joining import Mismatch, NoState, first_state
-from crossover_jax.islands.lifecycle.lag import Lag
+from crossover_jax.islands.lifecycle.watchdog import Watchdog
 from crossover_jax.islands.membership.census import Census
 from crossover_jax.islands.membership.discovery import Discovery
 from crossover_jax.islands.membership.members import Members
@@ -145,7 +145,7 @@ class Island:
         self._roster, self._advertise = roster, advertise
         self._donate = donate
         self.max_lag = max_lag
-        self._lag = Lag()
+        self._watchdog = Watchdog()
         if algorithm is None:
             assert cut is not None
             payload = Payload(like, cut, wire, reference, base, reference_is_seeded)
@@ -162,42 +162,34 @@ class Island:
         self._buffer = buffer
         transport = transport or Tcp(bind or "127.0.0.1:0", tls=tls, timeout=timeout)
         incarnation = self._first_incarnation() if self._hosts.is_first else 0  # until the first host tells its own
+        keys: dict[str, Any] = {
+            "patience": patience,
+            "largest_batch": 2 * buffer,
+            "label": label,
+            "terms": terms,
+            "listens": bind is not None,
+            "blocking": self._blocking,
+        }
         if isinstance(payload, Payload):
-            node = GossipNode(
-                name,
-                incarnation,
-                payload.layout,
-                transport,
-                seed=seed,
-                patience=patience,
-                rounds=rounds,
-                largest_batch=2 * buffer,
-            )
+            node = GossipNode(name, incarnation, payload.layout, transport, seed=seed, rounds=rounds, **keys)
             self._exchange: Exchange = Gossip(
                 node, payload, self._do, buffer=buffer, seed=seed, pause=self._pause, donate=donate
             )
         else:
-            node = Node(name, incarnation, payload.layout, transport, patience=patience, largest_batch=2 * buffer)
+            node = Node(name, incarnation, payload.layout, transport, **keys)
             self._exchange = OuterSteps(
                 node, payload, self._do, lambda: self._loop.time(), pause=self._pause, timeout=timeout, donate=donate
             )
         self._node: Node = node
-        node.blocking = self._blocking
-        node.label = label
-        node.terms = terms
-        node.is_joining = True
+        node.life.begin_joining()
         self.weight = weight
-        node.listens = bind is not None
-        self._members = Members(node, self._spawn)
-        self._members.settings = settings
+        self._members = Members(node, self._spawn, settings)
         self._look_around = Discovery(node, roster, self._members, self._hosts).look_around
         self._comparisons = Comparisons(node, self._pause / 4)
         self._labels: dict[str, str] = {}
         self._total, self._address = 0.0, ""
-        self._has_joined = self._has_left = self._is_away = False
+        self._has_joined = self._has_left = False
         self._is_open = self._must_join = False
-        self._missed = 0.0  # of the clock, in the last stall
-        self._ticked_at = math.inf  # when this process was last seen to run
         self._failure: BaseException | None = None
         self._called_at: float | None = None
         self._tasks: dict[asyncio.Task, None] = {}
@@ -233,24 +225,23 @@ class Island:
     @property
     def life(self) -> str:
         """Name and incarnation, unique to this start of the island. Use it as a seed for data and dropout."""
-        return f"{self.name}@{self._node.incarnation}"
+        return f"{self.name}@{self._node.life.incarnation}"
 
     @property
     def weight(self) -> float:
         """Of this island in exchanges and means."""
-        return self._node.weight
+        return self._node.training.weight
 
     @weight.setter
     def weight(self, weight: float) -> None:
-        self._node.weight = arguments.checked_weight(weight)
+        self.weigh(weight, self._node.training.gradient_scale)
 
     def weigh(self, weight: float, gradient_scale: float | None) -> None:
         """Set a `weight` that has a factor for the size of the gradients, as one needs under Adam.
 
         With `Diloco`, an island whose factor leaps 16-fold gains no weight by that, and may be refused as an outlier.
         """
-        self._node.gradient_scale = gradient_scale  # first: the network's thread must not see the leap without it
-        self.weight = weight
+        self._node.training.weigh(arguments.checked_weight(weight), gradient_scale)
 
     @property
     def is_asked(self) -> bool:
@@ -300,7 +291,7 @@ class Island:
         receiver = self._receiver(state, clock is not None, progress)
         self._wait_for(self._open(clock, receiver.like.slices()))
         hosts, node = self._hosts, self._node
-        node.hosts = hosts.gather(self._address)
+        node.life.set_hosts(hosts.gather(self._address))
         head = {}
         if hosts.is_first:
             try:
@@ -309,13 +300,14 @@ class Island:
                 if hosts.count > 1:
                     hosts.tell({"failed": str(error)[:2000], "mismatch": isinstance(error, Mismatch)})
                 raise
-            head = {"life": node.incarnation, "origin": node.origin, "total": node.clock.total, "taken": is_taken}
-            head["branches"] = node.lineage.branches
+            head = {"life": node.life.incarnation, "origin": node.life.origin, "total": node.clock.total}
+            head |= {"taken": is_taken, "branches": node.lineage.branches}
         head, _ = hosts.tell(head)
         if "failed" in head:
             kind = Mismatch if head["mismatch"] else NoState
             raise kind(f"the first host of this island: {head['failed']}")
-        node.incarnation, node.origin, self._total = head["life"], head["origin"], head["total"]
+        node.life.follow_first_host(head["life"], head["origin"])
+        self._total = head["total"]
         if not hosts.is_first:
             node.lineage.adopt(head["branches"], {})
         if head["taken"]:
@@ -358,25 +350,27 @@ class Island:
         if self._must_join:
             raise RuntimeError(_NOT_JOINED)
         node.clock.add(self.life, self._exchange.count(float(delivered)))
-        node.steps += 1
-        if delivered and not self._is_away:
+        node.training.count_step()
+        if delivered and not self._watchdog.is_away:
             node.lineage.advance(node.clock.counts)
-        if node.steps % self.every:
+        if node.training.steps % self.every:
             return params
         self._hosts.in_order((params, state))
         state_order = node.donor.next_order(STATE)
         params_order = node.donor.next_order(PARAMS)
-        word = self._hosts.agree(Word(node.clock.total, self._is_away, state_order, params_order, node.lineage.branch))
+        own = Word(node.clock.total, self._watchdog.is_away, state_order, params_order, node.lineage.branch)
+        word = self._hosts.agree(own)
         if not self._hosts.is_first:  # the first host compares for all
             node.lineage.relate([word.branch])
         self._total = word.total
         if word.is_away:
-            self._is_away = False
-            self._must_join = node.is_behind = True
+            self._watchdog.reset()
+            self._must_join = True
+            node.life.fall_behind()
             raise LongAway(
                 f"island {self.name!r} {self._why_away()}: call `join` again and go on from what it returns."
             )
-        node.is_behind = False
+        node.life.catch_up()
         self._hand_over(STATE, state, self._payload.names, *word.of_state)  # first: `params` may be donated
         params = self._exchange.receive(params, delivered)
         self._hand_over(PARAMS, self._payload.leaves_of(params), (), *word.of_params)
@@ -386,8 +380,8 @@ class Island:
     def _why_away(self) -> str:
         if peer := self._node.lineage.overtaken_by:
             return f"has a stale state, and {peer!r} a newer one"
-        if self._missed > self.max_lag:
-            return f"has stalled while the clock advanced by {self._missed:g}, more than {self.max_lag:g}"
+        if (missed := self._watchdog.missed) > self.max_lag:
+            return f"has stalled while the clock advanced by {missed:g}, more than {self.max_lag:g}"
         return f"was away for longer than `patience`, {self.patience:g} s"
 
     def _hand_over(self, what: str, tree: PyTree, parameters: Sequence[str], first: int, num_bytes: int) -> None:
@@ -403,14 +397,16 @@ class Island:
     @contextlib.contextmanager
     def working(self) -> Iterator[None]:
         """Around a long evaluation or save: peers wait for this island, instead of thinking that its loop has ended."""
-        was_working = self._node.is_working
-        self._node.is_working = True
+        training = self._node.training
+        was_working = training.is_working
+        training.set_working(True)
         try:
             yield
         finally:
             if self._called_at is not None and math.isfinite(self._called_at):
-                self._called_at = self._node.called_at = self._loop.time()
-            self._node.is_working = was_working
+                self._called_at = self._loop.time()
+                training.note_call(self._called_at)
+            training.set_working(was_working)
 
     def finish(self, params: PyTree, model_state: PyTree = None, *, within: float = 60.0) -> Ending:
         """End the run with one model: all islands that call this get their weighted mean, bit for bit.
@@ -439,7 +435,7 @@ class Island:
         agreed = self._wait_for(self._agree(own, references, within, waited)) if hosts.is_first else None
         islands, late = hosts.tell({"names": agreed and [agreed.islands, agreed.late]})[0]["names"]
         mean = told(hosts, like, None if agreed is None else agreed.mean)
-        return self._ending(params, model_state, like, Agreed(mean, islands, late, self._node.last_work))
+        return self._ending(params, model_state, like, Agreed(mean, islands, late, self._node.final.work))
 
     def _last(self, params: PyTree, model_state: PyTree) -> tuple[Pieces, list[np.ndarray]]:
         """All that is averaged at the end, with the last differences added, and a copy of it on the host."""
@@ -472,20 +468,24 @@ class Island:
             raise RuntimeError(f"island {self.name!r} failed in the background: {self._failure!r}") from self._failure
         if self._called_at is None or self._has_left:
             raise RuntimeError(_NOT_JOINED)
-        if self._node.is_closed:
+        if self._node.life.is_closed:
             raise RuntimeError(f"island {self.name!r} has finished: only `leave` is left to call.")
         node = self._node
         now = self._loop.time()
-        self._is_away |= now - self._ticked_at > self.patience or bool(node.lineage.overtaken_by)
-        if not self._is_away:
-            self._missed = self._lag.at_call(now, node.clock.total, node.interval / self.every)
-            self._is_away = self._missed > self.max_lag
-        if not self._is_away:
-            node.longest_step = max(node.longest_step, now - min(self._called_at, now))
-            node.called_at = now
+        self._watchdog.check(
+            now,
+            node.clock.total,
+            interval=node.stats.interval / self.every,
+            patience=self.patience,
+            max_lag=self.max_lag,
+            is_overtaken=bool(node.lineage.overtaken_by),
+        )
+        if not self._watchdog.is_away:
+            node.training.note_call(now, step_seconds=now - min(self._called_at, now))
         self._called_at = now
 
-    # In the background
+    # In the network's thread. It owns `_tasks`, `_failure` and `_labels`. The training loop owns the other attributes,
+    # and lends them to the coroutines that it waits for: `_open`, `_begin` and `_leave`.
 
     def _do(self, coroutine: Coroutine) -> None:
         self._loop.call_soon_threadsafe(self._spawn, coroutine)
@@ -508,7 +508,7 @@ class Island:
         del self._tasks[task]
         error = None if task.cancelled() else task.exception()
         if isinstance(error, Superseded):
-            self._node.over = error
+            self._node.note_superseded(error)
         elif error is not None:
             self._failure = error
 
@@ -518,19 +518,20 @@ class Island:
     async def _open(self, clock: Mapping[str, float] | None, slices: Sequence[boxes.Slice] = ()) -> None:
         """Make this island reachable, and give it an incarnation of its own."""
         node = self._node
-        node.is_joining = True
+        node.life.begin_joining()
         node.clock.merge(clock or {})
         # The clock of an island that joins again has heard of training that its state has missed.
         counts = node.lineage.counts if self._has_joined else node.clock.counts
         node.lineage.fork(self.life, counts, is_restored=clock is not None or self._has_joined)
         if not self._is_open:
             known = await self._blocking(self._roster.incarnation, self.name)
-            node.incarnation = max(node.incarnation, known + 1)
+            node.life.supersede(known)
             if node.listens:
                 address = await node.transport.serve(node.answer)
                 if self._advertise:
                     address = arguments.advertised(self._advertise, address)
-                self._address = self._members.address = address
+                self._address = address
+                self._members.advertise(address)
             self._is_open = True
             self._spawn(self._compile(slices if self._hosts.count == 1 else ()))
 
@@ -555,19 +556,18 @@ class Island:
             self._spawn(self.census.run())
             if self._hosts.is_first:
                 self._spawn(self._comparisons.run())
-        self._node.lineage.overtaken_by = ""
-        self._node.is_joining = False
+        self._node.lineage.forget_overtaking()
+        self._node.life.end_joining()
         await self.census.greet()
         self._labels = self._members.labels()
-        self._ticked_at = self._loop.time()
+        self._watchdog.begin(self._loop.time(), self._node.clock.total)
         self._must_join = False
-        self._lag.begin(self._node.clock.total)
-        self._called_at, self._is_away = math.inf, False  # the first step may take as long to compile as it likes
+        self._called_at = math.inf  # the first step may take as long to compile as it likes
 
     async def _announce(self) -> None:
         if self._hosts.is_first:
             if self._node.listens:
-                await self._blocking(self._roster.announce, self.name, self._address, self._node.incarnation)
+                await self._blocking(self._roster.announce, self.name, self._address, self._node.life.incarnation)
             if self._node.clock.total:
                 await self._blocking(self._roster.begun)
 
@@ -588,9 +588,7 @@ class Island:
         """Notice that this process was stopped. A long step does not stop this thread."""
         while True:
             if self._is_running():
-                now = self._loop.time()
-                self._is_away |= now - self._ticked_at > self.patience
-                self._ticked_at = now
+                self._watchdog.beat(self._loop.time(), self.patience)
             await asyncio.sleep(self._pause)
 
     async def _beat(self) -> None:
@@ -612,8 +610,9 @@ class Island:
         """Begin no more exchanges, and wait until those under way are decided. Returns the seconds that took."""
         node, began = self._node, self._loop.time()
         node.close()
-        node.is_working = True
-        node.is_behind |= self._is_away
+        node.training.set_working(True)
+        if self._watchdog.is_away:
+            node.life.fall_behind()
         node.donor.close("its run has ended")
         await self._exchange.settle(within)
         return self._loop.time() - began
@@ -629,12 +628,12 @@ class Island:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        if not self._node.is_closed:  # the run goes on without it
+        if not self._node.life.is_closed:  # the run goes on without it
             self._node.close()
             await self.census.say_goodbye()
         with contextlib.suppress(Exception):
             if self._hosts.is_first:
-                await self._blocking(self._roster.withdraw, self.name, self._node.incarnation)
+                await self._blocking(self._roster.withdraw, self.name, self._node.life.incarnation)
         await self._node.transport.close()
 
 

@@ -252,7 +252,7 @@ class SimulatedIsland(Island):
         self._exchange.prepare(state, outer_state)
         receiver = self._receiver(state, clock is not None, None)
         await self._open(clock, receiver.like.slices())
-        self._node.hosts = [self._address]
+        self._node.life.set_hosts([self._address])
         is_taken = await self._first_state(receiver, clock is not None, found)
         state = receiver.like.placed(receiver.values) if is_taken else state
         self._exchange.begin(self._parameters_in(state), is_taken, outer_state)

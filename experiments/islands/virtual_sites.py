@@ -67,7 +67,7 @@ def train(
             await asyncio.sleep(begin - now())
             keys = made.exchange | {"label": label_of(made), "seed": made.config.seed, "patience": 20.0} | exchange
             island = SimulatedIsland(network, roster, name, like=state.params, **keys)
-            island._node.incarnation += len(results)  # as the wall clock would have it
+            island._node.life.incarnation += len(results)  # as the wall clock would have it
             view = kind(made, island, weight=site.weight, wait=wait, record=record, now=now, say=lines.append)
             state = await island.joined(state, record.get("clock"), found=name == next(iter(sites)), **saved)
             view.begin()

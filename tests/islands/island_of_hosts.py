@@ -46,7 +46,7 @@ def fall_behind(island, params, folder, index):
     counts = island.counts
     (folder / f"b{index} has stopped").touch()
     wait_for(folder, ["a is ahead"])
-    island._is_away = index == "0"
+    island._watchdog._is_stale = index == "0"
     interruptions = []
     for number in range(4):
         try:

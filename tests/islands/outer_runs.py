@@ -27,7 +27,7 @@ class Trainer:
         self.params = jax.tree.map(np.copy, run.first)
         keys = {"algorithm": run.algorithm, "patience": run.patience} | keys
         self.island = SimulatedIsland(run.network, run.roster, name, like=self.params, **keys)
-        self.island._node.incarnation = incarnation
+        self.island._node.life.incarnation = incarnation
         self.rng = np.random.default_rng([run.seed, incarnation, *name.encode()])
         self.steps, self.is_paused, self.has_joined = 0, False, False
         self.task = None

@@ -40,7 +40,7 @@ class Peer:
         tls = tls or (Tls.of(str(keys), name) if keys else None)
         self.name, self.tcp = name, Tcp("127.0.0.1:0", tls=tls, timeout=timeout)
         self.node = GossipNode(name, incarnation, layout or globals()["layout"](), self.tcp, patience=patience)
-        self.node.origin = "its first values"
+        self.node.life.origin = "its first values"
         self.values = np.random.default_rng([*name.encode()]).standard_normal((SEGMENTS, SIZE))
         self.number, self.tasks = 0, []
 
@@ -102,8 +102,8 @@ async def pair(**keys):
 
 async def exchanges(a, b, number=8):
     """Wait until both islands have exchanged `number` more segments."""
-    before = a.node.exchanged, b.node.exchanged
-    await until(lambda: a.node.exchanged >= before[0] + number and b.node.exchanged >= before[1] + number)
+    before = a.node.stats.exchanged, b.node.stats.exchanged
+    await until(lambda: a.node.stats.exchanged >= before[0] + number and b.node.stats.exchanged >= before[1] + number)
 
 
 async def until(holds, seconds=30.0):

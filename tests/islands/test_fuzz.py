@@ -133,7 +133,7 @@ def test_damaged_requests_leave_an_island_as_able_as_before(seed):
         async with island() as a:
             said, _ = await record(a)
             rng = np.random.default_rng(seed)
-            before, took_place = a.node.exchanged, 0
+            before, took_place = a.node.stats.exchanged, 0
 
             async def ask(k):
                 nonlocal took_place
@@ -151,7 +151,7 @@ def test_damaged_requests_leave_an_island_as_able_as_before(seed):
             await in_turns(ask, CASES)
             await until(lambda: not a.tcp._answering)
             assert took_place > CASES // 40  # else hardly any request got as far as an exchange
-            assert a.node.exchanged - before > took_place  # some damaged requests succeed: only a value changed
+            assert a.node.stats.exchanged - before > took_place  # some damaged requests succeed: only a value changed
 
     run(talk())
 
@@ -164,14 +164,14 @@ def test_damaged_answers_leave_an_island_as_able_as_before(seed):
             living = asyncio.create_task(h.live(0.005))
             async with Wire(h) as wire:
                 a.node.links.members = {"h": wire.address}
-                while not wire.answered or not a.node.exchanged:
+                while not wire.answered or not a.node.stats.exchanged:
                     wire.answered = b""
                     await a.node.exchange(0, "h")
                     await asyncio.sleep(0.01)
             living.cancel()
             await h.stop()
             rng = np.random.default_rng(seed)
-            before, whole = a.node.exchanged, wire.answered
+            before, whole = a.node.stats.exchanged, wire.answered
             async with Wire(h, iter(whole if k % 8 == 0 else damaged(whole, rng) for k in itertools.count())) as wire:
                 a.node.links.members = {"h": wire.address}
                 asked = 0
@@ -186,7 +186,7 @@ def test_damaged_answers_leave_an_island_as_able_as_before(seed):
 
                 await in_turns(ask, CASES)
                 assert asked >= CASES // 2
-                assert a.node.exchanged - before > asked // 16
+                assert a.node.stats.exchanged - before > asked // 16
                 for what in ("state", "params"):
                     for _ in range(50):
                         with contextlib.suppress(OSError):

@@ -181,7 +181,7 @@ async def join_with_a_break(sent, donors, at_break, *, related=True, clock=None,
     }
     await asyncio.gather(*(islands[name].joined(state, {"old@1": 100}) for name in donors))
     for name in donors:
-        islands[name]._node.is_founder = True  # and so a donor
+        islands[name]._node.life.is_founder = True  # and so a donor
         if related:
             islands[name]._node.lineage.relate(islands[donors[0]]._node.lineage.branches)
         else:  # as behind a partition

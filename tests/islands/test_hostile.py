@@ -83,7 +83,7 @@ def test_a_certificate_that_does_not_hold_is_refused_on_both_sides(
             assert re.search("certificate", a.node.links.errors["h"])  # as a client, a gives another reason
             a.node.links.members.pop("h"), a.node.links.errors.pop("h")
             await h.stop()
-            assert h.node.exchanged == 0
+            assert h.node.stats.exchanged == 0
 
     run(talk())
 
@@ -305,11 +305,11 @@ def test_an_honest_request_is_granted():
     async def talk():
         async with pair() as (a, b):
             own = b.values.mean() * np.ones(SIZE)
-            before = a.node.exchanged
+            before = a.node.stats.exchanged
             heads, error = await granted(a, framed({}, own.tobytes()), framed({"confirm": True}))
             assert heads == [{}, {"outcome": "committed"}]
             assert error == ""
-            assert a.node.exchanged > before
+            assert a.node.stats.exchanged > before
 
     # h gave values and took none, so the sum of a and b has changed.
     with pytest.raises(AssertionError, match=r"Mismatched|Not equal"):
@@ -492,7 +492,7 @@ def test_an_exchange_that_nobody_knows_is_aborted_and_stays_so():
 def test_nobody_can_decide_on_an_exchange_of_two_others():
     async def talk():
         async with pair() as (a, b):
-            for number in range(b.node.exchanged, b.node.exchanged + 2000, 50):
+            for number in range(b.node.stats.exchanged, b.node.stats.exchanged + 2000, 50):
                 (said,) = await ask(a, framed(request(do="outcome", id=f"b@1:{number}")))
                 assert "is no exchange of this asker" in said["refused"]
             assert "h" not in a.node.ledger._outcomes
@@ -571,7 +571,7 @@ def test_of_two_processes_of_one_name_the_older_ends(certified):
     b = island("b", {})
     b.join(state, found=True)
     older, newer = (island("a", {"b": b._address}) for _ in range(2))
-    assert newer._node.incarnation > older._node.incarnation
+    assert newer._node.life.incarnation > older._node.life.incarnation
     islands = [b, older, newer]
     try:
         for one in (older, newer):

@@ -29,7 +29,7 @@ class Site:
     def start(self, figures=None):
         keys = {"like": self.value, "cut": whole(), "patience": 5.0} | self.keys
         self.island = SimulatedIsland(self.network, self.roster, self.name, **keys)
-        self.island._node.incarnation = next(LIVES)
+        self.island._node.life.incarnation = next(LIVES)
         if figures:
             self.island.census.tell(figures)
         self.task = asyncio.create_task(self.live())

@@ -88,7 +88,7 @@ def test_islands_agree_on_the_mean_that_they_began_with(begin, tmp_path):
     status = islands[0].status()
     assert status["errors"] == {}
     assert status["exchanged"] > 0
-    assert islands[0].clock == pytest.approx(sum(island._node.steps for island in islands), rel=0.2)
+    assert islands[0].clock == pytest.approx(sum(island._node.training.steps for island in islands), rel=0.2)
 
 
 def test_one_island_founds_the_run_and_the_others_take_its_state(begin):
@@ -187,7 +187,7 @@ def test_the_founder_may_begin_again_while_nothing_is_delivered(begin):
     first.leave()
     again = begin("a")
     assert int(again.join(state(1))["step"]) == 1
-    assert again._node.is_founder
+    assert again._node.life.is_founder
 
 
 def test_a_fresh_process_alone_is_nobodys_donor(begin):
@@ -312,7 +312,7 @@ def test_a_dns_name_is_a_roster_whose_addresses_learn_their_names(begin, monkeyp
         until(
             lambda own=island, others=others: walk(islands, values, states) or sorted(own._node.links.members) == others
         )
-    until(lambda: walk(islands, values, states) or all(island._node.exchanged > 10 for island in islands))
+    until(lambda: walk(islands, values, states) or all(island._node.stats.exchanged > 10 for island in islands))
     assert list(look(roster, tls=None, timeout=1.0)) == [f"127.0.7.5:{port}", "a", "b", "c"]
 
 
@@ -320,8 +320,8 @@ def test_a_dns_name_may_list_two_hosts_of_an_island(begin, monkeypatch):
     roster = dns_of(["127.0.7.2", "127.0.7.3"], monkeypatch)
     first, second = (begin("a", roster=roster, bind=f"127.0.7.{i}:{roster.port}") for i in (2, 3))
     second._wait_for(second._open({}))  # it has another incarnation until the first one has joined
-    second._node.hosts = [f"127.0.7.{i}:{roster.port}" for i in (2, 3)]
-    first._hosts.gather = lambda address: second._node.hosts
+    second._node.life.hosts = [f"127.0.7.{i}:{roster.port}" for i in (2, 3)]
+    first._hosts.gather = lambda address: second._node.life.hosts
     first.join(state(1), found=True)
     assert first._node.over is second._node.over is None
     other = begin("b", roster=roster)

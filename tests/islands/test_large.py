@@ -119,14 +119,14 @@ def test_all_segments_take_turns_and_the_buffer_bounds_what_is_on_offer():
         values = [model(seed) for seed in range(2)]
         islands = await fleet(Network(latency=0.001), values, buffer=8 * 4 * MESSAGE, donate=True)
         node, turns, offers = islands[0]._node, collections.Counter(), []
-        exchanged = node.on_exchanged
+        exchanged = node._on_exchanged
 
         def count(segment, peer):
             turns[segment] += 1
             offers.append(sum(bits is not None for bits in node.ledger.now.segments))
             exchanged(segment, peer)
 
-        node.on_exchanged = count
+        node._on_exchanged = count
         await train(islands, values, 40)
         return [turns[k] for k in range(len(node.layout.segments))], offers
 
@@ -142,9 +142,9 @@ def test_a_slow_peer_and_a_dead_one_leave_the_others_their_link():
         islands = await fleet(network, values, donate=True)
         await train(islands, values, 5)
         network.dead.add("d")
-        before = islands[0]._node.exchanged
+        before = islands[0]._node.stats.exchanged
         await train(islands[:3], values, 30, periods=(1.0, 1.0, 10.0))
-        return (islands[0]._node.exchanged - before) / 30
+        return (islands[0]._node.stats.exchanged - before) / 30
 
     assert run(scene()) > 0.7 * 6
 

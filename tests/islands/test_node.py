@@ -32,7 +32,7 @@ def test_a_slow_island_costs_itself_only():
     def done(periods):
         islands, first = run(exchange(6, 40, num_segments=2, periods=periods))
         np.testing.assert_allclose(stacked(islands).mean(0), first.mean(0), atol=1e-13)
-        return [island.node.exchanged / island.number for island in islands[1:]]
+        return [island.node.stats.exchanged / island.number for island in islands[1:]]
 
     alike, beside_a_slow_one = done([1.0] * 6), done([5.0] + [1.0] * 5)
     assert np.median(beside_a_slow_one) > 0.85 * np.median(alike)
@@ -153,7 +153,7 @@ def test_another_fingerprint_is_refused_and_named():
         (a, b), _ = await pair(network)
         a.node.layout = a.node.layout._replace(fingerprint="other")
         assert not await a.node.exchange(0, "b")
-        return a.node.links.errors["b"], b.node.exchanged
+        return a.node.links.errors["b"], b.node.stats.exchanged
 
     error, exchanged = run(scene())
     assert "fingerprints differ" in error

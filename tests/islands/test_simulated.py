@@ -31,7 +31,7 @@ def module(value):
 def island(network, name, incarnation=1, *, roster=ROSTER, like=None, **keys):
     like = tree(0.0) if like is None else like
     made = SimulatedIsland(network, roster, name, like=like, cut=whole(), patience=5.0, **keys)
-    made._node.incarnation = incarnation  # as from the clock of its machine
+    made._node.life.incarnation = incarnation  # as from the clock of its machine
     network._answers.setdefault(name, made._node.answer)  # its process runs, and will join
     return made
 
@@ -316,12 +316,12 @@ def test_the_hosts_of_an_island_that_has_moved_are_asked_for_again():
         a, b, moved = island(network, "a"), island(network, "b"), island(network, "b", 2)
         a._hosts.count, a._hosts.index = 2, 1
         await b.joined(tree(1.0), clock={})
-        b._node.hosts = ["b:1", "old:1"]
+        b._node.life.hosts = ["b:1", "old:1"]
         await a._look_around()
         assert a._node.links.members == {"b": "old:1"}
         b.kill()
         await moved.joined(tree(1.0), clock={})
-        moved._node.hosts = ["b:1", "new:1"]
+        moved._node.life.hosts = ["b:1", "new:1"]
         await a._open({})
         await moved._node.status("a")  # its exchanges work, so the old address shows no error
         await a._look_around()
@@ -335,7 +335,7 @@ def test_a_wrong_address_in_the_roster_hides_no_other_island():
         network, roster = Network(latency=0.01), static({"b": "b:1", "c": "d:1", "e": "e:1"})
         a, b, d = (island(network, name, roster=roster) for name in "abd")
         for other in (b, d):
-            other._node.hosts = [f"{other.name}:1", f"{other.name}:2"]
+            other._node.life.hosts = [f"{other.name}:1", f"{other.name}:2"]
         a._hosts.count, a._hosts.index = 2, 1
         assert (await a._look_around()).keys() == {"e"}  # nobody is there
         assert a._node.links.members["b"] == "b:2"
@@ -356,7 +356,7 @@ def test_an_island_that_starts_again_with_a_clock_that_is_behind_is_the_newer_on
 
     again = run(scene())
     assert again.life == "b@701"
-    assert again._node.exchanged > 0
+    assert again._node.stats.exchanged > 0
 
 
 def test_who_joins_again_after_a_long_stop_does_not_end_the_newer_process_of_its_name():

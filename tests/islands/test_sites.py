@@ -92,10 +92,10 @@ def test_islands_that_only_dial_out_take_their_share_and_know_of_each_other(is_l
         made = await sites(network, "abcde", dial_out="ce")
         assert network._answers.keys() == set("abd")
         scatter(made)
-        before = np.array([site.island._node.exchanged for site in made])
+        before = np.array([site.island._node.stats.exchanged for site in made])
         mean = np.mean([site.value for site in made], 0)
         await asyncio.sleep(35)
-        done = np.array([site.island._node.exchanged for site in made]) - before
+        done = np.array([site.island._node.stats.exchanged for site in made]) - before
         assert min(done[[2, 4]]) > 0.7 * np.mean(done)
         for site in made:
             np.testing.assert_allclose(site.value, mean, atol=0.02)
@@ -139,11 +139,11 @@ def test_what_a_member_says_of_others_moves_nobody_adds_nobody_and_is_bounded():
         node = c.island._node
 
         async def lie(conversation, head):
-            invented = {f"x{number}-{node.steps}": "b:1" for number in range(2 * members.MOST)}
+            invented = {f"x{number}-{node.training.steps}": "b:1" for number in range(2 * members.MOST)}
             said = {"b": "c:1", "a": "c:1", "B!": "c:1", "d": ["c:1"], "e": "x" * 1000 + ":1"} | invented
             await conversation.send(node.hello() | {"members": said, "callers": said, "dials": True})
 
-        node.answers["members"] = lie
+        node.handlers.add_answer("members", lie)
         await asyncio.sleep(4)
         assert a.island.status()["addresses"] == {"b": "b:1", "c": "c:1"}
         own = a.island._members
@@ -297,7 +297,7 @@ def test_an_island_that_stalled_must_join_again_before_it_offers_anything(is_cut
         await b.island._node.status("a")
         with pytest.raises(LongAway, match="call `join` again"):
             b.island.exchange(b.value, b.value)
-        a.island._node.is_founder = True
+        a.island._node.life.is_founder = True
         np.testing.assert_array_equal(await b.island.joined(b.value), a.value)
         endings = await asyncio.gather(a.finish(within=1.0), b.finish(within=1.0))
         assert endings[0].islands == ("a", "b")

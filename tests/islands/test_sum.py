@@ -53,7 +53,7 @@ def test_the_sum_drifts_no_more_than_rounding(num_islands, rounds, tmp_path, mon
                 time.sleep(rng.exponential(0.001))
 
         def exchanges():  # both sides count each exchange
-            return sum(island._node.exchanged for island in islands) // 2
+            return sum(island._node.stats.exchanged for island in islands) // 2
 
         fruitless = 0
         while (before := exchanges()) < EXCHANGES:

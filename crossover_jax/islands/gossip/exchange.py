@@ -16,7 +16,10 @@ from crossover_jax.islands.gossip.sweep import Sweep
 
 
 class Gossip:
-    """An island's `Exchange` by gossip. `start` runs a coroutine in the network's thread."""
+    """An island's `Exchange` by gossip. The training loop's thread owns it.
+
+    `start` runs a coroutine in the network's thread.
+    """
 
     def __init__(
         self,
@@ -43,6 +46,8 @@ class Gossip:
         self._wanted: set[int] | None = None  # the segments that several hosts have agreed to pack
         self._squares: Squares = {}  # of the last differences, on the devices
         self._differences = np.full(len(payload.layout.segments), np.nan)  # squared norm of each segment's last one
+        self._distance: float | None = None  # to the mean of all islands
+        node.handlers.add_to_status(lambda: {"distance": self._distance})
 
     def compilations(self) -> list[Callable[[], Any]]:
         kinds = self._payload.kinds() if self._hosts.count == 1 else ()
@@ -128,7 +133,8 @@ class Gossip:
                 self._differences[segments] = np.where(found > 0, found, self._differences[segments])
             self._squares = {}
             known = self._differences[np.isfinite(self._differences)]
-            self._node.distance = float(np.sqrt(known.mean() * len(self._differences) / 2)) if known.size else math.nan
+            distance = float(np.sqrt(known.mean() * len(self._differences) / 2)) if known.size else math.nan
+            self._distance = distance if math.isfinite(distance) else None
 
     async def _publish(self, number: int, packed: list[Segment | None]) -> None:
         try:

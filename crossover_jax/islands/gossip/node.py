@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 from collections.abc import Callable, Collection
+from typing import Any
 
 import numpy as np
 
@@ -23,6 +24,8 @@ class GossipNode(Node):
     busy. Both send their bits at once and check what has come. The asker confirms, the other commits and says so, and
     then the asker commits. If that last message is lost, the asker asks for it, and keeps its segment reserved until it
     knows. If a conversation ends before that, the exchange did not happen.
+
+    Further `keys` are those of `Node`.
     """
 
     def __init__(
@@ -33,32 +36,41 @@ class GossipNode(Node):
         transport: Transport,
         *,
         seed: int = 0,
-        patience: float = 30.0,
-        limit: float = 100.0,
         rounds: int = 1,
-        largest_batch: int = 0,
+        **keys: Any,
     ):
-        super().__init__(
-            name, incarnation, layout, transport, patience=patience, limit=limit, largest_batch=largest_batch
-        )
+        super().__init__(name, incarnation, layout, transport, **keys)
         self.ledger = Ledger(len(layout.segments), rounds, layout.mixed)
-        self.on_exchanged: Callable[[int, str], None] = lambda segment, peer: None
-        self.on_published: Callable[[], None] = lambda: None
-        self.is_offered_again: Callable[[], bool] = lambda: True  # in a further round
-        self.answers |= {"exchange": self._answer_exchange, "outcome": self._answer_outcome}
+        self._on_exchanged: Callable[[int, str], None] = lambda segment, peer: None
+        self._on_published: Callable[[], None] = lambda: None
+        self._is_offered_again: Callable[[], bool] = lambda: True  # in a further round
+        self.handlers.add_answer("exchange", self._answer_exchange)
+        self.handlers.add_answer("outcome", self._answer_outcome)
         self._published = asyncio.Event()
         self._dealt: tuple[int, list[list[str]]] = -1, []
         self._rng = np.random.default_rng([seed, incarnation % (1 << 32), *name.encode()])
         self._ids = itertools.count()
 
+    def register_scheduler(
+        self,
+        *,
+        on_exchanged: Callable[[int, str], None],
+        on_published: Callable[[], None],
+        is_offered_again: Callable[[], bool],
+    ) -> None:
+        """For whoever chooses segments and peers in the place of `gossip`."""
+        self._on_exchanged = on_exchanged
+        self._on_published = on_published
+        self._is_offered_again = is_offered_again
+
     def publish(self, publication: Publication, kept: Collection[int] = ()) -> None:
         """Offer what has just been packed, and the `kept` segments of the last publication."""
         self.ledger.publish(publication, kept)
-        self.note_publication(publication.number)
-        self.due += len(self.layout.segments) * self.ledger.rounds if self.links.peers else 0
+        self.stats.note_publication(publication.number, asyncio.get_running_loop().time())
+        self.stats.count_due(len(self.layout.segments) * self.ledger.rounds if self.links.peers else 0)
         self._published.set()
         self._published = asyncio.Event()
-        self.on_published()
+        self._on_published()
 
     def close(self) -> None:
         super().close()
@@ -66,18 +78,18 @@ class GossipNode(Node):
 
     def is_current(self) -> bool:
         """Whether the last publication is recent enough to be exchanged."""
-        age = asyncio.get_running_loop().time() - self._published_at
-        is_withdrawn = self.ledger.is_closed or self.is_joining or self.lineage.overtaken_by
+        age = asyncio.get_running_loop().time() - self.stats.published_at
+        is_withdrawn = self.ledger.is_closed or self.life.is_joining or self.lineage.overtaken_by
         return not is_withdrawn and age <= self.longest_pause
 
     def _reserve(self, segment: int, id: str) -> Publication | None:
         return self.ledger.reserve(segment, id) if self.is_current() else None
 
     def _commit(self, id: str, theirs: Segment, fraction: float, segment: int, peer: str) -> bool:
-        if not self.ledger.commit(id, theirs, fraction, again=self.is_offered_again()):
+        if not self.ledger.commit(id, theirs, fraction, again=self._is_offered_again()):
             return False
-        self.exchanged += 1
-        self.on_exchanged(segment, peer)
+        self.stats.count_exchanged(1)
+        self._on_exchanged(segment, peer)
         return True
 
     async def gossip(self) -> None:
@@ -96,7 +108,7 @@ class GossipNode(Node):
                         break
                     await self.exchange(segment, peer)
                 # A segment that has met no peer by then draws again. Not sooner than asking takes: an asker is busy.
-                wait = max(0.1 * self._interval, 4 * self._asking) * self._rng.uniform(0.5, 1.5)
+                wait = max(0.1 * self.stats.last_interval, 4 * self._asking) * self._rng.uniform(0.5, 1.5)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(wait):
                         await published.wait()
@@ -112,13 +124,13 @@ class GossipNode(Node):
 
     async def exchange(self, segment: int, peer: str) -> bool:
         """Exchange one segment with one peer; returns whether the exchange took place."""
-        id = f"{self.name}@{self.incarnation}:{next(self._ids)}"
+        id = f"{self.name}@{self.life.incarnation}:{next(self._ids)}"
         publication = self._reserve(segment, id)
         if publication is None:
             return False
         theirs, granted, outcome = None, None, ABORTED
         fraction = 0.0
-        weight = self.weight  # read once: both sides must use the same two weights
+        weight = self.training.weight  # read once: both sides must use the same two weights
         request: Head = {
             "segment": segment,
             "id": id,

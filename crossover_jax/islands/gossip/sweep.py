@@ -51,10 +51,10 @@ class Sweep:
         self._promised: dict[int, _Appointment] = {}
         self._proposing: dict[str, tuple[int, list[int]]] = {}  # by peer: how many, and of which segments
         self._changed = asyncio.Event()
-        node.answers["prepare"] = self._answer
-        node.on_exchanged = self._exchanged
-        node.on_published = self._change
-        node.is_offered_again = lambda: self._window() >= count
+        node.handlers.add_answer("prepare", self._answer)
+        node.register_scheduler(
+            on_exchanged=self._exchanged, on_published=self._change, is_offered_again=lambda: self._window() >= count
+        )
 
     async def run(self) -> None:
         """Propose and exchange, forever."""
@@ -75,7 +75,8 @@ class Sweep:
 
     def _window(self) -> int:
         links = self._node.links
-        carried = 2 * links.meter.rate * self._node.interval + 2 * TRIPS * sum(map(links.bytes_in_flight, links.peers))
+        in_flight = sum(map(links.bytes_in_flight, links.peers))
+        carried = 2 * links.meter.rate * self._node.stats.interval + 2 * TRIPS * in_flight
         return min(FEWEST + math.ceil(carried / self._size), self._most)
 
     def _change(self) -> None:
@@ -86,7 +87,7 @@ class Sweep:
         self._changed = asyncio.Event()
 
     def _pause(self) -> float:
-        return min(0.1 * self._node.interval, 1.0) * self._rng.uniform(0.5, 1.5)
+        return min(0.1 * self._node.stats.interval, 1.0) * self._rng.uniform(0.5, 1.5)
 
     async def _wait(self) -> None:
         with contextlib.suppress(TimeoutError):
@@ -123,7 +124,7 @@ class Sweep:
         if not peers or not node.is_current():
             return {}
         # A peer that is overdue is asked for none, and says whether it still has the old ones.
-        overdue = asyncio.get_running_loop().time() - 4 * node.interval
+        overdue = asyncio.get_running_loop().time() - 4 * node.stats.interval
         shares = {each.peer: 0 for each in self._asked.values() if each.made_at < overdue and each.peer in peers}
         held = self._held()
         pending = sum(count for count, _ in self._proposing.values())

@@ -15,8 +15,8 @@ class Comparisons:
         self._pause = pause
         self._strangers: asyncio.Queue[str] = asyncio.Queue()
         self._pending: set[str] = set()
-        node.answers["compare"] = self._answer
-        node.listeners.append(self._hear)
+        node.handlers.add_answer("compare", self._answer)
+        node.handlers.add_listener(self._hear)
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -32,13 +32,13 @@ class Comparisons:
 
     def _summary(self) -> Head:
         node = self._node
-        if node.is_joining:  # its state is about to change
+        if node.life.is_joining:  # its state is about to change
             return {}
         return node.lineage.summary(node.clock.counts) | {"idle": node.is_idle(asyncio.get_running_loop().time())}
 
     def _conclude(self, ours: Head, theirs: Head) -> None:
         node = self._node
-        if ours and "held" in theirs and not node.is_joining and node.lineage.branch in ours["branches"]:
+        if ours and "held" in theirs and not node.life.is_joining and node.lineage.branch in ours["branches"]:
             node.lineage.compare(ours, theirs)
 
     async def _ask(self, peer: str) -> None:

@@ -41,7 +41,7 @@ class Agreed(NamedTuple):
     mean: list[np.ndarray]
     islands: list[str]
     late: list[str]
-    work: dict[str, float]  # that the mean holds, as `Node.last_work`
+    work: dict[str, float]  # that the mean holds, as `FinalAverage.work`
 
 
 async def agree(
@@ -63,7 +63,7 @@ async def agree(
     began = now() - waited
     longest = LONGEST_WAIT * within
     like = Pieces(own)
-    node.donor.kept[FINAL] = like.batch(0, EVERYTHING, list)
+    node.donor.keep(FINAL, like.batch(0, EVERYTHING, list))
     spread = Spread(node, own, references, node.limit * await node.blocking(_largest, own))
     reference = await node.blocking(digest_of, references)
     survey = _Survey(node, within)
@@ -71,7 +71,7 @@ async def agree(
     peers: set[str] = set()
     has_told = False
     while True:
-        node.ending = _readiness(node, reference)
+        node.final.announce(_readiness(node, reference))
         peers = {*node.links.peers, *filter(survey.is_there, peers)}
         endings = await survey.of([peer for peer in sorted(peers) if failures[peer] < TRIES])
         phases = {peer: ending.get("phase") for peer, ending in endings.items()}
@@ -82,7 +82,7 @@ async def agree(
             if agreed := await _follow(node, survey, spread, plan, _work_in(said), within, pause):
                 return agreed
             continue
-        node.ending = _readiness(node, reference)  # it may just have learnt that it is stale
+        node.final.announce(_readiness(node, reference))  # it may just have learnt that it is stale
         finished = sorted(peer for peer, phase in phases.items() if phase == AVERAGED)
         if finished:
             mean = await _fetch(node, finished[0], MEAN, like)
@@ -93,7 +93,7 @@ async def agree(
             continue
         ready = {peer: endings[peer] for peer, phase in phases.items() if phase == READY}
         ranks = [(ending.get("leads") is not True, peer) for peer, ending in ready.items()]
-        is_leader = all((not node.ending["leads"], node.name) < rank for rank in ranks)
+        is_leader = all((not node.final.status["leads"], node.name) < rank for rank in ranks)
         waited = now() - began
         awaited = [peer for peer, phase in phases.items() if phase is None]
         if waited > within:
@@ -103,7 +103,7 @@ async def agree(
                 log.warning("%s waits up to %g s for the last step of %s", node.name, longest, ", ".join(awaited))
         # A leader that never begins is given up, but only after its own time for waiting has passed.
         if AVERAGING not in phases.values() and not awaited and (is_leader or waited > 2 * longest + node.patience):
-            ready[node.name] = node.ending
+            ready[node.name] = node.final.status
             plan, works = _plan(node.name, ready), {name: _work_in(ending) for name, ending in ready.items()}
             if spread.plan is not None or len(ready) == 1 or sum(array.nbytes for array in own) <= SMALL:
                 return await _lead(node, survey, like, plan, works, within, pause)
@@ -116,10 +116,10 @@ def _readiness(node: Node, reference: str) -> Head:
     return {
         "phase": READY,
         "leads": node.is_reachable(),
-        "behind": node.is_behind or bool(node.lineage.overtaken_by),
-        "weight": node.weight,
+        "behind": node.life.is_behind or bool(node.lineage.overtaken_by),
+        "weight": node.training.weight,
         "reference": reference,
-        "work": node.last_work,
+        "work": node.final.work,
     }
 
 
@@ -153,13 +153,13 @@ def _plan(leader: str, endings: Mapping[str, Head]) -> Plan:
 async def _follow(
     node: Node, survey: "_Survey", spread: Spread, plan: Plan, work: dict[str, float], within: float, pause: float
 ) -> Agreed | None:
-    node.ending = {"phase": AVERAGING, "plan": list(plan), "work": work}
+    node.final.announce({"phase": AVERAGING, "plan": list(plan), "work": work})
     mean = await spread.follow(plan)
     if mean is None:
-        node.ending = {"phase": AVERAGING}
+        node.final.announce({"phase": AVERAGING})
         return None
     agreed = _kept(node, Agreed(mean, list(plan.weights), plan.late, work))
-    node.ending = node.ending | {"plan": list(plan)}
+    node.final.announce(node.final.status | {"plan": list(plan)})
     if node.name in plan.owners:
         await _linger(node, survey, plan, within, pause)
     return agreed
@@ -167,9 +167,9 @@ async def _follow(
 
 def _kept(node: Node, agreed: Agreed) -> Agreed:
     """Offer the mean to whoever asks, until this island leaves."""
-    node.donor.kept = {MEAN: Pieces(agreed.mean).batch(0, EVERYTHING, list)}
-    node.ending = {"phase": AVERAGED, "islands": agreed.islands, "late": agreed.late, "work": agreed.work}
-    node.last_work = agreed.work
+    node.donor.keep(MEAN, Pieces(agreed.mean).batch(0, EVERYTHING, list))
+    node.final.announce({"phase": AVERAGED, "islands": agreed.islands, "late": agreed.late, "work": agreed.work})
+    node.final.note_work(agreed.work)
     return agreed
 
 
@@ -237,7 +237,7 @@ async def _lead(
     within: float,
     pause: float,
 ) -> Agreed:
-    node.ending = {"phase": AVERAGING}
+    node.final.announce({"phase": AVERAGING})
     total = Mean()
     names = []
     for name, weight in plan.weights.items():
@@ -248,7 +248,7 @@ async def _lead(
         work = _mean_work(works, {name: plan.weights[name] for name in names})
         agreed = _kept(node, Agreed(await node.blocking(total.result), names, plan.late, work))
     else:
-        agreed = _kept(node, Agreed(like.leaves, [node.name], [], node.last_work))
+        agreed = _kept(node, Agreed(like.leaves, [node.name], [], node.final.work))
     await _linger(node, survey, plan, within, pause)
     return agreed
 

@@ -192,7 +192,7 @@ async def first_state(
     """
     now = asyncio.get_running_loop().time
     deadlines = _deadlines_from(now(), node.patience)
-    rng = random.Random(f"{node.name}@{node.incarnation}")
+    rng = random.Random(f"{node.name}@{node.life.incarnation}")
     spoiled: dict[str, str] = {}  # states with a NaN
     progress = Progress()
     while True:
@@ -213,15 +213,14 @@ async def first_state(
                 for peer in (peer for peer in peers if _state_of(peer) in spoiled):
                     node.lineage.relate(branches_in(poll.heads[peer]))  # or it would overtake this island for ever
             elif action is Action.CHECKPOINT:
-                node.origin = node.origin or CHECKPOINT
+                node.life.begin_from(node.life.origin or CHECKPOINT)
                 _place_checkpoint(node, poll)
                 return False
             elif action is Action.SEED:
                 if receiver.has_replaced:
                     raise NoState(_HALF_REPLACED.format(name=node.name))
                 if await node.blocking(roster.may_found, node.name, found):
-                    node.is_founder = True
-                    node.origin = SEED
+                    node.life.begin_from(SEED, is_founder=True)
                     return False
                 poll.has_tried_founding = True
             else:
@@ -242,7 +241,7 @@ def _place_checkpoint(node: Node, poll: Poll) -> None:
             node.lineage.relate(branches_in(head))  # or it would overtake this island for ever
         if head.get("ending") and node.is_same_run(head) and is_stale(counts, counts_in(head)):
             node.clock.merge(as_dict(head.get("clock")))
-            node.is_behind = True
+            node.life.fall_behind()
 
 
 def _deadlines_from(now: float, patience: float) -> Deadlines:
@@ -275,14 +274,14 @@ async def poll_peers(
             del problems["roster"]  # a DNS name has no address before its first island runs
     heads = await _ask_all(node, problems)
     has_outer_steps = any("outer" in head for head in heads.values())
-    if (node.terms or has_outer_steps) and not node.origin:
+    if (node.terms or has_outer_steps) and not node.life.origin:
         await _check_terms(node, heads, problems)
     is_cut_off = not heads and any(_state_of(peer) not in spoiled for peer in node.links.peers or problems)
     has_begun = any(head.get("total") and node.is_same_run(head) for head in heads.values())
     # The last life may have begun on a machine whose clock is ahead of this one's.
     newest = max((_newest(head, node.name) for head in heads.values()), default=0)
-    if newest > node.incarnation and not node.origin:
-        node.incarnation = newest + 1
+    if newest > node.life.incarnation and not node.life.origin:
+        node.life.supersede(newest)
     for peer, head in heads.items():
         if why := _unable(head, node):
             _note(node, problems, peer, why)
@@ -322,7 +321,7 @@ def _other_terms(node: Node, peer: str, head: Head) -> str:
 
 def _check_same_run(node: Node, poll: Poll) -> None:
     """Raise `NoState` if a donor founded another run than that of this island's checkpoint."""
-    if not node.clock.total or node.origin:
+    if not node.clock.total or node.life.origin:
         return
     for peer, head in poll.heads.items():  # in the same run, this checkpoint's clock would know the founder's life
         if (
@@ -357,8 +356,8 @@ async def _fetch(
             progress.num_pieces = 0
             _note(node, spoiled, _state_of(peer), "it has a NaN in it, and was not taken")
         else:
-            node.origin = f"{peer}, at its step {short(head.get('steps'))}"
-            node.is_behind = False
+            node.life.begin_from(f"{peer}, at its step {short(head.get('steps'))}")
+            node.life.catch_up()
             node.lineage.adopt(branches_in(head), counts_in(head))
             node.hear(head)  # only now is its clock this island's
             return True

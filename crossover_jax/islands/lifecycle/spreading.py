@@ -97,7 +97,7 @@ class Spread:
         self._limit = limit  # the largest magnitude that is accepted
         self._part: list[bytes] | None = None  # the encoded mean of this island's part
         self._is_decided = asyncio.Event()  # that part is there, or will never be
-        node.answers["part"] = self._answer
+        node.handlers.add_answer("part", self._answer)
 
     async def follow(self, plan: Plan) -> list[np.ndarray] | None:
         """The mean; None if an island has failed, or has sent numbers that are refused."""
@@ -197,13 +197,10 @@ class Spread:
         if bodies is None:
             await conversation.send({"refused": "it has no part of this mean"})
             return
-        self._node.donor.active += 1
-        try:
+        with self._node.donor.serving():
             await conversation.send({"ready": True})
             for body in bodies:
                 await conversation.send({}, body)
-        finally:
-            self._node.donor.active -= 1
 
     async def _awaited_part(self, conversation: Conversation, plan: Plan) -> list[bytes] | None:
         now = asyncio.get_running_loop().time

@@ -38,6 +38,9 @@ class Census:
 
     An island's own figures go with each of its requests and answers. Once a beat it swaps the whole table with one
     peer, and with those that were silent. An island that tells no figures sends nothing.
+
+    The network's thread owns the table, and the training loop's this island's figures. Either may renew the message
+    that carries them, which is replaced as a whole.
     """
 
     def __init__(self, node: Node, now: Callable[[], float], pause: float):
@@ -48,12 +51,14 @@ class Census:
         self._silence = min(SILENCE, node.patience)
         self._news: dict[str, _News] = {}  # replaced, not changed: the training loop reads it
         self._figures: Mapping[str, float] = {}
+        self._message: Head = {}  # this island's figures, as each first message carries them
         self._is_paused = False
         self._numbers = itertools.count()
         self._asking: set[str] = set()
-        node.answers["census"] = self._answer
-        node.listeners.append(self._hear)
-        node.more_status.append(lambda: {"census": self.table()})
+        node.handlers.add_answer("census", self._answer)
+        node.handlers.add_listener(self._hear)
+        node.handlers.add_to_hello(lambda: self._message)
+        node.handlers.add_to_status(lambda: {"census": self.table()})
 
     def tell(self, figures: Mapping[str, float]) -> None:
         """Replace this island's figures. Raises `ValueError` for what peers would not accept."""
@@ -102,10 +107,11 @@ class Census:
     async def _watch_loop(self) -> None:
         node = self._node
         while True:
-            seconds = min(max(node.interval / 2, self._pause / 20), self._pause)
+            seconds = min(max(node.stats.interval / 2, self._pause / 20), self._pause)
             self.paused_seconds += seconds * self._is_paused
             await asyncio.sleep(seconds)
-            is_paused = node.is_working and not node.is_closed and self._now() - node.called_at > node.interval
+            is_late = self._now() - node.training.called_at > node.stats.interval
+            is_paused = node.training.is_working and not node.life.is_closed and is_late
             if self._figures and is_paused != self._is_paused:
                 self._is_paused = is_paused
                 self._renew()
@@ -118,11 +124,10 @@ class Census:
 
     async def say_goodbye(self) -> None:
         """Let peers count this island as absent at once. Until they do, they train as if it balanced them."""
-        node = self._node
-        if node.news:
-            node.news = node.news | {"number": next(self._numbers), "leaves": True}
+        if self._message:
+            self._message = self._message | {"number": next(self._numbers), "leaves": True}
             await self._ask_all()
-            if node.links.callers:  # they hear it at their next call
+            if self._node.links.callers:  # they hear it at their next call
                 await asyncio.sleep(1.5 * self._pause)
 
     async def _ask_all(self) -> None:
@@ -131,9 +136,9 @@ class Census:
                 await asyncio.gather(*map(self._ask, self._node.links.members))
 
     def _renew(self) -> None:
-        if not self._node.is_joining:  # until it has a state, others must not count on it
+        if not self._node.life.is_joining:  # until it has a state, others must not count on it
             figures = {**self._figures, PAUSED: 1} if self._is_paused else self._figures
-            self._node.news = {"number": next(self._numbers), "figures": figures}
+            self._message = {"number": next(self._numbers), "figures": figures}
 
     def _hear(self, head: Head) -> None:
         seconds_left = 0.0 if head.get("leaves") else self._silence

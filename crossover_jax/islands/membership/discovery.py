@@ -12,7 +12,7 @@ from crossover_jax.islands.transfer.hosts import Hosts
 
 
 class Discovery:
-    """Keeps the members of a node's links current."""
+    """Keeps the members of a node's links current, in the network's thread. Nothing else writes them."""
 
     def __init__(self, node: Node, roster: Roster, members: Members, hosts: Hosts):
         self._node = node
@@ -41,7 +41,7 @@ class Discovery:
         """Read the roster, and learn the names behind addresses that have none; returns why some do not tell."""
         links, node, found, silent = self._node.links, self._node, {}, {}
         for name, address in (await node.blocking(self._roster.members)).items():
-            if address in node.hosts:  # of this island: a DNS name lists all of them
+            if address in node.life.hosts:  # of this island: a DNS name lists all of them
                 continue
             if name == address:
                 known = [own for own, at in links.members.items() if at == address and own not in links.errors]

@@ -19,11 +19,13 @@ class Members:
     at that address with the certificate of its name. A hint never moves a member that answers. Who asks, but cannot be
     dialled, is a *caller*: it asks for all its exchanges itself, and an answer may turn the conversation round, so
     that a caller can be asked for its status or its state.
+
+    The network's thread owns it. `settings` is what a newcomer is told about the run.
     """
 
-    def __init__(self, node: Node, spawn: Callable[[Coroutine], asyncio.Task]):
-        self.address: str | None = None  # where others can dial this island
-        self.settings: Any = None  # what a newcomer is told about the run
+    def __init__(self, node: Node, spawn: Callable[[Coroutine], asyncio.Task], settings: Any):
+        self._address: str | None = None
+        self._settings = settings
         self._node = node
         self._spawn = spawn
         self._hints: dict[str, str] = {}
@@ -33,8 +35,12 @@ class Members:
         self._distant: dict[str, tuple[str, float]] = {}  # the callers of others: label, and when last heard of
         self._polls: dict[tuple[str | None, str], asyncio.Task] = {}
         self._silent: dict[str, str] = {}  # why, by address
-        node.answers["members"] = self._answer
-        node.answers["settings"] = self._answer_settings
+        node.handlers.add_answer("members", self._answer)
+        node.handlers.add_answer("settings", self._answer_settings)
+
+    def advertise(self, address: str) -> None:
+        """Tell peers from now on that they can dial this island there."""
+        self._address = address
 
     async def poll(self, given: Mapping[str, str], seconds: float | None, *, learns: bool) -> dict[str, str]:
         """Ask the `given` islands, by name or address, and with `learns` all others; returns why some do not answer.
@@ -50,7 +56,7 @@ class Members:
         for name, address in given.items():
             if name != address:
                 targets.append((name, address))
-            elif address not in answering and address != self.address:
+            elif address not in answering and address != self._address:
                 targets.append((None, address))
         self._polls = {target: task for target, task in self._polls.items() if not task.done()}
         for target in targets:
@@ -79,7 +85,7 @@ class Members:
         node = self._node
         try:
             async with node.ask(
-                name or address, "members", None if name else address, at=address, address=self.address
+                name or address, "members", None if name else address, at=address, address=self._address
             ) as (conversation, head):
                 self._learn(head, address)
                 if head.get("turn") is True:
@@ -128,7 +134,7 @@ class Members:
 
     async def _answer_settings(self, conversation: Conversation, head: Head) -> None:
         del head
-        await conversation.send(self._node.hello() | {"settings": self.settings})
+        await conversation.send(self._node.hello() | {"settings": self._settings})
 
 
 def _put(table: dict[str, Any], name: str, value: Any) -> None:

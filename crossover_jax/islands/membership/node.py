@@ -1,14 +1,16 @@
 """The protocol between islands: what they ask and answer, in coroutines that know neither sockets nor threads."""
 
 import asyncio
-import collections
 import contextlib
 import functools
 import math
-import statistics
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
+from crossover_jax.islands.membership.handlers import Handlers
+from crossover_jax.islands.membership.life import FinalAverage, Life
+from crossover_jax.islands.membership.stats import ExchangeStats
+from crossover_jax.islands.membership.training import TrainingLoop
 from crossover_jax.islands.network.roster import OBSERVER, Superseded
 from crossover_jax.islands.network.stream import Head, LinkError, OtherVersion
 from crossover_jax.islands.network.transport import Conversation, Transport
@@ -31,11 +33,15 @@ from crossover_jax.islands.transfer import handover
 from crossover_jax.islands.transfer.state import Receiver
 
 TURN = 10.0  # seconds within which a caller must call again, if this island has a question for it
-Answer = Callable[[Conversation, Head], Awaitable[None]]
 
 
 class Node:
-    """One life of an island, as other islands see it. The parts above it add their requests to `answers`."""
+    """An island's endpoint: it sends requests, answers them, and tells peers of the state that its parts hold.
+
+    The network's thread owns the node, its `links` and its `donor`. The constructor's arguments never change. `life`,
+    `training`, `stats` and `final` each say which thread owns them, and change only through their methods. Layers
+    above register with `handlers`. `blocking` calls a function while peers are still answered.
+    """
 
     def __init__(
         self,
@@ -47,73 +53,52 @@ class Node:
         patience: float = 30.0,
         limit: float = 100.0,
         largest_batch: int = 0,
+        label: str = "",
+        terms: Mapping[str, str] | None = None,
+        listens: bool = True,
+        blocking: Callable[..., Awaitable[Any]] = asyncio.to_thread,
     ):
-        self.name, self.incarnation, self.layout, self.transport = name, incarnation, layout, transport
+        self.name, self.layout, self.transport = name, layout, transport
         self.patience, self.limit = patience, limit
+        self.label = label
+        self.terms = dict(terms or {})  # what must be equal on all islands, by name
+        self.listens = listens
+        self.blocking = blocking
+
+        self.life = Life(incarnation)
+        self.training = TrainingLoop()
+        self.stats = ExchangeStats()
+        self.final = FinalAverage()
         self.clock = Clock()
-        self.links = Links(name)
-        self.incarnations: dict[str, int] = {}  # the newest known one, by name
-        self.over: Exception | None = None  # why this life must end
-        self.hosts: list[str] = []  # addresses of this island's hosts, the first one's first
-        self.is_founder, self.origin, self.steps, self.exchanged, self.due = False, "", 0, 0, 0
-        self.distance = math.nan
-        self.weight = 1.0
-        self.gradient_scale: float | None = None  # the factor in `weight` that follows the size of the gradients
         self.lineage = Lineage()
-        self.is_joining = False
-        self.terms: dict[str, str] = {}  # what must be equal on all islands, by name
-        self.news: Head = {}  # for the census, in every first message
-        self.label = ""
-        self.labels: dict[str, str] = {}  # of others, by name
-        self.listens = True
-        self.ending: Head = {}  # how far this island is with the run's end
-        self.last_work: dict[str, float] = {}  # samples by island: in its last parameters, and then in their mean
+        self.links = Links(name)
         self.donor = handover.Donor(largest_batch)
-        self.blocking: Callable[..., Awaitable[Any]] = asyncio.to_thread  # calls a function while others are answered
-        # For the parts above this one: their requests, and what they must hear of.
-        self.answers: dict[str, Answer] = {}
-        self.listeners: list[Callable[[Head], None]] = []  # of each first message from an island of this run
-        self.more_status: list[Callable[[], Head]] = []
-        self.more_hello: Callable[[], Head] = dict
-        self.is_closed = False  # it has finished, or leaves
-        self.publication: int | None = None  # the number of the last parameters that the loop has offered
-        self.is_working = False  # the training loop has said that it evaluates or saves
-        self.is_behind = False  # it was away, and has neither taken a peer's state nor gone on from its own
-        self.longest_step = 0.0  # seconds between two of its calls
-        self.called_at = math.inf  # when the training loop last called; its first step may compile for long
-        self._published_at, self._interval = -math.inf, 1.0  # when the last one was, and seconds between two
-        self._intervals = collections.deque([self._interval], 5)
+        self.handlers = Handlers()
+
+        self.incarnations: dict[str, int] = {}  # the newest known one, by name
+        self.labels: dict[str, str] = {}  # of others, by name
+        self.over: Superseded | None = None  # why this life must end
         self._turns: dict[str, list[asyncio.Future]] = {}  # who waits for a caller's next call
         self._asking = 0.0  # seconds to an answer
 
     # What the island calls
 
-    def note_publication(self, number: int) -> None:
-        """The training loop has offered its parameters."""
-        now = asyncio.get_running_loop().time()
-        if now > self._published_at > -math.inf:
-            self._interval = now - self._published_at
-            self._intervals.append(self._interval)
-        self._published_at = now
-        self.publication = number
-
     def close(self) -> None:
         """Offer no further parameters."""
-        self.is_closed = True
+        self.life.close()
 
-    @property
-    def interval(self) -> float:
-        """The usual seconds between two publications; an evaluation does not count."""
-        return statistics.median_low(self._intervals)
+    def note_superseded(self, error: Superseded) -> None:
+        """A newer process has this island's name. The training loop's next call raises the error."""
+        self.over = error
 
     @property
     def longest_pause(self) -> float:
         """Seconds without a call of the training loop after which it seems to have ended."""
-        return max(self.patience, 3 * self.longest_step)
+        return max(self.patience, 3 * self.training.longest_step)
 
     def is_idle(self, now: float) -> bool:
         """Whether the training loop seems to have ended."""
-        return not self.is_working and now - self.called_at > self.longest_pause
+        return not self.training.is_working and now - self.training.called_at > self.longest_pause
 
     def is_reachable(self) -> bool:
         """Whether all peers can dial this island, as far as it knows."""
@@ -125,7 +110,8 @@ class Node:
 
     def is_donor(self) -> bool:
         """Whether newcomers prefer this island's state: it has met another or began the run, and is not behind."""
-        return (self.exchanged > 0 or self.is_founder) and not self.is_behind and not self.lineage.overtaken_by
+        is_established = self.stats.exchanged > 0 or self.life.is_founder
+        return is_established and not self.life.is_behind and not self.lineage.overtaken_by
 
     def living(self) -> list[str]:
         """The peers that this island can dial, and that are not known to be away."""
@@ -136,7 +122,7 @@ class Node:
     def failed(self, peer: str, error: LinkError) -> None:
         """Note a link's error, and ask that peer for nothing for a while."""
         self.links.leave_alone(peer, asyncio.get_running_loop().time())
-        if not self.is_closed:  # by then peers leave
+        if not self.life.is_closed:  # by then peers leave
             self.links.keep_error(peer, str(error), "failed")
 
     async def status(self, peer: str, address: str | None = None) -> Head:
@@ -274,8 +260,8 @@ class Node:
             await conversation.send(self.hello() | self.describe(asyncio.get_running_loop().time()))
         elif head["do"] in TREES:
             await self._answer_fetch(conversation, head)
-        elif head["do"] in self.answers:
-            await self.answers[head["do"]](conversation, head)
+        elif answer := self.handlers.answer_to(head["do"]):
+            await answer(conversation, head)
         else:
             await conversation.send(self.hello() | {"refused": f"{head['do']} is nothing that can be asked for"})
 
@@ -283,10 +269,10 @@ class Node:
         def waiting() -> Head:
             if self.is_idle(asyncio.get_running_loop().time()):
                 return {"refused": f"its loop has not called `exchange` for {self.longest_pause:g} s"}
-            return {"wait": True, "working": self.is_working or self.longest_pause > self.patience}
+            return {"wait": True, "working": self.training.is_working or self.longest_pause > self.patience}
 
         def last() -> Head:
-            return self.hello() | {"steps": self.steps} | self.lineage.summary(self.clock.counts)
+            return self.hello() | {"steps": self.training.steps} | self.lineage.summary(self.clock.counts)
 
         await conversation.send(self.hello() | {"wait": True})
         await self.donor.give(conversation, head, waiting, last)
@@ -297,7 +283,7 @@ class Node:
         """The sender's name, life and model, and how far the run is."""
         return {
             "from": self.name,
-            "incarnation": self.incarnation,
+            "incarnation": self.life.incarnation,
             "protocol": PROTOCOL,
             "model": self.layout.model,
             "base": self.layout.base,
@@ -305,9 +291,8 @@ class Node:
             "fingerprint": self.layout.fingerprint,
             "clock": self.clock.latest,
             "branch": self.lineage.branch,
-            "weight": self.weight,
-            **self.news,
-            **self.more_hello(),
+            "weight": self.training.weight,
+            **self.handlers.hello(),
         }
 
     def hear(self, head: Head, expected: str | None = None) -> None:
@@ -332,35 +317,34 @@ class Node:
             self.labels[name] = head["label"]
             self.links.forget_the_oldest(self.labels)
         # Who has no state yet would keep the clock of a run that has died.
-        if self.origin and isinstance(counts, dict) and self.lineage.is_related(head):
+        if self.life.origin and isinstance(counts, dict) and self.lineage.is_related(head):
             self.clock.merge(counts)
-        for listener in self.listeners:
-            listener(head)
+        self.handlers.notify(head)
 
     def _supersede(self, incarnation: Any) -> None:
-        if is_incarnation(incarnation) and incarnation > self.incarnation:
+        if is_incarnation(incarnation) and incarnation > self.life.incarnation:
             self.over = Superseded(
                 f"a newer process has the name {self.name!r} (incarnation {incarnation}, this one is "
-                f"{self.incarnation}): this one must end."
+                f"{self.life.incarnation}): this one must end."
             )
 
     def describe(self, now: float) -> Head:
         """What others can see of this island. Any thread may ask, also when the network's has ended."""
-        age, impaired = now - self.called_at, self.links.impaired.copy()
+        age, impaired = now - self.training.called_at, self.links.impaired.copy()
         return {
-            "steps": self.steps,
+            "steps": self.training.steps,
             **self.lineage.summary(self.clock.counts),
             "terms": self.terms,
             "total": self.clock.total,
-            "publication": self.publication,
+            "publication": self.stats.publication,
             "age": round(age, 3) if math.isfinite(age) else None,
             "idle": self.is_idle(now),
-            "ending": self.ending,
-            "origin": self.origin,
+            "ending": self.final.status,
+            "origin": self.life.origin,
             "donor": self.is_donor(),
-            "exchanged": self.exchanged,
-            "due": max(self.due, self.exchanged),  # others may have come before we knew of them
-            "distance": self.distance if math.isfinite(self.distance) else None,
+            "exchanged": self.stats.exchanged,
+            "due": max(self.stats.due, self.stats.exchanged),  # others may have come before we knew of them
+            "distance": None,  # unless the exchange adds one
             "errors": self.links.errors.copy(),
             "rates": self.links.rates(),
             "achieved_rates": self.links.achieved_rates(now),
@@ -372,6 +356,6 @@ class Node:
             "members": self.links.peers,
             "addresses": self.links.members,
             "incarnations": self.incarnations.copy(),
-            "hosts": self.hosts,
-            **{key: value for more in self.more_status for key, value in more().items()},
+            "hosts": self.life.hosts,
+            **self.handlers.status(),
         }

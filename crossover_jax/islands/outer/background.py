@@ -5,7 +5,8 @@ import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from crossover_jax.islands.membership.node import Answer, Node
+from crossover_jax.islands.membership.handlers import Answer
+from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.outer.averaging import Averaging
@@ -28,7 +29,10 @@ SILENCE = 5  # pauses of the background; every island that lives calls in each
 
 
 class Background:
-    """Connects the parts of the protocol to a node. `spawn` makes a task, whose failure the training loop hears of."""
+    """Connects the parts of the protocol to a node. `spawn` makes a task, whose failure the training loop hears of.
+
+    The network's thread owns it, except for `called_at`. Only the island's first host tells peers of outer steps.
+    """
 
     def __init__(
         self,
@@ -43,6 +47,7 @@ class Background:
         *,
         pause: float,
         timeout: float,
+        is_first_host: bool,
     ):
         self.called_at = -float("inf")  # when the training loop last called
         self.norms = Norms(schedule.every)
@@ -76,15 +81,16 @@ class Background:
         self._greeting: dict[str, bool] = {}  # by peer: whether there is news since the greeting left
         self._reminders: dict[str, dict[Part, None]] = {}  # by peer
         self._has_ticked = asyncio.Event()
-        node.answers["outer"] = self._if_taking_part(self._rounds.answer)
-        node.answers["repair"] = self._if_taking_part(self._repairs.answer)
-        node.answers["greet"] = self._answer_greeting
-        node.listeners.append(self._hear)
-        node.more_hello = self._hello
+        node.handlers.add_answer("outer", self._if_taking_part(self._rounds.answer))
+        node.handlers.add_answer("repair", self._if_taking_part(self._repairs.answer))
+        node.handlers.add_answer("greet", self._answer_greeting)
+        node.handlers.add_listener(self._hear)
+        if is_first_host:
+            node.handlers.add_to_hello(self._hello)
 
     @property
     def _takes_part(self) -> bool:
-        return not self._node.is_joining and not self._node.lineage.overtaken_by
+        return not self._node.life.is_joining and not self._node.lineage.overtaken_by
 
     @property
     def present(self) -> list[str]:
@@ -100,7 +106,7 @@ class Background:
             group.create_task(self._stand_in())
             while True:
                 for peer in self._node.living():
-                    if peer not in self.present or self._node.is_closed:
+                    if peer not in self.present or self._node.life.is_closed:
                         self._greet(peer)
                 self._repair()
                 await asyncio.sleep(self._pause)
@@ -167,7 +173,7 @@ class Background:
         """Ask for the means without a change while the loop does not call, so that no owner waits for it."""
         while True:
             await self._has_ticked.wait()
-            seconds = self.called_at + HOLD * self._node.interval - asyncio.get_running_loop().time()
+            seconds = self.called_at + HOLD * self._node.stats.interval - asyncio.get_running_loop().time()
             if seconds > 1e-3:
                 await asyncio.sleep(seconds)
                 continue
@@ -181,12 +187,13 @@ class Background:
         if not self._takes_part:
             return {}
         tick, peak, num_peers = self._schedule.tick, self.norms.peak, len(self._peers.present)
-        lacking, fetching = self._awaited() if self._node.is_closed else self._replica.lacking, self._repairs.fetching
-        return {"outer": News(tick, self.report(), peak, lacking, fetching, num_peers, self._node.is_closed)}
+        is_closed = self._node.life.is_closed
+        lacking, fetching = self._awaited() if is_closed else self._replica.lacking, self._repairs.fetching
+        return {"outer": News(tick, self.report(), peak, lacking, fetching, num_peers, is_closed)}
 
     def report(self) -> Report:
-        self.norms.note_scale(self._node.gradient_scale)
-        return self.norms.report(self._node.weight, has_peers=len(self.present) > 1)
+        self.norms.note_scale(self._node.training.gradient_scale)
+        return self.norms.report(self._node.training.weight, has_peers=len(self.present) > 1)
 
     def _is_partner(self, head: Head) -> bool:
         node = self._node

@@ -85,10 +85,9 @@ class OuterSteps:
             self._store.upload,
             pause=pause,
             timeout=timeout,
+            is_first_host=self._hosts.is_first,
         )
-        node.more_status.append(self._status)
-        if not self._hosts.is_first:
-            node.more_hello = dict
+        node.handlers.add_to_status(self._status)
         self._local = LocalModel(node.name, settings, self.replica, self._background.shares)  # of the first host
         self._has_begun = self._has_bases = False
         self._num_faults = 0  # of the background, that θ was reset for
@@ -148,7 +147,7 @@ class OuterSteps:
             # By this receipt, which the others' φ lacks, the parameters of all islands that resume so are merged.
             kept = 1.0 if self._local.keeps_all_steps else 1 - self._settings.delay / self._settings.every
             work = weighted_sum((count, {life.rpartition("@")[0]: kept}) for life, count in node.clock.counts.items())
-            ledger = Ledger(work, {node.name: Receipt(-1, node.weight, is_refused=False)})
+            ledger = Ledger(work, {node.name: Receipt(-1, node.training.weight, is_refused=False)})
         self._background.updates.note_size(self._store.begin(leaves))
         samples, checksums = sum(ledger.work.values(), 0.0), self._store.checksums()
         self._begin_with([[State(Stamp(-1, x, samples, ""), ledger) for x in each] for each in checksums], Progress())
@@ -222,10 +221,10 @@ class OuterSteps:
             scales = {row: change.scale for row, change in enumerate(outgoing) if change is not None}
             encoded = self._store.encode(leaves, departure.tick % self._schedule.every, scales)
             self._start(self._background.send(departure.tick, Snapshot(encoded, outgoing)))
-        self._start(self._note_publication(self._node.steps))
+        self._start(self._note_publication(self._node.training.steps))
 
     async def _note_publication(self, number: int) -> None:
-        self._node.note_publication(number)
+        self._node.stats.note_publication(number, self._now())
 
     def _follow(self, segments: Iterable[int]) -> Updates:
         if not self._hosts.is_first:
@@ -295,9 +294,10 @@ class OuterSteps:
         if self._hosts.is_first and (not is_finite or background.shares.is_outlier(node.name)):
             log.warning("%s: its last steps are left out of the model, because they are an outlier", node.name)
             keep = 0.0
-        node.weight = background.report().weight
-        node.last_work = self._local.work(keep)
-        node.is_behind |= bool(self._local.provisional)
+        node.training.weigh(background.report().weight, node.training.gradient_scale)
+        node.final.note_work(self._local.work(keep))
+        if self._local.provisional:
+            node.life.fall_behind()
         return self._carry_out(params, self._local.shrunk(keep))
 
     def references(self) -> Sequence[np.ndarray | None]:
@@ -317,5 +317,5 @@ class OuterSteps:
             "goodput": self._local.goodput.share,
             "resets": self._local.num_resets,
             "is_outlier": self._background.shares.is_outlier(self._node.name),
-            "work": self._node.last_work or weighted_sum((1 / len(ledgers), ledger.work) for ledger in ledgers),
+            "work": self._node.final.work or weighted_sum((1 / len(ledgers), ledger.work) for ledger in ledgers),
         }

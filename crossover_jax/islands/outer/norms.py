@@ -62,7 +62,7 @@ class Norms:
             self._usual = max(accepted.norm for accepted in older)
 
     def note_scale(self, scale: float | None) -> None:
-        """As `Node.gradient_scale`."""
+        """As `TrainingLoop.gradient_scale`."""
         self._scale = scale
         self._usual_scale = self._usual_scale or scale
 

@@ -179,7 +179,7 @@ class Repairs:
     async def _await_loop(self, conversation: Conversation, futures: Collection[asyncio.Future]) -> None:
         now = asyncio.get_running_loop().time
         while pending := [future for future in futures if not future.done()]:
-            seconds = self._copies.offered_at + max(HELD_STEPS * self._node.interval, self._pause) - now()
+            seconds = self._copies.offered_at + max(HELD_STEPS * self._node.stats.interval, self._pause) - now()
             if seconds < 1e-3:
                 return
             if (await asyncio.wait(pending, timeout=min(seconds, self._keep_alive)))[1]:

@@ -140,7 +140,7 @@ class Rounds:
         began, awaited, fetching = now(), peers.awaited(segment), peers.fetching(segment)
         # A silent peer may not know that the segment is due, have a state that names another owner, or be dead.
         has_missed_a_round = round.version[0] < round.tick - len(self._replica.segments)
-        remind_at = began if has_missed_a_round else began + self._node.interval
+        remind_at = began if has_missed_a_round else began + self._node.stats.interval
         while self._is_open(part, round):
             awaited = awaited.intersection(peers.awaited(segment)).difference(round.changes)
             fetching &= peers.fetching(segment)
@@ -153,7 +153,7 @@ class Rounds:
                 peers.miss_deadline(peer)
                 self._node.links.counts[MISSED] += 1
             if remind_at - now() < 1e-3:
-                remind_at = now() + max(self._node.interval, 2 * self._keep_alive)
+                remind_at = now() + max(self._node.stats.interval, 2 * self._keep_alive)
                 for peer in (*silent, *sorted(fetching)):
                     self._remind(peer, part)
             elif not overdue:

@@ -85,6 +85,8 @@ class Sender:
         self._message_bytes = message_bytes
         self._updates = updates
         self._rounds = rounds
+        self._distance: float | None = None  # the norm of the last pseudo-gradient that was sent
+        node.handlers.add_to_status(lambda: {"distance": self._distance})
 
     async def send(self, tick: int, snapshot: Snapshot | None) -> None:
         node = self._node
@@ -98,9 +100,10 @@ class Sender:
         if num_counted:
             self._norms.accept(self._shares.median_norm)
         self._norms.peak = max(self._norms.peak, self._shares.median_norm)
-        node.exchanged += num_counted
+        node.stats.count_exchanged(num_counted)
         if snapshot is not None:
-            node.due += sum(x is not None or not y.is_current for x, y in zip(snapshot.outgoing, parts, strict=True))
+            pairs = zip(snapshot.outgoing, parts, strict=True)
+            node.stats.count_due(sum(outgoing is not None or not part.is_current for outgoing, part in pairs))
             for part in parts:
                 self._begin_anew(part, tick)
 
@@ -120,7 +123,7 @@ class Sender:
         if measured := [(outgoing.to_period, x) for _, outgoing, x in changes if outgoing.to_period]:
             change_square = sum((to_period * x.norm) ** 2 for to_period, x in measured)
             self._norms.measure(tick % every, change_square, sum(x.slow_norm**2 for _, x in measured))
-            node.distance = self._norms.norm
+            self._distance = self._norms.norm if math.isfinite(self._norms.norm) else None
         for row, outgoing, encoded in changes:
             self._updates.note_size(encoded.largest)
             row.change = Change(encoded.message, tick, outgoing.samples, outgoing.work)
@@ -129,7 +132,7 @@ class Sender:
     def _begin_anew(self, part: Part, tick: int) -> None:
         """Let φ begin as θ, if nobody has it. No other island has those values, so none may have their digest."""
         if part.state is None and not part.donor:
-            digest = zlib.crc32(f"{self._node.name} {self._node.incarnation} {tick}".encode())
+            digest = zlib.crc32(f"{self._node.name} {self._node.life.incarnation} {tick}".encode())
             part.restart(Stamp(-1, digest, 0.0, ""), Ledger({}, {}), body=None)
 
     # Finding the owner
@@ -152,7 +155,7 @@ class Sender:
 
     def _next_owner(self, row: _Row, tick: int) -> str:
         part = row.part
-        if part.donor or self._node.is_joining or (part.stamp is not None and part.stamp.tick >= tick):
+        if part.donor or self._node.life.is_joining or (part.stamp is not None and part.stamp.tick >= tick):
             return ""
         return next((name for name in self._peers.succession(part, tick) if (name, row.question) not in row.asked), "")
 

@@ -51,6 +51,9 @@ class Lineage:
     A state from the seed or a checkpoint begins a *branch*, and one from a peer continues the peer's. Islands of
     unrelated branches neither exchange nor merge their clocks, which would hide who is behind, until they have compared
     their counts. Related islands all come to name the smallest of their branches.
+
+    The training loop's thread owns `counts`, and the network's the branches and `overtaken_by`. On a further host of an
+    island, which compares nothing, the loop also relates the first host's branch.
     """
 
     def __init__(self) -> None:
@@ -80,6 +83,10 @@ class Lineage:
         self.branch = min(related, default=0)
         related.sort(key=lambda branch: branch == self.branch)
         self.branches = related[-BRANCHES:]
+
+    def forget_overtaking(self) -> None:
+        """The island has joined, with the best state that it could get."""
+        self.overtaken_by = ""
 
     def advance(self, counts: Counts) -> None:
         """The state has made a step, and the clock has these counts."""

@@ -97,6 +97,7 @@ class Links:
 
     `impaired` has the reason for each link that loses packets or is slower than this island's other links. A link's
     pace is bytes over seconds of its last exchanges, not a median: the few that wait for a lost packet must show.
+    The network's thread owns it.
 
     >>> links = Links("a")
     >>> links.members = {"b": "host:1", "c": "host:2", "d": "host:3"}

@@ -9,7 +9,7 @@ import collections
 import contextlib
 import functools
 import itertools
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
@@ -40,13 +40,15 @@ class Order(NamedTuple):
 class Donor:
     """The side that gives. Only the training loop can read its state, so each batch is ordered from the loop.
 
-    The next batch is ordered while one is sent, and they grow until the link need not wait for the loop. `kept` has
-    trees that need no loop, because they do not change. Nobody is served after `close`.
+    The next batch is ordered while one is sent, and they grow until the link need not wait for the loop. A tree
+    that is kept needs no loop, because it does not change. Nobody is served after `close`.
+
+    The network's thread owns it.
     """
 
     def __init__(self, largest_batch: int):
         self.orders: dict[str, list[Order]] = {STATE: [], PARAMS: []}  # replaced, not changed: the loop reads them
-        self.kept: dict[str, Batch] = {}
+        self._kept: dict[str, Batch] = {}
         self.active = 0  # conversations
         self._handovers: dict[tuple[str, int], _Handover] = {}  # by receiver and number
         self._numbers = itertools.count()
@@ -65,6 +67,19 @@ class Donor:
                 order.future.set_result(batch)
         self.orders[what] = [order for order in self.orders[what] if not order.future.done()]
 
+    def keep(self, what: str, batch: Batch) -> None:
+        """Offer this tree, in the place of the one that was kept."""
+        self._kept = {what: batch}
+
+    @contextlib.contextmanager
+    def serving(self) -> Iterator[None]:
+        """Around a conversation that counts as `active`."""
+        self.active += 1
+        try:
+            yield
+        finally:
+            self.active -= 1
+
     def close(self, why: str) -> None:
         """Refuse what is ordered, now and later."""
         self._closed = why
@@ -74,8 +89,8 @@ class Donor:
 
     def _order(self, what: str, first: int, num_bytes: float) -> asyncio.Future:
         future = asyncio.get_running_loop().create_future()
-        if what in self.kept:
-            future.set_result(self.kept[what])
+        if what in self._kept:
+            future.set_result(self._kept[what])
         elif what not in self.orders or self._closed:
             future.set_result(self._closed or "it has not ended yet")
         else:
@@ -90,22 +105,19 @@ class Donor:
 
         `waiting` is said every second without a batch, and may be a refusal. `last` goes with the last piece.
         """
-        self.active += 1
-        try:
+        with self.serving():
             if "handover" in request:
                 await self._help(conversation, request, waiting)
             elif len(self._handovers) >= AT_ONCE:
                 await conversation.send({"refused": f"it hands something over to {AT_ONCE} others"})
             else:
                 await self._lead(conversation, request, waiting, last)
-        finally:
-            self.active -= 1
 
     async def _lead(
         self, conversation: Conversation, request: Head, waiting: Callable[[], Head], last: Callable[[], Head]
     ) -> None:
         what, first, checksums = request["do"], request.get("first"), request.get("checksums")
-        if what in self.kept or not _is_number(first):
+        if what in self._kept or not _is_number(first):
             first = 0
         number = next(self._numbers)
         handover = _Handover(

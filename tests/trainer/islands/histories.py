@@ -289,7 +289,7 @@ class Play:
             "bind": f"{name}:1" if site.listens else None,
         }
         island = SimulatedIsland(self._network, islands.static(listening), name, like=state.params, **keys)
-        island._node.incarnation = life  # as the wall clock would have it
+        island._node.life.incarnation = life  # as the wall clock would have it
         view = Sites(made, island, wait=100.0, record=record, now=now, say=self._lines[name].append)
         self._islands[name], self._views[name] = island, view
         while True:

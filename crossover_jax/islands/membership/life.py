@@ -1,0 +1,70 @@
+"""Where an island is in its life, from `join` to `leave`."""
+
+from collections.abc import Sequence
+
+from crossover_jax.islands.network.stream import Head
+
+
+class Life:
+    """Who this island is, where its state is from, and whether it takes part. Any thread may read it.
+
+    The training loop's thread owns it. While that waits in `join`, `finish` or `leave`, the coroutine that it waits for
+    acts in its place. Answers to peers and other background tasks only read.
+    """
+
+    def __init__(self, incarnation: int):
+        self.incarnation = incarnation
+        self.hosts: list[str] = []  # addresses of this island's hosts, the first one's first
+        self.origin = ""  # of its state; empty until it has one
+        self.is_founder = False
+        self.is_joining = False
+        self.is_behind = False  # it was away, and has neither taken a peer's state nor gone on from its own
+        self.is_closed = False  # it has finished, or leaves
+
+    def begin_joining(self) -> None:
+        self.is_joining = True
+
+    def supersede(self, incarnation: int) -> None:
+        """Be newer than an earlier process of this name."""
+        self.incarnation = max(self.incarnation, incarnation + 1)
+
+    def set_hosts(self, addresses: Sequence[str]) -> None:
+        self.hosts = list(addresses)
+
+    def begin_from(self, origin: str, *, is_founder: bool = False) -> None:
+        """The island has a state to train from."""
+        self.is_founder |= is_founder
+        self.origin = origin
+
+    def follow_first_host(self, incarnation: int, origin: str) -> None:
+        self.incarnation = incarnation
+        self.origin = origin
+
+    def end_joining(self) -> None:
+        self.is_joining = False
+
+    def fall_behind(self) -> None:
+        self.is_behind = True
+
+    def catch_up(self) -> None:
+        self.is_behind = False
+
+    def close(self) -> None:
+        self.is_closed = True
+
+
+class FinalAverage:
+    """What an island tells peers of the average that ends the run. Any thread may read it.
+
+    `finish` owns it: first in the training loop's thread, then in the coroutine that this thread waits for.
+    """
+
+    def __init__(self) -> None:
+        self.status: Head = {}  # empty while the island trains
+        self.work: dict[str, float] = {}  # samples by island: in its last parameters, and then in their average
+
+    def announce(self, status: Head) -> None:
+        self.status = status
+
+    def note_work(self, work: dict[str, float]) -> None:
+        self.work = work
