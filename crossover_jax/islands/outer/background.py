@@ -192,8 +192,8 @@ class Background:
         return {"outer": News(tick, self.report(), peak, lacking, fetching, num_peers, is_closed)}
 
     def report(self) -> Report:
-        self.norms.note_scale(self._node.training.gradient_scale)
-        return self.norms.report(self._node.training.weight, has_peers=len(self.present) > 1)
+        training = self._node.training  # its weight is read first, because `weigh` writes that last
+        return self.norms.report(training.weight, training.gradient_scale, has_peers=len(self.present) > 1)
 
     def _is_partner(self, head: Head) -> bool:
         node = self._node

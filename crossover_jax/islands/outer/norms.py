@@ -30,7 +30,11 @@ class _Accepted(NamedTuple):
 
 
 class Norms:
-    """Of a model of `every` segments. One segment's norm would not do: it may have rows that one site alone trains."""
+    """Of a model of `every` segments. One segment's norm would not do: it may have rows that one site alone trains.
+
+    The network's thread owns it, with three exceptions. The training loop restores it in `join`, and measures the last
+    change in `finish`. And the first gradient scale that either thread reports becomes the usual one.
+    """
 
     def __init__(self, every: int):
         self.norm = 0.0
@@ -39,7 +43,6 @@ class Norms:
         self._slow_squares = np.zeros(every)
         self._harmless = 0.0
         self._usual: float | None = None  # the largest norm of the history, without its last period
-        self._scale: float | None = None
         self._usual_scale: float | None = None  # the oldest of the history
         self._accepted: collections.deque[_Accepted] = collections.deque(maxlen=HISTORY * every)
 
@@ -50,29 +53,26 @@ class Norms:
             self._slow_squares[segment] = slow_square
             self._harmless = HARMLESS_SHARE * math.sqrt(self._slow_squares.sum())
 
-    def accept(self, median: float) -> None:
+    def accept(self, median: float, scale: float | None) -> None:
         """An owner has counted a change with the present norm. One just below the bound must not become the usual."""
         norm = self.norm
         if self._usual is not None and norm > GROWTH * max(self._usual, median):
             norm = self._usual
-        self._accepted.append(_Accepted(norm, self._scale))
+        self._accepted.append(_Accepted(norm, scale))
         self._usual_scale = self._accepted[0].scale or self._usual_scale
         if len(self._accepted) == self._accepted.maxlen:
             older = itertools.islice(self._accepted, len(self._accepted) - len(self._change_squares))
             self._usual = max(accepted.norm for accepted in older)
 
-    def note_scale(self, scale: float | None) -> None:
-        """As `TrainingLoop.gradient_scale`."""
-        self._scale = scale
-        self._usual_scale = self._usual_scale or scale
-
-    def report(self, weight: float, *, has_peers: bool) -> Report:
+    def report(self, weight: float, scale: float | None, *, has_peers: bool) -> Report:
         """Beside its own earlier changes, or else beside the run's largest.
 
-        If the gradients' scale leaps, that counts as part of the norm and not of the weight: a broken island must not
+        If the gradients' `scale` leaps, that counts as part of the norm and not of the weight: a broken island must not
         become the majority.
         """
-        norm, scale, usual_scale = self.norm, self._scale, self._usual_scale
+        if not self._usual_scale:
+            self._usual_scale = scale
+        norm, usual_scale = self.norm, self._usual_scale
         if scale and usual_scale and (leap := scale / usual_scale) > LEAST_RATIO:
             weight, norm = max(weight / leap, LIGHTEST), norm * leap
         # The others may have converged during their warm-up, with smaller changes than any at the full rate.

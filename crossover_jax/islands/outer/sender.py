@@ -98,7 +98,7 @@ class Sender:
             await self._deliver(rows, tick)
         num_counted = sum(row.is_counted for row in rows)
         if num_counted:
-            self._norms.accept(self._shares.median_norm)
+            self._norms.accept(self._shares.median_norm, node.training.gradient_scale)
         self._norms.peak = max(self._norms.peak, self._shares.median_norm)
         node.stats.count_exchanged(num_counted)
         if snapshot is not None:
