@@ -42,6 +42,7 @@ from crossover_jax.islands.outer.settings import Diloco
 from crossover_jax.islands.protocol.heads import PARAMS, STATE
 from crossover_jax.islands.transfer import boxes
 from crossover_jax.islands.transfer.hosts import Word
+from crossover_jax.islands.transfer.mirror import MirroredReceiver
 from crossover_jax.islands.transfer.state import Pieces, Receiver, told
 
 log = logging.getLogger("crossover_jax.islands")
@@ -293,9 +294,13 @@ class Island:
         hosts, node = self._hosts, self._node
         node.life.set_hosts(hosts.gather(self._address))
         head = {}
-        if hosts.is_first:
+        if not hosts.is_first:
+            receiver.serve(None)
+        else:
             try:
-                is_taken = self._wait_for(self._first_state(receiver, clock is not None, found))
+                with self._running(self._first_state(receiver, clock is not None, found)) as transfer:
+                    receiver.serve(transfer)
+                    is_taken = transfer.result()
             except Exception as error:
                 if hosts.count > 1:
                     hosts.tell({"failed": str(error)[:2000], "mismatch": isinstance(error, Mismatch)})
@@ -311,7 +316,7 @@ class Island:
         if not hosts.is_first:
             node.lineage.adopt(head["branches"], {})
         if head["taken"]:
-            state = receiver.like.placed(told(hosts, receiver.like, receiver.values if hosts.is_first else None))
+            state = receiver.like.placed(receiver.values_on_all(hosts))
         self._exchange.begin(self._parameters_in(state), head["taken"], outer_state)
         self._wait_for(self._begin())
         return state
@@ -325,7 +330,9 @@ class Island:
         like = Pieces(state, self._payload.names)
         is_fresh = not is_restored and not self._has_joined
         is_large = sum(getattr(leaf, "nbytes", 0) for leaf in like.leaves) > self._buffer
-        replace = self._donate and is_fresh and is_large and self._hosts.count == 1
+        replace = self._donate and is_fresh and is_large
+        if replace and self._hosts.count > 1:
+            return MirroredReceiver(like, self._hosts, progress)
         return Receiver(like, replace=replace, progress=progress)
 
     def _parameters_in(self, state: PyTree) -> list[Any] | None:
@@ -420,16 +427,13 @@ class Island:
         """
         self._raise_if_over()
         hosts = self._hosts
-        settling = asyncio.run_coroutine_threadsafe(self._settle(within), self._loop)
-        try:
+        with self._running(self._settle(within)) as settling:
             is_settled = False
             while not is_settled:  # peers may need parts of φ, which only this thread can read
                 params = self._exchange.catch_up(params)
                 is_done = bool(concurrent.futures.wait([settling], self._pause / 10).done)
                 is_settled = hosts.tell({"done": is_done})[0]["done"]
             waited = settling.result()
-        finally:
-            settling.cancel()  # after Ctrl-C
         like, own = self._last(params, model_state)
         references = self._exchange.references()
         agreed = self._wait_for(self._agree(own, references, within, waited)) if hosts.is_first else None
@@ -497,9 +501,14 @@ class Island:
         return task
 
     def _wait_for(self, coroutine: Coroutine) -> Any:
+        with self._running(coroutine) as future:
+            return future.result()
+
+    @contextlib.contextmanager
+    def _running(self, coroutine: Coroutine) -> Iterator[concurrent.futures.Future]:
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         try:
-            return future.result()
+            yield future
         finally:
             future.cancel()  # after Ctrl-C
 

@@ -1,4 +1,4 @@
-"""One process of an island that takes outer steps, for `test_hosts.py`: `PORT PROCESSES INDEX NAME FOLDER`."""
+"""One process of an island that takes outer steps, for `test_hosts.py`: `PORT PROCESSES INDEX NAME FOLDER LATE`."""
 
 import json
 import pathlib
@@ -18,7 +18,7 @@ TARGETS = {"a": 1.0, "b": 3.0}
 STEPS = 240  # of both together
 
 
-def main(port, processes, index, name, folder):
+def main(port, processes, index, name, folder, late):
     folder = pathlib.Path(folder)
     if int(processes) > 1:
         jax.distributed.initialize(f"127.0.0.1:{port}", int(processes), int(index))
@@ -31,21 +31,29 @@ def main(port, processes, index, name, folder):
         out_shardings=places,
     )
     algorithm = islands.Diloco(every=8, wire="int8")
-    island = islands.Island(islands.directory(folder / "roster"), name, like=params, algorithm=algorithm, tls=None)
-    params = island.join(params, {})
+    keys = {"algorithm": algorithm, "tls": None, "donate": True, "buffer": 1}
+    island = islands.Island(islands.directory(folder / "roster"), name, like=params, **keys)
+    if name == late:
+        wait_for(folder, ["training"])
+    params = island.join(params, None if name == late else {})
+    first = np.asarray(whole(params)["sharded"]).tolist()
     (folder / f"{name} has joined").touch()
-    wait_for(folder, ["a has joined", "b has joined"])
+    wait_for(folder, [] if late else ["a has joined", "b has joined"])
+    delivered = {"": 1, name: 2}.get(late, 1e-3)  # the run lasts until the late island has done its steps
     while island.clock < STEPS:
         due = time.monotonic() + 0.25
         params = jax.block_until_ready(step(params))
-        params = island.exchange(params, params)
+        params = island.exchange(params, params, delivered=delivered)
+        if island.status()["tick"] > 24:
+            (folder / "training").touch()
         time.sleep(max(due - time.monotonic(), 0))
     found = {
+        "first": first,
         "own": {key: np.asarray(x).tolist() for key, x in whole(params).items()},
         "places": [list(params[key].sharding.spec) for key in places],
         "status": island.status(),
     }
-    found["slow"] = {key: x.tolist() for key, x in island.outer_state().slow.items()}
+    found["slow"] = {key: np.asarray(x).tolist() for key, x in whole(island.outer_state().slow).items()}
     found["mean"] = {key: np.asarray(x).tolist() for key, x in whole(island.finish(params).params).items()}
     (folder / f"{name}{index}.json").write_text(json.dumps(found))
     island.leave()

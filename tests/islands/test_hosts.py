@@ -8,6 +8,7 @@ import sys
 import numpy as np
 import pytest
 
+from crossover_jax.islands.outer import updates
 from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 from tests.islands import island_of_hosts, outer_island_of_hosts
@@ -54,12 +55,13 @@ def test_hosts_exchange_each_their_rows_and_hold_the_same_model(tmp_path, wire):
         assert np.abs(a - b).max() < (2.0 if wire else 0.1)  # two of int8's 127 steps; 360 without exchanges
 
 
-def test_islands_with_other_numbers_of_hosts_take_outer_steps_together(tmp_path):
+@pytest.mark.parametrize("late", ["", "a", "b"], ids=["together", "two hosts join one", "one joins two"])
+def test_islands_with_other_numbers_of_hosts_take_outer_steps_together(tmp_path, late):
     environment = job.environment(DEVICES) | {"PYTHONPATH": str(ROOT)}
     port = job.free_port()
     with ProcessGroup() as group:
         for arguments in (HOSTS, 0, "a"), (HOSTS, 1, "a"), (1, 0, "b"):
-            words = map(str, (port, *arguments, tmp_path))
+            words = map(str, (port, *arguments, tmp_path, late))
             group.start([sys.executable, outer_island_of_hosts.__file__, *words], env=environment)
         assert group.wait(grace=0, timeout=600)
     assert group.first_failures == {}
@@ -68,7 +70,11 @@ def test_islands_with_other_numbers_of_hosts_take_outer_steps_together(tmp_path)
     assert first["slow"] == second["slow"]
     assert first["mean"] == second["mean"] == other["mean"]
     assert first["places"] == second["places"] == [["d"], []]
-    for found in first, other:
+    for name, found in {"a": first, "b": other}.items():
+        assert found["status"]["counts"].get(updates.FETCHED, 0) == (8 if name == late else 0)
+        if name == late:
+            begun = np.array(found["first"])
+            np.testing.assert_allclose(np.mean(begun / ramp(begun.shape)), {"a": 3, "b": 1}[name], rtol=0.3)
         assert found["status"]["exchanged"] > 0.7 * found["status"]["due"] > 30
         for values in map(
             np.array, [*found["own"].values(), *found["slow"].values()]

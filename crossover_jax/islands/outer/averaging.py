@@ -52,7 +52,7 @@ class Averaging:
             return message, residual_codec.encode(residual, row)
 
         buckets = zip(self._codec.codecs, self._residual_codec.codecs, self._codec.split(messages), strict=True)
-        averages = [lax.map(functools.partial(average, *codecs), x.swapaxes(0, 1)) for *codecs, x in buckets]
+        averages = [lax.map(functools.partial(average, x, y), windows.swapaxes(0, 1)) for x, y, windows in buckets]
         message, residual = map(joined, zip(*averages, strict=True))
         return message, residual if self._has_error else None
 

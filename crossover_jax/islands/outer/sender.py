@@ -160,7 +160,9 @@ class Sender:
         return next((name for name in self._peers.succession(part, tick) if (name, row.question) not in row.asked), "")
 
     async def _close(self, row: _Row, tick: int, *, has_room: bool) -> None:
-        if row.part.is_current and has_room:
+        if not has_room:  # those who have sent their changes here turn to a successor
+            self._rounds.serve(row.part, tick)
+        elif row.part.is_current:
             await self._rounds.close(row.part, tick, row.valid_change)
         await self._deliver([row], tick)
 

@@ -42,6 +42,10 @@ class MirroredReceiver(Receiver):
         finally:
             self._has_stopped.set_result(None)
 
+    def values_on_all(self, hosts: Hosts) -> list[Any]:
+        del hosts
+        return self.values
+
     def _serve(self) -> None:
         while True:
             call = {"do": "wait"}, b"", concurrent.futures.Future()

@@ -1,6 +1,7 @@
 """How a whole tree, such as a training state, travels: in pieces of a bounded size, and without any change."""
 
 import collections
+import concurrent.futures
 import hashlib
 import itertools
 import json
@@ -188,6 +189,13 @@ class Receiver:
                 self.values[i] = _from_json(value, self.like.leaves[i])
         except (TypeError, ValueError, OverflowError) as error:
             raise LinkError(f"its scalars do not fit ours: {str(error)[:200]}") from error
+
+    def serve(self, transfer: concurrent.futures.Future | None) -> None:
+        """What the training loop's thread does for the first host's `transfer`: here, nothing."""
+
+    def values_on_all(self, hosts: Hosts) -> list[Any]:
+        """For `like.placed`. All hosts must call this."""
+        return told(hosts, self.like, self.values if hosts.is_first else None)
 
 
 def checksum(parts: Sequence[Any]) -> str:
