@@ -37,8 +37,10 @@ def main(port, processes, index, name, folder, late):
         wait_for(folder, ["training"])
     params = island.join(params, None if name == late else {})
     first = np.asarray(whole(params)["sharded"]).tolist()
-    (folder / f"{name} has joined").touch()
-    wait_for(folder, [] if late else ["a has joined", "b has joined"])
+    while not late and index == "0" and len(island._exchange._background.present) < 2:  # or both would own all parts
+        time.sleep(0.05)
+    (folder / f"{name}{index} has joined").touch()
+    wait_for(folder, [] if late else ["a0 has joined", "b0 has joined"])
     delivered = {"": 1, name: 2}.get(late, 1e-3)  # the run lasts until the late island has done its steps
     while island.clock < STEPS:
         due = time.monotonic() + 0.25

@@ -71,7 +71,9 @@ def test_islands_with_other_numbers_of_hosts_take_outer_steps_together(tmp_path,
     assert first["mean"] == second["mean"] == other["mean"]
     assert first["places"] == second["places"] == [["d"], []]
     for name, found in {"a": first, "b": other}.items():
-        assert found["status"]["counts"].get(updates.FETCHED, 0) == (8 if name == late else 0)
+        counts = found["status"]["counts"]
+        assert not counts.keys() & {updates.DEVIATING, updates.DAMAGED}
+        assert counts[updates.FETCHED] >= 8 if name == late else updates.FETCHED not in counts
         if name == late:
             begun = np.array(found["first"])
             np.testing.assert_allclose(np.mean(begun / ramp(begun.shape)), {"a": 3, "b": 1}[name], rtol=0.3)

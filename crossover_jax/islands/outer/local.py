@@ -94,7 +94,9 @@ class LocalModel:
         pace, updates = self._pace(), collections.defaultdict(dict)
         for part, row in self._pairs(segments):
             state = part.state
-            if state is not None and not row.has_followed(state) and part.is_confirmed and not part.donor:
+            # A backlog is applied also if a peer has a better state: until then there may be no room to fetch that.
+            is_due = state is not None and (state.backlog or (part.is_confirmed and not part.donor))
+            if state is not None and is_due and not row.has_followed(state):
                 pending = row.pending(pace.progress).samples
                 outcome = row.follow(state, pace)
                 self._book(pending - row.pending(pace.progress).samples, outcome)
