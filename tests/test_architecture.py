@@ -20,6 +20,7 @@ ALLOWED = {  # which other folders each folder of the library may import
     "commands": {"_base", "topology", "exchange", "costs", "workers", "islands"},
     "deprecated": {
         "_base",
+        "_jaxpr",
         "topology",
         "exchange",
         "costs",

@@ -165,6 +165,11 @@ def is_variable(node: Any) -> bool:
     return _is_kind(node, "Variable", "flax.")
 
 
+def is_parameter(node: Any) -> bool:
+    """Whether a node is a Param of flax.nnx."""
+    return _is_kind(node, "Param", "flax.")
+
+
 def is_frozen(node: Any) -> bool:
     """Whether a node is a module or a State of Equinox, which a step replaces and never changes in place."""
     return _is_kind(node, "Module", "equinox.") or _is_kind(node, "State", "equinox.")

@@ -1,23 +1,37 @@
 """What each weight of a traced loss is, by how the loss uses it. No name is read.
 
-A weight is followed until it meets an activation. Indexing makes it a table. A matmul or a convolution makes it a
-matrix, whose contracted axes are its inputs; the axes that a scan, a slice or a batch dimension takes stack several.
-A matrix whose result reaches no other matrix is a head.
+A weight is followed until it is applied. Indexing makes it a table. A matmul or a convolution makes it a matrix, whose
+contracted axes are its inputs; the axes that a scan, a slice or a batch dimension takes stack several. A matrix whose
+result reaches no other layer is a head.
+
+A fixed matrix may be a frozen layer, or a part of the loss. It counts as a layer only after an adapter.
 """
 
 import contextlib
-import functools
+import enum
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple
 
-from crossover_jax._base.leaves import is_key, travels
 from crossover_jax._jaxpr.evaluation import evaluate
+from crossover_jax._jaxpr.products import PRODUCTS, Dimensions, Shape, dimensions_of_product, dimensions_of_sum
 from crossover_jax._jaxpr.reading import Equation, Program, bodies, jaxpr_of, scan_arguments
-from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View, gathered, moved, whole_view
+from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View, gathered, moved, reshaped, whole_view
+from crossover_jax._jaxpr.weight_flow import (
+    Source,
+    Value,
+    after_operation,
+    combined,
+    either,
+    is_whole,
+    of_argument,
+    of_constant,
+    shape_of,
+    with_axes,
+    without_scales,
+)
 
 Kind = Literal["matrix", "head", "table", "elementwise", "unknown"]
-_PRODUCTS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
 # A weight that only meets these is elementwise, as in a penalty on its norm.
 _SUMMARIES = ("reduce_", "arg", "cum", "eq", "ne", "lt", "le", "gt", "ge", "is_finite")
 
@@ -40,62 +54,117 @@ class Role(NamedTuple):
     outputs: tuple[int, ...] = ()
 
 
-class _Value(NamedTuple):
-    views: frozenset[View] = frozenset()  # the weights that it still is
-    passed: frozenset[int] = frozenset()  # the matrices that it has come through
-    is_activation: bool = False
-    is_one_hot: bool = False
+class Findings(NamedTuple):
+    """By the positions of the program's arguments."""
+
+    roles: dict[int, Role]  # a filter has axes whatever its kind, for an override to keep
+    doubtful_heads: list[int]  # a nonlinear function and a fixed matrix follow them, which may be a frozen layer
 
 
-def roles_of_arguments(program: Program, num_weights: int) -> list[Role]:
-    """The role of each of the program's first `num_weights` arguments. Its other arguments are data.
+def roles_of_arguments(program: Program, weights: Sequence[int]) -> Findings:
+    """The role of each of the program's arguments at the positions `weights`. Its other arguments are fixed.
 
     >>> import jax
     >>> import numpy as np
     >>> loss = lambda table, hidden, head, tokens: (table[tokens] @ hidden @ head.T).sum()
     >>> program = jax.make_jaxpr(loss)(np.ones((9, 4)), np.ones((4, 4)), np.ones((9, 4)), np.arange(3))
-    >>> [tuple(role) for role in roles_of_arguments(program, 3)]
+    >>> [tuple(role) for role in roles_of_arguments(program, range(3)).roles.values()]
     [('table', (0,), (1,)), ('matrix', (0,), (1,)), ('head', (1,), (0,))]
     """
-    arguments = jaxpr_of(program).invars
-    weights = [_Value(frozenset({whole_view(i, len(_shape(x)))})) for i, x in enumerate(arguments[:num_weights])]
-    # Random keys are no data: a weight with noise stays a weight.
-    data = [_Value(is_activation=not is_key(x.aval)) for x in arguments[num_weights:]]
-    uses = _Uses()
-    uses.of_program(program, [*weights, *data])
-    return [uses.role(i) for i in range(num_weights)]
+    variables = jaxpr_of(program).invars
+    arguments = [of_argument(variable) for variable in variables]
+    for i in weights:
+        arguments[i] = Value(Source.WEIGHTS, frozenset({whole_view(i, len(shape_of(variables[i])))}))
+    uses = _Uses([shape_of(variable) for variable in variables])
+    uses.of_program(program, arguments)
+    roles = {i: uses.role(i) for i in weights}
+    return Findings(roles, [i for i in weights if roles[i].kind == "head" and i in uses.feeding_fixed])
+
+
+class _Claim(enum.IntEnum):
+    """Of a product's two operands, the one with the higher claim is the layer, and the other is its input."""
+
+    NONE = 0  # an activation, or a fixed array
+    WEIGHT = 1  # but no matrix: a vector, rows of a table, or copies for a batch
+    MIXED_MATRIX = 2  # merged with a fixed array, or chosen by indices
+    MATRIX = 3
+
+
+class _Operand(NamedTuple):
+    value: Value
+    dimensions: Dimensions
+
+    def sides(self, view: View) -> tuple[Axes, Axes]:
+        """The axes of a weight that the product sums over, and those that it keeps."""
+        return view.along(self.dimensions.inputs), view.along(self.dimensions.outputs)
+
+    def is_matrix(self, view: View) -> bool:
+        inputs, outputs = self.sides(view)
+        has_sides = bool(inputs or outputs) if view.as_factor else bool(inputs and outputs)
+        return has_sides and not view.is_modulated and not inputs | outputs >= COPIES
+
+    @property
+    def claim(self) -> _Claim:
+        value = self.value
+        views = [view for view in value.views if value.is_weight or (view.is_looked_up and not view.is_modulated)]
+        is_pure = value.source == Source.WEIGHTS
+        if any(map(self.is_matrix, views)):
+            return _Claim.MATRIX if is_pure else _Claim.MIXED_MATRIX
+        if is_pure and not views:  # its axes are lost, as those of an inverse are
+            return _Claim.MATRIX
+        return _Claim.WEIGHT if views or value.is_weight else _Claim.NONE
+
+    @property
+    def is_fixed_layer(self) -> bool:
+        """A filter of one channel blurs or pools, as the window of SSIM does."""
+        is_dense = bool(self.dimensions.inputs and self.dimensions.outputs) and not self.dimensions.has_one_channel
+        return is_dense and self.value.source == Source.FIXED and not self.value.is_one_hot
 
 
 class _Uses:
-    """Runs a program on `_Value`s, and notes what happens to each weight."""
+    """Runs a program on `Value`s, and notes what happens to each weight."""
 
-    def __init__(self) -> None:
+    def __init__(self, shapes: Sequence[Shape]) -> None:
+        self.shapes = shapes
         self.tables: dict[int, Role] = {}
-        self.matrices: dict[int, Role] = {}  # by their first product with an activation
-        self.factors: dict[int, Role] = {}  # of products among weights, as in an adapter that is merged
+        self.matrices: dict[int, Role] = {}  # by their first product with an input
+        self.normalized: dict[int, Role] = {}  # likewise; the products before it have only estimated the norm
+        self.factors: dict[int, Role] = {}  # of products among weights
+        self.merged: dict[int, Role] = {}  # the factors whose product is a layer, as that of an adapter is
+        self.grouped: dict[int, Role] = {}  # filters that are no single matrix
         self.experts: set[int] = set()  # what is looked up in them is a matrix
-        self.feeding: set[int] = set()
+        self.added: set[int] = set()  # to an activation, as learned queries are
+        self.feeding: set[int] = set()  # another layer
+        self.recurrent: set[int] = set()  # they feed themselves, as a stack of layers does
+        self.transposed: set[int] = set()  # also used backwards: a power iteration feeds itself, but is no stack
+        self.feeding_fixed: set[int] = set()
         self.lost: set[int] = set()
-        self._results: dict[tuple, list[_Value]] = {}  # nested loops repeat their bodies
+        self._results: dict[tuple, list[Value]] = {}  # nested loops repeat their bodies
 
     def role(self, argument: int) -> Role:
         if argument in self.tables and argument not in self.experts:
             return self.tables[argument]
-        if matrix := self.matrices.get(argument) or self.factors.get(argument):
-            return matrix if argument in self.feeding else matrix._replace(kind="head")
-        return Role("unknown" if argument in self.lost else "elementwise")
+        matrix = self.normalized.get(argument) or self.matrices.get(argument)
+        if matrix is None and argument not in self.added:
+            matrix = self.merged.get(argument) or self.factors.get(argument)
+        if matrix is None or matrix.kind == "elementwise":
+            return self.grouped.get(argument) or Role("unknown" if argument in self.lost else "elementwise")
+        is_hidden = argument in self.feeding or (argument in self.recurrent and argument not in self.transposed)
+        return matrix if is_hidden else matrix._replace(kind="head")
 
-    def of_program(self, program: Program, arguments: Sequence[_Value]) -> list[_Value]:
+    def of_program(self, program: Program, arguments: Sequence[Value]) -> list[Value]:
         call = jaxpr_of(program), *arguments
         if call not in self._results:
-            self._results[call] = evaluate(program, arguments, self._of_equation, lambda value, variable: _Value())
+            self._results[call] = evaluate(program, arguments, self._of_equation, of_constant)
         return self._results[call]
 
-    def _of_equation(self, equation: Equation, *operands: _Value) -> list[_Value]:
+    def _of_equation(self, equation: Equation, *operands: Value) -> list[Value]:
         name = equation.primitive.name
-        if name in _PRODUCTS:
-            return [self._of_product(equation, *operands[:2])]
-        if name == "gather" or (name == "dynamic_slice" and any(x.is_activation for x in operands[1:])):
+        if name in PRODUCTS:
+            return [self._of_product(*map(_Operand, operands, dimensions_of_product(equation)))]
+        if name == "reduce_sum" and (factors := _summed_factors(equation, operands[0])):
+            return [self._of_product(*factors)]
+        if name == "gather" or (name == "dynamic_slice" and any(x.source & Source.FIXED for x in operands[1:])):
             return [self._of_indexing(equation, operands)]
         if name == "scan":
             return self._of_scan(equation, operands)
@@ -104,91 +173,162 @@ class _Uses:
             return self._of_loop(equation.params["body_jaxpr"], read, equation.params["body_nconsts"], len(read))
         if name == "cond":
             branches = [self.of_program(branch, operands[1:]) for branch in bodies(equation)]
-            return [_either(*results) for results in zip(*branches, strict=True)]
+            return [either(*results) for results in zip(*branches, strict=True)]
+        if name == "jit" and equation.params["name"] == "_resize":  # the products of `jax.image.resize` interpolate
+            return [operands[-1]._replace(terms=())]
         if body := _called_program(equation):
             return self.of_program(body, operands)
         if name == "optimization_barrier":
             return list(operands)
         return [self._of_other(equation, operands, result) for result in range(len(equation.outvars))]
 
-    def _of_scan(self, equation: Equation, operands: Sequence[_Value]) -> list[_Value]:
+    def _of_scan(self, equation: Equation, operands: Sequence[Value]) -> list[Value]:
         num_read, num_carried = scan_arguments(equation)
         end = num_read + num_carried
-        slices = [_with_axes(x, lambda axes: axes[1:]) for x in operands[end:]]
+        slices = [with_axes(x, lambda axes: axes[1:]) for x in operands[end:]]
         results = self._of_loop(bodies(equation)[0], [*operands[:end], *slices], num_read, end)
-        return [*results[:num_carried], *(_with_axes(x, lambda axes: (NO_AXES, *axes)) for x in results[num_carried:])]
+        return [*results[:num_carried], *(with_axes(x, lambda axes: (NO_AXES, *axes)) for x in results[num_carried:])]
 
-    def _of_loop(self, body: Program, arguments: Sequence[_Value], start: int, end: int) -> list[_Value]:
+    def _of_loop(self, body: Program, arguments: Sequence[Value], start: int, end: int) -> list[Value]:
         """The arguments from `start` to `end` are carried. The body is repeated until they tell nothing new."""
         arguments = list(arguments)
         while True:
             results = self.of_program(body, arguments)
-            carried = [_either(*pair) for pair in zip(arguments[start:end], results, strict=False)]
+            carried = [either(*pair) for pair in zip(arguments[start:end], results, strict=False)]
             if carried == arguments[start:end]:
                 return [*carried, *results[end - start :]]
             arguments[start:end] = carried
 
-    def _of_indexing(self, equation: Equation, operands: Sequence[_Value]) -> _Value:
+    def _of_indexing(self, equation: Equation, operands: Sequence[Value]) -> Value:
         array, *indices = operands
-        before, after = _shape(equation.invars[0]), _shape(equation.outvars[0])
+        before, after = shape_of(equation.invars[0]), shape_of(equation.outvars[0])
         is_gather = equation.primitive.name == "gather"
+        is_by_data = any(x.source & Source.FIXED for x in indices)
         # One index that no data decide takes a layer from a stack.
-        is_lookup = any(x.is_activation for x in indices) or math.prod(_shape(equation.invars[1])[:-1]) > 1
+        is_lookup = is_by_data or math.prod(shape_of(equation.invars[1])[:-1]) > 1
         views = set()
         for view in array.views:
             if is_gather:
                 part, indexed = gathered(view, equation)
+                if before == after and not is_by_data:  # rows or columns in another order
+                    part = view
             else:
                 part, indexed = view, view.along([d for d in range(len(before)) if before[d] != after[d]])
             views.add(part._replace(is_looked_up=view.is_looked_up or is_lookup))
-            if is_lookup and not array.is_activation:
-                self._note(self.tables, view, "table", indexed, NO_AXES.union(*view.axes) - indexed)
-        return _combined(operands)._replace(views=frozenset(views), is_activation=array.is_activation or is_lookup)
+            if is_lookup and array.is_weight:
+                self._note(self.tables, view, "table", *_sides_of_table(view, indexed))
+        value = combined(operands)._replace(views=frozenset(views), is_one_hot=array.is_one_hot)
+        return value._replace(source=Source.ACTIVATION) if is_lookup and array.is_weight else value
 
-    def _of_product(self, equation: Equation, left: _Value, right: _Value) -> _Value:
-        is_among_weights = all(x.views and not x.is_activation for x in (left, right))
-        passed = set(left.passed | right.passed)
-        for side, (factor, other) in enumerate([(left, right), (right, left)]):
-            inputs, outputs = _dimensions(equation, side)
-            is_layer = bool(inputs and outputs) and not factor.is_activation and not factor.is_one_hot
-            for view in factor.views:
-                axes = view.along(inputs), view.along(outputs)
-                if (view.is_looked_up or view.is_modulated) and not other.is_activation:
-                    continue  # embedded tokens or positions enter a layer
-                if view.is_modulated:
-                    if axes[0] - COPIES and axes[1] - COPIES:
-                        self.lost.add(view.argument)
-                elif other.is_one_hot and not view.is_looked_up:
-                    self._note(self.tables, view, "table", *axes)
-                elif view.argument in self.tables and not view.is_looked_up:
-                    continue  # tied to the head, and still a table
-                elif self._note(self.factors if is_among_weights else self.matrices, view, "matrix", *axes):
-                    passed.add(view.argument)
-                    if view.is_looked_up:
-                        self.experts.add(view.argument)
-                    # A gradient inside the loss goes back through the transposed matrices.
-                    first = self.matrices.get(view.argument)
-                    is_layer = first is None or set(first.inputs) == axes[0]
-            if is_layer and other.is_activation:
-                self.feeding |= other.passed
-        return _Value(passed=frozenset(passed), is_activation=not is_among_weights)
+    def _of_product(self, left: _Operand, right: _Operand) -> Value:
+        if left.claim == right.claim == _Claim.MATRIX and left.dimensions.in_result is not None:
+            return self._of_factors(left, right)
+        value = combined([left.value, right.value])
+        layer, other = (left, right) if left.claim > right.claim else (right, left)
+        if layer.claim <= _Claim.WEIGHT and (left.is_fixed_layer or right.is_fixed_layer):
+            self.feeding |= value.bent & value.adapters
+            self.feeding_fixed |= value.bent
+            value = value._replace(is_after_fixed_layer=True)
+        for operand in (left, right):
+            for view in operand.value.views:
+                inputs, outputs = operand.sides(view)
+                is_for_each_example = view.is_modulated and inputs and outputs and not inputs | outputs >= COPIES
+                if is_for_each_example and (operand is layer or layer.claim == _Claim.NONE):
+                    self.lost.add(view.argument)
+        if layer.claim == _Claim.NONE:
+            return value
+        applied = self._apply(layer, other.value)
+        value = value._replace(source=Source.ACTIVATION, passed=value.passed | applied)
+        if layer.value.source == Source.MERGED:
+            return value._replace(adapters=value.adapters | applied, is_after_fixed_layer=True)
+        return value
 
-    def _of_other(self, equation: Equation, operands: Sequence[_Value], result: int) -> _Value:
+    def _apply(self, layer: _Operand, other: Value) -> frozenset[int]:
+        """Note the weights that a layer is made of, and what feeds it. Returns those that are matrices."""
+        applied = set()
+        is_forward = bool(layer.dimensions.inputs)
+        for view in layer.value.views:
+            argument = view.argument
+            inputs, outputs = (_without_repeats(view, dimensions) for dimensions in layer.dimensions[:2])
+            if view.is_modulated:
+                continue
+            if (num_groups := layer.dimensions.num_groups) > 1:
+                # `vmap` makes groups of stacked filters. Other groups cut across an axis, which no role can say.
+                stacking = [axis for axis in sorted(outputs - COPIES) if self.shapes[argument][axis] == num_groups]
+                if len(outputs) > 1 and stacking:
+                    outputs -= {stacking[0]}
+                elif layer.dimensions.has_one_channel:  # a depthwise filter only scales shifted inputs
+                    self._note(self.grouped, view, "elementwise", inputs, outputs)
+                    return frozenset()
+                else:
+                    self.lost.add(argument)
+                    self._note(self.grouped, view, "unknown", inputs, outputs)
+                    continue
+            is_first_factor = False
+            if view.as_factor and (inputs or outputs):
+                summed, kept = view.as_factor
+                is_first_factor = inputs >= kept
+                inputs, outputs = (kept, summed) if is_first_factor else (summed, kept)
+            if other.is_one_hot and not view.is_looked_up and not view.as_factor:
+                self._note(self.tables, view, "table", inputs, outputs)
+                continue
+            if argument in self.tables and not view.is_looked_up:
+                continue  # tied to the head, and still a table
+            roles = self.normalized if view.is_normalized else self.merged if view.as_factor else self.matrices
+            if self._note(roles, view, "matrix", inputs, outputs):
+                applied.add(argument)
+                if view.is_looked_up:
+                    self.experts.add(argument)
+                # A gradient inside the loss goes back through the transposed matrices.
+                is_forward = set(roles[argument].inputs) == inputs
+                if not is_forward:
+                    self.transposed.add(argument)
+                elif is_first_factor:
+                    self.feeding.add(argument)
+        if is_forward:
+            self.feeding |= other.passed - applied
+            self.recurrent |= other.passed & applied
+        return frozenset(applied)
+
+    def _of_factors(self, left: _Operand, right: _Operand) -> Value:
+        """A product of two weights is a weight."""
+        value = combined([left.value, right.value])
+        views, passed = set(), set(value.passed)
+        for operand, other in [(left, right), (right, left)]:
+            assert operand.dimensions.in_result is not None
+            for view in filter(operand.is_matrix, operand.value.views):
+                summed, kept = operand.sides(view)
+                axes = tuple(NO_AXES if d is None else view.axes[d] for d in operand.dimensions.in_result)
+                if view.as_factor is None:
+                    if self._note(self.factors, view, "matrix", summed, kept):
+                        views.add(view._replace(axes=axes, as_factor=(summed, kept)))
+                        passed.add(view.argument)
+                elif kept:
+                    views.add(view._replace(axes=axes))
+                elif all(view.argument != each.argument for each in other.value.views):  # between two other factors
+                    self.feeding.add(view.argument)
+        return value._replace(views=frozenset(views), passed=frozenset(passed))
+
+    def _of_other(self, equation: Equation, operands: Sequence[Value], result: int) -> Value:
         name = equation.primitive.name
-        arrays = [i for i, x in enumerate(equation.invars) if _size(x) > 1 and travels(x.aval)]
-        views = set()
+        operands = without_scales(equation, operands)
+        views = []
         for i, operand in enumerate(operands):
-            meets_activation = any(operands[j].is_activation for j in arrays if j != i)
             for view in operand.views:
-                new = moved(view, equation, i, result)
+                if name == "reshape":
+                    new = reshaped(view, equation, self.shapes[view.argument])
+                else:
+                    new = moved(view, equation, i, result)
                 if new is None:
                     if view.has_two_axes and not view.is_modulated and not name.startswith(_SUMMARIES):
                         self.lost.add(view.argument)
-                elif not meets_activation:
-                    views.add(new)
-                elif view.has_two_axes:
-                    views.add(new._replace(is_modulated=True))
-        return _combined(operands)._replace(views=frozenset(views), is_one_hot=_is_one_hot(equation, operands))
+                    continue
+                if name == "add" and operand.is_weight and not view.as_factor and operands[1 - i].is_activation:
+                    self.added.add(view.argument)
+                    if view.is_normalized:  # as a bias of two axes is
+                        self.normalized.setdefault(view.argument, Role("elementwise"))
+                views.append((i, new))
+        return after_operation(equation, operands, views)
 
     def _note(self, roles: dict[int, Role], view: View, kind: Kind, inputs: Axes, outputs: Axes) -> bool:
         """Keep the first use of a weight as a matrix. False if these axes do not make it one."""
@@ -201,19 +341,29 @@ class _Uses:
         return True
 
 
-def _dimensions(equation: Equation, side: int) -> tuple[list[int], list[int]]:
-    """The dimensions of a product's operand that it sums over, and those that only this operand gives the result."""
-    name, params = equation.primitive.name, equation.params
-    if name == "conv_general_dilated":
-        outputs, *inputs = params["dimension_numbers"].rhs_spec
-        return (inputs, [outputs]) if side == 1 else ([], [])
-    if name == "dot_general":
-        (summed, batched), groups = params["dimension_numbers"], ()
-    else:
-        numbers = params["ragged_dot_dimension_numbers"]
-        (summed, batched), groups = numbers.dot_dimension_numbers, numbers.rhs_group_dimensions if side else ()
-    taken = {*summed[side], *batched[side], *groups}
-    return list(summed[side]), [d for d in range(equation.invars[side].aval.ndim) if d not in taken]
+def _sides_of_table(view: View, indexed: Axes) -> tuple[Axes, Axes]:
+    """Of two factors of a table, one has the rows that are looked up, and the other is a matrix that they enter."""
+    if view.as_factor:
+        summed, kept = view.as_factor
+        return (kept, summed) if indexed else (NO_AXES, NO_AXES)
+    return indexed, NO_AXES.union(*view.axes) - indexed
+
+
+def _summed_factors(equation: Equation, value: Value) -> list[_Operand]:
+    """The operands of a matmul that is spelled as `(x[:, :, None] * w).sum(1)`. None of any other sum."""
+    if not value.terms:
+        return []
+    operands = [
+        _Operand(factor, dimensions_of_sum(shape, other_shape, equation.params["axes"]))
+        for (factor, shape), (_, other_shape) in (value.terms, value.terms[::-1])
+    ]
+    has_matrix = any(x.is_matrix(view) and is_whole(view) for x in operands for view in x.value.views)
+    return operands if has_matrix else []
+
+
+def _without_repeats(view: View, dimensions: Sequence[int]) -> Axes:
+    """The weight's axes in these dimensions. Copies along the first are for a batch; others are shared heads."""
+    return NO_AXES.union(*(view.axes[d] - COPIES if d else view.axes[d] for d in dimensions))
 
 
 def _called_program(equation: Equation) -> Program | None:
@@ -227,36 +377,5 @@ def _called_program(equation: Equation) -> Program | None:
     return None
 
 
-def _is_one_hot(equation: Equation, operands: Sequence[_Value]) -> bool:
-    """Whether the result is a test for equality, or one that has only been rearranged or scaled."""
-    arrays = [i for i, x in enumerate(equation.invars) if _size(x) > 1]
-    if len(arrays) != 1 or not operands[arrays[0]].is_one_hot:
-        return equation.primitive.name == "eq"
-    return moved(whole_view(0, len(_shape(equation.invars[arrays[0]]))), equation, arrays[0], 0) is not None
-
-
-def _combined(operands: Sequence[_Value]) -> _Value:
-    """What any result of these operands is."""
-    passed = frozenset().union(*(x.passed for x in operands))
-    return _Value(passed=passed, is_activation=any(x.is_activation for x in operands))
-
-
-def _either(*values: _Value) -> _Value:
-    views = functools.reduce(frozenset.union, (x.views for x in values))
-    return _combined(values)._replace(views=views, is_one_hot=all(x.is_one_hot for x in values))
-
-
-def _with_axes(value: _Value, change: Callable[[tuple[Axes, ...]], tuple[Axes, ...]]) -> _Value:
-    return value._replace(views=frozenset(view._replace(axes=change(view.axes)) for view in value.views))
-
-
-def _shape(variable: Any) -> tuple[int, ...]:
-    return getattr(variable.aval, "shape", ())
-
-
-def _size(variable: Any) -> int:
-    return math.prod(_shape(variable))
-
-
 def _ranks(variables: Sequence[Any]) -> list[int]:
-    return [len(_shape(variable)) for variable in variables]
+    return [len(shape_of(variable)) for variable in variables]

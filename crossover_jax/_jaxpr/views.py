@@ -1,4 +1,7 @@
-"""Follows the axes of an argument through the equations that only rearrange or rescale it."""
+"""Follows the axes of an argument through the equations that only rearrange or rescale it.
+
+`deprecated/first_roles_by_use.py` relies on `moved` and `gathered` to give stored runs their roles.
+"""
 
 import itertools
 import math
@@ -30,6 +33,8 @@ class View(NamedTuple):
     axes: tuple[Axes, ...]  # for each dimension of the value, the argument's axes that it is made of
     is_looked_up: bool = False  # indices have chosen the part
     is_modulated: bool = False  # activations have changed its values
+    is_normalized: bool = False  # it has been scaled by a result of its own products, as by spectral normalization
+    as_factor: tuple[Axes, Axes] | None = None  # after a product with another weight: the summed axes, and the kept
 
     def along(self, dimensions: tuple[int, ...] | list[int]) -> Axes:
         return NO_AXES.union(*(self.axes[dimension] for dimension in dimensions))
@@ -69,6 +74,17 @@ def moved(view: View, equation: Equation, operand: int, result: int) -> View | N
     elif name not in _JOINING:
         axes = _repeated(axes, before, after)
     return view._replace(axes=tuple(axes)) if len(axes) == len(after) else None
+
+
+def reshaped(view: View, equation: Equation, argument_shape: tuple[int, ...]) -> View:
+    """As `moved`, for any `reshape`. An argument that was flattened gets its own axes back with its shape."""
+    before, after = equation.invars[0].aval.shape, equation.outvars[0].aval.shape
+    order = equation.params["dimensions"] or range(len(before))
+    axes = _reshaped([view.axes[d] for d in order], tuple(before[d] for d in order), after)
+    is_in_order = all(d in axes[d] for d, size in enumerate(after) if size > 1)
+    if after == argument_shape and is_in_order and view.as_factor is None:
+        return view._replace(axes=whole_view(view.argument, len(after)).axes)
+    return view._replace(axes=tuple(axes))
 
 
 def gathered(view: View, equation: Equation) -> tuple[View, Axes]:

@@ -10,7 +10,8 @@ import numpy as np
 
 from crossover_jax._base.axes import AROUND
 from crossover_jax._base.checks import warn_caller
-from crossover_jax._base.leaves import PyTree, flatten, travels
+from crossover_jax._base.leaves import PyTree, flatten, is_parameter, is_variable, travels
+from crossover_jax._jaxpr.reading import Program
 from crossover_jax._jaxpr.roles import Kind, Role, roles_of_arguments
 
 Roles = Mapping[str, Role]  # by the leaves' names, such as "layers/0/kernel"
@@ -27,12 +28,13 @@ def weight_roles(
     """The `Role` of each weight by its name, read from how the traced `loss(params, *args)` uses it.
 
     Nothing is computed, so shapes may stand for arrays. A weight that enters an operation which cannot be looked into,
-    such as a kernel, is "unknown", and a warning names it.
+    such as a kernel, is "unknown", and a warning names it. Another names the heads that may be hidden layers, since a
+    nonlinear function and a matrix outside of `params` follow them.
 
     Args:
       loss: any function of the model and a batch.
       params: a tree of one worker's weights, or a module of Flax NNX or Equinox. It may hold frozen weights too.
-      *args: the other arguments of `loss`. Their arrays count as data.
+      *args: the other arguments of `loss`: the batch, and any state or frozen weights. It may also close over them.
       overrides: roles for the leaves that a pattern matches: some names of their path in a row, with * for any letters.
         A kind alone keeps the leaf's axes.
       axes: the names that collectives in the loss use, besides that of the workers.
@@ -50,17 +52,33 @@ def weight_roles(
     >>> weight_roles(loss, params, np.arange(3), overrides={"c": "matrix"})["c"]
     Role(kind='matrix', inputs=(0,), outputs=(1,))
     """
-    roles = overridden(traced_roles(loss, params, args, axes), params, overrides or {}, "overrides")
+    program, positions = traced_loss(loss, params, args, axes)
+    found = roles_of_arguments(program, list(positions.values()))
+    if buffers := _buffers(params):  # they have roles, but are no layers to the parameters
+        of_parameters = roles_of_arguments(program, [i for name, i in positions.items() if name not in buffers])
+        found = of_parameters._replace(roles=found.roles | of_parameters.roles)
+    leaves = dict(zip(*flatten(params)[:2], strict=True))
+    roles = {name: found.roles[i] for name, i in positions.items() if travels(leaves[name])}
+    roles = overridden(roles, params, overrides or {}, "overrides")
+    roles = {name: role_of(name, leaves[name], roles) for name in roles}
     if unknown := [name for name, role in roles.items() if role.kind == "unknown"]:
         warn_caller(
-            f"the loss does not show what it does with {', '.join(unknown)}, so Muon leaves them to AdamW: to choose, "
-            f"pass `overrides={{{unknown[0]!r}: Role(kind, inputs, outputs)}}`."
+            f"the loss does not show what it does with {', '.join(unknown)}, so Muon leaves them to AdamW, and they "
+            f"decay if they have two axes: to choose, pass `overrides={{{unknown[0]!r}: Role(kind, inputs, outputs)}}`."
+        )
+    chosen = {name for pattern in overrides or {} for name in matching(roles, pattern, "overrides")}
+    if doubtful := [name for name in roles if positions[name] in found.doubtful_heads and name not in chosen]:
+        warn_caller(
+            f"only matrices outside of `params` follow {', '.join(doubtful)}, so Muon leaves them to AdamW as heads: "
+            f"if those are frozen layers, pass `overrides={{{doubtful[0]!r}: 'matrix'}}`, and otherwise 'head'."
         )
     return roles
 
 
-def traced_roles(loss: Callable[..., Any], params: PyTree, args: tuple, axes: Collection[str] = ()) -> dict[str, Role]:
-    """The roles as the trace shows them."""
+def traced_loss(
+    loss: Callable[..., Any], params: PyTree, args: tuple, axes: Collection[str] = ()
+) -> tuple[Program, dict[str, int]]:
+    """The program of a loss, and by name the position of each array of `params` among its arguments."""
     names, _, _ = flatten(params)
     leaves, treedef = jax.tree.flatten((params, args))
     places = [i for i, leaf in enumerate(leaves) if hasattr(leaf, "shape")]  # a module of Equinox holds functions too
@@ -72,9 +90,16 @@ def traced_roles(loss: Callable[..., Any], params: PyTree, args: tuple, axes: Co
 
     axis_env = [(name, 1) for name in dict.fromkeys((*AROUND.get().axes, *axes))]
     program = jax.make_jaxpr(of_arrays, axis_env=axis_env)(*(leaves[i] for i in places))
-    weights = [i for i in places if i < len(names)]
-    roles = roles_of_arguments(program, len(weights))
-    return {names[i]: role for i, role in zip(weights, roles, strict=True) if travels(leaves[i])}
+    return program, {names[i]: position for position, i in enumerate(places) if i < len(names)}
+
+
+def _buffers(params: PyTree) -> set[str]:
+    """The leaves beside the parameters of a module of Flax NNX, such as statistics and constant matrices."""
+    nodes = jax.tree.leaves(params, is_leaf=is_variable)
+    are_parameters = [is_parameter(node) for node in nodes for _ in jax.tree.leaves(node)]
+    if not any(are_parameters):
+        return set()
+    return {name for name, is_trained in zip(flatten(params)[0], are_parameters, strict=True) if not is_trained}
 
 
 def overridden(roles: Roles, params: PyTree, overrides: Mapping[str, Role | Kind], argument: str) -> dict[str, Role]:
@@ -144,14 +169,19 @@ def map_roles(function: Callable[[Role, Any], Any], roles: Roles, params: PyTree
     return treedef.unflatten(function(role_of(name, x, roles), x) for name, x in zip(names, leaves, strict=True))
 
 
+def check_roles(roles: Any) -> None:
+    """Raise `ValueError` for what is no mapping of roles, such as the parameters."""
+    if not isinstance(roles, Mapping) or not isinstance(next(iter(roles.values()), ()), tuple | list):
+        raise ValueError(f"`roles` must be what `weight_roles(loss, params, batch)` gives, got {type(roles).__name__}.")
+
+
 def role_of(name: str, leaf: Any, roles: Roles) -> Role:
     """The leaf's role, with axes that count from 0. Raises `ValueError` if it has none, or one that does not fit."""
-    if not isinstance(roles, Mapping):
-        raise ValueError(f"`roles` must be what `weight_roles(loss, params, batch)` gives, got {type(roles).__name__}.")
+    check_roles(roles)
     if name not in roles:
         raise ValueError(
             f"`roles` must have every leaf that is trained, got none for {name!r}, but {next(iter(roles), None)!r} and "
-            "others: give `weight_roles` the same tree as the optimizer."
+            "others: give `weight_roles` the tree that is trained."
         )
     kind, inputs, outputs = roles[name]
     if kind not in typing.get_args(Kind):

@@ -9,8 +9,8 @@ No other file knows these spellings. For the library, `names.install` serves the
 * `advice`: the settings of an `Advice` that has only its six fields.
 * `old_modules/`: modules that are gone.
 
-`roles_by_name` has the rules by which stored runs tell their matrices. It and the other files serve the trainer and
-the command line, which import them when they run.
+`roles_by_name` and `first_roles_by_use` have the rules by which stored runs tell their matrices. They and the other
+files serve the trainer and the command line, which import them when they run.
 """
 
 from crossover_jax._base.checks import warn_caller

@@ -117,8 +117,8 @@ def test_a_key_is_no_data(key):
     assert cj.weight_roles(noisy, np.ones((4, 4)), X, key) == {"": HEAD}
 
 
-def test_a_frozen_layer_makes_the_one_before_it_hidden_and_labels_do_not():
-    assert cj.weight_roles(lambda w, x: x @ w @ np.ones((4, 2)), np.ones((4, 4)), X) == {"": MATRIX}
+def test_neither_a_constant_matrix_nor_labels_make_a_head_hidden():
+    assert cj.weight_roles(lambda w, x: x @ w @ np.ones((4, 2)), np.ones((4, 4)), X) == {"": HEAD}
     of_labels = lambda w, x, labels: x @ w @ jax.nn.one_hot(labels, 4).T
     assert cj.weight_roles(of_labels, np.ones((4, 4)), X, TOKENS) == {"": HEAD}
 
@@ -126,7 +126,7 @@ def test_a_frozen_layer_makes_the_one_before_it_hidden_and_labels_do_not():
 def test_adapters_that_are_merged_into_their_base_are_matrices():
     params = {name: np.ones((4, 4)) for name in "abcd"}
     loss = lambda p, x: x @ (np.eye(4) + p["a"] @ p["b"]) @ (np.eye(4) + p["c"] @ p["d"])
-    assert [role.kind for role in cj.weight_roles(loss, params, X).values()] == ["matrix", "matrix", "head", "head"]
+    assert [role.kind for role in cj.weight_roles(loss, params, X).values()] == ["matrix", "matrix", "matrix", "head"]
 
 
 def in_a_kernel(w, x, tokens):

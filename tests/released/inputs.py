@@ -89,6 +89,32 @@ def make_task():
     return nnx_task(make_model, loss, train_data=train, eval_data=held_out)
 """
 # Version 0.6 chose what Muon and weight decay act on by names and shapes, and these mislead it.
+# Version 0.7 takes `depthwise` and `last` for hidden matrices, and lets `rates` decay.
+OTHER_ROLES = """import jax
+import jax.numpy as jnp
+import numpy as np
+
+from crossover_jax.trainer import Task
+
+SHAPES = {"depthwise": (2, 1, 4), "hidden": (4, 4), "rates": (4, 2), "last": (4, 2)}
+
+
+def init(key):
+    return {name: jax.random.normal(jax.random.fold_in(key, i), SHAPES[name]) / 2 for i, name in enumerate(SHAPES)}
+
+
+def loss(variables, batch, *, key, train):
+    p, numbers = variables.params, ("NWC", "WIO", "NWC")
+    x = jax.lax.conv_general_dilated(batch, p["depthwise"], (1,), "VALID", None, None, numbers, 4)[:, 0]
+    x = jnp.tanh(x @ p["hidden"])
+    x = jnp.einsum("bdn,bn->bd", jnp.exp(x[..., None] * p["rates"][None]), x[:, :2])
+    return jnp.square(x @ p["last"] @ np.float32([[1, 1], [1, -1]]) - batch[:, 0, :2]).mean(1)
+
+
+def make_task():
+    x = np.random.RandomState(0).randint(-4, 5, (1024, 2, 4)).astype(np.float32) / 4
+    return Task(init=init, loss=loss, train_data=x[128:], eval_data=x[:128])
+"""
 MISLEADING_NAMES = """import jax.numpy as jnp
 import numpy as np
 import optax
@@ -176,6 +202,7 @@ WRITERS = {
     "sites.py": lambda path: path.write_text(SITES),
     "mlp.py": lambda path: path.write_text(NNX_TASK),
     "heads.py": lambda path: path.write_text(MISLEADING_NAMES),
+    "filters.py": lambda path: path.write_text(OTHER_ROLES),
     "local.py": lambda path: path.write_text(ALGORITHM),
     "wide": lambda folder: write_model(folder, hidden_size=16, intermediate_size=16, num_hidden_layers=1),
 }

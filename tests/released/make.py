@@ -105,6 +105,7 @@ ON_FILES = {
     "--config.model.options.mlp_width=4 --config.num_workers=2 --config.batch_size=8 --algorithm=diloco "
     "--config.diloco.every=4 --config.diloco.stream=True",
     "0.7-muon": f"{_TRAIN} --task=heads.py --config.num_workers=4 --optimizer=muon",
+    "0.7-roles": f"{_TRAIN} --task=filters.py --config.num_workers=2 --optimizer=muon",
     "0.7-diloco-island": f"{_OUTER_SITE} --workdir=run --name=a --task=sites.py:large",
 }
 SWEEPS = {

@@ -62,7 +62,7 @@ def resume(name, record):
     slow_except(
         ON_A_MESH,
         *("0.3-lora-by-path", "0.4-algorithm", "0.5-nnx", "0.5-muon", "0.6-diloco", "0.6-muon"),
-        *("0.7-stream", "0.7-muon"),
+        *("0.7-stream", "0.7-muon", "0.7-roles"),
     ),
 )
 def test_the_same_command_goes_on_as_that_version_did(name, record):
@@ -77,6 +77,9 @@ def test_the_same_command_goes_on_as_that_version_did(name, record):
     with np.load("last.npz") as last:
         moved, missed = (sum(np.abs(last[key] - tree[key]).sum() for key in last) for tree in (before, after))
     assert missed < 0.02 * moved
+    if name == "0.7-roles":  # and for good, since they are recorded now
+        kinds = {name: kind for name, (kind, _, _) in newest_record()["model"]["roles"].items()}
+        assert kinds == {"depthwise": "matrix", "hidden": "matrix", "last": "matrix", "rates": "unknown"}
     if name == "0.3-lora-by-path":
         assert newest_record()["config"]["schedule.learning_rate"] == 2e-5
 

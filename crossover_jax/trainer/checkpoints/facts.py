@@ -15,6 +15,7 @@ def model_facts(task: Task, algorithm: cj.Algorithm, *, is_shared_weights: bool 
     facts: dict[str, Any] = {
         "is_params": algorithm.model is params_as_they_are,
         "has_own_export": task.export is not None,
+        "roles": dict(task.roles or {}),
     }
     if is_shared_weights:
         facts["is_shared_weights"] = True

@@ -9,12 +9,14 @@ from typing import Any
 import ml_collections
 
 from crossover_jax.trainer import models, processes, tasks, user_code
+from crossover_jax.trainer.configs.config import set_basis
 from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.quoting import one_line
 from crossover_jax.trainer.settings.checks import config_of
 from crossover_jax.trainer.task import Task, language_model_of
 from crossover_jax.trainer.tasks.fingerprint import changed_fields, describe_change, fingerprint_of
 from crossover_jax.trainer.tasks.kinds import without_user_task
+from crossover_jax.trainer.tasks.roles import stored_roles
 
 Record = dict[str, Any]
 NOT_SETTINGS = ("data", "given")
@@ -50,6 +52,7 @@ def config_from(
         if no_user_code and user_code.needs_import(config[key]):
             processes.say(f"--no_user_code: going by the run's config, without its {key} {one_line(config[key])}")
             config[key] = f"{user_code.FORBIDDEN}{config[key]}>"
+    set_basis(config, roles=stored_roles(record))
     return config.lock()
 
 

@@ -51,6 +51,7 @@ class Basis(NamedTuple):
     is_automatic: bool = False  # whether --task, --model and --data have chosen it
     repeated: Mapping[str, Any] | None = None  # the values in the config.json of a run
     stored: Mapping[str, Any] = {}  # those of the run that is resumed
+    roles: Mapping[str, Any] | None = {}  # that its weights keep, as `tasks.roles.stored_roles` gives them
 
 
 class Group(ConfigDict):
@@ -188,7 +189,7 @@ def recording_reads() -> Iterator[set[str]]:
 
 
 def basis(config: ConfigDict) -> Basis:
-    return config._basis if isinstance(config, Group) else Basis()
+    return vars(config).get("_basis", Basis())
 
 
 def set_basis(config: ConfigDict, **fields: Any) -> None:

@@ -6,10 +6,19 @@ from typing import Any, NamedTuple
 from ml_collections import ConfigDict
 
 from crossover_jax.deprecated.config_keys import todays_keys
-from crossover_jax.trainer.configs.config import Setting, choose, is_given, is_open, put, set_basis, setting
+from crossover_jax.trainer.configs.config import (
+    Setting,
+    choose,
+    is_given,
+    is_open,
+    put,
+    set_basis,
+    setting,
+)
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
 from crossover_jax.trainer.settings.checks import completed, device_counts
+from crossover_jax.trainer.tasks.roles import stored_roles
 from crossover_jax.trainer.user_code import ObjectName, without_arguments
 
 
@@ -19,6 +28,7 @@ class Recorded(NamedTuple):
     values: Mapping[str, Any] = {}  # empty for a new run
     given: Mapping[str, Any] | None = None  # what its user had set; None before version 0.5
     may_change: Collection[str] = ()  # keys to choose anew
+    roles: Mapping[str, Any] | None = {}  # as `stored_roles` gives them
 
     def has(self, key: str) -> bool:
         return key in self.values and key not in self.may_change
@@ -45,7 +55,10 @@ def kept_settings(
     values = completed(record["config"].get("given", record["config"]))
     if values["optimizer"] == NO_OPTIMIZER:  # which only tracing the algorithm can confirm
         chosen_anew.add("optimizer")
-    return Recorded(values, record.get("given_values"), chosen_anew)
+    roles = stored_roles(record)
+    if roles and "roles" in chosen_anew:
+        roles = {}
+    return Recorded(values, record.get("given_values"), chosen_anew, roles)
 
 
 def open_layout(config: ConfigDict) -> list[str]:
@@ -72,7 +85,7 @@ def has_muon_of_link(config: ConfigDict, recorded: Recorded) -> bool:
 def keep_recorded(config: ConfigDict, recorded: Recorded) -> None:
     """Give the open keys their stored values."""
     given_before = recorded.given or {}
-    set_basis(config, stored=recorded.values)
+    set_basis(config, stored=recorded.values, roles=recorded.roles)
     for key in sorted(DEFAULTS, key=lambda key: bool(KEYS[key].follows)):  # causes first, which may be open too
         if key not in recorded.values or not has_same_causes(config, key, recorded.values):
             continue

@@ -1,7 +1,8 @@
-"""The roles of a task's parameters: read from its loss, and overruled by `config.roles`."""
+"""The roles of a task's parameters: read from its loss, overruled by `config.roles`, and kept by a stored run."""
 
 import dataclasses
 import re
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -9,9 +10,13 @@ import jax
 from ml_collections import ConfigDict
 
 import crossover_jax as cj
-from crossover_jax.algorithms.roles import overridden, traced_roles
-from crossover_jax.trainer.configs.config import recording_reads
+from crossover_jax._jaxpr.roles import roles_of_arguments
+from crossover_jax.algorithms.roles import overridden, role_of, traced_loss
+from crossover_jax.deprecated import first_roles_by_use
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs.config import basis, recording_reads
 from crossover_jax.trainer.data.documents.batch_shapes import batch_shapes
+from crossover_jax.trainer.quoting import some_of
 from crossover_jax.trainer.task import Task, Variables, by_name
 from crossover_jax.trainer.tasks.loss import loss_terms
 from crossover_jax.trainer.tasks.variables import first_variables, shape_of
@@ -36,11 +41,39 @@ def with_roles(task: Task, config: ConfigDict) -> Task:
         return loss_terms(task.loss, variables, batch, key=key, train=True).value
 
     variables = jax.eval_shape(partial(first_variables, task, 0))._replace(frozen=jax.tree.map(shape_of, task.frozen))
-    all_roles = traced_roles(loss, variables, (batch, jax.eval_shape(jax.random.key, 0)))
+    program, positions = traced_loss(loss, variables, (batch, jax.eval_shape(jax.random.key, 0)))
+    stored = basis(config).roles
+    if stored is None:
+        found = dict(enumerate(first_roles_by_use.roles_of_arguments(program, len(positions))))
+    else:
+        weights = by_name(variables._replace(state=None))
+        found = roles_of_arguments(program, [positions[name] for name in weights]).roles
     names = zip(by_name(variables.params), by_name(Variables(variables.params)), strict=True)
-    roles = {name: all_roles[in_variables] for name, in_variables in names}
+    roles = {name: found[positions[in_variables]] for name, in_variables in names}
     roles = overridden(roles, variables.params, task.roles or {}, "Task.roles")
-    return dataclasses.replace(task, roles=overridden(roles, variables.params, overrides, "config.roles"))
+    roles = overridden(roles, variables.params, overrides, "config.roles")
+    roles = {name: role_of(name, leaf, roles) for name, leaf in by_name(variables.params).items()}
+    return dataclasses.replace(task, roles=_as_stored(roles, stored or {}))
+
+
+def stored_roles(record: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Those in the record of a checkpoint, as JSON. None for a run of version 0.7, whose rules must give them again."""
+    roles = record.get("model", {}).get("roles")
+    settings = record["config"].get("given", record["config"])
+    if roles is None:
+        return None if settings.get("roles_by_use") else {}
+    return roles
+
+
+def _as_stored(roles: Mapping[str, cj.Role], stored: Mapping[str, Sequence[Any]]) -> dict[str, cj.Role]:
+    """The optimizer's state and its decay follow the roles, so another loss or a later release must not change them."""
+    kept = {name: cj.Role(kind, tuple(inputs), tuple(outputs)) for name, (kind, inputs, outputs) in stored.items()}
+    if changed := [name for name, role in roles.items() if kept.get(name, role) != role]:
+        processes.say(
+            f"note: {some_of(changed)} keep the roles that this run began with, although a new run would give them "
+            "others; --allow_config_change=roles takes those."
+        )
+    return {name: kept.get(name, role) for name, role in roles.items()}
 
 
 def parse_overrides(text: str | None) -> dict[str, Any]:

@@ -13,16 +13,20 @@ from flax import linen, nnx
 
 import crossover_jax as cj
 from crossover_jax.deprecated import roles_by_name
-from crossover_jax.trainer import Task, models, tasks
+from crossover_jax.trainer import Preempted, Task, Variables, checkpoints, models, tasks
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_at
+from crossover_jax.trainer.settings.resolve import with_plain_rules
+from crossover_jax.trainer.settings.stored import kept_settings
 from crossover_jax.trainer.task import by_name
 from crossover_jax.trainer.tasks.roles import with_roles
 from crossover_jax.trainer.tasks.variables import first_variables
 from tests.cases import slow_except
 from tests.oracles import assert_first_muon_step
+from tests.trainer.helpers import sigterm_at
 from tests.trainer.language import tiny
 from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved
+from tests.trainer.run.small import train
 from tests.trainer.tasks.model_table import MODELS, RATE, TRAIN
 from tests.trainer.tasks.test_plain_loops import config_of, set_up
 
@@ -185,6 +189,40 @@ def test_the_task_and_then_the_config_overrule_leaves():
     assert roles["qkv/kernel"] == ("matrix", (0,), (2, 3))
     with pytest.raises(ValueError, match=r"`config\.roles` must have NAME=KIND"):
         set_up(task, roles="qkv:matrix")
+
+
+def test_the_state_of_a_task_is_no_layer_and_its_frozen_weights_are():
+    def loss(variables, batch, **_):
+        hidden, last = (batch["x"] @ variables.params[name] for name in ("hidden", "last"))
+        return jnp.tanh(hidden) @ variables.frozen["w"] + jnp.tanh(last) @ variables.state["w"]
+
+    init = lambda key: Variables({"hidden": jnp.eye(4), "last": jnp.eye(4)}, {"w": jnp.eye(4)})
+    frozen = {"w": np.eye(4, dtype=np.float32)}
+    task = Task(init=init, loss=loss, frozen=frozen, train_data=TRAIN, eval_data=TRAIN)
+    assert set_up(task).roles == {"hidden": MATRIX, "last": HEAD}
+
+
+def test_a_stored_run_keeps_its_roles_until_it_may_change_them(tmp_path, capsys):
+    def task(**fields):
+        init = lambda key: {"first": jnp.eye(4), "last": jnp.eye(4)}
+        loss = lambda variables, batch, **_: (batch["x"] @ variables.params["first"] @ variables.params["last"]) ** 2
+        return Task(init=init, loss=loss, train_data=TRAIN, eval_data=TRAIN, **fields)
+
+    def recorded():
+        return checkpoints.read_record(tmp_path, checkpoints.steps(tmp_path)[-1])["model"]["roles"]["last"][0]
+
+    keys = {"optimizer": "muon", "epochs": 2.0, "batch_size": 16}
+    with pytest.raises(Preempted):
+        train(tmp_path, task(roles={"last": "matrix"}), on_step=sigterm_at(2), **keys)
+    state, _ = train(tmp_path, task(), **keys)
+    assert "note: last keep the roles that this run began with" in capsys.readouterr().out
+    assert recorded() == "matrix"
+    assert optax.tree.get(state.algorithm, "trace")["last"].any()
+
+    record = checkpoints.read_record(tmp_path, checkpoints.steps(tmp_path)[-1])
+    for may_change, kind in [((), "matrix"), (["roles"], "head")]:
+        config = with_plain_rules(MUON, kept_settings(record, may_change=may_change))
+        assert with_roles(dataclasses.replace(set_up(task()), roles=None), config).roles["last"].kind == kind
 
 
 def test_modules_of_nnx_and_equinox_are_read_as_they_are():

@@ -1,0 +1,61 @@
+"""What a product does with the dimensions of its operands: a matmul, a convolution, or a sum of products."""
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from crossover_jax._jaxpr.reading import Equation
+
+PRODUCTS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
+Shape = tuple[int, ...]
+
+
+class Dimensions(NamedTuple):
+    """Those of one operand. The ones that are neither inputs nor outputs stack separate products."""
+
+    inputs: list[int]  # that the product sums over
+    outputs: list[int]  # that only this operand gives the result
+    in_result: list[int | None] | None = None  # for each dimension of the result, this operand's; None: not known
+    num_groups: int = 1  # of a filter's outputs, each of which has its own input channels
+    has_one_channel: bool = False  # in each group of a filter
+
+
+def dimensions_of_product(equation: Equation) -> tuple[Dimensions, Dimensions]:
+    """For the two operands of one of the `PRODUCTS`."""
+    name, params = equation.primitive.name, equation.params
+    shapes = [operand.aval.shape for operand in equation.invars[:2]]
+    if name == "conv_general_dilated":
+        outputs, channels, *window = params["dimension_numbers"].rhs_spec
+        of_filter = Dimensions(
+            inputs=[channels, *window],
+            outputs=[outputs],
+            num_groups=params["feature_group_count"],
+            has_one_channel=shapes[1][channels] == 1,
+        )
+        return Dimensions([], []), of_filter
+    if name == "dot_general":
+        (summed, batched), groups = params["dimension_numbers"], ()
+    else:
+        numbers = params["ragged_dot_dimension_numbers"]
+        (summed, batched), groups = numbers.dot_dimension_numbers, numbers.rhs_group_dimensions
+    left = [d for d in range(len(shapes[0])) if d not in {*summed[0], *batched[0]}]
+    right = [d for d in range(len(shapes[1])) if d not in {*summed[1], *batched[1], *groups}]
+    if name != "dot_general":
+        return Dimensions(list(summed[0]), left), Dimensions(list(summed[1]), right)
+    return (
+        Dimensions(list(summed[0]), left, [*batched[0], *left, *[None] * len(right)]),
+        Dimensions(list(summed[1]), right, [*batched[1], *[None] * len(left), *right]),
+    )
+
+
+def dimensions_of_sum(own: Shape, other: Shape, summed: Collection[int]) -> Dimensions:
+    """For the first operand of `(own * other).sum(summed)`.
+
+    >>> dimensions_of_sum((1, 4, 8), (5, 4, 1), summed=[1])[:2]
+    ([1], [2])
+    """
+    kept = [d for d in range(len(own)) if d not in summed]
+    return Dimensions(
+        inputs=[d for d in summed if own[d] == other[d] > 1],
+        outputs=[d for d in kept if own[d] > other[d]],
+        in_result=[None if own[d] < other[d] else d for d in kept],
+    )

@@ -1,0 +1,156 @@
+"""What a value of a traced loss is made of, and how operations other than products change that."""
+
+import enum
+import itertools
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from crossover_jax._base.leaves import is_key, travels
+from crossover_jax._jaxpr.products import Shape
+from crossover_jax._jaxpr.reading import Equation
+from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View, moved, whole_view
+
+# They bend a value, as an activation function or a normalization does.
+_NONLINEAR = (
+    *("max", "min", "clamp", "lt", "le", "gt", "ge", "abs", "tanh", "logistic", "erf", "erfc", "sin", "cos"),
+    *("exp", "expm1", "log", "log1p", "pow", "integer_pow", "square", "sqrt", "rsqrt"),
+)
+
+
+class Source(enum.IntFlag):
+    """What a value is computed from. `|` gives the source of a result.
+
+    A trace does not tell a batch from a frozen matrix, and either may be an argument or a constant. So all are fixed.
+    """
+
+    NOTHING = 0  # only scalars, positions and random numbers
+    FIXED = 1  # arrays that are no weights
+    WEIGHTS = 2
+    MERGED = 3  # weights with a fixed array of their shape, such as a mask or the base of an adapter
+    ACTIVATION = 7  # a weight has been applied
+
+
+class Value(NamedTuple):
+    source: Source = Source.NOTHING
+    views: frozenset[View] = frozenset()  # the weights that it still is
+    passed: frozenset[int] = frozenset()  # the matrices that it has come through
+    bent: frozenset[int] = frozenset()  # those of them that a nonlinear function has followed
+    adapters: frozenset[int] = frozenset()  # those of them that add to a fixed layer
+    is_after_fixed_layer: bool = False
+    is_one_hot: bool = False
+    terms: "tuple[tuple[Value, Shape], ...]" = ()  # of an elementwise product, which a sum may turn into a matmul
+
+    @property
+    def is_activation(self) -> bool:
+        return self.source == Source.ACTIVATION
+
+    @property
+    def is_weight(self) -> bool:
+        return self.source in (Source.WEIGHTS, Source.MERGED)
+
+
+def of_argument(variable: Any) -> Value:
+    """For one that is no weight. Random keys are no data: a weight with noise stays a weight."""
+    return Value(Source.NOTHING if is_key(variable.aval) else Source.FIXED)
+
+
+def of_constant(array: Any, variable: Any) -> Value:
+    """Integers and flags count as positions: a loop takes layers from a stack by them."""
+    del array
+    if math.prod(shape_of(variable)) <= 1 or not travels(variable.aval):
+        return Value()
+    return Value(Source.FIXED)
+
+
+def combined(operands: Sequence[Value]) -> Value:
+    """What any result of these operands is."""
+    source = Source.NOTHING
+    for operand in operands:
+        source |= operand.source
+    return Value(
+        source=source,
+        passed=frozenset().union(*(x.passed for x in operands)),
+        bent=frozenset().union(*(x.bent for x in operands)),
+        adapters=frozenset().union(*(x.adapters for x in operands)),
+        is_after_fixed_layer=any(x.is_after_fixed_layer for x in operands),
+    )
+
+
+def either(*values: Value) -> Value:
+    views = frozenset().union(*(x.views for x in values))
+    return combined(values)._replace(views=views, is_one_hot=all(x.is_one_hot for x in values))
+
+
+def with_axes(value: Value, change: Callable[[tuple[Axes, ...]], tuple[Axes, ...]]) -> Value:
+    return value._replace(views=frozenset(view._replace(axes=change(view.axes)) for view in value.views), terms=())
+
+
+def without_scales(equation: Equation, operands: Sequence[Value]) -> list[Value]:
+    """The operands, without the source of those that only scale a weight: scalars, and results of the weight itself."""
+    weights = {view.argument for x in operands if x.is_weight for view in x.views if is_whole(view)}
+    if not weights:
+        return list(operands)
+
+    def is_scale(operand: Value, variable: Any) -> bool:
+        if operand.is_activation and operand.passed and operand.passed <= weights:
+            return True
+        return not operand.is_weight and math.prod(shape_of(variable)) == 1
+
+    are_scales = [is_scale(*pair) for pair in zip(operands, equation.invars, strict=True)]
+    is_normalized = any(x.is_activation for x in itertools.compress(operands, are_scales))
+    remaining = [Value() if is_dropped else x for x, is_dropped in zip(operands, are_scales, strict=True)]
+    if not is_normalized:
+        return remaining
+    return [x._replace(views=frozenset(view._replace(is_normalized=True) for view in x.views)) for x in remaining]
+
+
+def after_operation(equation: Equation, operands: Sequence[Value], views: Sequence[tuple[int, View]]) -> Value:
+    """The result of an operation that is no product and no lookup, given the moved `views` and their operands."""
+    name = equation.primitive.name
+    arrays = [i for i, x in enumerate(equation.invars) if math.prod(shape_of(x)) > 1]
+    value = combined(operands)
+    # A weight that is repeated along a fixed array is added to, or multiplies, a batch.
+    meets_batch = any(operands[i].source == Source.FIXED for i in arrays) and not any(is_whole(v) for _, v in views)
+    activations = {i for i in arrays if operands[i].is_activation and travels(equation.invars[i].aval)}
+    kept = set()
+    for i, view in views:
+        if view.is_modulated and (name in _NONLINEAR or name in ("add", "sub")):
+            continue  # it has become part of an activation
+        if not meets_batch and not activations - {i}:
+            kept.add(view)
+        elif view.has_two_axes:
+            kept.add(view._replace(is_modulated=True))
+    value = value._replace(views=frozenset(kept), is_one_hot=_is_one_hot(equation, operands, arrays))
+    if meets_batch and not value.is_activation:
+        value = value._replace(source=Source.FIXED)
+    if name in _NONLINEAR:
+        return value._replace(bent=value.passed)
+    if name == "stop_gradient" and value.is_activation:  # what follows does not train the matrices before it
+        return value._replace(passed=frozenset(), bent=frozenset(), adapters=frozenset())
+    if name == "add":
+        beside_layer = (
+            x.passed - other.passed for x, other in (operands, operands[::-1]) if other.is_after_fixed_layer
+        )
+        return value._replace(adapters=value.adapters.union(*beside_layer))
+    if name == "mul" and len(arrays) == 2:
+        terms = zip(operands, equation.invars, strict=True)
+        return value._replace(terms=tuple((x._replace(terms=()), shape_of(variable)) for x, variable in terms))
+    return value._replace(terms=operands[0].terms) if name == "convert_element_type" else value
+
+
+def is_whole(view: View) -> bool:
+    """Whether it is a matrix, or a factor of one, that is not repeated and that no activation has changed."""
+    is_repeated = NO_AXES.union(*view.axes) >= COPIES
+    return (view.has_two_axes or view.as_factor is not None) and not view.is_modulated and not is_repeated
+
+
+def _is_one_hot(equation: Equation, operands: Sequence[Value], arrays: Sequence[int]) -> bool:
+    """Whether the result is a test for equality, or one that has only been rearranged or scaled."""
+    if len(arrays) != 1 or not operands[arrays[0]].is_one_hot:
+        return equation.primitive.name == "eq"
+    return moved(whole_view(0, len(shape_of(equation.invars[arrays[0]]))), equation, arrays[0], 0) is not None
+
+
+def shape_of(variable: Any) -> Shape:
+    return getattr(variable.aval, "shape", ())

@@ -1,0 +1,235 @@
+"""How runs of version 0.7 tell the roles of weights. They recorded none, so these rules must never change.
+
+A weight is followed until it meets an activation. Indexing makes it a table. A matmul or a convolution makes it a
+matrix, and a matrix whose result reaches no other matrix is a head.
+"""
+
+import contextlib
+import functools
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from crossover_jax._base.leaves import is_key, travels
+from crossover_jax._jaxpr.evaluation import evaluate
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, jaxpr_of, scan_arguments
+from crossover_jax._jaxpr.roles import Kind, Role
+from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View, gathered, moved, whole_view
+
+_PRODUCTS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
+# A weight that only meets these is elementwise, as in a penalty on its norm.
+_SUMMARIES = ("reduce_", "arg", "cum", "eq", "ne", "lt", "le", "gt", "ge", "is_finite")
+
+
+class _Value(NamedTuple):
+    views: frozenset[View] = frozenset()  # the weights that it still is
+    passed: frozenset[int] = frozenset()  # the matrices that it has come through
+    is_activation: bool = False
+    is_one_hot: bool = False
+
+
+def roles_of_arguments(program: Program, num_weights: int) -> list[Role]:
+    """The role of each of the program's first `num_weights` arguments. Its other arguments are data."""
+    arguments = jaxpr_of(program).invars
+    weights = [_Value(frozenset({whole_view(i, len(_shape(x)))})) for i, x in enumerate(arguments[:num_weights])]
+    # Random keys are no data: a weight with noise stays a weight.
+    data = [_Value(is_activation=not is_key(x.aval)) for x in arguments[num_weights:]]
+    uses = _Uses()
+    uses.of_program(program, [*weights, *data])
+    return [uses.role(i) for i in range(num_weights)]
+
+
+class _Uses:
+    """Runs a program on `_Value`s, and notes what happens to each weight."""
+
+    def __init__(self) -> None:
+        self.tables: dict[int, Role] = {}
+        self.matrices: dict[int, Role] = {}  # by their first product with an activation
+        self.factors: dict[int, Role] = {}  # of products among weights, as in an adapter that is merged
+        self.experts: set[int] = set()  # what is looked up in them is a matrix
+        self.feeding: set[int] = set()
+        self.lost: set[int] = set()
+        self._results: dict[tuple, list[_Value]] = {}  # nested loops repeat their bodies
+
+    def role(self, argument: int) -> Role:
+        if argument in self.tables and argument not in self.experts:
+            return self.tables[argument]
+        if matrix := self.matrices.get(argument) or self.factors.get(argument):
+            return matrix if argument in self.feeding else matrix._replace(kind="head")
+        return Role("unknown" if argument in self.lost else "elementwise")
+
+    def of_program(self, program: Program, arguments: Sequence[_Value]) -> list[_Value]:
+        call = jaxpr_of(program), *arguments
+        if call not in self._results:
+            self._results[call] = evaluate(program, arguments, self._of_equation, lambda value, variable: _Value())
+        return self._results[call]
+
+    def _of_equation(self, equation: Equation, *operands: _Value) -> list[_Value]:
+        name = equation.primitive.name
+        if name in _PRODUCTS:
+            return [self._of_product(equation, *operands[:2])]
+        if name == "gather" or (name == "dynamic_slice" and any(x.is_activation for x in operands[1:])):
+            return [self._of_indexing(equation, operands)]
+        if name == "scan":
+            return self._of_scan(equation, operands)
+        if name == "while":
+            read = operands[equation.params["cond_nconsts"] :]
+            return self._of_loop(equation.params["body_jaxpr"], read, equation.params["body_nconsts"], len(read))
+        if name == "cond":
+            branches = [self.of_program(branch, operands[1:]) for branch in bodies(equation)]
+            return [_either(*results) for results in zip(*branches, strict=True)]
+        if body := _called_program(equation):
+            return self.of_program(body, operands)
+        if name == "optimization_barrier":
+            return list(operands)
+        return [self._of_other(equation, operands, result) for result in range(len(equation.outvars))]
+
+    def _of_scan(self, equation: Equation, operands: Sequence[_Value]) -> list[_Value]:
+        num_read, num_carried = scan_arguments(equation)
+        end = num_read + num_carried
+        slices = [_with_axes(x, lambda axes: axes[1:]) for x in operands[end:]]
+        results = self._of_loop(bodies(equation)[0], [*operands[:end], *slices], num_read, end)
+        return [*results[:num_carried], *(_with_axes(x, lambda axes: (NO_AXES, *axes)) for x in results[num_carried:])]
+
+    def _of_loop(self, body: Program, arguments: Sequence[_Value], start: int, end: int) -> list[_Value]:
+        """The arguments from `start` to `end` are carried. The body is repeated until they tell nothing new."""
+        arguments = list(arguments)
+        while True:
+            results = self.of_program(body, arguments)
+            carried = [_either(*pair) for pair in zip(arguments[start:end], results, strict=False)]
+            if carried == arguments[start:end]:
+                return [*carried, *results[end - start :]]
+            arguments[start:end] = carried
+
+    def _of_indexing(self, equation: Equation, operands: Sequence[_Value]) -> _Value:
+        array, *indices = operands
+        before, after = _shape(equation.invars[0]), _shape(equation.outvars[0])
+        is_gather = equation.primitive.name == "gather"
+        # One index that no data decide takes a layer from a stack.
+        is_lookup = any(x.is_activation for x in indices) or math.prod(_shape(equation.invars[1])[:-1]) > 1
+        views = set()
+        for view in array.views:
+            if is_gather:
+                part, indexed = gathered(view, equation)
+            else:
+                part, indexed = view, view.along([d for d in range(len(before)) if before[d] != after[d]])
+            views.add(part._replace(is_looked_up=view.is_looked_up or is_lookup))
+            if is_lookup and not array.is_activation:
+                self._note(self.tables, view, "table", indexed, NO_AXES.union(*view.axes) - indexed)
+        return _combined(operands)._replace(views=frozenset(views), is_activation=array.is_activation or is_lookup)
+
+    def _of_product(self, equation: Equation, left: _Value, right: _Value) -> _Value:
+        is_among_weights = all(x.views and not x.is_activation for x in (left, right))
+        passed = set(left.passed | right.passed)
+        for side, (factor, other) in enumerate([(left, right), (right, left)]):
+            inputs, outputs = _dimensions(equation, side)
+            is_layer = bool(inputs and outputs) and not factor.is_activation and not factor.is_one_hot
+            for view in factor.views:
+                axes = view.along(inputs), view.along(outputs)
+                if (view.is_looked_up or view.is_modulated) and not other.is_activation:
+                    continue  # embedded tokens or positions enter a layer
+                if view.is_modulated:
+                    if axes[0] - COPIES and axes[1] - COPIES:
+                        self.lost.add(view.argument)
+                elif other.is_one_hot and not view.is_looked_up:
+                    self._note(self.tables, view, "table", *axes)
+                elif view.argument in self.tables and not view.is_looked_up:
+                    continue  # tied to the head, and still a table
+                elif self._note(self.factors if is_among_weights else self.matrices, view, "matrix", *axes):
+                    passed.add(view.argument)
+                    if view.is_looked_up:
+                        self.experts.add(view.argument)
+                    # A gradient inside the loss goes back through the transposed matrices.
+                    first = self.matrices.get(view.argument)
+                    is_layer = first is None or set(first.inputs) == axes[0]
+            if is_layer and other.is_activation:
+                self.feeding |= other.passed
+        return _Value(passed=frozenset(passed), is_activation=not is_among_weights)
+
+    def _of_other(self, equation: Equation, operands: Sequence[_Value], result: int) -> _Value:
+        name = equation.primitive.name
+        arrays = [i for i, x in enumerate(equation.invars) if _size(x) > 1 and travels(x.aval)]
+        views = set()
+        for i, operand in enumerate(operands):
+            meets_activation = any(operands[j].is_activation for j in arrays if j != i)
+            for view in operand.views:
+                new = moved(view, equation, i, result)
+                if new is None:
+                    if view.has_two_axes and not view.is_modulated and not name.startswith(_SUMMARIES):
+                        self.lost.add(view.argument)
+                elif not meets_activation:
+                    views.add(new)
+                elif view.has_two_axes:
+                    views.add(new._replace(is_modulated=True))
+        return _combined(operands)._replace(views=frozenset(views), is_one_hot=_is_one_hot(equation, operands))
+
+    def _note(self, roles: dict[int, Role], view: View, kind: Kind, inputs: Axes, outputs: Axes) -> bool:
+        """Keep the first use of a weight as a matrix. False if these axes do not make it one."""
+        if not inputs or not outputs or inputs | outputs >= COPIES:
+            return False
+        if inputs & outputs:  # a reshape has cut across an axis
+            self.lost.add(view.argument)
+            return False
+        roles.setdefault(view.argument, Role(kind, tuple(sorted(inputs)), tuple(sorted(outputs))))
+        return True
+
+
+def _dimensions(equation: Equation, side: int) -> tuple[list[int], list[int]]:
+    """The dimensions of a product's operand that it sums over, and those that only this operand gives the result."""
+    name, params = equation.primitive.name, equation.params
+    if name == "conv_general_dilated":
+        outputs, *inputs = params["dimension_numbers"].rhs_spec
+        return (inputs, [outputs]) if side == 1 else ([], [])
+    if name == "dot_general":
+        (summed, batched), groups = params["dimension_numbers"], ()
+    else:
+        numbers = params["ragged_dot_dimension_numbers"]
+        (summed, batched), groups = numbers.dot_dimension_numbers, numbers.rhs_group_dimensions if side else ()
+    taken = {*summed[side], *batched[side], *groups}
+    return list(summed[side]), [d for d in range(equation.invars[side].aval.ndim) if d not in taken]
+
+
+def _called_program(equation: Equation) -> Program | None:
+    """The body of a call of any kind: the only one, with the equation's own operands and results."""
+    with contextlib.suppress(ValueError):  # it cannot be looked into, so its weights are unknown
+        programs = bodies(equation)
+        if len(programs) == 1:
+            body = jaxpr_of(programs[0])
+            if _ranks(body.invars) == _ranks(equation.invars) and _ranks(body.outvars) == _ranks(equation.outvars):
+                return programs[0]
+    return None
+
+
+def _is_one_hot(equation: Equation, operands: Sequence[_Value]) -> bool:
+    """Whether the result is a test for equality, or one that has only been rearranged or scaled."""
+    arrays = [i for i, x in enumerate(equation.invars) if _size(x) > 1]
+    if len(arrays) != 1 or not operands[arrays[0]].is_one_hot:
+        return equation.primitive.name == "eq"
+    return moved(whole_view(0, len(_shape(equation.invars[arrays[0]]))), equation, arrays[0], 0) is not None
+
+
+def _combined(operands: Sequence[_Value]) -> _Value:
+    """What any result of these operands is."""
+    passed = frozenset().union(*(x.passed for x in operands))
+    return _Value(passed=passed, is_activation=any(x.is_activation for x in operands))
+
+
+def _either(*values: _Value) -> _Value:
+    views = functools.reduce(frozenset.union, (x.views for x in values))
+    return _combined(values)._replace(views=views, is_one_hot=all(x.is_one_hot for x in values))
+
+
+def _with_axes(value: _Value, change: Callable[[tuple[Axes, ...]], tuple[Axes, ...]]) -> _Value:
+    return value._replace(views=frozenset(view._replace(axes=change(view.axes)) for view in value.views))
+
+
+def _shape(variable: Any) -> tuple[int, ...]:
+    return getattr(variable.aval, "shape", ())
+
+
+def _size(variable: Any) -> int:
+    return math.prod(_shape(variable))
+
+
+def _ranks(variables: Sequence[Any]) -> list[int]:
+    return [len(_shape(variable)) for variable in variables]
