@@ -1,17 +1,18 @@
 """Muon for any model: hidden matrices take orthogonal steps, and all other weights those of AdamW."""
 
 import math
-from typing import NamedTuple
+from collections.abc import Collection, Hashable
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 import optax
 
-from crossover_jax._base.checks import at_least
-from crossover_jax._base.leaves import PyTree, flatten
+from crossover_jax._base.checks import at_least, warn_caller
+from crossover_jax._base.leaves import PyTree, arrays_of, flatten, holds, is_variable, travels
 from crossover_jax._base.promotion import with_standard_promotion
 from crossover_jax.algorithms.orthogonalization import orthogonalized
-from crossover_jax.algorithms.roles import Role, Roles, decay_mask, map_roles, role_of
+from crossover_jax.algorithms.roles import MATRIX_KINDS, Role, Roles, check_roles, decay_mask, map_roles, role_of
 
 ADAM_RMS = 0.2  # the usual root mean square of AdamW's steps, at a learning rate of 1
 # The defaults: the rate times the width, and the rate times the decay times the steps.
@@ -19,6 +20,11 @@ RATE_TIMES_WIDTH = 1.25
 TOTAL_DECAY = 1.5
 HIGHEST_RATE = 0.02
 HIGHEST_DECAY = 0.3
+NO_MATRIX = (
+    "`roles` has no hidden matrix among the trained weights, so Muon leaves them all to AdamW: if the model has one, "
+    "pass `overrides={NAME: 'matrix'}` to `weight_roles`."
+)
+ANNOTATIONS = ("out_sharding", "sharding_names", "sharding")  # of a Variable, in one release of Flax or another
 
 
 class MuonDefaults(NamedTuple):
@@ -54,7 +60,7 @@ def muon(
     Returns:
       An optax optimizer, whose updates have the shapes of one worker's parameters.
 
-    `init` raises `ValueError` for a leaf without a role that fits it.
+    `init` raises `ValueError` for a leaf without a role that fits it. A warning says if no leaf is a hidden matrix.
     References: Jordan et al., Muon, 2024; Liu et al., Muon is Scalable for LLM Training, arXiv:2502.16982.
 
     >>> from crossover_jax import diloco, weight_roles
@@ -62,9 +68,36 @@ def muon(
     >>> roles = weight_roles(lambda params, x: (x @ params["hidden"] @ params["head"]).sum(), params, x)
     >>> state = diloco(muon(0.01, roles)).init(params)
     """
+    check_roles(roles)
+    optimizer = unchecked_muon(
+        learning_rate, roles, weight_decay=weight_decay, beta=beta, b1=b1, b2=b2, bfloat16=bfloat16
+    )
+    is_said = not _has_matrix(roles.values())
+    if is_said:
+        warn_caller(NO_MATRIX)
 
-    def labels(params: PyTree) -> PyTree:
-        return map_roles(lambda role, _: "muon" if role.kind == "matrix" else "adam", roles, params)
+    def init(params: PyTree) -> optax.OptState:
+        state, weights = optimizer.init(params), _with_roles(params, roles)
+        if weights and not is_said and not _has_matrix([role for _, role in weights]):  # all of them are frozen
+            warn_caller(NO_MATRIX)
+        if problem := _axis_of_workers(weights):
+            warn_caller(problem)
+        return state
+
+    return optimizer._replace(init=init)
+
+
+def unchecked_muon(
+    learning_rate: float | jax.Array | optax.Schedule,
+    roles: Roles,
+    *,
+    weight_decay: float,
+    beta: float,
+    b2: float,
+    bfloat16: bool,
+    b1: float = 0.9,
+) -> optax.GradientTransformationExtraArgs:
+    """`muon` without its warnings, for a caller that tells its user which weights are matrices."""
 
     def orthogonal_steps(momenta: PyTree, params: PyTree) -> PyTree:
         del params
@@ -75,11 +108,47 @@ def muon(
 
     of_matrices = optax.chain(optax.trace(beta, nesterov=True), optax.stateless(orthogonal_steps))
     optimizer = optax.chain(
-        optax.partition({"muon": of_matrices, "adam": optax.scale_by_adam(b1, b2, nesterov=True)}, labels),
+        _by_roles(of_matrices, optax.scale_by_adam(b1, b2, nesterov=True), roles),
         optax.add_decayed_weights(weight_decay, mask=decay_mask(roles)),
         optax.scale_by_learning_rate(learning_rate),
     )
     return with_standard_promotion(optimizer)
+
+
+def _by_roles(
+    of_matrices: optax.GradientTransformation, of_others: optax.GradientTransformation, roles: Roles
+) -> optax.GradientTransformationExtraArgs:
+    """`optax.partition`, which leaves no empty Variable in the state of a sharded model of Flax NNX.
+
+    Trainers such as Tunix cannot shard an empty Variable. Other models keep them, since their checkpoints name them.
+    """
+
+    def of_leaves(params: PyTree) -> PyTree:
+        return map_roles(lambda role, _: "muon" if role.kind == "matrix" else "adam", roles, params)
+
+    def of_variables(params: PyTree) -> PyTree:
+        def label(node: Any) -> Any:
+            labels = jax.tree.leaves(node)
+            return labels[0] if len(labels) == 1 else node
+
+        return jax.tree.map(label, of_leaves(params), is_leaf=is_variable)
+
+    parts: dict[Hashable, optax.GradientTransformation] = {"muon": of_matrices, "adam": of_others}
+    by_leaves, by_variables = optax.partition(parts, of_leaves), optax.partition(parts, of_variables)
+
+    def init(params: PyTree) -> optax.OptState:
+        return (by_variables if holds(params, _is_annotated) else by_leaves).init(params)
+
+    def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> tuple[PyTree, optax.OptState]:
+        has_empty = any(is_variable(x) and not jax.tree.leaves(x) for x in jax.tree.leaves(state, is_leaf=is_variable))
+        return (by_leaves if has_empty else by_variables).update(updates, state, params, **extra)
+
+    return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _is_annotated(node: Any) -> bool:
+    """Whether a node is a Variable that says how it is sharded."""
+    return is_variable(node) and any(node.get_metadata().get(key) for key in ANNOTATIONS)
 
 
 def muon_defaults(params: PyTree, roles: Roles, num_steps: int, learning_rate: float | None = None) -> MuonDefaults:
@@ -97,24 +166,58 @@ def muon_defaults(params: PyTree, roles: Roles, num_steps: int, learning_rate: f
     Returns:
       `(learning_rate, weight_decay)`, as Python floats.
 
+    Raises `ValueError` if the roles are those of another tree, or if the leaves have a leading axis of workers. A
+    warning says if no leaf is a hidden matrix.
+
     >>> muon_defaults({"w": np.ones((128, 512))}, {"w": Role("matrix", (0,), (1,))}, num_steps=2000)
     MuonDefaults(learning_rate=0.0098, weight_decay=0.077)
     """
     at_least(1, num_steps=num_steps)
+    check_roles(roles)
     if learning_rate is None:
-        learning_rate = _two_digits(min(RATE_TIMES_WIDTH / _width(params, roles), HIGHEST_RATE))
+        weights = _with_roles(params, roles)
+        if not _has_matrix([role for _, role in weights]):
+            for name, leaf in zip(*flatten(arrays_of(params))[:2], strict=True):
+                if travels(leaf):
+                    role_of(name, leaf, roles)  # refuses the roles of another tree
+            warn_caller(f"{NO_MATRIX} The learning rate {HIGHEST_RATE} does not follow from its width.")
+        if problem := _axis_of_workers(weights):
+            raise ValueError(problem)
+        learning_rate = default_rate(params, roles)
     weight_decay = TOTAL_DECAY / max(learning_rate * num_steps, TOTAL_DECAY / HIGHEST_DECAY)
     return MuonDefaults(learning_rate, _two_digits(weight_decay))
 
 
-def _width(params: PyTree, roles: Roles) -> int:
-    names, leaves, _ = flatten(params)
-    matrices = [(x, roles[name]) for name, x in zip(names, leaves, strict=True) if name in roles]
-    sizes = sorted((min(_sides(x, role)), x.size) for x, role in matrices if role.kind == "matrix")
+def default_rate(params: PyTree, roles: Roles) -> float:
+    """That of `muon_defaults`, without its checks."""
+    sizes = sorted((min(_sides(x, role)), x.size) for x, role in _with_roles(params, roles) if role.kind == "matrix")
     if not sizes:
-        return 1
+        return HIGHEST_RATE
     ends = np.cumsum([size for _, size in sizes])
-    return sizes[np.searchsorted(ends, ends[-1] / 2)][0]
+    width, _ = sizes[np.searchsorted(ends, ends[-1] / 2)]
+    return _two_digits(min(RATE_TIMES_WIDTH / width, HIGHEST_RATE))
+
+
+def _with_roles(params: PyTree, roles: Roles) -> list[tuple[Any, Role]]:
+    """The leaves that have a role, each with it. Raises `ValueError` for one that does not fit."""
+    names, leaves, _ = flatten(params)
+    return [(x, role_of(name, x, roles)) for name, x in zip(names, leaves, strict=True) if name in roles]
+
+
+def _has_matrix(roles: Collection[Role]) -> bool:
+    return any(kind == "matrix" for kind, *_ in roles)
+
+
+def _axis_of_workers(weights: Collection[tuple[Any, Role]]) -> str | None:
+    """What is wrong if all leaves begin with the same axis, and no role names the last one; else None."""
+    matrices = [(x, role) for x, role in weights if role.kind in MATRIX_KINDS]
+    is_shifted = all(np.ndim(x) - 1 not in (*role.inputs, *role.outputs) for x, role in matrices)
+    if not matrices or not is_shifted or len({np.shape(x)[:1] for x, _ in weights}) > 1:
+        return None
+    return (
+        f"`params` must be one worker's, got shapes such as {np.shape(matrices[0][0])} for {matrices[0][1]}, with a "
+        "leading axis of workers: pass the weights that `weight_roles` got, before `copies`."
+    )
 
 
 def _sides(leaf: jax.Array, role: Role) -> tuple[int, int]:

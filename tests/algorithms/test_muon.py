@@ -178,3 +178,38 @@ def test_the_default_rate_follows_the_width_and_the_decay_the_length():
     assert defaults(2500, 60_000) == (0.0005, 0.05)
     assert defaults(8, 10) == (0.02, 0.3)
     assert defaults(250, 3000, 0.01) == (0.01, 0.05)
+
+
+WIDE = {"kernel": jax.ShapeDtypeStruct((2048, 2048), "float32"), "bias": jax.ShapeDtypeStruct((2048,), "float32")}
+WIDE_ROLES = {"kernel": cj.Role("matrix", (0,), (1,)), "bias": cj.Role("elementwise")}
+
+
+@pytest.mark.parametrize(
+    ("params", "roles", "message"),
+    [
+        (WIDE, {f"params/{name}": role for name, role in WIDE_ROLES.items()}, "none for 'bias', but 'params/kernel'"),
+        ({"params": WIDE}, WIDE_ROLES, "none for 'params/bias', but 'kernel'"),
+        (cj.abstract_copies(WIDE, 8), WIDE_ROLES, r"`params` must be one worker's, got shapes such as \(8, 2048, 2048"),
+        (cj.abstract_copies(WIDE, 1), WIDE_ROLES, "with a leading axis of workers"),
+        (cj.abstract_copies(random_tree(0), 3), ROLES, "with a leading axis of workers"),
+    ],
+)
+def test_no_rate_is_derived_from_another_tree_than_that_of_the_roles(params, roles, message):
+    assert cj.muon_defaults(WIDE | {"statistics": np.ones(4)}, WIDE_ROLES, 1000).learning_rate == 0.00061
+    with pytest.raises(ValueError, match=message):
+        cj.muon_defaults(params, roles, 1000)
+
+
+def test_the_state_of_all_workers_at_once_warns():
+    with pytest.warns(UserWarning, match="with a leading axis of workers"):
+        jax.eval_shape(cj.muon(0.1, WIDE_ROLES).init, cj.abstract_copies(WIDE, 8))
+
+
+def test_muon_without_a_matrix_warns_once():
+    params = {name: random_tree(0)[name] for name in ("head", "gains")}
+    for roles in ({name: ROLES[name] for name in params}, ROLES):  # the latter's matrices are frozen
+        with pytest.warns(UserWarning, match="no hidden matrix among the trained weights") as caught:
+            jax.eval_shape(cj.muon(0.1, roles).init, params)
+        assert len(caught) == 1
+        with pytest.warns(UserWarning, match="no hidden matrix .* 0.02 does not follow from its width"):
+            assert cj.muon_defaults(params, roles, 1000).learning_rate == 0.02

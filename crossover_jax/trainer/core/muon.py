@@ -6,6 +6,7 @@ import jax
 import optax
 
 import crossover_jax as cj
+from crossover_jax.algorithms.muon import unchecked_muon
 from crossover_jax.algorithms.roles import MATRIX_KINDS, Roles, matching
 from crossover_jax.deprecated import roles_by_name
 from crossover_jax.trainer.quoting import some_of
@@ -25,7 +26,7 @@ def make_muon(
 ) -> optax.GradientTransformation:
     if roles is None or version == 1:
         return roles_by_name.muon(rate, version=version, include=include, exclude=exclude, **keys)
-    return cj.muon(rate, roles_for_muon(roles, include, exclude), bfloat16=version >= 3, **keys)
+    return unchecked_muon(rate, roles_for_muon(roles, include, exclude), bfloat16=version >= 3, **keys)
 
 
 def roles_for_muon(roles: Roles, include: str | None, exclude: str | None) -> dict[str, cj.Role]:

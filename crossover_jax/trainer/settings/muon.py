@@ -6,6 +6,7 @@ import jax
 from ml_collections import ConfigDict
 
 import crossover_jax as cj
+from crossover_jax.algorithms.muon import default_rate
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import as_given, basis, choose, setting
 from crossover_jax.trainer.core.muon import roles_for_muon
@@ -50,7 +51,8 @@ def _defaults(config: ConfigDict, task: Task, is_rate_open: bool, num_steps: int
         assert task.roles is not None
         params = jax.eval_shape(partial(first_variables, task, 0)).params
         roles = roles_for_muon(task.roles, config.muon.include, config.muon.exclude)
-        values[RATE], decay = cj.muon_defaults(params, roles, num_steps or 1, None if is_rate_open else config[RATE])
+        rate = default_rate(params, roles) if is_rate_open else config[RATE]  # the run says if there is no matrix
+        values[RATE], decay = cj.muon_defaults(params, roles, num_steps or 1, rate)
         if num_steps is not None:
             values[DECAY] = decay
     return values
