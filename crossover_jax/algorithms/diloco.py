@@ -3,6 +3,7 @@
 from typing import Any, NamedTuple
 
 import jax
+import numpy as np
 import optax
 
 from crossover_jax._base.axes import all_axes, check_axis, must_begin_equal, same_on_all_workers
@@ -118,6 +119,16 @@ def diloco(
     check_wire(wire, FEEDBACK_WIRES)
     at_least(1, every=every)
     at_least(0, delay=delay)
+    if isinstance(outer_optimizer, int):
+        raise ValueError(
+            f"`outer_optimizer` must be one of optax or None, got {outer_optimizer}: leave out the number of workers, "
+            f"or pass `every={outer_optimizer}` for the inner steps per outer step."
+        )
+    if stream and not isinstance(stream, bool | np.bool_):
+        warn_caller(
+            f"`stream` should be True or False, got {stream!r}, which counts as True: each step sends one of "
+            f"`every` = {every} segments, so set that for another part of the model."
+        )
     if stream and delay >= every:
         raise ValueError(
             f"`delay` must be below `every` = {every}, got {delay}: all inner steps would be overwritten. Lower it, or "
@@ -130,7 +141,7 @@ def diloco(
     check_axis_and_leaves(axis, leaves)
     if outer_optimizer is None:
         outer_optimizer = optax.sgd(1.0, momentum=0.5, nesterov=True)
-    optimizer, local = as_optimizer(outer_optimizer), as_inner(inner)
+    optimizer, local = as_optimizer(outer_optimizer, "outer_optimizer"), as_inner(inner)
     has_error = stream or (wire not in (None, "float32") and error_decay > 0)
 
     def init(params: PyTree) -> OuterState:

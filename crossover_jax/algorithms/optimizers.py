@@ -174,10 +174,10 @@ def difference(new: jax.Array, old: jax.Array) -> jax.Array:
     return jnp.where(is_equal, 0, new.astype(wide) - old.astype(wide))
 
 
-def as_optimizer(optimizer: Any) -> optax.GradientTransformationExtraArgs:
+def as_optimizer(optimizer: Any, argument: str = "optimizer") -> optax.GradientTransformationExtraArgs:
     """The optimizer, made to accept extra arguments. Raises `ValueError` if it is none, or contains `as_optax`."""
     if not hasattr(optimizer, "init") or hasattr(optimizer, "model"):  # as an `Algorithm` has
-        raise ValueError(f"`optimizer` must be one of optax, as `optax.adam(1e-3)`, got {type(optimizer).__name__}.")
+        raise ValueError(f"`{argument}` must be one of optax, as `optax.adam(1e-3)`, got {type(optimizer).__name__}.")
     if isinstance(getattr(optimizer.update, "__self__", None), optax.MultiSteps):  # it takes them, but does not say so
         optimizer = optax.GradientTransformationExtraArgs(optimizer.init, optimizer.update)
     optimizer = optax.with_extra_args_support(optimizer)
@@ -186,7 +186,7 @@ def as_optimizer(optimizer: Any) -> optax.GradientTransformationExtraArgs:
         state = optimizer.init(params)
         if holds(state, lambda node: isinstance(node, CountedState)):
             raise ValueError(
-                "`optimizer` must not exchange itself, got one of `as_optax`, and all would travel twice: pass the "
+                f"`{argument}` must not exchange itself, got one of `as_optax`, and all would travel twice: pass the "
                 "optimizer that its algorithm is made of."
             )
         return state

@@ -92,7 +92,7 @@ def outer(
     at_least(1, every=every)
     check_reference_dtype(reference_dtype, relative=relative)
     own, mix = as_inner(inner), as_mix(mix)
-    outer_optimizer = as_optimizer(optax.sgd(1.0) if outer_optimizer is None else outer_optimizer)
+    outer_optimizer = as_optimizer(optax.sgd(1.0) if outer_optimizer is None else outer_optimizer, "outer_optimizer")
 
     def init(params):
         slow = first_slow_weights(inner, params, mix.leaves)
@@ -140,7 +140,7 @@ def outer(
 
 def as_inner(inner: Algorithm | optax.GradientTransformation) -> Algorithm:
     """The inner steps as an algorithm. Raises `ValueError` for push-sum."""
-    algorithm = inner if isinstance(inner, Algorithm) else mix_after(inner, chain())
+    algorithm = inner if isinstance(inner, Algorithm) else mix_after(as_optimizer(inner, "inner"), chain())
     if algorithm.model is not params_as_they_are:
         raise ValueError("`inner` must train its parameters as they are, but push-sum trains x / w: use `mix_after`.")
     return algorithm

@@ -8,7 +8,7 @@ import optax
 from jax.typing import DTypeLike
 
 from crossover_jax._base.axes import must_begin_equal
-from crossover_jax._base.checks import at_least
+from crossover_jax._base.checks import at_least, warn_caller
 from crossover_jax._base.leaves import PyTree, holds, is_key, is_own_gradient
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, mix_after, mix_during, mix_relative
 from crossover_jax.algorithms.diloco import diloco
@@ -83,6 +83,12 @@ def crossover(
             f"`stream` must be 1 beside a `cut` or a `table`, got {stream}: compose such an exchange by `gossip`, with "
             f"`topology.stream(segments, rounds, every={stream})` and a pool whose size divides one step's segments."
         )
+    if stream is True:
+        warn_caller(
+            "`stream` should be a number, got True, which counts as 1 and does not stream: `stream=4` sends a quarter "
+            "of the model at each step."
+        )
+        stream = 1
     at_least(1, stream=stream)
     if pool is None:
         segments = cut.num_segments if cut is not None and cut.is_equal else None
@@ -422,4 +428,5 @@ def local_sgd(
     >>> x.tolist()
     [-3.0, -3.0, -3.0, -3.0]
     """
-    return mix_after(optimizer, every(local_steps, average(axis, specs=specs)))
+    at_least(1, local_steps=local_steps)
+    return mix_after(optimizer, every(int(local_steps), average(axis, specs=specs)))

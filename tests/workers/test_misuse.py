@@ -663,7 +663,16 @@ OF_ANOTHER_KIND = {
     "cj.mix_during(cj.crossover(8), adam)": "`optimizer` must be one of optax, as `optax.adam(1e-3)`, got Mix.",
     "cj.crossover_sgd(0.1, 8)": "`optimizer` must be one of optax, as `optax.adam(1e-3)`, got float.",
     "cj.mix_after(cj.sgp(adam, 8), cj.average())": "`optimizer` must be one of optax, as `optax.adam(1e-3)`, got Algo",
-    "cj.outer(adam, 1, cj.average(), 4)": "`optimizer` must be one of optax, as `optax.adam(1e-3)`, got int.",
+    "cj.outer(adam, 1, cj.average(), 4)": "`outer_optimizer` must be one of optax, as `optax.adam(1e-3)`, got int.",
+    "cj.outer(1, adam, cj.average(), 4)": "`inner` must be one of optax, as `optax.adam(1e-3)`, got int.",
+    "cj.diloco(0.1)": "`inner` must be one of optax, as `optax.adam(1e-3)`, got float.",
+    "cj.diloco(adam, 8)": "`outer_optimizer` must be one of optax or None, got 8: leave out the number of workers, or",
+    "cj.diloco(adam, cj.crossover(8))": "`outer_optimizer` must be one of optax, as `optax.adam(1e-3)`, got Mix.",
+    "cj.diloco(adam, stream=1)": "`stream` should be True or False, got 1, which counts as True: each step sends one",
+    "cj.diloco(adam, stream=4)": "`stream` should be True or False, got 4, which counts as True",
+    "cj.local_sgd(adam, 0)": "`local_steps` must be at least 1, got 0.",
+    "cj.muon(0.1, {'w': np.ones((4, 4))})": "`roles` must be what `weight_roles(loss, params, batch)` gives, got dict.",
+    "cj.muon_defaults({'w': cj.Role('head')}, {'w': np.ones(4)}, 9)": "`roles` must be what `weight_roles(loss, params",
     "cj.mix_after(cj.as_optax(cj.sgp(adam, 8)), cj.average()).init(np.ones(4))": "`optimizer` must not exchange itself",
     "cj.as_optax(cj.gossip_adamw(0.1, 8))": "`algorithm` must be one that exchanges, as `crossover_sgd(optimizer, n)`",
     "cj.mix_after(adam, 4)": "`mix` must be an exchange, as `crossover(8)`, got 4.",
@@ -698,9 +707,30 @@ def test_an_argument_of_another_kind_is_named_and_an_old_name_warns_in_the_users
     code = "import sys, numpy as np, optax, crossover_jax as cj\nadam = optax.adam(0.1)\nfor line in sys.argv[1:]:\n"
     code += "    try:\n        print('nothing', eval(line))\n    except (ValueError, Warning) as e:\n        print(e)"
     expected, shown = OF_ANOTHER_KIND | OF_VERSION_0_1, "-Werror::DeprecationWarning:__main__"
-    done = subprocess.run([sys.executable, shown, "-c", code, *expected], cwd=ROOT, capture_output=True, text=True)
+    done = subprocess.run(
+        [sys.executable, shown, "-Werror::UserWarning:__main__", "-c", code, *expected],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+    )
     for said, part in zip(done.stdout.splitlines(), expected.values(), strict=True):
         assert part in said
+
+
+@pytest.mark.parametrize(
+    ("call", "message"),
+    [
+        (lambda: cj.crossover(8, stream=True), "`stream` should be a number, got True, .* does not stream"),
+        (lambda: cj.crossover_sgd(optax.sgd(1.0), 8, stream=True), "`stream` should be a number, got True"),
+        (lambda: cj.local_sgd(optax.sgd(1.0), True), "`local_steps` should be a number, got True, which counts as 1"),
+        (lambda: cj.diloco(optax.sgd(1.0), delay=True), "`delay` should be a number, got True"),
+        (lambda: cj.topology.stream(4, 4, True), "`every` should be a number, got True"),
+    ],
+)
+def test_true_for_a_number_warns_once(call, message):
+    with pytest.warns(UserWarning, match=message) as caught:
+        call()
+    assert len(caught) == 1
 
 
 def test_an_exchange_for_another_number_of_workers_says_which_number_to_pass():
