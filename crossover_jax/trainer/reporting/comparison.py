@@ -1,6 +1,6 @@
 """The figure that compares arms or runs. A page, a PDF and an image all show this one drawing.
 
-Each metric has a row of panels: against steps, against bytes sent, and at the last step.
+Each metric has a row of panels: against steps, against bytes sent, and at the step that is kept.
 """
 
 import contextlib
@@ -56,6 +56,11 @@ class Series(NamedTuple):
 
     name: str
     curves: Sequence[Sequence[Row]]  # the `evaluations` of each seed
+    kept: Sequence[Row] = ()  # of each seed, the evaluation of the model that it keeps; by default the last
+
+    @property
+    def results(self) -> Sequence[Row]:
+        return self.kept or [curve[-1] for curve in self.curves]
 
 
 def draw(group: Sequence[Series], metrics: Sequence[str]) -> Figure:
@@ -75,7 +80,7 @@ def draw(group: Sequence[Series], metrics: Sequence[str]) -> Figure:
         for axes, unit in zip(panels, units, strict=True):
             _fit_x_axis(axes, group, unit)
             axes.set_xlabel(UNITS[unit])
-        last_panel.set_xlabel("last step")
+        last_panel.set_xlabel(_kept_step(group))
         names = [textwrap.fill(one_line(series.name), LEGEND_CHARACTERS - HANDLE_CHARACTERS) for series in group]
         handles = [Line2D([], [], **_line_style(index)) for index in range(len(group))]
         lengths = [HANDLE_CHARACTERS + len(name) for name in names]
@@ -138,8 +143,14 @@ def _caption(group: Sequence[Series]) -> str:
     seeds = f"{counts[0]} to {counts[-1]}" if len(counts) > 1 else counts[0]
     return (
         f"Lines: means of {seeds} seeds. Bands: from the lowest to the highest seed. {data}\n"
-        "Last step: each seed (dots), and the mean with Student's 95 % interval, which may run off the axis."
+        f"{_kept_step(group).capitalize()}: each seed (dots), and the mean with Student's 95 % interval, which may run "
+        "off the axis."
     )
+
+
+def _kept_step(group: Sequence[Series]) -> str:
+    pairs = [pair for series in group for pair in zip(series.results, series.curves, strict=True)]
+    return "last step" if all(row["step"] == curve[-1]["step"] for row, curve in pairs) else "kept step"
 
 
 def _draw_curves(axes: Axes, group: Sequence[Series], metric: str, unit: str) -> None:
@@ -171,7 +182,7 @@ def _draw_last_step(axes: Axes, group: Sequence[Series], metric: str) -> None:
     """On an axis of its own, which shows differences that the curves' whole range hides."""
     all_values = []
     for index, series in enumerate(group):
-        values = [scale(metric) * curve[-1][metric] for curve in series.curves if metric in curve[-1]]
+        values = [scale(metric) * row[metric] for row in series.results if metric in row]
         if not values:
             continue
         mean, half = interval(values)

@@ -7,7 +7,7 @@ import sys
 from typing import Any, NamedTuple
 
 from crossover_jax.commands.screens import PROGRAM
-from crossover_jax.trainer.files.workdir import DIVERGED, FINISHED, METRICS, STATUS, Row, read_rows
+from crossover_jax.trainer.files.workdir import CONFIG, DIVERGED, FINISHED, METRICS, STATUS, Row, read_rows
 from crossover_jax.trainer.quoting import for_shell
 
 SHOWN_CHARACTERS = 600  # of the error that has ended a cell
@@ -45,6 +45,20 @@ class Cell(NamedTuple):
 
     def rows(self) -> list[Row]:
         return read_rows(self.workdir, sys.maxsize) if (self.workdir / METRICS).exists() else []
+
+    def kept_row(self) -> Row:
+        """The evaluation of a finished run's result: its best model with early stopping, and else its last."""
+        rows = self.rows()
+        best = (self.status().get("history") or {}).get("best")
+        if not best or not self.has_early_stopping():
+            return rows[-1]
+        return next((row for row in rows if row["step"] == best[0]), rows[-1])
+
+    def has_early_stopping(self) -> bool:
+        try:
+            return json.loads((self.workdir / CONFIG).read_text()).get("early_stopping") is not None
+        except (FileNotFoundError, ValueError):
+            return False
 
     def printed_lines(self) -> list[str]:
         return self.log.read_text(errors="replace").splitlines() if self.log.exists() else []

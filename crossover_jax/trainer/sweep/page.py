@@ -19,9 +19,10 @@ from crossover_jax.trainer.sweep.plan import Sweep
 from crossover_jax.trainer.sweep.results import Result
 
 METHOD = (
-    "Means over the finished seeds at their last step, ± half the width of Student's 95 % interval. A difference is "
-    "paired by seed, and the intervals are not corrected for the number of comparisons. Scores are those of the "
-    "averaged model on held-out data, unless they are the workers'. The MB sent leave out those of evaluations."
+    "Means over the finished seeds at their last step, or with early stopping their best, ± half the width of "
+    "Student's 95 % interval. A difference is paired by seed, and the intervals are not corrected for the number of "
+    "comparisons. Scores are those of the averaged model on held-out data, unless they are the workers'. The MB sent "
+    "are those of the whole run, without those of evaluations."
 )
 REPEATING = (
     "On the same CPU, each command repeats its cell bit for bit. On GPUs that is not assured without the flags in "
@@ -82,7 +83,9 @@ def _page(
 
 def _figures(results: Mapping[str, Result], metrics: Sequence[str]) -> list[Figure]:
     """One for each baseline, with as many of the arms that are paired with it as there are colours."""
-    series = {name: Series(name, list(result.curves.values())) for name, result in results.items()}
+    series = {
+        name: Series(name, [*result.curves.values()], [*result.kept.values()]) for name, result in results.items()
+    }
     size = len(comparison.COLOURS) - 1
     groups = []
     for baseline in dict.fromkeys(result.arm.baseline for result in results.values()):
@@ -101,8 +104,8 @@ def _tuning(sweep: Sweep, results: Mapping[str, Result]) -> str:
         if unfinished := [cell for cell in cells if not cell.is_finished()]:
             return numbers.state_of(unfinished[0])
         name = cells[0].status()["best"].removeprefix("-")
-        values = [numbers.figures(cell)[-1].get(name, math.nan) for cell in cells]
-        return numbers.shown(interval(values), name)
+        rows = [numbers.figures_at(numbers.figures(cell), sweep.tuning_row(cell)["step"]) for cell in cells]
+        return numbers.shown(interval([row.get(name, math.nan) for row in rows]), name)
 
     rows = [
         [name, *map(score, sweep.tuning_cells(result.arm).values()), "" if result.rate is None else f"{result.rate:g}"]

@@ -14,7 +14,7 @@ import statistics
 from typing import NamedTuple
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.files.workdir import rewrite
+from crossover_jax.trainer.files.workdir import Row, rewrite
 from crossover_jax.trainer.loop import goodness
 from crossover_jax.trainer.sweep.cells import Cell, folder_name
 from crossover_jax.trainer.sweep.grid import LEARNING_RATE
@@ -44,6 +44,7 @@ class Plan(NamedTuple):
     seeds: list[int]
     rates: list[float]  # ascending
     tuning_seeds: list[int]
+    tunes_by_last_score: bool = False  # also with early stopping, as plans of version 0.7 do
 
 
 class Sweep(NamedTuple):
@@ -93,8 +94,15 @@ class Sweep(NamedTuple):
         by_rate = self.tuning_cells(arm)
         if not all(cell.has_ended() for cells in by_rate.values() for cell in cells):
             return None
-        scores = {rate: statistics.fmean(map(_score, cells)) for rate, cells in by_rate.items()}
+        scores = {rate: statistics.fmean(map(self._score, cells)) for rate, cells in by_rate.items()}
         return max((rate for rate in scores if math.isfinite(scores[rate])), key=scores.__getitem__, default=None)
+
+    def tuning_row(self, cell: Cell) -> Row:
+        """The evaluation by which a finished cell is compared with those of other learning rates."""
+        return cell.rows()[-1] if self.plan.tunes_by_last_score else cell.kept_row()
+
+    def _score(self, cell: Cell) -> float:
+        return goodness(self.tuning_row(cell), cell.status()["best"]) if cell.is_finished() else -math.inf
 
     def _cell(self, arm: Arm, seed: int, rate: float | None, *, is_tuning: bool = False) -> Cell:
         name, folder, flags = f"seed {seed}", f"seed{seed}", [f"--config.seed={seed}"]
@@ -127,11 +135,9 @@ def _read(path: pathlib.Path) -> Sweep:
         content = json.loads(path.read_text())
         if content["format"] in (1, FORMAT):
             arms = [Arm(**{"folder": folder_of(arm["name"], arm["digest"])} | arm) for arm in content["arms"]]
-            return Sweep(Plan(arms, content["seeds"], content["rates"], content["tuning_seeds"]), path.parent)
+            by_last_score = content.get("tunes_by_last_score", True)
+            plan = Plan(arms, content["seeds"], content["rates"], content["tuning_seeds"], by_last_score)
+            return Sweep(plan, path.parent)
     except (ValueError, KeyError, TypeError):
         pass
     raise ValueError(f"{path} is damaged, or of a later version: the sweep's own command writes it again.")
-
-
-def _score(cell: Cell) -> float:
-    return goodness(cell.rows()[-1], cell.status()["best"]) if cell.is_finished() else -math.inf

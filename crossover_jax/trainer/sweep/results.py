@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from crossover_jax.trainer.files.workdir import FINISHED, Row
-from crossover_jax.trainer.reporting.evaluations import EXCHANGED, OF_TRAFFIC, evaluations, label, scale
+from crossover_jax.trainer.reporting.evaluations import EXCHANGED, MEGABYTES, OF_TRAFFIC, evaluations, label, scale
 from crossover_jax.trainer.reporting.formats import as_csv
 from crossover_jax.trainer.reporting.intervals import Interval, interval, paired
 from crossover_jax.trainer.sweep.cells import Cell
@@ -22,10 +22,11 @@ class Result(NamedTuple):
     cells: dict[int, Cell]  # the final ones, by seed
     states: dict[int, str]  # of all its seeds
     curves: dict[int, list[Row]]  # of the finished seeds: the `figures` of each evaluation
+    kept: dict[int, Row]  # likewise, of the model that each seed keeps
 
     def final(self, metric: str) -> dict[int, float]:
         """By seed."""
-        return {seed: curve[-1][metric] for seed, curve in self.curves.items() if metric in curve[-1]}
+        return {seed: row[metric] for seed, row in self.kept.items() if metric in row}
 
 
 def results_of(sweep: Sweep) -> dict[str, Result]:
@@ -35,7 +36,8 @@ def results_of(sweep: Sweep) -> dict[str, Result]:
         cells = sweep.final_cells(arm)
         states = {seed: state_of(cells[seed]) if cells else "missing" for seed in sweep.plan.seeds}
         curves = {seed: figures(cells[seed]) for seed, state in states.items() if state == FINISHED}
-        results[arm.name] = Result(arm, sweep.chosen_rate(arm), cells, states, curves)
+        kept = {seed: figures_at(curve, cells[seed].kept_row()["step"]) for seed, curve in curves.items()}
+        results[arm.name] = Result(arm, sweep.chosen_rate(arm), cells, states, curves, kept)
     return results
 
 
@@ -47,6 +49,12 @@ def state_of(cell: Cell) -> str:
 def figures(cell: Cell) -> list[Row]:
     """The step and the metrics of each evaluation of a finished cell. Plain names are the averaged model's."""
     return evaluations(cell.rows(), cell.status()["best"])
+
+
+def figures_at(curve: Sequence[Row], step: int) -> Row:
+    """The scores of the model after `step`, with the bytes of the whole run: later steps were needed to choose it."""
+    row = next((row for row in curve if row["step"] == step), curve[-1])
+    return row | {name: curve[-1][name] for name in (MEGABYTES, EXCHANGED)}
 
 
 def metrics_of(results: Mapping[str, Result]) -> list[str]:
@@ -118,6 +126,10 @@ def notes(sweep: Sweep, results: Mapping[str, Result]) -> list[str]:
             causes[f"Best at the {end} learning rate, so add one beyond it to --tune"].append(name)
         if tuning and result.rate is None and all(cell.has_ended() for cell in tuning):
             causes["Diverged at every learning rate, so add lower ones to --tune"].append(name)
+        if sweep.plan.tunes_by_last_score and any(cell.has_early_stopping() for cell in tuning):
+            causes["Tuned by last scores despite early stopping; the sweep's command tunes by the best"].append(name)
+        if any(result.cells[seed].has_early_stopping() for seed in result.curves):
+            causes["With early stopping, scores are those of each seed's best model on the same data"].append(name)
         if result.curves and "diverged" in result.states.values():
             causes["The mean leaves out seeds that have diverged, and so flatters the arm"].append(name)
     sentences = [*stale_notes(sweep), *(f"{cause}: {'; '.join(names)}." for cause, names in causes.items())]

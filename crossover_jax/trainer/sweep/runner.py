@@ -158,8 +158,8 @@ def _line(ending: Ending) -> str:
         return f"{cell.name} FAILED: {ending.failure} ({cell.log})"
     if cell.status()["outcome"] == DIVERGED:
         return f"{cell.name} diverged, {ending.seconds:.0f} s"
-    last = cell.rows()[-1]
-    scores = [f"{name} {last[key]:.4f}" for name in ("accuracy", "loss") if (key := f"eval/mean/{name}") in last]
+    kept = cell.kept_row()
+    scores = [f"{name} {kept[key]:.4f}" for name in ("accuracy", "loss") if (key := f"eval/mean/{name}") in kept]
     return f"{cell.name}: {', '.join(scores)}, {ending.seconds:.0f} s"
 
 

@@ -210,6 +210,43 @@ def test_the_report_draws_each_workers_classes(sweep, tmp_path):
     ]
 
 
+OVERSHOOTING = """
+import numpy as np
+from crossover_jax.trainer import Task
+
+def make():
+    loss = lambda variables, batch, **_: (variables.params.sum() - batch) ** 2
+    data = {"train_data": np.ones(16, np.float32), "eval_data": np.full(8, 0.6, np.float32)}
+    return Task(init=lambda key: np.zeros(1, np.float32), loss=loss, **data)
+"""
+
+
+def test_with_early_stopping_the_best_models_are_tuned_and_compared(tmp_path, monkeypatch, capsys):
+    """Training pulls the weight from 0 to 1, and the held-out data want 0.6. The higher rate meets that at once."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "task.py").write_text(OVERSHOOTING)
+    flags = "--task=task.py:make --optimizer=sgd --config.sgd.momentum=0 --config.num_workers=1 --config.batch_size=16"
+    flags += " --config.epochs=40 --config.schedule.warmup=0 --config.schedule.decay=constant --config.early_stopping=2"
+    assert main(["sweep", *flags.split(), "--tune=0.1,0.3", "--seeds=1", "--jobs=1", "--workdir=a"]) == 0
+    stored = read_sweep(tmp_path / "a")
+    (arm,) = stored.plan.arms
+    slow, fast = ([row["eval/mean/loss"] for row in cell.rows()] for (cell,) in stored.tuning_cells(arm).values())
+    assert min(fast) < 1e-6 < min(slow) < slow[-1] < fast[-1]
+    row = table(tmp_path / "a")["all"]
+    assert (row["tuned_learning_rate"], float(row["loss"])) == ("0.3", min(fast))
+    assert "seed 0: loss 0.0000" in capsys.readouterr().out
+    text = (tmp_path / "a/report.html").read_text()
+    assert "kept step" in text
+    assert f"<td>{min(slow):.2e}</td>" in text
+
+    plan = json.loads((tmp_path / "a/sweep.json").read_text())
+    del plan["tunes_by_last_score"]  # as version 0.7 wrote it, whose final cells have the rate that it chose
+    (tmp_path / "a/sweep.json").write_text(json.dumps(plan))
+    assert read_sweep(tmp_path / "a").chosen_rate(arm) == 0.1
+    assert main(["report", "a"]) == 0
+    assert "Tuned by last scores despite early stopping" in capsys.readouterr().out
+
+
 def test_a_task_is_trained_and_the_trainer_tells_a_divergence(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "task.py").write_text(TASK)
