@@ -164,7 +164,13 @@ NUM_DEVICES = Flag(
     "--num_devices", "N", "CPU or GPU devices (default: on a CPU as many as the config needs, else all)", int
 )
 EXCHANGE_ONLY = switch("--exchange_only", "compile one round of the exchange, without training step and evaluation")
-STEP_TIME = Flag("--step_time", "S", "say how many cores a host needs to read the data for steps of S seconds", float)
+STEP_TIME = Flag(
+    "--step_time", "S", "seconds of a step: say how many cores read the data, and an island's period in steps", float
+)
+ISLAND_LINK = LINK._replace(help="of an island, as 1gbit: say its period and the time to join")
+ROUND_TRIP_MS = Flag("--round_trip_ms", "MS", "of an island's link (default: 100)", float)
+HOST_MEMORY_GIB = Flag("--host_memory_gib", "GIB", "of each host: the run must fit into that too", float)
+STORAGE_MB_PER_S = Flag("--storage_mb_per_s", "MB", "how fast checkpoints are written, in all", float, 1000.0)
 JSON = switch("--json", "print one JSON object; sizes in bytes")
 
 PREFLIGHT = Command(
@@ -186,6 +192,8 @@ PREFLIGHT = Command(
         NUM_DEVICES,
         EXCHANGE_ONLY,
         STEP_TIME,
+        ISLAND_LINK,
+        *(flag._replace(is_rare=True) for flag in (ROUND_TRIP_MS, HOST_MEMORY_GIB, STORAGE_MB_PER_S)),
         JSON,
     ),
     (

@@ -28,6 +28,7 @@ import ml_collections
 from absl import app
 
 from crossover_jax.commands import training
+from crossover_jax.costs.plan import Link
 from crossover_jax.trainer import data, processes, tasks
 from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.core.optimizer_use import with_used_optimizer
@@ -36,19 +37,21 @@ from crossover_jax.trainer.core.sent_bytes import traffic_of
 from crossover_jax.trainer.data.speed import images_per_core_second
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.hardware.cluster import Cluster, cluster_of
+from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import available_memory, bytes_per_chip, num_bytes
 from crossover_jax.trainer.hardware.selection import select_devices
 from crossover_jax.trainer.islands.program import check_island_settings
 from crossover_jax.trainer.models.language.target import planning
-from crossover_jax.trainer.planning import storage, verdicts
+from crossover_jax.trainer.planning import island_times, storage, verdicts
 from crossover_jax.trainer.planning.admission import make_fitted_task
 from crossover_jax.trainer.planning.devices import usable_devices
 from crossover_jax.trainer.planning.fitting import fit_to_sites, fit_to_text
+from crossover_jax.trainer.planning.island_sizes import IslandSizes
 from crossover_jax.trainer.planning.layout import KEYS, choose_sizes
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit, exchange, of_compiled, of_evaluation  # noqa: F401  # for callers
 from crossover_jax.trainer.planning.table import as_table
 from crossover_jax.trainer.settings.effects import report_settings
-from crossover_jax.trainer.settings.link import name_flag
+from crossover_jax.trainer.settings.link import name_flag, parse_link
 from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.task import language_model_of
 
@@ -60,6 +63,10 @@ EXCHANGE_ONLY = flags.define(training.EXCHANGE_ONLY)
 STEP_TIME = flags.define(training.STEP_TIME)
 JSON = flags.define(training.JSON)
 AS_ISLAND = flags.define(training.AS_ISLAND)
+ROUND_TRIP_MS = flags.define(training.ROUND_TRIP_MS)
+HOST_MEMORY_GIB = flags.define(training.HOST_MEMORY_GIB)
+STORAGE_MB_PER_S = flags.define(training.STORAGE_MB_PER_S)
+USUAL_ROUND_TRIP_MS = 100.0  # between continents
 
 
 def preflight(
@@ -69,6 +76,9 @@ def preflight(
     exchange_only: bool = False,
     step_time: float | None = None,
     island: bool = False,
+    round_trip_ms: float | None = None,
+    host_memory_gib: float | None = None,
+    storage_mb_per_s: float = training.STORAGE_MB_PER_S.default,
 ) -> dict[str, Any]:
     """Memory and traffic of a run's compiled programs, and the verdict `fits`, as plain data; sizes in bytes.
 
@@ -76,15 +86,26 @@ def preflight(
       config: as `train` takes it. Its open keys get the values that `train` would choose on these devices.
       devices: real ones, or such as `hardware.compile_only.gpu_devices` describes.
       exchange_only: compile one round of the exchange, and nothing else.
-      step_time: seconds; also count the cores that read a step's data in that time.
-      island: the devices are those of one island.
+      step_time: seconds; also count the cores that read a step's data in that time, and an island's period in steps.
+      island: the devices are those of one island. With `config.link`, also compute its period and the time to join.
+      round_trip_ms: of an island's link. None: 100.
+      host_memory_gib: of each host. None: only the devices decide the verdict.
+      storage_mb_per_s: how fast all hosts together write a checkpoint.
 
     Raises:
       DoesNotFit: if the state alone is too large, or the compiler refuses a program.
       ValueError: for settings that do not fit together.
     """
     if island and exchange_only:
-        raise ValueError("--exchange_only must be left out with --island, whose exchange is no compiled program.")
+        raise ValueError("--exchange_only must be left out with --island, whose exchange is judged beside its step.")
+    _require_positive("--step_time", "seconds", step_time)
+    _require_positive("--round_trip_ms", "milliseconds", round_trip_ms)
+    _require_positive("--host_memory_gib", "GiB", host_memory_gib)
+    _require_positive("--storage_mb_per_s", "MB per second", storage_mb_per_s)
+    link = _link_of_island(config, round_trip_ms, is_island=island)
+    if link is not None:  # islands themselves take no link: they adapt to it
+        config = config.copy_and_resolve_references()
+        config.link = None
     if not island:
         devices = usable_devices(config, devices)
     cluster = cluster_of(devices, available_memory(devices[0]), is_island=island)
@@ -92,10 +113,11 @@ def preflight(
     if island:
         check_island_settings(config)
     is_builtin = tasks.kind_of(config).has_named_data
-    if step_time is not None and not is_builtin:
-        raise ValueError(f"--step_time must be left out with --task or --data, got {step_time}: it times our own sets.")
-    if step_time is not None and not 0 < step_time < math.inf:
-        raise ValueError(f"--step_time must be a positive number of seconds, got {step_time}.")
+    if step_time is not None and not is_builtin and link is None:
+        raise ValueError(
+            f"--step_time must be left out with --task or --data, got {step_time}: it times our own sets, and an "
+            "island's --link."
+        )
     config = fit_to_text(fit_to_sites(config, cluster), cluster)
     with planning(cluster.target):  # the shapes of a user's examples are found by reading them
         config, task = make_fitted_task(config, cluster, with_data=not is_builtin)
@@ -103,7 +125,10 @@ def preflight(
     num_steps = (config.steps or 1000) if is_builtin else steps_of(config, task.train_data)
     run = AbstractRun(config, task, devices, num_steps=num_steps, is_island=island)
     report_settings(config, task, run.program.shapes.params, num_steps=config.steps, is_island=island)
-    findings = _from_shapes(config, run, cluster)
+    sizes = IslandSizes(config, run.program, cluster) if island else None
+    findings = _from_shapes(config, run, cluster, sizes)
+    if sizes and link:
+        findings["link"] = island_times.on_link(sizes, max(config.num_workers, 2), link, step_time)
     if not island and not exchange_only and config.num_workers > 1:
         findings["sent"] = _sent_bytes(run, num_steps, has_data=not is_builtin)
     if config.link is not None:
@@ -112,21 +137,50 @@ def preflight(
         )
     if not island:
         name_flag(config, task, cluster.num_hosts)
-    if step_time is not None:
+    if step_time is not None and is_builtin:
         findings["input"] = cores_for_input(config, task.train_data, devices, step_time)
+    refusal = None
     try:
         if not exchange_only:
             verdicts.require_room_for_state(bytes_per_chip((run.state, run.frozen)), cluster)
         findings["exchange"] = run.compile_exchange()
         if not exchange_only:
-            findings |= run.compile_phases()
+            findings |= run.compile_phases(sizes)
+        verdict = verdicts.judge(findings, config, task, cluster)
     except DoesNotFit as error:
-        findings |= verdicts.refusal(str(error), config, task, cluster)._asdict()
-        raise DoesNotFit(f"{error}\n{as_table(findings)}", findings) from None
-    return findings | verdicts.judge(findings, config, task, cluster)._asdict()
+        refusal = str(error)
+        verdict = verdicts.refusal(refusal, config, task, cluster)
+    if sizes:
+        findings |= storage.of_island(run, sizes, is_offloaded=findings.get("is_offloaded", True))
+    else:
+        findings |= storage.of_mesh(run, cluster)
+    findings["save_seconds"] = findings["checkpoint_bytes"] / (1e6 * storage_mb_per_s)
+    findings |= verdicts.with_host(verdict, findings["host_bytes"], host_memory_gib and host_memory_gib * GIB)._asdict()
+    if refusal is not None:
+        raise DoesNotFit(f"{refusal}\n{as_table(findings)}", findings)
+    return findings
 
 
-def _from_shapes(config: ml_collections.ConfigDict, run: AbstractRun, cluster: Cluster) -> dict[str, Any]:
+def _require_positive(flag: str, unit: str, value: float | None) -> None:
+    if value is not None and not 0 < value < math.inf:
+        raise ValueError(f"{flag} must be a positive number of {unit}, got {value}.")
+
+
+def _link_of_island(config: ml_collections.ConfigDict, round_trip_ms: float | None, *, is_island: bool) -> Link | None:
+    rate = config.get("link")  # a config of an early version lacks the key
+    if not is_island or rate is None:
+        if round_trip_ms is not None:
+            raise ValueError(f"--round_trip_ms must come with --island and --link, got {round_trip_ms} without them.")
+        return None
+    link = parse_link(rate)
+    if link is None:
+        raise ValueError("`--link` must be a rate for `preflight --island`, got auto: write --link=100mbit.")
+    return link._replace(latency=1e-3 * (round_trip_ms or USUAL_ROUND_TRIP_MS) / 2)
+
+
+def _from_shapes(
+    config: ml_collections.ConfigDict, run: AbstractRun, cluster: Cluster, island: IslandSizes | None
+) -> dict[str, Any]:
     findings = {
         "devices": cluster.num_devices,
         "platform": cluster.target.platform,
@@ -140,16 +194,15 @@ def _from_shapes(config: ml_collections.ConfigDict, run: AbstractRun, cluster: C
         "parameter_bytes_per_chip": bytes_per_chip(run.state.params),
         "optimizer_bytes_per_chip": bytes_per_chip(run.state.algorithm),
         "batch_bytes_per_chip": bytes_per_chip(run.batch),
-        "host_bytes": storage.host_bytes(run, cluster),
-        "save_bytes": storage.save_bytes(run, cluster),
-        "checkpoint_bytes": storage.checkpoint_bytes(run),
     }
     if model := language_model_of(run.program.task):
         findings["attention"] = model.kernel
     if run.frozen is not None:
         findings["frozen_bytes_per_chip"] = bytes_per_chip(run.frozen)
-    if cluster.is_island:
-        findings["island_bytes_per_chip"] = run.island_bytes
+    if island:
+        findings["island_bytes_per_chip"] = island.device_bytes(bytes_per_chip(run.state.params), is_offloaded=True)
+    if island and island.outer:
+        findings["outer_state_bytes_per_chip"] = island.outer_state_bytes
     return findings
 
 
@@ -202,6 +255,9 @@ def main(argv: list[str]) -> None:
                 exchange_only=EXCHANGE_ONLY.value,
                 step_time=STEP_TIME.value,
                 island=AS_ISLAND.value,
+                round_trip_ms=ROUND_TRIP_MS.value,
+                host_memory_gib=HOST_MEMORY_GIB.value,
+                storage_mb_per_s=STORAGE_MB_PER_S.value,
             )
     except DoesNotFit as error:
         findings = error.findings

@@ -1,4 +1,4 @@
-"""Makes the task of a run that fits its devices, and refuses any other before a language model is downloaded."""
+"""Makes the task of a run that fits its memory, and refuses any other before a language model is downloaded."""
 
 import contextlib
 import io
@@ -10,12 +10,14 @@ import ml_collections
 from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.configs.config import recording_reads
 from crossover_jax.trainer.core.program import steps_of
+from crossover_jax.trainer.data import host
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.hardware.memory import total_bytes
+from crossover_jax.trainer.hardware.memory import as_size, total_bytes
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.planning import verdicts
 from crossover_jax.trainer.planning.fitting import fit_to_examples, fit_to_sites, fit_to_text
 from crossover_jax.trainer.planning.footprint import Footprint
+from crossover_jax.trainer.planning.island_sizes import HostPhases
 from crossover_jax.trainer.planning.layout import choose_sharding, describe_layout, planned_language_task
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit
 from crossover_jax.trainer.settings.effects import warn_of_unread
@@ -32,12 +34,14 @@ def admit(
     """
     with processes.busy_with("reading the data"), processes.agreement():
         config = fit_to_text(fit_to_sites(config, cluster), cluster)
-    if cluster.pool_bytes is not None:
+    if cluster.pool_bytes is not None or (cluster.is_island and tasks.kind_of(config).is_language_model):
         _check_before_download(config, cluster, devices)
     with processes.busy_with("reading the data and the model"), processes.agreement():
         config, task = make_fitted_task(config, cluster)
-        if cluster.pool_bytes is not None:
-            _require_room_for_state(Footprint(config, task, cluster), config, task, cluster)
+        if cluster.pool_bytes is not None or cluster.is_island:
+            footprint = Footprint(config, task, cluster)
+            _require_room_for_state(footprint, config, task, cluster)
+            _warn_of_small_host(footprint, config)
     processes.say(f"layout: {describe_layout(config, cluster)}")
     return config, task
 
@@ -56,11 +60,20 @@ def make_fitted_task(
 
 
 def check_step(step: jax.stages.Compiled, config: ml_collections.ConfigDict, task: Task, cluster: Cluster) -> None:
-    """Say what the run's own step needs. Raises `DoesNotFit`, and warns if there is less than a tenth to spare."""
+    """Say what the run's own step needs. Raises `DoesNotFit`, and warns if there is less than a tenth to spare.
+
+    All processes must call this, outside of any `agreement`.
+    """
     if cluster.pool_bytes is None or cluster.target.platform == "tpu":  # whose compiler refuses by itself
         return
-    figures = {"step": {"total_bytes_per_chip": total_bytes(step.memory_analysis())}}
-    _act_on(verdicts.judge(figures, config, task, cluster), cluster)
+    size = total_bytes(step.memory_analysis())
+    footprint = Footprint(config, task, cluster) if cluster.is_island else None
+    if footprint and footprint.island:
+        is_offloaded = footprint.island.is_offloaded(size)
+        size += footprint.island.device_bytes(footprint.held(config.inner.fsdp).parameters, is_offloaded=is_offloaded)
+        with processes.agreement():
+            _require_room_on_host(footprint, config, is_offloaded=is_offloaded)
+    _act_on(verdicts.judge({"step": {"total_bytes_per_chip": size}}, config, task, cluster), cluster)
 
 
 def _check_before_download(config: ml_collections.ConfigDict, cluster: Cluster, devices: Sequence[jax.Device]) -> None:
@@ -70,29 +83,71 @@ def _check_before_download(config: ml_collections.ConfigDict, cluster: Cluster, 
         if task is None:
             return
         footprint = Footprint(config, task, cluster)
-        if footprint.is_roomy(config.inner.fsdp, config.micro_batches):
-            return
         if not tasks.kind_of(config).is_user_code:  # a user's task may hold less than the one that stands in for it
             _require_room_for_state(footprint, config, task, cluster)
+        if footprint.is_roomy(config.inner.fsdp, config.micro_batches):
+            return
         processes.say("memory may be short: compiling the run from shapes, before any weight is downloaded")
         with planning(cluster.target), contextlib.redirect_stdout(io.StringIO()):  # the real task says the same
             task = tasks.make_task(config)
         num_steps = steps_of(config, task.train_data)
         run = AbstractRun(config, task, devices, num_steps=num_steps, is_island=cluster.is_island)
+        footprint = Footprint(config, task, cluster)
     try:
-        verdict = verdicts.judge(run.compile_phases(), config, task, cluster)
+        figures = run.compile_phases(footprint.island)
     except DoesNotFit as error:
-        verdict = verdicts.refusal(str(error), config, task, cluster)
-    _act_on(verdict, cluster)
+        raise DoesNotFit(f"this run {verdicts.refusal(str(error), config, task, cluster)}") from None
+    _act_on(verdicts.judge(figures, config, task, cluster), cluster)
+    if footprint.island:
+        with processes.agreement():
+            _require_room_on_host(footprint, config, is_offloaded=figures["is_offloaded"])
 
 
 def _require_room_for_state(
     footprint: Footprint, config: ml_collections.ConfigDict, task: Task, cluster: Cluster
 ) -> None:
+    held_bytes = footprint.held(config.inner.fsdp).total
     try:
-        verdicts.require_room_for_state(footprint.held(config.inner.fsdp).total, cluster)
+        verdicts.require_room_for_state(held_bytes, cluster)
     except DoesNotFit as error:
         raise DoesNotFit(f"this run {verdicts.refusal(str(error), config, task, cluster)}") from None
+    if footprint.island:
+        _require_room_on_host(footprint, config, is_offloaded=footprint.island.is_offloaded(held_bytes))
+
+
+def _require_room_on_host(footprint: Footprint, config: ml_collections.ConfigDict, *, is_offloaded: bool) -> None:
+    """Raise `DoesNotFit` if this host of an island cannot hold arrays that every run needs."""
+    needs = _host_phases(footprint, config, is_offloaded=is_offloaded).certain
+    phase = max(needs, key=needs.__getitem__)
+    limit = host.memory_limit()
+    if needs[phase] > limit:
+        reason = (
+            f"the {phase} needs {as_size(needs[phase])} of this host's memory, which is limited to {as_size(limit)}."
+        )
+        changes = ["a host or container with more memory: `preflight --island` tells how much"]
+        if phase != "end":
+            changes.append("more hosts in this island, which share that")
+        raise DoesNotFit(f"this run {verdicts.Verdict(False, reason, None, changes)}")
+
+
+def _warn_of_small_host(footprint: Footprint, config: ml_collections.ConfigDict) -> None:
+    """Of what an island may come to need: full buffers, a resume, or the state of a peer beside its own."""
+    if footprint.island is None:
+        return
+    is_offloaded = footprint.island.is_offloaded(footprint.estimate(config.inner.fsdp, config.micro_batches))
+    most = max(_host_phases(footprint, config, is_offloaded=is_offloaded))
+    most += footprint.island.host_buffer_bytes(is_first=processes.is_first())
+    if most > (limit := host.memory_limit()):
+        processes.say(
+            f"WARNING: this island may need {as_size(most)} of its host's memory, which is limited to "
+            f"{as_size(limit)}: it may be killed when it saves, resumes or joins again. See `preflight --island`."
+        )
+
+
+def _host_phases(footprint: Footprint, config: ml_collections.ConfigDict, *, is_offloaded: bool) -> HostPhases:
+    assert footprint.island is not None
+    held_bytes = footprint.held(config.inner.fsdp).total
+    return footprint.island.host_phases(held_bytes, is_offloaded=is_offloaded, is_first=processes.is_first())
 
 
 def _act_on(verdict: verdicts.Verdict, cluster: Cluster) -> None:

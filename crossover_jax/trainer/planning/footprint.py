@@ -10,13 +10,15 @@ from jax.sharding import AbstractMesh
 
 import crossover_jax as cj
 from crossover_jax.algorithms.orthogonalization import temporary_bytes
-from crossover_jax.islands.island import BUFFER
 from crossover_jax.trainer.core.algorithms import own_keys
+from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import program_of, variable_specs
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import num_bytes
+from crossover_jax.trainer.islands.program import of_one_island
 from crossover_jax.trainer.models.language.layers import FROZEN_MLP_TOKENS, MLP_TOKENS
 from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.planning.island_sizes import IslandSizes
 from crossover_jax.trainer.task import Task, Variables, by_name, language_model_of
 
 PyTree = Any
@@ -66,7 +68,13 @@ class Footprint:
         self._config = config
         self._task = task
         self._cluster = cluster
-        self._program = program_of(config, task, config.num_workers, num_steps=1000)
+        self.island: IslandSizes | None = None
+        if cluster.is_island:
+            optimizer = make_optimizer(config, num_steps=1000, roles=task.roles)
+            self._program = program_of(of_one_island(config), task, 1, num_steps=1000, optimizer=optimizer)
+            self.island = IslandSizes(config, self._program, cluster)
+        else:
+            self._program = program_of(config, task, config.num_workers, num_steps=1000)
         self._held: dict[int, Held] = {}
 
     def held(self, fsdp: int) -> Held:
@@ -86,7 +94,7 @@ class Footprint:
         return self._held[fsdp]
 
     def estimate(self, fsdp: int, micro_batches: int) -> float:
-        """The peak of a run. Activations count only for language models: those of others are not known."""
+        """The peak of a run, without an island's outer state. Activations are known only for language models."""
         config = self._config
         held = self.held(fsdp)
         backward = held.parameters * (1 if micro_batches == 1 else 2)  # gradients, and their sum
@@ -106,8 +114,8 @@ class Footprint:
             models = 2 if config.diloco.stream else 4
         exchange = held.parameters * models
         peak = held.total + max(backward, exchange, self._muon_bytes(fsdp))
-        if self._cluster.is_island:
-            peak += island_buffers(num_bytes(self._program.shapes.params))
+        if self.island:
+            peak += self.island.device_bytes(held.parameters, is_offloaded=True)
         if config.link is not None:  # the exchange is chosen later, and may keep a reference and an outer momentum
             peak += 2 * held.parameters
         return peak
@@ -125,18 +133,16 @@ class Footprint:
         )
         return 2 * self.held(fsdp).parameters + workers_per_device(config, self._cluster) * stack
 
-    def is_roomy(self, fsdp: int, micro_batches: int) -> bool:
-        """Whether the run fits even if the estimate is much too low."""
+    def is_roomy(self, fsdp: int, micro_batches: int, *, with_outer_state: bool = False) -> bool:
+        """Whether the run fits even if the estimate is much too low. An island's outer state need not fit."""
         estimate = self.estimate(fsdp, micro_batches)
-        if language_model_of(self._task) is None:  # half is left for the activations
-            return 2 * estimate <= self._cluster.usable_bytes
         held = self.held(fsdp).total
-        return held + SAFETY_FACTOR * (estimate - held) <= self._cluster.usable_bytes
-
-
-def island_buffers(model_bytes: int) -> int:
-    """An island's messages at most: one `buffer` on offer, and two for a newcomer. They need not be sharded."""
-    return 3 * min(max(BUFFER, model_bytes // 16), 2 * model_bytes)
+        most = held + SAFETY_FACTOR * (estimate - held)
+        if language_model_of(self._task) is None:  # half is left for the activations
+            most = 2 * estimate
+        if with_outer_state and self.island and self.island.is_offloaded(most):
+            return False
+        return most <= self._cluster.usable_bytes
 
 
 def _sharded_bytes(shapes: PyTree, specs: PyTree, mesh: AbstractMesh) -> int:

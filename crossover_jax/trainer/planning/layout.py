@@ -70,8 +70,9 @@ def best_layout(config: ml_collections.ConfigDict, task: Task, cluster: Cluster)
     """Among the values of the open keys, the fastest that are estimated to fit; if none do, those that need least.
 
     It first takes fewer rows at a time, then shards the model inside a worker, and last joins hosts to larger workers.
+    An island offloads its outer state only if no layout has room for it.
     """
-    leanest = None
+    leanest = offloading = None
     for candidate in _worker_choices(config, cluster):
         footprint = Footprint(candidate, task, cluster)
         usual_micro_batches = plain_sizes(with_values(candidate, {"micro_batches": None}), cluster).micro_batches
@@ -82,15 +83,17 @@ def best_layout(config: ml_collections.ConfigDict, task: Task, cluster: Cluster)
                     rows = max(1, rows_per_device(chosen, cluster) // micro_batches)
                     choose(chosen, "eval_batch_size", chosen.eval_batch_size // rows_at_a_time(chosen) * rows)
                 layout = Layout(chosen, footprint.estimate(fsdp, micro_batches))
-                if footprint.is_roomy(fsdp, micro_batches):
+                if footprint.is_roomy(fsdp, micro_batches, with_outer_state=True):
                     return layout
+                if offloading is None and footprint.is_roomy(fsdp, micro_batches):
+                    offloading = layout
                 if leanest is None or layout.estimated_bytes < leanest.estimated_bytes:
                     leanest = layout
         # A worker of several hosts sends its weights over the network in every pass, so a tight fit is better.
         if leanest is not None and leanest.estimated_bytes <= cluster.usable_bytes:
             break
     assert leanest is not None
-    return leanest
+    return offloading or leanest
 
 
 def describe_layout(config: ml_collections.ConfigDict, cluster: Cluster) -> str:

@@ -19,13 +19,7 @@ from crossover_jax._jaxpr.chunks import PLANNED_DEVICE, Device
 from crossover_jax.costs.compiled import collectives, in_flight, traffic
 from crossover_jax.costs.overlap import overlap
 from crossover_jax.costs.traced import operations
-from crossover_jax.trainer.core.algorithms import (
-    algorithm_definition,
-    make_algorithm,
-    narrow_wire,
-    own_keys,
-    sends_differences,
-)
+from crossover_jax.trainer.core.algorithms import algorithm_definition, make_algorithm, own_keys
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_at
 from crossover_jax.trainer.core.program import (
@@ -38,15 +32,14 @@ from crossover_jax.trainer.core.program import (
 )
 from crossover_jax.trainer.core.rounding import RoundingWatch
 from crossover_jax.trainer.core.step import TrainState
-from crossover_jax.trainer.hardware.memory import available_memory, bytes_per_chip, num_bytes, total_bytes
+from crossover_jax.trainer.hardware.memory import available_memory, bytes_per_chip, total_bytes
 from crossover_jax.trainer.islands.program import of_one_island
-from crossover_jax.trainer.planning.footprint import island_buffers
-from crossover_jax.trainer.task import Task, Variables
-from crossover_jax.trainer.tasks.variables import by_name
+from crossover_jax.trainer.planning.island_programs import island_programs
+from crossover_jax.trainer.planning.island_sizes import IslandSizes
+from crossover_jax.trainer.task import Task
 from crossover_jax.workers.mesh import Workers, mesh_of
 
 PyTree = Any
-OUTER_MODELS = 6  # in float32: the 3.5 of outer steps between islands, and what the allocator loses between them
 
 
 class DoesNotFit(ValueError):
@@ -84,31 +77,50 @@ class AbstractRun:
         # Code for workers that share a device would otherwise take the forms that suit this machine.
         self.planned_device = Device(devices[0].platform, available_memory(devices[0]))
         self._step_number = jax.ShapeDtypeStruct((), jnp.int32, sharding=NamedSharding(self.mesh, P()))
-        self.island_bytes = 0  # per device: what an island holds outside of its state
-        self.island_host_bytes = 0  # and in the memory of its first host
-        if is_island and config.algorithm == "diloco":
-            num_values = sum(leaf.size for leaf in jax.tree.leaves(self.program.shapes.params))
-            self.island_host_bytes = OUTER_MODELS * 4 * num_values
-        if is_island:
-            self.island_bytes = island_buffers(num_bytes(self.program.shapes.params))
-            if narrow_wire(config) is not None and sends_differences(config, task):
-                self.island_bytes += bytes_per_chip(by_name(Variables(self.state.params)) | self.pretrained)
 
     def compile_exchange(self) -> dict[str, Any]:
         one_round = exchange(self.config, self.program, self.workers)
         return of_compiled(one_round, (self.state.params, self._step_number), self.mesh)
 
-    def compile_phases(self) -> dict[str, dict[str, Any]]:
-        """The figures of loading, step and evaluation. Each total has all that a device holds meanwhile."""
+    def compile_phases(self, island: IslandSizes | None = None) -> dict[str, Any]:
+        """The figures of loading, step and evaluation, and of an island's own phases.
+
+        Each total has all that a device holds meanwhile.
+        """
         with holding(PLANNED_DEVICE, self.planned_device):
             phases = {
                 "loading": self._compile_loading(),
                 "step": of_compiled(self.program.step, self._step_arguments(), self.mesh),
                 "evaluation": self._compile_evaluation(),
             }
+        return phases if island is None else self._with_island(phases, island)
+
+    def _with_island(self, phases: dict[str, dict[str, Any]], island: IslandSizes) -> dict[str, Any]:
+        is_offloaded = island.is_offloaded(max(figures["total_bytes_per_chip"] for figures in phases.values()))
+        began = time.perf_counter()
+        temporaries: dict[str, int] = {}
+        added = 0
+        for name, traced in island_programs(island, self.state.params, self.mesh):
+            with _fitting():
+                memory = traced.lower().compile().memory_analysis()
+            assert memory is not None
+            temporaries[name] = max(temporaries.get(name, 0), memory.temp_size_in_bytes)
+            added = max(added, total_bytes(memory) - memory.argument_size_in_bytes)
+        between_steps = bytes_per_chip((self.state, self.frozen)) + added
+        parameter_bytes = bytes_per_chip(self.state.params)
+        phases = phases | {
+            "synchronization": {
+                "compile_seconds": time.perf_counter() - began,
+                "temporary_bytes_per_chip": max(temporaries.values()),
+                "programs": temporaries,
+                "total_bytes_per_chip": between_steps + 2 * island.packed_bytes,  # both sides of each exchange
+            },
+            "save": {"total_bytes_per_chip": between_steps + island.saving_bytes(parameter_bytes)},
+            "end": {"total_bytes_per_chip": between_steps + island.ending_bytes(parameter_bytes)},
+        }
         for figures in phases.values():
-            figures["total_bytes_per_chip"] += self.island_bytes
-        return phases
+            figures["total_bytes_per_chip"] += island.device_bytes(parameter_bytes, is_offloaded=is_offloaded)
+        return phases | {"is_offloaded": is_offloaded}
 
     def trace_step(self) -> jax.stages.Traced:
         with holding(PLANNED_DEVICE, self.planned_device):

@@ -3,7 +3,9 @@
 from typing import Any
 
 from crossover_jax.trainer.core.sent_bytes import described
+from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import as_size
+from crossover_jax.trainer.planning.verdicts import ISLAND_PHASES
 from crossover_jax.trainer.reporting import report
 
 GPU_LINKS = {"ICI": "inside a host", "DCN": "between hosts"}
@@ -16,7 +18,7 @@ def as_table(findings: dict[str, Any]) -> str:
         rows["attention"] = findings["attention"]
     if "loading" in findings:
         rows["loading: in all"] = f"{as_size(findings['loading']['total_bytes_per_chip'])} per chip"
-    for name in ("exchange", "step"):
+    for name in ("step",) if findings["island"] else ("exchange", "step"):
         if name in findings:
             program_rows = _rows(findings[name], findings["parameter_bytes_per_chip"], findings["platform"])
             rows |= {f"{name}: {key}": value for key, value in program_rows.items()}
@@ -24,21 +26,73 @@ def as_table(findings: dict[str, Any]) -> str:
         rows["evaluation: compiled in"] = f"{findings['evaluation']['compile_seconds']:.1f} s"
         rows["evaluation: temporaries"] = f"{as_size(findings['evaluation']['temporary_bytes_per_chip'])} per chip"
         rows["evaluation: in all"] = f"{as_size(findings['evaluation']['total_bytes_per_chip'])} per chip"
+    if "synchronization" in findings:
+        rows |= _island_rows(findings)
+    if "link" in findings:
+        rows |= _link_rows(findings["link"])
     if "input" in findings:
         rows |= _input_rows(findings["input"])
     if sent := findings.get("sent"):
         rows["sent per worker"] = f"{as_size(sent['per_step'])} a step, {as_size(sent['per_evaluation'])} an evaluation"
         rows |= described(sent)
     rows["a host's memory"] = f"about {as_size(findings['host_bytes'])}; a save takes {as_size(findings['save_bytes'])}"
+    if by_phase := findings.get("host_bytes_by_phase"):
+        sizes = [f"{phase.replace('_', ' ')} {size / GIB:.1f}" for phase, size in by_phase.items()]
+        rows["the first host, in GiB"] = ", ".join(sizes)
+    if "other_host_bytes" in findings:
+        rows["each other host"] = f"about {as_size(findings['other_host_bytes'])}"
     rows["a checkpoint"] = as_size(findings["checkpoint_bytes"])
+    if findings.get("save_seconds"):
+        rate = findings["checkpoint_bytes"] / findings["save_seconds"]
+        rows["time to save"] = f"{_as_time(findings['save_seconds'])}, if storage takes {rate / 1e6:,.0f} MB/s"
     return report.table(rows)
+
+
+def _island_rows(findings: dict[str, Any]) -> dict[str, str]:
+    figures = findings["synchronization"]
+    largest = max(figures["programs"], key=figures["programs"].get)
+    rows = {
+        "synchronization: compiled in": f"{figures['compile_seconds']:.1f} s",
+        "synchronization: temporaries": f"{as_size(figures['temporary_bytes_per_chip'])} per chip, for {largest}",
+    }
+    rows |= {f"{name}: in all": f"{as_size(findings[name]['total_bytes_per_chip'])} per chip" for name in ISLAND_PHASES}
+    if findings["is_offloaded"]:
+        rows["outer state"] = "in the hosts' memory, because the chips have no room for it: steps are slower"
+    elif "outer_state_bytes_per_chip" in findings:
+        rows["outer state"] = "on the chips"
+    return rows
+
+
+def _link_rows(link: dict[str, Any]) -> dict[str, str]:
+    seconds, least = link["period_seconds"], link["least_period_steps"]
+    if "period_steps" in link:
+        period = f"{link['period_steps']:,.0f} steps or {_as_time(seconds)}"
+        if round(link["period_steps"]) > least:
+            period += f"; a faster link would give {least} steps"
+    else:
+        period = f"{_as_time(seconds)} or {least} steps, whichever is longer; see --step_time"
+    join = f"{_as_time(link['join_seconds'])} until the first step"
+    if "outer_state_seconds" in link:
+        join += f", then {_as_time(link['outer_state_seconds'])} for φ and its momentum"
+    rate, round_trip = 8e-6 * link["bytes_per_second"], 1e3 * link["round_trip_seconds"]
+    return {
+        "link": f"{rate:g} Mbit/s, round trips of {round_trip:g} ms, {link['islands']} islands",
+        "link: period": f"at least {period}",
+        "link: time to join": f"at least {join}",
+    }
+
+
+def _as_time(seconds: float) -> str:
+    if seconds < 100:
+        return f"{seconds:.3g} s"
+    return f"{seconds / 60:.1f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"
 
 
 def _layout_rows(findings: dict[str, Any]) -> dict[str, str]:
     axes = " x ".join(f"{size} {name}" for name, size in findings["inside"].items()) or "1"
     workers = "1 worker" if findings["workers"] == 1 else f"{findings['workers']} workers"
     parts = {"parameters": "parameter", "frozen": "frozen", "optimizer": "optimizer", "batch": "batch"}
-    parts["an island's messages and reference"] = "island"
+    parts |= {"outer state": "outer_state", "an island's messages and reference": "island"}
     sizes = {label: findings.get(f"{key}_bytes_per_chip") for label, key in parts.items()}
     return {
         "devices": f"{findings['devices']}: {'one island' if findings['island'] else workers} of {axes}",

@@ -12,6 +12,7 @@ from crossover_jax.trainer.planning.programs import DoesNotFit
 from crossover_jax.trainer.task import Task
 
 PHASES = ("loading", "step", "evaluation")
+ISLAND_PHASES = ("synchronization", "save", "end")
 
 
 class Verdict(NamedTuple):
@@ -29,10 +30,10 @@ class Verdict(NamedTuple):
 
 
 def judge(figures: Mapping[str, Any], config: ml_collections.ConfigDict, task: Task, cluster: Cluster) -> Verdict:
-    """The verdict on the compiled `figures` of some `PHASES`, or else on those of the exchange."""
+    """The verdict on the compiled `figures` of some phases, or else on those of the exchange."""
     is_tpu = cluster.target.platform == "tpu"  # its compiler places every buffer itself, so its peak needs no margin
     needs = {}
-    for phase in [phase for phase in PHASES if phase in figures] or ["exchange"]:
+    for phase in [phase for phase in (*PHASES, *ISLAND_PHASES) if phase in figures] or ["exchange"]:
         needs[phase] = figures[phase]["total_bytes_per_chip"]
         if is_tpu and not cluster.is_island:
             needs[phase] = figures[phase].get("peak_bytes_per_chip") or needs[phase]
@@ -52,6 +53,17 @@ def judge(figures: Mapping[str, Any], config: ml_collections.ConfigDict, task: T
 def refusal(reason: str, config: ml_collections.ConfigDict, task: Task, cluster: Cluster) -> Verdict:
     """The verdict on a run that has no compiled figures."""
     return Verdict(False, reason, None, alternatives(config, task, cluster))
+
+
+def with_host(verdict: Verdict, needed_bytes: int, host_bytes: float | None) -> Verdict:
+    """The verdict on the devices, for hosts that have `host_bytes`; None if that is not known."""
+    if host_bytes is None:
+        return verdict
+    reason = f"{verdict.reason} A host needs about {as_size(needed_bytes)}, and has {as_size(host_bytes)}."
+    if needed_bytes <= host_bytes:
+        return verdict._replace(reason=reason)
+    changes = [*verdict.alternatives, f"hosts with {as_size(needed_bytes)} of memory"]
+    return verdict._replace(fits=False, reason=reason, alternatives=changes)
 
 
 def require_room_for_state(held_bytes: int, cluster: Cluster) -> None:

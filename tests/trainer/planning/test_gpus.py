@@ -1,11 +1,13 @@
 """The preflight with XLA's compiler for GPUs."""
 
+import dataclasses
 import importlib.util
 import json
 import subprocess
 import sys
 
 import jax
+import jax.numpy as jnp
 import ml_collections
 import pytest
 from absl.testing import flagsaver
@@ -110,17 +112,31 @@ def test_the_table_has_the_overlap_and_all_that_a_run_sends():
 
 def test_an_island_sends_nothing_in_its_step_and_holds_its_reference(compile_once):
     devices = gpu_devices("rtx4090")
-    plain = preflight.preflight(linear_config(), devices, island=True)
     config = linear_config()
-    config.update({"differences": True, "crossover": {"wire": "int4"}})
+    config.update({"differences": False, "crossover": {"wire": "int4"}})
+    plain = preflight.preflight(config, devices, island=True)
+    config.differences = True
     narrow = preflight.preflight(config, devices, island=True)
-    config = linear_config()
-    config.algorithm = "diloco"
-    with_outer_steps = preflight.preflight(config, devices, island=True)
-    with_phi, without = (found["host_bytes"] - found["save_bytes"] for found in (with_outer_steps, plain))
-    assert with_phi - without >= 3.5 * plain["parameter_bytes_per_chip"]
     assert (plain["parameter_bytes_per_chip"], plain["step"]["collectives"]) == (4 * MIB, [])
-    assert narrow["needed_bytes_per_chip"] - plain["needed_bytes_per_chip"] == 4 * MIB
+    assert narrow["step"]["total_bytes_per_chip"] - plain["step"]["total_bytes_per_chip"] == 4 * MIB
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "topology", "programs"),
+    [
+        ("crossover", "h100:2x2", {"pack", "add"}),
+        pytest.param("diloco", "h100", {"read", "encode", "step", "write"}, marks=pytest.mark.slow),
+    ],
+)
+def test_no_program_of_an_island_holds_a_large_leaf(algorithm, topology, programs):
+    task = dataclasses.replace(linear_task(), init=lambda key: {"w": jnp.ones((1024, 2**17))})
+    config = load_config(task=task, steps=2, batch_size=8, eval_batch_size=8, algorithm=algorithm)
+    devices = gpu_devices(topology)
+    config.inner.fsdp = len(devices)
+    found = preflight.preflight(config, devices, island=True)
+    assert set(found["synchronization"]["programs"]) >= programs | {"read_piece", "write_piece"}
+    assert 0 < found["synchronization"]["temporary_bytes_per_chip"] < found["model_bytes"] / 4
+    assert found["island_bytes_per_chip"] < found["model_bytes"]
 
 
 @pytest.mark.skipif(importlib.util.find_spec("jax_cuda12_plugin") is not None, reason="the compiler is installed")

@@ -188,6 +188,7 @@ def test_a_host_needs_the_cores_that_decode_its_images_within_a_step(monkeypatch
 
 def flags_of(monkeypatch, found, **values):
     defaults = {"EXCHANGE_ONLY": True, "JSON": False, "NUM_SLICES": 4, "TOPOLOGY": "v5e:2x4", "PLATFORM": "tpu"}
+    defaults |= {"ROUND_TRIP_MS": None, "HOST_MEMORY_GIB": None, "STORAGE_MB_PER_S": 1000.0}
     for name, value in {**defaults, "NUM_DEVICES": None, "STEP_TIME": None, "AS_ISLAND": False, **values}.items():
         monkeypatch.setattr(preflight, name, types.SimpleNamespace(value=value))
     monkeypatch.setattr(flags, "CONFIG", types.SimpleNamespace(value=found))

@@ -11,7 +11,8 @@ import pytest
 
 from benchmarks.which_gpu import Case, config_of, write_model
 from crossover_jax import trainer
-from crossover_jax.trainer import preflight, processes
+from crossover_jax.trainer import checkpoints, preflight, processes
+from crossover_jax.trainer.checkpoints import omissions, replicas
 from crossover_jax.trainer.hardware import announcement, cluster, memory
 from crossover_jax.trainer.hardware.gpus import GIB, GPUS
 from crossover_jax.trainer.reporting import utilization
@@ -67,7 +68,7 @@ def test_a_run_shards_as_the_preflight_does_and_reports_its_devices(set_pool, mo
 
 
 def test_so_does_an_island(set_pool, tmp_path):
-    set_pool(80 * MIB)  # its messages take 24
+    set_pool(40 * MIB)  # its messages take 4
     devices = jax.devices()[:4]
     state, _ = trainer.train_island(
         linear_config(),
@@ -83,6 +84,24 @@ def test_so_does_an_island(set_pool, tmp_path):
     assert state.params["w"].addressable_shards[0].data.nbytes == MIB
     recorded = json.loads((tmp_path / "a" / "config.json").read_text())
     assert preflight.preflight(linear_config(), devices, island=True)["layout"].items() <= recorded.items()
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        pytest.param({"algorithm": "diloco"}, id="diloco"),
+        pytest.param({"algorithm": "outer", "outer.mix": "average"}, id="average", marks=pytest.mark.slow),
+        pytest.param({"algorithm": "outer"}, id="gossip", marks=pytest.mark.slow),
+    ],
+)
+def test_a_large_checkpoint_is_planned_with_the_outer_state_that_workers_share_once(keys, monkeypatch, tmp_path):
+    monkeypatch.setattr(omissions, "LARGE", 0)
+    config, devices = linear_config(), jax.devices()[:4]
+    config.update_from_flattened_dict(keys | {"num_workers": 4, "steps": 4, f"{keys['algorithm']}.every": 3})
+    state, _ = trainer.train(config, tmp_path, devices=devices)
+    stored = replicas.once(state, checkpoints.read_record(tmp_path, 4)[replicas.KEY])
+    planned = preflight.preflight(config, devices, exchange_only=True)["checkpoint_bytes"]
+    assert planned == pytest.approx(sum(leaf.nbytes for leaf in jax.tree.leaves(stored)), rel=1e-3)
 
 
 def test_a_step_that_exceeds_the_pool_is_refused_before_it_runs(set_pool, tmp_path):

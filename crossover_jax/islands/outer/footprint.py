@@ -1,0 +1,57 @@
+"""The memory and the messages of an island's outer steps, from shapes alone."""
+
+import math
+from collections.abc import Sequence
+
+import jax
+
+from crossover_jax._base.leaves import PyTree
+from crossover_jax.islands.outer import exchange, offload
+from crossover_jax.islands.outer.arithmetic import Arithmetic
+from crossover_jax.islands.outer.schedule import DELAYS_IN_A_PERIOD
+from crossover_jax.islands.outer.segments import segmentation_of
+from crossover_jax.islands.outer.settings import Diloco
+
+
+class OuterFootprint:
+    """For the leaves that travel. No layout changes it: parts lie evenly on all devices of the island."""
+
+    def __init__(self, leaves: Sequence[jax.ShapeDtypeStruct], settings: Diloco, num_devices: int, num_hosts: int):
+        self.settings = settings
+        self.segmentation = segmentation = segmentation_of(tuple(leaves), settings.every, settings.wire)
+        arithmetic = Arithmetic(segmentation, settings)
+        part, _ = jax.eval_shape(arithmetic.begin, segmentation.codec.vectors, None)
+        depth = math.ceil(segmentation.num_parts / num_devices)
+        num_parts = settings.every * segmentation.num_parts
+
+        self.most_under_way = max(settings.every // DELAYS_IN_A_PERIOD, 1)  # segments
+        self.state_bytes_per_device = settings.every * depth * _num_bytes(part)
+        self._sent_bytes_per_device = depth * _num_bytes([part.slow, part.error])  # of a segment
+        self.message_bytes = segmentation.num_parts * segmentation.message_bytes  # of a segment
+
+        spare_bytes = segmentation.row_bytes // (2 * num_hosts)
+        num_means = min(max(spare_bytes // segmentation.message_bytes, 1), exchange.MOST_MEANS)
+        backlog_bytes = max(num_parts * spare_bytes, exchange.LEAST_BYTES)
+        self.means_bytes = num_parts * num_means * segmentation.message_bytes + backlog_bytes  # on the first host
+
+        self.fetched_bytes = num_parts * arithmetic.values_bytes  # by a newcomer: φ and the momentum
+        parts_per_step = max(num_parts // exchange.STEPS_PER_COPY, exchange.LEAST_BYTES // arithmetic.values_bytes, 1)
+        self.fetch_steps = math.ceil(num_parts / parts_per_step)  # in which a donor's loop copies them
+
+    @property
+    def working_bytes_per_device(self) -> int:
+        """What is never offloaded: the state of the segment whose turn it is, and what was sent of others."""
+        return self._working_bytes(self.most_under_way + self.settings.delay)
+
+    def is_offloaded(self, peak_bytes: float, pool_bytes: int) -> bool:
+        """What an island decides whose training alone takes `peak_bytes` of each device."""
+        free_bytes = offload.FULLEST * pool_bytes - peak_bytes - self._working_bytes(offload.OBSERVED_STEPS)
+        return offload.HEADROOM * self.state_bytes_per_device > free_bytes
+
+    def _working_bytes(self, num_sent: int) -> int:
+        every = self.settings.every
+        return self.state_bytes_per_device // every + min(num_sent, every) * self._sent_bytes_per_device
+
+
+def _num_bytes(tree: PyTree) -> int:
+    return sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(tree))

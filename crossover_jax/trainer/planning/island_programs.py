@@ -1,0 +1,57 @@
+"""The programs that an island runs between its steps, traced from shapes: outer steps or gossip, and joins."""
+
+from collections.abc import Iterator
+
+import jax
+import numpy as np
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax._base.leaves import PyTree, travels
+from crossover_jax.islands.gossip import coding
+from crossover_jax.islands.gossip.payload import Payload
+from crossover_jax.islands.outer.programs import programs_of
+from crossover_jax.islands.transfer import boxes
+from crossover_jax.islands.transfer.parameters import named_sharding
+from crossover_jax.trainer.planning.island_sizes import IslandSizes
+
+Leaves = list[jax.ShapeDtypeStruct]
+Named = Iterator[tuple[str, jax.stages.Traced]]
+
+
+def island_programs(island: IslandSizes, params: PyTree, mesh: Mesh) -> Named:
+    """Each program with its name. Those that differ only in the leaves that they touch share one."""
+    # Without a mesh, a program that takes no parameter would be compiled for this machine's own device.
+    whole = NamedSharding(mesh, P())
+    params = jax.tree.map(lambda leaf: leaf.update(sharding=named_sharding(leaf) or whole), params)
+    leaves = list(filter(travels, jax.tree.leaves(params)))
+    if island.outer:
+        shardings = tuple(leaf.sharding for leaf in leaves)
+        programs = programs_of(island.outer.segmentation, island.outer.settings, shardings)
+        yield from programs.traced(leaves, donate=True).items()
+    else:
+        yield from _of_gossip(Payload(params, island.exchange["cut"], island.exchange["wire"]), leaves, island)
+    yield from _of_joins(leaves)
+
+
+def _of_gossip(payload: Payload, leaves: Leaves, island: IslandSizes) -> Named:
+    shardings = tuple(leaf.sharding for leaf in leaves)
+    references = [leaf if island.has_reference else None for leaf in leaves]
+    programs = [(payload.vectors[k],) for k in payload.kinds()] if payload.is_large else [tuple(payload.vectors)]
+    for program in programs:
+        its_boxes = [box for vector in program[0] for box in vector.boxes]
+        shift = its_boxes[0].start if payload.is_large and len(its_boxes) == 1 else None
+        bits = [tuple(vector.bits for vector in segment) for segment in program]
+        fractions = np.zeros(len(bits), np.float32)
+        yield "pack", coding.packer(program, shardings, shardings, None).trace(leaves, references, shift)
+        yield "add", coding.adder(program, shardings, True).trace(leaves, bits, bits, fractions, shift)
+
+
+def _of_joins(leaves: Leaves) -> Named:
+    """For a piece of each leaf that is too large for one message. The optimizer's moments lie as their parameters."""
+    for leaf in dict.fromkeys(leaves):
+        if leaf.size > boxes.LARGEST_MESSAGE:
+            (box,), *_ = boxes.bounded([[0]], [leaf.shape])
+            piece = jax.ShapeDtypeStruct(box.shape, leaf.dtype)
+            yield "read_piece", boxes.reader.trace(leaf, box.start, box.shape, leaf.sharding)
+            yield "write_piece", boxes.writer(leaf.sharding).trace(leaf, box.start, piece)

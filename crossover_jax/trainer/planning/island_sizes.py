@@ -1,0 +1,145 @@
+"""What an island holds beside its training state, on its devices and in its hosts' memory. All comes from shapes."""
+
+from typing import NamedTuple
+
+import jax
+import ml_collections
+
+from crossover_jax._base.leaves import travels, widened
+from crossover_jax.exchange.wire import Wire
+from crossover_jax.islands.island import BUFFER
+from crossover_jax.islands.outer.footprint import OuterFootprint
+from crossover_jax.trainer.core.algorithms import narrow_wire, sends_differences
+from crossover_jax.trainer.core.program import Program
+from crossover_jax.trainer.hardware.cluster import Cluster
+from crossover_jax.trainer.hardware.memory import num_bytes
+from crossover_jax.trainer.islands.exchange import exchange_of
+from crossover_jax.trainer.tasks.variables import by_name
+
+SAMPLE = 1 << 20  # values whose encoding tells the bytes of any large number
+
+
+class HostPhases(NamedTuple):
+    """The bytes of a host's arrays. Every run passes through the first three."""
+
+    start: int
+    save: int
+    end: int
+    resume: int
+    rejoin: int  # of an island that has a state of its own
+    last_save: int  # the arrays of the end are kept meanwhile, for peers that come late
+
+    @property
+    def certain(self) -> dict[str, int]:
+        return {"start": self.start, "save": self.save, "end": self.end}
+
+
+class IslandSizes:
+    """For the run's config, and the program of one island. Raises `ValueError` for an exchange that islands lack."""
+
+    def __init__(self, config: ml_collections.ConfigDict, program: Program, cluster: Cluster):
+        self.cluster = cluster
+        self.exchange = exchange_of(config)
+        params = {name: leaf for name, leaf in by_name(program.shapes.params).items() if travels(leaf)}
+        leaves = [jax.ShapeDtypeStruct((1, *leaf.shape), leaf.dtype) for leaf in params.values()]
+        self.model_bytes = num_bytes(leaves)
+        self.state_bytes = num_bytes(program.shapes)
+        self.buffer_bytes = max(BUFFER, self.model_bytes // 16)
+        self.outer: OuterFootprint | None = None
+        if "algorithm" in self.exchange:
+            self.outer = OuterFootprint(leaves, self.exchange["algorithm"], cluster.num_devices, cluster.num_hosts)
+            self.encoded_bytes = self.outer.settings.every * self.outer.message_bytes  # of the whole model
+            self._reference_bytes = num_bytes([leaf.update(dtype=widened(leaf.dtype)) for leaf in leaves])  # φ
+        else:
+            self.encoded_bytes = _encoded_bytes(leaves, Wire(self.exchange["wire"]))
+            self._reference_bytes = 0
+            if narrow_wire(config) is not None and sends_differences(config, program.task):
+                given = {} if program.task.pretrained is None else by_name(program.task.pretrained.params)
+                dtypes = {name: jax.dtypes.canonicalize_dtype(x.dtype) for name, x in (params | given).items()}
+                self._reference_bytes = sum(x.size * dtypes[name].itemsize for name, x in params.items())
+        self._saves = config.checkpoint.every is not None
+        self._saved_outer_bytes = 2 * self._reference_bytes if self.outer and self._saves else 0
+        self.checkpoint_bytes = self.state_bytes + self._saved_outer_bytes if self._saves else 0
+
+    @property
+    def has_reference(self) -> bool:
+        return self._reference_bytes > 0
+
+    # On a device. `parameter_bytes` are those of its shards of the parameters.
+
+    @property
+    def outer_state_bytes(self) -> int:
+        """On each device, unless it is offloaded."""
+        return self.outer.state_bytes_per_device if self.outer else 0
+
+    @property
+    def packed_bytes(self) -> int:
+        """Gossip's segments on offer. Each device of a single host has them all; several hosts split them by rows."""
+        if self.outer:
+            return 0
+        return self._offered_bytes // (self.cluster.devices_per_host if self.cluster.num_hosts > 1 else 1)
+
+    def device_bytes(self, parameter_bytes: int, *, is_offloaded: bool) -> int:
+        """In every phase."""
+        if self.outer:
+            return self.outer.working_bytes_per_device + (0 if is_offloaded else self.outer_state_bytes)
+        return self.packed_bytes + self._reference_on_device(parameter_bytes)
+
+    def saving_bytes(self, parameter_bytes: int) -> int:
+        """φ and the momentum in the parameters' shapes. A single host takes one after the other off its devices."""
+        if not self._saved_outer_bytes:
+            return 0
+        return min(self.cluster.num_hosts, 2) * self._reference_on_device(parameter_bytes)
+
+    def ending_bytes(self, parameter_bytes: int) -> int:
+        """φ in the parameters' shapes, and then the mean."""
+        return max(parameter_bytes, self._reference_on_device(parameter_bytes) if self.outer else 0)
+
+    def is_offloaded(self, peak_bytes: float) -> bool:
+        """Whether the outer state rests in the hosts' memory, if training alone takes `peak_bytes` of each device."""
+        pool_bytes = self.cluster.pool_bytes
+        return self.outer is not None and pool_bytes is not None and self.outer.is_offloaded(peak_bytes, pool_bytes)
+
+    def _reference_on_device(self, parameter_bytes: int) -> int:
+        return self._reference_bytes * parameter_bytes // self.model_bytes
+
+    # In a host's memory
+
+    def host_phases(self, training_bytes: int, *, is_offloaded: bool, is_first: bool) -> HostPhases:
+        """`training_bytes` are a device's weights and optimizer state. On CPUs, the host holds these too."""
+        cluster = self.cluster
+        is_cpu = cluster.target.platform == "cpu"
+        training = cluster.devices_per_host * training_bytes if is_cpu else 0
+        # The outer state rests on the host at least until the first steps have shown that the devices have room.
+        start = training + cluster.devices_per_host * self.outer_state_bytes
+        resting = start if is_offloaded or is_cpu else 0
+        saved = self.checkpoint_bytes // cluster.num_hosts
+        ending = 2 * self.model_bytes + self._reference_bytes if is_first else 0  # its own, and the mean
+        if not is_first and not self.outer:
+            ending = self._reference_bytes
+        origins = self._reference_bytes // cluster.num_hosts if self.outer else 0  # θ at the join, until φ has come
+        return HostPhases(
+            start=start,
+            save=resting + saved,
+            end=resting + ending,
+            resume=start + self._saved_outer_bytes,  # every host reads all of φ and the momentum
+            rejoin=resting + origins + (self.state_bytes if is_first else 0),
+            last_save=resting + ending + saved,
+        )
+
+    def host_buffer_bytes(self, *, is_first: bool) -> int:
+        """The most that messages add in any phase. A donor holds two batches of two buffers for a newcomer."""
+        for_newcomer = min(4 * self.buffer_bytes, self.state_bytes)
+        if self.outer:
+            return for_newcomer + (self.outer.means_bytes if is_first else 0)
+        return for_newcomer + 3 * self._offered_bytes  # on offer, and both sides of an exchange
+
+    @property
+    def _offered_bytes(self) -> int:
+        return min(self.buffer_bytes, self.encoded_bytes // self.cluster.num_hosts)
+
+
+def _encoded_bytes(leaves: list[jax.ShapeDtypeStruct], wire: Wire) -> int:
+    dtypes = {leaf.dtype for leaf in leaves}
+    samples = {dtype: jax.eval_shape(wire.encode, jax.ShapeDtypeStruct((SAMPLE,), dtype)) for dtype in dtypes}
+    return sum(leaf.size * num_bytes(samples[leaf.dtype]) for leaf in leaves) // SAMPLE
