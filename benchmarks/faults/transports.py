@@ -10,7 +10,7 @@ from benchmarks.faults.control import BETWEEN, FIRST, IDLE, RECEIVING, SENDING, 
 from crossover_jax.islands.gossip.ledger import COMMITTED
 from crossover_jax.islands.network.stream import Head, LinkError, Stream
 from crossover_jax.islands.network.transport import Conversation, Tcp, Transport
-from crossover_jax.islands.outer.exchange import MOST_MEANS
+from crossover_jax.islands.outer.sizes import MOST_MEANS
 
 QUIET = 0.02  # seconds without a conversation that count as idle
 Answer = Callable[[Conversation], Awaitable[None]]

@@ -15,7 +15,7 @@ from crossover_jax.islands import Diloco, LinkError
 from crossover_jax.islands.network import stream
 from crossover_jax.islands.network.transport import Tcp
 from crossover_jax.islands.outer import messages
-from crossover_jax.islands.outer.exchange import MOST_MEANS
+from crossover_jax.islands.outer.sizes import MOST_MEANS
 from crossover_jax.islands.simulated import Network
 from tests.islands.helpers import run
 from tests.islands.outer_runs import Run

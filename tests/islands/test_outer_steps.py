@@ -9,7 +9,7 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax.islands import Diloco, Mismatch, static, through
-from crossover_jax.islands.outer import exchange, segments, updates
+from crossover_jax.islands.outer import segments, sizes, updates
 from crossover_jax.islands.outer.averaging import Averaging
 from crossover_jax.islands.outer.store import Store
 from crossover_jax.islands.simulated import Network, SimulatedIsland
@@ -235,7 +235,7 @@ def test_a_loop_that_evaluates_holds_nobody_up_and_its_island_follows():
 
 
 def test_an_island_whose_loop_is_away_for_long_falls_behind_within_its_memory_and_catches_up(monkeypatch):
-    monkeypatch.setattr(exchange, "LEAST_BYTES", 40_000)  # four periods
+    monkeypatch.setattr(sizes, "LEAST_BYTES", 40_000)  # four periods
 
     async def scene():
         islands = Run("abc")

@@ -14,12 +14,13 @@ from crossover_jax.islands.outer.copies import Copies
 from crossover_jax.islands.outer.messages import News, news_in
 from crossover_jax.islands.outer.norms import Norms, Report
 from crossover_jax.islands.outer.peers import Peers
-from crossover_jax.islands.outer.repairs import Repairs, Sizes
+from crossover_jax.islands.outer.repairs import Repairs
 from crossover_jax.islands.outer.replica import Mean, Part, Replica
 from crossover_jax.islands.outer.rounds import Rounds
 from crossover_jax.islands.outer.schedule import Schedule
 from crossover_jax.islands.outer.sender import Sender, Snapshot
 from crossover_jax.islands.outer.shares import Member, Shares
+from crossover_jax.islands.outer.sizes import Sizes
 from crossover_jax.islands.outer.store import Upload
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.protocol.heads import is_island, is_label

@@ -21,19 +21,16 @@ from crossover_jax.islands.outer.background import Background
 from crossover_jax.islands.outer.copies import Copy
 from crossover_jax.islands.outer.ledger import Ledger, Receipt, weighted_sum
 from crossover_jax.islands.outer.local import LocalModel, Updates
-from crossover_jax.islands.outer.repairs import Sizes
 from crossover_jax.islands.outer.replica import Part, Replica, Stamp, State
 from crossover_jax.islands.outer.rows import Progress
 from crossover_jax.islands.outer.saved import OuterState
 from crossover_jax.islands.outer.schedule import Departure, Schedule
 from crossover_jax.islands.outer.segments import SegmentedParameters
 from crossover_jax.islands.outer.sender import Snapshot
+from crossover_jax.islands.outer.sizes import sizes_of
 from crossover_jax.islands.outer.store import Plan, Store
 
 log = logging.getLogger("crossover_jax.islands")
-MOST_MEANS = 8  # that are kept of each part, for islands that have missed them
-LEAST_BYTES = 1 << 26  # of the backlog, and of the parts that are copied for peers in a step
-STEPS_PER_COPY = 64  # of a large model, as a whole
 # With these, updates come only in some steps. Overwriting would always take them from the same segments.
 ACCUMULATING = optax.MultiStepsState, optax.ApplyEvery, optax.ConditionallyMaskState
 
@@ -65,14 +62,8 @@ class OuterSteps:
         self._store = Store(parameters)
         segmentation, arithmetic = parameters.segmentation, self._store.arithmetic
         self._averaging = averaging_of(segmentation, arithmetic.has_error)
-        num_parts = settings.every * segmentation.num_parts
-        # Kept means, and the backlog, may each take half of one host's share of a model.
-        spare_bytes = segmentation.row_bytes // (2 * self._hosts.count)
-        num_means = min(max(spare_bytes // segmentation.message_bytes, 1), MOST_MEANS)
-        capacity = max(num_parts * spare_bytes, LEAST_BYTES)
-        self.replica = Replica(settings, segmentation.num_parts, num_means, capacity)
-        parts_per_step = max(num_parts // STEPS_PER_COPY, LEAST_BYTES // arithmetic.values_bytes, 1)
-        self._sizes = Sizes(segmentation.message_bytes, arithmetic.values_bytes, parts_per_step)
+        self._sizes = sizes = sizes_of(segmentation, arithmetic, self._hosts.count)
+        self.replica = Replica(settings, segmentation.num_parts, sizes.num_means, sizes.backlog_bytes)
         self._schedule = Schedule(settings.every)
         self._background = Background(
             node,

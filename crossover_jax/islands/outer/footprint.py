@@ -6,11 +6,12 @@ from collections.abc import Sequence
 import jax
 
 from crossover_jax._base.leaves import PyTree
-from crossover_jax.islands.outer import exchange, offload
+from crossover_jax.islands.outer import offload
 from crossover_jax.islands.outer.arithmetic import Arithmetic
 from crossover_jax.islands.outer.schedule import DELAYS_IN_A_PERIOD
 from crossover_jax.islands.outer.segments import segmentation_of
 from crossover_jax.islands.outer.settings import Diloco
+from crossover_jax.islands.outer.sizes import sizes_of
 
 
 class OuterFootprint:
@@ -29,14 +30,10 @@ class OuterFootprint:
         self._sent_bytes_per_device = depth * _num_bytes([part.slow, part.error])  # of a segment
         self.message_bytes = segmentation.num_parts * segmentation.message_bytes  # of a segment
 
-        spare_bytes = segmentation.row_bytes // (2 * num_hosts)
-        num_means = min(max(spare_bytes // segmentation.message_bytes, 1), exchange.MOST_MEANS)
-        backlog_bytes = max(num_parts * spare_bytes, exchange.LEAST_BYTES)
-        self.means_bytes = num_parts * num_means * segmentation.message_bytes + backlog_bytes  # on the first host
-
-        self.fetched_bytes = num_parts * arithmetic.values_bytes  # by a newcomer: φ and the momentum
-        parts_per_step = max(num_parts // exchange.STEPS_PER_COPY, exchange.LEAST_BYTES // arithmetic.values_bytes, 1)
-        self.fetch_steps = math.ceil(num_parts / parts_per_step)  # in which a donor's loop copies them
+        sizes = sizes_of(segmentation, arithmetic, num_hosts)
+        self.means_bytes = num_parts * sizes.num_means * sizes.message_bytes + sizes.backlog_bytes  # on the first host
+        self.fetched_bytes = num_parts * sizes.values_bytes  # by a newcomer: φ and the momentum
+        self.fetch_steps = math.ceil(num_parts / sizes.parts_per_step)  # in which a donor's loop copies them
 
     @property
     def working_bytes_per_device(self) -> int:

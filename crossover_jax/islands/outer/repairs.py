@@ -3,7 +3,7 @@
 import asyncio
 import zlib
 from collections.abc import Callable, Collection
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -15,6 +15,7 @@ from crossover_jax.islands.outer.arithmetic import TRAILER
 from crossover_jax.islands.outer.copies import Copies, Copy
 from crossover_jax.islands.outer.peers import Peers
 from crossover_jax.islands.outer.replica import Part, Replica, Stamp
+from crossover_jax.islands.outer.sizes import Sizes
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.protocol.heads import short
 from crossover_jax.islands.transfer.handover import CONNECTIONS, WORKING
@@ -23,12 +24,6 @@ HELD_SECONDS = 2.0  # of a fetch; more segments in it would save round trips, bu
 HELD_STEPS = 2  # usual ones, for which an order waits for the training loop
 CONNECTION_BYTES = 1 << 22  # fewer are not worth a connection of their own
 ROOM = 0.5  # of the backlog's capacity, which fetched parts leave to means
-
-
-class Sizes(NamedTuple):
-    message_bytes: int
-    values_bytes: int  # of a whole part
-    parts_per_step: int  # that a loop copies for peers
 
 
 class Repairs:
@@ -133,9 +128,9 @@ class Repairs:
         return heads
 
     async def _take(self, conversation: Conversation, donor: str, part: Part, stamp: Stamp | None) -> Head:
-        message_bytes, values_bytes, _ = self._sizes
+        message_bytes, values_bytes = self._sizes.message_bytes, self._sizes.values_bytes
         now = asyncio.get_running_loop().time
-        longest, until = values_bytes + (part.means.maxlen or 0) * message_bytes, now() + WORKING * self._node.patience
+        longest, until = values_bytes + self._sizes.num_means * message_bytes, now() + WORKING * self._node.patience
         head, body = await conversation.receive(longest)
         while "wait" in head and now() < until:
             head, body = await conversation.receive(longest)
