@@ -472,6 +472,29 @@ def test_another_outer_state_is_refused(outer_state, message):
         run(scene())
 
 
+def test_an_island_that_has_missed_the_last_means_ends_with_the_same_outer_state():
+    async def scene():
+        islands = Run("ab", patience=60.0)
+        await islands.begin("ab")
+        await asyncio.sleep(20)
+        for trainer in islands.trainers.values():
+            await trainer.stop()
+        await asyncio.sleep(3)
+        schedule = islands["b"].island._exchange._schedule
+        schedule.under_way = frozenset(range(8))  # as on a slow link: these segments miss their ticks
+        for _ in range(5):
+            await islands["a"].step()
+            await asyncio.sleep(5)
+        schedule.under_way = frozenset()
+        began = asyncio.get_running_loop().time()
+        await islands.finish()
+        assert asyncio.get_running_loop().time() < began + 20  # of virtual time: nobody has waited for `within`
+        return [trainer.island.outer_state() for trainer in islands.trainers.values()]
+
+    first, second = run(scene())
+    jax.tree.map(np.testing.assert_array_equal, first[:2], second[:2])
+
+
 def test_an_island_that_ends_early_does_not_undo_the_work_of_those_that_train_on():
     async def scene():
         islands = with_tables("ab", algorithm=Diloco(every=8, delay=1))

@@ -81,6 +81,7 @@ class Background:
         )
         self._greeting: dict[str, bool] = {}  # by peer: whether there is news since the greeting left
         self._reminders: dict[str, dict[Part, None]] = {}  # by peer
+        self._settling_since = 0.0
         self._has_ticked = asyncio.Event()
         node.handlers.add_answer("outer", self._if_taking_part(self._rounds.answer))
         node.handlers.add_answer("repair", self._if_taking_part(self._repairs.answer))
@@ -114,11 +115,22 @@ class Background:
 
     async def settle(self, within: float) -> None:
         """Follow φ for up to so many seconds, while other islands train on. An older φ would undo their work."""
+        self._settling_since = asyncio.get_running_loop().time()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within):
                 self._greet_all()
                 while self._takes_part and (self._schedule.under_way or self._awaited() or self._needy_peers()):
+                    if not self._schedule.under_way and not self._schedule.is_due:
+                        await self._make_up_for_missed_ticks()
                     await asyncio.sleep(self._pause / 10)
+
+    async def _make_up_for_missed_ticks(self) -> None:
+        """During the run, a segment's next tick does that."""
+        for part in filter(self._rounds.is_gathering, self._replica):
+            self._rounds.serve(part, self._schedule.tick)
+        for peer in () if self._awaited() else self._differing_peers():
+            await self._repairs.compare(peer, list(self._replica))
+        self._repair()
 
     def _awaited(self) -> list[int]:
         """The segments of which a peer has a better state."""
@@ -126,8 +138,18 @@ class Background:
 
     def _needy_peers(self) -> list[str]:
         """Those that train on, or may need this island's loop for a part."""
-        needy = [peer for peer, news in self._peers.present.items() if not news.has_finished or news.lacking]
-        return [peer for peer in needy if self.shares.silence(peer) < SILENCE * self._pause]
+        needy = [peer for peer, news in self._peers.present.items() if news.last_digest is None or news.lacking]
+        return self._living(needy) + self._differing_peers()
+
+    def _differing_peers(self) -> list[str]:
+        """Those that have finished with another φ."""
+        digests = {peer: x.last_digest for peer, x in self._peers.present.items() if x.last_digest is not None}
+        return self._living([peer for peer, digest in digests.items() if digest != self._replica.digest])
+
+    def _living(self, peers: list[str]) -> list[str]:
+        """Between two long steps a peer is silent too, so silence counts only since this island greets it."""
+        seconds = asyncio.get_running_loop().time() - self._settling_since
+        return [peer for peer in peers if min(self.shares.silence(peer), seconds) < SILENCE * self._pause]
 
     async def send(self, tick: int, snapshot: Snapshot | None) -> None:
         """Take part in the outer step of the segment that is due."""
@@ -190,7 +212,8 @@ class Background:
         tick, peak, num_peers = self._schedule.tick, self.norms.peak, len(self._peers.present)
         is_closed = self._node.life.is_closed
         lacking, fetching = self._awaited() if is_closed else self._replica.lacking, self._repairs.fetching
-        return {"outer": News(tick, self.report(), peak, lacking, fetching, num_peers, is_closed)}
+        digest = self._replica.digest if is_closed and not self._schedule.under_way else None
+        return {"outer": News(tick, self.report(), peak, lacking, fetching, num_peers, digest)}
 
     def report(self) -> Report:
         training = self._node.training  # its weight is read first, because `weigh` writes that last

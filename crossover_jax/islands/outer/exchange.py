@@ -4,7 +4,6 @@ import functools
 import json
 import logging
 import math
-import zlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -297,13 +296,12 @@ class OuterSteps:
     # What the operator sees
 
     def _status(self) -> Head:
-        versions = [part.version for part in self.replica]
         ledgers = [state.ledger for parts in self.replica.segments if (state := parts[0].state) is not None]
         return {
             "tick": self._schedule.tick,
             "period": self._local.period,
             "missing_parts": sum(not part.is_current for part in self.replica),
-            "digest": f"{zlib.crc32(repr(versions).encode()):08x}",
+            "digest": f"{self.replica.digest:08x}",
             "planned_share": self._background.shares.planned,
             "goodput": self._local.goodput.share,
             "resets": self._local.num_resets,

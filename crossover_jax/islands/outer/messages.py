@@ -21,7 +21,7 @@ class News(NamedTuple):
     lacking: list[int]  # segments
     fetching: list[int]  # those of them whose bytes are on their way
     num_peers: int  # that are present for it
-    has_finished: bool
+    last_digest: int | None  # of all its versions, once it has finished and has nothing under way
 
 
 class Offer(NamedTuple):
@@ -65,10 +65,12 @@ def is_tick(said: Any) -> TypeGuard[int]:
 def news_in(head: Head) -> News | None:
     """None if the sender does not take part."""
     match head.get("outer"):
-        case [tick, [weight, norm, is_unusual], peak, list() as lacking, list() as fetching, num_peers, has_finished]:
+        case [tick, [weight, norm, is_unusual], peak, list() as lacking, list() as fetching, num_peers, digest]:
             if is_tick(tick) and is_weight(weight) and all(map(is_count, (norm, peak, num_peers))):
                 report = Report(weight, norm, is_unusual is True)
-                return News(tick, report, peak, lacking, fetching, num_peers, has_finished is True)
+                return News(
+                    tick, report, peak, lacking, fetching, num_peers, digest if isinstance(digest, int) else None
+                )
     return None
 
 

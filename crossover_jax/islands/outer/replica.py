@@ -181,6 +181,10 @@ class Replica:
         return [s for s, parts in enumerate(self.segments) if any(x.donor or x.state is None for x in parts)]
 
     @property
+    def digest(self) -> int:
+        return zlib.crc32(repr([part.version for part in self]).encode())
+
+    @property
     def fullness(self) -> float:
         """From 1 on, the loop has been away for so long that this island falls behind, and catches up afterwards."""
         return sum(part.backlog_bytes for parts in self.segments for part in parts) / self._capacity

@@ -9,6 +9,7 @@ import jax
 import numpy as np
 
 from crossover_jax import islands
+from crossover_jax._base.leaves import travels, widened
 from crossover_jax.islands.network.stream import OTHER, PURPOSES
 from crossover_jax.trainer import hooks, processes
 from crossover_jax.trainer.checkpoints.facts import model_facts
@@ -52,6 +53,9 @@ class IslandJob:
         self._criteria = criteria_of(made.config, self.task, made.program.shapes.model_state, is_island=True)
         self._sent_before = record.get("sent_bytes", {})
         self._state_bytes = sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(made.program.shapes))
+        if "algorithm" in made.exchange:  # φ and its momentum
+            leaves = filter(travels, jax.tree.leaves(made.program.shapes.params))
+            self._state_bytes += 2 * sum(leaf.size * np.dtype(widened(leaf.dtype)).itemsize for leaf in leaves)
         self._last: Step | None = None
         self._seconds: list[tuple[float, float]] = []  # per step since the last row: in all, and of its exchange
 
