@@ -1,4 +1,4 @@
 """Helpers that all other folders share: the workers' axis, the leaves of a tree, checks of arguments.
 
-Nothing here knows about exchanges or algorithms, and nothing here imports another folder.
+Nothing here exchanges parameters, and nothing here imports another folder.
 """

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import jax
-import numpy as np
 from jax import lax
 
 Axis = str | tuple[str, ...]
@@ -56,7 +55,7 @@ def all_axes(axis: Axis | None) -> tuple[str, ...]:
 
 def check_axis(axis: str, num_workers: int | None = None) -> None:
     """Raise `ValueError` if nothing binds the axis, or if it has another number of workers."""
-    if not _is_bound(axis):
+    if not is_bound(axis):
         raise ValueError(
             f"axis {axis!r} is not bound: call the step through `per_worker`, or inside `jax.shard_map` or "
             f"`jax.vmap(..., axis_name={axis!r})`."
@@ -70,7 +69,7 @@ def check_num_workers(num_workers: int) -> None:
 
     A worker alone may be an island, whose optimizer is for all islands.
     """
-    sizes = [lax.axis_size(name) for name in AROUND.get().axes if _is_bound(name)]
+    sizes = [lax.axis_size(name) for name in AROUND.get().axes if is_bound(name)]
     if math.prod(sizes) > 1 and num_workers not in (*sizes, math.prod(sizes)):
         raise ValueError(
             f"`num_workers` of the optimizer must be {math.prod(sizes)}, the workers of this step, got {num_workers}."
@@ -111,18 +110,7 @@ def _varying(x: Any) -> frozenset[str]:
     return kind.vma if hasattr(kind, "vma") else kind.manual_axis_type.varying  # `vma` until JAX 0.10.1
 
 
-def highest(count: jax.Array) -> jax.Array:
-    """The highest count of any worker, the same on all of them; `count` itself where no axis of workers is bound."""
-    if (n := np.size(count)) > 1:
-        raise ValueError(f"`state` must be of one worker, got {n}: call `copies` once, and the step by `per_worker`.")
-    # Those of a `shard_map` of the user's own.
-    own = [name for name in jax.sharding.get_abstract_mesh().manual_axes if name != DEVICE_AXIS]
-    for name in filter(_is_bound, dict.fromkeys((*AROUND.get().axes, *own))):
-        count = lax.pmax(count, name)
-    return count
-
-
-def _is_bound(axis: str) -> bool:
+def is_bound(axis: str) -> bool:
     try:
         return lax.axis_size(axis) > 0
     except NameError:

@@ -4,6 +4,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from crossover_jax._base.leaves import travels, widened
+
 FACTOR = 0x45D9F3B
 
 
@@ -16,6 +18,17 @@ def checksum_of_words(words: jax.Array) -> jax.Array:
     for dimension in range(words.ndim):
         words = _mixed(words) + lax.broadcasted_iota(jnp.uint32, words.shape, dimension)
     return jnp.sum(_mixed(words), dtype=jnp.uint32)
+
+
+@jax.jit
+def checksums(x: jax.Array) -> jax.Array:
+    """For each worker, the sum of its words, each mixed one to one with its position."""
+    if jnp.iscomplexobj(x):
+        x = jnp.stack([x.real, x.imag], axis=-1)
+    if travels(x):  # equal values need equal bits
+        x = jnp.where(x == 0, 0, jnp.where(jnp.isnan(x), jnp.nan, x.astype(widened(x.dtype))))
+    words = lax.bitcast_convert_type(x, jnp.uint32) if x.dtype.itemsize >= 4 else x.astype(jnp.uint32)
+    return jax.vmap(checksum_of_words)(words)
 
 
 def _mixed(words: jax.Array) -> jax.Array:

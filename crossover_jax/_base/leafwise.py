@@ -16,10 +16,10 @@ def stacked_results(function: Callable[..., jax.Array], *leaves: Sequence[Any]) 
     >>> stacked_results(jnp.sum, [jnp.ones(2), jnp.ones(3)]).tolist()
     [2.0, 3.0]
     """
-    results = [_in_order(function(*arguments)) for arguments in zip(*leaves, strict=True)]
+    results = [in_order(function(*arguments)) for arguments in zip(*leaves, strict=True)]
     starts = range(0, len(results), OPERANDS)
-    blocks = [_in_order(_block(results[start : start + OPERANDS])) for start in starts]
-    return _in_order(jnp.concatenate(blocks))
+    blocks = [in_order(_block(results[start : start + OPERANDS])) for start in starts]
+    return in_order(jnp.concatenate(blocks))
 
 
 @jax.jit
@@ -28,7 +28,7 @@ def _block(results: list[jax.Array]) -> jax.Array:
     return lax.optimization_barrier(jnp.stack(lax.optimization_barrier(results)))
 
 
-def _in_order(result: jax.Array) -> jax.Array:
+def in_order(result: jax.Array) -> jax.Array:
     """CPU devices run independent programs at once, and then their collectives can meet the wrong partner."""
     if not isinstance(result, jax.core.Tracer):
         devices = result.sharding.device_set

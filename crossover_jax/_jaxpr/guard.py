@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from crossover_jax._base.axes import BEGIN_EQUAL, SAME, message_of_step
+from crossover_jax._base.marks import RESTARTED
 from crossover_jax._jaxpr.evaluation import evaluate
 from crossover_jax._jaxpr.reading import (
     Equation,
@@ -29,12 +30,14 @@ Differs = AbstractSet[Any]
 SHARED: frozenset[Any] = frozenset()
 # Collectives whose result is the same for all who take part.
 REDUCTIONS = ("psum", "pmax", "pmin", "all_gather")
+# (equation, its operands, a function that gives its results by the rules here) -> its results
+Rule = Callable[[Equation, Sequence[Differs], Callable[[], list[Differs]]], Sequence[Differs]]
 _PACKAGE_FOLDER = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
 class _Walk(NamedTuple):
     axes: frozenset[str]  # of the workers
-    marked: set[Any]  # how the marked values differ, so far
+    rule: Rule | None = None  # with one, labels are followed and nothing is refused
 
 
 def check_collectives(step: Program, differs: Sequence[Differs], axes: Iterable[str]) -> None:
@@ -42,7 +45,12 @@ def check_collectives(step: Program, differs: Sequence[Differs], axes: Iterable[
 
     `step` is that of one worker; `differs` tells along which axes each of its arguments differs.
     """
-    _flow(step, differs, _Walk(frozenset(axes), set()))
+    _flow(step, differs, _Walk(frozenset(axes)))
+
+
+def follow(step: Program, labels: Sequence[Differs], axes: Iterable[str], rule: Rule) -> list[Differs]:
+    """The labels of a checked step's results, if its arguments have these and `rule` has the last word."""
+    return _flow(step, labels, _Walk(frozenset(axes), rule))
 
 
 def origins_of_marked(step: Program, labels: Sequence[Differs], axes: Iterable[str]) -> set[Any]:
@@ -50,10 +58,18 @@ def origins_of_marked(step: Program, labels: Sequence[Differs], axes: Iterable[s
 
     What comes from a worker's index has the names of `axes` as its labels. What all workers have reduced has none.
     """
-    walk = _Walk(frozenset(axes), set())
+    marked: set[Any] = set()
+
+    def rule(equation: Equation, operands: Sequence[Differs], default: Callable[[], list]) -> Sequence[Differs]:
+        if _is_mark(equation):
+            marked.update(*operands)
+        if equation.params.get("name") == RESTARTED:  # φ takes θ only before the first step
+            return operands[len(operands) - len(equation.outvars) :]
+        return default()
+
     if any(map(_is_mark, equations(step))):
-        _flow(step, labels, walk)
-    return walk.marked
+        follow(step, labels, axes, rule)
+    return marked
 
 
 def _is_mark(equation: Equation) -> bool:
@@ -73,7 +89,7 @@ def depends_on_arguments(program: Program, first: int = 0) -> list[bool]:
 def depends_on(program: Program, is_chosen: Sequence[bool]) -> list[bool]:
     """For each result of a traced program, whether it depends on the values of the chosen arguments."""
     differs = [frozenset({"argument"}) if chosen else SHARED for chosen in is_chosen]
-    return [bool(result) for result in _flow(program, differs, _Walk(SHARED, set()))]
+    return [bool(result) for result in _flow(program, differs, _Walk(SHARED))]
 
 
 def _flow(program: Program, arguments: Sequence[Differs], walk: _Walk) -> list[Differs]:
@@ -90,18 +106,18 @@ def _held_by(differs: Differs, variable: Any) -> Differs:
 
 def _results(walk: _Walk, equation: Equation, *operands: Differs) -> list[Differs]:
     rule = {"cond": _cond, "while": _while, "scan": _scan}.get(equation.primitive.name, _any_other)
-    return list(map(_held_by, rule(equation, operands, walk), equation.outvars))
+    default = partial(rule, equation, operands, walk)
+    results = default() if walk.rule is None else walk.rule(equation, operands, default)
+    return list(map(_held_by, results, equation.outvars))
 
 
 def _any_other(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
     name, count = equation.primitive.name, len(equation.outvars)
-    if equation.params.get("name") == SAME and operands[0]:
+    if equation.params.get("name") == SAME and operands[0] and walk.rule is None:
         raise ValueError(message_of_step(frozenset(operands[0])))
     if name == "optimization_barrier":  # it orders its operands, and mixes no values
         return list(operands)
     together = SHARED.union(*operands)
-    if _is_mark(equation):
-        walk.marked.update(together)
     if over := axes_of(equation) & walk.axes:
         is_shared = name.startswith(REDUCTIONS) and equation.params.get("axis_index_groups") is None
         return [together & (walk.axes - over) if is_shared else together | over] * count
@@ -118,7 +134,7 @@ def _any_other(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> 
 
 def _cond(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
     chosen, *operands = operands
-    _refuse(equation, chosen, walk.axes, "a condition")
+    _refuse(equation, chosen, walk, "a condition")
     _write(chosen, operands)
     results = [_flow(branch, operands, walk) for branch in equation.params["branches"]]
     return [SHARED.union(chosen, *each) for each in zip(*results, strict=True)]
@@ -130,7 +146,7 @@ def _while(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list
 
     def once(carry: list[Differs]) -> list[Differs]:
         (again,) = _flow(params["cond_jaxpr"], [*operands[:first], *carry], walk)
-        _refuse(equation, again, walk.axes, "a loop")
+        _refuse(equation, again, walk, "a loop")
         _write(again, operands)
         return [result | again for result in _flow(params["body_jaxpr"], [*operands[first:second], *carry], walk)]
 
@@ -164,7 +180,10 @@ def _until_stable(once: Callable, carry: list[Differs], operands: Sequence[Diffe
         carry = wider
 
 
-def _refuse(equation: Equation, differs: Differs, axes: frozenset[str], what: str) -> None:
+def _refuse(equation: Equation, differs: Differs, walk: _Walk, what: str) -> None:
+    if walk.rule is not None:
+        return
+    axes = walk.axes
     for collective in (found for body in bodies(equation) if differs for found in collectives(body, axes)):
         line = source_line(collective)
         name = "an exchange" if line.startswith(_PACKAGE_FOLDER) else f"`{collective.primitive.name}`"

@@ -8,6 +8,8 @@ from jax.extend import core
 from jax.sharding import AbstractMesh
 from jax.sharding import PartitionSpec as P
 
+from crossover_jax._base import marks
+from crossover_jax._base.axes import holding
 from crossover_jax._jaxpr.reading import Program
 
 
@@ -27,7 +29,8 @@ def trace_worker(function: Callable[..., Any], *args: Any, axes: dict[str, int])
     # Only `shard_map` makes axes manual, by which an exchange tells a mesh from `vmap`. Without replication types, as
     # in `per_worker`, a trace has no casts between them.
     on_mesh = jax.shard_map(function, mesh=mesh, in_specs=P(), out_specs=P(), check_vma=False)
-    with jax.sharding.use_abstract_mesh(AbstractMesh((), ())):  # a mesh of the caller's (`set_mesh`) would be refused
+    # A mesh of the caller's (`set_mesh`) would be refused. What only repairs a state is no part of a step's costs.
+    with jax.sharding.use_abstract_mesh(AbstractMesh((), ())), holding(marks.ARE_NEEDED, False):
         outer = jax.make_jaxpr(on_mesh)(*jax.tree.map(_without_place, args))
     (eqn,) = outer.eqns
     # What the function closes over enters the body as arguments, which the outer jaxpr alone knows to be constants.

@@ -1,5 +1,6 @@
 """How exchange and optimizer are combined: `Algorithm`, in the spirit of `optax.GradientTransformation`."""
 
+import contextvars
 import functools
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
@@ -9,9 +10,11 @@ import jax.numpy as jnp
 import optax
 from jax.typing import DTypeLike
 
-from crossover_jax._base.axes import highest
+from crossover_jax._base import marks
+from crossover_jax._base.axes import all_axes, holding
 from crossover_jax._base.checks import at_least, warn_caller
 from crossover_jax._base.leaves import PyTree, arrays_of, holds, is_none, is_own_gradient, travels
+from crossover_jax._jaxpr.tracing import current_trace
 from crossover_jax.algorithms.optimizers import (
     CountedState,
     apply_if_finite,
@@ -26,7 +29,7 @@ from crossover_jax.algorithms.optimizers import (
 from crossover_jax.algorithms.references import check_reference_dtype, make_reference, mix_differences, stored_as
 from crossover_jax.backends.cpu_hosts import InTurn
 from crossover_jax.backends.gpus import beside_gradient, fenced
-from crossover_jax.exchange.intervals import Step
+from crossover_jax.exchange.intervals import Step, first_of_program
 from crossover_jax.exchange.mixing import AnyMix, Mix, as_mix, average, every
 from crossover_jax.exchange.packing import moving_part
 
@@ -37,6 +40,16 @@ NOT_HIDDEN = (
     "`mix` compiles to a conditional, so `{}` hides nothing of it: mix after the step, or use a mix without one "
     "(`by_size`, and a pool whose size divides the number of segments; not `every`)."
 )
+# The count of `as_optax` beside a step of the caller's, and the trace that it belongs to.
+_COUNT: contextvars.ContextVar[tuple[Any, Any]] = contextvars.ContextVar("count", default=(None, None))
+
+
+def age_of_state(step: Step) -> Step:
+    """A number that is 0 in a state's first update. `as_optax` knows that also if the caller's steps begin later."""
+    count, trace = _COUNT.get()
+    if count is not None and trace == current_trace():  # the cache of an inner `jit` would keep it
+        return count
+    return marks.successors(step, first_of_program(step))
 
 
 def params_as_they_are(params: PyTree, state: PyTree) -> PyTree:
@@ -319,9 +332,8 @@ def mix_relative(
       shapes. `state.reference` is r, with the shapes of the parameters.
 
     Raises `ValueError` for `renew_every` below 1, and for a `reference_dtype` that is not floating-point. If parameters
-    are narrower than float32, their differences are sent as float32, or in the wire's dtype. If a loop restores one
-    worker's state from before r last changed, the sum over workers is still kept, but their agreement is not until the
-    next renewal.
+    are narrower than float32, their differences are sent as float32, or in the wire's dtype. If a loop resets or
+    restores one worker's state, `per_worker` averages the workers' r.
 
     >>> import crossover_jax as cj
     >>> algorithm, x = cj.mix_relative(optax.sgd(1.0), cj.average(), renew_every=1), jnp.zeros(())
@@ -340,6 +352,7 @@ def mix_relative(
         warn_caller(NOT_HIDDEN.format("overlap"))
     first, mean = init_of(optimizer), average(mix.axis, leaves=mix.leaves, specs=mix.specs)
     mixed = functools.partial(mix_differences, mix)
+    has_marks = marks.ARE_NEEDED.get()
 
     def renew(pair, step):
         params, reference = pair
@@ -351,6 +364,8 @@ def mix_relative(
         return RelativeState(first(params), make_reference(kept, reference_dtype))
 
     def update(grads, state, params, step, **extra):
+        if has_marks:
+            state = state._replace(reference=marks.agreed(state.reference, all_axes(mix.axis)))
         if overlap:
             exchange = functools.partial(mixed, step=step)
             params, new, reference = _update_beside(
@@ -362,7 +377,7 @@ def mix_relative(
             params, reference = mixed(params, state.reference, step)
         if renew_every is not None:
             _, reference = every(renew_every, Mix(renew, mix.axis))((params, reference), step)
-        return params, RelativeState(new, reference)
+        return params, RelativeState(new, marks.successors(reference, state.reference) if has_marks else reference)
 
     return Algorithm(init, update)
 
@@ -378,10 +393,11 @@ def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
     rounding of the larger of old and new.
 
     The optimizer's state counts the steps. A loop may restore or reset one worker's state, so all workers take the
-    highest count, by an all-reduce of one integer before the gradient. `update(..., step=step)`, with one step that all
-    workers share, needs no all-reduce; your own `vmap` over an axis not named "worker" needs it. If the loop gives
-    worker i its old parameters back after an exchange, the average over workers moves by (x_i − Σ_j W[i, j] x_j) / n, a
-    share of the workers' disagreement.
+    highest count. `per_worker` pays that all-reduce of one integer only in a step that can make counts differ, and for
+    a state that no step has returned. Inside your own `jit` or `shard_map`, every step pays it, unless you pass one
+    step that all workers share, `update(..., step=step)`; your own `vmap` over an axis not named "worker" needs that.
+    If the loop gives worker i its old parameters back after an exchange, the average over workers moves by
+    (x_i − Σ_j W[i, j] x_j) / n, a share of the workers' disagreement.
 
     Put wrappers that skip updates on a condition (`optax.apply_if_finite`) around the optimizer inside the algorithm. A
     worker that skips `as_optax` sends nothing, and all others would wait forever; `per_worker` refuses such a step.
@@ -417,9 +433,16 @@ def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
     def update(updates, state, params=None, *, step=None, **extra):
         if params is None:
             raise ValueError("`params` must be passed to `update`, as `tx.update(grads, state, params)`, got None.")
-        step = highest(state.count) if step is None else step
-        new, inner = algorithm.update(updates, state.algorithm, params, step, **extra)
+        is_counted = step is None
+        step = marks.highest(state.count) if step is None else step
+        with (
+            holding(marks.ALWAYS_COMPARES, is_counted and marks.ARE_NEEDED.get()),
+            holding(_COUNT, (None if is_counted else state.count, current_trace())),
+        ):
+            new, inner = algorithm.update(updates, state.algorithm, params, step, **extra)
         count = jnp.maximum(state.count, jnp.asarray(step, jnp.int32)) + 1
+        if is_counted:
+            count = marks.successors(count, state.count)
         if holds(updates, is_none) and not isinstance(params, optax.LookaheadParams):
             new, params = _trained(new, updates), _trained(params, updates)
         return jax.tree.map(_update_to, new, params), CountedState(inner, count)

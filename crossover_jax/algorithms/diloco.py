@@ -6,6 +6,7 @@ import jax
 import numpy as np
 import optax
 
+from crossover_jax._base import marks
 from crossover_jax._base.axes import all_axes, check_axis, must_begin_equal, same_on_all_workers
 from crossover_jax._base.checks import at_least, warn_caller
 from crossover_jax._base.leaves import PyTree, holds
@@ -13,7 +14,7 @@ from crossover_jax.algorithms import outer_optimizers
 from crossover_jax.algorithms.algorithm import Algorithm
 from crossover_jax.algorithms.diloco_steps import OuterStep, StreamedOuterStep, Values
 from crossover_jax.algorithms.optimizers import as_optimizer, updates_in_some_calls
-from crossover_jax.algorithms.outer_steps import OuterState, as_inner, first_slow_weights
+from crossover_jax.algorithms.outer_steps import OuterState, as_inner, first_slow_weights, from_loaded_weights
 from crossover_jax.exchange.intervals import Step, after_each
 from crossover_jax.exchange.mixing import check_axis_and_leaves
 from crossover_jax.exchange.owners import Owners
@@ -73,6 +74,12 @@ def diloco(
     all-gather, which need nothing of its gradient. Workers never agree: end with `final_model`; φ is `state.slow`.
     If `inner` updates only in some calls, as `optax.MultiSteps` does, nothing is overwritten: a segment of θ restarts
     from φ when it leaves, and then takes the step that φ takes. `every` and `delay` count calls.
+
+    φ takes the weights that a loop has loaded before the first step; without `as_optax`, that must be step 0. Under
+    `per_worker` it also takes what a loop edits in all workers between two steps. An edit inside the step, or before
+    every step, is part of a worker's change. If a loop undoes, resets or restores the state of some workers,
+    `per_worker` averages φ and the outer optimizer's state over all. In your own `shard_map` or `vmap`, `as_optax`
+    does so, unless it is given `step=`. Inside your own `jit`, `per_worker` sees only what happens in the step.
 
     Args:
       inner: an optimizer, or an algorithm with its own exchanges, as `allreduce_sgd(optimizer, "fast")` inside a group.
@@ -143,6 +150,13 @@ def diloco(
         outer_optimizer = optax.sgd(1.0, momentum=0.5, nesterov=True)
     optimizer, local = as_optimizer(outer_optimizer, "outer_optimizer"), as_inner(inner)
     has_error = stream or (wire not in (None, "float32") and error_decay > 0)
+    has_marks = marks.ARE_NEEDED.get()
+
+    def agreed(values: Values) -> Values:
+        if not has_marks:
+            return values
+        slow, optimizer_state = marks.agreed((values.slow, values.optimizer_state), all_axes(axis))
+        return values._replace(slow=slow, optimizer_state=optimizer_state)
 
     def init(params: PyTree) -> OuterState:
         slow = first_slow_weights(inner, params, leaves)
@@ -165,7 +179,10 @@ def diloco(
         def inner_step(inner_state: PyTree) -> tuple[PyTree, PyTree]:
             return local.update(grads, inner_state, params, step, **extra)
 
+        feedback, optimizer_state = state.outer
+        values = Values(None, state.slow, feedback.error, optimizer_state)
         if stream:
+            values = agreed(values)
             lag = delay if owners.num_workers > 1 else 0
             keeps_work = lag > 0 and updates_in_some_calls(inner_step, state.inner)
             if not keeps_work and every < LEAST_DELAYS * lag:
@@ -175,12 +192,15 @@ def diloco(
                     "pass `stream=False`."
                 )
             outer_step = StreamedOuterStep(outer_step, same_on_all_workers(step), every, lag, keeps_work)
-            grads, params = outer_step.before_inner_step(grads, params, moving_part(params, leaves), state.slow)
+            grads, params = outer_step.before_inner_step(grads, params, moving_part(params, leaves), values.slow)
         params, inner_state = inner_step(state.inner)
-        feedback, optimizer_state = state.outer
-        values = Values(moving_part(params, leaves), state.slow, feedback.error, optimizer_state)
-        values = outer_step(values) if stream else after_each(every, step, lambda x, _: outer_step(x), values, axis)
+        values = values._replace(fast=moving_part(params, leaves))
+        if stream:
+            values = outer_step(values)
+        else:
+            values = after_each(every, step, lambda x, _: outer_step(agreed(x)), values, axis)
         params = jax.tree.map(lambda x, y: x if y is None else y, params, values.fast)
-        return params, OuterState(inner_state, values.slow, (ErrorFeedbackState(values.error), values.optimizer_state))
+        stepped = marks.successors(values.optimizer_state, optimizer_state) if has_marks else values.optimizer_state
+        return params, OuterState(inner_state, values.slow, (ErrorFeedbackState(values.error), stepped))
 
-    return Algorithm(init, update)
+    return Algorithm(init, from_loaded_weights(update, leaves) if has_marks else update)

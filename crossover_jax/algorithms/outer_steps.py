@@ -1,16 +1,19 @@
 """Two optimizers: an inner one at every step, and an outer one whenever the workers exchange."""
 
+from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 from jax.typing import DTypeLike
 
+from crossover_jax._base import marks
+from crossover_jax._base.axes import all_axes
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree
-from crossover_jax.algorithms.algorithm import Algorithm, mix_after, params_as_they_are
+from crossover_jax.algorithms.algorithm import Algorithm, age_of_state, mix_after, params_as_they_are
 from crossover_jax.algorithms.optimizers import (
     apply_if_finite,
     as_optimizer,
@@ -21,7 +24,7 @@ from crossover_jax.algorithms.optimizers import (
 )
 from crossover_jax.algorithms.references import check_reference_dtype, make_reference, mix_differences
 from crossover_jax.backends.gpus import beside_gradient, fenced
-from crossover_jax.exchange.intervals import after_each
+from crossover_jax.exchange.intervals import Step, after_each, is_due
 from crossover_jax.exchange.mixing import AnyMix, as_mix, chain
 from crossover_jax.exchange.packing import Leaves, moving_part
 
@@ -75,6 +78,7 @@ def outer(
       An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
       shapes. `state.slow` is φ, with the shapes of the leaves that are sent.
 
+    φ follows weights that a loop loads or edits, as in `diloco`.
     If an outer step is not finite, the worker skips it and continues from φ. Raises `ValueError` for `every` below 1
     and if `inner` is push-sum; `init` raises it if `mix` sends no leaf.
     Reference: Douillard et al., DiLoCo, arXiv:2311.08105, Algorithm 1.
@@ -93,6 +97,7 @@ def outer(
     check_reference_dtype(reference_dtype, relative=relative)
     own, mix = as_inner(inner), as_mix(mix)
     outer_optimizer = as_optimizer(optax.sgd(1.0) if outer_optimizer is None else outer_optimizer, "outer_optimizer")
+    has_marks = marks.ARE_NEEDED.get()
 
     def init(params):
         slow = first_slow_weights(inner, params, mix.leaves)
@@ -109,6 +114,8 @@ def outer(
     def outer_step(carried, count):
         fast, slow, state, reference = carried
         sent = slow
+        if has_marks:
+            reference = marks.agreed(reference, all_axes(mix.axis))
         if overlap:
             fast, slow = fenced((fast, slow))
         delta = jax.tree.map(lambda x, y: difference(x, y).astype(x.dtype), slow, fast)
@@ -132,10 +139,34 @@ def outer(
         fast, slow, outer_state, reference = after_each(every, step, outer_step, carried, mix.axis)
         params = jax.tree.map(lambda x, y: x if y is None else y, params, fast)
         if relative:
+            reference = marks.successors(reference, state.reference) if has_marks else reference
             return params, RelativeOuterState(stepped, slow, outer_state, reference)
         return params, OuterState(stepped, slow, outer_state)
 
-    return Algorithm(init, update)
+    def is_under_way(step):
+        return overlap and is_due(step, every) is False
+
+    return Algorithm(init, from_loaded_weights(update, mix.leaves, is_under_way) if has_marks else update)
+
+
+def from_loaded_weights(
+    update: Callable, leaves: Leaves, is_under_way: Callable[[Step], bool] = lambda step: False
+) -> Callable:
+    """The update, with marks by which φ follows weights that a loop has loaded or edited.
+
+    While φ `is_under_way` in a period, the step must not write it, or its exchange would wait for the loop.
+    """
+
+    def marked(grads: PyTree, state: Any, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, PyTree]:
+        fast = moving_part(params, leaves)
+        slow = marks.restarted(age_of_state(step), fast, state.slow)
+        if not is_under_way(step):
+            state = state._replace(slow=slow)
+        params, new = update(grads, state, params, step, **extra)
+        fast, slow = marks.successors((moving_part(params, leaves), new.slow), (fast, state.slow))
+        return jax.tree.map(lambda x, y: x if y is None else y, params, fast), new._replace(slow=slow)
+
+    return marked
 
 
 def as_inner(inner: Algorithm | optax.GradientTransformation) -> Algorithm:

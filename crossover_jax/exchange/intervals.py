@@ -19,8 +19,8 @@ Step = Integer[Array, ""] | int | np.integer
 class Place:
     """The position in its period of the step that is being traced."""
 
-    def __init__(self, step: Array, length: int, is_last: bool) -> None:
-        self.step, self.length, self.is_last = step, length, is_last
+    def __init__(self, step: Array, first: Step, length: int, is_last: bool) -> None:
+        self.step, self.first, self.length, self.is_last = step, first, length, is_last
         self.was_asked = False  # whether another place would have made another program
 
 
@@ -29,6 +29,12 @@ _PLACE: contextvars.ContextVar[Place | None] = contextvars.ContextVar("place", d
 
 def tracing_at(place: Place) -> contextlib.AbstractContextManager[None]:
     return holding(_PLACE, place)
+
+
+def first_of_program(step: Step) -> Step:
+    """The first step of the period that gave `step`, or else `step`."""
+    place = _PLACE.get()
+    return place.first if place is not None and step is place.step else step
 
 
 def is_due(step: Step, every: int) -> bool | None:

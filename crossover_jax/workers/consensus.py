@@ -4,9 +4,8 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax import lax
 
-from crossover_jax._base.checksum import checksum_of_words
+from crossover_jax._base.checksum import checksums
 from crossover_jax._base.leafwise import stacked_results
 from crossover_jax._base.leaves import PyTree, flatten, is_key, on_automatic_axes, stacked, travels, widened
 
@@ -49,22 +48,11 @@ def _first_with_other_checksum(leaves: list[jax.Array]) -> jax.Array:
     return jax.jit(jax.vmap(_first_that_differs))(stacked_results(checksums, leaves))
 
 
-@jax.jit
-def checksums(x: jax.Array) -> jax.Array:
-    """For each worker, the sum of its words, each mixed one to one with its position."""
-    if jnp.iscomplexobj(x):
-        x = jnp.stack([x.real, x.imag], axis=-1)
-    if travels(x):  # equal values need equal bits
-        x = jnp.where(x == 0, 0, jnp.where(jnp.isnan(x), jnp.nan, x.astype(widened(x.dtype))))
-    words = lax.bitcast_convert_type(x, jnp.uint32) if x.dtype.itemsize >= 4 else x.astype(jnp.uint32)
-    return jax.vmap(checksum_of_words)(words)
-
-
 def check_copies(tree: PyTree) -> None:
     """Raise `ValueError` naming leaf and worker if the workers' copies are not equal.
 
     Every leaf has a leading axis of workers. Random keys do not count: `copies` gives each worker its own.
-    Several processes compare checksums, so that no model crosses their links.
+    Accelerators and several processes compare checksums, so that no model crosses their links.
 
     >>> check_copies({"w": jnp.ones((4, 2))})
     """
@@ -79,13 +67,16 @@ def first_difference(tree: PyTree) -> tuple[str, int] | None:
     """The name of the first leaf, keys apart, in which a worker differs from worker 0, and that worker."""
     names, leaves, _ = flatten(on_automatic_axes(stacked(tree)))
     alike = [(name, leaf) for name, leaf in zip(names, leaves, strict=True) if not is_key(leaf, leading=1)]
-    if not alike:
-        return None
-    leaves = [leaf for _, leaf in alike]
-    if jax.process_count() > 1:
-        firsts = jax.device_get(_first_with_other_checksum(leaves))
-    elif jax.default_backend() == "cpu":  # the values are on the host already, and numpy compiles nothing
-        firsts = [_first_that_differs(jax.device_get(leaf)) for leaf in leaves]
-    else:
-        firsts = jax.device_get(stacked_results(jax.jit(_first_that_differs), leaves))
-    return next(((name, int(first)) for (name, _), first in zip(alike, firsts, strict=True) if first), None)
+    firsts = workers_that_differ([leaf for _, leaf in alike])
+    return next(((name, first) for (name, _), first in zip(alike, firsts, strict=True) if first), None)
+
+
+def are_values_on_host() -> bool:
+    return jax.process_count() == 1 and jax.default_backend() == "cpu"
+
+
+def workers_that_differ(leaves: list[Any]) -> list[int]:
+    """For each leaf, the first worker that differs from worker 0, or 0 if none does."""
+    if not leaves or are_values_on_host():
+        return [int(_first_that_differs(jax.device_get(leaf))) for leaf in leaves]  # numpy compiles nothing
+    return jax.device_get(_first_with_other_checksum(leaves)).tolist()

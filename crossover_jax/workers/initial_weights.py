@@ -1,4 +1,4 @@
-"""Names weights that AllReduce or DiLoCo would keep apart: all workers get the same steps, wherever they begin."""
+"""Names weights that differ where AllReduce or DiLoCo begins: these give all workers the same steps."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -13,7 +13,7 @@ from crossover_jax.workers.arguments import Place
 from crossover_jax.workers.consensus import first_difference
 from crossover_jax.workers.state import describe_leaf
 
-_PROBLEM = "AllReduce keeps workers as far apart as they begin, as does `diloco`, and"
+_PROBLEM = "AllReduce keeps workers as far apart as they begin. It expects equal weights, as does `diloco`, and"
 
 
 class Weight(NamedTuple):

@@ -52,7 +52,7 @@ def period(step: OneStep, length: int) -> OneStep:
             nonlocal was_asked
             batch, i = own
             t = first + i
-            place = Place(t, length, is_last)
+            place = Place(t, first, length, is_last)
             with tracing_at(place):
                 state, outputs = step(unseal(state), batch, t)
             was_asked |= place.was_asked

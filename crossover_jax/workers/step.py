@@ -15,12 +15,14 @@ from jax.sharding import PartitionSpec as P
 from crossover_jax._base.axes import AROUND, Around, Axis, all_axes, holding, is_simulated
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, as_spec, flatten, fold_in, is_frozen, is_key, is_spec, seal, unseal
+from crossover_jax._jaxpr.agreement import duties_of, with_duties_left
 from crossover_jax._jaxpr.dataflow import copied_arguments
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import SHARED, check_collectives, collectives
 from crossover_jax.backends.gpus import JitWithOverlap, compiler_options, with_late_batch
 from crossover_jax.workers import mapping
 from crossover_jax.workers.arguments import BY_NAME, Arguments, Batches, Place, Role, Roles, parameters_of, takes
+from crossover_jax.workers.handover import SIGNATURE, Handover, without_static
 from crossover_jax.workers.initial_weights import Weight, warn_if_unequal, weights_in
 from crossover_jax.workers.mapping import Binding, ChunkSize
 from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, mesh_of, shardings_of
@@ -73,6 +75,9 @@ def per_worker(
     Collectives in `step` behave as under `jax.vmap` with a named axis, on a mesh too: a gradient taken through a `psum`
     or `pmean` is that of the worker's own value, summed over all workers that the value reaches.
 
+    If the state is not the one that a step returned, the workers first agree on what must be equal: the count of
+    `as_optax`, and φ of `diloco`.
+
     On GPUs, a step with an overlapped exchange gets the compiler options that it needs. JAX takes options only from the
     outermost `jit`: if that is your own, give it `compiler_options=crossover_jax.gpus.compiler_options(mesh)`.
 
@@ -121,7 +126,9 @@ def per_worker(
             ]
             weights[:] = [leaves[position] for position in positions if roles.of(leaves[position].place) is Role.OWN]
 
-        one = partial(_one_worker, call, Around(axes, is_sharded), note_weights)
+        by_identity = {id(x): i for i, x in enumerate(jax.tree.leaves(without_static(declared, args, kwargs)[0]))}
+        numbers = [by_identity.get(id(x)) for x in jax.tree.leaves((own, shared))]
+        one = partial(_one_worker, call, Around(axes, is_sharded), note_weights, numbers)
         if isinstance(workers, Mesh):
             return mapping.on_mesh(one, own, shared, axes, workers, has_batch=bool(roles.keys(split)))
         if isinstance(workers, SharedDevices):
@@ -129,9 +136,9 @@ def per_worker(
         return mapping.on_one_device(one, own, shared, axes, sizes, chunk_size)
 
     jit = partial(jax.jit, all_workers, out_shardings=shardings, **declared.options_of_jit(donate))
-    if isinstance(workers, Mesh) and (options := compiler_options(workers)):
-        return _sealed(JitWithOverlap(jit, options), declared, axes, weights)
-    return _sealed(jit(), declared, axes, weights, shares_devices=isinstance(workers, SharedDevices))
+    options = compiler_options(workers) if isinstance(workers, Mesh) else {}
+    run = Handover(JitWithOverlap(jit, options) if options else jit(), declared, dict(zip(axes, sizes, strict=True)))
+    return _sealed(run, declared, axes, weights, shares_devices=isinstance(workers, SharedDevices))
 
 
 def _check_static(given: dict[Place, Any], roles: Roles, declared: Roles) -> None:
@@ -241,11 +248,15 @@ def _one_worker(
     call: Callable[..., PyTree],
     around: Around,
     note_weights: Callable[[list[int]], None],
+    numbers: list[int | None],
     binding: Binding,
     own: PyTree,
     shared: PyTree,
 ) -> PyTree:
-    """One worker's step: trace it once, check it for collectives that would hang, and run it."""
+    """One worker's step: trace it once, check it for collectives that would hang, and run it.
+
+    `numbers` are the places of the leaves of `own` and `shared` among those of the caller's arguments.
+    """
     me = binding.index()
     shared = jax.tree.map(lambda x: fold_in(x, me) if is_key(x) else x, shared)
     leaves, treedef = jax.tree.flatten((own, shared))
@@ -264,7 +275,9 @@ def _one_worker(
     own_leaves = len(jax.tree.leaves(own))
     differs = [frozenset(around.axes) if i < own_leaves or is_key(x) else SHARED for i, x in enumerate(leaves)]
     check_collectives(program.jaxpr, differs, around.axes)
-    note_weights(weights_in(program, leaves, own_leaves, around.axes))
+    numbers = [None if is_key(x) else number for number, x in zip(numbers, leaves, strict=True)]
+    duties = SIGNATURE.get().accepted(duties_of(program, numbers, own_leaves, around.axes))
+    note_weights([] if duties.can_part else weights_in(program, leaves, own_leaves, around.axes))
     if jax.process_count() > 1 and is_simulated(around.axes[0]) and any(collectives(program.jaxpr, {*around.axes})):
         raise ValueError(
             f"`workers` must be a mesh where {jax.process_count()} processes train, as `make_mesh(8)`, got a number: "
@@ -273,7 +286,7 @@ def _one_worker(
     # With this option JAX runs a failed step again, one operation at a time, which the traced program would hide.
     if jax.debug_nans.value and not binding.unbound_axes:
         return flat(*leaves)[0]
-    program = binding.adapt(program)
+    program = binding.adapt(with_duties_left(program, duties, binding.unbound_axes))
     leaves = with_late_batch(program.jaxpr, leaves, own_leaves)
     return jax.tree.unflatten(jax.tree.structure(shape), as_function(program)(*leaves))[0]
 

@@ -38,7 +38,7 @@ def test_the_mean_is_that_of_the_other_workers_if_one_is_far_off(stream, wire, b
     params = np.array([1, 2, bad, 6], np.float32)[:, None] * np.ones(3, np.float32)
     step = cj.per_worker(lambda x, state, t: algorithm.update(jnp.zeros(3), state, x, t), 4, "t")
     state = cj.copies(algorithm.init(jnp.zeros(3)), 4)
-    for t in range(3):
+    for t in range(3, 6):  # before step 0 these would be loaded weights
         params, state = step(params, state, jnp.int32(t))
     # In a stream the worker is reset after the first segment, and then has no change.
     np.testing.assert_allclose(params, [[3, 9 / 4, 9 / 4] if stream else [3] * 3] * 4, rtol=1e-6)
@@ -58,7 +58,7 @@ def test_workers_of_several_devices_need_no_specs_for_whole_leaves(stream, wire,
     params[2, -1] = 1e4  # in the part of one device
     step = cj.per_worker(lambda x, state, t: algorithm.update(jnp.zeros(12), state, x, t), mesh, "t", donate=False)
     state = cj.copies(lambda: algorithm.init(jnp.zeros(12)), mesh)
-    for t in range(3):
+    for t in range(3, 6):  # before step 0 these would be loaded weights
         params, state = step(params, state, jnp.int32(t))
     expected = np.repeat([7, 21 / 4, 21 / 4], 4) if stream else np.full(12, 7)  # once reset, it has no change
     np.testing.assert_allclose(params, [expected] * 4, rtol=1e-6)

@@ -130,7 +130,6 @@ def test_multi_gossip_compiles_to_a_message_for_each_hop_and_round():
 @pytest.mark.parametrize(
     "name", ["float32", *(pytest.param(name, marks=pytest.mark.slow) for name in ("int4", "outer", "streamed"))]
 )
-@pytest.mark.filterwarnings("ignore:AllReduce keeps workers as far apart")  # the state is random
 def test_the_program_for_gpus_gives_the_same_values_also_inside_a_jit_and_with_a_nan(name, monkeypatch):
     mesh = cj.make_mesh(2, {"fsdp": 2}, devices=jax.devices()[:4])
 
@@ -139,6 +138,7 @@ def test_the_program_for_gpus_gives_the_same_values_also_inside_a_jit_and_with_a
         rng = np.random.default_rng(0)
         state, batch, t = jax.tree.map(lambda x: rng.random(x.shape).astype(x.dtype), shapes)
         batch[1] = np.nan
+        state = state[0], jax.tree.map(lambda x: x[[0, 0]], state[1])  # workers share φ and references
         t = np.int32(5) if name == "streamed" else t  # its first steps have nothing under way
         arguments = jax.tree.map(lambda x, like: jax.device_put(x, like.sharding), (state, batch, t), shapes)
         return jax.device_get(wrap(step)(*arguments))

@@ -12,6 +12,8 @@ import optax
 
 import crossover_jax as cj
 from crossover_jax import topology
+from crossover_jax._base import marks
+from crossover_jax._base.axes import holding
 from crossover_jax.algorithms.roles import Roles
 from crossover_jax.deprecated.roles_by_name import hidden_matrices
 from crossover_jax.trainer import models, user_code
@@ -48,7 +50,8 @@ def make_algorithm(
         options["roles"] = task.roles
     if sends_differences(config, task):
         options |= {"relative": True, "reference_dtype": reference_dtype(task)}
-    return algorithm_definition(config).build(optimizer, config.num_workers, params, specs, **options)
+    with holding(marks.ARE_NEEDED, False):  # our loops undo nothing, and compare shared weights themselves
+        return algorithm_definition(config).build(optimizer, config.num_workers, params, specs, **options)
 
 
 def algorithm_definition(config: ml_collections.ConfigDict) -> AlgorithmDefinition:

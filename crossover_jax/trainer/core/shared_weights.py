@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from crossover_jax._base.checksum import checksums
 from crossover_jax._base.leafwise import stacked_results
 from crossover_jax._base.leaves import flatten, is_none
 from crossover_jax.algorithms.diloco import is_diloco_state
@@ -14,7 +15,6 @@ from crossover_jax.algorithms.final_model import describe_outliers, outlying_wor
 from crossover_jax.algorithms.outer_optimizers import is_refusals
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.core.step import TrainState
-from crossover_jax.workers.consensus import checksums
 
 PyTree = Any
 IF_HEALTHY = "If the workers' data explain it, pass --config.diloco.refuse_outliers=False."

@@ -1,0 +1,116 @@
+"""Marks by which algorithms say what they need of their state, so that a loop may undo, reset or restore it.
+
+A mark is a call with a known name in the traced step. `per_worker` reads them (`_jaxpr/agreement.py`). It takes their
+work out of a step that does not need it, and does that work only for a state that comes from elsewhere.
+"""
+
+import contextvars
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from crossover_jax._base.axes import AROUND, DEVICE_AXIS, OUTSIDE, is_bound, vary
+from crossover_jax._base.checksum import checksums
+from crossover_jax._base.leafwise import stacked_results
+from crossover_jax._base.leaves import PyTree, is_key, travels, widened
+
+# Algorithms that are built while this is False have no marks: the trainer's loop leaves their state alone.
+ARE_NEEDED = contextvars.ContextVar("are_needed", default=True)
+# Outside of `per_worker` nothing reads marks. There `as_optax` sets this, if it pays for an all-reduce anyway.
+ALWAYS_COMPARES = contextvars.ContextVar("always_compares", default=False)
+
+HIGHEST = "_highest"
+AGREED = "_agreed"
+RESTARTED = "_restarted"
+SUCCESSORS = "_successors"
+
+
+def highest(count: jax.Array) -> jax.Array:
+    """The highest count of any worker, the same on all of them; `count` itself where no axis of workers is bound."""
+    if (n := np.size(count)) > 1:
+        raise ValueError(f"`state` must be of one worker, got {n}: call `copies` once, and the step by `per_worker`.")
+    axes = AROUND.get().axes
+    count = _highest(count, tuple(filter(is_bound, axes)))
+    for name in jax.sharding.get_abstract_mesh().manual_axes:  # those of a `shard_map` of the user's own
+        if name not in (DEVICE_AXIS, *axes) and is_bound(name):
+            count = lax.pmax(count, name)
+    return count
+
+
+@partial(jax.jit, static_argnames="axes")
+def _highest(count: jax.Array, axes: tuple[str, ...]) -> jax.Array:
+    for name in axes:
+        count = lax.pmax(count, name)
+    return count
+
+
+def agreed(tree: PyTree, axes: Sequence[str]) -> PyTree:
+    """Values that must be the same along `axes`. Where a loop can make them differ, this becomes `equalized`."""
+    leaves, treedef = jax.tree.flatten(tree)
+    values = {i: leaf for i, leaf in enumerate(leaves) if not is_key(leaf)}
+    axes = tuple(filter(is_bound, axes))
+    if not values or not axes:
+        return tree
+    if AROUND.get() is not OUTSIDE:
+        values = _agreed(values, axes)
+    elif ALWAYS_COMPARES.get():
+        values = dict(zip(values, equalized(list(values.values()), axes), strict=True))
+    return treedef.unflatten(values.get(i, leaf) for i, leaf in enumerate(leaves))
+
+
+@partial(jax.jit, static_argnames="axes")
+def _agreed(values: dict[int, jax.Array], axes: tuple[str, ...]) -> dict[int, jax.Array]:
+    for name in axes:
+        lax.axis_index(name)  # only so does the traced call name its axes
+    return jax.tree.map(jnp.copy, values)
+
+
+def equalized(values: Sequence[jax.Array], axes: tuple[str, ...]) -> list[jax.Array]:
+    """The values. If their checksums differ between workers: the mean of each, and the highest of each counter."""
+
+    def varying(x: jax.Array) -> jax.Array:
+        for name in axes:
+            x = vary(x, name)
+        return x
+
+    def common(x: jax.Array) -> jax.Array:
+        if not travels(x):
+            return varying(lax.pmax(x.astype(jnp.int32) if x.dtype == bool else x, axes).astype(x.dtype))
+        wide, is_finite = widened(x.dtype), jnp.isfinite(x)  # one worker's NaN must not reach the others
+        total, count = lax.psum((jnp.where(is_finite, x, 0).astype(wide), is_finite.astype(wide)), axes)
+        return jnp.where(count == 0, x, (total / count).astype(x.dtype))
+
+    values = [varying(jnp.asarray(x)) for x in values]
+    digest = stacked_results(checksums, [x[None] for x in values]).sum(dtype=jnp.uint32)
+    largest, inverted_least = lax.pmax(jnp.stack([digest, ~digest]), axes)
+    return lax.cond(largest == ~inverted_least, lambda: values, lambda: list(map(common, values)))
+
+
+def restarted(step: Any, fast: PyTree, slow: PyTree) -> PyTree:
+    """φ, which before the first step is θ: weights may have been loaded since `init` copied them."""
+    return jax.tree.structure(slow).unflatten(_restarted(step, jax.tree.leaves(fast), jax.tree.leaves(slow)))
+
+
+@jax.jit
+def _restarted(step: jax.Array, fast: list[jax.Array], slow: list[jax.Array]) -> list[jax.Array]:
+    return [jnp.where(step == 0, x.astype(y.dtype), y) for x, y in zip(fast, slow, strict=True)]
+
+
+def successors(new: PyTree, old: PyTree) -> PyTree:
+    """`new`, which takes the place of `old`. Values that must be equal on all workers still are, if `old` was."""
+    if AROUND.get() is OUTSIDE:
+        return new
+    leaves, treedef = jax.tree.flatten(new)
+    pairs = {i: pair for i, pair in enumerate(zip(leaves, jax.tree.leaves(old), strict=True)) if pair[0] is not pair[1]}
+    changed = _successors(pairs) if pairs else {}
+    return treedef.unflatten(changed.get(i, leaf) for i, leaf in enumerate(leaves))
+
+
+@jax.jit
+def _successors(pairs: dict[int, tuple[jax.Array, jax.Array]]) -> dict[int, jax.Array]:
+    return {i: jnp.copy(new) for i, (new, _) in pairs.items()}

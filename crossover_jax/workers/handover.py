@@ -1,0 +1,253 @@
+"""Does the work that `per_worker` has taken out of a step, but only for a state that no step has returned.
+
+Arrays are immutable. So what a step returned equal on all workers still is, and is known by its identity. All else may
+have been loaded, reset, restored or edited. All processes run the same programs, and so decide alike.
+"""
+
+import contextvars
+import functools
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from crossover_jax._base.axes import holding
+from crossover_jax._base.leafwise import in_order
+from crossover_jax._base.leaves import PyTree, on_automatic_axes, travels, widened
+from crossover_jax._jaxpr.agreement import Duties, Shared, Weights
+from crossover_jax._jaxpr.tracing import is_tracing
+from crossover_jax.workers.arguments import Role, Roles
+from crossover_jax.workers.consensus import are_values_on_host, workers_that_differ
+
+
+class Signature:
+    """What the traces for one structure of arguments, and one value of the static ones, leave to the caller."""
+
+    def __init__(self) -> None:
+        self.duties: Duties | None = None
+        self.is_unanimous = True
+
+    def accepted(self, duties: Duties) -> Duties:
+        """What this trace may leave. A later one, for other shapes, happens when the arguments are prepared already."""
+        if self.duties is None:
+            self.duties = duties
+        if duties == self.duties:
+            return duties
+        self.is_unanimous = False
+        return Duties(can_part=duties.can_part or bool(duties.shared))
+
+
+SIGNATURE: contextvars.ContextVar[Signature] = contextvars.ContextVar("signature")  # of the step that is being traced
+
+
+class _Returned(NamedTuple):
+    """θ as a step returned it beside a leaf of φ. It is kept as long as that leaf lives."""
+
+    slow: weakref.ref
+    fast: jax.Array
+    was_replaced: bool  # before that step too
+
+
+_EQUAL: weakref.WeakValueDictionary[tuple[int, tuple[str, ...]], jax.Array] = weakref.WeakValueDictionary()
+_RETURNED: dict[int, _Returned] = {}  # by the identity of φ
+
+
+def without_static(roles: Roles, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[PyTree, tuple[Any, ...]]:
+    """The traced arguments, whose leaves are those of a compiled step's; and the static ones, with their places."""
+    given: dict[Any, Any] = {**dict(enumerate(args)), **dict(sorted(kwargs.items()))}
+    static = {place: value for place, value in given.items() if roles.of(place) is Role.STATIC}
+    positional = [None if i in static else x for i, x in enumerate(args)]
+    return (positional, {name: x for name, x in kwargs.items() if name not in static}), tuple(static.items())
+
+
+class Handover:
+    """A jitted step of all workers, whose calls see to what its traces have left."""
+
+    def __init__(self, run: Any, roles: Roles, sizes: Mapping[str, int]) -> None:
+        self._run = run
+        self._roles = roles
+        self._sizes = sizes
+        self._signatures: dict[Any, Signature] = {}
+        self.clear_cache = run.clear_cache
+        self._cache_size = run._cache_size
+
+    def __call__(self, *args: Any, **kwargs: Any) -> PyTree:
+        traced, static = without_static(self._roles, args, kwargs)
+        signature = self._signature(traced, static)
+
+        def run(*positional: Any, **named: Any) -> PyTree:
+            positional = tuple(dict(static).get(i, x) for i, x in enumerate(positional))
+            return self._run(*positional, **{**kwargs, **named})
+
+        with holding(SIGNATURE, signature):
+            if signature.duties is None:
+                self._run.trace(*args, **kwargs)
+            return _call(run, traced, signature, self._sizes)
+
+    def trace(self, *args: Any, **kwargs: Any) -> Any:
+        return self._staged(self._run.trace, args, kwargs)
+
+    def lower(self, *args: Any, **kwargs: Any) -> Any:
+        return self._staged(self._run.lower, args, kwargs)
+
+    def eval_shape(self, *args: Any, **kwargs: Any) -> PyTree:
+        with holding(SIGNATURE, self._signature(*without_static(self._roles, args, kwargs))):
+            return self._run.eval_shape(*args, **kwargs)
+
+    def _staged(self, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        signature = self._signature(*without_static(self._roles, args, kwargs))
+        with holding(SIGNATURE, signature):
+            stage = method(*args, **kwargs)
+        return stage if signature.duties == Duties() else _Stage(stage, signature, self._sizes)
+
+    def _signature(self, traced: PyTree, static: tuple[Any, ...]) -> Signature:
+        try:
+            return self._signatures.setdefault((jax.tree.structure(traced), static), Signature())
+        except (TypeError, ValueError):  # JAX will say which argument cannot be hashed or compared
+            return Signature()
+
+
+class _Stage:
+    """A traced, lowered or compiled step. Its calls have the same duties."""
+
+    def __init__(self, stage: Any, signature: Signature, sizes: Mapping[str, int]) -> None:
+        self._stage = stage
+        self._signature = signature
+        self._sizes = sizes
+
+    @property
+    def __class__(self) -> Any:  # pyrefly: ignore[bad-override]
+        return type(self._stage)  # for `isinstance`
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stage, name)
+
+    def lower(self, **options: Any) -> "_Stage":
+        return _Stage(self._stage.lower(**options), self._signature, self._sizes)
+
+    def compile(self, *args: Any, **options: Any) -> "_Stage":
+        return _Stage(self._stage.compile(*args, **options), self._signature, self._sizes)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> PyTree:
+        return _call(self._stage, (args, kwargs), self._signature, self._sizes)
+
+
+def _call(run: Callable[..., PyTree], arguments: PyTree, signature: Signature, sizes: Mapping[str, int]) -> PyTree:
+    duties = signature.duties
+    if duties is None or not (duties.counts or duties.shared or duties.weights):
+        return run(*arguments[0], **arguments[1])
+    given, treedef = jax.tree.flatten(arguments)
+    leaves = list(given)
+    counts = _unknown(duties.counts, leaves)
+    if are_values_on_host() and not is_tracing():  # elsewhere a comparison would make the host wait for its devices
+        counts = _differing(counts, leaves)
+    _equalize(counts, leaves, sizes)
+    replaced = _follow_weights(duties, leaves)
+    if not is_tracing():  # in a program of the caller's, a comparison would be part of every step
+        _equalize(_differing(_unknown(duties.shared, leaves), leaves), leaves, sizes)
+    if any(new is not old for new, old in zip(leaves, given, strict=True)):
+        arguments = treedef.unflatten(leaves)
+    del given, leaves  # what was replaced need not outlive the step
+    result = run(*arguments[0], **arguments[1])
+    if signature.is_unanimous and not is_tracing():
+        _remember(duties, jax.tree.leaves(result), replaced)
+    return result
+
+
+def _unknown(shared: tuple[Shared, ...], leaves: list[Any]) -> list[Shared]:
+    return [x for x in shared if (id(leaves[x.argument]), x.axes) not in _EQUAL]
+
+
+def _remember(duties: Duties, results: list[jax.Array], replaced: set[Weights]) -> None:
+    for shared in (*duties.counts, *duties.shared):
+        if shared.result is not None:
+            _EQUAL[id(results[shared.result]), shared.axes] = results[shared.result]
+    for weights in duties.weights:
+        if weights.fast_result is not None and weights.slow_result is not None:
+            fast, slow = results[weights.fast_result], results[weights.slow_result]
+            if fast is not slow:  # it would keep itself alive
+                reference = weakref.ref(slow, functools.partial(_RETURNED.pop, id(slow)))
+                _RETURNED[id(slow)] = _Returned(reference, fast, weights in replaced)
+
+
+def _follow_weights(duties: Duties, leaves: list[Any]) -> set[Weights]:
+    """Make φ take the weights that were loaded or edited. Returns those that are not what the last step returned.
+
+    As a change, an edit would be quantized and enter the outer momentum. One that precedes every step, as a projection
+    does, is part of the inner step, and stays a change.
+    """
+    records = [_RETURNED.get(id(leaves[weights.slow])) for weights in duties.weights]
+    returned = {id(record.fast) for record in records if record is not None}
+    shared = {x.argument for x in duties.shared}
+    is_first_step = functools.cache(lambda step: _is_zero(leaves[step]))
+    replaced = set()
+    for weights, record in zip(duties.weights, records, strict=True):
+        fast, slow = leaves[weights.fast], leaves[weights.slow]
+        if record is None:
+            before, is_due = slow, weights.step is not None and is_first_step(weights.step)
+        elif id(fast) not in returned and not record.fast.is_deleted():
+            before, is_due = record.fast, not record.was_replaced
+            replaced.add(weights)
+        else:
+            continue
+        if is_due is not False:
+            needs_all = (duties.can_part or weights.slow in shared) and not is_tracing()  # it takes a collective
+            with_edits = _placed_like(slow, _with_edits, static=(4,))
+            with jax.transfer_guard_host_to_device("allow"):  # of the flag
+                leaves[weights.slow] = in_order(with_edits(slow, before, fast, is_due, needs_all))
+    return replaced
+
+
+def _is_zero(step: Any) -> Any:
+    """A bool, unless a program of the caller's is being traced."""
+    is_zero = _all_zero(step) if isinstance(step, jax.Array) else not np.any(step)
+    return is_zero if isinstance(is_zero, jax.core.Tracer) else bool(jax.device_get(is_zero))
+
+
+@jax.jit
+def _all_zero(step: jax.Array) -> jax.Array:
+    return (step == 0).all()
+
+
+def _with_edits(slow: jax.Array, before: jax.Array, fast: jax.Array, is_due: jax.Array, needs_all: bool) -> jax.Array:
+    """φ, with θ where that has been edited. An edit of only some workers may be a fault, which a mean must refuse."""
+    is_edited = fast.astype(before.dtype) != before
+    if needs_all:
+        is_edited &= is_edited.any(tuple(range(1, slow.ndim)), keepdims=True).all(0, keepdims=True)
+    return jnp.where(is_due & is_edited, fast.astype(slow.dtype), slow)
+
+
+def _differing(shared: list[Shared], leaves: list[Any]) -> list[Shared]:
+    others = workers_that_differ(on_automatic_axes([leaves[x.argument] for x in shared]))
+    return [x for x, other in zip(shared, others, strict=True) if other]
+
+
+def _equalize(shared: list[Shared], leaves: list[Any], sizes: Mapping[str, int]) -> None:
+    for x in shared:
+        dimensions = tuple(i for i, name in enumerate(sizes) if name in x.axes)
+        common = _placed_like(leaves[x.argument], _common, static=(1, 2))
+        leaves[x.argument] = in_order(common(leaves[x.argument], tuple(sizes.values()), dimensions))
+
+
+def _common(leaf: jax.Array, sizes: tuple[int, ...], dimensions: tuple[int, ...]) -> jax.Array:
+    """As `marks.equalized`, on the values of all workers. Equal values keep their bits."""
+    x = leaf.reshape(*sizes, *leaf.shape[1:])
+    largest = x.max(dimensions, keepdims=True)
+    if not travels(x):
+        return jnp.maximum(x, largest).reshape(leaf.shape)
+    mean = x.astype(widened(x.dtype)).mean(dimensions, keepdims=True, where=jnp.isfinite(x)).astype(x.dtype)
+    return jnp.where((x == largest).all(dimensions, keepdims=True), x, mean).reshape(leaf.shape)
+
+
+def _placed_like(leaf: Any, function: Callable[..., jax.Array], static: tuple[int, ...] = ()) -> Callable[..., Any]:
+    """A state that lay otherwise than before would compile the step again."""
+    is_placed = isinstance(leaf, jax.Array) and not is_tracing() and leaf.committed
+    return _jitted(function, static, leaf.sharding if is_placed else None)
+
+
+@functools.lru_cache(maxsize=256)
+def _jitted(function: Callable[..., jax.Array], static: tuple[int, ...], sharding: Any) -> Callable[..., Any]:
+    return jax.jit(function, static_argnums=static, out_shardings=sharding)
