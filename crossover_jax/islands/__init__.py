@@ -56,6 +56,7 @@ no island has handed over its parameters: the roster is empty
 
 # ruff: noqa: F401  # imported for callers
 
+from crossover_jax.islands.hook.member import Member
 from crossover_jax.islands.island import Island, LongAway
 from crossover_jax.islands.lifecycle.ending import Ending
 from crossover_jax.islands.lifecycle.joining import Mismatch, NoState

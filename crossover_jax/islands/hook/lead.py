@@ -1,0 +1,42 @@
+"""How far an island has run ahead of those with other data. It would draw the model to its own optimum."""
+
+import collections
+from collections.abc import Collection, Mapping
+
+
+class Lead:
+    """The steps that the island `name` has taken more than each peer, since it has started.
+
+    It waits at a lead of `limit`, until that peer steps or has not stepped for `wait` seconds. What a peer misses after
+    that is not made up for: it would then train alone for as long.
+
+    >>> lead = Lead("a", limit=10, wait=300.0)
+    >>> calls = (0, 0, 0.0), (9, 0, 1.0), (10, 0, 2.0), (10, 1, 3.0), (11, 1, 4.0), (11, 1, 304.0)
+    >>> [lead.awaited({"a@1": a, "b@1": b}, ["b"], now) for a, b, now in calls]
+    [[], [], ['b'], [], ['b'], []]
+    """
+
+    def __init__(self, name: str, limit: float, wait: float):
+        self._name = name
+        self._limit = limit
+        self._wait = wait
+        self._steps: dict[str, float] = {}  # of each island, at the last call
+        self._leads: dict[str, float] = {}
+        self._stepped_at: dict[str, float] = {}
+
+    def awaited(self, counts: Mapping[str, float], peers: Collection[str], now: float) -> list[str]:
+        """Those of `peers` that must step first, by the `counts` of the run's clock."""
+        before, steps = self._steps, collections.defaultdict(float)
+        for life, count in counts.items():
+            steps[life.rpartition("@")[0]] += count
+        self._steps = steps
+        for peer in peers:
+            if peer not in self._leads:
+                self._leads[peer], self._stepped_at[peer] = 0.0, now
+                continue
+            own, theirs = (steps[name] - before[name] for name in (self._name, peer))
+            self._leads[peer] = min(self._leads[peer] + own - theirs, self._limit)
+            if theirs:
+                self._stepped_at[peer] = now
+        behind = [peer for peer in sorted(peers) if self._leads[peer] >= self._limit]
+        return [peer for peer in behind if now < self._stepped_at[peer] + self._wait]

@@ -1,0 +1,344 @@
+"""All that a trainer's hook needs around `Island`: settings, joining, resuming, the schedule, pauses and the end."""
+
+import contextlib
+import logging
+import math
+import os
+import time
+import zlib
+from collections.abc import Callable
+from typing import Any, Self
+
+import jax
+import numpy as np
+from jax.experimental import multihost_utils
+
+from crossover_jax._base.checks import at_least
+from crossover_jax._base.leaves import PyTree, arrays_of, travels
+from crossover_jax.exchange.cuts import Cut, by_size
+from crossover_jax.islands.hook import schedules
+from crossover_jax.islands.hook.checksums import checksum
+from crossover_jax.islands.hook.environment import arguments_in
+from crossover_jax.islands.hook.lead import Lead
+from crossover_jax.islands.hook.records import Records
+from crossover_jax.islands.island import Island, LongAway
+from crossover_jax.islands.lifecycle.ending import Ending
+from crossover_jax.islands.network.roster import Roster, check_name
+from crossover_jax.islands.network.transport import Tls
+from crossover_jax.islands.outer.settings import Diloco
+
+log = logging.getLogger("crossover_jax.islands")
+SEGMENTS = 8  # of gossip; a large model is cut finer
+POLL = 0.1  # seconds between two exchanges of an island that waits
+# As shares of the run, and at least so many of its steps: news of a peer's steps comes late.
+LARGEST_LEAD = 0.01  # over an island with other data
+LARGEST_LAG = 0.25  # after which an island that has stalled joins again
+FEWEST_STEPS = 10
+State = tuple[PyTree, PyTree]  # parameters and optimizer state
+
+
+class Member:
+    """One of `num_islands` islands, inside a trainer that calls a hook after each step.
+
+    A step of the run is `num_islands` optimizer updates, whichever islands make them. Schedules and the end follow
+    that `run_step`; the trainer's own counter only names its checkpoints. Between two calls the trainer may evaluate
+    or save for as long as it likes. All hosts of an island make the same calls.
+
+    Args:
+      roster: lists the possible islands.
+      name: of this island.
+      index: of its shard of the data, from 0. Data that are not sharded must be shuffled by `seed`.
+      num_islands: of the run.
+      tls: this island's certificate. None must be given explicitly, and means plain text.
+      algorithm: a `Diloco`. None: gossip.
+      is_iid: all islands draw from one distribution, so they stand in for each other. Otherwise none runs ahead of
+        another by more than 1 % of the run, or 10 steps.
+      bind: as for `Island`.
+      advertise: as for `Island`.
+      found: as for `Island.join`.
+      wait: seconds to wait for an island that has not come to a new run, or does not step.
+      patience: as for `Island`.
+
+    Raises:
+      ValueError: for a bad name or number.
+
+    >>> import tempfile, jax.numpy as jnp, optax
+    >>> from crossover_jax.islands import directory
+    >>> folder = tempfile.TemporaryDirectory()
+    >>> member = Member(directory(f"{folder.name}/roster"), "a", index=0, num_islands=1, tls=None)  # or `from_env()`
+    >>> tx, params = optax.sgd(optax.linear_schedule(1.0, 0.0, 4)), jnp.zeros(2)
+    >>> params, opt_state = member.start(params, tx.init(params), num_steps=4, checkpoints=f"{folder.name}/a")
+    >>> while not member.is_done:
+    ...     updates, opt_state = tx.update(jnp.ones(2), opt_state)
+    ...     params, opt_state = member.after_step(params + updates, opt_state)
+    >>> member.finish(params, opt_state).params.tolist()
+    [-2.5, -2.5]
+    >>> member.save(5)  # with each of the trainer's checkpoints
+    >>> folder.cleanup()
+    """
+
+    def __init__(
+        self,
+        roster: Roster,
+        name: str,
+        *,
+        index: int,
+        num_islands: int,
+        tls: Tls | None,
+        algorithm: Diloco | None = None,
+        is_iid: bool = True,
+        bind: str | None = "127.0.0.1:0",
+        advertise: str | None = None,
+        found: bool | None = None,
+        wait: float = 300.0,
+        patience: float = 60.0,
+    ):
+        check_name(name)
+        at_least(1, num_islands=num_islands)
+        if index not in range(num_islands):
+            raise ValueError(f"`index` must be from 0 to {num_islands - 1}, got {index}: give each island its own.")
+        if not (wait >= 0 and patience > 0):
+            raise ValueError(f"`wait` must not be negative and `patience` be positive, got {wait} and {patience}.")
+        self.name, self.index, self.num_islands = name, index, num_islands
+        self.seed = zlib.crc32(name.encode()) >> 1  # the same after a restart: trainers skip the data they have seen
+        self.run_step = 0
+        self.has_finished = False  # the trainer holds the mean, also after a restart
+        self._roster, self._found, self._wait, self._is_iid = roster, found, wait, is_iid
+        self._options: dict[str, Any] = {"tls": tls, "bind": bind, "advertise": advertise, "patience": patience}
+        self._algorithm = algorithm
+        self._island: Island | None = None
+        self._records: Records | None = None
+        self._record: dict[str, Any] = {}
+        self._num_steps = 1
+        self._lead: Lead | None = None
+        self._figures: dict[str, float] = {}  # for the census
+        self._first_checksum: int | None = None  # of the state, until the first step
+        self._twins: set[str] = set()
+        self._working = contextlib.ExitStack()
+
+    @classmethod
+    def from_env(cls, algorithm: Diloco | None = None) -> Self:
+        """The member that the variables `CJ_ISLAND_*` describe. An `algorithm` replaces theirs. Raises `ValueError`."""
+        arguments = arguments_in(os.environ)
+        if algorithm is not None:
+            arguments["algorithm"] = algorithm
+        return cls(**arguments)
+
+    @property
+    def island(self) -> Island:
+        """The island, for its `status` or `weight`."""
+        if self._island is None:
+            raise RuntimeError(f"island {self.name!r} is in no run: call `start`, and stop once `is_done`.")
+        return self._island
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the run has had all its steps: then `finish`."""
+        return self.run_step >= self._num_steps
+
+    def start(
+        self,
+        params: PyTree,
+        opt_state: PyTree,
+        *,
+        num_steps: int,
+        checkpoints: Any,
+        step: int = 0,
+        frozen: PyTree = None,
+        donate: bool = False,
+    ) -> State:
+        """The parameters and optimizer state to train on with: a peer's, or these. A new run waits for all islands.
+
+        Args:
+          params: those that are trained.
+          opt_state: and whatever else a newcomer should get, such as BatchNorm's statistics. No random keys.
+          num_steps: of the run, which are those of its schedule.
+          checkpoints: the trainer's folder, as a string or any object like `pathlib.Path`; None without one.
+          step: of the checkpoint that the trainer has restored, as it was given to `save`; 0 without one.
+          frozen: weights that must be equal on all islands, and are never sent.
+          donate: as for `Island`.
+
+        Raises:
+          ValueError: if islands share `checkpoints`. And what `Island.join` raises.
+        """
+        at_least(1, num_steps=num_steps)
+        self._num_steps = num_steps
+        self._records = records = None if checkpoints is None else Records(checkpoints, self.name)
+        self._record = record = records.read(step) if records and step else {}
+        self.run_step = int(sum(record.get("counts", {}).values()) // self.num_islands)
+        self.has_finished = bool(record.get("mean_of")) and self.is_done
+        if self.has_finished:
+            return params, opt_state
+        if step and not record:
+            log.warning("%s: checkpoint %d has no record of islands, so it counts as initial weights", self.name, step)
+        terms = {"num_islands": self.num_islands, "num_steps": num_steps, "frozen weights": checksum(frozen)}
+        self._island = island = Island(
+            self._roster,
+            self.name,
+            like=params,
+            algorithm=self._algorithm,
+            cut=None if self._algorithm else _cut_of(params),
+            donate=donate,
+            max_lag=max(LARGEST_LAG * num_steps, FEWEST_STEPS) * self.num_islands,
+            label="iid" if self._is_iid else "",
+            terms={name: str(value) for name, value in terms.items()},
+            **self._options,
+        )
+        self._tell(index=self.index)
+        outer_state = records.outer_state(record, params) if records and self._algorithm else None
+        try:
+            state = island.join((params, opt_state), record.get("counts"), found=self._found, outer_state=outer_state)
+        except BaseException:
+            self.leave()
+            raise
+        del outer_state  # twice the model
+        self._working.enter_context(island.working())  # no hook tells when a trainer compiles, evaluates or saves
+        log.info("%s begins from %s", self.name, island.status()["origin"])
+        state = self._gathered(state)
+        self._first_checksum = checksum(_inexact(state))
+        if not self._is_iid:
+            self._lead = Lead(self.name, max(LARGEST_LEAD * num_steps, FEWEST_STEPS), self._wait)
+        return self._handed_back(state)
+
+    def after_step(self, params: PyTree, opt_state: PyTree, steps: int = 1) -> State:
+        """The parameters with what has arrived from peers, and the optimizer state with its schedules at `run_step`.
+
+        `steps` are the optimizer's updates since the last call: none after a micro-batch, several after a compiled
+        loop. Schedules are those that read a field `count`, as optax's do; let any other read `run_step`. An island
+        that was suspended joins again.
+        """
+        state = params, opt_state
+        if not steps:
+            return state
+        schedules.check_is_updated(opt_state)
+        jax.block_until_ready(state)
+        self._warn_of_same_data(state)
+        for _ in range(steps):  # DiLoCo's period counts calls
+            state = self._exchanged(state, 1)
+        return self._handed_back(state)
+
+    def save(self, step: int) -> None:
+        """Add what this island needs to resume to the trainer's checkpoint `step`. Call it when the trainer saves."""
+        if self._records is None:
+            raise ValueError("`start` must get the trainer's folder as `checkpoints` before a `save`, got None.")
+        if self.has_finished:
+            self._records.write(step, self._record, None)
+        else:
+            self._records.write(step, self._described(), self.island.outer_state())
+
+    def finish(self, params: PyTree, opt_state: PyTree, model_state: PyTree = None) -> Ending:
+        """End the run with the mean of all islands, as `Island.finish` does, and leave it.
+
+        Save that mean under a new step: trainers skip one that has a checkpoint. An island that ends before the run
+        does, as when it runs out of data, waits for those that still train.
+        """
+        if self.has_finished:
+            return Ending(params, model_state, tuple(self._record["mean_of"]), ())
+        self._tell(has_ended=1)
+        lead = Lead(self.name, -math.inf, self._wait)  # so it waits for every peer that steps
+        params, _ = self._waited(
+            (params, opt_state), lambda: lead.awaited(self.island.counts, self._training(), time.monotonic())
+        )
+        ending = self.island.finish(params, model_state, within=self.island.patience)
+        if ending.missing:
+            log.warning("%s ends with a mean that lacks the last steps of %s", self.name, ", ".join(ending.missing))
+        self._record = self._described() | {"mean_of": ending.islands}
+        self.has_finished = True
+        self.leave()
+        return ending
+
+    def leave(self) -> None:
+        """Leave the run without its mean. The others go on."""
+        self._working.close()
+        if self._island is not None:
+            self._island.leave()
+        self._island = None
+
+    def _exchanged(self, state: State, steps: int) -> State:
+        island = self.island
+        try:
+            state = island.exchange(state[0], state, delivered=steps), state[1]
+        except LongAway:
+            log.warning("%s has fallen behind the run, and joins it again", self.name)
+            state = island.join(state, island.counts)
+        self.run_step = int(island.clock // self.num_islands)
+        return state
+
+    def _handed_back(self, state: State) -> State:
+        island, lead = self.island, self._lead
+        self.run_step = int(island.clock // self.num_islands)
+        if lead is not None:
+            state = self._waited(state, lambda: lead.awaited(island.counts, self._with_steps_left(), time.monotonic()))
+        return state[0], schedules.at_step(state[1], self.run_step)
+
+    def _described(self) -> dict[str, Any]:
+        island = self.island
+        return {"life": island.life, "origin": island.status()["origin"], "counts": island.counts}
+
+    # Peers
+
+    def _tell(self, **figures: float) -> None:
+        self._figures |= figures
+        self.island.census.tell(self._figures)
+
+    def _training(self) -> list[str]:
+        """The peers that are there, and have not ended."""
+        peers = self.island.census.entries()
+        return [name for name, peer in peers.items() if not peer.absence and "has_ended" not in peer.figures]
+
+    def _with_steps_left(self) -> set[str]:
+        """The peers that have not ended, also those that are away."""
+        peers = self.island.census.entries()
+        known = {*peers, *(life.rpartition("@")[0] for life in self.island.counts)}
+        return known - {self.name, *(name for name, peer in peers.items() if "has_ended" in peer.figures)}
+
+    def _gathered(self, state: State) -> State:
+        """Before a new run's first step, so that no newcomer waits for its state while the founder compiles."""
+        deadline = time.monotonic() + self._wait
+
+        def num_missing() -> int:
+            return 0 if self.island.clock else max(self.num_islands - 1 - len(self._training()), 0)
+
+        if num_missing():
+            log.info("%s waits up to %g s for the other islands", self.name, self._wait)
+        state = self._waited(state, lambda: num_missing() and time.monotonic() < deadline)
+        if self._wait and (missing := num_missing()):
+            log.warning("%s begins without %d of %d islands; they may join later", self.name, missing, self.num_islands)
+        return state
+
+    def _waited(self, state: State, must_wait: Callable[[], Any]) -> State:
+        """Exchange without a step, which also serves newcomers, while the first host says so and the run goes on."""
+        while not self.is_done and _of_first_host(bool(must_wait())):
+            state = self._exchanged(state, 0)
+            time.sleep(POLL)
+        return state
+
+    def _warn_of_same_data(self, state: State) -> None:
+        """Two islands whose first steps give the same bits have had the same batch."""
+        if self._first_checksum is not None:
+            if (after := checksum(_inexact(state))) != self._first_checksum:
+                self._tell(first_step=after)
+            self._first_checksum = None
+        for name, peer in self.island.census.entries().items():
+            if name not in self._twins and peer.figures.get("first_step", -1) == self._figures.get("first_step"):
+                self._twins.add(name)
+                log.warning(
+                    "%s and %s train on the same batches: shuffle by `member.seed`, or take the shard `member.index`",
+                    self.name,
+                    name,
+                )
+
+
+def _cut_of(params: PyTree) -> Cut:
+    rows = jax.device_count() if jax.process_count() > 1 else 1  # that hosts exchange by themselves
+    return by_size(min(SEGMENTS, max(sum(map(np.size, _inexact(params))) // rows, 1)))
+
+
+def _inexact(tree: PyTree) -> list[Any]:
+    """Without counters, which advance also in a step that changes nothing."""
+    return list(filter(travels, jax.tree.leaves(arrays_of(tree))))
+
+
+def _of_first_host(decision: bool) -> bool:
+    """Hosts hear of their peers at different times, and must act alike."""
+    return decision if jax.process_count() == 1 else bool(multihost_utils.broadcast_one_to_all(np.bool_(decision)))
