@@ -44,7 +44,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     command = _command_named(words[0])
     exit_after_help(command, words[1:])
     try:
-        if command in OF_TRAINER:
+        if command in OF_TRAINER and not (command is tools.LAUNCH and tools.has_command(words)):
             require_trainer(command.name)
         text = deprecated_commands.answer(words)
     except ValueError as error:

@@ -1,5 +1,7 @@
 """The trainer's commands without a config: `launch`, `launch-files`, `export`, `generate`, `report` and `prepare`."""
 
+from collections.abc import Sequence
+
 from crossover_jax.commands.declaration import Command, Flag, path, switch
 
 LAUNCH = Command(
@@ -8,6 +10,9 @@ LAUNCH = Command(
     """Run one job of several processes on this machine, with CPU devices, or several islands. Islands are named a, b,
     c, ..., each with a folder below --workdir, and talk in plain text unless --keys follows `--`. Without
     --workdir, the launcher makes a folder in runs/ and says which.
+
+    With --islands, any command may follow `--`. It chooses its own devices, and gets the variables CJ_ISLAND_* that
+    `islands.Member.from_env` reads.
 
     What was killed or preempted restarts from its last checkpoint; what ends with an error does not. SIGTERM makes all
     processes save and end, and a second one kills them. The exit code is that of the first process that fails, or 128
@@ -19,13 +24,26 @@ LAUNCH = Command(
         Flag("--restarts", "N", "how often to restart at most", int, 0),
         switch("--shrink", "restart a job without the processes that were killed"),
         Flag("--grace", "S", "seconds that the other processes have after a failure", float, 120.0),
-        Flag("train_flags", "-- TRAIN_FLAGS", "flags of `train`, or with --islands of `island`", nargs="*"),
+        Flag("--roster", "DIR", "where the islands of a command find each other (default: new, in runs/)", path),
+        Flag("train_flags", "-- TRAIN_FLAGS", "flags of `train`; with --islands of `island`, or a command", nargs="*"),
     ),
     (
         "--processes 4 --devices-per-process 1 -- --config.num_workers=4",
         "--islands 2 --restarts 3 -- --workdir=runs/islands",
+        "--islands 2 --restarts 3 --roster=runs/roster -- python train.py",
     ),
 )
+
+
+def has_command(words: Sequence[str]) -> bool:
+    """Whether a command follows `--` in the words of `launch`, and not the trainer's flags.
+
+    >>> has_command(["--islands=2", "--", "python", "train.py"]), has_command(["--", "--config", "lm"])
+    (True, False)
+    """
+    behind = words[words.index("--") + 1 :] if "--" in words else []
+    return bool(behind) and not behind[0].startswith("-")
+
 
 LAUNCH_FILES = Command(
     "launch-files",

@@ -1,22 +1,15 @@
-"""Runs islands, each a job of its own, and starts one again while the others go on."""
+"""Runs the trainer's islands, each a job of its own, with its own name and folder."""
 
-import collections
-import contextlib
 import hashlib
-import itertools
-import math
 import os
-import signal
-import string
-import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from crossover_jax.trainer.files.paths import URL
-from crossover_jax.trainer.launch import failures
 from crossover_jax.trainer.launch.failures import say
 from crossover_jax.trainer.launch.flags import replaced, value_of
+from crossover_jax.trainer.launch.fleet import island_names, keep_running  # noqa: F401  # for callers
 from crossover_jax.trainer.launch.job import Job
-from crossover_jax.trainer.launch.supervisor import POLL, ProcessGroup, Terminations, exit_code
+from crossover_jax.trainer.launch.supervisor import ProcessGroup
 
 
 def run_islands(job: Job, islands: int, *, restarts: int, grace: float) -> int:
@@ -24,49 +17,12 @@ def run_islands(job: Job, islands: int, *, restarts: int, grace: float) -> int:
     workdir = _workdir(job.flags)
     if URL.match(workdir) and value_of(job.flags, "roster") is None:
         say(f"the islands find each other in {default_roster(workdir)}")
-    alive: dict[str, ProcessGroup] = {}
-    restarted: collections.Counter[str] = collections.Counter()
-    first_failure = 0
-    deadline = math.inf
-    with Terminations() as terminations, contextlib.ExitStack() as groups:
 
-        def start(name: str) -> None:
-            alive[name] = groups.enter_context(ProcessGroup())
-            island = job._replace(flags=island_flags(job.flags, name, islands))
-            island.start(alive[name], jobs_on_host=islands)
+    def start(index: int, name: str, group: ProcessGroup) -> None:
+        del index
+        job._replace(flags=island_flags(job.flags, name, islands)).start(group, jobs_on_host=islands)
 
-        for name in itertools.islice(island_names(), islands):
-            start(name)
-        while alive:
-            ended = [name for name, group in alive.items() if group.poll(grace=grace)]
-            for name in ended:
-                code = failures.code_of(failures.to_blame(alive.pop(name).first_failures))
-                if failures.is_transient(code) and restarted[name] < restarts and not terminations.received:
-                    restarted[name] += 1
-                    say(f"island {name} {failures.how_it_ended(code)}; restart {restarted[name]} of {restarts}")
-                    start(name)
-                elif code:
-                    first_failure = first_failure or code
-                    if not terminations.received:
-                        say(f"island {name} {failures.how_it_ended(code)}; the others go on")
-            terminations.pass_on(alive.values())
-            if terminations.received:
-                deadline = min(deadline, time.monotonic() + grace)
-            if time.monotonic() > deadline:
-                for group in alive.values():
-                    group.send_signal(signal.SIGKILL)
-            time.sleep(POLL)
-    return exit_code(first_failure)
-
-
-def island_names() -> Iterator[str]:
-    """Names that are valid in a certificate: a, b, ..., z, aa, ...
-
-    >>> list(itertools.islice(island_names(), 28))[-3:]
-    ['z', 'aa', 'ab']
-    """
-    for length in itertools.count(1):
-        yield from map("".join, itertools.product(string.ascii_lowercase, repeat=length))
+    return keep_running(start, islands, restarts=restarts, grace=grace)
 
 
 def island_flags(flags: Sequence[str], name: str, islands: int) -> list[str]:

@@ -3,12 +3,15 @@
     crossover-jax launch --processes 4 --devices-per-process 1 -- --config.num_workers=4
     crossover-jax launch --processes 4 --restarts 3 --shrink -- --workdir=runs/local
     crossover-jax launch --islands 4 --restarts 3 -- --workdir=runs/islands
+    crossover-jax launch --islands 2 --restarts 3 --roster=runs/roster -- python train.py
 
-Its flags and help are `commands.tools.LAUNCH`. One job is run by `restarts`, and islands by `islands`.
+Its flags and help are `commands.tools.LAUNCH`. One job is run by `restarts`, islands by `islands`, and a command by
+`members`, which needs no extra.
 """
 
 import argparse
 import contextlib
+import os
 import pathlib
 import signal
 import sys
@@ -16,11 +19,12 @@ import time
 from collections.abc import Iterator, Sequence
 
 from crossover_jax.commands import parser, tools
+from crossover_jax.islands.hook.environment import PREFIX
 from crossover_jax.trainer.launch.announcement import announcement
 from crossover_jax.trainer.launch.failures import PREEMPTED, say  # noqa: F401  # for callers
 from crossover_jax.trainer.launch.flags import is_island, value_of
-from crossover_jax.trainer.launch.islands import run_islands
 from crossover_jax.trainer.launch.job import PROGRAM, Job, command, free_port  # noqa: F401  # for callers
+from crossover_jax.trainer.launch.members import check_command, run_members
 from crossover_jax.trainer.launch.restarts import run_with_restarts
 from crossover_jax.trainer.launch.shrinking import read_shape
 from crossover_jax.trainer.quoting import for_shell
@@ -31,11 +35,17 @@ def main(argv: Sequence[str], *, program: Sequence[str] = PROGRAM) -> int:
     args = parse(argv)
     job = Job(args.train_flags, args.processes, args.devices_per_process, program)
     try:
+        if tools.has_command(argv):
+            roster = args.roster or os.environ.get(f"{PREFIX}ROSTER") or _new_roster()
+            options = {"devices": args.devices_per_process, "restarts": args.restarts, "grace": args.grace}
+            return run_members(args.train_flags, args.islands, roster, **options)
         shape = read_shape(job) if args.shrink else None
         with _with_workdir(job, args.islands) as job:
             for line in announcement(job, args.islands):
                 print(f"launch: {line}", flush=True)  # not by `say`: a run without trouble leaves stderr empty
             if args.islands:
+                from crossover_jax.trainer.launch.islands import run_islands  # needs the extra `trainer`
+
                 return run_islands(job, args.islands, restarts=args.restarts, grace=args.grace)
             return run_with_restarts(job, restarts=args.restarts, grace=args.grace, shape=shape)
     except KeyboardInterrupt:
@@ -53,6 +63,11 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         parser.refuse(f"error: --shrink needs --restarts of at least 1, got {args.restarts}.")
     if args.islands and args.shrink:
         parser.refuse("error: --shrink is for processes of one job: islands that are left go on by themselves.")
+    if tools.has_command(argv):
+        check_command(args.train_flags, args.islands, args.processes)
+        return args
+    if args.roster is not None:
+        parser.refuse("error: --roster is for a command: the trainer's islands take theirs behind --.")
     if args.islands and value_of(args.train_flags, "join") is not None:
         parser.refuse(
             "error: --join is for one island, with a name that the run does not have yet: leave out --islands, and "
@@ -83,6 +98,15 @@ def _with_workdir(job: Job, islands: int) -> Iterator[Job]:
     finally:
         with contextlib.suppress(OSError):
             workdir.rmdir()  # if it is empty, as after a misspelt flag
+
+
+def _new_roster() -> str:
+    try:
+        roster = _new_folder()
+    except OSError as error:
+        sys.exit(f"error: `--roster` must be given, as no folder can be made in runs/: {error.strerror}.")
+    say(f"the islands find each other in {roster}; to resume the run later, add --roster={for_shell(roster)} before --")
+    return str(roster)
 
 
 def _new_folder() -> pathlib.Path:

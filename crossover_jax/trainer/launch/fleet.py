@@ -1,0 +1,61 @@
+"""Runs islands, and starts one again while the others go on. It needs the standard library only."""
+
+import collections
+import contextlib
+import itertools
+import math
+import signal
+import string
+import time
+from collections.abc import Callable, Iterator
+
+from crossover_jax.trainer.launch import failures
+from crossover_jax.trainer.launch.failures import say
+from crossover_jax.trainer.launch.supervisor import POLL, ProcessGroup, Terminations, exit_code
+
+
+def keep_running(start: Callable[[int, str, ProcessGroup], None], islands: int, *, restarts: int, grace: float) -> int:
+    """`start(index, name, group)` each island; returns the exit code of the first that stayed away, else 0."""
+    names = list(itertools.islice(island_names(), islands))
+    alive: dict[str, ProcessGroup] = {}
+    restarted: collections.Counter[str] = collections.Counter()
+    first_failure = 0
+    deadline = math.inf
+    with Terminations() as terminations, contextlib.ExitStack() as groups:
+
+        def begin(name: str) -> None:
+            alive[name] = groups.enter_context(ProcessGroup())
+            start(names.index(name), name, alive[name])
+
+        for name in names:
+            begin(name)
+        while alive:
+            ended = [name for name, group in alive.items() if group.poll(grace=grace)]
+            for name in ended:
+                code = failures.code_of(failures.to_blame(alive.pop(name).first_failures))
+                if failures.is_transient(code) and restarted[name] < restarts and not terminations.received:
+                    restarted[name] += 1
+                    say(f"island {name} {failures.how_it_ended(code)}; restart {restarted[name]} of {restarts}")
+                    begin(name)
+                elif code:
+                    first_failure = first_failure or code
+                    if not terminations.received:
+                        say(f"island {name} {failures.how_it_ended(code)}; the others go on")
+            terminations.pass_on(alive.values())
+            if terminations.received:
+                deadline = min(deadline, time.monotonic() + grace)
+            if time.monotonic() > deadline:
+                for group in alive.values():
+                    group.send_signal(signal.SIGKILL)
+            time.sleep(POLL)
+    return exit_code(first_failure)
+
+
+def island_names() -> Iterator[str]:
+    """Names that are valid in a certificate: a, b, ..., z, aa, ...
+
+    >>> list(itertools.islice(island_names(), 28))[-3:]
+    ['z', 'aa', 'ab']
+    """
+    for length in itertools.count(1):
+        yield from map("".join, itertools.product(string.ascii_lowercase, repeat=length))

@@ -1,0 +1,36 @@
+"""Runs any command as islands: each gets the variables that `islands.Member.from_env` reads."""
+
+import os
+import shutil
+from collections.abc import Sequence
+
+from crossover_jax.commands.parser import refuse
+from crossover_jax.islands.hook.environment import PREFIX
+from crossover_jax.trainer.launch.fleet import keep_running
+from crossover_jax.trainer.launch.supervisor import ProcessGroup
+
+
+def run_members(
+    command: Sequence[str], islands: int, roster: str, *, devices: int | None, restarts: int, grace: float
+) -> int:
+    """Returns the exit code. With a number of `devices`, each island has so many on the CPU; else it finds its own."""
+    shared = {**os.environ, f"{PREFIX}ROSTER": roster, f"{PREFIX}COUNT": str(islands)}
+    if not os.environ.get(f"{PREFIX}KEYS"):
+        shared[f"{PREFIX}PLAIN_TEXT"] = "1"
+    if devices:
+        shared |= {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(devices)}
+
+    def start(index: int, name: str, group: ProcessGroup) -> None:
+        group.start(command, env=shared | {f"{PREFIX}INDEX": str(index), f"{PREFIX}NAME": name})
+
+    return keep_running(start, islands, restarts=restarts, grace=grace)
+
+
+def check_command(command: Sequence[str], islands: int, processes: int | None) -> None:
+    """End the process for a command that cannot be run so."""
+    if not islands:
+        refuse(f"error: a command behind -- needs --islands, got {command[0]!r}; flags of `train` begin with --.")
+    if (processes or 1) > 1:
+        refuse(f"error: `--processes` must be 1 for a command, got {processes}: let the command start its own.")
+    if shutil.which(command[0]) is None:
+        refuse(f"error: the command behind -- must be a program, got {command[0]!r}: for a script, put `python` first.")
