@@ -4,8 +4,9 @@ WORKDIR ?= runs/$(RUN)-$(shell date +%Y%m%d-%H%M%S)
 BIN := .venv/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 PARTS := test-library test-islands test-trainer test-tools
+TRAINERS := tunix maxtext keras levanter
 
-.PHONY: train lm finetune paper oracles gpu-compiler storm test test-wheel test-rest test-newest test-all $(PARTS) lint format docs linkcheck .venv
+.PHONY: train lm finetune paper oracles gpu-compiler storm drill test test-wheel test-rest test-newest test-oldest test-all $(PARTS) lint format docs linkcheck .venv
 
 .NOTPARALLEL:  # two pips must not write into .venv at once
 
@@ -70,6 +71,24 @@ gpu-compiler: .venv/for-gpu-compiler
 	.venv/newest/bin/python -m pip install --quiet --disable-pip-version-check --requirement constraints-newest.txt
 	@touch $@
 
+# The lowest optax that the library allows, in a folder apart, with what only it needs.
+.venv/for-oldest: Makefile | .venv/pyvenv.cfg
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade --target .venv/oldest \
+		optax==0.2.6 chex==0.1.92 toolz==1.2.0
+	@touch $@
+
+.venv/for-uv: | .venv/pyvenv.cfg
+	$(INSTALL) uv
+	@touch $@
+
+# Each of the others' trainers has its own environment, since their versions of JAX exclude each other. uv can leave out
+# libtpu, which CPUs do not need.
+.venv/trainers/for-%: examples/trainers/%.txt pyproject.toml | .venv/for-uv
+	PYENV_VERSION=3.12 python3.12 -m venv --clear --without-pip .venv/trainers/$*
+	echo libtpu > .venv/trainers/excluded.txt
+	$(BIN)/uv pip install --quiet --python .venv/trainers/$* --excludes .venv/trainers/excluded.txt -r $< --editable .
+	@touch $@
+
 # What the command trains without flags; FLAGS adds some. Its workers share the devices or cores that it finds.
 train: RUN := fashion_mnist
 train: .venv/for-training
@@ -94,6 +113,10 @@ storm: RUN := storm
 storm: .venv/for-tests
 	$(BIN)/python -m benchmarks.faults.storm --workdir=$(WORKDIR)
 
+# Islands are killed and resume inside Tunix, MaxText, Keras and Levanter, or only in TRAINERS=keras. Needs python3.12.
+drill: .venv/for-tests $(TRAINERS:%=.venv/trainers/for-%)
+	$(BIN)/python -m pytest $(TRAINERS:%='tests/islands/test_drill.py::test_the_drill_in_a_released_trainer[%]')
+
 # A file's tests run in one process, which makes their fixtures and compiles their programs once.
 PARALLEL := -n auto --maxprocesses=8 --dist loadfile --slowest-files=15
 PYTEST := $(BIN)/python -m pytest $(PARALLEL)
@@ -116,8 +139,13 @@ test-newest: .venv/for-newest
 	$(NEWEST_PYTEST) --tier=quick $$(grep -Eo '^tests/[^:]+' tests/quick.txt | grep -Ev '^tests/(trainer/|jaxpr/|test_extras)' | uniq)
 	$(NEWEST_PYTEST) -m 'not slow and not tools' tests/jaxpr
 
+# The library's algorithms and the hook of islands on the lowest optax, which Levanter needs.
+test-oldest: .venv/for-tests .venv/for-oldest
+	PYTHONPATH=.venv/oldest $(PYTEST) --tier=quick tests/algorithms
+	PYTHONPATH=.venv/oldest $(PYTEST) crossover_jax/algorithms crossover_jax/islands/hook
+
 # All tests, in parts that also run alone. build/PART.xml has the duration of each test.
-test-all: test-wheel $(PARTS)
+test-all: test-wheel test-oldest $(PARTS)
 
 $(PARTS): export CROSSOVER_JAX_ORACLE ?= $(CURDIR)/.venv/oracles/bin/python
 $(PARTS): test-%: .venv/for-tests .venv/for-gpu-compiler .venv/for-oracles
