@@ -18,6 +18,7 @@ from tests.released import inputs
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+(LIBRARY_S_OPTAX,) = (text for text in PROJECT["project"]["dependencies"] if text.startswith("optax"))
 
 
 def test_the_version_has_one_place_and_the_files_about_it_say_the_same():
@@ -84,6 +85,7 @@ def test_the_lower_bounds_install_train_and_export(tmp_path):
     """Needs a package index."""
     extras = PROJECT["project"]["optional-dependencies"]
     declared = [*PROJECT["project"]["dependencies"], *extras["trainer"], *extras["huggingface"]]
+    declared.remove(LIBRARY_S_OPTAX)  # the trainer's bound is higher
     lowest = [re.sub(r"^([\w-]+)>=", r"\1==", text) for text in declared if not text.startswith("crossover_jax")]
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
     python = tmp_path / "venv" / "bin" / "python"
@@ -101,4 +103,6 @@ def test_the_lower_bounds_install_train_and_export(tmp_path):
 
 def test_the_lowest_optax_that_is_allowed_is_the_one_that_is_tested():
     (tested,) = re.findall(r"^optax==(.*)$", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
-    assert f"optax>={tested}" in PROJECT["project"]["dependencies"]
+    assert f"optax>={tested}" in PROJECT["project"]["optional-dependencies"]["trainer"]
+    (lowest,) = re.findall(r"optax==(\S+)", (ROOT / "Makefile").read_text())
+    assert LIBRARY_S_OPTAX.startswith(f"optax>={lowest},")
