@@ -139,8 +139,9 @@ class OuterSteps:
             work = weighted_sum((count, {life.rpartition("@")[0]: kept}) for life, count in node.clock.counts.items())
             ledger = Ledger(work, {node.name: Receipt(-1, node.training.weight, is_refused=False)})
         self._background.updates.note_size(self._store.begin(leaves))
-        samples, checksums = sum(ledger.work.values(), 0.0), self._store.checksums()
-        self._begin_with([[State(Stamp(-1, x, samples, ""), ledger) for x in each] for each in checksums], Progress())
+        # With no work in its stamps, it gives way to any φ that a peer has saved.
+        states = [[State(Stamp(-1, x, 0.0, ""), ledger) for x in checksums] for checksums in self._store.checksums()]
+        self._begin_with(states, Progress())
 
     def _begin_with(self, segments: Sequence[Sequence[State]], pending: Progress) -> None:
         """The devices hold these states."""

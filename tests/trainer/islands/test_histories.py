@@ -10,7 +10,7 @@ import pytest
 from tests.trainer.islands.histories import Fault, History, Play, Site, draw, failures
 
 DEFAULTS = {"steps": 250, "settings": (("schedule.learning_rate", 0.02),)}  # AdamW, and a period of 20
-ONCE_FAILED = [65, 88, 159, 184, 187, 350, 372, 403, 460, 569, 597, 601, 608, 626, 721, 739, 927]
+ONCE_FAILED = [65, 88, 159, 184, 187, 350, 372, 390, 403, 460, 569, 597, 601, 608, 626, 721, 739, 927]
 SEEDS = sorted({*range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "8"))), *ONCE_FAILED})
 
 
