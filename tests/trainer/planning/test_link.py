@@ -12,6 +12,8 @@ import optax
 import pytest
 
 import crossover_jax as cj
+from crossover_jax._base import marks
+from crossover_jax._base.axes import holding
 from crossover_jax.costs import plan
 from crossover_jax.costs.traced import trace_worker
 from crossover_jax.trainer import load_config, tasks, train
@@ -29,6 +31,13 @@ from tests.trainer import line
 from tests.trainer.core.test_differences import SIZE, configured
 
 PARAMS = jnp.zeros(SIZE)
+
+
+@pytest.fixture(autouse=True)
+def without_marks():
+    """They serve users' loops, and the trainer's algorithms have none."""
+    with holding(marks.ARE_NEEDED, False):
+        yield
 
 
 def traced(algorithm, num_workers=4):
