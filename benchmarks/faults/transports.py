@@ -110,7 +110,7 @@ class WatchedConversation:
 
     def _has_counted(self, replies: Any) -> bool:
         """Whether a mean of these replies has the work of the island that asked."""
-        return any(self._request["from"] in work for _, means in replies for *_, (work, _) in means)
+        return any(self._request["from"] in work for _, means in replies for *_, (work, _), _ in means)
 
 
 class HalfWriter:
