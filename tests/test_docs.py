@@ -440,9 +440,7 @@ def figures_of_benchmarks():
     speed, sizes = ((ROOT / "benchmarks" / page).read_text() for page in ("speed/README.md", "README.md"))
     accuracy = re.search(r"ends at ([\d.]+) % accuracy", speed)[1]
     yield f"about {float(accuracy):.0f} %"
-    cost = re.search(r"[\d.]+ processor seconds per step", sizes)[0]
-    largest = re.search(r"^\| parameters \|.* (\d+ million) \|$", sizes, re.MULTILINE)[1]
-    yield f"{cost} at {largest} parameters"
+    yield re.search(r"[\d.]+ processor seconds per step at \d+ million parameters", " ".join(sizes.split()))[0]
 
 
 def test_every_figure_of_the_readme_follows_from_a_stored_result():
