@@ -325,7 +325,9 @@ def test_sites_that_train_their_own_rows_of_one_table_are_no_outliers():
         await asyncio.sleep(30)
         return (await islands.finish())[0].params["w"]
 
-    np.testing.assert_allclose(run(scene()), 1.0, atol=0.02)
+    errors = np.abs(run(scene()) - 1)  # rows of two sites share their scales, so the largest varies with the roundings
+    assert np.sqrt(np.mean(errors**2)) < 0.005
+    assert errors.max() < 0.06
 
 
 @pytest.mark.parametrize(

@@ -101,7 +101,7 @@ def test_a_change_from_another_version_is_not_counted():
     class Listening(Tampering):
         def loses(self, head):
             if head.get("from") == "a":
-                counted.extend("b" in ledger.work for _, means in head.get("replies", ()) for *_, ledger, _ in means)
+                counted.extend("b" in work for _, means in head.get("replies", ()) for *_, (work, _), _ in means)
             return False
 
     async def scene(change):
