@@ -3,6 +3,7 @@
 import concurrent.futures
 import json
 import sys
+import threading
 import time
 
 import jax
@@ -86,7 +87,15 @@ def test_schedule_and_end_follow_the_run_and_adam_the_island(tmp_path, caplog):
 
 
 def test_islands_with_the_same_batches_are_told(tmp_path, caplog):
-    together(*(lambda name=name: train(member_of(tmp_path, name), target=2.0) for name in "ab"))
+    """Their first steps must begin from the same parameters, so neither exchanges one before the other has its own."""
+    first_steps = threading.Barrier(2, timeout=300)
+
+    def pause(step):
+        if step == 1:
+            first_steps.wait()
+        time.sleep(0.01 if "train on the same batches" in caplog.text else 0.5)
+
+    together(*(lambda name=name: train(member_of(tmp_path, name), target=2.0, pause=pause) for name in "ab"))
     assert "train on the same batches" in caplog.text
 
 
