@@ -29,7 +29,8 @@ class Ledger(NamedTuple):
 
     work: Work
     receipts: Mapping[str, Receipt]
-    in_momentum: Work = {}  # noqa: RUF012  # the part of `work` that later outer steps will bring into φ
+    # The part of `work` that later outer steps will bring into φ.
+    in_momentum: Work = {}  # noqa: RUF012  # a ledger's mappings are never changed
 
     @property
     def applied(self) -> Work:
