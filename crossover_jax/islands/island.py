@@ -169,6 +169,7 @@ class Island:
             "label": label,
             "terms": terms,
             "listens": bind is not None,
+            "host": self._hosts.index,
             "blocking": self._blocking,
         }
         if isinstance(payload, Payload):

@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from crossover_jax.islands import Diloco, LinkError
+from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network import stream
 from crossover_jax.islands.network.transport import Tcp
 from crossover_jax.islands.outer import messages
@@ -114,6 +115,20 @@ def test_a_change_from_another_version_is_not_counted():
         counted = []
         run(scene(change))
         assert any(counted) == expected
+
+
+def test_an_island_is_not_given_up_because_its_second_host_knows_nothing_of_outer_steps():
+    async def scene(host):
+        islands = Run("ab")
+        await islands.begin("ab")
+        await asyncio.sleep(5)
+        a, b = (islands[name].island for name in "ab")
+        other = Node("b", b._node.life.incarnation, b._node.layout, b._node.transport, host=host)
+        a._node.hear(other.hello())
+        return a._exchange._background.present
+
+    assert run(scene(host=1)) == ["a", "b"]
+    assert run(scene(host=0)) == ["a"]
 
 
 def test_means_that_wait_take_bounded_memory():

@@ -56,6 +56,7 @@ class Node:
         label: str = "",
         terms: Mapping[str, str] | None = None,
         listens: bool = True,
+        host: int = 0,
         blocking: Callable[..., Awaitable[Any]] = asyncio.to_thread,
     ):
         self.name, self.layout, self.transport = name, layout, transport
@@ -63,6 +64,7 @@ class Node:
         self.label = label
         self.terms = dict(terms or {})  # what must be equal on all islands, by name
         self.listens = listens
+        self.host = host  # the number of this one in its island
         self.blocking = blocking
 
         self.life = Life(incarnation)
@@ -292,6 +294,7 @@ class Node:
             "clock": self.clock.latest,
             "branch": self.lineage.branch,
             "weight": self.training.weight,
+            **({"host": self.host} if self.host else {}),
             **self.handlers.hello(),
         }
 
@@ -310,7 +313,8 @@ class Node:
             self.links.has_restarted(name)
         self.incarnations[name] = max(incarnation, self.incarnations.pop(name, 0))
         self.links.forget_the_oldest(self.incarnations)
-        if not self.is_same_run(head):
+        # A first host speaks for its island. Others know only their own rows, so they speak to their counterparts.
+        if not self.is_same_run(head) or head.get("host", 0) not in (0, self.host):
             return
         if is_label(head.get("label")):
             self.labels.pop(name, None)
