@@ -3,9 +3,8 @@
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-import numpy as np
-
 from crossover_jax._base.leaves import PyTree
+from crossover_jax.islands.lifecycle.spreading import References
 from crossover_jax.islands.outer.saved import OuterState
 
 
@@ -45,5 +44,5 @@ class Exchange(Protocol):
     def last(self, params: PyTree) -> PyTree:
         """The parameters with all that has arrived, for the last mean."""
 
-    def references(self) -> Sequence[np.ndarray | None]:
-        """For each leaf, the values whose differences may travel in the last mean."""
+    def references(self) -> References:
+        """For each leaf, a copy of the values whose differences may travel in the last mean."""

@@ -27,6 +27,7 @@ from crossover_jax.islands.lifecycle import ending
 from crossover_jax.islands.lifecycle.comparing import Comparisons
 from crossover_jax.islands.lifecycle.ending import Agreed, Ending
 from crossover_jax.islands.lifecycle.joining import Mismatch, NoState, first_state
+from crossover_jax.islands.lifecycle.spreading import References
 from crossover_jax.islands.lifecycle.watchdog import Watchdog
 from crossover_jax.islands.membership.census import Census
 from crossover_jax.islands.membership.discovery import Discovery
@@ -627,9 +628,7 @@ class Island:
         await self._exchange.settle(within)
         return self._loop.time() - began
 
-    async def _agree(
-        self, own: list[np.ndarray], references: Sequence[np.ndarray | None], within: float, waited: float
-    ) -> Agreed:
+    async def _agree(self, own: list[np.ndarray], references: References, within: float, waited: float) -> Agreed:
         return await ending.agree(self._node, own, references, within, self._pause / 4, waited)
 
     async def _leave(self) -> None:

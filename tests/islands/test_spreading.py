@@ -6,10 +6,11 @@ import numpy as np
 import pytest
 
 from crossover_jax import whole
-from crossover_jax.islands import static
+from crossover_jax.islands import Diloco, static
 from crossover_jax.islands.lifecycle import ending, spreading
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 from tests.islands.helpers import run
+from tests.islands.outer_runs import Run
 
 SIZE = 4099
 FIRST = np.random.default_rng(0).standard_normal(SIZE, np.float32)
@@ -67,10 +68,27 @@ def test_differences_halve_the_bytes_if_all_have_the_same_bits_of_the_reference(
     assert run(end(references=(FIRST, FIRST, FIRST, last))) == ("abcd", pytest.approx(models, rel=0.01))
 
 
+@pytest.mark.parametrize(("wire", "models", "levels"), [("int2", 0.38, 127), (None, 0.76, 32767)])
+def test_the_last_changes_of_coarse_outer_steps_travel_in_eight_bits(wire, models, levels):
+    async def scene():
+        islands = Run("abcd", algorithm=Diloco(every=4, wire=wire), shapes={"w": (SIZE,)})
+        await islands.gather("abcd")
+        values = islands.first["w"] + VALUES - FIRST
+        endings = await asyncio.gather(
+            *(islands[name].island.finished({"w": value}) for name, value in zip("abcd", values, strict=True))
+        )
+        return values, [each.params["w"] for each in endings], max(islands.network.sent.values())
+
+    values, means, num_bytes = run(scene())
+    assert all(np.array_equal(mean, means[0]) for mean in means)
+    np.testing.assert_allclose(means[0], values.mean(0), atol=np.abs(VALUES - FIRST).max() / levels + 5e-7)
+    assert num_bytes / FIRST.nbytes == pytest.approx(models, rel=0.01)
+
+
 @pytest.mark.parametrize("index", [0, 2])
-@pytest.mark.parametrize("seconds", [1, 7, 11])
-def test_the_survivors_of_a_death_at_any_moment_have_one_mean(index, seconds):
-    names, _ = run(end(dies=(index, seconds)))
+@pytest.mark.parametrize(("seconds", "reference"), [(1, None), (7, None), (11, None), (3.5, FIRST), (5.5, FIRST)])
+def test_the_survivors_of_a_death_at_any_moment_have_one_mean(index, seconds, reference):
+    names, _ = run(end(references=(reference,) * 4, dies=(index, seconds)))
     assert set(names) >= set("abcd") - {"abcd"[index]}
 
 

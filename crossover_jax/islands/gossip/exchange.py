@@ -13,6 +13,7 @@ from crossover_jax.islands.gossip.ledger import Publication, Segment
 from crossover_jax.islands.gossip.node import GossipNode
 from crossover_jax.islands.gossip.payload import Payload, Squares
 from crossover_jax.islands.gossip.sweep import Sweep
+from crossover_jax.islands.lifecycle.spreading import References
 
 
 class Gossip:
@@ -103,8 +104,8 @@ class Gossip:
             params, _ = self._payload.add(params, arrived, ledger.rounds, donate=self._donate)
         return params
 
-    def references(self) -> Sequence[np.ndarray | None]:
-        return self._payload.references_on_host()
+    def references(self) -> References:
+        return References(self._payload.references_on_host())
 
     def _add_arrived(self, params: PyTree) -> tuple[PyTree, set[int] | None]:
         """The parameters plus what has arrived; and the segments to pack, if several hosts had to agree on them."""

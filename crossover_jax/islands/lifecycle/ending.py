@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import contextlib
 import logging
 import math
 from collections.abc import Collection, Mapping, Sequence
@@ -10,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from crossover_jax._base.leaves import PyTree, widened
-from crossover_jax.islands.lifecycle.spreading import Plan, Spread, digest_of, plan_in
+from crossover_jax.islands.lifecycle.spreading import Plan, References, Spread, digest_of, plan_in
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.protocol.heads import FINAL, MEAN, as_dict, is_count, is_island
@@ -47,7 +48,7 @@ class Agreed(NamedTuple):
 async def agree(
     node: Node,
     own: list[np.ndarray],
-    references: Sequence[np.ndarray | None],
+    references: References,
     within: float,
     pause: float,
     waited: float,
@@ -59,13 +60,19 @@ async def agree(
     again after each `pause`, so any of them may die. The leader first plans a mean that is spread over all links. If
     that fails, it fetches the parameters of all and computes the mean alone.
     """
-    now = asyncio.get_running_loop().time
-    began = now() - waited
-    longest = LONGEST_WAIT * within
+    began = asyncio.get_running_loop().time() - waited
     like = Pieces(own)
     node.donor.keep(FINAL, like.batch(0, EVERYTHING, list))
-    spread = Spread(node, own, references, node.limit * await node.blocking(_largest, own))
-    reference = await node.blocking(digest_of, references)
+    limit = node.limit * await node.blocking(_largest, own)
+    with contextlib.closing(Spread(node, own, references, limit)) as spread:
+        return await _agree(node, like, spread, await node.blocking(digest_of, references), within, pause, began)
+
+
+async def _agree(
+    node: Node, like: Pieces, spread: Spread, reference: str, within: float, pause: float, began: float
+) -> Agreed:
+    now = asyncio.get_running_loop().time
+    longest = LONGEST_WAIT * within
     survey = _Survey(node, within)
     failures: collections.Counter[str] = collections.Counter()
     peers: set[str] = set()
@@ -105,7 +112,7 @@ async def agree(
         if AVERAGING not in phases.values() and not awaited and (is_leader or waited > 2 * longest + node.patience):
             ready[node.name] = node.final.status
             plan, works = _plan(node.name, ready), {name: _work_in(ending) for name, ending in ready.items()}
-            if spread.plan is not None or len(ready) == 1 or sum(array.nbytes for array in own) <= SMALL:
+            if spread.plan is not None or len(ready) == 1 or sum(array.nbytes for array in like.leaves) <= SMALL:
                 return await _lead(node, survey, like, plan, works, within, pause)
             if agreed := await _follow(node, survey, spread, plan, _mean_work(works, plan.weights), within, pause):
                 return agreed

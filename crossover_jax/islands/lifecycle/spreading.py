@@ -2,7 +2,7 @@
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,7 +17,13 @@ from crossover_jax.islands.transfer.handover import WORKING
 CHUNK = 1 << 18  # values in a message
 BLOCK = 256  # differences that share a scale
 MOST_NAMES = 4096  # in a plan
-LEVELS = 32767  # of a difference in 16 bits
+
+
+class References(NamedTuple):
+    """Values that all islands may share, so that only differences to them travel. The mean takes over their memory."""
+
+    leaves: Sequence[np.ndarray | None]
+    code_dtype: type[np.signedinteger] = np.int16  # of a difference
 
 
 class Plan(NamedTuple):
@@ -40,10 +46,10 @@ def plan_in(ending: Head) -> Plan | None:
     return None
 
 
-def digest_of(references: Sequence[np.ndarray | None]) -> str:
+def digest_of(references: References) -> str:
     """Identifies the exact values of a reference; empty without one."""
     hasher = hashlib.sha256()
-    leaves = {number: leaf for number, leaf in enumerate(references) if leaf is not None}
+    leaves = {number: leaf for number, leaf in enumerate(references.leaves) if leaf is not None}
     for number, leaf in leaves.items():
         hasher.update(str(number).encode())
         hasher.update(bytes_of(leaf.astype(widened(leaf.dtype))))
@@ -51,34 +57,36 @@ def digest_of(references: Sequence[np.ndarray | None]) -> str:
 
 
 class _Chunk(NamedTuple):
-    """Consecutive values of one flattened leaf. With a reference they travel as differences to it, in 16 bits."""
+    """Consecutive values of one flattened leaf. With a reference they travel as integer differences to it."""
 
     leaf: int
     place: slice
     values: np.ndarray  # this island's
     reference: np.ndarray | None
+    code_dtype: type[np.signedinteger]
 
     @property
     def num_bytes(self) -> int:
         if self.reference is None:
             return self.values.nbytes
-        return 2 * self.values.size + 4 * -(-self.values.size // BLOCK)
+        return np.dtype(self.code_dtype).itemsize * self.values.size + 4 * -(-self.values.size // BLOCK)
 
     def encode(self, values: np.ndarray) -> bytes:
         if self.reference is None:
             return values.astype(self.values.dtype).tobytes()
+        most = np.iinfo(self.code_dtype).max
         with np.errstate(all="ignore"):  # a scale that is not finite tells the receiver
             differences = values - self.reference.astype(np.float32)
-            scales = np.maximum.reduceat(np.abs(differences), np.arange(0, values.size, BLOCK)) / np.float32(LEVELS)
+            scales = np.maximum.reduceat(np.abs(differences), np.arange(0, values.size, BLOCK)) / np.float32(most)
             levels = np.rint(differences / np.repeat(np.where(scales > 0, scales, 1), BLOCK)[: values.size])
-            return scales.tobytes() + levels.clip(-LEVELS, LEVELS).astype(np.int16).tobytes()
+            return scales.tobytes() + levels.clip(-most, most).astype(self.code_dtype).tobytes()
 
     def decode(self, body: bytes | bytearray) -> np.ndarray:
         """By one product and one sum in numpy, which give the same bits on every machine."""
         if self.reference is None:
             return np.frombuffer(body, self.values.dtype)
         scales = np.frombuffer(body, np.float32, -(-self.values.size // BLOCK))
-        levels = np.frombuffer(body, np.int16, offset=scales.nbytes)
+        levels = np.frombuffer(body, self.code_dtype, offset=scales.nbytes)
         with np.errstate(all="ignore"):
             return self.reference.astype(np.float32) + levels * np.repeat(scales, BLOCK)[: levels.size]
 
@@ -89,11 +97,13 @@ class Spread:
     Each of n links carries 2 (n − 1) / n models each way. Only its owner computes a part, so all get the same bits.
     """
 
-    def __init__(self, node: Node, leaves: Sequence[np.ndarray], references: Sequence[np.ndarray | None], limit: float):
+    def __init__(self, node: Node, leaves: Sequence[np.ndarray], references: References, limit: float):
         self.plan: Plan | None = None
         self._node = node
         self._leaves = leaves
-        self._references = dict(enumerate(references))
+        self._references = dict(enumerate(references.leaves))
+        self._code_dtype = references.code_dtype
+        self._taken: set[str] = set()  # owners whose mean has begun to replace the references of their part
         self._limit = limit  # the largest magnitude that is accepted
         self._part: list[bytes] | None = None  # the encoded mean of this island's part
         self._is_decided = asyncio.Event()  # that part is there, or will never be
@@ -102,7 +112,11 @@ class Spread:
     async def follow(self, plan: Plan) -> list[np.ndarray] | None:
         """The mean; None if an island has failed, or has sent numbers that are refused."""
         self.plan = plan
-        mean = [np.empty(leaf.shape, leaf.dtype) for leaf in self._leaves]
+        mean = []
+        for number, leaf in enumerate(self._leaves):
+            reference = self._reference(plan, number)
+            is_usable = reference is not None and (reference.shape, reference.dtype) == (leaf.shape, leaf.dtype)
+            mean.append(reference if is_usable else np.empty(leaf.shape, leaf.dtype))
 
         async def collect(owner: str) -> None:
             chunks = self._chunks(plan, owner)
@@ -110,6 +124,7 @@ class Spread:
                 self._part = await self._average(plan, chunks)
                 self._is_decided.set()
             async for number, values in self._values(plan, owner, chunks, is_mean=True):
+                self._taken.add(owner)
                 mean[chunks[number].leaf].reshape(-1)[chunks[number].place] = values
 
         try:
@@ -122,6 +137,13 @@ class Spread:
             self._is_decided.set()
         return mean
 
+    def close(self) -> None:
+        """Free this island's own parameters, before it saves the mean."""
+        self._leaves, self._references = [], {}
+
+    def _reference(self, plan: Plan, number: int) -> np.ndarray | None:
+        return self._references.get(number) if plan.reference and self._leaves[number].dtype == np.float32 else None
+
     def _chunks(self, plan: Plan, owner: str) -> list[_Chunk]:
         """An owner's part: an equal stretch of all leaves, end to end."""
         total = sum(leaf.size for leaf in self._leaves)
@@ -130,11 +152,11 @@ class Spread:
         end = total * (index + 1) // len(plan.owners)
         chunks = []
         for number, leaf in enumerate(self._leaves):
-            reference = self._references.get(number) if plan.reference and leaf.dtype == np.float32 else None
+            reference = self._reference(plan, number)
             for start in range(max(begin, 0), min(end, leaf.size), CHUNK):
                 place = slice(start, min(start + CHUNK, end))
                 base = None if reference is None else reference.reshape(-1)[place]
-                chunks.append(_Chunk(number, place, leaf.reshape(-1)[place], base))
+                chunks.append(_Chunk(number, place, leaf.reshape(-1)[place], base, self._code_dtype))
             begin -= leaf.size
             end -= leaf.size
         return chunks
@@ -192,8 +214,8 @@ class Spread:
         bodies = None
         if plan is not None and head.get("mean"):
             bodies = await self._awaited_part(conversation, plan)
-        elif plan is not None and head["from"] in plan.owners:
-            bodies = (chunk.encode(chunk.values) for chunk in self._chunks(plan, head["from"]))
+        elif plan is not None and head["from"] in plan.owners and self._leaves:
+            bodies = self._own_bodies(plan, head["from"])
         if bodies is None:
             await conversation.send({"refused": "it has no part of this mean"})
             return
@@ -201,6 +223,13 @@ class Spread:
             await conversation.send({"ready": True})
             for body in bodies:
                 await conversation.send({}, body)
+
+    def _own_bodies(self, plan: Plan, owner: str) -> Iterator[bytes]:
+        for chunk in self._chunks(plan, owner):
+            # An owner has all changes before it has a mean. So only a second leader, or a second life, gets this.
+            if owner in self._taken or (self._taken and plan != self.plan):
+                raise LinkError(f"{owner} asks for a part that a mean has replaced")
+            yield chunk.encode(chunk.values)
 
     async def _awaited_part(self, conversation: Conversation, plan: Plan) -> list[bytes] | None:
         now = asyncio.get_running_loop().time

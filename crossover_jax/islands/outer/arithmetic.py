@@ -65,7 +65,7 @@ class Arithmetic:
         self._settings = settings
         self.has_error = segmentation.message_bytes != segmentation.row_bytes and settings.error_decay > 0
         # Beside the rounding of a mean to eight bits or fewer, that to bfloat16 is nothing.
-        is_coarse = settings.wire in (*SIGN_BITS, *LARGEST)
+        self.is_coarse = is_coarse = settings.wire in (*SIGN_BITS, *LARGEST)
         self._narrow = [
             x.update(dtype=jnp.bfloat16) if is_coarse and x.dtype == np.float32 else x for x in codec.vectors
         ]

@@ -12,6 +12,7 @@ import numpy as np
 import optax
 
 from crossover_jax._base.leaves import PyTree, holds
+from crossover_jax.islands.lifecycle.spreading import References
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head
 from crossover_jax.islands.outer import saved
@@ -291,8 +292,10 @@ class OuterSteps:
             node.life.fall_behind()
         return self._carry_out(params, self._local.shrunk(keep))
 
-    def references(self) -> Sequence[np.ndarray | None]:
-        return self._hosts.copied(self._store.leaves("slow"), is_for_all=False)
+    def references(self) -> References:
+        """The last changes are rounded no more than all before them."""
+        slow = self._hosts.copied(self._store.leaves("slow"), is_for_all=False)
+        return References(slow, np.int8 if self._store.arithmetic.is_coarse else np.int16)
 
     # What the operator sees
 

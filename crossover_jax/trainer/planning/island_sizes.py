@@ -27,7 +27,7 @@ class HostPhases(NamedTuple):
     end: int
     resume: int
     rejoin: int  # of an island that has a state of its own
-    last_save: int  # the arrays of the end are kept meanwhile, for peers that come late
+    last_save: int  # the mean is kept meanwhile, for peers that come late
 
     @property
     def certain(self) -> dict[str, int]:
@@ -114,7 +114,8 @@ class IslandSizes:
         start = training + cluster.devices_per_host * self.outer_state_bytes
         resting = start if is_offloaded or is_cpu else 0
         saved = self.checkpoint_bytes // cluster.num_hosts
-        ending = 2 * self.model_bytes + self._reference_bytes if is_first else 0  # its own, and the mean
+        # Its own parameters, the references that become the mean, and the sums of its part.
+        ending = 2 * self.model_bytes + self._reference_bytes if is_first else 0
         if not is_first and not self.outer:
             ending = self._reference_bytes
         origins = self._reference_bytes // cluster.num_hosts if self.outer else 0  # θ at the join, until φ has come
@@ -124,7 +125,7 @@ class IslandSizes:
             end=resting + ending,
             resume=start + self._saved_outer_bytes,  # every host reads all of φ and the momentum
             rejoin=resting + origins + (self.state_bytes if is_first else 0),
-            last_save=resting + ending + saved,
+            last_save=resting + saved + (self.model_bytes if is_first else 0),
         )
 
     def host_buffer_bytes(self, *, is_first: bool) -> int:
