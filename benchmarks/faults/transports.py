@@ -66,6 +66,7 @@ class WatchedConversation:
         self._stream = stream
         self._control = control
         self._request: Head = {}  # the first message, whoever sent it
+        self._has_sent_segment = False
         self.peer = stream.peer
         self.has_committed = False
 
@@ -82,7 +83,8 @@ class WatchedConversation:
             stream = copy.copy(stream)
             stream.writer = cast(Any, HalfWriter(stream.writer, self._control, size=sum(part.nbytes for part in body)))
         await stream.send(head, *body)
-        if self._is_exchange and body and not self._control.exchanged:
+        self._has_sent_segment |= self._is_exchange and bool(body)
+        if self._has_sent_segment and not self._control.exchanged:
             self._control.hit(FIRST)
 
     async def receive(self, longest: int = 0) -> tuple[Head, bytearray]:
@@ -95,6 +97,10 @@ class WatchedConversation:
         head, body = await stream.receive(longest)
         self._request = self._request or head
         self._record_if_committed(head)
+        # Owning a part shows no work of this life, and nor do older means.
+        if self._has_sent_segment and self._has_counted(head.get("replies", ())):
+            self.has_committed = True
+            self._control.record_exchange(f"{self._request['from']}:{self._request['request'][0]}")
         return head, body
 
     def packets(self) -> tuple[int, int]:
@@ -104,9 +110,6 @@ class WatchedConversation:
         if head.get("outcome") == COMMITTED:
             self.has_committed = True
             self._control.record_exchange(self._request["id"])
-        elif self._is_exchange and self._has_counted(head.get("replies", ())):
-            self.has_committed = True
-            self._control.record_exchange(f"{self._request['from']}:{self._request['request'][0]}")
 
     def _has_counted(self, replies: Any) -> bool:
         """Whether a mean of these replies has the work of the island that asked."""
