@@ -123,7 +123,7 @@ class IslandSizes:
             start=start,
             save=resting + saved,
             end=resting + ending,
-            resume=start + self._saved_outer_bytes,  # every host reads all of φ and the momentum
+            resume=start + self._saved_outer_bytes // cluster.num_hosts,
             rejoin=resting + origins + (self.state_bytes if is_first else 0),
             last_save=resting + saved + (self.model_bytes if is_first else 0),
         )

@@ -124,8 +124,8 @@ def test_each_host_counts_its_share_and_the_first_three_models(tmp_path):
         island.host_phases(0, is_offloaded=is_offloaded, is_first=is_first)
         for is_offloaded, is_first in ((False, True), (False, False), (True, True))
     )
-    assert np.array(first) / WEIGHTS_8B == pytest.approx([4, 10, 12, 4 + 8, 2 + 12, 4 + 10], rel=0.01)
-    assert np.array(other) / WEIGHTS_8B == pytest.approx([4, 10, 0, 4 + 8, 2, 10], rel=0.01)
+    assert np.array(first) / WEIGHTS_8B == pytest.approx([4, 10, 12, 4 + 4, 2 + 12, 4 + 10], rel=0.01)
+    assert np.array(other) / WEIGHTS_8B == pytest.approx([4, 10, 0, 4 + 4, 2, 10], rel=0.01)
     assert (offloaded.save - first.save) / WEIGHTS_8B == pytest.approx(4, rel=0.01)
 
 
