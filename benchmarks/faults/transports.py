@@ -80,7 +80,7 @@ class WatchedConversation:
             self._record_if_committed(head)
         stream = self._stream
         if self._is_exchange and body and self._control.is_aimed(SENDING):
-            stream = copy.copy(stream)
+            # On the stream itself, which writes short messages later. Beyond the half, this writer does nothing.
             stream.writer = cast(Any, HalfWriter(stream.writer, self._control, size=sum(part.nbytes for part in body)))
         await stream.send(head, *body)
         self._has_sent_segment |= self._is_exchange and bool(body)
