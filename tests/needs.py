@@ -1,6 +1,7 @@
 """What becomes of a test that lacks something which CI must have."""
 
 import os
+import pathlib
 
 import pytest
 
@@ -11,3 +12,12 @@ def unavailable(reason):
     if os.environ.get("CI", "").lower() not in ("", "0", "false"):
         pytest.fail(f"CI must run this test, but {reason}", pytrace=False)
     pytest.skip(reason)
+
+
+def python_of(trainer):
+    """In the environment of one of the released trainers in examples/trainers. CI has none, and skips the test."""
+    folder = os.environ.get("CROSSOVER_JAX_TRAINERS", pathlib.Path(__file__).parents[1] / ".venv" / "trainers")
+    python = pathlib.Path(folder, trainer, "bin", "python")
+    if not python.exists():
+        pytest.skip("`make drill` installs the released trainers")
+    return str(python)

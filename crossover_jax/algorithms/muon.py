@@ -1,7 +1,7 @@
 """Muon for any model: hidden matrices take orthogonal steps, and all other weights those of AdamW."""
 
 import math
-from collections.abc import Collection, Hashable
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
 import jax
@@ -9,8 +9,9 @@ import numpy as np
 import optax
 
 from crossover_jax._base.checks import at_least, warn_caller
-from crossover_jax._base.leaves import PyTree, arrays_of, flatten, holds, is_variable, travels
+from crossover_jax._base.leaves import PyTree, arrays_of, flatten, travels
 from crossover_jax._base.promotion import with_standard_promotion
+from crossover_jax.algorithms.masked_variables import for_tunix
 from crossover_jax.algorithms.orthogonalization import orthogonalized
 from crossover_jax.algorithms.roles import MATRIX_KINDS, Role, Roles, check_roles, decay_mask, map_roles, role_of
 
@@ -24,7 +25,6 @@ NO_MATRIX = (
     "`roles` has no hidden matrix among the trained weights, so Muon leaves them all to AdamW: if the model has one, "
     "pass `overrides={NAME: 'matrix'}` to `weight_roles`."
 )
-ANNOTATIONS = ("out_sharding", "sharding_names", "sharding")  # of a Variable, in one release of Flax or another
 
 
 class MuonDefaults(NamedTuple):
@@ -99,6 +99,9 @@ def unchecked_muon(
 ) -> optax.GradientTransformationExtraArgs:
     """`muon` without its warnings, for a caller that tells its user which weights are matrices."""
 
+    def labels(params: PyTree) -> PyTree:
+        return map_roles(lambda role, _: "muon" if role.kind == "matrix" else "adam", roles, params)
+
     def orthogonal_steps(momenta: PyTree, params: PyTree) -> PyTree:
         del params
         names, leaves, treedef = flatten(momenta)
@@ -108,47 +111,11 @@ def unchecked_muon(
 
     of_matrices = optax.chain(optax.trace(beta, nesterov=True), optax.stateless(orthogonal_steps))
     optimizer = optax.chain(
-        _by_roles(of_matrices, optax.scale_by_adam(b1, b2, nesterov=True), roles),
+        for_tunix(optax.partition({"muon": of_matrices, "adam": optax.scale_by_adam(b1, b2, nesterov=True)}, labels)),
         optax.add_decayed_weights(weight_decay, mask=decay_mask(roles)),
         optax.scale_by_learning_rate(learning_rate),
     )
     return with_standard_promotion(optimizer)
-
-
-def _by_roles(
-    of_matrices: optax.GradientTransformation, of_others: optax.GradientTransformation, roles: Roles
-) -> optax.GradientTransformationExtraArgs:
-    """`optax.partition`, which leaves no empty Variable in the state of a sharded model of Flax NNX.
-
-    Trainers such as Tunix cannot shard an empty Variable. Other models keep them, since their checkpoints name them.
-    """
-
-    def of_leaves(params: PyTree) -> PyTree:
-        return map_roles(lambda role, _: "muon" if role.kind == "matrix" else "adam", roles, params)
-
-    def of_variables(params: PyTree) -> PyTree:
-        def label(node: Any) -> Any:
-            labels = jax.tree.leaves(node)
-            return labels[0] if len(labels) == 1 else node
-
-        return jax.tree.map(label, of_leaves(params), is_leaf=is_variable)
-
-    parts: dict[Hashable, optax.GradientTransformation] = {"muon": of_matrices, "adam": of_others}
-    by_leaves, by_variables = optax.partition(parts, of_leaves), optax.partition(parts, of_variables)
-
-    def init(params: PyTree) -> optax.OptState:
-        return (by_variables if holds(params, _is_annotated) else by_leaves).init(params)
-
-    def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> tuple[PyTree, optax.OptState]:
-        has_empty = any(is_variable(x) and not jax.tree.leaves(x) for x in jax.tree.leaves(state, is_leaf=is_variable))
-        return (by_leaves if has_empty else by_variables).update(updates, state, params, **extra)
-
-    return optax.GradientTransformationExtraArgs(init, update)
-
-
-def _is_annotated(node: Any) -> bool:
-    """Whether a node is a Variable that says how it is sharded."""
-    return is_variable(node) and any(node.get_metadata().get(key) for key in ANNOTATIONS)
 
 
 def muon_defaults(params: PyTree, roles: Roles, num_steps: int, learning_rate: float | None = None) -> MuonDefaults:

@@ -17,9 +17,9 @@ import pytest
 
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 from examples.trainers import counting
+from tests.needs import python_of
 
 ROOT = pathlib.Path(__file__).parents[2]
-ENVIRONMENTS = pathlib.Path(os.environ.get("CROSSOVER_JAX_TRAINERS", ROOT / ".venv" / "trainers"))
 ALGORITHMS = {"tunix": "diloco", "maxtext": "diloco", "keras": "gossip", "levanter": "gossip"}
 
 
@@ -93,7 +93,4 @@ def test_the_drill_in_a_small_trainer(algorithm, tmp_path):
 @pytest.mark.tools
 @pytest.mark.parametrize("trainer", ALGORITHMS)
 def test_the_drill_in_a_released_trainer(trainer, tmp_path):
-    python = ENVIRONMENTS / trainer / "bin" / "python"
-    if not python.exists():
-        pytest.skip("`make drill` installs the released trainers")
-    drill(str(python), ROOT / "examples" / "trainers" / f"{trainer}_run.py", ALGORITHMS[trainer], tmp_path)
+    drill(python_of(trainer), ROOT / "examples" / "trainers" / f"{trainer}_run.py", ALGORITHMS[trainer], tmp_path)

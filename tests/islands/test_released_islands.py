@@ -1,14 +1,13 @@
 """Islands of version 0.7 gossip with today's. With outer steps, both are told to upgrade."""
 
-import io
 import pathlib
 import subprocess
 import sys
-import tarfile
 
 import pytest
 
 from crossover_jax.trainer.launch import job
+from tests.released import sources
 
 ROOT = pathlib.Path(__file__).parents[2]
 ISLAND = """
@@ -29,21 +28,12 @@ island.leave()
 """
 
 
-@pytest.fixture(scope="module")
-def old_source(tmp_path_factory):
-    archive = subprocess.run(["git", "archive", "e4d6ffea", "crossover_jax"], cwd=ROOT, capture_output=True)
-    if archive.returncode:
-        pytest.skip("this checkout lacks the commit of version 0.7")
-    tree = tmp_path_factory.mktemp("0.7")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(tree, filter="data")
-    return tree
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["crossover", "diloco"])
 @pytest.mark.parametrize("founder_is_old", [True, False])
-def test_islands_of_two_versions_meet(founder_is_old, algorithm, old_source, tmp_path):
+def test_islands_of_two_versions_meet(founder_is_old, algorithm, tmp_path, tmp_path_factory):
+    old_source = sources.unpacked("0.7", tmp_path_factory)
+
     def start(name, is_old):
         environment = job.environment(1) | {"PYTHONPATH": str(old_source if is_old else ROOT)}
         words = [sys.executable, "-c", ISLAND, name, str(tmp_path / "roster"), algorithm]

@@ -1,11 +1,9 @@
 """Runs of versions 0.3 to 0.7 on a user's files resume by the same command, as they began, and export and report."""
 
-import io
 import json
 import pathlib
 import re
 import shutil
-import subprocess
 import tarfile
 
 import numpy as np
@@ -18,14 +16,13 @@ from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting import report_page
 from crossover_jax.trainer.reporting.card import given_config
 from tests.cases import slow_except
-from tests.released import make
+from tests.released import make, sources
 from tests.trainer.helpers import read_rows
 
 ROOT = pathlib.Path(__file__).parents[2]
 RUNS = list(make.ON_FILES)
 ON_A_MESH = [name for name in RUNS if not name.endswith("island")]
 RUN = pathlib.Path("run")
-COMMITS = {"0.6": "334a983", "0.7": "e4d6ffea"}  # of the versions that today's follows bit for bit
 
 
 @pytest.fixture
@@ -84,25 +81,13 @@ def test_the_same_command_goes_on_as_that_version_did(name, record):
         assert newest_record()["config"]["schedule.learning_rate"] == 2e-5
 
 
-@pytest.fixture
-def old_source(name, tmp_path_factory):
-    """That of the run's version, from the repository's history."""
-    version = name.partition("-")[0]
-    archive = subprocess.run(["git", "archive", COMMITS[version], "crossover_jax"], cwd=ROOT, capture_output=True)
-    if archive.returncode:
-        pytest.skip(f"this checkout lacks the commit of version {version}")
-    tree = tmp_path_factory.mktemp(version)
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(tree, filter="data")
-    return tree
-
-
 @pytest.mark.slow
 @pytest.mark.usefixtures("compiled_alike")
-@pytest.mark.parametrize("name", [name for name in ON_A_MESH if name.startswith(tuple(COMMITS))])
-def test_it_goes_on_to_the_bits_that_its_version_reaches_on_this_processor(name, record, old_source, tmp_path_factory):
+@pytest.mark.parametrize("name", [name for name in ON_A_MESH if name.startswith(tuple(sources.COMMITS))])
+def test_it_goes_on_to_the_bits_that_its_version_reaches_on_this_processor(name, record, tmp_path_factory):
     twin = shutil.copytree(".", tmp_path_factory.mktemp("twin"), symlinks=True, dirs_exist_ok=True)
-    with make.started(name, twin, old_source) as (process,):
+    source = sources.unpacked(name.partition("-")[0], tmp_path_factory)
+    with make.started(name, twin, source) as (process,):
         assert process.wait(900) == 0
     resume(name, record)
     params, expected = (make.parameters_in(run / "checkpoints/6/state") for run in (RUN, twin / RUN))

@@ -1,0 +1,56 @@
+"""The empty Variables that `optax.partition` leaves in the state of a model of Flax NNX, in a form that Tunix takes.
+
+Checkpoints name these Variables, so they must stay. But Tunix asks each for the dtype of its value, and maps it
+together with its PartitionSpec, which fits no empty node but None. Only Flax's hooks can give both, and Flax warns that
+they are deprecated. So a program that has not imported Tunix keeps the plain state. Orbax stores both forms alike.
+"""
+
+import sys
+from typing import Any
+
+import jax
+import numpy as np
+import optax
+
+from crossover_jax._base.leaves import PyTree, is_masked, is_variable
+
+ANNOTATIONS = ("out_sharding", "optimizer_sharding", "sharding_names")  # the last in earlier releases of Flax
+
+
+class _Masked(optax.MaskedNode):
+    dtype = np.dtype(bool)  # Tunix casts only what is floating-point
+
+
+def for_tunix(partition: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:
+    """The same transformation. Its `update` takes a state in either form, and returns that form."""
+
+    def init(params: PyTree) -> optax.OptState:
+        state = partition.init(params)
+        return jax.tree.map(_without_value, state, is_leaf=is_variable) if "tunix" in sys.modules else state
+
+    def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> tuple[PyTree, optax.OptState]:
+        if "tunix" not in sys.modules:
+            return partition.update(updates, state, params, **extra)
+        leaves, given = jax.tree.flatten(state)
+        plain = jax.tree.structure(jax.eval_shape(partition.init, updates))
+        updates, state = partition.update(updates, plain.unflatten(leaves), params, **extra)
+        return updates, given.unflatten(jax.tree.leaves(state))
+
+    return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _without_value(node: Any) -> Any:
+    """An empty Variable holds None, loses its sharding, and reads as a masked node with a dtype."""
+    if not is_variable(node) or not is_masked(node.get_raw_value()):
+        return node
+    metadata = {key: value for key, value in node.get_metadata().items() if key not in ANNOTATIONS}
+    hooks = {"on_create_value": _stored, "on_set_value": _stored, "on_get_value": _read}
+    return node.from_metadata(None, metadata | hooks)
+
+
+def _stored(variable: Any, value: Any) -> None:
+    return None
+
+
+def _read(variable: Any, value: None) -> _Masked:
+    return _Masked()
