@@ -2,7 +2,7 @@
 
 A weight is followed until it is applied. Indexing makes it a table. A matmul or a convolution makes it a matrix, whose
 contracted axes are its inputs; the axes that a scan, a slice or a batch dimension takes stack several. A matrix whose
-result reaches no other layer is a head.
+result reaches no other layer is a head. An axis that coefficients mix also stacks matrices.
 
 A fixed matrix may be a frozen layer, or a part of the loss. It counts as a layer only after an adapter.
 """
@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple
 
 from crossover_jax._jaxpr.evaluation import evaluate
+from crossover_jax._jaxpr.mixtures import after_sum, are_coefficients, dimensions_of_gates, remainders, sides_of_stack
 from crossover_jax._jaxpr.products import PRODUCTS, Dimensions, Shape, dimensions_of_product, dimensions_of_sum
 from crossover_jax._jaxpr.reading import Equation, Program, bodies, jaxpr_of, scan_arguments
 from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View, gathered, moved, reshaped, whole_view
@@ -103,6 +104,13 @@ class _Operand(NamedTuple):
         has_sides = bool(inputs or outputs) if view.as_factor else bool(inputs and outputs)
         return has_sides and not view.is_modulated and not inputs | outputs >= COPIES
 
+    def without_gates_of(self, other: "_Operand") -> "_Operand":
+        """The dimensions that meet only the gates of `gates[:, :, None] * x[:, None]` stack matrices."""
+        pairs = zip(self.dimensions.inputs, other.dimensions.inputs, strict=False)
+        gates = dimensions_of_gates(other.value)
+        inputs = [own for own, theirs in pairs if theirs not in gates]
+        return self._replace(dimensions=self.dimensions._replace(inputs=inputs)) if inputs else self
+
     @property
     def claim(self) -> _Claim:
         value = self.value
@@ -132,6 +140,7 @@ class _Uses:
         self.factors: dict[int, Role] = {}  # of products among weights
         self.merged: dict[int, Role] = {}  # the factors whose product is a layer, as that of an adapter is
         self.grouped: dict[int, Role] = {}  # filters that are no single matrix
+        self.stacks: dict[int, tuple[Axes, Role]] = {}  # mixtures, with the axes that their first product has summed
         self.experts: set[int] = set()  # what is looked up in them is a matrix
         self.added: set[int] = set()  # to an activation, as learned queries are
         self.feeding: set[int] = set()  # another layer
@@ -142,15 +151,25 @@ class _Uses:
         self._results: dict[tuple, list[Value]] = {}  # nested loops repeat their bodies
 
     def role(self, argument: int) -> Role:
+        matrix = self._first_use(argument)
+        if argument in self.stacks:
+            summed, stack = self.stacks[argument]
+            if matrix is None or summed in (set(matrix.inputs), set(matrix.outputs)):
+                matrix = stack
+        if matrix is None or matrix.kind == "elementwise":
+            return self.grouped.get(argument) or Role("unknown" if argument in self.lost else "elementwise")
+        if matrix.kind != "matrix":
+            return matrix
+        is_hidden = argument in self.feeding or (argument in self.recurrent and argument not in self.transposed)
+        return matrix if is_hidden else matrix._replace(kind="head")
+
+    def _first_use(self, argument: int) -> Role | None:
         if argument in self.tables and argument not in self.experts:
             return self.tables[argument]
         matrix = self.normalized.get(argument) or self.matrices.get(argument)
         if matrix is None and argument not in self.added:
-            matrix = self.merged.get(argument) or self.factors.get(argument)
-        if matrix is None or matrix.kind == "elementwise":
-            return self.grouped.get(argument) or Role("unknown" if argument in self.lost else "elementwise")
-        is_hidden = argument in self.feeding or (argument in self.recurrent and argument not in self.transposed)
-        return matrix if is_hidden else matrix._replace(kind="head")
+            return self.merged.get(argument) or self.factors.get(argument)
+        return matrix
 
     def of_program(self, program: Program, arguments: Sequence[Value]) -> list[Value]:
         call = jaxpr_of(program), *arguments
@@ -161,7 +180,10 @@ class _Uses:
     def _of_equation(self, equation: Equation, *operands: Value) -> list[Value]:
         name = equation.primitive.name
         if name in PRODUCTS:
-            return [self._of_product(*map(_Operand, operands, dimensions_of_product(equation)))]
+            left, right = map(_Operand, operands, dimensions_of_product(equation))
+            if not left.dimensions.inputs and not right.dimensions.inputs:
+                return [_multiplied(equation, [left, right])]
+            return [self._of_product(left.without_gates_of(right), right.without_gates_of(left))]
         if name == "reduce_sum" and (factors := _summed_factors(equation, operands[0])):
             return [self._of_product(*factors)]
         if name == "gather" or (name == "dynamic_slice" and any(x.source & Source.FIXED for x in operands[1:])):
@@ -218,9 +240,41 @@ class _Uses:
             if is_lookup and array.is_weight:
                 self._note(self.tables, view, "table", *_sides_of_table(view, indexed))
         value = combined(operands)._replace(views=frozenset(views), is_one_hot=array.is_one_hot)
+        takes_rows = is_gather and is_lookup and 0 in equation.params["dimension_numbers"].start_index_map
+        for remainder in array.remainders if takes_rows else ():
+            indexed = gathered(remainder, equation)[1]
+            if indexed and not remainder.is_modulated:
+                self._note_stack(remainder, "table", indexed, NO_AXES.union(*remainder.axes) - indexed - COPIES)
         return value._replace(source=Source.ACTIVATION) if is_lookup and array.is_weight else value
 
     def _of_product(self, left: _Operand, right: _Operand) -> Value:
+        value, kept = self._of_contraction(left, right), set()
+        for operand, other in [(left, right), (right, left)]:
+            kept.update(remainders(*operand, is_mixed=are_coefficients(*other)))
+            if stacks := self._stacks_in(operand, other):
+                self.feeding |= other.value.passed - stacks
+                value = value._replace(passed=value.passed | stacks)
+        return value._replace(remainders=frozenset(kept))
+
+    def _stacks_in(self, operand: _Operand, other: _Operand) -> set[int]:
+        """Note the weights that this product shows to be mixtures."""
+        stacks = set()
+        whole = {view.argument for view in operand.value.views if not view.as_factor}  # less their mean, say
+        for remainder in operand.value.remainders:
+            sides = sides_of_stack(remainder, operand.dimensions, other.value)
+            is_with_input = remainder.is_modulated or other.claim < _Claim.MIXED_MATRIX
+            if sides and is_with_input and remainder.argument not in whole:
+                self._note_stack(remainder, "matrix", *sides)
+                stacks.add(remainder.argument)
+        return stacks
+
+    def _note_stack(self, remainder: View, kind: Kind, inputs: Axes, outputs: Axes) -> None:
+        assert remainder.as_factor is not None
+        is_clear = outputs and not inputs & outputs  # a reshape may have cut across the axes
+        role = Role(kind, tuple(sorted(inputs)), tuple(sorted(outputs))) if is_clear else Role("unknown")
+        self.stacks.setdefault(remainder.argument, (remainder.as_factor[0], role))
+
+    def _of_contraction(self, left: _Operand, right: _Operand) -> Value:
         if left.claim == right.claim == _Claim.MATRIX and left.dimensions.in_result is not None:
             return self._of_factors(left, right)
         value = combined([left.value, right.value])
@@ -328,17 +382,31 @@ class _Uses:
                     if view.is_normalized:  # as a bias of two axes is
                         self.normalized.setdefault(view.argument, Role("elementwise"))
                 views.append((i, new))
-        return after_operation(equation, operands, views)
+        kept = {moved(view, equation, i, result) for i, x in enumerate(operands) for view in x.remainders}
+        if name == "reduce_sum":
+            kept.update(after_sum(operands[0], len(shape_of(equation.invars[0])), equation.params["axes"]))
+        return after_operation(equation, operands, views)._replace(remainders=frozenset(filter(None, kept)))
 
     def _note(self, roles: dict[int, Role], view: View, kind: Kind, inputs: Axes, outputs: Axes) -> bool:
         """Keep the first use of a weight as a matrix. False if these axes do not make it one."""
-        if not inputs or not outputs or inputs | outputs >= COPIES:
+        if not inputs - COPIES or not outputs - COPIES:
             return False
-        if inputs & outputs:  # a reshape has cut across an axis
+        if inputs & outputs or inputs | outputs >= COPIES:  # a reshape has cut across an axis, or joined its copies
             self.lost.add(view.argument)
             return False
         roles.setdefault(view.argument, Role(kind, tuple(sorted(inputs)), tuple(sorted(outputs))))
         return True
+
+
+def _multiplied(equation: Equation, operands: Sequence[_Operand]) -> Value:
+    """The result of a `dot_general` that sums nothing, as that of `einsum("io,o->io", w, gains)` does."""
+    terms, views = [], []
+    for i, (value, dimensions) in enumerate(operands):
+        places, shape = dimensions.in_result or [], shape_of(equation.invars[i])
+        value = with_axes(value, lambda axes, places=places: tuple(COPIES if d is None else axes[d] for d in places))
+        terms.append((value, tuple(1 if d is None else shape[d] for d in places)))
+        views += [(i, view) for view in value.views]
+    return after_operation(equation, [value for value, _ in terms], views)._replace(terms=tuple(terms))
 
 
 def _sides_of_table(view: View, indexed: Axes) -> tuple[Axes, Axes]:
@@ -358,7 +426,12 @@ def _summed_factors(equation: Equation, value: Value) -> list[_Operand]:
         for (factor, shape), (_, other_shape) in (value.terms, value.terms[::-1])
     ]
     has_matrix = any(x.is_matrix(view) and is_whole(view) for x in operands for view in x.value.views)
-    return operands if has_matrix else []
+    has_stack = any(
+        sides_of_stack(remainder, x.dimensions, other.value)
+        for x, other in (operands, operands[::-1])
+        for remainder in x.value.remainders
+    )
+    return operands if has_matrix or has_stack else []
 
 
 def _without_repeats(view: View, dimensions: Sequence[int]) -> Axes:

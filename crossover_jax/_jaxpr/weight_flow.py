@@ -39,6 +39,8 @@ class Value(NamedTuple):
     adapters: frozenset[int] = frozenset()  # those of them that add to a fixed layer
     is_after_fixed_layer: bool = False
     is_one_hot: bool = False
+    is_gate: bool = False  # the result of a softmax or a sigmoid
+    remainders: frozenset[View] = frozenset()  # what the last product has left of weights (`mixtures.py`)
     terms: "tuple[tuple[Value, Shape], ...]" = ()  # of an elementwise product, which a sum may turn into a matmul
 
     @property
@@ -79,11 +81,19 @@ def combined(operands: Sequence[Value]) -> Value:
 
 def either(*values: Value) -> Value:
     views = frozenset().union(*(x.views for x in values))
-    return combined(values)._replace(views=views, is_one_hot=all(x.is_one_hot for x in values))
+    return combined(values)._replace(
+        views=views,
+        is_one_hot=all(x.is_one_hot for x in values),
+        is_gate=all(x.is_gate for x in values),
+        remainders=frozenset().union(*(x.remainders for x in values)),
+    )
 
 
 def with_axes(value: Value, change: Callable[[tuple[Axes, ...]], tuple[Axes, ...]]) -> Value:
-    return value._replace(views=frozenset(view._replace(axes=change(view.axes)) for view in value.views), terms=())
+    def changed(views: frozenset[View]) -> frozenset[View]:
+        return frozenset(view._replace(axes=change(view.axes)) for view in views)
+
+    return value._replace(views=changed(value.views), remainders=changed(value.remainders), terms=())
 
 
 def without_scales(equation: Equation, operands: Sequence[Value]) -> list[Value]:
@@ -122,6 +132,7 @@ def after_operation(equation: Equation, operands: Sequence[Value], views: Sequen
         elif view.has_two_axes:
             kept.add(view._replace(is_modulated=True))
     value = value._replace(views=frozenset(kept), is_one_hot=_is_one_hot(equation, operands, arrays))
+    value = value._replace(is_gate=_is_gate(equation, operands, arrays))
     if meets_batch and not value.is_activation:
         value = value._replace(source=Source.FIXED)
     if name in _NONLINEAR:
@@ -149,7 +160,21 @@ def _is_one_hot(equation: Equation, operands: Sequence[Value], arrays: Sequence[
     """Whether the result is a test for equality, or one that has only been rearranged or scaled."""
     if len(arrays) != 1 or not operands[arrays[0]].is_one_hot:
         return equation.primitive.name == "eq"
-    return moved(whole_view(0, len(shape_of(equation.invars[arrays[0]]))), equation, arrays[0], 0) is not None
+    return _keeps_axes(equation, arrays[0])
+
+
+def _is_gate(equation: Equation, operands: Sequence[Value], arrays: Sequence[int]) -> bool:
+    """Whether the result is an exponential or a sigmoid, also after it has been normalized or rearranged."""
+    name = equation.primitive.name
+    if name in _NONLINEAR:
+        return name in ("exp", "logistic")
+    if name == "div":
+        return operands[0].is_gate
+    return len(arrays) == 1 and operands[arrays[0]].is_gate and _keeps_axes(equation, arrays[0])
+
+
+def _keeps_axes(equation: Equation, operand: int) -> bool:
+    return moved(whole_view(0, len(shape_of(equation.invars[operand]))), equation, operand, 0) is not None
 
 
 def shape_of(variable: Any) -> Shape:

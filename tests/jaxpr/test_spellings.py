@@ -112,6 +112,8 @@ CHANGED = {  # of a weight and a fixed array of its shape
     "added to a base": lambda w, fixed: fixed + w,
     "scaled": lambda w, fixed: w * fixed[0, 0],
     "scaled by columns": lambda w, fixed: w * fixed[:1],
+    "masked by einsum": lambda w, fixed: jnp.einsum("io,io->io", w, fixed),
+    "scaled by einsum": lambda w, fixed: jnp.einsum("io,o->io", w, fixed[0]),
     "quantized": lambda w, fixed: w + lax.stop_gradient(jnp.round(w * fixed) / fixed - w),
 }
 
@@ -123,6 +125,83 @@ def test_a_weight_that_meets_a_fixed_array_stays_a_matrix(name):
 
     fixed, x = arrays(fixed=(4, 4), x=(5, 4)).values()
     assert_roles({"hidden": MATRIX, "last": HEAD}, model, arrays(hidden=(4, 4), last=(4, 4)), fixed, x)
+
+
+MIXED = {  # of inputs, a stack of matrices, and the stack's coefficients for each example
+    "weights": lambda x, w, c: jnp.einsum("bi,bio->bo", x, jnp.einsum("be,eio->bio", c, w)),
+    "weights, mapped": lambda x, w, c: jax.vmap(lambda x, c: x @ jnp.tensordot(c, w, 1))(x, c),
+    "weights by a sum": lambda x, w, c: jnp.einsum("bi,bio->bo", x, (c[:, :, None, None] * w[None]).sum(1)),
+    "results": lambda x, w, c: jnp.einsum("be,beo->bo", c, jnp.einsum("bi,eio->beo", x, w)),
+    "results by a sum": lambda x, w, c: (c.T[:, :, None] * jax.vmap(jnp.matmul, (None, 0))(x, w)).sum(0),
+    "inputs": lambda x, w, c: jnp.einsum("bei,eio->bo", c[:, :, None] * x[:, None], w),
+    "one einsum": lambda x, w, c: jnp.einsum("be,bi,eio->bo", c, x, w),
+    "a loop": lambda x, w, c: sum(c[:, e, None] * (x @ w[e]) for e in range(len(w))),
+}
+
+
+@pytest.mark.parametrize("name", MIXED)
+def test_experts_that_a_router_mixes_are_a_stack(name):
+    def model(p, x, layer=MIXED[name]):
+        for i in "01":
+            x = jnp.tanh(x @ p[f"hidden{i}"])
+            x = layer(x, p[f"experts{i}"], jax.nn.softmax(x @ p[f"router{i}"]))
+        return x
+
+    params = arrays(hidden0=(4, 4), router0=(4, 3), experts0=(3, 4, 6))
+    params |= arrays(hidden1=(6, 4), router1=(4, 3), experts1=(3, 4, 2))
+    x = arrays(x=(5, 4))["x"]
+    assert_same_values([model(params, x), model(params, x, MIXED["a loop"])])
+    roles = cj.weight_roles(model, params, x)
+    del roles["router1"]  # it feeds the last layer, or only weighs its results
+    assert roles == dict.fromkeys(roles, MATRIX) | {"experts0": STACK, "experts1": STACK._replace(kind="head")}
+
+
+MERGED = {  # of a stack of matrices and its learned coefficients
+    "einsum": lambda w, c: jnp.einsum("e,eio->io", c, w),
+    "softmax": lambda w, c: jnp.tensordot(w, jax.nn.softmax(c), (0, 0)),
+    "a sum": lambda w, c: (c[:, None, None] * w).sum(0),
+    "a loop": lambda w, c: sum(c[e] * w[e] for e in range(len(w))),
+    "the mean": lambda w, c: w.mean(0),
+    "constants": lambda w, c: jnp.tensordot(np.float32([0.5, 0.3, 0.2]), w, 1),
+    "one of them": lambda w, c: jnp.tensordot(jax.nn.one_hot(c.argmax(), 3), w, 1),
+    "a basis for relations": lambda w, c: jnp.einsum("re,eio->rio", c.reshape(1, 3).repeat(2, 0), w).sum(0),
+}
+
+
+@pytest.mark.parametrize("name", MERGED)
+def test_a_learned_mixture_of_matrices_is_a_stack(name):
+    def model(p, x):
+        x = jnp.tanh(x @ MERGED[name](p["stack"], p["c"]))
+        return jnp.tanh(x @ p["hidden"]) @ MERGED[name](p["last"], p["c"])
+
+    params = arrays(c=3, stack=(3, 4, 6), hidden=(6, 6), last=(3, 6, 2))
+    table = {"stack": STACK, "hidden": MATRIX, "last": STACK._replace(kind="head")}
+    assert_roles(table, model, params, np.ones((5, 4)))
+
+
+def test_mixtures_of_tables_and_of_filters():
+    def model(p, tokens):
+        x = jnp.tensordot(p["c"], p["tables"], 1)[tokens]
+        return convolved(x, jnp.tensordot(p["c"], p["filters"], 1)) @ p["last"]
+
+    params = arrays(c=2, tables=(2, 9, 4), filters=(2, 3, 3, 4, 4), last=(4, 2))
+    table = {"tables": STACK._replace(kind="table"), "filters": cj.Role("matrix", (1, 2, 3), (4,)), "last": HEAD}
+    assert_roles(table, model, params, np.ones((2, 4, 4), int))
+
+
+@pytest.mark.parametrize(
+    ("shapes", "merged"),
+    [
+        ({"w": (3, 4, 6)}, lambda p: (jnp.ones(3) @ p["w"].reshape(3, -1)).reshape(4, 6)),
+        ({"a": (2, 2), "b": (2, 3)}, lambda p: jnp.kron(p["a"], p["b"])),
+    ],
+    ids=["a flattened mixture", "a Kronecker product"],
+)
+def test_weights_whose_axes_a_layer_has_lost_get_adamw_and_are_named(shapes, merged):
+    params = arrays(**shapes, last=(6, 2))
+    with pytest.warns(UserWarning, match=f"what it does with {', '.join(shapes)}, so Muon leaves them to AdamW"):
+        roles = cj.weight_roles(lambda p, x: jnp.tanh(x @ merged(p)) @ p["last"], params, np.ones((5, 4)))
+    assert roles == dict.fromkeys(shapes, cj.Role("unknown")) | {"last": HEAD}
 
 
 def test_a_vector_that_reads_out_is_a_layer():
@@ -303,6 +382,12 @@ def shared_key_heads(p, x):
     return attention(x, x, p | {"k": jnp.repeat(p["k"], 4, 1), "v": jnp.repeat(p["v"], 2, 1)})
 
 
+def multi_query_attention(p, x):
+    """Its queries meet the keys as a mixture of matrices would meet its inputs."""
+    scores = jnp.einsum("bqhk,btk->bhqt", jnp.einsum("btd,dhk->bthk", x, p["q"]), x @ p["k"])
+    return jnp.einsum("bhqt,btk,hkd->bqd", jax.nn.softmax(scores), x @ p["v"], p["o"])
+
+
 def mixture_of_experts(p, x):
     gates, chosen = lax.top_k(jax.nn.softmax(x @ p["router"]), 2)
     dispatch = jax.nn.one_hot(chosen, 3)
@@ -361,6 +446,7 @@ ARCHITECTURES = {
     | {"pooling": (4, ELEMENTWISE)},
     shared_key_heads: {"q": ((4, 4, 3), HEADS), "k": ((4, 1, 3), cj.Role("matrix", (0,), (2,)))}
     | {"v": ((4, 2, 3), HEADS), "o": ((4, 3, 4), ATTENTION["o"][1])},
+    multi_query_attention: ATTENTION | dict.fromkeys("kv", ((4, 3), MATRIX)),
     mixture_of_experts: {"router": ((4, 3), MATRIX), "up": ((3, 4, 8), STACK), "down": ((3, 8, 4), STACK)},
     convnext: {"depthwise": ((3, 3, 1, 4), ELEMENTWISE), "up": UP, "down": DOWN, "scale": (4, ELEMENTWISE)},
     mixer: {"tokens": ((6, 6), MATRIX), "channels": SQUARE},

@@ -1,0 +1,59 @@
+"""Tells a mixture of stacked matrices from a matrix with several axes of outputs, as that of attention's heads.
+
+Both begin as a product that keeps two axes of a weight. So these axes are followed, as a remainder, to the next
+product. The weight is a stack if one of the two products takes coefficients, and the other applies what is left.
+"""
+
+from collections.abc import Collection, Iterator
+
+from crossover_jax._jaxpr.products import Dimensions
+from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View
+from crossover_jax._jaxpr.weight_flow import Source, Value
+
+
+def remainders(value: Value, dimensions: Dimensions, *, is_mixed: bool) -> Iterator[View]:
+    """What a product or a sum leaves of the weights in an operand. Unless they are mixed, they count as modulated."""
+    if dimensions.in_result is None or not value.is_weight:
+        return
+    for view in value.views:
+        summed, kept = view.along(dimensions.inputs), view.along(dimensions.outputs) - COPIES
+        if summed and len(kept) > 1 and not summed & (kept | COPIES) and not (view.is_modulated or view.as_factor):
+            axes = tuple(NO_AXES if d is None else view.axes[d] & kept for d in dimensions.in_result)
+            yield View(view.argument, axes, is_modulated=not is_mixed, as_factor=(summed, kept))
+
+
+def after_sum(value: Value, ndim: int, summed: Collection[int]) -> Iterator[View]:
+    """The remainders of a plain sum, which mixes with equal coefficients."""
+    kept = [d for d in range(ndim) if d not in summed]
+    yield from remainders(value, Dimensions(list(summed), kept, [*kept]), is_mixed=True)
+    for remainder in value.remainders:
+        if not remainder.along(list(summed)):
+            yield remainder._replace(axes=tuple(remainder.axes[d] for d in kept))
+
+
+def dimensions_of_gates(value: Value) -> set[int]:
+    """Of a product of gates and inputs, the dimensions that only the gates have."""
+    for (gates, own), (inputs, other) in (value.terms, value.terms[::-1]) if value.terms else ():
+        if gates.is_gate and not inputs.is_gate:
+            return {d for d in range(len(own)) if own[d] > other[d]}
+    return set()
+
+
+def are_coefficients(value: Value, dimensions: Dimensions) -> bool:
+    """Whether an operand is no batch of inputs: it is learned, a gate, or one fixed vector."""
+    if value.is_gate or value.is_one_hot or not value.source & Source.FIXED:
+        return True
+    return value.source == Source.FIXED and not dimensions.outputs
+
+
+def sides_of_stack(remainder: View, dimensions: Dimensions, other: Value) -> tuple[Axes, Axes] | None:
+    """The inputs and outputs of each matrix, if this product with `other` shows the weight to be a stack."""
+    assert remainder.as_factor is not None
+    summed, kept = remainder.as_factor
+    inputs, outputs = (remainder.along(each) - COPIES for each in dimensions[:2])
+    batched = [d for d in range(len(remainder.axes)) if d not in dimensions.inputs + dimensions.outputs]
+    if not inputs or not outputs or remainder.along(batched) & kept:
+        return None
+    if not remainder.is_modulated:
+        return inputs, outputs
+    return (summed, outputs) if other.is_gate and not inputs & outputs else None
