@@ -15,12 +15,19 @@ import jax.numpy as jnp
 import numpy as np
 
 from crossover_jax._base.axes import holding
-from crossover_jax._base.leafwise import in_order
+from crossover_jax._base.checks import warn_caller
+from crossover_jax._base.leafwise import in_order, stacked_results
 from crossover_jax._base.leaves import PyTree, on_automatic_axes, travels, widened
 from crossover_jax._jaxpr.agreement import Duties, Shared, Weights
 from crossover_jax._jaxpr.tracing import is_tracing
 from crossover_jax.workers.arguments import Role, Roles
 from crossover_jax.workers.consensus import are_values_on_host, workers_that_differ
+
+HOW_TO_LOAD = (
+    "the outer optimizer takes a load for a worker's change, and multiplies it. Replace only the parameters in the "
+    "state that a step has returned, outside of any `jit`, or make the optimizer's state anew by its `init`."
+)
+FAR = 0.1  # of φ's norm
 
 
 class Signature:
@@ -183,11 +190,13 @@ def _follow_weights(duties: Duties, leaves: list[Any]) -> set[Weights]:
     returned = {id(record.fast) for record in records if record is not None}
     shared = {x.argument for x in duties.shared}
     is_first_step = functools.cache(lambda step: _is_zero(leaves[step]))
-    replaced = set()
+    replaced, unexplained = set(), []
     for weights, record in zip(duties.weights, records, strict=True):
         fast, slow = leaves[weights.fast], leaves[weights.slow]
         if record is None:
             before, is_due = slow, weights.step is not None and is_first_step(weights.step)
+            if weights.step is not None and is_due is False and not is_tracing():
+                unexplained.append((fast, slow))
         elif id(fast) not in returned and not record.fast.is_deleted():
             before, is_due = record.fast, not record.was_replaced
             replaced.add(weights)
@@ -198,7 +207,29 @@ def _follow_weights(duties: Duties, leaves: list[Any]) -> set[Weights]:
             with_edits = _placed_like(slow, _with_edits, static=(4,))
             with jax.transfer_guard_host_to_device("allow"):  # of the flag
                 leaves[weights.slow] = in_order(with_edits(slow, before, fast, is_due, needs_all))
+    if _seem_loaded(unexplained):
+        warn_caller(
+            "all workers have the same parameters, far from those of the last outer step, in a state that no step has "
+            f"returned. If they were loaded, {HOW_TO_LOAD}"
+        )
     return replaced
+
+
+def _seem_loaded(pairs: list[tuple[Any, Any]]) -> bool:
+    """Of θ and φ in a copied or restored state. Workers with the same data look so too, so this may only warn."""
+    if not pairs or len(pairs[0][0]) == 1:
+        return False
+    fast, slow = on_automatic_axes([*map(list, zip(*pairs, strict=True))])
+    distances, norms = jax.device_get(stacked_results(_squares, fast, slow)).T
+    bound = FAR**2 * norms.sum()
+    return distances.sum() > bound and distances[np.equal(workers_that_differ(fast), 0)].sum() > bound
+
+
+@jax.jit
+def _squares(fast: jax.Array, slow: jax.Array) -> jax.Array:
+    """The squared norms of θ − φ and of φ."""
+    both = (jnp.abs(x).astype(jnp.float32) for x in (fast.astype(slow.dtype) - slow, slow))
+    return jnp.stack([jnp.square(x).sum(where=jnp.isfinite(x)) for x in both])
 
 
 def _is_zero(step: Any) -> Any:

@@ -13,16 +13,17 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base.axes import AROUND, Around, Axis, all_axes, holding, is_simulated
-from crossover_jax._base.checks import at_least
+from crossover_jax._base.checks import at_least, warn_caller
 from crossover_jax._base.leaves import PyTree, as_spec, flatten, fold_in, is_frozen, is_key, is_spec, seal, unseal
 from crossover_jax._jaxpr.agreement import duties_of, with_duties_left
 from crossover_jax._jaxpr.dataflow import copied_arguments
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import SHARED, check_collectives, collectives
+from crossover_jax._jaxpr.loads import can_load_weights
 from crossover_jax.backends.gpus import JitWithOverlap, compiler_options, with_late_batch
 from crossover_jax.workers import mapping
 from crossover_jax.workers.arguments import BY_NAME, Arguments, Batches, Place, Role, Roles, parameters_of, takes
-from crossover_jax.workers.handover import SIGNATURE, Handover, without_static
+from crossover_jax.workers.handover import HOW_TO_LOAD, SIGNATURE, Handover, without_static
 from crossover_jax.workers.initial_weights import Weight, warn_if_unequal, weights_in
 from crossover_jax.workers.mapping import Binding, ChunkSize
 from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, mesh_of, shardings_of
@@ -277,6 +278,8 @@ def _one_worker(
     check_collectives(program.jaxpr, differs, around.axes)
     numbers = [None if is_key(x) else number for number, x in zip(numbers, leaves, strict=True)]
     duties = SIGNATURE.get().accepted(duties_of(program, numbers, own_leaves, around.axes))
+    if can_load_weights(program, around.axes):
+        warn_caller(f"`step` can replace the parameters by others. After the first step, {HOW_TO_LOAD}")
     note_weights([] if duties.can_part else weights_in(program, leaves, own_leaves, around.axes))
     if jax.process_count() > 1 and is_simulated(around.axes[0]) and any(collectives(program.jaxpr, {*around.axes})):
         raise ValueError(

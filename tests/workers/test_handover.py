@@ -1,6 +1,7 @@
 """What `per_worker` takes out of a step, and that states from elsewhere stay right however the step is called."""
 
 import gc
+import warnings
 import weakref
 from functools import partial
 from types import SimpleNamespace
@@ -328,6 +329,67 @@ def test_pruned_weights_stay_zero_and_a_projection_before_every_step_is_part_of_
     for t in range(2 * EVERY):
         state, expected = step((project(state[0], t), state[1]), TARGETS), inside(expected, TARGETS, t)
     np.testing.assert_allclose(state[0], expected[0], atol=1e-6)
+
+
+def test_a_clamp_in_the_step_gives_what_a_loop_in_numpy_does():
+    tx = cj.as_optax(diloco(wire=None))
+    clamped = lambda state: (jnp.clip(state[0], -0.5, 0.5), state[1])
+    step, state = cj.per_worker(lambda state, x: clamped(step_of(tx)(state, x)), WORKERS), first_state(tx)
+    fast, slow, momentum = np.tile(FRESH, (WORKERS, 1)), FRESH, 0
+    for t in range(1, 3 * EVERY + 1):
+        state, fast = step(state, TARGETS), fast - 0.1 * (fast - TARGETS)
+        if t % EVERY == 0:
+            change = (slow - fast).mean(0)
+            momentum = 0.5 * momentum + change
+            fast = slow = slow - change - 0.5 * momentum
+        fast = np.clip(fast, -0.5, 0.5)
+    np.testing.assert_allclose(state[0], np.tile(fast, (WORKERS, 1)), atol=1e-5)
+
+
+@pytest.mark.parametrize("stream", [False, slow(True)])
+def test_a_step_that_can_load_weights_warns(stream):
+    step = step_of(tx := cj.as_optax(diloco(stream=stream)))
+    edited = lambda edit, state: (edit(state[0]), state[1])
+    load = lambda x: lambda params: jnp.where(x[0] > 0, LOADED, params)
+
+    def without_update(state, x):
+        updates, own = tx.update(state[0] - x, state[1], state[0])
+        return state[0] + jnp.where(x[0] > 0, 0, updates), own
+
+    steps = {
+        "before": (lambda s, x: step(edited(load(x), s), x), True),
+        "after": (lambda s, x: edited(load(x), step(s, x)), True),
+        "in a conditional": (lambda s, x: step(edited(lambda p: lax.cond(x[0] > 0, lambda: x, lambda: p), s), x), True),
+        "in a loop": (lambda s, x: lax.fori_loop(0, 3, lambda _, s: edited(load(x), step(s, x)), s), True),
+        "with a new state": (lambda s, x: step(undone(x[0] > 0, (x, tx.init(x)), s), x), False),
+        "frozen by a mask": (lambda s, x: edited(lambda p: jnp.where(x > 0, LOADED, p), step(s, x)), False),
+        "pruned from some step on": (lambda s, x: edited(lambda p: jnp.where(x[0] > 0, p * x, p), step(s, x)), False),
+        "normalized from some step on": (
+            lambda s, x: edited(lambda p: jnp.where(x[0] > 0, jnp.tanh(p), p), step(s, x)),
+            False,
+        ),
+        "the best are kept": (lambda s, x: ((new := step(s, x)), jnp.where(x[0] > 0, new[0], x)), False),
+        "an update of zero": (without_update, False),
+    }
+    for name, (each, can_load) in steps.items():
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            cj.per_worker(each, WORKERS).trace(first_state(tx), TARGETS)
+        assert ["can replace the parameters" in str(x.message) for x in caught] == [True] * can_load, name
+
+
+@pytest.mark.parametrize("how", ["jit", "per_worker", "a checkpoint", slow("a mesh")])
+def test_a_load_into_a_copy_of_the_state_warns_and_the_advice_mends_it(how):
+    tx, where = cj.as_optax(diloco(0.001)), mesh() if how == "a mesh" else WORKERS
+    load = lambda state: (jnp.broadcast_to(LOADED, state[0].shape), state[1])
+    copied = {"jit": jax.jit(load), "a checkpoint": lambda state: load(jax.device_get(state))}
+    step = cj.per_worker(step_of(tx), where, donate=False)
+    state = step(first_state(tx, where), TARGETS)
+    step(jax.tree.map(jnp.copy, state), TARGETS)  # a copy alone is no load
+    state = copied.get(how, cj.per_worker(load, where))(state)
+    with pytest.warns(UserWarning, match="all workers have the same parameters, far from those of the last outer step"):
+        step(state, TARGETS)
+    state = by_steps(tx, cj.copies((state[0][0], tx.init(state[0][0])), where), where)
+    np.testing.assert_allclose(state[0], np.tile(LOADED, (WORKERS, 1)), atol=0.15)
 
 
 @pytest.mark.parametrize("stream", [slow(False), True])

@@ -1,0 +1,68 @@
+"""Finds a step that can replace θ by other weights while φ stays, as `jnp.where(flag, loaded, params)` does.
+
+A value is labelled with the arguments that it comes from through values of its own size. A choice for a whole array
+replaces those that only some of its cases come from. Projections, masks and undone steps replace nothing.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from crossover_jax._base import marks
+from crossover_jax._jaxpr.guard import SHARED, Differs, follow
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, equations
+
+_SCALAR = object()  # the label of an array that repeats one value
+
+
+class _Replaced(NamedTuple):
+    argument: int
+
+
+def can_load_weights(step: Program, axes: tuple[str, ...]) -> bool:
+    """Whether a choice in one worker's step replaces θ before or after an update, and none replaces φ."""
+    if not any(equation.params.get("name") == marks.RESTARTED for equation in equations(step)):
+        return False
+    pairs: list[tuple[Differs, Differs]] = []  # θ and φ, as each update gets them
+
+    def rule(equation: Equation, operands: Sequence[Differs], default: Callable[[], list]) -> Sequence[Differs]:
+        name, count = equation.primitive.name, len(equation.outvars)
+        if equation.params.get("name") == marks.RESTARTED:
+            pairs.extend(zip(operands[1 : 1 + count], operands[1 + count :], strict=True))
+            return operands[1 + count :]
+        if equation.params.get("name") == marks.SUCCESSORS:
+            return operands[1::2]
+        if name == "cond":
+            branches = [follow(branch, operands[1:], axes, rule) for branch in bodies(equation)]
+            return [_chosen(cases) for cases in zip(*branches, strict=True)]
+        if name == "select_n":
+            is_whole = _SCALAR in operands[0] or _size(equation.invars[0]) == 1
+            return [_chosen(operands[1:]) if is_whole else SHARED.union(*operands[1:]) - {_SCALAR}]
+        if name == "broadcast_in_dim" and _size(equation.invars[0]) == 1:
+            return [frozenset({_SCALAR})]
+        if name == "sub":  # new − old is an update
+            return [(operands[0] ^ operands[1]) - {_SCALAR}]
+        if name == "optimization_barrier" or bodies(equation):
+            return default()
+        sources = list(zip(operands, map(_size, equation.invars), strict=True))
+        return [SHARED.union(*(x for x, size in sources if size == _size(y))) - {_SCALAR} for y in equation.outvars]
+
+    results = follow(step, [frozenset({i}) for i in range(len(step.jaxpr.invars))], axes, rule)
+
+    def is_replaced(labels: Differs) -> bool:
+        if any(isinstance(label, _Replaced) for label in labels):
+            return True
+        # Of several results, one may be the next state, and another keep the best weights.
+        heirs = [[_Replaced(i) in result for result in results if i in result] for i in labels - {_SCALAR}]
+        return any(each and all(each) for each in heirs)
+
+    return any(is_replaced(fast) and not is_replaced(slow) for fast, slow in pairs)
+
+
+def _chosen(cases: Sequence[Differs]) -> Differs:
+    labels = SHARED.union(*cases) - {_SCALAR}
+    return labels | {_Replaced(i) for i in labels if isinstance(i, int) and not all(i in case for case in cases)}
+
+
+def _size(variable: Any) -> int:
+    return math.prod(getattr(variable.aval, "shape", ()))
