@@ -60,7 +60,8 @@ def muon(
     Returns:
       An optax optimizer, whose updates have the shapes of one worker's parameters.
 
-    `init` raises `ValueError` for a leaf without a role that fits it. A warning says if no leaf is a hidden matrix.
+    `init` raises `ValueError` for a leaf without a role that fits it, and `update` for a state of other roles. A
+    warning says if no leaf is a hidden matrix.
     References: Jordan et al., Muon, 2024; Liu et al., Muon is Scalable for LLM Training, arXiv:2502.16982.
 
     >>> from crossover_jax import diloco, weight_roles
@@ -84,7 +85,23 @@ def muon(
             warn_caller(problem)
         return state
 
-    return optimizer._replace(init=init)
+    def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> tuple[PyTree, optax.OptState]:
+        _check_state(state, updates, roles)
+        return optimizer.update(updates, state, params, **extra)
+
+    return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _check_state(state: Any, updates: PyTree, roles: Roles) -> None:
+    """Raise `ValueError` for a stored state that was made under other roles."""
+    of_muon = set(flatten(state[0].inner_states["muon"].inner_state[0].trace)[0])
+    for name, leaf in zip(*flatten(updates)[:2], strict=True):
+        if (role_of(name, leaf, roles).kind == "matrix") != (name in of_muon):
+            raise ValueError(
+                f"`roles` must be those that the state began with, got {roles[name][0]!r} for {name!r}, which has "
+                f"{'Muon' if name in of_muon else 'AdamW'}'s moments: give such weights their former roles by the "
+                "`overrides` of `weight_roles`."
+            )
 
 
 def unchecked_muon(

@@ -68,6 +68,13 @@ def test_steps_are_those_of_numpy():
     assert_like_numpy(params)
 
 
+@pytest.mark.parametrize(("name", "kind", "moments"), [("head", "matrix", "AdamW"), ("wide", "head", "Muon")])
+def test_a_state_that_began_under_other_roles_is_refused(name, kind, moments):
+    params, optimizer = random_tree(0), cj.muon(0.1, ROLES | {name: ROLES[name]._replace(kind=kind)})
+    with pytest.raises(ValueError, match=f"got '{kind}' for '{name}', which has {moments}'s moments"):
+        optimizer.update(params, OPTIMIZER.init(params), params)
+
+
 def sharded_step(optimizer, params, specs, mesh):
     def step(params, state, grads):
         updates, state = optimizer.update(grads, state, params)
