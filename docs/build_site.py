@@ -30,6 +30,7 @@ MEASUREMENTS = {
 OTHERS = {
     "README.md": "index.md",
     **{page: f"{name}.md" for page, name in MEASUREMENTS.items()},
+    "examples/trainers/README.md": "other_trainers.md",
     "CONTRIBUTING.md": "contributing.md",
     "SECURITY.md": "security.md",
     "CHANGELOG.md": "changes.md",
@@ -52,6 +53,7 @@ CONTENTS = {
         "scaling",
         "cluster",
         "islands",
+        "other_trainers",
         "reliability",
         "troubleshooting",
         "results",
@@ -127,7 +129,7 @@ def rewritten(text: str, page: str) -> str:
             return f"[{told}]({names[whole]}{'#' if anchor else ''}{anchor})"
         if whole == DEFAULTS:
             return "[The config reference](config.md)"
-        if found := re.fullmatch(r"examples/(\w+)\.py", whole):
+        if found := re.fullmatch(r"examples/(?:trainers/(?=\w+_adapter))?(\w+)\.py", whole):
             return f"[{told}](examples.md#{found[1]})"
         return f"[{told}]({posixpath.basename(whole)})" if whole.endswith(".svg") else told  # all are in one folder
 
@@ -141,7 +143,7 @@ def title_of(page: str) -> str:
 def examples() -> str:
     """All example programs, in full."""
     parts = ["# Examples\n\nWhat gossip added to a program ends in `# new`. What was there stands behind `# was:`."]
-    for path in sorted((ROOT / "examples").glob("*.py")):
+    for path in [*sorted(ROOT.glob("examples/*.py")), *sorted(ROOT.glob("examples/trainers/*_adapter.py"))]:
         parts.append(f"## {path.stem}\n\n```python\n{path.read_text()}```")
     return "\n\n".join(parts) + "\n"
 

@@ -91,7 +91,8 @@ def test_every_public_name_has_an_example(site, package):
 
 
 def functions_of_the_guides(site):
-    pages = [ROOT / "README.md", *(ROOT / "docs" / f"{name}.md" for name in site.CONTENTS["Use it"])]
+    guides = {"index", *site.CONTENTS["Use it"]}
+    pages = [ROOT / page for page, name in site.pages().items() if name.removesuffix(".md") in guides]
     names = {name for page in pages for name in re.findall(r"\bcj\.(\w+)", page.read_text())}
     return {name: getattr(cj, name) for name in names if inspect.isfunction(getattr(cj, name))}
 

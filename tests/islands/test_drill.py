@@ -8,10 +8,13 @@ import json
 import math
 import os
 import pathlib
+import pickle
+import re
 import subprocess
 import sys
 import time
 
+import numpy as np
 import psutil
 import pytest
 
@@ -88,6 +91,20 @@ def drill(python, script, algorithm, folder):
 @pytest.mark.parametrize("algorithm", ["diloco", pytest.param("gossip", marks=pytest.mark.slow)])
 def test_the_drill_in_a_small_trainer(algorithm, tmp_path):
     drill(sys.executable, ROOT / "tests" / "islands" / "hooked_trainer.py", algorithm, tmp_path)
+
+
+@pytest.mark.slow
+def test_the_program_of_the_manual_ends_and_resumes_with_one_right_model(tmp_path):
+    manual = (ROOT / "examples" / "trainers" / "README.md").read_text().partition("## In another trainer")[2]
+    (tmp_path / "train.py").write_text(re.search("```python(.*?)```", manual, re.DOTALL)[1])
+    flags = re.search("`crossover-jax (.*) -- python train.py`", manual)[1].split()
+    command = [sys.executable, "-m", "crossover_jax", *flags, "--", sys.executable, "train.py"]
+    models = []
+    for _ in range(2):
+        subprocess.run(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, cwd=tmp_path, check=True)
+        models += [pickle.loads((tmp_path / "runs" / name / "checkpoint").read_bytes())[1][0] for name in "ab"]
+    np.testing.assert_array_equal(models, [models[0]] * 4)
+    np.testing.assert_allclose(models[0], 1, atol=0.02)
 
 
 @pytest.mark.tools
