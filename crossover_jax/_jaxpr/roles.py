@@ -403,10 +403,13 @@ def _multiplied(equation: Equation, operands: Sequence[_Operand]) -> Value:
     terms, views = [], []
     for i, (value, dimensions) in enumerate(operands):
         places, shape = dimensions.in_result or [], shape_of(equation.invars[i])
-        value = with_axes(value, lambda axes, places=places: tuple(COPIES if d is None else axes[d] for d in places))
-        terms.append((value, tuple(1 if d is None else shape[d] for d in places)))
-        views += [(i, view) for view in value.views]
+        terms.append((_spread(value, places, NO_AXES), tuple(1 if d is None else shape[d] for d in places)))
+        views += [(i, view) for view in _spread(value, places, COPIES).views]
     return after_operation(equation, [value for value, _ in terms], views)._replace(terms=tuple(terms))
+
+
+def _spread(value: Value, places: Sequence[int | None], new: Axes) -> Value:
+    return with_axes(value, lambda axes: tuple(new if d is None else axes[d] for d in places))
 
 
 def _sides_of_table(view: View, indexed: Axes) -> tuple[Axes, Axes]:

@@ -147,6 +147,12 @@ def after_operation(equation: Equation, operands: Sequence[Value], views: Sequen
     if name == "mul" and len(arrays) == 2:
         terms = zip(operands, equation.invars, strict=True)
         return value._replace(terms=tuple((x._replace(terms=()), shape_of(variable)) for x, variable in terms))
+    if name == "transpose":
+
+        def permuted(dimensions: tuple) -> tuple:
+            return tuple(dimensions[d] for d in equation.params["permutation"])
+
+        return value._replace(terms=tuple((with_axes(x, permuted), permuted(shape)) for x, shape in operands[0].terms))
     return value._replace(terms=operands[0].terms) if name == "convert_element_type" else value
 
 

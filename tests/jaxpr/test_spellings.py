@@ -55,6 +55,7 @@ PRODUCTS = {
     "mapped": lambda x, w: jax.vmap(lambda row: row @ w)(x),
     "in a loop": lambda x, w: lax.map(lambda row: row @ w, x),
     "as a sum": lambda x, w: (x[:, :, None] * w[None]).sum(1),
+    "as the sum of an einsum": lambda x, w: jnp.einsum("bi,io->bio", x, w).sum(1),
     "with a copy for each example": lambda x, w: jnp.einsum("bi,bio->bo", x, jnp.broadcast_to(w, (len(x), *w.shape))),
     "as a convolution": lambda x, w: lax.conv(x[..., None], w.T[..., None], (1,), "VALID")[..., 0],
     "flattened": lambda x, w: x @ w.reshape(-1).reshape(w.shape),
