@@ -120,6 +120,13 @@ def _generate(command: Command, words: list[str]) -> int:
     return _run_main("generate", command, words)
 
 
+def _doctor(command: Command, words: list[str]) -> int:
+    try:
+        return doctor.run(parse(command, words), lambda folder: _trainer("resume_check").check(folder))
+    except (ValueError, OSError) as error:
+        return _refused(error)
+
+
 def _report(args: argparse.Namespace) -> str:
     return _trainer("cli.report").run(args)
 
@@ -143,7 +150,7 @@ COMMANDS: dict[Command, Callable[[Command, list[str]], int]] = {
     training.PREFLIGHT: partial(_run_under_absl, "preflight"),
     plan.COMMAND: partial(_print_answer, plan.run),
     describe.COMMAND: partial(_print_answer, describe.run),
-    doctor.COMMAND: partial(_print_answer, doctor.run),
+    doctor.COMMAND: _doctor,
     islands.VIEW: partial(_print_answer, islands.run_view),
     islands.KEYS: partial(_print_answer, islands.run_keys),
 }

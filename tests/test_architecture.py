@@ -17,7 +17,17 @@ ALLOWED = {  # which other folders each folder of the library may import
     "workers": {"_base", "_jaxpr", "backends", "topology", "exchange"},
     "algorithms": {"_base", "_jaxpr", "backends", "topology", "exchange", "costs"},
     "islands": {"_base", "topology", "exchange", "algorithms"},
-    "commands": {"_base", "topology", "exchange", "costs", "workers", "islands"},
+    "commands": {
+        "__version__",
+        "_base",
+        "topology",
+        "backends",
+        "exchange",
+        "costs",
+        "workers",
+        "algorithms",
+        "islands",
+    },
     "deprecated": {
         "_base",
         "_jaxpr",
@@ -160,7 +170,7 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
     {"loop"},
     {"islands"},
     {"planning", "sweep"},
-    {"train", "island", "export", "generate", "preflight", "launch", "cli"},
+    {"train", "island", "export", "generate", "preflight", "launch", "cli", "resume_check"},
 ]
 OUTER_LAYERS = ["crossover_jax", "benchmarks", "experiments"]
 

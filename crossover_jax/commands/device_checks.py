@@ -1,4 +1,4 @@
-"""Check in two minutes, on your own devices, whether exchanges are correct and how long they take.
+"""Check, on your own devices, whether exchanges are correct and how long they take.
 
 Each kind of exchange is compared with numpy, and with `plan` for a link that is measured by messages of two sizes.
 """
@@ -18,6 +18,8 @@ from jax.sharding import PartitionSpec as P
 
 from crossover_jax import topology
 from crossover_jax._base.text_tables import as_table
+from crossover_jax.commands.checks.hosts import from_each_process
+from crossover_jax.commands.checks.outcome import REPORT_IT
 from crossover_jax.costs import plan, profiles
 from crossover_jax.exchange.cuts import Cut, by_size, whole
 from crossover_jax.exchange.lowering import is_sent_as_sums
@@ -53,6 +55,11 @@ class Kind(NamedTuple):
         size = elements * plan.BYTES[self.wire] * (self.pool.num_peers if self.pool else 1)
         return plan.gossip_seconds(size, link) if self.pool else plan.allreduce_seconds(size, n, link)
 
+    @property
+    def allowed(self) -> float:
+        """The largest error in values from 0 to 1."""
+        return 2e-2 if self.wire == "int8" else 1e-5
+
     def expected(self, x: np.ndarray, step: int, devices: int) -> np.ndarray:
         """`x`, `[workers, elements]`, as the matrices mix it; each device of a worker cuts its own part."""
         if not self.pool:
@@ -75,6 +82,29 @@ def kinds(n: int) -> list[Kind]:
         Kind("d_psgd", topology.ring(n)),
         Kind("allreduce_sgd"),
     ]
+
+
+def seconds_per_call(run: Callable[[Any], Any], state: Any, turns: int) -> float:
+    """For four calls of `state = run(state)` in a row. The fastest turn counts: other load only makes a turn slower."""
+    times = []
+    for _ in range(turns + 1):
+        began = time.perf_counter()
+        for _ in range(4):
+            state = run(state)
+        jax.block_until_ready(state)
+        times.append((time.perf_counter() - began) / 4)
+    return float(multihost_utils.broadcast_one_to_all(np.float32(min(times[1:]))))
+
+
+def products(a: jax.Array) -> jax.Array:
+    for _ in range(8):
+        a = jnp.tanh(a @ a)
+    return a
+
+
+def hidden_share(exchange: float, compute: float, both: float) -> float:
+    """How much of the shorter one takes no time beside the other, from their seconds apart and in one program."""
+    return min(1.0, max(0.0, (exchange + compute - both) / min(exchange, compute)))
 
 
 class Trial(NamedTuple):
@@ -104,15 +134,8 @@ class Trial(NamedTuple):
         return run.lower(state, self.placed(np.int32(0))).compile(), state
 
     def seconds(self, run: jax.stages.Compiled, state: Any) -> float:
-        """Seconds per call, for four calls in a row. The fastest turn counts: other load only makes a turn slower."""
-        t, times = self.placed(np.int32(0)), []
-        for _ in range(self.turns + 1):
-            began = time.perf_counter()
-            for _ in range(4):
-                state = run(state, t)
-            jax.block_until_ready(state)
-            times.append((time.perf_counter() - began) / 4)
-        return float(multihost_utils.broadcast_one_to_all(np.float32(min(times[1:]))))
+        t = self.placed(np.int32(0))
+        return seconds_per_call(lambda state: run(state, t), state, self.turns)
 
     def link(self, megabytes: float, num_hosts: int) -> plan.Link:
         shift = max(1, self.n // num_hosts) % self.n or 1  # a host away, where there are several
@@ -137,7 +160,7 @@ class Trial(NamedTuple):
             "name": kind.name,
             "error": off.max().item(),  # NaN is the largest
             "worker": off.argmax().item(),
-            "allowed": 2e-2 if kind.wire == "int8" else 1e-5,  # of values from 0 to 1
+            "allowed": kind.allowed,
             "seconds": self.seconds(run, state),
             "planned": kind.planned(large, link, self.n),
             "permutes": kind.permutes(),
@@ -146,12 +169,6 @@ class Trial(NamedTuple):
 
     def beside(self, kind: Kind, megabytes: float, profile: str | None) -> Report:
         """Seconds of an exchange, of matrix products that take about as long, and of both in one program."""
-
-        def products(a: jax.Array) -> jax.Array:
-            for _ in range(8):
-                a = jnp.tanh(a @ a)
-            return a
-
         mix, size, width = kind.mix(), self.size(kind, megabytes), 128
         alone = self.seconds(*self.compiled(mix, (size,)))
         compute = self.seconds(*self.compiled(lambda s, t: [products(s[0])], (width, width)))
@@ -160,8 +177,8 @@ class Trial(NamedTuple):
             compute = self.seconds(*self.compiled(lambda s, t: [products(s[0])], (width, width)))
         run, state = self.compiled(lambda s, t: [mix(s[0], t), products(s[1])], (size,), (width, width))
         both = self.seconds(run, jax.tree.map(jnp.copy, state))
-        hidden = (alone + compute - both) / min(alone, compute)
-        found: Report = {"exchange": alone, "compute": compute, "both": both, "hidden": min(1.0, max(0.0, hidden))}
+        hidden = hidden_share(alone, compute, both)
+        found: Report = {"exchange": alone, "compute": compute, "both": both, "hidden": hidden}
         return found | {"waiting": self.waiting(run, state, profile)} if profile else found
 
     def waiting(self, run: jax.stages.Compiled, state: Any, folder: str) -> float | None:
@@ -175,11 +192,18 @@ class Trial(NamedTuple):
         return profiles.waiting_share(profiles.read_newest(folder))
 
 
-def examine(mesh: Mesh, *, megabytes: float = 32.0, turns: int = 3, profile: str | None = None) -> Report:
+def examine(
+    mesh: Mesh,
+    *,
+    megabytes: float = 32.0,
+    turns: int = 3,
+    profile: str | None = None,
+    begin_stage: Callable[[str], None] = lambda stage: None,
+) -> Report:
     """Report where the workers lie, their link, and for each kind of exchange its error, seconds and program.
 
     The larger messages have `megabytes` MB. `profile` is a folder for a profile of an exchange beside products.
-    All processes must call it alike. Raises `ValueError` for only one worker.
+    `begin_stage` is told what comes next. All processes must call it alike. Raises `ValueError` for only one worker.
 
     >>> report = examine(jax.make_mesh((2,), ("worker",)), megabytes=0.1, turns=1)
     >>> max(found["error"] for found in report["exchanges"]) < 0.02
@@ -188,23 +212,59 @@ def examine(mesh: Mesh, *, megabytes: float = 32.0, turns: int = 3, profile: str
     trial = Trial(mesh, turns)
     if trial.n < 2:
         raise ValueError(f"`mesh` must have at least 2 workers, got {trial.n}: on a CPU pass `--devices 8`.")
-    names = multihost_utils.process_allgather(np.frombuffer(socket.gethostname().encode().ljust(64)[:64], np.uint8))
-    hosts = [bytes(name).decode().strip() for name in np.reshape(names, (-1, 64))]
-    device, rows = mesh.devices.flat[0], mesh.devices.reshape(trial.n, -1).tolist()
-    link = trial.link(megabytes, len(set(hosts)))
+    report = _layout(mesh.devices.reshape(trial.n, -1).tolist())
+    begin_stage("the link")
+    link = trial.link(megabytes, len(set(report["hosts"])))
+    exchanges = []
+    for kind in kinds(trial.n):
+        begin_stage(f"`{kind.name}`")
+        exchanges.append(trial.examine(kind, megabytes, link))
+    begin_stage("an exchange beside products")
+    beside = trial.beside(kinds(trial.n)[0], megabytes, profile)
+    return report | {"link": link._asdict(), "exchanges": exchanges, "beside": beside}
+
+
+def examine_simulated(device: jax.Device, num_workers: int) -> Report:
+    """The same keys for workers that one device simulates. They have no link, so all times and programs are None."""
+    exchanges = []
+    for kind in kinds(num_workers):
+        x = np.random.default_rng(0).random((num_workers, 1024 * kind.cut.num_segments), np.float32)
+        run = per_worker(kind.mix(), num_workers, replicated=(1,))
+        got = [np.asarray(run(jax.device_put(x, device), np.int32(step))) for step in (0, 1)]
+        off = np.abs([got[step] - kind.expected(x, step, 1) for step in (0, 1)]).max((0, 2))
+        found = {"name": kind.name, "error": off.max().item(), "worker": off.argmax().item(), "allowed": kind.allowed}
+        exchanges.append(found | dict.fromkeys(("seconds", "planned", "permutes", "compiled")))
+    return _layout([[device]] * num_workers) | {"link": None, "exchanges": exchanges, "beside": None}
+
+
+def _layout(rows: list[list[jax.Device]]) -> Report:
+    """Of the devices of each worker."""
+    device = rows[0][0]
     return {
-        "title": f"{trial.n} workers of {len(rows[0])} device(s), {device.device_kind}, JAX {jax.__version__}",
+        "title": f"{len(rows)} workers of {len(rows[0])} device(s), {device.device_kind}, JAX {jax.__version__}",
         "platform": device.platform,
-        "hosts": hosts,  # of each process
+        "hosts": from_each_process(socket.gethostname()),
         "workers": [[[d.id, d.process_index, getattr(d, "slice_index", 0) or 0] for d in row] for row in rows],
-        "link": link._asdict(),
-        "exchanges": [trial.examine(kind, megabytes, link) for kind in kinds(trial.n)],
-        "beside": trial.beside(kinds(trial.n)[0], megabytes, profile),
     }
 
 
 def findings(report: Report) -> Iterator[str]:
     """The problems found, each as a sentence that says what to do."""
+    yield from (f"{fault}: {REPORT_IT}" for fault in faults(report))
+    yield from advice(report)
+
+
+def faults(report: Report) -> Iterator[str]:
+    """The exchanges whose results are wrong."""
+    for x in report["exchanges"]:
+        if not x["error"] <= x["allowed"]:  # NaN is wrong too
+            _, process, _ = report["workers"][x["worker"]][0]
+            where = f"worker {x['worker']}, process {process} on {report['hosts'][process]}"
+            yield f"`{x['name']}` is {x['error']:.2g} off its matrices at {where}"
+
+
+def advice(report: Report) -> Iterator[str]:
+    """What makes training slower than it need be."""
     hosts, workers, exchanges = report["hosts"], report["workers"], report["exchanges"]
     if len(hosts) > len(set(hosts)) == 1:
         yield f"all {len(hosts)} processes are on {hosts[0]}, and no link is between them: start some on another host"
@@ -214,13 +274,9 @@ def findings(report: Report) -> Iterator[str]:
         yield f"workers {split} span slow links, which carry their gradients too: pass more `--workers`"
     for x in exchanges:
         name, found, times = f"`{x['name']}`", x["compiled"], x["seconds"] / x["planned"]
-        if not x["error"] <= x["allowed"]:  # NaN is wrong too
-            _, process, _ = workers[x["worker"]][0]
-            where = f"worker {x['worker']}, process {process} on {hosts[process]}"
-            yield f"{name} is {x['error']:.2g} off its matrices at {where}: do not train, send us the JSON"
         gathers = found["all-gather"] + found["all-reduce"] if len(workers[0]) == 1 else 0
         if x["permutes"] is not None and (_permutes(x) < x["permutes"] or found["conditional"] or gathers):
-            yield f"{name} should be {x['permutes']} permutes alone, but is {found}: send us the JSON"
+            yield f"{name} should be {x['permutes']} permutes alone, but is {found}: put this into a bug report"
         if "int8" in x["name"]:
             if (times := x["seconds"] / exchanges[0]["seconds"]) > 1:
                 yield f"{name} takes {times:.1f} times as long as float32 on this link: leave `wire` out"
@@ -237,13 +293,17 @@ def _permutes(x: Report) -> int:
 
 def as_text(report: Report) -> str:
     """The report as text."""
+    said = "\n".join(f"* {text}." for text in findings(report)) or "All is well."
+    return f"{measurements(report)}\n\n{said}\n\n{what_to_take(report)}"
+
+
+def measurements(report: Report) -> str:
     rows = [
         (x["name"], f"{x['error']:.1g}", f"{1e3 * x['seconds']:.3g} ms", f"{1e3 * x['planned']:.3g} ms", _permutes(x))
         for x in report["exchanges"]
     ]
-    gbps, us = (f"{scale * report['link'][key]:.4g}" for scale, key in ((8e-9, "rate"), (1e6, "latency")))
+    gbps, us = _link(report)
     table = as_table(("exchange", "error", "measured", "plan", "permutes"), rows)
-    flags = f"--workers {len(report['workers'])} --dcn-gbps {gbps} --dcn-us {us}"
     profiled = ""
     if "waiting" in report["beside"]:
         share = report["beside"]["waiting"]
@@ -253,11 +313,18 @@ def as_text(report: Report) -> str:
 link of a worker: {gbps} Gbit/s, {us} µs
 beside products {100 * report["beside"]["hidden"]:.0f} % of an exchange hides{profiled}
 
-{table}
+{table}"""
 
-{chr(10).join(f"* {text}." for text in findings(report)) or "All is well."}
 
-What to take: python -m crossover_jax plan {flags} --params P --compute-ms T"""
+def what_to_take(report: Report) -> str:
+    gbps, us = _link(report)
+    flags = f"--workers {len(report['workers'])} --dcn-gbps {gbps} --dcn-us {us}"
+    return f"What to take: python -m crossover_jax plan {flags} --params P --compute-ms T"
+
+
+def _link(report: Report) -> list[str]:
+    """In Gbit/s and µs."""
+    return [f"{scale * report['link'][key]:.4g}" for scale, key in ((8e-9, "rate"), (1e6, "latency"))]
 
 
 def _largest_errors(actual: jax.Array, expected: jax.Array) -> jax.Array:

@@ -180,8 +180,7 @@ def test_every_argument_that_names_a_file_is_a_path():
 def test_files_are_written_below_the_home_and_into_folders_that_are_missing(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(doctor.device_checks, "examine", lambda mesh, **options: {"found": 1})
-    monkeypatch.setattr(doctor.device_checks, "as_text", str)
+    monkeypatch.setattr(doctor, "examine", lambda *args: None)
     assert main(["describe", "ring", "--workers=4", "--plot=~/a/b/ring.svg"]) == 0
     assert main(["doctor", "--out=~/c/d/doctor.json"]) == 0
     assert main(["islands", "keys", "~/e/keys", "a"]) == 0
@@ -191,7 +190,7 @@ def test_files_are_written_below_the_home_and_into_folders_that_are_missing(tmp_
 
 
 def test_a_file_that_cannot_be_written_is_refused_before_the_work(tmp_path, monkeypatch, capsys):
-    monkeypatch.delattr(doctor.device_checks, "examine")
+    monkeypatch.delattr(doctor, "examine")
     (tmp_path / "file").touch()
     assert main(["doctor", f"--out={tmp_path}"]) == 2
     assert capsys.readouterr().err == f"`--out` must name a file, got the folder {tmp_path}.\n"

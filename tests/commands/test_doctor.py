@@ -182,15 +182,20 @@ def test_a_worker_of_a_tpu_s_slice_may_span_hosts():
 
 def test_what_cannot_be_is_refused_in_a_line(capsys):
     assert main(["doctor", "--workers", "1"]) == 2
-    assert capsys.readouterr().err == "`mesh` must have at least 2 workers, got 1: on a CPU pass `--devices 8`.\n"
+    assert capsys.readouterr().err.endswith("`--workers` must be at least 2 where there are several devices, got 1.\n")
     assert main(["doctor", "--megabytes", "0"]) == 2
     assert capsys.readouterr().err == "`--megabytes` must be positive, got 0.\n"
     for workers in ("-3", "3"):
         assert main(["doctor", "--workers", workers]) == 2
         said = f"`--workers` must divide the number of devices, 64 (`--devices` makes virtual ones), got {workers}.\n"
-        assert capsys.readouterr().err == said
+        assert capsys.readouterr().err.endswith(said)
     assert main(["doctor", "--processes", "2", "--process", "1"]) == 2
     assert capsys.readouterr().err == "`--processes` must stand beside `--coordinator`, got 2.\n"
+    for flag in ("--timeout=0", "--timeout=inf", "--devices=0", "--process=1", "--workdir=gs://bucket"):
+        assert main(["doctor", flag]) == 2
+        assert capsys.readouterr().err.startswith(f"`{flag.partition('=')[0]}` must ")
+    assert main(["doctor", "--coordinator=127.0.0.1:1", "--processes=2", "--process=2"]) == 2
+    assert capsys.readouterr().err == "`--process` must be from 0 to 1, got 2.\n"
 
 
 @pytest.mark.tools

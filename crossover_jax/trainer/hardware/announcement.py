@@ -2,14 +2,13 @@
 
 import collections
 import importlib.util
-import os
 from collections.abc import Sequence
 
 import jax
 
+from crossover_jax.backends.accelerators import advice_if_idle
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.hardware import memory
-from crossover_jax.trainer.hardware.grant import INSTALL
 from crossover_jax.trainer.processes.join import has_accelerator
 
 
@@ -17,7 +16,8 @@ def announce(devices: Sequence[jax.Device]) -> None:
     """Say which devices the run has. It waits for no other process."""
     processes.say(f"devices: {describe(devices)}")
     if devices[0].platform == "cpu" and has_accelerator():
-        processes.say(f"WARNING: this run computes on the CPU, and the machine's GPU or TPU stays idle: {_way_out()}.")
+        advice = advice_if_idle()
+        processes.say(f"WARNING: this run computes on the CPU, and the machine's GPU or TPU stays idle: {advice}.")
     if all(map(importlib.util.find_spec, ("jax_cuda12_plugin", "jax_cuda13_plugin"))):
         processes.say(
             "WARNING: JAX's plugins for CUDA 12 and 13 are both installed, and it mixes their libraries. Keep one: "
@@ -39,13 +39,3 @@ def describe(devices: Sequence[jax.Device]) -> str:
     if any(limits):
         text += f", with a memory pool of {memory.as_size(min(filter(None, limits)))} per device"
     return text
-
-
-def _way_out() -> str:
-    if jax.default_backend() != "cpu":
-        return "leave `devices` out to use it"
-    if os.environ.get("JAX_PLATFORMS"):
-        return f"to use it, run without JAX_PLATFORMS={os.environ['JAX_PLATFORMS']}, which `launch` sets too"
-    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
-        return "CUDA_VISIBLE_DEVICES hides it"
-    return INSTALL

@@ -5,9 +5,8 @@ import sys
 
 import jax
 
+from crossover_jax.backends.accelerators import INSTALL
 from crossover_jax.trainer.processes.join import has_accelerator, slurm_gpus
-
-INSTALL = "pip install 'crossover_jax[cuda12]' (or [cuda13], [tpu]); if you have, check the driver"
 
 
 def require_granted_accelerators() -> None:

@@ -11,12 +11,11 @@ from typing import NoReturn
 
 import jax
 
+from crossover_jax.backends.accelerators import ACCELERATORS, TPUS
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.processes.spare_devices import spare_devices
 from crossover_jax.trainer.quoting import for_terminal
 
-TPUS = ("/dev/accel*", "/dev/vfio/[0-9]*")
-ACCELERATORS = (*TPUS, "/dev/nvidia[0-9]*", "/dev/kfd", "/dev/dxg")
 SLURM_GPUS = ("SLURM_GPUS_ON_NODE", "SLURM_STEP_GPUS", "SLURM_JOB_GPUS")  # a count, and lists of ids
 TPU_START_SECONDS = 60  # after which JAX, too, suspects that other hosts are missing
 

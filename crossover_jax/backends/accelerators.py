@@ -1,0 +1,20 @@
+"""How a machine shows that it has a GPU or a TPU, and what to do if JAX leaves that idle."""
+
+import os
+
+import jax
+
+TPUS = ("/dev/accel*", "/dev/vfio/[0-9]*")
+ACCELERATORS = (*TPUS, "/dev/nvidia[0-9]*", "/dev/kfd", "/dev/dxg")  # device files
+INSTALL = "pip install 'crossover_jax[cuda12]' (or [cuda13], [tpu]); if you have, check the driver"
+
+
+def advice_if_idle() -> str:
+    """For a process that computes on the CPU of a machine with an accelerator."""
+    if jax.default_backend() != "cpu":
+        return "leave `devices` out to use it"
+    if os.environ.get("JAX_PLATFORMS"):
+        return f"to use it, run without JAX_PLATFORMS={os.environ['JAX_PLATFORMS']}, which `launch` sets too"
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
+        return "CUDA_VISIBLE_DEVICES hides it"
+    return INSTALL

@@ -1,0 +1,119 @@
+"""Runs checks one after another, and tells what they have found even if one raises an error or never returns."""
+
+import faulthandler
+import json
+import os
+import pathlib
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from typing import Any
+
+from crossover_jax.commands.checks import hosts, summary
+from crossover_jax.commands.checks.outcome import REPORT_IT, Outcome
+
+FAILED = 1  # the exit code
+GRACE_SECONDS = 10  # for printing, after a time-out
+
+
+class Checkup:
+    """`report` is what `--out` gets. A check, or each stage of one, has `timeout` seconds. Use it as a context."""
+
+    def __init__(self, timeout: float, out: pathlib.Path | None, process: int = 0, *, has_peers: bool = False):
+        self.report: dict[str, Any] = {"versions": {}, "checks": []}
+        self.process = process
+        self.has_peers = has_peers
+        self._timeout = timeout
+        self._out = out
+        self._terminal = sys.stdout  # a check may have redirected it when its time is up
+        self._name = ""
+        self._began = time.perf_counter()
+        self._timer: threading.Timer | None = None
+        self._lock = threading.RLock()  # a check may return while its timer is printing
+
+    def __enter__(self) -> "Checkup":
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._stop_timer()
+
+    def run(self, name: str, check: Callable[[], Outcome], *, is_needed: bool = False) -> None:
+        """Note the worst outcome of all processes. An error ends this one if the check `is_needed` by later ones."""
+        self._name, self._began = name, time.perf_counter()
+        if self.process == 0:
+            print(f"checking {name} ...", file=sys.stderr, flush=True)
+        self.begin_stage("")
+        try:
+            outcome = check()
+            if self.has_peers:
+                outcome = _worst([Outcome(*each) for each in hosts.from_each_process(outcome)])
+        except Exception as error:
+            traceback.print_exc()
+            first_line = str(error).strip().partition("\n")[0][:300].rstrip(".")
+            advice = "see the traceback, and the output of the other processes" if self.has_peers else REPORT_IT
+            outcome = Outcome("FAILED", type(error).__name__, f"{first_line}: {advice}")
+            if is_needed or self.has_peers:  # the others are in a collective that this process has left
+                self._abort(outcome)
+        self._note(outcome)
+
+    def begin_stage(self, stage: str) -> None:
+        """Start the time anew. A time-out names the `stage` of the check."""
+        self._stop_timer()
+        self._timer = threading.Timer(self._timeout, self._time_out, [stage])
+        self._timer.daemon = True
+        self._timer.start()
+        # Native code that hangs with the interpreter's lock would hold the timer up too.
+        faulthandler.dump_traceback_later(self._timeout + GRACE_SECONDS, exit=True, file=2)
+
+    def finish(self) -> int:
+        """Print and write the report, if this is the first process. Returns the exit code."""
+        self._stop_timer()
+        if self.process == 0:
+            self._tell()
+        else:
+            print(f"process {self.process} is done; the first one tells.")
+        return FAILED if summary.failed(self.report) else 0
+
+    def _note(self, outcome: Outcome) -> None:
+        seconds = round(time.perf_counter() - self._began, 1)
+        with self._lock:
+            self.report["checks"].append({"name": self._name, **outcome._asdict(), "seconds": seconds})
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            faulthandler.cancel_dump_traceback_later()
+
+    def _time_out(self, stage: str) -> None:
+        found = f"no answer in {self._timeout:g} s" + (f", at {stage}" if stage else "")
+        suspects = "a device or its driver hangs"
+        if self.has_peers:
+            suspects = "a process was not started, has stopped or cannot be reached, or a device hangs"
+        self._abort(Outcome("FAILED", found, f"{found}: {suspects}. If they are only slow, raise `--timeout`"))
+
+    def _abort(self, outcome: Outcome) -> None:
+        """Tell, and end this process at once. A regular exit would wait for the devices and the other processes."""
+        with self._lock:
+            try:
+                self._note(outcome)
+                self._tell()
+            except OSError as error:
+                print(error, file=sys.stderr, flush=True)
+            os._exit(FAILED)
+
+    def _tell(self) -> None:
+        print(summary.as_text(self.report), file=self._terminal, flush=True)
+        if self._out is not None and self.process == 0:
+            self._out.write_text(json.dumps(self.report, indent=1))
+
+
+def _worst(outcomes: list[Outcome]) -> Outcome:
+    for result in ("FAILED", "warning"):
+        if processes := [i for i, outcome in enumerate(outcomes) if outcome.result == result]:
+            worst = outcomes[processes[0]]
+            if len(processes) == len(outcomes):
+                return worst
+            return worst._replace(cause=f"on process {', '.join(map(str, processes))}, {worst.cause}")
+    return outcomes[0]

@@ -1,0 +1,35 @@
+"""Sends two-bit codes as `diloco` does. Training must tolerate flipped codes, but this finds a single one."""
+
+import jax
+import numpy as np
+
+from crossover_jax.commands.checks import hosts
+from crossover_jax.commands.checks.outcome import REPORT_IT, Outcome
+from crossover_jax.exchange.owners import Owners
+from crossover_jax.exchange.wire import Wire
+from crossover_jax.workers.mesh import Workers, axis_sizes
+from crossover_jax.workers.state import split
+from crossover_jax.workers.step import per_worker
+
+SIZE = 4096  # of a change
+ALLOWED = 0.05  # in a sum of standard normal values, whose codes are 0.9 apart or more
+
+
+def mean_and_error(change: jax.Array) -> tuple[jax.Array, ...]:
+    """Of one worker: the mean that it decodes, and its error feedback."""
+    owners = Owners(("worker",), Wire("int2", keeps_zeros=True))
+    error, _, _ = owners.scatter(change, None)
+    return owners.gather(error)
+
+
+def check(workers: Workers) -> Outcome:
+    """However a device rounds, the mean and all errors add up to the changes, unless a code changes on its way."""
+    (n,) = axis_sizes(workers, "worker")
+    changes = np.random.default_rng(0).standard_normal((n, SIZE), np.float32)
+    means, errors = hosts.on_host(per_worker(mean_and_error, workers, donate=False)(split(changes.ravel(), workers)))
+    is_wrong = ~(np.abs(n * means - (changes - errors).sum(0, dtype=np.float64)) <= ALLOWED)
+    if not is_wrong.any():
+        return Outcome("ok", f"{changes.size:,} arrive as they were sent")
+    worker = is_wrong.sum(1).argmax()
+    cause = f"{is_wrong[worker].sum():,} of {SIZE:,} means at worker {worker} are not those of the codes that were sent"
+    return Outcome("FAILED", f"wrong at {is_wrong.any(1).sum()} of {n} workers", f"{cause}: {REPORT_IT}")

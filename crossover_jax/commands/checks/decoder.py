@@ -1,0 +1,56 @@
+"""A decoder of one layer and made-up text, for a library that has no models. Few leaves keep compilation short."""
+
+import math
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from crossover_jax.algorithms.roles import Role
+
+VOCABULARY, SEQUENCE, NUM_HEADS, NUM_MATRICES = 32, 16, 4, 6
+MOST_DRAWS = 8191  # larger leaves repeat them, since they are constants of a program
+ROLES = {
+    "embedding": Role("table", (0,), (1,)),
+    "hidden": Role("matrix", (1,), (2,)),
+    "head": Role("head", (0,), (1,)),
+}
+Params = dict[str, jax.Array]
+
+
+def initial_params(width: int) -> Params:
+    """Drawn by numpy, so they have the same bits on any device."""
+    rng = np.random.default_rng(0)
+
+    def normal(scale: float, *shape: int) -> jax.Array:
+        return jnp.resize(scale * rng.standard_normal(min(math.prod(shape), MOST_DRAWS), np.float32), shape)
+
+    return {
+        "embedding": normal(1.0, VOCABULARY, width),
+        "hidden": normal(width**-0.5, NUM_MATRICES, width, width),
+        "head": normal(1 / width, width, VOCABULARY),
+    }
+
+
+def tokens(step: int, num_workers: int, rows: int) -> np.ndarray:
+    """`[workers × rows, SEQUENCE + 1]`. Each worker also has a stride of its own, so it matters whom it hears."""
+    rng = np.random.default_rng(step)
+    shape = (num_workers, rows, SEQUENCE + 1)
+    own = 2 + np.arange(num_workers)[:, None, None] % 7
+    strides = np.where(rng.random(shape) < 0.75, 1, own)
+    strides[..., 0] = rng.integers(VOCABULARY, size=shape[:2])
+    return (strides.cumsum(-1) % VOCABULARY).astype(np.int32).reshape(-1, SEQUENCE + 1)
+
+
+def loss(params: Params, tokens: jax.Array) -> jax.Array:
+    query, key, value, out, up, down = params["hidden"]
+    x = params["embedding"][tokens[:, :-1]]
+    heads = [(_normalized(x) @ matrix).reshape(*x.shape[:2], NUM_HEADS, -1) for matrix in (query, key, value)]
+    x += jax.nn.dot_product_attention(*heads, is_causal=True).reshape(x.shape) @ out
+    x += jax.nn.gelu(_normalized(x) @ up) @ down
+    return optax.softmax_cross_entropy_with_integer_labels(_normalized(x) @ params["head"], tokens[:, 1:]).mean()
+
+
+def _normalized(x: jax.Array) -> jax.Array:
+    return x * jax.lax.rsqrt(jnp.square(x).mean(-1, keepdims=True) + 1e-6)

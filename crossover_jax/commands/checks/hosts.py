@@ -1,0 +1,32 @@
+"""What the processes of `doctor` tell each other. All of them must call these functions in one order."""
+
+import json
+from typing import Any
+
+import jax
+import numpy as np
+from jax.experimental import multihost_utils
+
+
+def from_each_process(value: Any) -> list[Any]:
+    """The JSON values of all processes."""
+    if jax.process_count() == 1:
+        return [value]
+    encoded = json.dumps(value).encode()
+    longest = int(multihost_utils.process_allgather(np.int32(len(encoded))).max())
+    rows = multihost_utils.process_allgather(np.frombuffer(encoded.ljust(longest), np.uint8))
+    return [json.loads(bytes(row)) for row in rows]
+
+
+def on_host(tree: Any) -> Any:
+    """Arrays as those of numpy, also if other processes hold parts of them."""
+
+    def whole(x: jax.Array) -> np.ndarray:
+        return np.asarray(x if x.is_fully_addressable else multihost_utils.process_allgather(x, tiled=True))
+
+    return jax.tree.map(whole, jax.block_until_ready(tree))
+
+
+def cpu() -> jax.Device:
+    """The device that computes this process's references."""
+    return jax.local_devices(backend="cpu")[0]

@@ -1,0 +1,73 @@
+"""The software and the devices of this machine, and whether all processes have the same."""
+
+import collections
+import glob
+import importlib.metadata
+import os
+import platform
+import re
+import subprocess
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+
+from crossover_jax import __version__
+from crossover_jax.backends.accelerators import ACCELERATORS, advice_if_idle
+from crossover_jax.commands.checks import hosts
+from crossover_jax.commands.checks.outcome import Outcome
+
+PACKAGES = re.compile(r"jax|jaxlib|optax|numpy|flax|orbax-checkpoint|jax-\w+-plugin|nvidia-(nccl|cudnn)-cu\d+|libtpu.*")
+VARIABLES = ("JAX_PLATFORMS", "XLA_FLAGS", "LIBTPU_INIT_ARGS")
+
+
+def versions() -> dict[str, str]:
+    """This starts no backend of JAX, so it is known if one fails to start."""
+    packages: dict[str, str] = {}
+    for distribution in importlib.metadata.distributions():
+        name = (distribution.metadata["Name"] or "").lower().replace("_", "-")
+        if PACKAGES.fullmatch(name):
+            packages.setdefault(name, distribution.version)  # the first on the path is the one that is imported
+    found = {"crossover_jax": __version__, **dict(sorted(packages.items()))}
+    found["Python"] = f"{platform.python_version()} on {platform.system()} {platform.machine()}"
+    if driver := _nvidia_driver():
+        found["NVIDIA driver"] = driver
+    return found | {name: os.environ[name] for name in VARIABLES if os.environ.get(name)}
+
+
+def _nvidia_driver() -> str | None:
+    command = ["nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader"]
+    try:
+        done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    except OSError:
+        return None
+    return done.stdout.strip().partition("\n")[0]  # or why the driver does not answer
+
+
+def runtime() -> dict[str, str]:
+    """The version of CUDA or libtpu that JAX has loaded."""
+    device = jax.local_devices()[0]
+    return {} if device.platform == "cpu" else {"runtime": " ".join(device.client.platform_version.split())}
+
+
+def check_devices(*, are_virtual: bool) -> Outcome:
+    kinds = collections.Counter(device.device_kind for device in jax.devices())
+    found = " and ".join(f"{count} x {kind}" for kind, count in kinds.items())
+    if jax.process_count() > 1:
+        found += f" in {jax.process_count()} processes"
+    if jax.default_backend() == "cpu" and any(map(glob.glob, ACCELERATORS)):
+        advice = "leave `--devices` out to check it" if are_virtual else advice_if_idle()
+        cause = f"JAX runs on the CPU, so this machine's GPU or TPU is NOT checked: {advice}"
+        return Outcome("warning", f"{found}; the accelerator is idle", cause)
+    return Outcome("ok", found)
+
+
+def differences(fields: Mapping[str, Any]) -> list[str]:
+    """A sentence for each field in which a process differs from the first. They would run other programs, and hang."""
+    first, *others = hosts.from_each_process(dict(fields))
+    found = {}
+    for process, theirs in enumerate(others, 1):
+        for name, value in first.items():
+            if theirs.get(name) != value:
+                found.setdefault(name, f"{name} is {value} on process 0, but {theirs.get(name)} on process {process}")
+    return list(found.values())

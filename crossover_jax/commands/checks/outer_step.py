@@ -1,0 +1,104 @@
+"""Runs an island's programs on this host's devices. Islands stay together only if all get the same bits from them."""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from crossover_jax.commands.checks import hosts
+from crossover_jax.commands.checks.outcome import REPORT_IT, Outcome
+from crossover_jax.exchange.wire import BLOCK
+from crossover_jax.islands.outer.arithmetic import Feedback, Write
+from crossover_jax.islands.outer.programs import Programs
+from crossover_jax.islands.outer.segments import SHORTEST_ROW, Segmentation
+from crossover_jax.islands.outer.settings import Diloco
+
+SETTINGS = Diloco(every=2, delay=1, learning_rate=0.7, momentum=0.9)  # unlike the defaults, their products are rounded
+MEANS = (0, 1, 1)  # of the outer steps, in units of the change. Zero leaves momenta near the subnormal range
+SMALL_CHANGE = 2.0**-8
+ALLOWED = SMALL_CHANGE / 4  # beside numpy, for a momentum in bfloat16; any wrong code does 25 times as much
+
+
+class Inputs(NamedTuple):
+    slow: np.ndarray
+    momentum: np.ndarray
+    change: np.ndarray
+
+
+def inputs_for(num_devices: int) -> Inputs:
+    """A part for each device. Two bits hold the change exactly, so any device must find the same codes."""
+    rng = np.random.default_rng(0)
+    shape = (num_devices * 2 * SETTINGS.every * SHORTEST_ROW // BLOCK, BLOCK)
+    change = SMALL_CHANGE * rng.choice([-4, -1, -1, 1, 1, 4], shape)
+    exponents = rng.integers(2, size=shape) * rng.integers(-140, 0, shape)
+    momentum = SMALL_CHANGE * rng.normal(size=shape) * 2.0**exponents
+    return Inputs(*(x.astype(np.float32) for x in (rng.normal(size=shape), momentum, change)))
+
+
+def sharding_over(devices: Sequence[jax.Device]) -> NamedSharding:
+    return NamedSharding(Mesh(np.array(devices), ("fsdp",)), P("fsdp"))
+
+
+def segmentation_of(inputs: Inputs) -> Segmentation:
+    return Segmentation((jax.ShapeDtypeStruct(inputs.slow.shape, np.float32),), SETTINGS.every, SETTINGS.wire)
+
+
+def run(inputs: Inputs, sharding: NamedSharding | None) -> dict[str, np.ndarray]:
+    """What an island that is alone computes, in the order in which it does so."""
+    segmentation = segmentation_of(inputs)
+    programs = Programs(segmentation, SETTINGS, (sharding,))
+
+    def for_each_part(value: Any, dtype: Any) -> jax.Array:
+        shape = (programs.num_devices, programs.depth, *np.shape(value))
+        return jax.device_put(np.broadcast_to(np.array(value, dtype), shape), programs.sharding)
+
+    def by_part(x: jax.Array | np.ndarray) -> np.ndarray:
+        return np.asarray(x).swapaxes(0, 1).reshape(-1, *x.shape[2:])[: segmentation.num_parts]
+
+    leaves = [[jax.device_put(x, sharding)] for x in (inputs.slow, inputs.momentum, inputs.slow - inputs.change)]
+    residual = for_each_part(np.zeros(segmentation.residual_bytes), np.uint8)
+    flags, overwrite = for_each_part((1, Feedback.DROP), np.uint8), for_each_part(Write(0.0, 1.0), np.float32)
+    found: dict[str, list[np.ndarray]] = {"codes": [], "outer momentum": [], "shared weights": [], "checksums": []}
+    for segment in np.arange(SETTINGS.every, dtype=np.int32):
+        # CPU devices would run these at once, and mix up their collectives.
+        slow, momentum, fast = (jax.block_until_ready(programs.read(x, segment)) for x in leaves)
+        values, _ = programs.begin(slow, momentum)
+        messages, error = programs.encode(values, fast, for_each_part(1, np.float32))
+        codes, is_damaged = np.asarray(messages)[..., : segmentation.message_bytes], None
+        for factor in MEANS:
+            mean = jax.device_put(codes * np.uint8(factor), programs.sharding)
+            values, is_damaged = programs.step(values, error, mean, residual, flags)
+        terms = values.slow, slow, slow, fast
+        leaves[-1] = jax.block_until_ready(programs.write[True](leaves[-1], segment, terms, is_damaged, overwrite))
+        for name, x in zip(found, (codes, *values.momentum, *values.slow, values.checksum), strict=True):
+            found[name].append(by_part(x))
+    return {name: np.stack(parts) for name, parts in found.items()} | {"weights": np.asarray(leaves[-1][0])}
+
+
+def by_numpy(inputs: Inputs) -> np.ndarray:
+    """The weights after Nesterov's steps. A fault that the CPU shares with the devices shows only here."""
+    slow, momentum = inputs.slow, inputs.momentum
+    for factor in MEANS:
+        momentum = SETTINGS.momentum * momentum + factor * inputs.change
+        slow = slow - SETTINGS.learning_rate * (SETTINGS.momentum * momentum + factor * inputs.change)
+    return slow
+
+
+def check(devices: Sequence[jax.Device]) -> Outcome:
+    inputs = inputs_for(len(devices))
+    found = run(inputs, sharding_over(devices))
+    with jax.default_device(hosts.cpu()):
+        expected = run(inputs, None)
+    for name, values in found.items():
+        bits = f"uint{8 * values.itemsize}"
+        if count := np.count_nonzero(values.view(bits) != expected[name].view(bits)):
+            cause = f"{count:,} of {values.size:,} values of the {name} differ from the CPU's, so islands would part"
+            return Outcome("FAILED", f"other bits in the {name}", f"{cause}: {REPORT_IT}")
+    errors = np.abs(found["weights"] - by_numpy(inputs))
+    if count := np.count_nonzero(~(errors <= ALLOWED)):
+        cause = f"{count:,} of {errors.size:,} weights are up to {errors.max():.2g} off numpy's, on the CPU too"
+        return Outcome("FAILED", "wrong codes or arithmetic", f"{cause}: {REPORT_IT}")
+    return Outcome("ok", f"the CPU's bits in {errors.size:,} weights")

@@ -1,0 +1,113 @@
+"""Trains the decoder on the devices, and compares it with workers that the CPU simulates."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+import optax
+
+from crossover_jax.algorithms.algorithm import Algorithm, mix_during
+from crossover_jax.algorithms.diloco import diloco, is_diloco_state
+from crossover_jax.algorithms.muon import muon
+from crossover_jax.algorithms.presets import allreduce_sgd, crossover
+from crossover_jax.commands.checks import decoder, hosts
+from crossover_jax.commands.checks.outcome import REPORT_IT, Outcome
+from crossover_jax.workers.mesh import Workers, axis_sizes
+from crossover_jax.workers.state import copies, split
+from crossover_jax.workers.step import per_worker
+
+WIDTH, ROWS, NUM_STEPS, PERIOD = 32, 16, 18, 8
+MOST_LOSS = 0.9  # at the last step, as a share of the first
+
+
+class Method(NamedTuple):
+    name: str
+    around: Callable[[optax.GradientTransformation, int], Algorithm]  # of an optimizer, for so many workers
+    optimizer: optax.GradientTransformation
+    # The distance of a worker's weights from the CPU's, as a share of the way that they have come. It allows for
+    # products of bfloat16, as on TPUs. These flip some of diloco's two-bit codes, which then differ by a whole level.
+    allowed: float
+
+
+SGD = optax.sgd(0.1, momentum=0.5)  # Adam would turn the rounding of a small gradient into a whole step
+METHODS = (
+    Method("AllReduce", lambda optimizer, n: allreduce_sgd(optimizer), SGD, 0.03),
+    Method("Crossover", lambda optimizer, n: mix_during(optimizer, crossover(n)), SGD, 0.03),
+    Method(
+        "streamed diloco",
+        lambda optimizer, n: diloco(optimizer, every=PERIOD, stream=True),
+        muon(0.02, decoder.ROLES),
+        0.3,
+    ),
+)
+
+
+class Trained(NamedTuple):
+    initial: np.ndarray  # `[workers, parameters]`
+    weights: np.ndarray  # likewise, at the end
+    slow: np.ndarray | None  # φ, likewise
+    losses: np.ndarray  # `[steps, workers]`
+
+
+def step_of(algorithm: Algorithm, workers: Workers, loss: Callable = decoder.loss) -> jax.stages.Wrapped:
+    """`(state, tokens, t) -> (state, losses)` of all workers."""
+
+    def step(state: Any, tokens: jax.Array, t: jax.Array) -> tuple[Any, jax.Array]:
+        params, of_algorithm = state
+        value, grads = jax.value_and_grad(loss)(params, tokens)
+        return algorithm.update(grads, of_algorithm, params, t), value
+
+    return per_worker(step, workers, replicated=["t"])
+
+
+def initial_state(algorithm: Algorithm, workers: Workers, width: int) -> Any:
+    def make() -> tuple[decoder.Params, Any]:
+        params = decoder.initial_params(width)
+        return params, algorithm.init(params)
+
+    return copies(make, workers)
+
+
+def train(method: Method, workers: Workers) -> Trained:
+    (n,) = axis_sizes(workers, "worker")
+    algorithm = method.around(method.optimizer, n)
+    step, state, losses = step_of(algorithm, workers), initial_state(algorithm, workers, WIDTH), []
+    initial = _as_rows(hosts.on_host(state[0]), n)
+    for t in range(NUM_STEPS):
+        state, loss = jax.block_until_ready(step(state, split(decoder.tokens(t, n, ROWS), workers), np.int32(t)))
+        losses.append(loss)
+    params, of_algorithm = state
+    slow = _as_rows(hosts.on_host(of_algorithm.slow), n) if is_diloco_state(of_algorithm) else None
+    return Trained(initial, _as_rows(hosts.on_host(params), n), slow, np.stack(hosts.on_host(losses)))
+
+
+def reference(method: Method, num_workers: int) -> Trained:
+    with jax.default_device(hosts.cpu()), jax.default_matmul_precision("highest"):
+        return train(method, num_workers)
+
+
+def check(method: Method, workers: Workers) -> Outcome:
+    trained = train(method, workers)
+    return compare(trained, reference(method, len(trained.weights)), method.allowed)
+
+
+def compare(trained: Trained, expected: Trained, allowed: float) -> Outcome:
+    way = np.linalg.norm(expected.weights - expected.initial, axis=1)
+    errors = np.linalg.norm(trained.weights - expected.weights, axis=1) / way
+    first, last = trained.losses[[0, -1]].mean(1)
+    error, worker = errors.max(), errors.argmax()  # NaN is the largest
+    found = f"loss {first:.3f} to {last:.3f} (CPU {expected.losses[-1].mean():.3f}), weights {error:.2%} off"
+    if not error <= allowed:
+        cause = f"the weights of worker {worker} are {error:.1%} off the CPU's, where rounding explains {allowed:.0%}"
+    elif trained.slow is not None and (others := np.flatnonzero((trained.slow != trained.slow[0]).any(1))).size:
+        cause = f"workers 0 and {others[0]} have decoded different means, so their shared weights differ"
+    elif not last <= MOST_LOSS * first:
+        cause = f"the loss went from {first:.3f} to {last:.3f}, and should fall by over {1 - MOST_LOSS:.0%}"
+    else:
+        return Outcome("ok", found)
+    return Outcome("FAILED", found, f"{cause}: {REPORT_IT}")
+
+
+def _as_rows(tree: Any, num_workers: int) -> np.ndarray:
+    return np.concatenate([leaf.reshape(num_workers, -1) for leaf in jax.tree.leaves(tree)], axis=1)

@@ -1,0 +1,260 @@
+"""Each check of `doctor` passes on healthy devices, also with accelerators' products, and fails for a fault."""
+
+import functools
+import importlib.metadata
+import sys
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from jax import lax
+
+import crossover_jax as cj
+from crossover_jax.commands import device_checks
+from crossover_jax.commands.checks import codes, decoder, hosts, machine, outer_step, step_times, training
+from crossover_jax.exchange import in_memory, lowering, owners, signs
+from crossover_jax.islands.outer import arithmetic
+from tests.gpus import gpu_devices
+
+ALLREDUCE, CROSSOVER, DILOCO = training.METHODS
+
+
+def mesh_of(num_workers):
+    return cj.make_mesh(num_workers, devices=jax.devices()[:num_workers])
+
+
+def name_of(value):
+    return getattr(value, "name", None)
+
+
+@functools.cache
+def reference(method, num_workers):
+    return training.reference(method, num_workers)
+
+
+# Training
+
+
+def with_short_products(monkeypatch):
+    """As on TPUs: operands in bfloat16, sums in float32. CPUs ignore `default_matmul_precision`."""
+    bind = lax.dot_general_p.bind
+
+    def rounding(left, right, **parameters):
+        return bind(lax.reduce_precision(left, 8, 7), lax.reduce_precision(right, 8, 7), **parameters)
+
+    monkeypatch.setattr(lax.dot_general_p, "bind", rounding)
+    return jax.default_matmul_precision("BF16_BF16_F32")  # so that no other test meets these traces in a cache
+
+
+@pytest.mark.parametrize("num_workers", [4, *(pytest.param(n, marks=pytest.mark.slow) for n in (2, 16))])
+@pytest.mark.parametrize("method", training.METHODS, ids=name_of)
+def test_products_of_bfloat16_use_at_most_half_of_the_tolerance(method, num_workers, monkeypatch):
+    expected = reference(method, num_workers)
+    with with_short_products(monkeypatch):
+        trained = training.train(method, mesh_of(num_workers))
+    outcome = training.compare(trained, expected, method.allowed / 2)
+    assert outcome.result == "ok", outcome
+    assert training.compare(trained, expected, 1e-4).result == "FAILED"  # they were rounded
+
+
+def test_training_fails_if_two_workers_hear_each_other_s_peers(monkeypatch):
+    expected, permute = reference(CROSSOVER, 4), lowering.permute
+    monkeypatch.setattr(lowering, "permute", lambda x, axis, sources: permute(x, axis, sources[1::-1] + sources[2:]))
+    outcome = training.compare(training.train(CROSSOVER, mesh_of(4)), expected, CROSSOVER.allowed)
+    assert outcome.result == "FAILED"
+    assert outcome.cause.startswith(("the weights of worker 0 are", "the weights of worker 1 are"))
+
+
+def one_code_at_worker_2(messages):
+    return messages.at[0, 0].set(messages[0, 0] ^ (lax.axis_index("worker") == 2))
+
+
+def with_fault(monkeypatch, collective, fault):
+    send = getattr(owners.Owners, collective)
+    monkeypatch.setattr(owners.Owners, collective, lambda self, x: fault(send(self, x)))
+
+
+def test_training_fails_if_workers_decode_different_means(monkeypatch):
+    expected = reference(DILOCO, 4)
+    with_fault(monkeypatch, "_all_gather", one_code_at_worker_2)
+    outcome = training.compare(training.train(DILOCO, mesh_of(4)), expected, DILOCO.allowed)
+    assert outcome.result == "FAILED"
+    assert outcome.cause.startswith("workers 0 and 2 have")
+
+
+@pytest.mark.parametrize(
+    ("collective", "fault", "found", "said"),
+    [
+        ("_all_gather", one_code_at_worker_2, "wrong at 1 of 4 workers", "1 of 4,096 means at worker 2"),
+        ("_all_to_all", one_code_at_worker_2, "wrong at 4 of 4 workers", "1 of 4,096 means"),
+        # The tolerance of training lets this pass.
+        ("_all_to_all", lambda x: x.at[0, :64].set(~x[0, :64]), "wrong at 4 of 4 workers", "768 of 4,096 means"),
+    ],
+    ids=["one code of a mean", "one code of a change", "many codes of one sender"],
+)
+def test_a_code_that_changes_on_its_way_is_found(collective, fault, found, said, monkeypatch):
+    with_fault(monkeypatch, collective, fault)
+    outcome = codes.check(mesh_of(4))
+    assert (outcome.result, outcome.found) == ("FAILED", found)
+    assert outcome.cause.startswith(said)
+
+
+def test_training_fails_for_a_nan_and_for_a_loss_that_stays():
+    good = reference(ALLREDUCE, 4)
+    assert training.compare(good, good, 0.0).result == "ok"
+    weights = good.weights.copy()
+    weights[3, 5] = np.nan
+    assert training.compare(good._replace(weights=weights), good, 1.0).cause.startswith("the weights of worker 3")
+    stuck = good._replace(losses=np.full_like(good.losses, 3.0))
+    assert training.compare(stuck, stuck, 1.0).cause.startswith("the loss went from 3.000 to 3.000")
+
+
+def test_a_single_device_finds_a_wrong_permutation(monkeypatch):
+    read = in_memory.read_messages
+    monkeypatch.setattr(in_memory, "read_messages", lambda x, round_, *rest: read(x, jnp.maximum(round_, 1), *rest))
+    faults = list(device_checks.faults(device_checks.examine_simulated(jax.devices()[0], 4)))
+    assert faults[0].startswith("`crossover` is 0.")
+    assert not any("allreduce" in fault for fault in faults)
+
+
+# The islands' outer step
+
+
+@pytest.mark.slow
+@pytest.mark.full_compilation
+def test_the_outer_step_has_the_cpu_s_bits_if_devices_do_not_divide_the_parts():
+    assert outer_step.check(jax.devices()[:3]) == ("ok", "the CPU's bits in 98,304 weights", "")
+
+
+def test_one_wrong_code_is_found_although_the_cpu_has_it_too(monkeypatch):
+    packed = signs.packed
+    monkeypatch.setattr(signs, "packed", lambda x, *rest: packed(x.at[7].set(x[7] ^ 1), *rest))
+    outcome = outer_step.check(jax.devices()[:2])
+    assert (outcome.result, outcome.found) == ("FAILED", "wrong codes or arithmetic")
+    assert outcome.cause.startswith("8 of 65,536 weights")  # one in each of the four parts of two segments
+
+
+def test_a_device_that_rounds_otherwise_is_found(monkeypatch):
+    pinned = arithmetic._pinned
+    monkeypatch.setattr(arithmetic, "_pinned", lambda x: pinned(x) if jax.sharding.get_abstract_mesh().empty else x)
+    outcome = outer_step.check(jax.devices()[:2])
+    assert outcome.result == "FAILED"
+    assert "differ from the CPU's, so islands would part" in outcome.cause
+
+
+# Times
+
+
+@pytest.mark.parametrize(("both", "hidden"), [(11.0, 1.0), (12.0, 0.75), (15.0, 0.0)])
+def test_the_hidden_share_leaves_out_what_every_program_costs(both, hidden, monkeypatch):
+    """A launch takes 1 s, the model 10 s, and an exchange 4 s; that of AllReduce only 0.1 s."""
+    programs = step_times.programs(mesh_of(2))
+    seconds = {name: 5.0 if name.endswith("no model") else both for name in programs}
+    seconds |= {"no exchange": 11.0, "no exchange, no model": 1.0, "AllReduce, no model": 1.1}
+    stages = []
+    monkeypatch.setattr(step_times, "_seconds", lambda *args: seconds[stages[-1]])
+    allreduce, crossover, _ = step_times.measure(mesh_of(2), 32, stages.append)
+    assert crossover == {"name": "Crossover", "both": both, "compute": 11.0, "exchange": 4.0, "hidden": hidden}
+    assert allreduce["hidden"] is None
+
+
+def test_the_timed_model_of_an_accelerator_has_the_megabytes():
+    params = jax.eval_shape(lambda: decoder.initial_params(step_times.width_for(32, "gpu")))
+    assert sum(4 * x.size for x in params.values()) == pytest.approx(32e6, rel=0.1)
+
+
+# The machine
+
+
+def test_an_idle_accelerator_is_told(tmp_path, monkeypatch):
+    monkeypatch.setattr(machine, "ACCELERATORS", (str(tmp_path / "nvidia[0-9]*"),))
+    assert machine.check_devices(are_virtual=False) == ("ok", "64 x cpu", "")
+    (tmp_path / "nvidia0").touch()
+    for name in ("JAX_PLATFORMS", "CUDA_VISIBLE_DEVICES"):
+        monkeypatch.delenv(name, raising=False)
+    outcome = machine.check_devices(are_virtual=False)
+    assert outcome.result == "warning"
+    assert "GPU or TPU is NOT checked: pip install 'crossover_jax[cuda12]'" in outcome.cause
+    assert machine.check_devices(are_virtual=True).cause.endswith("leave `--devices` out to check it")
+
+
+def test_the_versions_name_the_driver_nccl_and_libtpu(tmp_path, monkeypatch):
+    packages = {"nvidia_nccl_cu12": "2.28.9", "jax_cuda12_plugin": "0.7.2", "libtpu": "0.0.17", "other": "1"}
+    for name, version in packages.items():
+        (tmp_path / f"{name}-{version}.dist-info").mkdir()
+        (tmp_path / f"{name}-{version}.dist-info" / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho 580.82.07\necho 580.82.07\n")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
+    expected = {"crossover_jax": cj.__version__, "jax": importlib.metadata.version("jax"), "NVIDIA driver": "580.82.07"}
+    expected |= {"nvidia-nccl-cu12": "2.28.9", "jax-cuda12-plugin": "0.7.2", "libtpu": "0.0.17"}
+    versions = machine.versions()
+    assert expected.items() <= versions.items()
+    assert "other" not in versions
+
+
+def test_processes_that_differ_are_named(monkeypatch):
+    monkeypatch.setattr(hosts, "from_each_process", lambda own: [own, own, own | {"jax": "0.12.1"}])
+    said = machine.differences({"jax": "0.10.2", "optax": "0.2.8"})
+    assert said == ["jax is 0.10.2 on process 0, but 0.12.1 on process 2"]
+
+
+# Accelerators that are not here
+
+
+def traced_programs(devices):
+    """By name, with the shapes that `doctor` gives them on accelerators."""
+    n = 4 if len(devices) == 1 else len(devices)
+    mesh = cj.make_mesh(len(devices), devices=devices)
+    workers, on_workers = mesh if len(devices) > 1 else n, jax.NamedSharding(mesh, jax.P("worker"))
+    number = jax.ShapeDtypeStruct((), np.int32, sharding=jax.NamedSharding(mesh, jax.P()))
+
+    def placed(tree):
+        return jax.tree.map(lambda x: jax.ShapeDtypeStruct((n, *x.shape), x.dtype, sharding=on_workers), tree)
+
+    def step(algorithm, loss, width, rows):
+        params = jax.eval_shape(lambda: decoder.initial_params(width))
+        state, tokens = placed((params, jax.eval_shape(algorithm.init, params))), placed(decoder.tokens(0, 1, rows))
+        return training.step_of(algorithm, workers, loss).trace(state, tokens, number)
+
+    for kind in device_checks.kinds(n):
+        model = placed(jax.ShapeDtypeStruct((2**20 * kind.cut.num_segments,), np.float32))
+        yield kind.name, cj.per_worker(kind.mix(), workers, replicated=(1,)).trace([model], number)
+    change = placed(jax.ShapeDtypeStruct((codes.SIZE,), np.float32))
+    yield "codes", cj.per_worker(codes.mean_and_error, workers, donate=False).trace(change)
+    square = placed(jax.ShapeDtypeStruct((1024, 1024), np.float32))
+    yield "products", cj.per_worker(device_checks.products, workers).trace(square)
+    for method in training.METHODS:
+        yield method.name, step(method.around(method.optimizer, n), decoder.loss, training.WIDTH, training.ROWS)
+    width = step_times.width_for(32, "gpu")
+    for name, program in step_times.programs(workers).items():
+        yield f"timed: {name}", step(*program, width, step_times.rows_for(width))
+    inputs, sharding = outer_step.inputs_for(len(devices)), outer_step.sharding_over(devices)
+    programs = outer_step.Programs(outer_step.segmentation_of(inputs), outer_step.SETTINGS, (sharding,))
+    traced = programs.traced([jax.ShapeDtypeStruct(inputs.slow.shape, jnp.float32, sharding=sharding)], donate=True)
+    yield from ((name, traced[name]) for name in ("read", "encode", "step", "write"))
+    rows = [x.update(sharding=programs.sharding) for x in traced["read"].out_info]
+    yield "begin", programs.begin.trace(rows, rows)
+
+
+@pytest.mark.slow
+@pytest.mark.full_compilation
+@pytest.mark.parametrize("topology", ["t4:1x1", "t4:1x2", "h100:2x4"])
+def test_the_programs_compile_for_gpus(topology):
+    compiled = {name: traced.lower().compile() for name, traced in traced_programs(gpu_devices(topology))}
+    for program in compiled.values():
+        memory = program.memory_analysis()
+        assert memory.argument_size_in_bytes + memory.output_size_in_bytes + memory.temp_size_in_bytes < 4 * 2**30
+    for name, collective in (("Crossover", "collective-permute-start"), ("streamed diloco", "all-to-all")):
+        assert (collective in compiled[name].as_text()) == (topology != "t4:1x1")
+
+
+def test_the_programs_lower_for_tpus():
+    programs = traced_programs(jax.devices()[:8])
+    texts = {name: traced.lower(lowering_platforms=("tpu",)).as_text() for name, traced in programs}
+    assert "all_reduce" in texts["AllReduce"]
+    assert "collective_permute" in texts["Crossover"]
+    assert "all_to_all" in texts["streamed diloco"]
+    assert not any(name in texts["timed: no exchange"] for name in ("all_reduce", "all_gather", "collective_permute"))
