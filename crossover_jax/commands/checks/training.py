@@ -50,15 +50,18 @@ class Trained(NamedTuple):
     losses: np.ndarray  # `[steps, workers]`
 
 
-def step_of(algorithm: Algorithm, workers: Workers, loss: Callable = decoder.loss) -> jax.stages.Wrapped:
-    """`(state, tokens, t) -> (state, losses)` of all workers."""
-
+def _step_of_one(algorithm: Algorithm, loss: Callable = decoder.loss) -> Callable:
     def step(state: Any, tokens: jax.Array, t: jax.Array) -> tuple[Any, jax.Array]:
         params, of_algorithm = state
         value, grads = jax.value_and_grad(loss)(params, tokens)
         return algorithm.update(grads, of_algorithm, params, t), value
 
-    return per_worker(step, workers, replicated=["t"])
+    return step
+
+
+def step_of(algorithm: Algorithm, workers: Workers, loss: Callable = decoder.loss) -> jax.stages.Wrapped:
+    """`(state, tokens, t) -> (state, losses)` of all workers."""
+    return per_worker(_step_of_one(algorithm, loss), workers, replicated=["t"])
 
 
 def initial_state(algorithm: Algorithm, workers: Workers, width: int) -> Any:
@@ -72,7 +75,20 @@ def initial_state(algorithm: Algorithm, workers: Workers, width: int) -> Any:
 def train(method: Method, workers: Workers) -> Trained:
     (n,) = axis_sizes(workers, "worker")
     algorithm = method.around(method.optimizer, n)
-    step, state, losses = step_of(algorithm, workers), initial_state(algorithm, workers, WIDTH), []
+    return _run(step_of(algorithm, workers), algorithm, workers)
+
+
+def reference(method: Method, num_workers: int) -> Trained:
+    """By a plain `vmap`, since `per_worker` refuses to simulate workers in one of several processes."""
+    algorithm = method.around(method.optimizer, num_workers)
+    step = jax.jit(jax.vmap(_step_of_one(algorithm), in_axes=(0, 0, None), axis_name="worker"))
+    with jax.default_device(hosts.cpu()), jax.default_matmul_precision("highest"):
+        return _run(step, algorithm, num_workers)
+
+
+def _run(step: Callable, algorithm: Algorithm, workers: Workers) -> Trained:
+    (n,) = axis_sizes(workers, "worker")
+    state, losses = initial_state(algorithm, workers, WIDTH), []
     initial = _as_rows(hosts.on_host(state[0]), n)
     for t in range(NUM_STEPS):
         state, loss = jax.block_until_ready(step(state, split(decoder.tokens(t, n, ROWS), workers), np.int32(t)))
@@ -80,11 +96,6 @@ def train(method: Method, workers: Workers) -> Trained:
     params, of_algorithm = state
     slow = _as_rows(hosts.on_host(of_algorithm.slow), n) if is_diloco_state(of_algorithm) else None
     return Trained(initial, _as_rows(hosts.on_host(params), n), slow, np.stack(hosts.on_host(losses)))
-
-
-def reference(method: Method, num_workers: int) -> Trained:
-    with jax.default_device(hosts.cpu()), jax.default_matmul_precision("highest"):
-        return train(method, num_workers)
 
 
 def check(method: Method, workers: Workers) -> Outcome:
