@@ -433,7 +433,7 @@ def figures_of_many_workers():
 
 def figures_of_benchmarks():
     rows = csv_rows.read(ROOT / "benchmarks" / "spot" / "results.csv")
-    seconds = {row["arm"]: row["seconds to the same loss"] for row in rows if row["weather"] == "calm"}
+    seconds = {row["arm"]: row["seconds"] for row in rows if row["weather"] == "calm"}
     yield f"{seconds['diloco'] / seconds['torchft']:.2f} of torchft's time"
 
     # These single runs are stored on their pages alone.
