@@ -16,7 +16,7 @@ from PIL import Image
 
 from crossover_jax.trainer import limits
 from crossover_jax.trainer.data.documents import formats, sheet_sizes
-from crossover_jax.trainer.data.images import detection
+from crossover_jax.trainer.data.images import decoding, detection
 from crossover_jax.trainer.models.language import architecture
 from crossover_jax.trainer.settings import files
 from tests.trainer.data import capped
@@ -166,6 +166,19 @@ def test_batches_are_bounded_in_bytes(name, read, tmp_path):
         with pyarrow.ipc.new_stream(str(tmp_path / name), table.schema) as writer:
             writer.write_table(table)
     assert capped.run(read, tmp_path / name) == [14_000_000] * 64
+
+
+@pytest.mark.parametrize("read", [capped.cell_sizes, capped.image_cell_sizes])
+def test_a_whole_file_is_not_called_damaged_when_memory_runs_out(read, tmp_path):
+    path = parquet(tmp_path / "a.pq", ["a" * 100_000_000])
+    with pytest.raises(ValueError, match=r"a\.pq: memory ran out while the file was read"):
+        capped.run(read, path, megabytes=80)
+
+
+def test_nor_is_a_whole_image(tmp_path):
+    Image.new("RGB", (5000, 5000)).save(tmp_path / "a.png", compress_level=1)
+    with pytest.raises(decoding.Unreadable, match="needs more memory than is free"):
+        capped.run(capped.colours, tmp_path / "a.png", None, megabytes=40)
 
 
 @pytest.mark.parametrize(

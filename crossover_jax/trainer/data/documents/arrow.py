@@ -11,7 +11,7 @@ import pyarrow.ipc
 import pyarrow.parquet
 
 from crossover_jax.trainer.data.documents import arrow_batches
-from crossover_jax.trainer.data.documents.sources import BadInput, Rows, Schema
+from crossover_jax.trainer.data.documents.sources import BadInput, Rows, Schema, out_of_memory
 
 UNREAD = ...  # stands for the cells of a column that has no role and no strings, such as embeddings
 Restore = Callable[[Any], Any]
@@ -98,6 +98,8 @@ def _from_json(text: str) -> Any:
 def _explained(name: str) -> Iterator[None]:
     try:
         yield
+    except MemoryError as error:  # Arrow's own is also an `ArrowException`
+        raise out_of_memory(error) from None
     except (pyarrow.ArrowException, OSError, UnicodeDecodeError) as error:
         cause = str(error).strip().partition("\n")[0].rstrip(".")
         raise BadInput(f"the file is damaged or is not {name} ({cause}): copy or download it again") from None

@@ -15,7 +15,7 @@ from crossover_jax.trainer.data.documents.sources import BLOCK, BadInput, read_v
 from crossover_jax.trainer.limits import MAX_ROW, MAX_UNPACKED, expands_too_far
 
 BATCH_ROWS = 256
-BATCH_BYTES = 2**27
+BATCH_BYTES = 2**25  # reading takes up to eight times that: Arrow's growing buffers, Python's strings, the last batch
 PAGE_ROWS = 1024  # that a writer may put into one page of Parquet, whatever their size
 
 

@@ -75,6 +75,11 @@ def too_large(number: int | None = None) -> BadInput:
     )
 
 
+def out_of_memory(error: MemoryError) -> BadInput:
+    cause = str(error) or "no more could be allocated"
+    return BadInput(f"memory ran out while the file was read ({cause}): free some, or see whether the file is damaged")
+
+
 def read_bytes(path: pathlib.Path, advance: Callable[[int], None]) -> Generator[bytes, None, None]:
     """The file in blocks, decompressed if its first bytes say so. `advance` is told the bytes read from the disk."""
     with open(path, "rb") as file, contextlib.ExitStack() as stack:

@@ -133,6 +133,8 @@ def _explained(file: BinaryIO) -> Iterator[None]:
     except Image.UnidentifiedImageError:
         file.seek(0)
         raise Unreadable("is not an image that Pillow can read" if file.read(1) else "is empty") from None
+    except MemoryError:
+        raise Unreadable("needs more memory than is free, or is damaged") from None
     except Exception as error:  # Pillow's decoders raise errors of many types
         raise Unreadable(f"is damaged ({error})") from error
 

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 import numpy as np
 
 from crossover_jax.trainer.data import cache
-from crossover_jax.trainer.data.documents.sources import BadInput, Source
+from crossover_jax.trainer.data.documents.sources import BadInput, Source, out_of_memory
 from crossover_jax.trainer.data.images.decoding import Unreadable
 from crossover_jax.trainer.data.images.examples import locked
 from crossover_jax.trainer.data.images.listing import Folder
@@ -76,6 +76,8 @@ class ArrowFile:
                     yield pyarrow.ipc.open_stream(file)
         except BadInput as error:
             raise error.located(Source(self._path, self.name), "row") from None
+        except MemoryError as error:  # Arrow's own is also an `ArrowException`
+            raise out_of_memory(error).located(Source(self._path, self.name), "row") from None
         except (pyarrow.ArrowException, OSError) as error:
             cause = str(error).strip().partition("\n")[0].rstrip(".")
             raise ValueError(
