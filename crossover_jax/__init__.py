@@ -56,6 +56,6 @@ from crossover_jax.workers.state import (
 )
 from crossover_jax.workers.step import in_place, per_worker
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 _old_names.install()  # last, because it builds on all of the above

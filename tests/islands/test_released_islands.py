@@ -1,13 +1,15 @@
-"""Islands of version 0.7 gossip with today's. With outer steps, both are told to upgrade."""
+"""Islands of version 0.7 gossip with today's; with outer steps, both are told to upgrade. Stored members resume."""
 
 import pathlib
 import subprocess
 import sys
+import tarfile
 
+import numpy as np
 import pytest
 
 from crossover_jax.trainer.launch import job
-from tests.released import sources
+from tests.released import members, sources
 
 ROOT = pathlib.Path(__file__).parents[2]
 ISLAND = """
@@ -26,6 +28,24 @@ params = island.finish(params).params
 print(island.status()["exchanged"] > 0, params.tobytes().hex())
 island.leave()
 """
+
+
+@pytest.mark.parametrize("version", ["0.8"])
+def test_a_member_resumes_with_the_outer_state_that_it_saved(version, tmp_path):
+    with tarfile.open(members.HERE / f"{version}-member.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    saved = dict(np.load(tmp_path / "saved.npz"))
+    assert np.abs(saved["momentum"]).min() > 0
+    assert (saved["slow"] != saved["params"]).any()
+
+    member, _ = members.started(tmp_path, saved["params"], members.SAVED_STEP)
+    try:
+        outer_state = member.island.outer_state()
+        assert member.run_step == saved["run_step"] > 0
+        np.testing.assert_array_equal(outer_state.slow, saved["slow"])
+        np.testing.assert_array_equal(outer_state.momentum, saved["momentum"])
+    finally:
+        member.leave()
 
 
 @pytest.mark.slow

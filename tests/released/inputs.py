@@ -115,6 +115,13 @@ def make_task():
     x = np.random.RandomState(0).randint(-4, 5, (1024, 2, 4)).astype(np.float32) / 4
     return Task(init=init, loss=loss, train_data=x[128:], eval_data=x[:128])
 """
+# Only large checkpoints hold φ and its momentum once.
+AS_IF_LARGE = """
+
+from crossover_jax.trainer.checkpoints import omissions
+
+omissions.LARGE = 0
+"""
 MISLEADING_NAMES = """import jax.numpy as jnp
 import numpy as np
 import optax
@@ -202,6 +209,7 @@ WRITERS = {
     "sites.py": lambda path: path.write_text(SITES),
     "mlp.py": lambda path: path.write_text(NNX_TASK),
     "heads.py": lambda path: path.write_text(MISLEADING_NAMES),
+    "large.py": lambda path: path.write_text(MISLEADING_NAMES + AS_IF_LARGE),
     "filters.py": lambda path: path.write_text(OTHER_ROLES),
     "local.py": lambda path: path.write_text(ALGORITHM),
     "wide": lambda folder: write_model(folder, hidden_size=16, intermediate_size=16, num_hidden_layers=1),

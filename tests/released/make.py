@@ -107,6 +107,9 @@ ON_FILES = {
     "0.7-muon": f"{_TRAIN} --task=heads.py --config.num_workers=4 --optimizer=muon",
     "0.7-roles": f"{_TRAIN} --task=filters.py --config.num_workers=2 --optimizer=muon",
     "0.7-diloco-island": f"{_OUTER_SITE} --workdir=run --name=a --task=sites.py:large",
+    "0.8-stream": f"{_TRAIN} --task=large.py --config.num_workers=4 --optimizer=muon --algorithm=diloco "
+    "--config.diloco.every=4 --config.diloco.delay=1 --config.diloco.stream=True",
+    "0.8-diloco-island": f"{_OUTER_SITE} --workdir=run --name=a --task=sites.py:large",
 }
 SWEEPS = {
     "0.6-sweep": "-m crossover_jax sweep --workdir=sweep --task=slope.py --grid algorithm=allreduce,crossover "
@@ -116,8 +119,10 @@ SWEEPS = {
 PEERS = {
     "0.4-weighted-island": f"{_SITE} --workdir=peer --name=b --task=sites.py:small --weight=2",
     "0.7-diloco-island": f"{_OUTER_SITE} --workdir=peer --name=b --task=sites.py:small",
+    "0.8-diloco-island": f"{_OUTER_SITE} --workdir=peer --name=b --task=sites.py:small",
 }
-ROWS_BEFORE_STOP = {"0.7-diloco-island": 10}  # of each island, if not 2: here, until outer steps have been taken
+# Of each island, if not 2: here, until outer steps have been taken.
+ROWS_BEFORE_STOP = {"0.7-diloco-island": 10, "0.8-diloco-island": 10}
 EXPORT = "-m experiments.export run exported --batch_norm=average"
 
 

@@ -24,6 +24,7 @@ PACKAGES = ["crossover_jax", "crossover_jax.topology", "crossover_jax.islands"]
 # What pages and examples import by the path of its module.
 DOCUMENTED_IN_LIBRARY = {
     "crossover_jax.compiled": "traffic",
+    "crossover_jax.costs.traced": "wire_bytes",
     "crossover_jax.gpus": "OPTIONS compiler_options",
     "crossover_jax.plan": "Link gossip_seconds groups recommend",
     "crossover_jax.topology.tables": "Table",

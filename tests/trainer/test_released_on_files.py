@@ -1,4 +1,4 @@
-"""Runs of versions 0.3 to 0.7 on a user's files resume by the same command, as they began, and export and report."""
+"""Runs of versions 0.3 to 0.8 on a user's files resume by the same command, as they began, and export and report."""
 
 import json
 import pathlib
@@ -59,7 +59,7 @@ def resume(name, record):
     slow_except(
         ON_A_MESH,
         *("0.3-lora-by-path", "0.4-algorithm", "0.5-nnx", "0.5-muon", "0.6-diloco", "0.6-muon"),
-        *("0.7-stream", "0.7-muon", "0.7-roles"),
+        *("0.7-stream", "0.7-muon", "0.7-roles", "0.8-stream"),
     ),
 )
 def test_the_same_command_goes_on_as_that_version_did(name, record):
@@ -77,6 +77,8 @@ def test_the_same_command_goes_on_as_that_version_did(name, record):
     if name == "0.7-roles":  # and for good, since they are recorded now
         kinds = {name: kind for name, (kind, _, _) in newest_record()["model"]["roles"].items()}
         assert kinds == {"depthwise": "matrix", "hidden": "matrix", "last": "matrix", "rates": "unknown"}
+    if name == "0.8-stream":
+        assert record["stored_once"]
     if name == "0.3-lora-by-path":
         assert newest_record()["config"]["schedule.learning_rate"] == 2e-5
 
@@ -108,7 +110,11 @@ def test_an_island_goes_on_to_its_end(name, record):
 @pytest.mark.usefixtures("compiled_alike")
 @pytest.mark.parametrize(
     ("name", "small_weight"),
-    [pytest.param("0.4-weighted-island", 2 * 128, marks=pytest.mark.slow), ("0.7-diloco-island", 128)],
+    [
+        pytest.param("0.4-weighted-island", 2 * 128, marks=pytest.mark.slow),
+        ("0.7-diloco-island", 128),
+        pytest.param("0.8-diloco-island", 128, marks=pytest.mark.slow),
+    ],
 )
 def test_weighted_islands_go_on_to_the_optimum_of_their_weighted_data(name, small_weight, record):
     before = read_rows(RUN)
@@ -142,7 +148,7 @@ def test_it_exports_what_that_version_did(name, record):
         np.testing.assert_allclose(array, expected[key], rtol=1e-4, atol=1e-6 * np.abs(array).max(), err_msg=key)
     on_card = re.search(r"\| loss \| (\S+) \|(?: (\S+),)?", pathlib.Path("exported/README.md").read_text())
     loss = float(on_card[1])
-    if name not in ("0.6-island", "0.7-diloco-island"):  # their cards have one model
+    if name < "0.6" or not name.endswith("island"):  # the cards of later islands have one model
         assert figures.workers["eval/workers/loss"] == pytest.approx(float(on_card[2]), abs=2e-4)
     if keeps_average:
         assert figures.loss < loss
