@@ -373,7 +373,8 @@ if step == "0":
     member.leave()
 else:
     ending = member.finish(*state)
-    print(json.dumps([began, ending.islands, float(jax.jit(jax.numpy.sum)(ending.params))]))
+    whole = jax.jit(lambda x: x, out_shardings=jax.NamedSharding(mesh, jax.P()))(ending.params)
+    print(json.dumps([began, ending.islands, np.asarray(whole).tobytes().hex()]))
 """
 
 
@@ -392,4 +393,4 @@ def test_an_island_of_two_hosts_saves_resumes_and_ends_with_one_of_a_single_host
     results = [json.loads(line) for line in said.splitlines() if '["a", "b"]' in line]
     assert len(results) == 3
     assert min(began for began, _, _ in results) >= 15
-    assert len({total for _, _, total in results}) == 1
+    assert len({params for _, _, params in results}) == 1

@@ -95,17 +95,18 @@ def test_after_all_were_killed_the_same_commands_resume_from_the_newest_checkpoi
             assert all(process.poll() is None for process in processes)
             time.sleep(0.2)
         group.kill()
-    saved = max(checkpoints.read_record(tmp_path / x, checkpoints.steps(tmp_path / x)[-1])["examples"] for x in "ab")
-    before = np.loadtxt(tmp_path / "a.steps")
+    saved = {x: checkpoints.read_record(tmp_path / x, checkpoints.steps(tmp_path / x)[-1])["examples"] for x in "ab"}
+    before = {name: np.loadtxt(tmp_path / f"{name}.steps") for name in "ab"}
     with ProcessGroup() as group:
         for name in "ab":
             start(group, name)
         assert group.wait(grace=0, timeout=600)
     assert group.first_failures == {}
-    _, clock, _, _, loss = np.loadtxt(tmp_path / "a.steps")[len(before) :].T
-    assert clock[0] >= saved
+    for name in "ab":  # each keeps its own checkpoint, unless that is stale beside the other's
+        _, clock, _, _, loss = np.loadtxt(tmp_path / f"{name}.steps")[len(before[name]) :].T
+        assert clock[0] > saved[name]
+        assert loss[:40].max() < before[name][20:40, 4].mean()  # no part of the model has gone back to its beginning
     assert checkpoints.read_record(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])["outer_state"]["tick"] > 250
-    assert loss[:40].max() < before[20:40, 4].mean()  # no part of the model has gone back to its beginning
     assert rows(tmp_path / "a")[-1]["eval/mean/loss"] == rows(tmp_path / "b")[-1]["eval/mean/loss"]
 
 
