@@ -62,8 +62,18 @@ def test_a_leaf_that_cannot_travel_is_named_before_anybody_asks():
         Pieces({"data": object()})
 
 
-@pytest.mark.parametrize(("given", "expected"), [("tpu", "tpu,cpu"), ("cuda,cpu", "cuda,cpu"), ("", "")])
-def test_the_cpu_is_added_to_platforms_that_name_only_accelerators(given, expected, monkeypatch):
+@pytest.mark.parametrize(
+    ("given", "has_gpu", "expected"),
+    [
+        ("tpu", False, "tpu,cpu"),
+        ("cuda", True, "cuda,cpu"),
+        ("cuda", False, "cuda"),  # so that JAX fails, as the user has asked
+        ("cuda,cpu", True, "cuda,cpu"),
+        ("", True, ""),
+    ],
+)
+def test_the_cpu_is_added_to_platforms_that_name_only_accelerators(given, has_gpu, expected, monkeypatch):
+    monkeypatch.setattr(hosts, "NVIDIA_DEVICES", [__file__] if has_gpu else [])
     values = {"jax_platforms": given}
     monkeypatch.setattr(hosts.jax, "config", types.SimpleNamespace(values=values, update=values.__setitem__))
     hosts.allow_cpu_backend()

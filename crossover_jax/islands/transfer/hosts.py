@@ -3,6 +3,7 @@
 import functools
 import json
 import logging
+import os
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, NamedTuple
 
@@ -18,6 +19,7 @@ from crossover_jax.islands.transfer import boxes
 
 HEAD_BYTES = 16384  # of the first host's message, and of an address: all hosts must send equally many bytes
 PART_BYTES = 1 << 28  # of a state that travels through the devices
+NVIDIA_DEVICES = ("/dev/nvidia0", "/dev/nvidiactl", "/dev/dxg")  # without any of these, JAX skips the platform "cuda"
 
 
 class Word(NamedTuple):
@@ -159,6 +161,8 @@ class Hosts:
 def allow_cpu_backend() -> None:
     """Add the CPU to a `JAX_PLATFORMS` that names only accelerators. The first one stays the default."""
     platforms = jax.config.values["jax_platforms"]
+    if platforms == "cuda" and not any(map(os.path.exists, NVIDIA_DEVICES)):
+        return  # the CPU would silently take the missing GPU's place
     if platforms and "cpu" not in platforms.split(","):
         jax.config.update("jax_platforms", f"{platforms},cpu")
 

@@ -17,6 +17,8 @@ def require_granted_accelerators() -> None:
     platforms = jax.config.values["jax_platforms"] or jax.config.values["jax_platform_name"] or ""
     if platforms.startswith("cpu"):
         return
+    if platforms == f"{os.environ.get('JAX_PLATFORMS')},cpu":  # importing `islands` has added that, not the user
+        platforms = platforms.removesuffix(",cpu")
     grant = f"JAX_PLATFORMS is {platforms}" if platforms and "cpu" not in platforms else _grant()
     if grant is None:
         return

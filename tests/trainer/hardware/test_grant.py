@@ -46,6 +46,7 @@ def machine(tmp_path, monkeypatch):
         ({"KUBERNETES_SERVICE_HOST": "a"}, None, "accel0", "Kubernetes"),
         ({"CROSSOVER_JAX_GPUS": "8"}, None, "nvidia0", "GPUS=8"),
         ({"JAX_PLATFORMS": "cuda"}, "cuda", None, "JAX_PLATFORMS is cuda"),  # as Ray sets it
+        ({"JAX_PLATFORMS": "cuda"}, "cuda,cpu", "nvidia0", "JAX_PLATFORMS is cuda,"),  # after `import islands`
     ],
 )
 def test_a_job_that_was_given_accelerators_stops_before_it_writes_anything(
