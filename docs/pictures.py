@@ -19,14 +19,14 @@ BAR, GAP, COLUMN, THICK = 76, 84, 268, 20  # a bar's width, gap between two, dis
 STYLE = 'font-family="sans-serif" font-size="13"'
 POOL_OF, ROUNDS, STEPS = 8, 7, 6  # of pool and table
 RESULTS = pathlib.Path(__file__).parents[1] / "experiments" / "results"
-BASELINE = "AllReduce, AdamW"
+BASELINE = "AllReduce, Muon"
 RING_MEGABYTES = 1.063104  # per step, of AllReduce with eight workers
 ARMS = {  # of language models: its study, the end of its name that is at the point, and how far above that is
     BASELINE: ("lm_bytes", "right", 8),
-    "AllReduce, Muon": ("lm_bytes", "right", -4),
-    "outer, Muon": ("lm_blocking", "left", -4),
-    "diloco every 10, Muon": ("lm_blocking", "left", -32),
-    "diloco, Muon": ("lm_bytes", "right", -20),
+    "AllReduce, AdamW": ("lm_bytes", "right", 4),
+    "outer, Muon": ("lm_blocking", "left", 6),
+    "diloco every 10, Muon": ("lm_blocking", "left", 16),
+    "diloco, Muon": ("lm_bytes", "right", -4),
 }
 
 
@@ -142,9 +142,9 @@ def frontier() -> str:
         axes.minorticks_off()
         axes.set_xticks([1 / 300, 1 / 100, 1 / 30, 1 / 10, 1 / 3, 1], ["1/300", "1/100", "1/30", "1/10", "1/3", "1"])
         axes.set_xlabel("bytes of the whole run, as a share of AllReduce's in float32")
-        axes.set_title("bits per byte above AllReduce with AdamW; lower is better", loc="left", fontsize=13)
+        axes.set_title("bits per byte above AllReduce with Muon; lower is better", loc="left", fontsize=13)
         axes.grid(axis="y", color="#dddddd")
-        return svg.as_svg(figure, "Bits per byte above AllReduce with AdamW, against the share of its bytes") + "\n"
+        return svg.as_svg(figure, "Bits per byte above AllReduce with Muon, against the share of its bytes") + "\n"
 
 
 def _beside_allreduce(study: str, arm: str) -> tuple[float, Interval]:

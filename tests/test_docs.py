@@ -386,10 +386,10 @@ def figures_from_scratch():
     low, high = (difference.mean - difference.half) / percent, (difference.mean + difference.half) / percent
     (share,) = {share_of_a_run(row) for row in results("lm_bytes") if row["arm"] == arm}
     sweep = yaml.safe_load((ROOT / "experiments" / "studies" / "lm_bytes.yaml").read_text())
-    lower, higher = (f"{abs(end):.1f} % {'lower' if end < 0 else 'higher'}" for end in (low, high))
+    assert sorted(bits[arm]) == sorted(bits[baseline]) == sweep["seeds"]
     yield f"{DECODER_PARAMETERS / 1e6:.2f} million parameters"
     yield f"every {sweep['arms'][arm]['diloco.every']} steps"
-    yield f"| {share} | {verdict(difference)}: from {lower} to {higher} loss"
+    yield f"| {share} | {low:.1f} to {high:.1f} % {verdict(difference)} loss"
 
     # These single runs are stored in the study's table alone.
     rows = list(rows_below("experiments/studies", r"flags \| bytes"))
@@ -526,13 +526,14 @@ def test_rows_of_loss_against_bytes_are_those_of_their_sweep(study, form):
     last = {row["arm"]: row for row in results(study)}
     shown = list(rows_below("experiments/studies", rf"{form} \| bytes"))
     assert {arm for arm, *_ in shown} == bits.keys()
-    for arm, share, score, *differences in shown:
+    for arm, share, *seeds, score, to_adamw, to_muon in shown:
+        assert seeds == ([str(len(bits[arm]))] if form == "streamed" else [])
         # The streamed study's AllReduce is one worker with the whole batch, which sends nothing.
         is_one_worker = form == "streamed" and arm.startswith("AllReduce")
         assert (last[arm]["megabytes_sent"] == 0) == is_one_worker
         assert share == ("1" if arm.startswith("AllReduce") else share_of_a_run(last[arm]))
         assert score == f"{np.mean(list(bits[arm].values())):.4f}"
-        for difference, baseline in zip(differences, ("AllReduce, AdamW", "AllReduce, Muon"), strict=True):
+        for difference, baseline in zip((to_adamw, to_muon), ("AllReduce, AdamW", "AllReduce, Muon"), strict=True):
             expected = with_minus(f"{paired(bits[arm], bits[baseline]):.4f}")
             assert difference in ("", expected)
 

@@ -1,4 +1,4 @@
-# What was tried for the arms of lm_bytes.yaml that have `diloco`, on validation text.
+# What was tried for the arms of lm_bytes.yaml and lm_bytes_others.yaml that have `diloco`, on validation text.
 #
 #     crossover-jax sweep experiments/studies/lm_bytes_tuning.yaml --workdir=runs/lm_bytes_tuning
 base: lm
