@@ -27,6 +27,7 @@ ALWAYS_COMPARES = contextvars.ContextVar("always_compares", default=False)
 HIGHEST = "_highest"
 AGREED = "_agreed"
 RESTARTED = "_restarted"
+ALWAYS_TRUE = "always_true"
 SUCCESSORS = "_successors"
 
 
@@ -99,6 +100,12 @@ def restarted(step: Any, fast: PyTree, slow: PyTree) -> PyTree:
 @jax.jit
 def _restarted(step: jax.Array, fast: list[jax.Array], slow: list[jax.Array]) -> list[jax.Array]:
     return [jnp.where(step == 0, x.astype(y.dtype), y) for x, y in zip(fast, slow, strict=True)]
+
+
+@jax.jit
+def always_true(flag: jax.Array) -> jax.Array:
+    """A value that waits for `flag`, and is the same on all workers."""
+    return flag | ~lax.optimization_barrier(flag)  # without the barrier, XLA would see that it is true
 
 
 def successors(new: PyTree, old: PyTree) -> PyTree:

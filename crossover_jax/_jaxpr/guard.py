@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from crossover_jax._base.axes import BEGIN_EQUAL, SAME, message_of_step
-from crossover_jax._base.marks import RESTARTED
+from crossover_jax._base.marks import ALWAYS_TRUE, RESTARTED
 from crossover_jax._jaxpr.evaluation import evaluate
 from crossover_jax._jaxpr.reading import (
     Equation,
@@ -65,6 +65,8 @@ def origins_of_marked(step: Program, labels: Sequence[Differs], axes: Iterable[s
             marked.update(*operands)
         if equation.params.get("name") == RESTARTED:  # φ takes θ only before the first step
             return operands[len(operands) - len(equation.outvars) :]
+        if equation.params.get("name") == ALWAYS_TRUE:  # by which a message on GPUs waits for a worker's gradient
+            return [SHARED]
         return default()
 
     if any(map(_is_mark, equations(step))):

@@ -18,6 +18,7 @@ from jax.sharding import Mesh
 
 from crossover_jax._base.axes import are_devices_shared, holding, mesh_platform
 from crossover_jax._base.leaves import PyTree, travels
+from crossover_jax._base.marks import always_true
 from crossover_jax._jaxpr.reading import Program, equations
 from crossover_jax._jaxpr.tracing import current_trace, is_tracing
 from crossover_jax.backends.cpu_forms import all_finite
@@ -133,8 +134,7 @@ def beside_gradient(exchange: Callable[..., PyTree], *trees: PyTree, updates: Py
         return exchange(*trees)
     # `apply_if_finite` makes the same check, so it is computed once.
     is_finite = all_finite([leaf for leaf in jax.tree.leaves(updates) if travels(leaf)])
-    token = is_finite | ~lax.optimization_barrier(is_finite)  # without the barrier, XLA would see that it is true
-    with holding(_OVERLAP, _Overlap(token, current_trace())):
+    with holding(_OVERLAP, _Overlap(always_true(is_finite), current_trace())):
         return exchange(*fenced(trees))
 
 
