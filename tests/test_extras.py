@@ -3,7 +3,6 @@
 import json
 import os
 import subprocess
-import tarfile
 
 import pytest
 
@@ -11,6 +10,7 @@ from crossover_jax.__main__ import OF_TRAINER
 from tests import extras
 from tests.extras import ROOT
 from tests.released import inputs, make
+from tests.released.archives import unpack_archive
 from tests.trainer.gcs import bucket, gcs  # noqa: F401  # fixtures
 from tests.trainer.helpers import read_rows
 from tests.trainer.images import photos, resnets
@@ -99,8 +99,7 @@ def test_without_extras_train_py_and_the_trainer_s_functions_name_the_extra(pyth
 
 
 def test_with_the_trainer_alone_other_features_name_their_extras(pythons):
-    with tarfile.open(make.HERE / "0.5-lora.tar.xz") as archive:
-        archive.extractall(filter="data")
+    unpack_archive(make.HERE / "0.5-lora.tar.xz", ".")
     need_huggingface = [
         f"train {CHATS}",
         f"train {CHATS} --workdir=run",

@@ -3,13 +3,13 @@
 import pathlib
 import subprocess
 import sys
-import tarfile
 
 import numpy as np
 import pytest
 
 from crossover_jax.trainer.launch import job
 from tests.released import members, sources
+from tests.released.archives import unpack_archive
 
 ROOT = pathlib.Path(__file__).parents[2]
 ISLAND = """
@@ -32,8 +32,7 @@ island.leave()
 
 @pytest.mark.parametrize("version", ["0.8"])
 def test_a_member_resumes_with_the_outer_state_that_it_saved(version, tmp_path):
-    with tarfile.open(members.HERE / f"{version}-member.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack_archive(members.HERE / f"{version}-member.tar.xz", tmp_path)
     saved = dict(np.load(tmp_path / "saved.npz"))
     assert np.abs(saved["momentum"]).min() > 0
     assert (saved["slow"] != saved["params"]).any()

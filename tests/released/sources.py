@@ -1,11 +1,11 @@
 """The source of released versions, from the repository's history."""
 
-import io
 import pathlib
 import subprocess
-import tarfile
 
 import pytest
+
+from tests.released.archives import unpack_archive
 
 ROOT = pathlib.Path(__file__).parents[2]
 COMMITS = {"0.6": "334a983", "0.7": "e4d6ffea"}  # of the versions that today's follows bit for bit
@@ -13,10 +13,10 @@ COMMITS = {"0.6": "334a983", "0.7": "e4d6ffea"}  # of the versions that today's 
 
 def unpacked(version, tmp_path_factory):
     """A folder with that version's package."""
-    archive = subprocess.run(["git", "archive", COMMITS[version], "crossover_jax"], cwd=ROOT, capture_output=True)
-    if archive.returncode:
+    archive = tmp_path_factory.mktemp("archive") / "source.tar"
+    command = ["git", "archive", f"--output={archive}", COMMITS[version], "crossover_jax"]
+    if subprocess.run(command, cwd=ROOT, capture_output=True).returncode:
         pytest.skip(f"this checkout lacks the commit of version {version}")
     tree = tmp_path_factory.mktemp(version)
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(tree, filter="data")
+    unpack_archive(archive, tree)
     return tree

@@ -5,7 +5,6 @@ import math
 import pathlib
 import subprocess
 import sys
-import tarfile
 
 import jax
 import numpy as np
@@ -21,6 +20,7 @@ from crossover_jax.trainer.reporting import report_page
 from crossover_jax.trainer.settings.checks import config_of
 from tests.cases import slow_except
 from tests.released import make, states
+from tests.released.archives import unpack_archive
 from tests.released.make import by_name, by_plain_orbax
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -33,8 +33,7 @@ def unpack(tmp_path, data_dir, monkeypatch):
     """Goes into a folder like the one in which a run was written."""
 
     def unpack(name):
-        with tarfile.open(make.HERE / f"{name}.tar.xz") as archive:
-            archive.extractall(tmp_path, filter="data")
+        unpack_archive(make.HERE / f"{name}.tar.xz", tmp_path)
         make.furnish(tmp_path, ROOT, data_dir)
         monkeypatch.chdir(tmp_path)
         return checkpoints.steps(RUN)[-1]

@@ -4,7 +4,6 @@ import json
 import pathlib
 import re
 import shutil
-import tarfile
 
 import numpy as np
 import pytest
@@ -17,6 +16,7 @@ from crossover_jax.trainer.reporting import report_page
 from crossover_jax.trainer.reporting.card import given_config
 from tests.cases import slow_except
 from tests.released import make, sources
+from tests.released.archives import unpack_archive
 from tests.trainer.helpers import read_rows
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -28,8 +28,7 @@ RUN = pathlib.Path("run")
 @pytest.fixture
 def unpacked(name, tmp_path, monkeypatch):
     """The test runs in a folder like the one in which the archive was written."""
-    with tarfile.open(make.HERE / f"{name}.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack_archive(make.HERE / f"{name}.tar.xz", tmp_path)
     (tmp_path / "configs").symlink_to(ROOT / "crossover_jax/trainer/configs")
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)

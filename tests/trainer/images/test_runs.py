@@ -2,7 +2,6 @@
 
 import pathlib
 import shutil
-import tarfile
 
 import numpy as np
 import pytest
@@ -12,6 +11,7 @@ from crossover_jax import trainer
 from crossover_jax.trainer import export, tasks, train
 from crossover_jax.trainer.tasks.images import classify, inspection, pretrained
 from crossover_jax.trainer.tasks.images.training import shared_settings
+from tests.released.archives import unpack_archive
 from tests.trainer.helpers import read_rows
 from tests.trainer.hub_server import hub  # noqa: F401  # a fixture
 from tests.trainer.images import resnets
@@ -27,8 +27,7 @@ MISREAD = pathlib.Path(__file__).with_name("0.3-misread.tar.xz")
 @pytest.fixture
 def config(tmp_path, monkeypatch):
     """That of the archive's run, which is unpacked into the current folder."""
-    with tarfile.open(MISREAD) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack_archive(MISREAD, tmp_path)
     monkeypatch.chdir(tmp_path)
     keys = {"num_workers": 2, "simulate": "yes", "batch_size": 8, "eval_batch_size": 8, "steps": 6, "log_every": 3}
     keys |= {"eval_every": 100, "model.options": {"hidden": (8,), "image_size": 6}}

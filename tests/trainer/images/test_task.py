@@ -7,7 +7,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
 from typing import NamedTuple
 
 import jax
@@ -20,6 +19,7 @@ from crossover_jax.trainer.configs import images
 from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.tasks.images import classify, pretrained
+from tests.released.archives import unpack_archive
 from tests.trainer.images import photos, resnets
 
 ROOT = pathlib.Path(__file__).parents[3]
@@ -149,8 +149,7 @@ def test_a_resnet_of_the_hub_is_trained_from_its_weights_and_leaves_in_its_forma
 
 
 def test_an_export_of_0_2_takes_photos_in_grey_as_it_was_trained(data, tmp_path):
-    with tarfile.open(ROOT / "tests" / "released" / "0.2-images.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack_archive(ROOT / "tests" / "released" / "0.2-images.tar.xz", tmp_path)
     task = tasks.make_task(config_for(tmp_path / "exported", data))
     old = saved(tmp_path / "exported")
     del old["params"]["fc"]

@@ -3,12 +3,12 @@
 import json
 import pathlib
 import shlex
-import tarfile
 
 import pytest
 
 from crossover_jax.__main__ import main
 from tests.released import make
+from tests.released.archives import unpack_archive
 
 WORDS = make.SWEEPS["0.6-sweep"].split()[2:]
 CELLS = "allreduce, seed 0; allreduce, seed 1; crossover, seed 0; crossover, seed 1."
@@ -16,8 +16,7 @@ CELLS = "allreduce, seed 0; allreduce, seed 1; crossover, seed 0; crossover, see
 
 @pytest.fixture(autouse=True)
 def cells_stay(tmp_path, monkeypatch):
-    with tarfile.open(make.HERE / "0.6-sweep.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack_archive(make.HERE / "0.6-sweep.tar.xz", tmp_path)
     monkeypatch.chdir(tmp_path)
     contents = {path: path.read_bytes() for path in tmp_path.glob("sweep/*/*/**/*") if path.is_file()}
     yield
