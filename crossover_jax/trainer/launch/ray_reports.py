@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 LOOK_SECONDS = 2  # between two looks for a notice of preemption, which may come only 30 s ahead
 REPORT_SECONDS = 5  # after which a record without an evaluation is reported
+DELIVERY_SECONDS = 30  # for which a worker that fails waits for Ray to take its reports
 
 
 class Reporter:
@@ -66,6 +67,12 @@ class Reporter:
         if self._unreported is not None:
             self._report(self._unreported)
             self._unreported = None
+
+    def wait_for_delivery(self) -> None:
+        """Call this before raising an error, at which Ray drops the reports that it has not yet taken."""
+        import ray.train
+
+        ray.train.get_all_reported_checkpoints(timeout_s=DELIVERY_SECONDS)
 
     def look_for_notice(self) -> bool:
         """Whether a node of this run is about to be taken away."""

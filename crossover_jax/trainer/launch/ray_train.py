@@ -139,6 +139,7 @@ def _train_and_report(config: ml_collections.ConfigDict, workdir: RunPath, optio
             # An error would count towards `max_failures`. One that has another cause recurs after the restart.
             processes.say(f"waiting for Ray to restart the run without the node that it loses, after: {error}")
             threading.Event().wait()
+        reporter.wait_for_delivery()
         raise
     reporter.flush()
     # An earlier start may have died before its report.

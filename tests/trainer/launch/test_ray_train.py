@@ -63,7 +63,8 @@ def test_two_workers_survive_sigkill_of_one_with_the_bits_of_an_undisturbed_run(
 
 @pytest.mark.tools
 def test_a_single_worker_saves_at_sigterm_and_a_complete_run_gives_its_result_again(isolated_python, tmp_path):
-    assert isolated_python("ray_driver.py", "1", "SIGTERM", "SIGTERM") == 0
+    """Ray takes reports more slowly than they come, so some are still waiting when the worker stops."""
+    assert isolated_python("ray_driver.py", "1", "SIGTERM", "SIGTERM", RAY_TRAIN_HEALTH_CHECK_INTERVAL_S="4") == 0
     saves = [report for report in read_lines(tmp_path / "SIGTERM.jsonl") if "checkpoint_step" in report]
     assert 25 <= saves[3]["checkpoint_step"] < 30
     assert saves[-2] == saves[-1] == read_lines(tmp_path / "SIGTERM.json")[0]["metrics"]
