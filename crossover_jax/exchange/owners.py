@@ -142,6 +142,9 @@ class Owners:
         change = codec.to_rows(self._varying(parts))
         own_row = [rows[me] for rows in change]
         messages, sent = changes.encode_change(codec, change, None if squares is None else jnp.sqrt(squares[0]))
+        # Under `vmap`, JAX gives a wrong shape if all workers have the same operand, as in a loop's first step.
+        # Inside `send_early`, XLA would move this select to the stream of the messages.
+        messages = _zero_unless(self._index() >= 0, messages)
         received = send_early(self._all_to_all, messages, token)
         refusals = self._refusals(squares, lambda _: jnp.square(changes.norms_in(received)))
         is_accepted = refusals.is_accepted
@@ -174,8 +177,7 @@ class Owners:
         return parts
 
     def _all_to_all(self, messages: Array) -> Array:
-        # Under `vmap`, JAX gives a wrong shape if all workers have the same operand, as in a loop's first step.
-        by_level = _zero_unless(self._index() >= 0, messages).reshape(*map(lax.axis_size, self.axes), -1)
+        by_level = messages.reshape(*map(lax.axis_size, self.axes), -1)
         for level, axis in enumerate(self.axes):
             by_level = lax.all_to_all(by_level, axis, level, level)
         return by_level.reshape(messages.shape)
