@@ -2,11 +2,12 @@
 PYTHON ?= python3
 WORKDIR ?= runs/$(RUN)-$(shell date +%Y%m%d-%H%M%S)
 BIN := .venv/bin
-INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
+PIP_INSTALL := -m pip install --quiet --disable-pip-version-check
+INSTALL := $(BIN)/python $(PIP_INSTALL) --constraint constraints.txt
 PARTS := test-library test-islands test-trainer test-tools
 TRAINERS := tunix maxtext keras levanter
 
-.PHONY: train lm finetune paper oracles gpu-compiler storm drill test test-wheel test-rest test-newest test-oldest test-all $(PARTS) lint format docs linkcheck .venv
+.PHONY: train lm finetune paper oracles gpu-compiler storm drill test test-wheel test-rest test-newest test-gpus test-oldest test-all $(PARTS) lint format docs linkcheck .venv
 
 .NOTPARALLEL:  # two pips must not write into .venv at once
 
@@ -31,16 +32,22 @@ oracles: .venv/for-oracles
 .venv/for-oracles: pyproject.toml constraints.txt | .venv/pyvenv.cfg
 	$(PYTHON) -m venv .venv/oracles
 	$(BIN)/python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["oracles"], sep="\n")' > .venv/oracles/requirements.txt
-	.venv/oracles/bin/python -m pip install --quiet --disable-pip-version-check -r .venv/oracles/requirements.txt
+	.venv/oracles/bin/python $(PIP_INSTALL) -r .venv/oracles/requirements.txt
 	@touch $@
 
-# XLA's compiler for GPUs, which exists for Linux. In a folder apart: every process would load it, and miss its GPU.
+# Adds XLA's compiler for GPUs, which exists for Linux, to the environment $(1). It gets a folder apart: every process
+# would load it, and miss its GPU.
+define install-gpu-compiler
+[ "$$(uname)" = Linux ] || exit 0; \
+jaxlib=$$($(1)/bin/python -c 'import jaxlib; print(jaxlib.__version__)'); \
+$(1)/bin/python $(PIP_INSTALL) --no-deps --upgrade --target $(1)/gpu-compiler \
+	jax-cuda12-plugin==$$jaxlib jax-cuda12-pjrt==$$jaxlib nvidia-cuda-nvcc-cu12==12.9.86
+endef
+
 gpu-compiler: .venv/for-gpu-compiler
 
-.venv/for-gpu-compiler: JAXLIB = $(shell $(BIN)/python -c 'import jaxlib; print(jaxlib.__version__)')
 .venv/for-gpu-compiler: .venv/for-training
-	[ "$$(uname)" != Linux ] || $(INSTALL) --no-deps --upgrade --target .venv/gpu-compiler \
-		jax-cuda12-plugin==$(JAXLIB) jax-cuda12-pjrt==$(JAXLIB) nvidia-cuda-nvcc-cu12==12.9.86
+	$(call install-gpu-compiler,.venv)
 	@touch $@
 
 # jax[tpu] names the libtpu that fits the installed JAX. Not every platform or package index has it.
@@ -63,17 +70,28 @@ gpu-compiler: .venv/for-gpu-compiler
 	$(INSTALL) --editable '.[docs]'
 	@touch $@
 
-# The newest JAX needs Python 3.12 or later. pyenv runs a version that is not the active one only by PYENV_VERSION.
+# Makes the environment $(1) for a recent JAX. pyenv runs a version that is not the active one only by PYENV_VERSION.
+define recent-venv
+@for version in 3.13 3.12 3.14; do \
+	PYENV_VERSION=$$version python$$version -m venv --clear $(1) 2> /dev/null && exit; \
+done; echo "the newest JAX needs python3.12 or later on PATH, with its module venv" >&2; exit 1
+endef
+
 .venv/for-newest: constraints-newest.txt | .venv/pyvenv.cfg
-	@for version in 3.13 3.12 3.14; do \
-		PYENV_VERSION=$$version python$$version -m venv --clear .venv/newest 2> /dev/null && exit; \
-	done; echo "the newest JAX needs python3.12 or later on PATH, with its module venv" >&2; exit 1
-	.venv/newest/bin/python -m pip install --quiet --disable-pip-version-check --requirement constraints-newest.txt
+	$(call recent-venv,.venv/newest)
+	.venv/newest/bin/python $(PIP_INSTALL) --requirement constraints-newest.txt
+	@touch $@
+
+# From Python 3.12 on, constraints.txt names the newest JAX that has a CUDA plugin.
+.venv/for-cuda: pyproject.toml constraints.txt | .venv/pyvenv.cfg
+	$(call recent-venv,.venv/cuda)
+	.venv/cuda/bin/python $(PIP_INSTALL) --constraint constraints.txt --editable '.[trainer,test]'
+	$(call install-gpu-compiler,.venv/cuda)
 	@touch $@
 
 # The lowest optax that the library allows, in a folder apart, with what only it needs.
 .venv/for-oldest: Makefile | .venv/pyvenv.cfg
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade --target .venv/oldest \
+	$(BIN)/python $(PIP_INSTALL) --no-deps --upgrade --target .venv/oldest \
 		optax==0.2.6 chex==0.1.92 toolz==1.2.0
 	@touch $@
 
@@ -140,13 +158,17 @@ test-newest: .venv/for-newest
 	$(NEWEST_PYTEST) --tier=quick $$(grep -Eo '^tests/[^:]+' tests/quick.txt | grep -Ev '^tests/(trainer/|jaxpr/|test_extras)' | uniq)
 	$(NEWEST_PYTEST) -m 'not slow and not tools' tests/jaxpr
 
+# All tests that compile for GPUs, on the JAX that users of GPUs get.
+test-gpus: .venv/for-cuda
+	.venv/cuda/bin/python -m pytest $(PARALLEL) -m gpus
+
 # The library's algorithms and the hook of islands on the lowest optax, which Levanter needs.
 test-oldest: .venv/for-tests .venv/for-oldest
 	PYTHONPATH=.venv/oldest $(PYTEST) --tier=quick tests/algorithms
 	PYTHONPATH=.venv/oldest $(PYTEST) crossover_jax/algorithms crossover_jax/islands/hook
 
 # All tests, in parts that also run alone. build/PART.xml has the duration of each test.
-test-all: test-wheel test-oldest $(PARTS)
+test-all: test-wheel test-oldest test-gpus $(PARTS)
 
 $(PARTS): export CROSSOVER_JAX_ORACLE ?= $(CURDIR)/.venv/oracles/bin/python
 $(PARTS): test-%: .venv/for-tests .venv/for-gpu-compiler .venv/for-oracles

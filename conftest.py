@@ -166,3 +166,7 @@ def pytest_runtest_setup(item):
         compile_cheaply(cheap)
         jax.clear_caches()  # drop what was compiled the other way, such as initialization
     let_children_compile_cheaply(cheap and item.get_closest_marker("tools") is None)
+    if item.get_closest_marker("gpus"):
+        from tests.gpus import load_compiler  # it imports the library, which must follow the import hook
+
+        load_compiler()

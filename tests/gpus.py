@@ -23,11 +23,10 @@ COMPILER = pathlib.Path(sys.prefix) / "gpu-compiler"
 
 def gpu_devices(topology):
     """As `compile_only.gpu_devices`. Without the compiler the test is skipped, and in CI it fails."""
-    _load_compiler()
     try:
         return compile_only.gpu_devices(topology)
     except compile_only.NoCompiler:
-        unavailable("it compiles for GPUs: make gpu-compiler")
+        unavailable("it compiles for GPUs, which needs `make gpu-compiler` and the marker `gpus`")
 
 
 def compiler_environment():
@@ -45,7 +44,8 @@ def all_reduce_operations(text):
 
 
 @functools.cache
-def _load_compiler():
+def load_compiler():
+    """Runs before each test with the marker `gpus`."""
     if not COMPILER.is_dir() or importlib.util.find_spec("jax_cuda12_plugin"):
         return
     jax.devices()  # JAX's own search for plugins is over, so it cannot load this one a second time

@@ -152,6 +152,7 @@ def test_in_bfloat16_the_steps_are_near_those_of_numpy_also_of_rank_one():
     assert not steps[3].any()
 
 
+@pytest.mark.gpus
 @pytest.mark.full_compilation
 def test_in_bfloat16_gpus_multiply_in_it_and_send_half_the_bytes():
     shapes, axes, spec, num_matrices = LAYOUTS["a stack"]

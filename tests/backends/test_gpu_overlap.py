@@ -65,6 +65,7 @@ def compiled_for(name, card, num_workers):
     return step.lower(*shapes).compile({"xla_gpu_enable_triton_gemm": False}).as_text(), mesh
 
 
+@pytest.mark.gpus
 @pytest.mark.full_compilation
 @pytest.mark.parametrize(
     ("name", "card", "num_workers"),
@@ -82,6 +83,7 @@ def test_every_message_is_in_flight_during_the_gradient_on_a_stream_of_its_own(n
     assert annotated == ["collective-permute"] * (num_workers - 1)
 
 
+@pytest.mark.gpus
 @pytest.mark.full_compilation
 @pytest.mark.parametrize("name", ["streamed", pytest.param("accumulated", marks=pytest.mark.slow)])
 def test_both_collectives_of_streamed_outer_steps_are_in_flight_during_the_gradient(name, monkeypatch):
@@ -97,6 +99,7 @@ def test_both_collectives_of_streamed_outer_steps_are_in_flight_during_the_gradi
     assert " conditional(" not in text
 
 
+@pytest.mark.gpus
 @pytest.mark.slow
 @pytest.mark.full_compilation
 @pytest.mark.parametrize(
@@ -114,12 +117,14 @@ def test_streamed_outer_steps_need_a_small_share_of_a_model_in_temporaries(rate,
     assert compiled.memory_analysis().temp_size_in_bytes < share * 4 * sum(x.size for x in params.values()) / 8
 
 
+@pytest.mark.gpus
 @pytest.mark.full_compilation
 def test_an_exchange_after_the_step_waits_for_the_gradient_and_gets_no_options(monkeypatch):
     monkeypatch.setattr(gpus, "OPTIONS", {"no_such_option": True})
     assert overlap(*compiled_for("after", "h100", 2)) == Overlap(share=0.0, messages=1, dependent=1, least_share=0.0)
 
 
+@pytest.mark.gpus
 @pytest.mark.full_compilation
 def test_multi_gossip_compiles_to_a_message_for_each_hop_and_round():
     text, mesh = compiled_for("multi_gossip", "h100", 4)

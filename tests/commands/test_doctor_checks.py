@@ -239,6 +239,7 @@ def traced_programs(devices):
     yield "begin", programs.begin.trace(rows, rows)
 
 
+@pytest.mark.gpus
 @pytest.mark.slow
 @pytest.mark.full_compilation
 @pytest.mark.parametrize("topology", ["t4:1x1", "t4:1x2", "h100:2x4"])

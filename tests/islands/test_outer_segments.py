@@ -172,6 +172,7 @@ def traced(leaves):
     return Programs(parameters.segmentation, Diloco(), tuple(parameters.shardings)).traced(leaves, donate=True)
 
 
+@pytest.mark.gpus
 @pytest.mark.full_compilation
 @pytest.mark.parametrize(
     ("topology", "sizes", "state_gib"),

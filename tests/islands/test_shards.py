@@ -143,6 +143,7 @@ def programs(leaf, rows):
     yield reference._checksum.trace(leaf)
 
 
+@pytest.mark.gpus
 @pytest.mark.full_compilation
 @pytest.mark.parametrize(
     ("topology", "sizes", "name"),

@@ -31,6 +31,7 @@ def test_the_estimate_is_near_the_error_of_all_values(inner, capsys):
     assert estimate == pytest.approx(np.linalg.norm(values - values.astype(jnp.bfloat16)), rel=0.03)
 
 
+@pytest.mark.gpus
 @pytest.mark.full_compilation
 def test_gpus_gather_no_leaf_for_it():
     mesh = cj.make_mesh(2, {"fsdp": 8}, devices=gpu_devices("a100-40gb:2x8"))

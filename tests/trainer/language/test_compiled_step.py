@@ -77,6 +77,7 @@ def test_the_reference_of_differences_has_the_dtype_of_the_files_in_new_runs(is_
     assert {leaf.dtype.name for leaf in jax.tree.leaves(state.algorithm) if leaf.ndim > 1} == dtypes
 
 
+@pytest.mark.gpus
 @pytest.mark.slow
 @pytest.mark.full_compilation
 @pytest.mark.parametrize(("model_type", "gpus", "quantize"), [("llama", 2, None), ("gemma3_text", 1, "nf4")])
@@ -88,6 +89,7 @@ def test_gpus_hold_no_second_copy_of_a_frozen_base(model_type, gpus, quantize, t
     assert memory.temp_size_in_bytes < memory.argument_size_in_bytes / 5
 
 
+@pytest.mark.gpus
 @pytest.mark.slow
 @pytest.mark.full_compilation
 def test_no_loop_of_a_step_makes_a_t4_wait_for_the_host(tmp_path):

@@ -51,6 +51,7 @@ def test_a_lack_of_memory_ends_in_a_sentence(folder, monkeypatch):
         generate.main([folder, "--prompt=a", "--quantize=int8"])
 
 
+@pytest.mark.gpus
 @pytest.mark.slow
 @pytest.mark.full_compilation
 @pytest.mark.parametrize(

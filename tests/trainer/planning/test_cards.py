@@ -134,6 +134,7 @@ def planned_run(config, devices, cluster):
     return AbstractRun(config, task, devices, num_steps=1000, is_island=False)
 
 
+@pytest.mark.gpus
 @pytest.mark.parametrize(("platform", "layout", "algorithm", "optimizer", "model"), table())
 def test_the_step_lowers(platform, layout, algorithm, optimizer, model, tmp_path, monkeypatch):
     num_hosts, devices_per_host, layout_keys = LAYOUTS[layout]
@@ -156,6 +157,7 @@ def test_the_step_lowers(platform, layout, algorithm, optimizer, model, tmp_path
         assert any(f"stablehlo.{name}" in text for name in ("collective_permute", "all_reduce", "all_to_all"))
 
 
+@pytest.mark.gpus
 def test_one_gpu_that_simulates_workers_gets_no_convolutions_for_cpus():
     config = trainer.load_config(model="resnet8", num_workers=2, batch_size=8, micro_batches=2, algorithm="alone")
     devices = gpu_devices("h100")
@@ -167,6 +169,7 @@ def test_one_gpu_that_simulates_workers_gets_no_convolutions_for_cpus():
 slow = partial(pytest.param, marks=pytest.mark.slow)
 
 
+@pytest.mark.gpus
 @pytest.mark.full_compilation
 @pytest.mark.parametrize(
     ("layout", "algorithm", "optimizer", "method", "sequence"),

@@ -30,6 +30,7 @@ pytestmark = pytest.mark.full_compilation
 RING = [(device, (device + 1) % 4) for device in range(4)]
 
 
+@pytest.mark.gpus
 @pytest.mark.parametrize(
     ("operation", "collective", "share"),
     [
@@ -53,6 +54,7 @@ def test_every_collective_is_counted(operation, collective, share, sizes):
     assert (row.operation, row.bytes_per_chip) == (operation, share * 4 * sum(sizes))
 
 
+@pytest.mark.gpus
 @pytest.mark.parametrize("card", GPUS)
 def test_the_compiler_accepts_each_card(card):
     sharding = NamedSharding(Mesh(gpu_devices(card), "x"), P())
@@ -74,6 +76,7 @@ def compile_once(monkeypatch):
     monkeypatch.setattr(jax.stages.Lowered, "compile", cached)
 
 
+@pytest.mark.gpus
 def test_simulated_workers_take_turns_where_a_card_is_too_small(compile_once, monkeypatch):
     devices = gpu_devices("h100")
     config = load_config("fashion_mnist", model="mlp", batch_size=2**16)
@@ -83,6 +86,7 @@ def test_simulated_workers_take_turns_where_a_card_is_too_small(compile_once, mo
     assert preflight.preflight(config, devices)["fits"]
 
 
+@pytest.mark.gpus
 def test_a_fit_needs_a_tenth_of_the_pool_to_spare(compile_once, monkeypatch):
     devices = gpu_devices("t4")
     needed = preflight.preflight(linear_config(), devices)["needed_bytes_per_chip"]
@@ -93,6 +97,7 @@ def test_a_fit_needs_a_tenth_of_the_pool_to_spare(compile_once, monkeypatch):
     assert "XLA_CLIENT_MEM_FRACTION=0.9" in findings["alternatives"][-1]
 
 
+@pytest.mark.gpus
 def test_a_users_algorithm_is_compiled():
     algorithm = lambda optimizer, num_workers: cj.crossover_sgd(optimizer, num_workers, wire="bfloat16")
     findings = preflight.preflight(load_config(task=linear_task, algorithm=algorithm), gpu_devices("l4:2x1"))
@@ -100,6 +105,7 @@ def test_a_users_algorithm_is_compiled():
         assert sum(row["bytes_per_worker"] for row in findings[name]["collectives"]) == 2 * MIB
 
 
+@pytest.mark.gpus
 def test_the_table_has_the_overlap_and_all_that_a_run_sends():
     config = load_config(task=linear_task, steps=10, batch_size=8, crossover={"during": True})
     findings = preflight.preflight(config, gpu_devices("h100:2x1"))
@@ -110,6 +116,7 @@ def test_the_table_has_the_overlap_and_all_that_a_run_sends():
     assert "collective-permute over worker, between hosts" in table
 
 
+@pytest.mark.gpus
 def test_an_island_sends_nothing_in_its_step_and_holds_its_reference(compile_once):
     devices = gpu_devices("rtx4090")
     config = linear_config()
@@ -121,6 +128,7 @@ def test_an_island_sends_nothing_in_its_step_and_holds_its_reference(compile_onc
     assert narrow["step"]["total_bytes_per_chip"] - plain["step"]["total_bytes_per_chip"] == 4 * MIB
 
 
+@pytest.mark.gpus
 @pytest.mark.parametrize(
     ("algorithm", "topology", "programs"),
     [
@@ -147,6 +155,7 @@ def test_without_the_compiler_one_line_names_the_extra():
     assert done.stderr.endswith("pip install 'crossover_jax[preflight-gpu]'.\n")
 
 
+@pytest.mark.gpus
 def test_the_command_shards_8b_over_a_host_and_refuses_it_on_one_card(tmp_path, capsys):
     """The layers are a loop, so the real size compiles as fast as a toy."""
     config = which_gpu.config_of(Case("8B", "full", ""), tmp_path)
@@ -168,6 +177,7 @@ def test_the_command_shards_8b_over_a_host_and_refuses_it_on_one_card(tmp_path, 
     assert "--lora=16" in printed.err
 
 
+@pytest.mark.gpus
 @pytest.mark.slow
 @pytest.mark.parametrize("case", which_gpu.LAYOUTS[1:], ids=str)
 def test_the_usual_runs_fit_with_default_flags(case, tmp_path):
@@ -175,6 +185,7 @@ def test_the_usual_runs_fit_with_default_flags(case, tmp_path):
     assert which_gpu.measure(case, tmp_path)["fits"]
 
 
+@pytest.mark.gpus
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["allreduce", "sgp", "crossover", "hierarchical"])
 def test_the_papers_resnet50_fits(name):
