@@ -1,6 +1,7 @@
 """The imports follow the arrows of docs/design.md."""
 
 import ast
+import functools
 import pathlib
 import re
 
@@ -48,9 +49,9 @@ EXTRAS = {
 }  # packages that one file imports inside its functions, and says how to install
 
 
+@functools.cache
 def imports(path):
-    for node in ast.walk(ast.parse(path.read_text())):
-        yield from imports_of(node)
+    return [name for node in ast.walk(ast.parse(path.read_text())) for name in imports_of(node)]
 
 
 def imports_of(node):

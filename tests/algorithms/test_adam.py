@@ -67,6 +67,7 @@ def test_the_second_moment_is_that_of_the_average_gradient(signal, workers):
     assert plain == pytest.approx(signal**2 + 1, rel=0.03)
 
 
+@pytest.mark.slow
 def test_workers_that_gossip_take_the_steps_of_adam_on_the_average_gradient():
     """The workers' average step, which mixed parameters take, is as long as Adam's step after an all-reduce."""
     gradients = noisy(0.2 * np.random.default_rng(1).normal(size=4000))

@@ -163,7 +163,11 @@ ALGORITHMS = {
         permutes=4,
     ),
 }
-every_algorithm = pytest.mark.parametrize("name", ALGORITHMS)
+# These only combine the parts of others anew.
+VARIANTS = {"average_params", "crossover_local", "no_segments", "neither", "relative", "relative_unrenewed", "outer"}
+VARIANTS |= {"outer_average", "diloco", "elastic", "two_rounds", "two_pools"}
+DISTINCT = [name for name in ALGORITHMS if name not in VARIANTS]
+every_algorithm = pytest.mark.parametrize("name", slow_except(ALGORITHMS, *DISTINCT))
 
 
 def mesh():
@@ -324,7 +328,7 @@ def test_one_compilation_donated_state_and_the_promised_collectives(name):
     assert not found
 
 
-@pytest.mark.parametrize("name", slow_except(ALGORITHMS, "sgp", "crossover_paper", "int4", "outer_overlap"))
+@pytest.mark.parametrize("name", slow_except(DISTINCT, "sgp", "crossover_paper", "int4", "outer_overlap"))
 def test_mesh_is_simulation_in_float64_over_20_steps(name):
     with jax.enable_x64(True):
         on_mesh, _, _, _ = train(name, mesh(), 20, np.float64)
@@ -334,10 +338,16 @@ def test_mesh_is_simulation_in_float64_over_20_steps(name):
 
 
 @pytest.mark.parametrize(
-    ("num_workers", "num_devices"),
-    [(8, 2), pytest.param(8, 4, marks=pytest.mark.slow), pytest.param(64, 8, marks=pytest.mark.slow)],
+    ("name", "num_workers", "num_devices"),
+    [
+        ("allreduce", 8, 2),
+        ("push_sum", 8, 2),
+        ("crossover_paper", 8, 2),
+        pytest.param("crossover", 64, 8, marks=pytest.mark.slow),
+        pytest.param("multi_gossip", 64, 8, marks=pytest.mark.slow),
+        *(pytest.param(name, 8, 4, marks=pytest.mark.slow) for name in DISTINCT),
+    ],
 )
-@pytest.mark.parametrize("name", slow_except(ALGORITHMS, "allreduce", "push_sum", "crossover_paper", "multi_gossip"))
 def test_several_workers_on_each_device_are_one_device_in_float64(name, num_workers, num_devices):
     with jax.enable_x64(True):
         shared = train(name, cj.on_devices(num_workers, jax.devices()[:num_devices]), 6, np.float64)[:2]
@@ -456,10 +466,9 @@ def test_momentum_of_adam_is_shared_and_its_count_is_not():
     assert found.count.tolist() == [1] * WORKERS
 
 
-@pytest.mark.parametrize("place_of", [lambda: WORKERS, mesh], ids=["simulated", "mesh"])
-def test_differences_to_a_reference_mix_like_the_parameters_and_in_int8_to_a_closer_agreement(place_of):
+def test_differences_to_a_reference_mix_like_the_parameters_and_in_int8_to_a_closer_agreement():
     x = np.random.default_rng(0).normal(size=(WORKERS, 7, 300)).astype(np.float32)
-    where, start = place_of(), jnp.asarray(x[0])
+    where, start = WORKERS, jnp.asarray(x[0])
 
     def mixed(algorithm, steps):
         step = cj.per_worker(lambda x, state, t: algorithm.update(0 * x, state, x, t), where, (2,))

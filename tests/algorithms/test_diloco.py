@@ -1,6 +1,5 @@
 """`diloco` against numpy, with and without quantization, wherever workers can lie."""
 
-import functools
 import re
 
 import jax
@@ -133,11 +132,9 @@ def test_the_outer_optimizer_sees_the_mean_so_it_need_not_be_linear():
 @pytest.mark.parametrize(
     ("wire", "decay", "num_workers", "place"),
     [
-        ("int2", 0.9, 4, "mesh"),
         ("int2", 0.9, 6, "shared devices"),
-        ("int2", 0.0, 2, "simulated"),
         ("int1", 0.95, 3, "mesh"),
-        ("int4", 0.9, 5, "simulated"),
+        ("int4", 0.0, 2, "simulated"),
         ("int8", 0.9, 7, "mesh"),
     ],
 )
@@ -250,23 +247,7 @@ def test_as_optax_leaves_frozen_and_unchosen_leaves_out_of_the_outer_step():
     assert np.corrcoef(np.ravel(params["a"][0]), target["a"].mean(0).ravel())[0, 1] > 0.8
 
 
-@functools.cache
-def four_workers_inside_a_period():
-    algorithm = cj.diloco(optax.sgd(RATE), every=EVERY)
-    return algorithm, states(algorithm, 4, targets(4), 3)[-1]
-
-
-@pytest.mark.parametrize("num_workers", [3, 8])
-def test_other_workers_take_over_inside_a_period_with_the_same_phi_and_the_same_mean_error(num_workers):
-    algorithm, before = four_workers_inside_a_period()
-    after = cj.resize(before, cj.overlap_matrix(4, num_workers))
-    errors = [as_vectors(optax.tree.get(state, "error")).mean(0) for state in (before, after)]
-    np.testing.assert_allclose(*errors, atol=1e-6)
-    np.testing.assert_array_equal(as_vectors(after[1].slow)[-1], as_vectors(before[1].slow)[0])
-    params, _ = cj.per_worker(step_of(algorithm), num_workers, ["t"])(after, as_tree(targets(num_workers)), 3)
-    cj.check_copies(params)
-
-
+@pytest.mark.slow
 def test_bfloat16_parameters_keep_their_dtype_under_strict_promotion():
     with jax.numpy_dtype_promotion("strict"), jax.numpy_rank_promotion("raise"):
         history = states(cj.diloco(optax.sgd(RATE), every=EVERY), 4, targets(4, jnp.bfloat16), 2)

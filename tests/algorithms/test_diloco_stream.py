@@ -61,7 +61,7 @@ def assert_equal_to_numpy(state, expected):
     np.testing.assert_allclose(as_vectors(state[1].slow)[-1], expected[1], atol=3e-6)
 
 
-@pytest.mark.parametrize(("place", "delay"), [("mesh", 2), ("simulated", 0), ("simulated", 1), ("shared devices", 3)])
+@pytest.mark.parametrize(("place", "delay"), [("mesh", 2), ("simulated", 0), ("shared devices", 3)])
 def test_without_quantization_it_is_numpy(place, delay):
     history = states(streamed(wire=None, delay=delay), PLACES[place](6), targets(6), 14)
     for num_steps in (1, 2, 3, 14):
@@ -130,6 +130,7 @@ def test_each_device_of_a_worker_cuts_its_own_shard_and_sends_in_two_collectives
     assert_equal_to_numpy(state, numpy_streamed(target, 9, segment_of=np.concatenate(of_shards, axis=None)))
 
 
+@pytest.mark.slow
 def test_leaves_of_many_buckets_and_dtypes_travel_in_two_collectives_in_both_forms():
     params = [jnp.zeros(2**20), jnp.zeros(2**20), jnp.zeros(30, jnp.bfloat16), jnp.zeros(())]
     for algorithm in (streamed(), cj.diloco(optax.sgd(RATE), every=1)):

@@ -85,9 +85,7 @@ def sharded_step(optimizer, params, specs, mesh):
     return cj.per_worker(step, mesh, out_specs=(specs, state_specs)), cj.copies(params, mesh, specs=specs), state
 
 
-@pytest.mark.parametrize(
-    ("inner", "bytes_at_a_time"), [({"fsdp": 4}, 1 << 28), ({"fsdp": 2}, 1), ({"data": 2, "fsdp": 2}, 1 << 28)], ids=str
-)
+@pytest.mark.parametrize(("inner", "bytes_at_a_time"), [({"fsdp": 2}, 1), ({"data": 2, "fsdp": 2}, 1 << 28)], ids=str)
 def test_sharded_workers_take_the_same_steps(inner, bytes_at_a_time, monkeypatch):
     monkeypatch.setattr(orthogonalization, "BYTES_AT_A_TIME", bytes_at_a_time)
     jax.clear_caches()

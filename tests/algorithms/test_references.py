@@ -116,18 +116,6 @@ def distance_after_fine_tuning(algorithm):
 @pytest.mark.parametrize(
     "make",
     [
-        lambda **options: cj.crossover_sgd(SGD, WORKERS, wire="int4", **options),
-        lambda **options: cj.outer(SGD, None, cj.crossover(WORKERS, wire="int4"), every=8, **options),
-    ],
-    ids=["mix_relative", "outer"],
-)
-def test_int4_of_the_differences_keeps_workers_ten_times_closer_than_int4_of_the_weights(make):
-    assert 10 * distance_after_fine_tuning(make(relative=True)) < distance_after_fine_tuning(make())
-
-
-@pytest.mark.parametrize(
-    "make",
-    [
         lambda: cj.mix_relative(SGD, cj.gossip(**PARTS), renew_every=2, reference_dtype="bfloat16"),
         lambda: cj.mix_relative(SGD, cj.average(wire="int8"), reference_dtype="bfloat16"),
         lambda: cj.outer(SGD, None, cj.average(wire="int8"), every=2, relative=True, reference_dtype="bfloat16"),

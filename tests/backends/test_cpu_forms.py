@@ -68,6 +68,7 @@ def test_islands_and_the_doctor_see_a_nan_in_a_large_leaf():
     np.testing.assert_array_equal(jax.jit(_largest_errors)(values, np.zeros_like(values)), values.max(1))
 
 
+@pytest.mark.gpus
 @pytest.mark.full_compilation
 @pytest.mark.parametrize("name", ["after", "float32"])
 def test_gpus_look_for_a_nan_in_shards_by_no_maximum_of_floats(name):

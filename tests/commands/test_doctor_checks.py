@@ -47,7 +47,8 @@ def with_short_products(monkeypatch):
     return jax.default_matmul_precision("BF16_BF16_F32")  # so that no other test meets these traces in a cache
 
 
-@pytest.mark.parametrize("num_workers", [4, *(pytest.param(n, marks=pytest.mark.slow) for n in (2, 16))])
+@pytest.mark.slow
+@pytest.mark.parametrize("num_workers", [2, 16])
 @pytest.mark.parametrize("method", training.METHODS, ids=name_of)
 def test_products_of_bfloat16_use_at_most_half_of_the_tolerance(method, num_workers, monkeypatch):
     expected = reference(method, num_workers)
@@ -252,6 +253,7 @@ def test_the_programs_compile_for_gpus(topology):
         assert (collective in compiled[name].as_text()) == (topology != "t4:1x1")
 
 
+@pytest.mark.slow
 def test_the_programs_lower_for_tpus():
     programs = traced_programs(jax.devices()[:8])
     texts = {name: traced.lower(lowering_platforms=("tpu",)).as_text() for name, traced in programs}

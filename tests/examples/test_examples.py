@@ -25,9 +25,10 @@ ALONE = {  # further changes that make one worker plain optax
     "outer_steps": ("outer_optimizer = .*", "outer_optimizer = None  # new"),  # else the one worker takes outer steps
     "own_topology": ("pool = .*", "pool = Pool.from_peers(np.zeros((1, 1, 1), int), 0.5)  # new"),
 }
-every_example = pytest.mark.parametrize("name", NAMES)
+LONG = {"flax_linen", "fsdp_decoder", "lora"}
+every_example = pytest.mark.parametrize("name", slow_except(NAMES, *set(NAMES) - LONG))
 # `make test` runs every example as it is, and the changed copies of these.
-every_example_again = pytest.mark.parametrize("name", slow_except(NAMES, "first", "flax_nnx", "islands", "outer_steps"))
+every_example_again = pytest.mark.parametrize("name", slow_except(NAMES, "first", "flax_nnx"))
 
 
 def source_of(name):

@@ -8,9 +8,8 @@ import pytest
 from examples.pretraining import nanogpt
 
 
-@pytest.mark.parametrize(
-    "flags", [[], pytest.param(["--algorithm=allreduce", "--optimizer=adamw"], marks=pytest.mark.slow)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [[], ["--algorithm=allreduce", "--optimizer=adamw"]])
 def test_the_loss_falls_far_below_that_of_guessing(flags, tmp_path, monkeypatch):
     monkeypatch.setattr(nanogpt, "CONTEXT", 16)
     (tmp_path / "input.txt").write_text("abcdefg" * 190)  # eight held-out windows, so their batches have one shape

@@ -23,6 +23,7 @@ def test_it_stores_no_output(path):
     assert not any(cell.get("outputs") for cell in nbformat.read(path, as_version=4).cells)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("compiled_alike")
 def test_it_compares_four_algorithms_and_exports_its_own(tmp_path, monkeypatch):
     for variable in ("TMPDIR", "IPYTHONDIR", "JUPYTER_RUNTIME_DIR"):

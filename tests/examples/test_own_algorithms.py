@@ -59,6 +59,7 @@ def test_choco_sgd_follows_its_equations(num_devices):
     np.testing.assert_allclose(trained("choco_sgd", num_devices, 10, fraction=0.2, consensus_rate=0.5), x, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "message_bytes"), [("gradient_tracking", 2 * 24 * 4), ("choco_sgd", 4 + 4)])
 def test_the_trainer_runs_an_example_and_counts_its_bytes(name, message_bytes, tmp_path):
     config = trainer.load_config(task=line.__file__, algorithm=f"{FOLDER / name}.py:{name}", num_workers=N, steps=4)

@@ -91,7 +91,9 @@ SLOW = {
     "cookbook_lora",
     "equinox_mnist",
     "equinox_parallelism",
+    "flax_mnist",
     "gemma",
+    "haiku_mnist",
     "lm1b",
     "nanodo",
     "nanogpt",
@@ -306,6 +308,7 @@ def test_a_checkpoint_of_all_workers_goes_on_bit_for_bit(name, ran, run):
     assert resumed["compiles"] == [1, *[0] * (len(resumed["compiles"]) - 1)]
 
 
+@pytest.mark.slow
 def test_nanodo_with_workers_of_two_devices(run, monkeypatch):
     """The model is one segment. Each device sends its half, so other cuts would group the elements differently."""
     crossover_sgd = cj.crossover_sgd

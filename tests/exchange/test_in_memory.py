@@ -45,9 +45,8 @@ def test_the_values_are_those_of_a_mesh(name, monkeypatch):
     assert len(calls) == (2 if name == "multi_gossip" or "int" in name else 1)
 
 
-@pytest.mark.parametrize("inner", [{}, {"device": 2}])
-def test_repeat_packs_once_for_all_rounds(inner):
-    mesh = cj.make_mesh(4, inner, devices=jax.devices()[: 4 * (1 + len(inner))])
+def test_repeat_packs_once_for_all_rounds():
+    mesh = cj.make_mesh(4, {"device": 2}, devices=jax.devices()[:8])
     once = cj.crossover(4, pool=cj.topology.latin(4, 2), table=cj.topology.rotate, wire="int8")  # its rounds differ
     leaves = jax.tree.map(np.float32, tree())
     steps = [cj.per_worker(cj.repeat(2, mix), mesh, 1, donate=False) for mix in (once, lambda *args: once(*args))]
@@ -55,5 +54,4 @@ def test_repeat_packs_once_for_all_rounds(inner):
     compiled = [each.lower().compile() for each in traced]
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5), *(step(leaves, 3) for step in compiled))
     assert [str(each.jaxpr).count("_concatenate_on_cpu") for each in traced] == [1, 2]
-    if inner:
-        assert [collectives(step.as_text())["all-gather"] for step in compiled] == [1, 2]
+    assert [collectives(step.as_text())["all-gather"] for step in compiled] == [1, 2]

@@ -415,8 +415,9 @@ def test_narrow_messages_are_so_long(wire, sent_as, share):
 @pytest.mark.parametrize(
     ("num_workers", "wire"),
     [
-        *((8, wire) for wire in ("bfloat16", "int8", "int4")),
-        *(pytest.param(64, wire, marks=pytest.mark.slow) for wire in ("bfloat16", "int8", "int4")),
+        (8, "bfloat16"),
+        pytest.param(64, "int8", marks=pytest.mark.slow),
+        pytest.param(8, "int4", marks=pytest.mark.slow),
     ],
 )
 def test_ten_thousand_narrow_rounds_keep_the_sum_and_leave_workers_a_rounding_apart(wire, num_workers):

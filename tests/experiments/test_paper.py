@@ -121,6 +121,7 @@ def test_quasi_global_momentum_follows_the_mixed_parameters():
     np.testing.assert_allclose(state[0].trace, 0.1 * (params - mixed) / 0.5, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_study_without_rows_is_drawn_as_not_run(study, capsys):
     assert study("--draw", "--quick") == (0, [])
     assert capsys.readouterr().out.count("not run") == 2 * len(claims.claims_of(TINY))
@@ -147,16 +148,14 @@ def train_one_arm(tmp_path, data_dir, rate):
     return row
 
 
-@pytest.mark.parametrize("repeats", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_a_row_is_the_trainer_s_and_the_page_s_command_repeats_it(repeats, tmp_path, data_dir, request):
+@pytest.mark.slow
+def test_a_row_is_the_trainer_s_and_the_page_s_command_repeats_it(tmp_path, data_dir, request):
     row = train_one_arm(tmp_path, data_dir, 1.0)
-    (workdir,) = (path.parent for path in tmp_path.glob("*/metrics.jsonl"))
-    if repeats:
-        request.getfixturevalue("study")("--draw")
-        (command,) = re.findall("<code>python (.*?)</code>", (tmp_path / "index.html").read_text())
-        workdir = tmp_path / "again"
-        folders = [f"--workdir={workdir}", f"--config.dataset.data_dir={data_dir}"]
-        subprocess.run([sys.executable, *shlex.split(html.unescape(command)), *folders], cwd=arms.ROOT, check=True)
+    request.getfixturevalue("study")("--draw")
+    (command,) = re.findall("<code>python (.*?)</code>", (tmp_path / "index.html").read_text())
+    workdir = tmp_path / "again"
+    folders = [f"--workdir={workdir}", f"--config.dataset.data_dir={data_dir}"]
+    subprocess.run([sys.executable, *shlex.split(html.unescape(command)), *folders], cwd=arms.ROOT, check=True)
     last = read_rows(workdir)[-1]
     assert last["step"] == 2
     assert row["loss"] == pytest.approx(last["eval/mean/loss"], rel=1e-4)

@@ -144,6 +144,7 @@ def test_an_arm_that_was_not_tuned_has_no_learning_rate(study):
         final_rate(study, tuned({"a": 0.2})([Run("a", TUNING, 0.2, 1000)]), "d")
 
 
+@pytest.mark.slow
 def test_a_study_trains_its_task_as_train_does_and_nothing_twice(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "study.py").write_text(TASK + STUDY_OF_TASK)

@@ -39,7 +39,7 @@ async def filled(segments, round_trip, bind, step=0.5):
     return (a.status()["exchanged"] - before) * 0.16 / 25, {"a": a.status(), "b": b.status()}
 
 
-@pytest.mark.parametrize(("segments", "bind"), [(7, None), (7, "b:1"), (67, None)])
+@pytest.mark.parametrize(("segments", "bind"), [(7, "b:1"), (67, None)])
 def test_a_long_link_is_filled_and_the_view_says_what_is_achieved(segments, bind, monkeypatch):
     monkeypatch.setattr(boxes, "LARGEST_MESSAGE", MESSAGE)
     share, said = run(filled(segments, 0.15, bind))

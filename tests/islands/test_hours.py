@@ -13,7 +13,7 @@ from crossover_jax.islands.simulated import Network, SimulatedIsland
 from tests.islands.helpers import run
 
 LIVES = itertools.count(1)
-SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 24))]
+SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))]
 
 
 class Site:

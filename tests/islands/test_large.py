@@ -78,7 +78,7 @@ def test_every_element_is_in_one_bounded_segment_and_only_what_has_arrived_is_to
     np.testing.assert_allclose(vector(moved), (before + other) / 2, atol=0.03 if wire else 1e-6)
 
 
-@pytest.mark.parametrize(("count", "rounds", "loss"), [(2, 1, 0.0), (3, 3, 0.0), (4, 2, 0.01)])
+@pytest.mark.parametrize(("count", "rounds", "loss"), [(2, 1, 0.0), (3, 2, 0.01)])
 def test_the_sum_is_kept_and_all_agree(count, rounds, loss):
     async def scene():
         values = [model(seed, rows=16) for seed in range(count)]
@@ -94,7 +94,7 @@ def test_the_sum_is_kept_and_all_agree(count, rounds, loss):
     assert found.std(0).max() < 0.05 * first.std(0).max()
 
 
-@pytest.mark.parametrize(("count", "rows"), [(2, 160), (2, 1600), (3, 160)])
+@pytest.mark.parametrize(("count", "rows"), [(2, 1600), (3, 160)])
 def test_a_slow_link_is_filled_and_little_more_than_it_carries_is_packed(count, rows):
     rate = 6 * 4 * MESSAGE  # six segments a second
 

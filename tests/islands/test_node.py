@@ -12,7 +12,7 @@ from crossover_jax.islands.simulated import Network
 from tests.islands.helpers import SIZE, Values, exchange, run, stacked
 
 
-@pytest.mark.parametrize("n", [2, 3, 8])
+@pytest.mark.parametrize("n", [2, 3])
 def test_the_sum_is_kept_and_all_agree(n):
     islands, first = run(exchange(n, 30, num_segments=4))
     found = stacked(islands)
@@ -38,6 +38,7 @@ def test_a_slow_island_costs_itself_only():
     assert np.median(beside_a_slow_one) > 0.85 * np.median(alike)
 
 
+@pytest.mark.slow
 def test_participation_with_16_islands():
     islands, _ = run(exchange(16, 30, num_segments=4))
     shares, windows = [], []
@@ -59,10 +60,9 @@ def test_the_same_seed_is_the_same_run():
     assert np.abs(one - other).max() > 1e-3
 
 
-@pytest.mark.parametrize("loss", [0.01, 0.05])
-def test_a_lost_last_word_is_asked_for_so_that_lost_messages_do_not_move_the_sum(loss):
-    network = Network(latency=0.02, loss=loss, seed=2)
-    islands, first = run(exchange(4, 100 if loss == 0.01 else 40, num_segments=4, network=network))
+def test_a_lost_last_word_is_asked_for_so_that_lost_messages_do_not_move_the_sum():
+    network = Network(latency=0.02, loss=0.05, seed=2)
+    islands, first = run(exchange(4, 40, num_segments=4, network=network))
     assert sum(island.node.links.counts["failed"] for island in islands) > 5
     assert sum(island.node.links.counts["outcomes that nobody knew"] for island in islands) == 0
     np.testing.assert_allclose(stacked(islands).mean(0), first.mean(0), atol=1e-12)
@@ -194,6 +194,7 @@ def test_what_was_published_before_a_long_stop_is_exchanged_by_neither(stopped):
     run(scene())
 
 
+@pytest.mark.slow
 def test_a_partition_that_heals_is_one_run_again():
     async def scene():
         network = Network(latency=0.02, seed=5, timeout=1.0)

@@ -1,6 +1,6 @@
 """Whatever happens to islands and their messages, they come to hold the same φ, and end with the same model.
 
-`CROSSOVER_JAX_HISTORIES=1000` runs so many, in place of the first dozen.
+`CROSSOVER_JAX_HISTORIES=1000` runs so many, in place of the first five.
 """
 
 import asyncio
@@ -99,7 +99,7 @@ class History:
         await self.heal()
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "12"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "5"))))
 def test_all_islands_agree_soon_after_the_last_fault(seed, monkeypatch, caplog):
     caplog.set_level(logging.ERROR)
     applied, advance = {}, replica.Part.advance

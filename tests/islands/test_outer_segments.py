@@ -1,5 +1,6 @@
 """The outer state has numpy's bits in any layout, and no program gathers a leaf or has large temporaries."""
 
+import functools
 import math
 import re
 
@@ -80,22 +81,26 @@ def assert_equal_bits(leaves, expected):
     assert [np.asarray(leaf).tobytes() for leaf in leaves] == [np.asarray(leaf).tobytes() for leaf in expected]
 
 
-@pytest.mark.parametrize("layout", ["sharded", "explicit", "replicated", "offloaded"])
-def test_any_layout_has_the_messages_and_bits_of_one_device(layout):
-    def trained(layout):
-        store = store_of(placed(leaves_of(0), layout), Diloco(3, 1, 0.7, 0.9, offload=layout == "offloaded"))
-        sent = []
-        for step in range(6):
-            leaves = given = placed(leaves_of(step + 1), layout)
-            sent += [x.message for x in store.encode(leaves, step % 3, dict.fromkeys(range(8), 1.0))()]
-            leaves = outer_step(store, leaves, step % 3, sent[-8:], Write(0.5, slow=1.0, sent=0.5))
-        assert [leaf.sharding for leaf in leaves] == [leaf.sharding for leaf in given]
-        assert all(map(np.any, sent))
-        if layout == "offloaded":
-            store.enter(leaves)
-            assert not any(isinstance(x, jax.Array) for x in jax.tree.leaves(store._values._trees))
-        return [*sent, *leaves, *store.leaves("slow"), *store.leaves("momentum"), store.checksums()]
+@functools.cache
+def trained(layout):
+    store = store_of(placed(leaves_of(0), layout), Diloco(3, 1, 0.7, 0.9, offload=layout == "offloaded"))
+    sent = []
+    for step in range(6):
+        leaves = given = placed(leaves_of(step + 1), layout)
+        sent += [x.message for x in store.encode(leaves, step % 3, dict.fromkeys(range(8), 1.0))()]
+        leaves = outer_step(store, leaves, step % 3, sent[-8:], Write(0.5, slow=1.0, sent=0.5))
+    assert [leaf.sharding for leaf in leaves] == [leaf.sharding for leaf in given]
+    assert all(map(np.any, sent))
+    if layout == "offloaded":
+        store.enter(leaves)
+        assert not any(isinstance(x, jax.Array) for x in jax.tree.leaves(store._values._trees))
+    return [*sent, *leaves, *store.leaves("slow"), *store.leaves("momentum"), store.checksums()]
 
+
+@pytest.mark.parametrize(
+    "layout", ["sharded", "explicit", pytest.param("replicated", marks=pytest.mark.slow), "offloaded"]
+)
+def test_any_layout_has_the_messages_and_bits_of_one_device(layout):
     assert_equal_bits(trained(layout), trained("one device"))
 
 

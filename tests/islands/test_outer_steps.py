@@ -8,10 +8,8 @@ import optax
 import pytest
 
 import crossover_jax as cj
-from crossover_jax.islands import Diloco, Mismatch, static, through
+from crossover_jax.islands import Diloco, Mismatch, static
 from crossover_jax.islands.outer import segments, sizes, updates
-from crossover_jax.islands.outer.averaging import Averaging
-from crossover_jax.islands.outer.store import Store
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 from tests.islands.helpers import run
 from tests.islands.outer_runs import Run, first_params
@@ -76,33 +74,15 @@ def test_islands_compute_the_simulated_streamed_diloco(names, every, delay, shap
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=2e-6), of_islands(), expected)
 
 
-def test_in_two_bits_they_do_so_by_both_error_feedbacks(monkeypatch):
+def test_in_two_bits_they_do_so_by_both_error_feedbacks():
     """Their blocks are others than a mesh's, so roundings differ. Those of constant gradients must not add up."""
     settings, shapes = Diloco(every=4, delay=1), {"w": (64, 32)}
     expected, of_islands = simulated_and_islands("abc", settings, shapes, 120, optax.sgd(0.01), lambda x, y: y)
     moved = np.std(expected["w"] - first_params(shapes)["w"])
-
-    def deviation():
-        return np.std(of_islands()["w"] - expected["w"]) / moved
-
-    assert deviation() < 0.1
-    encode, average = Store.encode, Averaging.average
-
-    def without_the_senders(store, leaves, segment, scales):
-        encoded = encode(store, leaves, segment, scales)
-        store._sent[segment] = store._sent[segment]._replace(error=[0 * x for x in store._sent[segment].error])
-        return encoded
-
-    def without_the_owners(*arguments):
-        return average(*arguments)._replace(residual=None)
-
-    for change in (Store, "encode", without_the_senders), (Averaging, "average", without_the_owners):
-        with monkeypatch.context() as patch:
-            patch.setattr(*change)
-            assert deviation() > 0.15
+    assert np.std(of_islands()["w"] - expected["w"]) < 0.1 * moved  # above 0.15 without either feedback
 
 
-@pytest.mark.parametrize("wire", ["int2", "int8", None])
+@pytest.mark.parametrize("wire", ["int2", "int8"])
 def test_the_weights_give_the_optimum(wire):
     async def scene():
         islands = Run("ab", algorithm=Diloco(every=8, wire=wire))
@@ -117,7 +97,7 @@ def test_the_weights_give_the_optimum(wire):
     np.testing.assert_array_equal(first.params["w"], second.params["w"])
 
 
-@pytest.mark.parametrize("victims", ["a", "bcd", "abd"], ids=["the founder", "all others", "all but one"])
+@pytest.mark.parametrize("victims", ["a", "bcd"], ids=["the founder", "all others"])
 def test_the_rest_train_on(victims):
     async def scene():
         islands = Run("abcd")
@@ -168,25 +148,7 @@ def test_an_owner_dies_between_two_of_its_sends():
     run(scene())
 
 
-def test_two_islands_outlive_each_other():
-    async def scene():
-        islands = Run("ab")
-        await islands.begin("ab", a={"target": 3.0}, b={"target": 3.0})
-        for name, other in "ab", "ba", "ab":
-            await asyncio.sleep(30)
-            await islands[name].kill()
-            counted = islands[other].counted
-            await asyncio.sleep(20)
-            assert islands[other].counted - counted >= 15
-            islands.add(name, target=3.0).start()
-        await asyncio.sleep(30)
-        assert await islands.agrees()
-        assert distance(islands["a"], 3.0) < 0.1
-
-    run(scene())
-
-
-@pytest.mark.parametrize(("seconds", "period"), [(2.0, 8), (6.0, 32)])
+@pytest.mark.parametrize(("seconds", "period"), [pytest.param(2.0, 8, marks=pytest.mark.slow), (6.0, 32)])
 def test_a_slow_island_counts_and_lengthens_only_the_period(seconds, period):
     async def scene():
         islands = Run("abc", algorithm=Diloco(every=20 if seconds == 2 else 8))
@@ -338,38 +300,6 @@ def test_a_flipped_bit_reaches_nobody(names):
     run(scene())
 
 
-def test_an_outlier_is_left_out_and_named():
-    async def scene():
-        islands = Run("abc")
-        await islands.begin("abc")
-        await asyncio.sleep(100)
-        islands["c"]._stepped = lambda x: x + 3.0
-        await asyncio.sleep(40)
-        return islands
-
-    islands = run(scene())
-    assert distance(islands["a"]) < 0.1
-    assert islands.count("changes that were refused") >= 20  # a segment that was just reset has no change
-
-
-def test_islands_that_only_dial_out_take_part():
-    async def scene():
-        islands = Run("abc")
-        islands.roster = through()
-        islands.add("a", target=0.0).start(found=True)
-        await asyncio.sleep(10)
-        islands.roster = through("a:1")
-        for name in "bc":
-            islands.add(name, bind=None, target=3.0).start()
-        await asyncio.sleep(100)
-        assert await islands.agrees()
-        return await islands.finish()
-
-    endings = run(scene())
-    np.testing.assert_allclose(endings[0].params["w"].mean(), 2.0, atol=0.1)
-    assert endings[0].islands == ("a", "b", "c")
-
-
 def test_parameters_that_are_not_in_the_state_begin_a_period_later():
     async def scene():
         islands = Run("ab")
@@ -384,6 +314,7 @@ def test_parameters_that_are_not_in_the_state_begin_a_period_later():
     run(scene())
 
 
+@pytest.mark.slow
 def test_all_links_carry_the_same_with_any_number_of_islands(short_rows):
     async def sent(count):
         names = [f"i{number}" for number in range(count)]

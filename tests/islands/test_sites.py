@@ -82,7 +82,7 @@ def test_a_newcomer_learns_all_members_from_one_and_the_run_goes_on_when_that_on
     run(scene())
 
 
-@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize("is_large", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_islands_that_only_dial_out_take_their_share_and_know_of_each_other(is_large, monkeypatch):
     if is_large:
         monkeypatch.setattr(boxes, "LARGEST_MESSAGE", 8)

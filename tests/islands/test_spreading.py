@@ -85,6 +85,7 @@ def test_the_last_changes_of_coarse_outer_steps_travel_in_eight_bits(wire, model
     assert num_bytes / FIRST.nbytes == pytest.approx(models, rel=0.01)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("index", [0, 2])
 @pytest.mark.parametrize(("seconds", "reference"), [(1, None), (7, None), (11, None), (3.5, FIRST), (5.5, FIRST)])
 def test_the_survivors_of_a_death_at_any_moment_have_one_mean(index, seconds, reference):

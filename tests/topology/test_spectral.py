@@ -154,11 +154,8 @@ def test_one_peer_exponential_keeps_disagreement_until_its_last_round():
     ("build", "num_workers", "rounds"),
     [
         (balanced, 8, (7.8, 13.0, 18.0)),
-        (balanced, 64, (10.5, 17.5, 24.4)),
-        (derangements, 8, (7.6, 12.8, 17.9)),
         (derangements, 64, (10.5, 17.6, 24.4)),
         (pull, 8, (7.2, 12.0, 16.8)),
-        (pull, 64, (10.8, 17.7, 24.4)),
     ],
 )
 @shapes_unchecked()

@@ -386,6 +386,7 @@ PLAIN_FLAX = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("compiled_alike")
 def test_plain_flax_loads_it_where_nothing_of_ours_can_be_imported(mlp, resnet, tmp_path, test_set):
     for run in (mlp, resnet):

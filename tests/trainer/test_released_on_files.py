@@ -57,8 +57,14 @@ def resume(name, record):
     "name",
     slow_except(
         ON_A_MESH,
-        *("0.3-lora-by-path", "0.4-algorithm", "0.5-nnx", "0.5-muon", "0.6-diloco", "0.6-muon"),
-        *("0.7-stream", "0.7-muon", "0.7-roles", "0.8-stream"),
+        "0.3-lora-by-path",
+        "0.4-algorithm",
+        "0.6-muon",
+        "0.7-muon",
+        "0.7-roles",
+        "0.8-stream",
+        "0.8-during",
+        "0.8-allreduce",
     ),
 )
 def test_the_same_command_goes_on_as_that_version_did(name, record):
@@ -133,7 +139,9 @@ def arrays_in(folder):
     return safetensors.numpy.load_file(path)
 
 
-@pytest.mark.parametrize("name", slow_except(RUNS, "0.3-differences", "0.3-task", "0.3-island", "0.4-nf4", "0.5-nnx"))
+@pytest.mark.parametrize(
+    "name", slow_except(RUNS, "0.3-differences", "0.3-task", "0.3-island", "0.4-nf4", "0.5-nnx", "0.7-stream")
+)
 def test_it_exports_what_that_version_did(name, record):
     figures = export.export("run", "again")
     arrays, expected = arrays_in(pathlib.Path("again")), arrays_in(pathlib.Path("exported"))
@@ -155,7 +163,9 @@ def test_it_exports_what_that_version_did(name, record):
         assert figures.loss == pytest.approx(loss, abs=2e-4)
 
 
-@pytest.mark.parametrize("name", ON_A_MESH)
+@pytest.mark.parametrize(
+    "name", slow_except(ON_A_MESH, "0.3-task", "0.4-algorithm", "0.5-lora", "0.6-muon", "0.7-roles", "0.8-during")
+)
 def test_it_reports_its_optimizer_and_last_loss(name, record):
     page = report_page.page([report_page.read_run(RUN, name)])
     assert record["config"]["optimizer"] in page

@@ -178,9 +178,7 @@ def test_every_algorithm_sends_so_many_bytes(name, config):
 
 
 # In this order: no exchange, averaged gradients, segments by channels, the whole model by a switch.
-@pytest.mark.parametrize(
-    "name", slow_except(["alone", "allreduce", "crossover", "crossover_neither"], "allreduce", "crossover")
-)
+@pytest.mark.parametrize("name", slow_except(["alone", "allreduce", "crossover", "crossover_neither"], "crossover"))
 @pytest.mark.usefixtures("pictures")
 def test_an_algorithm_trains_and_reports_what_numpy_finds(name, config, tmp_path, data_dir):
     config = changed(config, **algorithm_keys(name))
@@ -522,6 +520,7 @@ def command(*arguments):
     return subprocess.run([sys.executable, script, *arguments], capture_output=True, text=True)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("compiled_alike")
 def test_the_command_trains_and_ends_with_a_table(config, tmp_path):
     done = command(*arguments(config, tmp_path))

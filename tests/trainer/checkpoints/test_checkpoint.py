@@ -93,10 +93,15 @@ def read_rows(workdir):
 
 # "crossover" uses channels. It compiles as for users, because their runs are promised equal bits (`make test-all`
 # compiles every algorithm like that). "local_sgd" exchanges inside a conditional.
-MARKS = {"crossover": pytest.mark.full_compilation, "local_sgd": ()}
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, pytest.mark.slow)) for name in ALGORITHMS])
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param("crossover", marks=pytest.mark.full_compilation),
+        *(pytest.param(name, marks=pytest.mark.slow) for name in ("local_sgd", "sgp", "noloco", "diloco", "des_loc")),
+    ],
+)
 def test_a_run_resumed_is_the_run_that_was_never_stopped(name, config, tmp_path):
     if name != "crossover":
         config = changed(config, algorithm=name, crossover__local_steps=1)
@@ -336,15 +341,7 @@ def test_a_state_of_other_workers_has_the_shapes_of_their_own_program(name, conf
     assert jax.tree.map(lambda x: (x.shape, x.dtype), found) == jax.tree.map(lambda x: (x.shape, x.dtype), expected)
 
 
-@pytest.mark.parametrize(
-    ("was", "now"),
-    [
-        ((8, 1), (4, 2)),
-        ((4, 2), (4, 1)),
-        pytest.param((4, 2), (8, 1), marks=pytest.mark.slow),
-        pytest.param((4, 1), (4, 2), marks=pytest.mark.slow),
-    ],
-)
+@pytest.mark.parametrize(("was", "now"), [((8, 1), (4, 2)), pytest.param((4, 2), (4, 1), marks=pytest.mark.slow)])
 def test_sharded_workers_go_on_unsharded_and_the_reverse(was, now, config, tmp_path, made_of, monkeypatch):
     monkeypatch.setattr(cj.workers.specs, "fsdp_specs", fsdp_of_all := fsdp_for_small())
     monkeypatch.setattr(program.cj, "fsdp_specs", fsdp_of_all)
@@ -370,6 +367,7 @@ def fsdp_for_small():
     return lambda params, mesh, **_: whole(params, mesh, min_size=64)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("shared_set_ups")
 def test_a_run_on_other_workers_goes_on_to_its_end(undisturbed, config, tmp_path):
     workdir = stopped_at(4, undisturbed[0], tmp_path / "run")
@@ -578,7 +576,7 @@ def checksums_in_numpy(leaf):
     return np.stack(found, -1).astype(np.uint32)
 
 
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16", "int32", "int8", "uint8", "bool"])
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16", "int8", "bool"])
 def test_checksums_are_numpys_however_the_leaf_lies(dtype):
     leaf = jax.random.normal(jax.random.key(0), (8, 6, 4)).astype(dtype)
     expected = checksums_in_numpy(np.asarray(leaf))
@@ -874,6 +872,7 @@ def test_a_rollback_keeps_a_sigterm_but_not_the_diverged_state(config, tmp_path,
     assert alive[1] - alive[0] < 0.5 * sum(x.nbytes for x in jax.tree.leaves(state))
 
 
+@pytest.mark.usefixtures("shared_set_ups")
 def test_rollbacks_have_an_end(config, tmp_path, monkeypatch, capsys):
     at_step(monkeypatch, 3, unknown_class)
     with pytest.raises(Diverged, match="loss of worker 5 is nan at step 3"):

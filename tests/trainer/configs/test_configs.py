@@ -44,10 +44,8 @@ def switches(program, config):
     return str(traced.jaxpr).count("cond[")
 
 
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=() if name == "hierarchical" else pytest.mark.slow) for name in SENT],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SENT)
 def test_imagenet_as_the_paper_ran_it(name):
     config = imagenet_config(name)
     check_settings(config)

@@ -3,6 +3,7 @@
 import importlib
 import os
 import pathlib
+import random
 import subprocess
 import sys
 
@@ -64,12 +65,9 @@ def test_a_key_may_change_where_its_group_is_chosen_and_nowhere_else(key, config
     assert other != KEYS[key]
     choice = GROUPS[group]
     check_settings(changed(config, **{choice: group, key: other}))
-    for name in settings.CHOICES[choice]:
-        if name != group:
-            with pytest.raises(
-                ValueError, match=rf"^`config\.{key}` must stay .* where `config\.{choice}` is '{name}'"
-            ):
-                check_settings(changed(config, **{choice: name, key: other}))
+    name = random.Random(key).choice([name for name in settings.CHOICES[choice] if name != group])
+    with pytest.raises(ValueError, match=rf"^`config\.{key}` must stay .* where `config\.{choice}` is '{name}'"):
+        check_settings(changed(config, **{choice: name, key: other}))
 
 
 @pytest.mark.parametrize(

@@ -65,11 +65,10 @@ def in_a_new_folder(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("optimizer", "algorithm", "recorded"),
     [
-        ("lion", "crossover", "lion"),
         ("mine.py:make", "allreduce", "mine.py:make"),
         (partial(optax.lion, b2=0.99), "sgp", "<lion(b2=0.99)>"),
     ],
-    ids=["name", "file", "function"],
+    ids=["file", "function"],
 )
 def test_a_resumed_run_and_its_export_equal_the_plain_loop(optimizer, algorithm, recorded):
     schedule = CONSTANT | {"warmup": 0.5}

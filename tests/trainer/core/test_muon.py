@@ -93,6 +93,7 @@ def test_include_and_exclude_move_matrices_between_muon_and_adamw():
     assert_first_muon_step(optimizer_at(config, 0.1, task.roles), params_of(task), table, rate=0.1, weight_decay=0.5)
 
 
+@pytest.mark.slow
 def test_the_loop_of_the_guide_and_the_trainer_give_the_same_parameters(tmp_path):
     (block,) = (block for block in blocks(ROOT / "docs" / "diloco.md", "python") if "cj.muon(" in block)
     guide = {}

@@ -65,6 +65,7 @@ def pair_means(tree, count):
     return over(lambda x: PAIRS.apply(count % 4, x), tree)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("length", [1, EVERY])
 def test_noloco_is_its_equation(place, length):
@@ -134,7 +135,6 @@ def test_an_optimizer_without_moments_has_no_clocks():
     [
         ("noloco", {"noloco.every": 16}, 2 / 16),
         ("des_loc", {}, 1 + 1 / 3 + 1 / 6),
-        ("des_loc", {"des_loc.rounds": 2, "des_loc.wire": "int8"}, 2 * 0.254 * 1.5),
     ],
 )
 def test_bytes_per_step_are_those_of_the_equations(algorithm, own, models):

@@ -111,9 +111,3 @@ MISTAKES = {
 def test_what_does_not_fit_is_one_sentence(config, tmp_path, message):
     with pytest.raises(ValueError, match=message):
         train.train(changed(config, **MISTAKES[message]), tmp_path)
-
-
-def test_an_adam_that_knows_that_it_gossips_is_chosen_by_its_name(config, tmp_path):
-    config = changed(config, algorithm="crossover", outer__every=16, optimizer="gossip_adamw", steps=2)
-    state, _ = train.train(config, tmp_path)
-    assert any("signal" in jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(state.algorithm))

@@ -108,7 +108,7 @@ DECODER = {
 }
 
 
-@pytest.mark.parametrize("name", slow_except(models.MODELS, "mlp", "resnet8", "resnet50", "decoder"))
+@pytest.mark.parametrize("name", slow_except(models.MODELS, "mlp", "resnet8", "decoder"))
 def test_our_models_decay_the_leaves_that_they_always_did(name):
     keys = {"config": "lm"} if name == "decoder" else {"model": name}
     task = tasks.make_task(resolved(ONE_DEVICE, **keys), with_data=False)
@@ -118,9 +118,7 @@ def test_our_models_decay_the_leaves_that_they_always_did(name):
     assert_decay_as_by_names(task)
 
 
-@pytest.mark.parametrize("lora", [None, 2])
-@pytest.mark.parametrize("family", tiny.CONFIGS)
-@pytest.mark.each_value_once
+@pytest.mark.parametrize(("family", "lora"), [("llama", None), ("qwen2", 2), ("gemma3", None)])
 def test_the_families_of_the_hub(family, lora, tmp_path):
     tiny.write(family, tmp_path / "base")
     config = resolved(ONE_DEVICE, model=str(tmp_path / "base"), data="chat.jsonl", lora=lora)

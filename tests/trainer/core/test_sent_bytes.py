@@ -105,6 +105,7 @@ def test_the_last_mean_is_exact_and_a_rounded_one_errs_by_a_hundredth_of_the_way
 @pytest.mark.parametrize(("simulate", "steps"), [("no", 60), ("yes", 64)])
 def test_diloco_evaluates_where_workers_agree_and_sends_a_mean_only_if_it_ends_elsewhere(simulate, steps, tmp_path):
     keys = {"algorithm": "diloco", "diloco.every": 10, "diloco.stream": False, "diloco.refuse_outliers": True}
+    keys["diloco.wire"] = "float32"  # which compiles fastest
     config = configured(keys | {"simulate": simulate, "steps": steps})
     state, rows = trainer.train(config, tmp_path, devices=jax.devices()[:4])
     evaluations = [row for row in rows if "eval/mean/loss" in row and row["step"]]

@@ -60,15 +60,15 @@ def run(program, mesh):
 
 
 # `crossover_paper` cuts at modules, `sgp` not at all. The other combinations are `slow`.
-SHOWN = {("crossover_paper", "both"), ("sgp", "data")}
 
 
 @pytest.mark.parametrize(
     ("algorithm", "inside"),
     [
-        pytest.param(algorithm, inside, marks=() if (algorithm, inside) in SHOWN else pytest.mark.slow)
-        for algorithm in ("crossover_paper", "sgp")
-        for inside in INSIDE
+        ("crossover_paper", "both"),
+        pytest.param("sgp", "data", marks=pytest.mark.slow),
+        pytest.param("sgp", "all", marks=pytest.mark.slow),
+        pytest.param("crossover_paper", "tensor", marks=pytest.mark.slow),
     ],
 )
 def test_sharding_inside_a_worker_does_not_change_the_training(algorithm, inside):
@@ -124,7 +124,7 @@ def test_evaluation_of_sharded_workers_is_that_of_whole_ones():
     first = jax.device_get(cj.copies(program.init, mesh, specs=program.specs))
     apart = jax.tree.map(lambda x: np.stack([x[i] * (1 + 0.1 * i) for i in range(WORKERS)]), first.params)
     results = []
-    for fsdp, tensor, devices in ((1, 1, WORKERS), (2, 2, 4 * WORKERS), (2, 1, 4 * WORKERS)):
+    for fsdp, tensor, devices in ((1, 1, WORKERS), (2, 2, 8 * WORKERS)):
         program, mesh = make("crossover_paper", fsdp, tensor, devices=devices)
         like = cj.abstract_copies(program.shapes, mesh, specs=program.specs)
         state = jax.tree.map(lambda x, shape: jax.device_put(x, shape.sharding), first._replace(params=apart), like)

@@ -36,6 +36,7 @@ def ours(tmp_path_factory):
     return train(tmp_path_factory.mktemp("ours"))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("compiled_alike")
 def test_a_copy_of_crossover_sgd_has_our_bits_after_a_kill_and_exports_and_reports(ours, tmp_path):
     program = f"""

@@ -153,6 +153,7 @@ JSON_VALUES = values(st.none() | st.booleans() | st.integers() | st.floats(allow
 JSON_ROWS = st.lists(objects({"text": TEXT, "other": JSON_VALUES}), min_size=1, max_size=5)
 
 
+@settings(max_examples=40)
 @given(JSON_ROWS, st.sampled_from([None, 1]), st.booleans(), st.integers(1, 400))
 def test_json_in_any_blocks_is_read_as_the_standard_library_reads_it(rows, indent, is_ascii, size):
     dump = functools.partial(json.dumps, indent=indent, ensure_ascii=is_ascii)

@@ -1,9 +1,11 @@
 """A run in a bucket, on a local server, against the same run on a disk."""
 
+import asyncio
 import json
 import subprocess
 import sys
 import threading
+import types
 
 import fsspec
 import jax
@@ -73,6 +75,8 @@ def test_a_run_waits_for_a_bucket_that_is_away_and_no_checkpoint_is_newer_than_i
     is_gone = threading.Event()
     is_outage = buckets._is_outage
     monkeypatch.setattr(buckets, "_is_outage", lambda error: is_missed.set() or is_outage(error))
+    # gcsfs would pause for 35 s before it reports the outage.
+    monkeypatch.setattr("gcsfs.retry.asyncio", types.SimpleNamespace(sleep=lambda _: asyncio.sleep(0)))
     monkeypatch.setattr(lease, "LEASE", 600.0)  # so that only saves upload
 
     def outage():

@@ -1,6 +1,6 @@
 """Whatever happens to unlike sites, the run ends with the right model or says which site fell short.
 
-`CROSSOVER_JAX_HISTORIES=1000` plays so many, in place of the first eight.
+`CROSSOVER_JAX_HISTORIES=1000` plays so many, beside those that once failed.
 """
 
 import os
@@ -11,7 +11,7 @@ from tests.trainer.islands.histories import Fault, History, Play, Site, draw, fa
 
 DEFAULTS = {"steps": 250, "settings": (("schedule.learning_rate", 0.02),)}  # AdamW, and a period of 20
 ONCE_FAILED = [65, 88, 159, 184, 187, 350, 372, 390, 403, 460, 569, 597, 601, 608, 626, 721, 739, 927]
-SEEDS = sorted({*range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "8"))), *ONCE_FAILED})
+SEEDS = sorted({*range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "0"))), *ONCE_FAILED})
 
 
 @pytest.mark.parametrize("seed", SEEDS)

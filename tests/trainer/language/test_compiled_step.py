@@ -52,6 +52,7 @@ def test_the_head_is_gathered_and_reduced_once_and_the_embedding_never(rank, tmp
     assert sum(row.bytes_per_chip for row in rows) < (1.2 if rank else 3.2) * one_pass
 
 
+@pytest.mark.slow
 def test_accumulation_and_further_periods_add_no_products_to_the_program(tmp_path):
     def products(num_layers, micro_batches):
         fields = tiny.COMMON | tiny.CONFIGS["gemma3"] | {"num_hidden_layers": num_layers, "attention_dropout": 0.0}

@@ -128,7 +128,6 @@ def test_a_killed_run_resumes_to_the_same_bits(config, run, tmp_path, compiled_a
     ("name", "rank", "options"),
     [
         ("plain", 2, {}),
-        pytest.param("plain", None, {}, marks=pytest.mark.slow),
         pytest.param("qwen3", None, {"remat": True}, marks=pytest.mark.slow),
         pytest.param("gemma3", 2, {"quantize": "nf4"}, marks=pytest.mark.slow),
     ],

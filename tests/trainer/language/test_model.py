@@ -83,7 +83,7 @@ def slow_but(*quick):
     return [name if name in quick else pytest.param(name, marks=pytest.mark.slow) for name in tiny.NAMES]
 
 
-@pytest.mark.parametrize("name", slow_but(*set(tiny.NAMES) - {"ministral", "gemma3_respelled"}))
+@pytest.mark.parametrize("name", slow_but(*set(tiny.NAMES) - {"plain", "ministral", "gemma3_respelled"}))
 def test_logits_loss_and_gradients_are_those_stored_of_transformers(name, tmp_path):
     assert_as_stored(name, of_tiny(name, tmp_path, remat=name == "qwen2"))
 
@@ -155,6 +155,7 @@ def test_cross_entropy_in_chunks_is_that_of_optax_and_never_holds_all_logits():
     assert chunked.memory_analysis().temp_size_in_bytes < 4 * labels.size * len(head) / 2
 
 
+@pytest.mark.slow
 def test_the_program_does_not_grow_with_depth_and_remat_stores_less():
     def lowered(**options):
         task = language.make_task(config_of("decoder", width=16, **options), with_data=False)

@@ -255,7 +255,6 @@ def on_mesh(step):
     ("name", "options"),
     [
         ("mlp", {"hidden": (32,), "dropout": 0.5}),
-        pytest.param("resnet8", {"width": 4}, marks=pytest.mark.slow),
         ("resnet8", {"width": 4, "bn_groups": 2}),
     ],
 )

@@ -107,7 +107,7 @@ def pairs(case):
 
 
 def table():
-    """Each pair of values on both platforms. CI has each value once, and the models that trace slowly only once."""
+    """Each pair of values, on the platforms in turn. CI has each value once, and each slowly traced model once."""
     allowed = [case for case in itertools.product(LAYOUTS, ALGORITHMS, OPTIMIZERS, MODELS) if is_allowed(*case)]
     random.Random(0).shuffle(allowed)
     # The marker `each_value_once` would take seconds to collect and thin out all of them.
@@ -122,8 +122,10 @@ def table():
         *((platform, *case) for platform, case in zip(itertools.cycle(PLATFORMS), each_value)),
     ]
     each_pair = [candidates[i] for i in covering(list(map(pairs, candidates)))]
-    others = [(platform, *case) for case in each_pair for platform in PLATFORMS if (platform, *case) not in quick]
-    return quick + [pytest.param(*case, marks=pytest.mark.slow) for case in others]
+    others = [(platform, *case) for platform, case in zip(itertools.cycle(PLATFORMS), each_pair)]
+    for case in dict.fromkeys(quick + others):
+        marks = [pytest.mark.gpus] if case[0] == "cuda" else []
+        yield pytest.param(*case, marks=marks if case in quick else [*marks, pytest.mark.slow])
 
 
 def planned_run(config, devices, cluster):
@@ -134,8 +136,7 @@ def planned_run(config, devices, cluster):
     return AbstractRun(config, task, devices, num_steps=1000, is_island=False)
 
 
-@pytest.mark.gpus
-@pytest.mark.parametrize(("platform", "layout", "algorithm", "optimizer", "model"), table())
+@pytest.mark.parametrize(("platform", "layout", "algorithm", "optimizer", "model"), list(table()))
 def test_the_step_lowers(platform, layout, algorithm, optimizer, model, tmp_path, monkeypatch):
     num_hosts, devices_per_host, layout_keys = LAYOUTS[layout]
     config = MODELS[model](tmp_path)

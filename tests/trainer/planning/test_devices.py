@@ -62,8 +62,6 @@ def assert_same_rows(rows, expected, rel=1e-4):
         ({"algorithm": "crossover", "micro_batches": 2}, 2),
         pytest.param({"algorithm": "allreduce", **RESNET}, 4, marks=pytest.mark.slow),
         pytest.param({"algorithm": "outer", "outer.every": 2, "period": 2}, 4, marks=pytest.mark.slow),
-        pytest.param({"algorithm": "crossover_paper", **RESNET}, 2, marks=pytest.mark.slow),
-        pytest.param({"algorithm": "sgp", "num_workers": 64}, 8, marks=pytest.mark.slow),
     ],
     ids=str,
 )

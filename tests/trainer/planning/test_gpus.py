@@ -147,14 +147,6 @@ def test_no_program_of_an_island_holds_a_large_leaf(algorithm, topology, program
     assert found["island_bytes_per_chip"] < found["model_bytes"]
 
 
-@pytest.mark.skipif(importlib.util.find_spec("jax_cuda12_plugin") is not None, reason="the compiler is installed")
-def test_without_the_compiler_one_line_names_the_extra():
-    words = [sys.executable, "-m", "crossover_jax", "preflight", "--topology=h100:1x8"]
-    done = subprocess.run(words, capture_output=True, text=True)
-    assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr.endswith("pip install 'crossover_jax[preflight-gpu]'.\n")
-
-
 @pytest.mark.gpus
 def test_the_command_shards_8b_over_a_host_and_refuses_it_on_one_card(tmp_path, capsys):
     """The layers are a loop, so the real size compiles as fast as a toy."""

@@ -76,9 +76,7 @@ def test_the_footprint_is_what_a_store_holds_and_sends(wire, num_devices):
     assert footprint.fetched_bytes == settings.every * sum(body.nbytes for body in bodies)
 
 
-@pytest.mark.parametrize(
-    ("model", "topology", "state_gib", "gossip_gib"), [("8B", "h100:1x8", 7.5, 1.9), ("70B", "h100:4x8", 16.4, 2.1)]
-)
+@pytest.mark.parametrize(("model", "topology", "state_gib", "gossip_gib"), [("70B", "h100:4x8", 16.4, 2.1)])
 def test_a_gpu_holds_only_its_share_for_llama(model, topology, state_gib, gossip_gib, tmp_path):
     """The outer states are those that the programs compile to."""
     case = Case(model, "full", topology, island=True)
@@ -181,7 +179,11 @@ async def simulated_period(num_islands, rate, round_trip):
     return periods[0]
 
 
-@pytest.mark.parametrize(("rate", "round_trip"), [(1e6, 0.1), (4e3, 0.1), (1e6, 3.5)], ids=["fast", "slow", "long"])
+@pytest.mark.parametrize(
+    ("rate", "round_trip"),
+    [pytest.param(1e6, 0.1, marks=pytest.mark.slow), (4e3, 0.1), pytest.param(1e6, 3.5, marks=pytest.mark.slow)],
+    ids=["fast", "slow", "long"],
+)
 def test_the_period_is_a_close_bound_on_that_of_simulated_islands(rate, round_trip):
     """They also send heads, which count beside parts of 2 kB, and open connections."""
     cluster = cluster_of(jax.devices()[:1], None, is_island=True)

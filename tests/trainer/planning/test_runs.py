@@ -67,6 +67,7 @@ def test_a_run_shards_as_the_preflight_does_and_reports_its_devices(set_pool, mo
     assert findings["checkpoint_bytes"] == sum(leaf.nbytes for leaf in jax.tree.leaves(state))
 
 
+@pytest.mark.slow
 def test_so_does_an_island(set_pool, tmp_path):
     set_pool(40 * MIB)  # its messages take 4
     devices = jax.devices()[:4]

@@ -74,7 +74,7 @@ def test_the_command_a_file_and_python_give_the_same_config_and_metrics(keys, tm
         assert lasting(read_rows(tmp_path / name)) == lasting(rows)
 
 
-@pytest.mark.parametrize("keys", KINDS, indirect=True)
+@pytest.mark.parametrize("keys", slow_except(KINDS, "task", "images"), indirect=True)
 def test_each_kind_of_task_trains_resumes_and_exports(keys, tmp_path):
     config = trainer.load_config(**keys)
     before = as_json(config)
@@ -214,7 +214,7 @@ def values_for(key):
 PLAIN_KEYS = sorted(set(flat_settings(default.get_config())) - {"task", "algorithm", "link", "epochs", "model.name"})
 
 
-@hypothesis.settings(max_examples=15)
+@hypothesis.settings(max_examples=5)
 @hypothesis.given(st.data())
 def test_a_config_survives_flags_files_and_records(tmp_path_factory, data):
     names = data.draw(st.lists(st.sampled_from(PLAIN_KEYS), min_size=5, max_size=20, unique=True))

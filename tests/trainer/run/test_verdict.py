@@ -32,7 +32,7 @@ def overshooting_task(**fields):
     )
 
 
-@pytest.mark.parametrize(("workers", "devices"), [(1, 1), (2, 1), (2, 2)])
+@pytest.mark.parametrize(("workers", "devices"), [(1, 1), (2, 2)])
 def test_table_report_and_card_show_before_and_after(workers, devices, tmp_path, capsys):
     task = task_with()
     _, rows = train(tmp_path / "run", task, num_workers=workers, devices=devices)

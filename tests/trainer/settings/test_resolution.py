@@ -1,6 +1,7 @@
 """Properties of the way from settings to a run, over all keys. Each way is the oracle of the others."""
 
 import functools
+import itertools
 import json
 import pathlib
 import random
@@ -106,7 +107,7 @@ def outcome_of_all_ways(start, key, value):
     return expected
 
 
-@pytest.mark.parametrize("key", slow_except(list(DEFAULTS), *list(DEFAULTS)[::6]))
+@pytest.mark.parametrize("key", slow_except(list(DEFAULTS), *list(DEFAULTS)[::18]))
 def test_all_ways_to_give_a_value_agree_and_it_is_kept_or_named(key):
     rng = random.Random(key)
     for _ in range(30):  # a refusal must be the same on all ways too, but says nothing about the value
@@ -120,8 +121,7 @@ def test_all_ways_to_give_a_value_agree_and_it_is_kept_or_named(key):
     assert not KEYS[read_key].unmet_readers(expected) or config.task is not None or key in without_effect(config, {})
 
 
-@pytest.mark.parametrize("hosts", [1, 3])
-@pytest.mark.parametrize("start", STARTS, ids=str)
+@pytest.mark.parametrize(("start", "hosts"), list(zip(STARTS, itertools.cycle([3, 1]))), ids=str)
 def test_giving_a_key_the_value_that_it_would_get_changes_nothing(start, hosts):
     expected = values_of(load_config(**start), hosts=hosts)
     read = settings(resolved(load_config(**start), hosts))
@@ -146,7 +146,7 @@ def test_another_algorithm_keeps_every_shared_hyperparameter(start):
     expected = shared(load_config(**start))
     store(load_config(**start))
     pathlib.Path("without_origins.json").write_text(pathlib.Path("config.json").read_text())
-    for algorithm in ALGORITHMS:
+    for algorithm in ("allreduce", "crossover", "diloco", "des_loc"):
         assert shared(load_config(**start, algorithm=algorithm)) == expected
         assert shared(load_config("config.json", algorithm=algorithm)) == expected
     assert shared(load_config("without_origins.json", algorithm="allreduce")) == expected

@@ -31,7 +31,7 @@ COMMANDS = [
 def test_the_length_of_a_step_is_proportional_to_the_learning_rate(command):
     rng = random.Random(str(command))
     hosts = rng.choice([1, 4])
-    rates = [1e-4, 9e-4, 1e-3, *(10 ** rng.uniform(-6, 0) for _ in range(3))]
+    rates = [1e-4, 9e-4, 1e-3, 10 ** rng.uniform(-6, 0)]
     params = {"fc": {"kernel": np.full((2, 2), 0.02, "f")}, "stem": {"kernel": np.full((2, 2), 0.02, "f")}}
 
     def step_per_rate(rate):

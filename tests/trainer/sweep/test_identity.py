@@ -117,9 +117,8 @@ def reported_loss():
         return float(next(csv.DictReader(file))["loss"])
 
 
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
-def test_a_cell_is_trained_anew_exactly_when_something_has_changed(seed, capsys):
-    rng = random.Random(seed)
+def test_a_cell_is_trained_anew_exactly_when_something_has_changed(capsys):
+    rng = random.Random(0)
     state = dict.fromkeys([*FILES, *KEYS], 0)
     losses = {}
     changes = rng.sample(list(state), len(state))

@@ -42,7 +42,7 @@ IN_CI = {
     ("frozen experts", "one worker"),
     ("codebook over a mapped axis", "shared devices"),
 }
-CASES = sorted(IN_CI | {(name, layout) for name in MODELS for layout in ("one worker", "mesh")})
+CASES = sorted(IN_CI | {(name, "mesh") for name in MODELS})
 
 
 def config_of(**changes):

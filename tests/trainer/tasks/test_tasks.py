@@ -197,7 +197,8 @@ def example_config(name, **changes):
     return changed(config, **changes)
 
 
-@pytest.mark.parametrize("name", slow_except(["nnx_task", "linen_task"], "nnx_task"))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["nnx_task", "linen_task"])
 def test_an_example_resumes_to_the_same_bits(name, tmp_path):
     """With dropout and BatchNorm, or with augmentation."""
     assert len((EXAMPLES / f"{name}.py").read_text().splitlines()) < 60
@@ -210,6 +211,7 @@ def test_an_example_resumes_to_the_same_bits(name, tmp_path):
     assert lasting(resumed_rows) == lasting(rows)
 
 
+@pytest.mark.slow
 def test_the_card_s_lines_load_an_export_into_the_user_s_module_from_any_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(EXAMPLES)
     _, rows = train.train(example_config("nnx_task", task="nnx_task.py"), tmp_path / "run")
