@@ -243,7 +243,7 @@ def traced_programs(devices):
 @pytest.mark.gpus
 @pytest.mark.slow
 @pytest.mark.full_compilation
-@pytest.mark.parametrize("topology", ["t4:1x1", "t4:1x2", "h100:2x4"])
+@pytest.mark.parametrize("topology", ["t4:1x1", "h100:2x4"])
 def test_the_programs_compile_for_gpus(topology):
     compiled = {name: traced.lower().compile() for name, traced in traced_programs(gpu_devices(topology))}
     for program in compiled.values():

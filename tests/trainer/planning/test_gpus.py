@@ -179,7 +179,7 @@ def test_the_usual_runs_fit_with_default_flags(case, tmp_path):
 
 @pytest.mark.gpus
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["allreduce", "sgp", "crossover", "hierarchical"])
+@pytest.mark.parametrize("name", ["allreduce", "hierarchical"])
 def test_the_papers_resnet50_fits(name):
     config = importlib.import_module(f"experiments.configs.imagenet_resnet50_{name}").get_config()
     findings = preflight.preflight(config, gpu_devices("a100:8x8" if name == "hierarchical" else "a100:8x1"))
