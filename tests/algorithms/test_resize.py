@@ -106,9 +106,10 @@ def test_a_worker_that_diverged_spoils_only_those_that_are_made_of_it(value):
     np.testing.assert_array_equal(finite, np.tile(matrix[:, :1] == 0, 3))
 
 
-def test_counters_become_the_highest_and_what_cannot_be_averaged_is_its_own_workers():
+@pytest.mark.parametrize("dtype", ["int32", "uint32"])
+def test_counters_become_the_highest_and_what_cannot_be_averaged_is_its_own_workers(dtype):
     """A worker that skipped a step stays one count behind. A resize accepts that, and the worker catches up."""
-    count = jnp.full(8, 7).at[2].set(6)
+    count = jnp.full(8, 7, dtype).at[2].set(6)
     table, flag = jnp.arange(24).reshape(8, 3), jnp.ones(8, bool).at[2].set(False)
     state = {
         "opt": {"count": count, "mu": jnp.arange(8.0)},

@@ -126,3 +126,9 @@ def test_a_wire_must_be_known_and_on_one_level():
         both(jnp.zeros((4, 3)))
     with pytest.raises(ValueError, match="The names are 'w'"):
         run(cj.average(wire="int8", leaves=lambda name: False), {"w": noise(3)}, WORKERS)
+
+
+@on_both
+def test_the_sum_of_float16_leaves_does_not_overflow(where):
+    x = np.full((WORKERS, 3), 60_000, np.float16)
+    np.testing.assert_array_equal(run(cj.average(), x, where), x, strict=True)

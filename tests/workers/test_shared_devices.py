@@ -34,6 +34,7 @@ COLLECTIVES = {
     "psum of a constant": lambda x: lax.psum(jnp.ones(2), "worker"),
     "psum over the user's own axis too": jax.vmap(lambda x: lax.psum(x, ("row", "worker")), axis_name="row"),
     "pmax and pmin": lambda x: (lax.pmax(x, "worker"), lax.pmin(x.argmax(), "worker")),
+    "a large pmax": lambda x: lax.pmax(jnp.tile(x, (100, 1)), "worker"),
     "index and size": lambda x: (lax.axis_index("worker"), lax.axis_size("worker")),
     "all_gather": lambda x: lax.all_gather(x, "worker", axis=1),
     "tiled all_gather": lambda x: lax.all_gather(x, "worker", axis=1, tiled=True),

@@ -112,7 +112,6 @@ def test_the_command_spreads_a_long_run_over_the_cores(algorithm, is_cached, dat
     assert json.loads((tmp_path / "long" / "config.json").read_text())["num_workers"] == 8
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(available_cores() < 2, reason="needs two cores")
 def test_a_step_that_cannot_be_spread_over_the_cores_takes_one_device(tmp_path):
     (tmp_path / "task.py").write_text(

@@ -20,7 +20,7 @@ def task_in(dtype):
     return trainer.Task(init=lambda _: params, loss=loss, train_data=data, eval_data=data[:8])
 
 
-@pytest.mark.parametrize("dtype", [jnp.bfloat16, pytest.param(jnp.float16, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16])
 def test_small_updates_add_up_and_the_export_has_the_task_s_dtypes(dtype, tmp_path):
     expected = train(tmp_path / "wide", task_in(np.float32), rate=1e-4)[0].params["scale"][0]
     state, _ = train(tmp_path / "run", task_in(dtype), rate=1e-4)
