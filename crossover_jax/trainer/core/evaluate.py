@@ -139,14 +139,14 @@ class Evaluator:
         _check_finite(0, of_mean, None)
         return _mean_row(of_mean, None)
 
-    def compile(self, state: TrainState) -> Stages:
+    def compile(self, state: TrainState, compiler_options: dict[str, Any] | None = None) -> Stages:
         """Compile for a state of these shapes and shardings, as `abstract_copies` gives them. Reads no example.
 
         Later calls run the compiled programs, which are also returned. Call it once at most.
         """
 
         def compiled(stage: Any, *arguments: PyTree) -> Any:
-            return None if stage is None else stage.lower(*arguments).compile()
+            return None if stage is None else stage.lower(*arguments).compile(compiler_options)
 
         jitted = self.stages
         batch = self.batch_shapes()
@@ -164,9 +164,9 @@ class Evaluator:
         self.stages = stages._replace(of_mean=jitted.of_mean, of_workers=jitted.of_workers) if self.is_whole else stages
         return stages
 
-    def memory(self, state: TrainState) -> tuple[int, int]:
+    def memory(self, state: TrainState, compiler_options: dict[str, Any] | None = None) -> tuple[int, int]:
         """`compile`, and return a device's bytes at the peak: temporary ones, and all, with the state of the run."""
-        stages = self.compile(state)
+        stages = self.compile(state, compiler_options)
         held = bytes_per_chip((state, self.frozen, self.batch_shapes()))
         held += bytes_per_chip([stage.out_info for stage in (stages.models, stages.average) if stage is not None])
         temporary = max(stage.memory_analysis().temp_size_in_bytes for stage in stages if stage is not None)

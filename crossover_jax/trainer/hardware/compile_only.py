@@ -1,6 +1,6 @@
 """Devices that are not here, to compile for. GPUs need JAX's CUDA plugin and `ptxas`, but no driver; TPUs libtpu."""
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 from jax.experimental import topologies
@@ -58,6 +58,17 @@ def tpu_devices(topology: str, num_slices: int = 1) -> list[jax.Device]:
             f"compiling for the TPUs {topology} needs libtpu: pip install 'crossover_jax[preflight]'. For GPUs, pass "
             "a topology such as --topology=h100:1x8."
         ) from None
+
+
+def attention_options(device: jax.Device) -> dict[str, Any]:
+    """The options that XLA needs to compile cuDNN's attention for `device`, if that is a GPU which is not here.
+
+    With JAX 0.12, XLA otherwise asks cuDNN to build the kernel, and fails. The options also take convolutions away from
+    cuDNN, so they are only for language models.
+    """
+    if device.platform != "gpu" or device in jax.devices() or jax.__version_info__ < (0, 11):
+        return {}
+    return {"xla_gpu_experimental_disable_binary_libraries": True}
 
 
 def _target_config(gpu: Gpu) -> str:

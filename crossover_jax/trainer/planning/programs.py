@@ -32,6 +32,7 @@ from crossover_jax.trainer.core.program import (
 )
 from crossover_jax.trainer.core.rounding import RoundingWatch
 from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.trainer.hardware.compile_only import attention_options
 from crossover_jax.trainer.hardware.memory import available_memory, bytes_per_chip, total_bytes
 from crossover_jax.trainer.islands.program import of_one_island
 from crossover_jax.trainer.planning.island_programs import island_programs
@@ -76,6 +77,7 @@ class AbstractRun:
         )
         # Code for workers that share a device would otherwise take the forms that suit this machine.
         self.planned_device = Device(devices[0].platform, available_memory(devices[0]))
+        self.compiler_options = {} if task.language_model is None else attention_options(devices[0])
         self._step_number = jax.ShapeDtypeStruct((), jnp.int32, sharding=NamedSharding(self.mesh, P()))
 
     def compile_exchange(self) -> dict[str, Any]:
@@ -90,7 +92,7 @@ class AbstractRun:
         with holding(PLANNED_DEVICE, self.planned_device):
             phases = {
                 "loading": self._compile_loading(),
-                "step": of_compiled(self.program.step, self._step_arguments(), self.mesh),
+                "step": of_compiled(self.program.step, self._step_arguments(), self.mesh, self.compiler_options),
                 "evaluation": self._compile_evaluation(),
             }
         return phases if island is None else self._with_island(phases, island)
@@ -131,7 +133,7 @@ class AbstractRun:
 
     def _compile_evaluation(self) -> dict[str, Any]:
         """With the check of the wire's rounding, which follows it."""
-        figures = of_evaluation(self.evaluator, self.state)
+        figures = of_evaluation(self.evaluator, self.state, self.compiler_options)
         with _fitting():
             temporary = RoundingWatch(self.config, self.program.task).temporary_bytes(self.state.params)
         total = bytes_per_chip((self.state, self.frozen)) + temporary
@@ -174,13 +176,15 @@ def exchange(config: ml_collections.ConfigDict, program: Program, mesh: Workers)
     return cj.per_worker(mix, mesh, replicated=(1,), out_specs=(specs, state_specs))
 
 
-def of_compiled(run: jax.stages.Wrapped, args: tuple[PyTree, ...], mesh: Mesh) -> dict[str, Any]:
+def of_compiled(
+    run: jax.stages.Wrapped, args: tuple[PyTree, ...], mesh: Mesh, compiler_options: dict[str, Any] | None = None
+) -> dict[str, Any]:
     """The compiler's figures for a program, and the traffic found in its text. Raises `DoesNotFit`."""
     began = time.perf_counter()
     lowered = run.lower(*args)
     traced = time.perf_counter()
     with _fitting():
-        compiled = lowered.compile()
+        compiled = lowered.compile(compiler_options)
     done = time.perf_counter()
     memory = compiled.memory_analysis()
     assert memory is not None
@@ -205,14 +209,16 @@ def of_compiled(run: jax.stages.Wrapped, args: tuple[PyTree, ...], mesh: Mesh) -
     }
 
 
-def of_evaluation(evaluator: Evaluator, state: TrainState) -> dict[str, Any]:
+def of_evaluation(
+    evaluator: Evaluator, state: TrainState, compiler_options: dict[str, Any] | None = None
+) -> dict[str, Any]:
     """The compiler's figures for the largest of an evaluation's programs. Raises `DoesNotFit`.
 
     The total also counts what lies on a chip meanwhile: the state of the run, and the models that are evaluated.
     """
     began = time.perf_counter()
     with _fitting():
-        temporary, total = evaluator.memory(state)
+        temporary, total = evaluator.memory(state, compiler_options)
     seconds = time.perf_counter() - began
     return {"compile_seconds": seconds, "temporary_bytes_per_chip": temporary, "total_bytes_per_chip": total}
 

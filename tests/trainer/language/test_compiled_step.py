@@ -13,6 +13,7 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from crossover_jax.costs.compiled import traffic
 from crossover_jax.trainer.core.program import batch_spec, place_workers, program_of
+from crossover_jax.trainer.hardware.compile_only import attention_options
 from crossover_jax.trainer.models.language import layers, target
 from crossover_jax.trainer.tasks import language
 from tests.gpus import gpu_devices
@@ -86,7 +87,7 @@ def test_gpus_hold_no_second_copy_of_a_frozen_base(model_type, gpus, quantize, t
     fields = {"model_type": model_type, "vocab_size": 512, "num_hidden_layers": 62}
     devices = gpu_devices(f"h100:1x{gpus}")
     lowered, _ = lowered_step(tmp_path, fields, devices, sequence=128, rank=2, quantize=quantize)
-    memory = lowered.compile({"xla_gpu_enable_triton_gemm": False}).memory_analysis()
+    memory = lowered.compile(attention_options(devices[0]) | {"xla_gpu_enable_triton_gemm": False}).memory_analysis()
     assert memory.temp_size_in_bytes < memory.argument_size_in_bytes / 5
 
 

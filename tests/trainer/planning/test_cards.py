@@ -192,7 +192,7 @@ def test_the_estimate_of_memory_is_near_the_compilers(layout, algorithm, optimiz
     devices = gpu_devices(f"h100:{num_hosts}x{devices_per_host}")
     cluster = cluster_of(devices, available_memory(devices[0]))
     run = planned_run(config, devices, cluster)
-    compiled = run.trace_step().lower().compile({"xla_gpu_enable_triton_gemm": False})
+    compiled = run.trace_step().lower().compile(run.compiler_options | {"xla_gpu_enable_triton_gemm": False})
     assert "__cudnn$fmha" in compiled.as_text()
     if layout != "tensor":  # whose softmax takes a maximum, and keeps a NaN in its sum
         assert ("f32", "maximum") not in all_reduce_operations(compiled.as_text())

@@ -67,10 +67,10 @@ def compile_once(monkeypatch):
     """For several preflights on one list of devices, which have most of their programs in common."""
     programs, original = {}, jax.stages.Lowered.compile
 
-    def cached(lowered):
+    def cached(lowered, options=None):
         key = lowered.as_text(), lowered.in_tree, lowered.out_tree
         if key not in programs:
-            programs[key] = original(lowered)
+            programs[key] = original(lowered, options)
         return programs[key]
 
     monkeypatch.setattr(jax.stages.Lowered, "compile", cached)
