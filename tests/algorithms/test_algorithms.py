@@ -468,11 +468,11 @@ def test_momentum_of_adam_is_shared_and_its_count_is_not():
 
 def test_differences_to_a_reference_mix_like_the_parameters_and_in_int8_to_a_closer_agreement():
     x = np.random.default_rng(0).normal(size=(WORKERS, 7, 300)).astype(np.float32)
-    where, start = WORKERS, jnp.asarray(x[0])
+    start = jnp.asarray(x[0])
 
     def mixed(algorithm, steps):
-        step = cj.per_worker(lambda x, state, t: algorithm.update(0 * x, state, x, t), where, (2,))
-        now, state = place(jnp.asarray(x), where), cj.copies(lambda: algorithm.init(start), where)
+        step = cj.per_worker(lambda x, state, t: algorithm.update(0 * x, state, x, t), WORKERS, (2,))
+        now, state = jnp.asarray(x), cj.copies(lambda: algorithm.init(start), WORKERS)
         for t in range(steps):
             now, state = step(now, state, jnp.int32(t))
         return np.asarray(now, np.float64), state

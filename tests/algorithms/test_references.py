@@ -99,20 +99,6 @@ def test_without_renewals_only_permutes_are_sent(form):
     assert {x.primitive.name for x in collectives(traced.jaxpr, {"worker"})} == {"ppermute"}
 
 
-def distance_after_fine_tuning(algorithm):
-    """Weights of size 1 take 2,000 noisy updates of size 1e-4, whose shared drift moves them by 0.01 in all."""
-    drift = 0.01 / 2000 * np.sign(FIRST)
-    noise = 1e-4 * np.random.default_rng(0).standard_normal((WORKERS, 2000, SIZE), np.float32)
-
-    def step(state, grad, t):
-        return algorithm.update(grad, state[1], state[0], t), None
-
-    train = cj.per_worker(cj.period(step, 2000), WORKERS, replicated=(2,))
-    (x, _), _ = jax.device_get(train(cj.copies((FIRST, algorithm.init(FIRST)), WORKERS), noise - drift, 0))
-    assert np.mean((x - FIRST) * np.sign(FIRST)) == pytest.approx(0.01, rel=0.05)
-    return np.linalg.norm(x - x.mean(0))
-
-
 @pytest.mark.parametrize(
     "make",
     [

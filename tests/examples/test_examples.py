@@ -27,7 +27,7 @@ ALONE = {  # further changes that make one worker plain optax
 }
 LONG = {"flax_linen", "fsdp_decoder", "lora"}
 every_example = pytest.mark.parametrize("name", slow_except(NAMES, *set(NAMES) - LONG))
-# `make test` runs every example as it is, and the changed copies of these.
+# CI runs changed copies only of these.
 every_example_again = pytest.mark.parametrize("name", slow_except(NAMES, "first", "flax_nnx"))
 
 

@@ -97,9 +97,7 @@ def trained(layout):
     return [*sent, *leaves, *store.leaves("slow"), *store.leaves("momentum"), store.checksums()]
 
 
-@pytest.mark.parametrize(
-    "layout", ["sharded", "explicit", pytest.param("replicated", marks=pytest.mark.slow), "offloaded"]
-)
+@pytest.mark.parametrize("layout", ["sharded", "explicit", "replicated", "offloaded"])
 def test_any_layout_has_the_messages_and_bits_of_one_device(layout):
     assert_equal_bits(trained(layout), trained("one device"))
 

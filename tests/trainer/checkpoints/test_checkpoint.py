@@ -93,8 +93,6 @@ def read_rows(workdir):
 
 # "crossover" uses channels. It compiles as for users, because their runs are promised equal bits (`make test-all`
 # compiles every algorithm like that). "local_sgd" exchanges inside a conditional.
-
-
 @pytest.mark.parametrize(
     "name",
     [

@@ -135,6 +135,7 @@ def test_an_optimizer_without_moments_has_no_clocks():
     [
         ("noloco", {"noloco.every": 16}, 2 / 16),
         ("des_loc", {}, 1 + 1 / 3 + 1 / 6),
+        ("des_loc", {"des_loc.rounds": 2, "des_loc.wire": "int8"}, 2 * 0.254 * 1.5),
     ],
 )
 def test_bytes_per_step_are_those_of_the_equations(algorithm, own, models):

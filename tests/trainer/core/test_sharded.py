@@ -59,9 +59,7 @@ def run(program, mesh):
     return state, metrics
 
 
-# `crossover_paper` cuts at modules, `sgp` not at all. The other combinations are `slow`.
-
-
+# `crossover_paper` cuts at modules, `sgp` not at all.
 @pytest.mark.parametrize(
     ("algorithm", "inside"),
     [

@@ -17,7 +17,6 @@ from tests.trainer.core.test_sent_bytes import INPUTS, LABELS, SMALL_BYTES, conf
 from tests.trainer.run.set_ups import sharing_set_ups
 
 RUN = {"algorithm": "diloco", "diloco.every": 8, "steps": 50, "log_every": 25}
-UNQUANTIZED_RUN = RUN | {"diloco.wire": "float32"}  # which compiles much faster
 
 
 def held_out_loss(params):
@@ -105,9 +104,7 @@ def test_a_worker_whose_phi_differs_is_named_and_mended(simulate, tmp_path, monk
         return state._replace(algorithm=state.algorithm._replace(slow=slow))
 
     monkeypatch.setattr(loop.Loop, "step", with_fault)
-    state, rows = trainer.train(
-        configured(UNQUANTIZED_RUN | {"simulate": simulate}), tmp_path, devices=jax.devices()[:4]
-    )
+    state, rows = trainer.train(configured(RUN | {"simulate": simulate}), tmp_path, devices=jax.devices()[:4])
     cj.check_copies(state.algorithm.slow)
     output = capsys.readouterr().out
     assert output.count("the shared weights of worker") == 1
@@ -133,7 +130,7 @@ def test_the_last_evaluation_and_the_export_leave_out_a_worker_that_fails_in_the
         return state._replace(params=jax.device_put(spoiled, jax.tree.map(lambda x: x.sharding, state.params)))
 
     monkeypatch.setattr(loop.Loop, "step", with_fault)
-    config = configured(UNQUANTIZED_RUN | {"checkpoint.every": 50} | keys)
+    config = configured(RUN | {"checkpoint.every": 50} | keys)
     state, rows = trainer.train(config, tmp_path, devices=jax.devices()[:4])
     assert "at step 50, the final model leaves out the last changes of worker 0, because" in capsys.readouterr().out
     assert rows[-1]["eval/mean/loss"] == pytest.approx(held_out_loss(expected[0]), rel=1e-5)

@@ -82,9 +82,11 @@ def with_documents(tmp_path, monkeypatch):
     [
         ([50] * 400, (128, 1, 1, 0.053)),
         ([50] * 50, (64, 1, 2, 0.1)),
+        ([1000] * 300, (1024, 2, 1, 0.07)),
+        ([1500] * 20, (2048, 1, 4, 0.1)),
         ([1000] * 40 + [5000], (4096, 1, 7, 0.1)),
     ],
-    ids=range(3),
+    ids=range(5),
 )
 def test_text_gets_enough_steps_and_room_for_its_longest_document(lengths, expected, with_documents, monkeypatch):
     keys = with_documents(lengths)

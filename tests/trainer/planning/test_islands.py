@@ -76,17 +76,16 @@ def test_the_footprint_is_what_a_store_holds_and_sends(wire, num_devices):
     assert footprint.fetched_bytes == settings.every * sum(body.nbytes for body in bodies)
 
 
-@pytest.mark.parametrize(("model", "topology", "state_gib", "gossip_gib"), [("70B", "h100:4x8", 16.4, 2.1)])
-def test_a_gpu_holds_only_its_share_for_llama(model, topology, state_gib, gossip_gib, tmp_path):
+def test_a_gpu_holds_only_its_share_for_llama(tmp_path):
     """The outer states are those that the programs compile to."""
-    case = Case(model, "full", topology, island=True)
+    case = Case("70B", "full", "h100:4x8", island=True)
     config, task, cluster = planned(case, tmp_path, DILOCO)
     footprint = Footprint(config, task, cluster)
     held = footprint.held(config.inner.fsdp)
     assert held.total == pytest.approx(3 * held.parameters, rel=1e-3)  # and not the φ of a mesh
-    assert footprint.island.outer_state_bytes / GIB == pytest.approx(state_gib, abs=0.05)
+    assert footprint.island.outer_state_bytes / GIB == pytest.approx(16.4, abs=0.05)
     gossip = Footprint(*planned(case, tmp_path)).island
-    assert gossip.device_bytes(held.parameters, is_offloaded=False) / GIB == pytest.approx(gossip_gib, abs=0.05)
+    assert gossip.device_bytes(held.parameters, is_offloaded=False) / GIB == pytest.approx(2.1, abs=0.05)
 
 
 def test_an_island_takes_a_layout_with_room_for_its_outer_state_if_there_is_one(tmp_path):
