@@ -91,8 +91,8 @@ def read_rows(workdir):
 # ---- the same run ----
 
 
-# "crossover" uses channels. It compiles as for users, because their runs are promised equal bits (`make test-all`
-# compiles every algorithm like that). "local_sgd" exchanges inside a conditional.
+# "crossover" uses channels. It compiles as for users, because their runs are promised equal bits.
+# "local_sgd" exchanges inside a conditional.
 @pytest.mark.parametrize(
     "name",
     [
