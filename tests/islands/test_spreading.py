@@ -1,6 +1,8 @@
 """The last mean over all links, in virtual time."""
 
 import asyncio
+import collections
+import weakref
 
 import numpy as np
 import pytest
@@ -98,3 +100,25 @@ def test_bad_numbers_are_no_part_of_it(factor):
     values = VALUES.copy()
     values[1, -1] *= factor
     assert run(end(values, references=(FIRST,) * 4))[0] == "acd"
+
+
+def test_a_leader_that_averages_alone_holds_three_models(monkeypatch):
+    """So many does `preflight` count: its own, the sums, and one peer's."""
+    buffers, counts = collections.defaultdict(list), []
+    agree, fetch = ending.agree, ending._fetch
+
+    def watched_agree(node, own, references, *args):
+        buffers[node.name].append(weakref.ref(references.leaves[0]))
+        return agree(node, own, references, *args)
+
+    async def watched_fetch(node, peer, what, like):
+        arrays = await fetch(node, peer, what, like)
+        if node.name == "a" and arrays is not None:
+            buffers["a"].append(weakref.ref(arrays[0]))
+            counts.append(sum(buffer() is not None for buffer in buffers["a"]))
+        return arrays
+
+    monkeypatch.setattr(ending, "agree", watched_agree)
+    monkeypatch.setattr(ending, "_fetch", watched_fetch)
+    assert run(end(references=(FIRST,) * 4, dies=(3, 1)))[0] == "abc"
+    assert counts == [1, 1]

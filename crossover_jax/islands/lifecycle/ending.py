@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import contextlib
+import gc
 import logging
 import math
 from collections.abc import Collection, Mapping, Sequence
@@ -113,6 +114,9 @@ async def _agree(
             ready[node.name] = node.final.status
             plan, works = _plan(node.name, ready), {name: _work_in(ending) for name, ending in ready.items()}
             if spread.plan is not None or len(ready) == 1 or sum(array.nbytes for array in like.leaves) <= SMALL:
+                spread.close()  # the sums need the room of the references
+                if spread.plan is not None:
+                    gc.collect()  # the tracebacks of its failed tasks hold them in cycles
                 return await _lead(node, survey, like, plan, works, within, pause)
             if agreed := await _follow(node, survey, spread, plan, _mean_work(works, plan.weights), within, pause):
                 return agreed
@@ -251,6 +255,7 @@ async def _lead(
         arrays = like.leaves if name == node.name else await _fetch(node, name, FINAL, like)
         if arrays is not None and await node.blocking(total.add, arrays, weight):
             names.append(name)
+        del arrays  # before the next peer's arrive
     if names:
         work = _mean_work(works, {name: plan.weights[name] for name in names})
         agreed = _kept(node, Agreed(await node.blocking(total.result), names, plan.late, work))

@@ -22,7 +22,7 @@ MOST_NAMES = 4096  # in a plan
 class References(NamedTuple):
     """Values that all islands may share, so that only differences to them travel. The mean takes over their memory."""
 
-    leaves: Sequence[np.ndarray | None]
+    leaves: list[np.ndarray | None]  # `Spread.close` empties it
     code_dtype: type[np.signedinteger] = np.int16  # of a difference
 
 
@@ -101,7 +101,7 @@ class Spread:
         self.plan: Plan | None = None
         self._node = node
         self._leaves = leaves
-        self._references = dict(enumerate(references.leaves))
+        self._references = references.leaves
         self._code_dtype = references.code_dtype
         self._taken: set[str] = set()  # owners whose mean has begun to replace the references of their part
         self._limit = limit  # the largest magnitude that is accepted
@@ -138,11 +138,13 @@ class Spread:
         return mean
 
     def close(self) -> None:
-        """Free this island's own parameters, before it saves the mean."""
-        self._leaves, self._references = [], {}
+        """Let go of this island's parameters, and free the references, whose list its callers still hold."""
+        self._leaves = []
+        self._references.clear()
 
     def _reference(self, plan: Plan, number: int) -> np.ndarray | None:
-        return self._references.get(number) if plan.reference and self._leaves[number].dtype == np.float32 else None
+        has_reference = plan.reference and number < len(self._references)  # the model state has none
+        return self._references[number] if has_reference and self._leaves[number].dtype == np.float32 else None
 
     def _chunks(self, plan: Plan, owner: str) -> list[_Chunk]:
         """An owner's part: an equal stretch of all leaves, end to end."""

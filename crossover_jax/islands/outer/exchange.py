@@ -301,7 +301,7 @@ class OuterSteps:
     def references(self) -> References:
         """The last changes are rounded no more than all before them."""
         slow = self._hosts.copied(self._store.leaves("slow"), is_for_all=False)
-        return References(slow, np.int8 if self._store.arithmetic.is_coarse else np.int16)
+        return References([*slow], np.int8 if self._store.arithmetic.is_coarse else np.int16)
 
     # What the operator sees
 

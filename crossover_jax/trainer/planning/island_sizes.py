@@ -114,7 +114,8 @@ class IslandSizes:
         start = training + cluster.devices_per_host * self.outer_state_bytes
         resting = start if is_offloaded or is_cpu else 0
         saved = self.checkpoint_bytes // cluster.num_hosts
-        # Its own parameters, the references that become the mean, and the sums of its part.
+        # Its own parameters, the references that become the mean, and the sums of its part. If it has to average
+        # alone, a peer's parameters take the place of the references.
         ending = 2 * self.model_bytes + self._reference_bytes if is_first else 0
         if not is_first and not self.outer:
             ending = self._reference_bytes
