@@ -16,3 +16,13 @@ arms:
   AdamW, 32: {num_workers: 32}
   AdamW, 32, not ahead:
     {num_workers: 32, optimizer: gossip_adamw, algorithm: crossover, crossover: {peers: 3, rounds: 1, during: true}}
+
+  # The rule for Muon's rate was fitted neither to this width nor to this number of workers.
+  Muon, 16, width 96, half:
+    {num_workers: 16, optimizer: muon, steps: 400, model.options: {width: 96, mlp_width: 336},
+     schedule.learning_rate: 0.026}
+  Muon, 16, width 96, default:
+    {num_workers: 16, optimizer: muon, steps: 400, model.options: {width: 96, mlp_width: 336}}
+  Muon, 16, width 96, twice:
+    {num_workers: 16, optimizer: muon, steps: 400, model.options: {width: 96, mlp_width: 336},
+     schedule.learning_rate: 0.104}
