@@ -511,7 +511,7 @@ def test_rows_of_sweeps_on_the_paper_s_problem_are_those_of_their_files(study):
     points = by_arm_and_seed(study, "accuracy", 100)
     baseline, *_ = arms = list(read_grid(ROOT / "experiments" / "paper" / f"{study}.yaml").arms)
     shown = list(rows_below("experiments/paper", f"`{study}.yaml`.*minus {baseline}"))
-    assert [arm for arm, *_ in shown] == [arm for arm in arms if arm in points]
+    assert [arm for arm, *_ in shown] == arms
     for arm, _, num_seeds, accuracy, difference in shown:
         assert int(num_seeds) == len(points[arm])
         assert accuracy == f"{np.mean(list(points[arm].values())):.2f}"
