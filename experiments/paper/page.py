@@ -15,6 +15,9 @@ accuracy, paired over seeds, with 95 % intervals. The paper has one run for each
 happens on ImageNet. experiments/paper/README.md has the method and its limits.</p>"""
 REPEATING = """<p>Each command repeats its run in a clone. Another processor or number of cores may round differently,
 which changes the result by some tenths of a point.</p>"""
+# A report's tables hold numbers. Aligned as those, a verdict or a command would lie beyond the window's edge.
+STYLE = """<style>table { margin-bottom: 12px; }
+.text tr > :last-child { text-align: left; white-space: normal; }</style>"""
 
 
 def write_page(path: pathlib.Path, dataset: str, rows: Sequence[Row]) -> None:
@@ -24,12 +27,12 @@ def write_page(path: pathlib.Path, dataset: str, rows: Sequence[Row]) -> None:
         "paper_workers": ("Number of workers", plots.draw_workers(rows), claims.worker_tables(rows)),
         "paper_speed": ("Speed against workers, from the stored benchmark", speed.draw(), [speed.table()]),
     }
-    body = [_table(claims.verdict_table(rows)), METHOD]
+    body = [STYLE, _text_table(claims.verdict_table(rows)), METHOD]
     for name, (title, figure, tables) in sections.items():
         with mpl.rc_context({"svg.fonttype": "none", "svg.hashsalt": name}):
             figure.savefig(path.with_name(f"{name}.svg"), metadata={"Date": None})
         body += [f"<h2>{title}</h2>", comparison.as_html(figure, name), *map(_table, tables)]
-    body += ["<h2>Runs</h2>", REPEATING, _table([[*COLUMNS[:-1], "command"], *map(_cells, rows)])]
+    body += ["<h2>Runs</h2>", REPEATING, _text_table([[*COLUMNS[:-1], "command"], *map(_cells, rows)])]
     path.write_text(report_page.document(f"the paper's claims on {dataset}", body), encoding="utf-8")
 
 
@@ -44,3 +47,7 @@ def _cells(row: Row) -> list[str]:
 
 def _table(lines: claims.Table) -> str:
     return report_page.table(lines[0], lines[1:])
+
+
+def _text_table(lines: claims.Table) -> str:
+    return f'<div class="text">{_table(lines)}</div>'
