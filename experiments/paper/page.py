@@ -17,7 +17,7 @@ REPEATING = """<p>Each command repeats its run in a clone. Another processor or 
 which changes the result by some tenths of a point.</p>"""
 # A report's tables hold numbers. Aligned as those, a verdict or a command would lie beyond the window's edge.
 STYLE = """<style>table { margin-bottom: 12px; }
-.text tr > :last-child { text-align: left; white-space: normal; }</style>"""
+.text tr > :last-child { text-align: left; } .text:first-of-type td { white-space: normal; }</style>"""
 
 
 def write_page(path: pathlib.Path, dataset: str, rows: Sequence[Row]) -> None:
