@@ -19,6 +19,7 @@ from crossover_jax import trainer
 from crossover_jax._jaxpr.chunks import Device
 from crossover_jax._jaxpr.convolutions import is_convolution
 from crossover_jax._jaxpr.reading import equations
+from crossover_jax.costs.compiled import traffic
 from crossover_jax.costs.overlap import overlap
 from crossover_jax.exchange import mixing
 from crossover_jax.trainer import tasks
@@ -223,7 +224,11 @@ def test_no_message_of_the_overlapped_form_waits_for_the_gradient(model, micro_b
     run = planned_run(config, devices, cluster)
     compiled = run.trace_step().lower().compile(run.compiler_options | {"xla_gpu_enable_triton_gemm": False})
     schedule = overlap(compiled.as_text(), run.mesh)
-    assert (schedule.messages, schedule.dependent) == (9, 0)
+    # The nine permutes have six distinct shifts, and XLA combines small messages that go to the same peer.
+    num_messages, num_params = {"8B": (9, 8.03e9), "resnet50": (6, 25.56e6)}[model]
+    assert (schedule.messages, schedule.dependent) == (num_messages, 0)
+    sent_bytes = sum(kind.bytes_per_worker for kind in traffic(compiled.as_text(), run.mesh))
+    assert sent_bytes == pytest.approx(3 * 65 / 64 * num_params, rel=0.02)  # three models in int8
     assert schedule.byte_share > 0.9
     if model == "8B":
         estimate = Footprint(run.config, run.program.task, cluster).estimate(8, micro_batches)
