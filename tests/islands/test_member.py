@@ -389,6 +389,43 @@ def test_a_lone_member_computes_the_plain_loop(tx, tmp_path):
     np.testing.assert_array_equal(member.finish(*state).params, plain[0])
 
 
+WITH_OTHER_CALLS = {
+    "accumulation": optax.MultiSteps(optax.adam(SCHEDULE), 4).gradient_transformation(),
+    "lookahead": optax.lookahead(optax.adam(SCHEDULE), 3, 0.5),
+    "zoom": optax.lbfgs(),
+    "backtracking": optax.chain(optax.sgd(SCHEDULE), optax.scale_by_backtracking_linesearch(5, store_grad=True)),
+    "plateau": optax.chain(
+        optax.sgd(SCHEDULE), optax.contrib.reduce_on_plateau(patience=1, rtol=0.9, accumulation_size=3)
+    ),
+    "dpsgd": optax.chain(optax.contrib.differentially_private_aggregate(1.0, 0.1, key=0), optax.sgd(SCHEDULE)),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", WITH_OTHER_CALLS)
+def test_also_with_optimizers_that_need_more_than_a_gradient(name, tmp_path):
+    tx, params = optax.with_extra_args_support(WITH_OTHER_CALLS[name]), jnp.linspace(1, 2, 32)
+    if name == "lookahead":
+        params = optax.LookaheadParams(params, params + 0)
+
+    def loss(weights):
+        return jnp.mean(weights**4)
+
+    @jax.jit
+    def step(params, opt_state):
+        value, grad = jax.value_and_grad(loss)(params.fast if name == "lookahead" else params)
+        updates = grad[None] if name == "dpsgd" else grad  # of each example
+        updates, opt_state = tx.update(updates, opt_state, params, value=value, grad=grad, value_fn=loss)
+        return optax.apply_updates(params, updates), opt_state
+
+    member, plain = member_of(tmp_path, "a", 1), (params, tx.init(params))
+    state = member.start(*plain, num_steps=32, checkpoints=None)
+    for num_updates in 32 * ([0, 0, 0, 1] if name == "accumulation" else [1]):
+        plain, state = step(*plain), member.after_step(*step(*state), num_updates)
+    assert 0 < np.abs(np.subtract(plain[0], params)).max() < np.inf
+    np.testing.assert_array_equal(member.finish(*state).params, plain[0])
+
+
 # The environment
 
 
