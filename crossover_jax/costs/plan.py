@@ -301,11 +301,12 @@ def _gossip_choices(workers: int, *, overlap: bool, from_scratch: bool) -> list[
     if overlap:  # of several rounds, only the first would hide
         three_models = _Gossip("int8", peers=min(OVERLAP_PEERS, workers - 1), ahead=True)
     else:
-        three_models = _Gossip("int8", MULTI_GOSSIP_ROUNDS if workers > 2 else 1)
-    if from_scratch:  # each is kept until its messages take as long as compute
-        choices = three_models, _Gossip("int8", ahead=overlap)
-        return [choice._replace(max_slowdown=HIDDEN if overlap else DOUBLED) for choice in choices]
+        three_models = _Gossip("int8", MULTI_GOSSIP_ROUNDS)
     for_many = [three_models] if workers >= MANY else []
+    if from_scratch and overlap:
+        return [three_models, _Gossip("int8", ahead=True)]
+    if from_scratch:  # with few workers, three rounds take longer than one and reach no lower loss
+        return [choice._replace(max_slowdown=DOUBLED) for choice in (*for_many, _Gossip("int8"))]
     whole_models = [_Gossip(wire) for wire in BYTES]
     parts = [_Gossip(wire, stream=stream) for wire, stream in STREAMS[:-1]]
     return [*for_many, *whole_models, *parts, _LEAST_GOSSIP]
@@ -331,9 +332,9 @@ def recommend(
 
     With `from_scratch`, for AdamW or Muon and random weights, AllReduce is followed by three peers in int8, one peer,
     and `diloco`. Each is taken where the messages of the one before it would take longer than compute.
-    With `overlap=False` every exchange follows its step and adds to its time, as on CPUs. `in_groups` has no effect:
-    `groups` wait for more bytes than AllReduce in bfloat16 does. `advised` makes the algorithm.
-    It ignores memory. Raises `ValueError` as `ways` does, and without compute.
+    With `overlap=False` every exchange follows its step and adds to its time, as on CPUs. Three peers are then only
+    for 32 workers or more. `in_groups` has no effect: `groups` wait for more bytes than AllReduce in bfloat16 does.
+    `advised` makes the algorithm. It ignores memory. Raises `ValueError` as `ways` does, and without compute.
 
     >>> recommend(8e9, 8, compute=4.0, link=Link(rate=50e9 / 8, latency=5e-5), from_scratch=True).take
     'crossover_sgd(opt, 8, peers=3, wire="int8", overlap=True)'

@@ -150,6 +150,11 @@ def lines_of_advice():
             is_hidden_in_part = advice.overlaps and advice.step > 1  # by a lack of compute, not by the schedule
             if not is_hidden_in_part:
                 lines[re.sub(r"every=\d+", "every", advice.take)] = advice, rate
+    # Only many workers get several rounds, whose time does not depend on their number.
+    rate = 4 * NUM_PARAMS
+    for_many = plan.recommend(NUM_PARAMS, plan.MANY, 1.0, plan.Link(rate, 0.0), overlap=False, from_scratch=True)
+    advice = plan.Advice.of(4, for_many.wire, for_many.step, for_many.reason, rounds=for_many.rounds)
+    lines[advice.take] = advice, rate
     for name, line in lines.items():
         is_in_ci = "peers=3" in name or "multi_gossip" in name or name == 'allreduce_sgd(opt, wire="bfloat16")'
         yield pytest.param(*line, id=name, marks=() if is_in_ci else pytest.mark.slow)

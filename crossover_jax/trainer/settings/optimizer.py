@@ -26,7 +26,8 @@ def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -
     shared_keys = [f"{name}.{key}" for forms, keys in FAMILIES.items() for name in forms for key in keys]
     undo(config, ["optimizer", *shared_keys])
     # A shipped config has tuned its AdamW for its own algorithm, or for AllReduce.
-    is_other = config.algorithm in FOR_MANY_WORKERS or (config.algorithm == "crossover" and config.crossover.ahead)
+    is_other_crossover = config.algorithm == "crossover" and (config.crossover.ahead or config.link is not None)
+    is_other = config.algorithm in FOR_MANY_WORKERS or is_other_crossover
     is_untuned = setting(config, "optimizer").origin == "preset" and is_other
     is_free = is_open(config, "optimizer") or (is_untuned and config.optimizer in ADAMS)
     if (is_free and recorded.has("optimizer")) or has_muon_of_link(config, recorded):

@@ -59,13 +59,12 @@ def traced(algorithm, num_workers=4):
         (0.01, True, "every=26"),
         (31, False, "allreduce"),
         (14, False, 'mix_after(opt, crossover(4, wire="bfloat16"))'),
-        (14, False, "multi_gossip"),
         (1.3, False, 'mix_after(opt, crossover(4, wire="int8", stream=4))'),
         (0.03, False, "every=9"),
     ],
 )
 def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_per_step, overlap, words):
-    from_scratch = words.startswith(("peers", "multi_gossip"))
+    from_scratch = words.startswith("peers")
     advice = plan.recommend(
         1e6, 4, 1.0, plan.Link(4e6 * models_per_step, 0.0), overlap=overlap, from_scratch=from_scratch
     )
@@ -90,6 +89,8 @@ def test_many_workers_get_multi_gossip_unless_the_user_has_set_keys_of_crossover
     config = load_config(num_workers=64)
     config.update_from_flattened_dict(link.keys_of(advice, config))
     assert traced(make_algorithm(config, opt, PARAMS), 64) == expected
+    flags.parse_flags(["train.py", "--config=lm", "--config.num_workers=64", *flags_of(advice).split()])
+    assert traced(make_algorithm(flags.CONFIG.value, opt, PARAMS), 64) == expected
     keys = link.keys_of(advice, load_config(num_workers=64, crossover={"seed": 1}))
     assert (keys["algorithm"], keys["crossover.rounds"], keys["crossover.wire"]) == ("crossover", 3, "int8")
 
@@ -148,7 +149,8 @@ def test_the_choice_has_the_optimizer_that_it_needs_and_a_stored_run_keeps_both(
         ({"optimizer": "adamw"}, {"algorithm": "diloco", "optimizer": "adamw"}),
         ({"optimizer": "sgd"}, STUDIED | {"algorithm": "crossover", "optimizer": "sgd"}),
         ({"link": "10mbit"}, {"algorithm": "crossover", "crossover.wire": "int8", "optimizer": "gossip_adamw"}),
-        ({"link": "30mbit"}, {"algorithm": "multi_gossip", "optimizer": "gossip_adamw"}),
+        ({"link": "30mbit"}, {"algorithm": "crossover", "crossover.rounds": 1, "crossover.wire": "int8"}),
+        ({"link": "30mbit", "num_workers": 32}, {"algorithm": "multi_gossip", "optimizer": "gossip_adamw"}),
     ],
 )
 def test_a_task_from_scratch_gets_what_the_decoder_gets(keys, expected, monkeypatch):
@@ -200,7 +202,7 @@ def chosen_for_lm(keys, recorded=None, **options):
         ({"adamw.b1": 0.8}, {"algorithm": "diloco", "optimizer": "adamw", "adamw.b1": 0.8}),
         ({"optimizer": "gossip_adamw"}, {"algorithm": "crossover", "optimizer": "gossip_adamw"}),
         ({"optimizer": "sgd"}, {"algorithm": "crossover", "optimizer": "sgd"}),
-        ({"algorithm": "crossover"}, {"algorithm": "crossover", "optimizer": "adamw"}),
+        ({"algorithm": "crossover"}, {"algorithm": "crossover", "optimizer": "gossip_adamw"}),
         ({"algorithm": "diloco", "diloco.every": 7}, {"algorithm": "diloco", "diloco.every": 7}),
     ],
 )
@@ -213,12 +215,22 @@ def test_pretraining_on_a_slow_link_takes_diloco_and_muon_unless_the_user_has_ch
 
 
 @pytest.mark.parametrize("keys", [{}, {"algorithm": "crossover"}, {"optimizer": "gossip_adamw"}])
-@pytest.mark.parametrize(("rate", "rounds"), [("900mbit", 3), ("780mbit", 3), ("100mbit", 1), ("42mbit", 1)])
-def test_the_decoder_keeps_its_exchanges_while_they_take_less_than_its_compute(keys, rate, rounds, monkeypatch):
+@pytest.mark.parametrize(
+    ("rate", "num_workers", "rounds"),
+    [("900mbit", 32, 3), ("780mbit", 32, 3), ("100mbit", 32, 1), ("900mbit", 8, 1), ("42mbit", 8, 1)],
+)
+def test_the_decoder_gets_the_gossip_and_the_optimizer_that_were_studied(keys, rate, num_workers, rounds, monkeypatch):
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 0.2))  # 160 Mbit/s are one model per step
-    chosen = chosen_for_lm(keys | {"link": rate})
+    chosen = chosen_for_lm(keys | {"link": rate, "num_workers": num_workers})
     exchange = [chosen[key] for key in ("algorithm", "crossover.wire", "crossover.rounds", "crossover.stream")]
     assert exchange == ["crossover", "int8", rounds, 1]
+    assert (chosen["optimizer"], chosen[RATE]) == ("gossip_adamw", 0.016)
+
+
+def test_a_stored_run_of_the_decoder_keeps_its_three_rounds_and_plain_adamw():
+    stored = as_json(resolve(load_config("lm"), choose_sizes=lambda config: config)) | {"link": "900mbit"}
+    assert (stored["crossover.rounds"], stored["optimizer"]) == (3, "adamw")
+    assert chosen_for_lm({"link": "900mbit"}, stored) == stored
 
 
 @pytest.mark.parametrize(
@@ -253,7 +265,7 @@ def test_diloco_streams_unless_that_is_slower(platform, latency, keys, streams, 
         ({}, True, {"algorithm": "crossover_overlap", "optimizer": "gossip_adamw", "gossip_adamw.weight_decay": 0.1}),
         ({}, False, {"algorithm": "crossover", "crossover.during": False}),
         ({"crossover.during": True}, False, {"crossover.peers": 3, "crossover.rounds": 1, "crossover.ahead": True}),
-        ({"crossover.during": False}, True, {"crossover.peers": 1, "crossover.rounds": 3}),
+        ({"crossover.during": False}, True, {"crossover.peers": 1, "crossover.during": False}),
         ({"crossover.local_steps": 2}, True, {"crossover.during": False}),
         ({"optimizer": "muon"}, True, {"algorithm": "crossover_overlap", RATE: 0.055}),
         ({"optimizer": "muon", "link": "800mbit"}, True, {"allreduce.wire": "bfloat16", RATE: 0.02}),
