@@ -573,7 +573,7 @@ def costs_in_loss():
     bits = by_arm_and_seed("lm_bytes", "bits_per_byte")
     arms = by_arm_and_seed("lm_links", "bits_per_byte")
     for line in dict.fromkeys(arm.partition(",")[0] for arm in arms):
-        row = [line]
+        row = [f"AllReduce in {line}" if line in ("bfloat16", "float32") else line]
         for optimizer, workers in (("AdamW", 8), ("AdamW", 32), ("Muon", 8), ("Muon", 32)):
             runs, baseline = arms.get(f"{line}, {optimizer}, {workers}", {}), bits[f"AllReduce, {optimizer}"]
             percents = {seed: 100 * score / baseline[seed] - 100 for seed, score in runs.items()}

@@ -38,6 +38,12 @@ arms:
   diloco, Muon, 32: {num_workers: 32, algorithm: diloco, optimizer: muon, diloco.every: 10}
 
   bfloat16, AdamW, 8: {algorithm: allreduce, allreduce.wire: bfloat16, adamw.weight_decay: 0.2}
+  bfloat16, Muon, 8:
+    algorithm: allreduce
+    allreduce.wire: bfloat16
+    optimizer: muon
+    schedule.learning_rate: 0.032
+    muon.weight_decay: 0.03
   # The control: it differs from the baseline, which is one worker with the whole batch, only by rounding.
   float32, AdamW, 8: {algorithm: allreduce, adamw.weight_decay: 0.2}
 seeds: [13, 14, 15]
