@@ -16,6 +16,7 @@ arms:
   AdamW, 32: {num_workers: 32}
   AdamW, 32, not ahead:
     {num_workers: 32, optimizer: gossip_adamw, algorithm: crossover, crossover: {peers: 3, rounds: 1, during: true}}
+  AdamW, 32, seven peers in int4: {num_workers: 32, crossover_overlap: {peers: 7, wire: int4}}
 
   # The rule for Muon's rate was fitted neither to this width nor to this number of workers.
   Muon, 16, width 96, half:
