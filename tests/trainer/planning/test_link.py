@@ -2,6 +2,8 @@
 
 import dataclasses
 import json
+import pathlib
+import re
 import types
 from functools import partial
 
@@ -78,6 +80,13 @@ def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_p
     assert traced(make_algorithm(config, opt, PARAMS)) == expected
     flags.parse_flags(["train.py", "--config=lm", "--config.num_workers=4", *flags_of(advice).split()])
     assert traced(make_algorithm(flags.CONFIG.value, opt, PARAMS)) == expected
+
+
+def test_the_guide_s_overlapped_form_is_the_trainer_s():
+    page = (pathlib.Path(__file__).parents[3] / "docs/algorithms.md").read_text()
+    (code,) = re.findall(r"^algorithm = (cj.crossover_sgd.*overlap=True.*)$", page, re.MULTILINE)
+    config = load_config(num_workers=4, algorithm="crossover_overlap")
+    assert traced(eval(code, {"cj": cj, "n": 4})) == traced(make_algorithm(config, cj.gossip_adamw(1e-3, 4), PARAMS))
 
 
 def test_many_workers_get_multi_gossip_unless_the_user_has_set_keys_of_crossover():
