@@ -577,10 +577,8 @@ def costs_in_loss():
         for optimizer, workers in (("AdamW", 8), ("AdamW", 32), ("Muon", 8), ("Muon", 32)):
             runs, baseline = arms.get(f"{line}, {optimizer}, {workers}", {}), bits[f"AllReduce, {optimizer}"]
             percents = {seed: 100 * score / baseline[seed] - 100 for seed, score in runs.items()}
-            if len(runs) == 3:
-                row.append(f"{paired(percents, dict.fromkeys(runs, 0.0)):.1f}")
-            else:
-                row.append(f"{np.mean([*percents.values()]):+.1f}, {len(runs)} of 3 seeds" if runs else "not run")
+            assert len(runs) in (0, 3)
+            row.append(f"{paired(percents, dict.fromkeys(runs, 0.0)):.1f}" if runs else "not run")
         yield with_minus(f"| {' | '.join(row)} |\n")
 
 
