@@ -226,7 +226,15 @@ def test_pretraining_on_a_slow_link_takes_diloco_and_muon_unless_the_user_has_ch
 @pytest.mark.parametrize("keys", [{}, {"algorithm": "crossover"}, {"optimizer": "gossip_adamw"}])
 @pytest.mark.parametrize(
     ("rate", "num_workers", "rounds"),
-    [("900mbit", 32, 3), ("780mbit", 32, 3), ("100mbit", 32, 1), ("900mbit", 8, 1), ("42mbit", 8, 1)],
+    [
+        ("900mbit", 32, 3),
+        ("780mbit", 32, 3),
+        ("100mbit", 32, 1),
+        ("900mbit", 8, 1),
+        ("780mbit", 8, 1),
+        ("100mbit", 8, 1),
+        ("42mbit", 8, 1),
+    ],
 )
 def test_the_decoder_gets_the_gossip_and_the_optimizer_that_were_studied(keys, rate, num_workers, rounds, monkeypatch):
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 0.2))  # 160 Mbit/s are one model per step
@@ -274,7 +282,7 @@ def test_diloco_streams_unless_that_is_slower(platform, latency, keys, streams, 
         ({}, True, {"algorithm": "crossover_overlap", "optimizer": "gossip_adamw", "gossip_adamw.weight_decay": 0.1}),
         ({}, False, {"algorithm": "crossover", "crossover.during": False}),
         ({"crossover.during": True}, False, {"crossover.peers": 3, "crossover.rounds": 1, "crossover.ahead": True}),
-        ({"crossover.during": False}, True, {"crossover.peers": 1, "crossover.during": False}),
+        ({"crossover.during": False}, True, {"crossover.peers": 1, "crossover.rounds": 1, "crossover.during": False}),
         ({"crossover.local_steps": 2}, True, {"crossover.during": False}),
         ({"optimizer": "muon"}, True, {"algorithm": "crossover_overlap", RATE: 0.055}),
         ({"optimizer": "muon", "link": "800mbit"}, True, {"allreduce.wire": "bfloat16", RATE: 0.02}),
