@@ -146,7 +146,11 @@ def test_healthy_workers_with_rare_rows_and_other_targets_keep_their_bits(stream
     for refuse_outliers in (False, True):
         algorithm = cj.diloco(optax.sgd(0.02), COUNTING, 8, stream=stream, refuse_outliers=refuse_outliers)
         results.append(trainer_of(algorithm, to_target, 8, 400)(jnp.zeros((16, 32)), targets))
-    jax.tree.map(np.testing.assert_array_equal, *results)
+    # The states differ in one type, which tells `final_model` of the option.
+    unfiltered, filtered = (dict(jax.tree.leaves_with_path(result)) for result in results)
+    assert unfiltered.keys() == filtered.keys()
+    for path, leaf in filtered.items():
+        np.testing.assert_array_equal(leaf, unfiltered[path])
 
 
 @pytest.mark.parametrize(
