@@ -195,7 +195,12 @@ def test_who_does_not_end_after_sigterm_is_killed_after_the_grace_or_a_second_on
         launcher.terminate()
     _, said = launcher.communicate(timeout=120)
     assert launcher.returncode in (75, 137)
-    assert said == ""
+    if terms == 1:
+        notices = {name: f"launch: island {name} has not ended within 1 s (--grace), and is killed" for name in "abc"}
+        assert notices["b"] in said
+        assert set(said.splitlines()) <= set(notices.values())  # on a busy machine, the others are late too
+    else:
+        assert said == ""
     assert not any(map(is_alive, pids(folder)))
 
 
