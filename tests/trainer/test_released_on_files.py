@@ -98,6 +98,8 @@ def test_it_goes_on_to_the_bits_that_its_version_reaches_on_this_processor(name,
         assert process.wait(900) == 0
     resume(name, record)
     params, expected = (make.parameters_in(run / "checkpoints/6/state") for run in (RUN, twin / RUN))
+    if name == "0.8-allreduce":  # that version stores all four replicas, and each must equal the one stored now
+        params = {key: np.broadcast_to(leaf, expected[key].shape) for key, leaf in params.items()}
     np.testing.assert_equal(params, expected)
 
 
