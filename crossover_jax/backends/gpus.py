@@ -31,6 +31,9 @@ OPTIONS = {
     # A loop runs under messages only if the limit has room for its own collectives too.
     "xla_gpu_experimental_parallel_collective_overlap_limit": 64,
 }
+if jax.__version_info__ >= (0, 11, 1):
+    # -1 turns off a pass that makes collectives wait for the readers of large buffers, such as the optimizer's update.
+    OPTIONS["xla_gpu_experimental_scheduler_memory_fencing_threshold_bytes"] = -1
 STREAM_ATTRIBUTE = "_xla_stream_annotation"
 STREAM = "1"  # stream 0 has the gathers of FSDP, which must not queue behind a slow link
 # NCCL may hang unless all GPUs launch the collectives of two streams in one order. From 2.26 on, this sees to it.
