@@ -112,6 +112,8 @@ ON_FILES = {
     "0.8-diloco-island": f"{_OUTER_SITE} --workdir=run --name=a --task=sites.py:large",
     "0.8-during": f"{_TRAIN} --task=heads.py --config.num_workers=4 --optimizer=muon --config.crossover.during=True",
     "0.8-allreduce": f"{_TRAIN} --task=large.py --config.num_workers=4 --algorithm=allreduce",
+    "0.9-overlap": f"{_TRAIN} --task=heads.py --config.num_workers=4 --algorithm=crossover_overlap",
+    "0.9-allreduce": f"{_TRAIN} --task=large.py --config.num_workers=4 --algorithm=allreduce",
 }
 SWEEPS = {
     "0.6-sweep": "-m crossover_jax sweep --workdir=sweep --task=slope.py --grid algorithm=allreduce,crossover "

@@ -1,4 +1,4 @@
-"""Runs of versions 0.3 to 0.8 on a user's files resume by the same command, as they began, and export and report."""
+"""Runs of versions 0.3 to 0.9 on a user's files resume by the same command, as they began, and export and report."""
 
 import json
 import pathlib
@@ -65,6 +65,8 @@ def resume(name, record):
         "0.8-stream",
         "0.8-during",
         "0.8-allreduce",
+        "0.9-overlap",
+        "0.9-allreduce",
     ),
 )
 def test_the_same_command_goes_on_as_that_version_did(name, record):
@@ -82,7 +84,7 @@ def test_the_same_command_goes_on_as_that_version_did(name, record):
     if name == "0.7-roles":  # and for good, since they are recorded now
         kinds = {name: kind for name, (kind, _, _) in newest_record()["model"]["roles"].items()}
         assert kinds == {"depthwise": "matrix", "hidden": "matrix", "last": "matrix", "rates": "unknown"}
-    if name == "0.8-stream":
+    if name in ("0.8-stream", "0.9-allreduce"):
         assert record["stored_once"]
     if name == "0.3-lora-by-path":
         assert newest_record()["config"]["schedule.learning_rate"] == 2e-5
