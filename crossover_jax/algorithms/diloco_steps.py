@@ -11,7 +11,7 @@ from crossover_jax._base.leaves import PyTree, spec_of_each_leaf, widened
 from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.algorithms.outer_optimizers import apply_mean, apply_mean_to_segment, momentum_of, with_refusals
 from crossover_jax.backends.cpu_forms import all_finite
-from crossover_jax.backends.gpus import beside_gradient, fenced
+from crossover_jax.backends.gpus import beside_gradient, fenced, needs_single_collective
 from crossover_jax.exchange.changes import finite_values
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.owners import Owners
@@ -108,14 +108,18 @@ class StreamedOuterStep:
         error, change, waiting = fenced((error, change, waiting))
 
         hidden = partial(beside_gradient, updates=fast)
-        scatter = partial(hidden, owners.scatter) if self._delay else owners.scatter
-        left, num_refused, is_far_off = scatter(change, squares)
-        if self._delay > 1:
+        if self._delay > 1 and needs_single_collective():
+            (left, num_refused, is_far_off), (mean, rest) = hidden(owners.scatter_and_gather, change, waiting, squares)
             error = segments.write(error, self._leaving, left)
-            mean, left = hidden(owners.gather, waiting)
-        else:  # the segment that has just left
-            mean, left = owners.gather(left)
-        error = segments.write(error, self._arriving, left)
+        elif self._delay > 1:
+            left, num_refused, is_far_off = hidden(owners.scatter, change, squares)
+            error = segments.write(error, self._leaving, left)
+            mean, rest = hidden(owners.gather, waiting)
+        else:  # the segment that leaves is the one that arrives
+            scatter = partial(hidden, owners.scatter) if self._delay else owners.scatter
+            left, num_refused, is_far_off = scatter(change, squares)
+            mean, rest = owners.gather(left)
+        error = segments.write(error, self._arriving, rest)
 
         old = None
         if self._keeps_work:

@@ -3,6 +3,9 @@
 `axis` and `specs` mean the same as in `gossip`: the axis of the workers, and how leaves lie inside a worker.
 """
 
+import dataclasses
+from typing import cast
+
 import jax
 import optax
 from jax.typing import DTypeLike
@@ -22,8 +25,9 @@ from crossover_jax.costs.plan import Advice
 from crossover_jax.exchange.cuts import Cut, check_cut, whole
 from crossover_jax.exchange.mixing import Mix, TableOrFunction, average, average_in_bfloat16, every, gossip, repeat
 from crossover_jax.exchange.packing import Leaves
+from crossover_jax.exchange.rounds import Rounds
 from crossover_jax.exchange.wire import GRADIENT_WIRES, check_wire
-from crossover_jax.topology import tables
+from crossover_jax.topology import dense, tables
 from crossover_jax.topology.graphs import exponential, ring, strided
 from crossover_jax.topology.pool import Pool, check_pool
 from crossover_jax.topology.random import advised_pool_size, balanced, latin, pull
@@ -41,6 +45,8 @@ def crossover(
     wire: str | None = None,
     stream: int = 1,
     in_flight: int | None = None,
+    all_pairs: bool = False,
+    collective: str | None = None,
     seed: int = 0,
     axis: str | None = None,
     leaves: Leaves = None,
@@ -64,6 +70,9 @@ def crossover(
       wire: quantizes messages to "bfloat16", "float16", "int8" or "int4". None sends the parameters' own dtype.
       stream: 4 sends a quarter of the model at each step, so each segment at every fourth step.
       in_flight: how many messages travel at once; fewer take less memory. None: all, but one between CPU hosts.
+      all_pairs: send equally many segments to every other worker (`topology.all_pairs`). Only such an exchange can be
+        one collective, which workers of several GPUs need to overlap it with compute.
+      collective: "ppermute" or "all_to_all". None takes the latter for overlap between workers of several GPUs.
       seed: draws the default pool and table. It must be the same on all processes.
       axis: the mesh axis along which to exchange; by default that of the workers.
       leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
@@ -98,21 +107,30 @@ def crossover(
         stream = 1
     at_least(1, stream=stream, peers=peers)
     peers = min(peers, max(1, num_workers - 1))  # a run may go on with fewer workers
-    if peers > 1 and pool is None and cut is None and table is None and stream == 1:
-        pool = strided(num_workers, peers)
-        cut = Cut(pool.num_rounds, may_pad=True)
-        return gossip(pool, cut, rotate, axis, leaves=leaves, specs=specs, wire=wire, in_flight=in_flight)
+    has_own_routes = not (pool is None and cut is None and table is None)
+    if all_pairs and has_own_routes:
+        raise ValueError("`all_pairs` must be False beside a `pool`, `cut` or `table`, got True: it chooses all three.")
+    if all_pairs or (peers > 1 and stream == 1 and not has_own_routes):
+        pool = dense.all_pairs(num_workers, peers, seed) if all_pairs else strided(num_workers, peers)
+        table = rotate if stream == 1 else None
+    else:
+        pool = _complete_pool(pool, num_workers, peers, cut, seed)
+    cut = Cut(stream * pool.num_rounds, may_pad=all_pairs or stream == 1) if cut is None else cut
+    table = tables.stream(cut.num_segments, pool.num_rounds, stream, seed=seed) if table is None else table
+    mix = gossip(pool, cut, table, axis, leaves=leaves, specs=specs, wire=wire, in_flight=in_flight)
+    rounds = dataclasses.replace(cast(Rounds, mix.function), all_pairs=all_pairs, collective=collective)
+    return dataclasses.replace(mix, function=rounds)
+
+
+def _complete_pool(pool: Pool | None, num_workers: int, peers: int, cut: Cut | None, seed: int) -> Pool:
+    """Check the user's pool, or draw one that suits the cut, and give each of its rounds `peers` permutations."""
     if pool is None:
         segments = cut.num_segments if cut is not None and cut.is_equal else None
         pool = latin(num_workers, advised_pool_size(num_workers, segments), seed)
     check_pool(pool)
     if pool.num_workers != num_workers:
         raise ValueError(f"`pool` must be for `num_workers` = {num_workers} workers, got one for {pool.num_workers}.")
-    if peers > 1:
-        pool = pool.with_peers(peers)
-    cut = Cut(stream * pool.num_rounds, may_pad=stream == 1) if cut is None else cut
-    table = tables.stream(cut.num_segments, pool.num_rounds, stream, seed=seed) if table is None else table
-    return gossip(pool, cut, table, axis, leaves=leaves, specs=specs, wire=wire, in_flight=in_flight)
+    return pool.with_peers(peers) if peers > 1 else pool
 
 
 @renamed_arguments(where="leaves")
@@ -131,6 +149,8 @@ def crossover_sgd(
     wire: str | None = None,
     stream: int = 1,
     in_flight: int | None = None,
+    all_pairs: bool | None = None,
+    collective: str | None = None,
     seed: int = 0,
     axis: str | None = None,
     leaves: Leaves = None,
@@ -146,7 +166,6 @@ def crossover_sgd(
       num_workers: how many workers exchange.
       peers: how many workers get each segment at once, or all others if they are fewer. Each costs one model a step.
       overlap: send while the gradient is computed, with a prediction of the update: `mix_during(..., ahead=True)`.
-        This order needs fast mixing, so by default even a single peer follows the exponential graph.
       relative: send deltas from the initial weights (`mix_relative`). Use it to fine-tune with a `wire`, which would
         round whole weights by more than training moves them.
       reference_dtype: with `relative`, the dtype in which the initial weights are kept; by default their own.
@@ -156,6 +175,9 @@ def crossover_sgd(
       wire: quantizes messages to "bfloat16", "float16", "int8" or "int4". None sends the parameters' own dtype.
       stream: 4 sends a quarter of the model at each step, so each segment at every fourth step.
       in_flight: how many messages travel at once; fewer take less memory. None: all, but one between CPU hosts.
+      all_pairs: send equally many segments to every other worker, as in `crossover`. None does so with `overlap`, up to
+        128 workers, unless `pool`, `cut`, `table` or `in_flight` is given.
+      collective: "ppermute" or "all_to_all". None takes the latter for overlap between workers of several GPUs.
       seed: draws the default pool and table. It must be the same on all processes.
       axis: the mesh axis along which to exchange; by default that of the workers.
       leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
@@ -178,7 +200,11 @@ def crossover_sgd(
     dtype(bfloat16)
     """
     check_reference_dtype(reference_dtype, relative=relative)
-    if overlap and peers == stream == 1 and pool is None and cut is None and table is None:
+    at_least(1, num_workers=num_workers)
+    chooses_routes = overlap and pool is None and cut is None and table is None
+    if all_pairs is None:
+        all_pairs = chooses_routes and in_flight is None and num_workers <= dense.MAX_ALL_PAIRS_WORKERS
+    if chooses_routes and not all_pairs and peers == stream == 1:  # this order needs faster mixing than random shifts
         pool, table = exponential(num_workers), rotate
     mix = crossover(
         num_workers,
@@ -189,6 +215,8 @@ def crossover_sgd(
         wire=wire,
         stream=stream,
         in_flight=in_flight,
+        all_pairs=all_pairs,
+        collective=collective,
         seed=seed,
         axis=axis,
         leaves=leaves,

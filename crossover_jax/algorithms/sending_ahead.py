@@ -74,7 +74,7 @@ def mix_ahead(
 
 
 def _change(mix: Mix, tree: PyTree, step: Step) -> PyTree:
-    if isinstance(mix.function, Rounds) and mix.function.overlaps_on_devices():
+    if isinstance(mix.function, Rounds) and mix.function.computes_change(tree):
         return mix.function.change(tree, step)
     return jax.tree.map(lambda new, old: difference(new, old) if travels(old) else old, mix(tree, step), tree)
 

@@ -18,9 +18,10 @@ from jax.experimental.xla_metadata import set_xla_metadata
 from jax.sharding import Mesh
 
 from crossover_jax._base.axes import are_devices_shared, holding, mesh_platform
+from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leaves import PyTree, travels
 from crossover_jax._base.marks import always_true
-from crossover_jax._jaxpr.reading import Program, equations
+from crossover_jax._jaxpr.reading import Equation, Program, axes_of, equations
 from crossover_jax._jaxpr.tracing import current_trace, is_tracing
 from crossover_jax.backends.cpu_forms import all_finite
 
@@ -38,6 +39,11 @@ STREAM_ATTRIBUTE = "_xla_stream_annotation"
 STREAM = "1"  # stream 0 has the gathers of FSDP, which must not queue behind a slow link
 # NCCL may hang unless all GPUs launch the collectives of two streams in one order. From 2.26 on, this sees to it.
 LAUNCH_ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
+SINGLE_COLLECTIVE_ADVICE = (
+    "Use one `crossover` or `crossover_sgd` with `all_pairs=True`. In the trainer, take --algorithm=crossover_overlap "
+    "with at most 128 workers. A stored run needs --allow_config_change=crossover_overlap.all_pairs, or "
+    "crossover.all_pairs for that algorithm."
+)
 # Longer than any packing, for both of XLA's cost models. That of H100s reads a stated time, the other counts kernels.
 DELAY_NANOSECONDS = 10**10
 DELAY_KERNELS = 32  # an even number
@@ -116,6 +122,24 @@ class JitWithOverlap:
         return self._with_options if _sends_early(self._plain.trace(*args, **kwargs).jaxpr) else self._plain
 
 
+def needs_single_collective() -> bool:
+    """Whether workers have several GPUs, whose own collectives wait until every earlier message has started."""
+    mesh = jax.sharding.get_abstract_mesh()
+    return _are_in_use() and any(size > 1 for name, size in mesh.shape.items() if name not in mesh.manual_axes)
+
+
+def warn_of_queued_messages(step: Program) -> None:
+    """Warn if a step overlaps several collectives with a gradient that would wait for all but the last of them."""
+    if not needs_single_collective() or os.environ.get(LAUNCH_ORDER) == "0":
+        return
+    num_messages = sum(bool(axes_of(equation)) for equation in equations(step) if _is_sent_early(equation))
+    if num_messages > 1:
+        warn_caller(
+            f"this step overlaps {num_messages} collectives, but between workers of several GPUs only one can hide: "
+            f"the gradient waits for the others. {SINGLE_COLLECTIVE_ADVICE}"
+        )
+
+
 def with_late_batch(step: Program, arguments: list[jax.Array], num_own: int) -> list[jax.Array]:
     """The arguments of a traced step. If it overlaps, the scheduler is made to expect its batch late.
 
@@ -183,7 +207,11 @@ def after(token: jax.Array | None, x: jax.Array) -> jax.Array:
 
 
 def _sends_early(program: Program) -> bool:
-    return any(STREAM_ATTRIBUTE in (equation.ctx.xla_metadata or {}) for equation in equations(program))
+    return any(map(_is_sent_early, equations(program)))
+
+
+def _is_sent_early(equation: Equation) -> bool:
+    return STREAM_ATTRIBUTE in (equation.ctx.xla_metadata or {})
 
 
 def _are_in_use() -> bool:

@@ -24,7 +24,7 @@ from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table
 
 
-def row_at(table: Table, step: Any) -> Array:
+def row_at(table: np.ndarray, step: Any) -> Array:
     """The table's row at a traced `step`."""
     step = step.astype(jnp.int32) if step.dtype.itemsize < 4 else step  # a uint8 cannot be compared with 1024
     return jnp.asarray(table)[step % len(table)]
@@ -121,10 +121,14 @@ def change_by_channels(
         own = wire.decode(gpus.after(token, message), x).astype(wide)
         change = jnp.zeros_like(own)
         for share, of_peer in zip(_shares(pool, p, axis)[1:], of_peers, strict=bool(x.size)):
-            values = wire.decode(of_peer, x).astype(wide)
-            change += jnp.where(values == own, 0, _scaled(share, values) - _scaled(share, own))  # equal infinities
+            change += weighted_difference(share, wire.decode(of_peer, x).astype(wide), own)
         changes = _put(changes, pieces, segments, change.astype(x.dtype))
     return [x.reshape(shape) for x, shape in zip(changes, shapes, strict=True)]
+
+
+def weighted_difference(share: Any, values: Array, own: Array) -> Array:
+    """Compute share (values − own) without overflow. Equal infinities, as in a mask, give 0."""
+    return jnp.where(values == own, 0, _scaled(share, values) - _scaled(share, own))
 
 
 def _numbered(x: Array, dimension: int, bounds: tuple[int, ...]) -> tuple[Array, tuple[int, tuple[int, ...]]]:

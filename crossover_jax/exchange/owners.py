@@ -35,6 +35,17 @@ class Refusals(NamedTuple):
     is_far_off: Array  # whether this worker's change is refused also at a `1 / far_off` of its norm
 
 
+class _Outgoing(NamedTuple):
+    """What a worker sends in one hop, with the values that it needs again when the others' messages arrive."""
+
+    codec: Codec
+    worker: Array
+    rows: Rows
+    own_row: Rows
+    messages: Array
+    sent: Rows  # the values that the messages stand for
+
+
 class Owners:
     """All workers along `axes`, each of which owns a row. Methods take one worker's tree, in float32 or wider.
 
@@ -69,6 +80,16 @@ class Owners:
         if self.num_workers == 1:
             return error, jax.tree.map(jnp.zeros_like, error)
         return map_parts(self._gather, error, self.axes[0], None, self.specs, gradient_token(), results=2)
+
+    def scatter_and_gather(self, change: PyTree, error: PyTree, squares: Array | None) -> tuple[tuple, tuple]:
+        """Run `scatter(change, squares)` and `gather(error)` as one all-to-all of the same bytes."""
+        if self.num_workers == 1:
+            return self.scatter(change, squares), self.gather(error)
+        for_pairs = Owners(self.axes, self.wire, None if self.specs is None else (self.specs, self.specs), self.far_off)
+        (change_error, mean_error), (mean, _), *refusals = for_pairs._on_devices(
+            self._scatter_and_gather, (change, error), squares, gradient_token(), results=2
+        )
+        return (change_error, *refusals), (mean, mean_error)
 
     def _on_devices(self, function: Callable, tree: PyTree, squares: Array | None, *others: Any, results: int) -> tuple:
         """The trees of `function(parts, squares, *others) -> (lists of parts, Refusals)`, and the latter's counts."""
@@ -107,8 +128,9 @@ class Owners:
         return [[mean for mean, _ in pairs], [error for _, error in pairs]], refusals
 
     def _quantized_mean(self, parts: list[Array], squares: Array | None) -> tuple[list[Array], list[Array], Refusals]:
-        codec, me = Codec(parts, self.num_workers, self.wire), self._index()
-        change, sent, own_mean, refusals = self._to_owners(codec, parts, squares, None)
+        me, own = self._index(), self._encode_change(parts, squares)
+        codec = own.codec
+        change, sent, own_mean, refusals = self._average_row(own, self._all_to_all(own.messages), squares)
         message, _ = changes.encode_row(codec, own_mean, me)
         mean = changes.decode_mean(codec, self._all_gather(message))
 
@@ -119,41 +141,66 @@ class Owners:
         return codec.to_leaves(mean), codec.to_leaves(list(map(error_of, change, sent, own_mean, mean))), refusals
 
     def _scatter(self, parts: list[Array], squares: Array | None, token: Array | None) -> tuple[list[list], Refusals]:
-        codec = Codec(parts, self.num_workers, self.wire)
-        change, sent, own_mean, refusals = self._to_owners(codec, parts, squares, token)
-        error = list(map(jnp.subtract, change, sent))
-        error = changes.with_row(error, self._index(), [self.num_workers * x for x in own_mean])
-        return [codec.to_leaves(error)], refusals
+        change = self._encode_change(parts, squares)
+        error, refusals = self._receive_changes(change, send_early(self._all_to_all, change.messages, token), squares)
+        return [error], refusals
 
     def _gather(self, _: list[str], parts: list[Array], token: Array | None) -> list[Array]:
+        own_mean = self._encode_mean(parts)
+        mean, error = self._receive_means(own_mean, send_early(self._all_gather, own_mean.messages, token))
+        return mean + error
+
+    def _scatter_and_gather(
+        self, parts: list[Array], squares: Array | None, token: Array | None
+    ) -> tuple[list[list], Refusals]:
+        half = len(parts) // 2
+        change, own_mean = self._encode_change(parts[:half], squares), self._encode_mean(parts[half:])
+        messages = jnp.hstack([change.messages, jnp.tile(own_mean.messages, (self.num_workers, 1))])
+        received = send_early(self._all_to_all, lax.optimization_barrier(messages), token)
+        received_changes, received_means = jnp.hsplit(received, [change.messages.shape[1]])
+        change_error, refusals = self._receive_changes(change, received_changes, squares)
+        mean, mean_error = self._receive_means(own_mean, received_means)
+        return [change_error + mean_error, mean + mean], refusals  # each result must have the shapes of `parts`
+
+    def _encode_change(self, parts: list[Array], squares: Array | None) -> _Outgoing:
         codec, me = Codec(parts, self.num_workers, self.wire), self._index()
-        error = codec.to_rows(self._varying(parts))
-        own_mean = [rows[me] / self.num_workers for rows in error]
-        message, sent = changes.encode_row(codec, own_mean, me)
-        mean = changes.decode_mean(codec, send_early(self._all_gather, message, token))
-        error = changes.with_row(error, me, [self.num_workers * (x - y) for x, y in zip(own_mean, sent, strict=True)])
-        return codec.to_leaves(mean) + codec.to_leaves(error)
-
-    def _to_owners(
-        self, codec: Codec, parts: list[Array], squares: Array | None, token: Array | None
-    ) -> tuple[Rows, Rows, Rows, Refusals]:
-        """This worker's change, what the owners have got of it, the mean of its row, and which changes that has.
-
-        A refused change is forgotten. Error feedback would send it again.
-        """
-        me = self._index()
         change = codec.to_rows(self._varying(parts))
         own_row = [rows[me] for rows in change]
         messages, sent = changes.encode_change(codec, change, None if squares is None else jnp.sqrt(squares[0]))
         # Under `vmap`, JAX gives a wrong shape if all workers have the same operand, as in a loop's first step.
         # Inside `send_early`, XLA would move this select to the stream of the messages.
-        messages = _zero_unless(self._index() >= 0, messages)
-        received = send_early(self._all_to_all, messages, token)
+        return _Outgoing(codec, me, change, own_row, _zero_unless(self._index() >= 0, messages), sent)
+
+    def _encode_mean(self, parts: list[Array]) -> _Outgoing:
+        codec, me = Codec(parts, self.num_workers, self.wire), self._index()
+        error = codec.to_rows(self._varying(parts))
+        own_mean = [rows[me] / self.num_workers for rows in error]
+        return _Outgoing(codec, me, error, own_mean, *changes.encode_row(codec, own_mean, me))
+
+    def _receive_changes(self, own: _Outgoing, received: Array, squares: Array | None) -> tuple[list[Array], Refusals]:
+        """Return this worker's error, with the mean of its row in it, and which changes that mean has."""
+        change, sent, own_mean, refusals = self._average_row(own, received, squares)
+        error = list(map(jnp.subtract, change, sent))
+        error = changes.with_row(error, self._index(), [self.num_workers * x for x in own_mean])
+        return own.codec.to_leaves(error), refusals
+
+    def _receive_means(self, own: _Outgoing, received: Array) -> tuple[list[Array], list[Array]]:
+        """Return the mean of all rows, and this worker's error without the part of it that was sent."""
+        mean = changes.decode_mean(own.codec, received)
+        unsent = [self.num_workers * (x - y) for x, y in zip(own.own_row, own.sent, strict=True)]
+        error = changes.with_row(own.rows, own.worker, unsent)
+        return own.codec.to_leaves(mean), own.codec.to_leaves(error)
+
+    def _average_row(self, own: _Outgoing, received: Array, squares: Array | None) -> tuple[Rows, Rows, Rows, Refusals]:
+        """Return this worker's change, what the owners have got of it, the mean of its row, and which changes that has.
+
+        A refused change is forgotten. Error feedback would send it again.
+        """
         refusals = self._refusals(squares, lambda _: jnp.square(changes.norms_in(received)))
-        is_accepted = refusals.is_accepted
-        own_mean = changes.average_changes(codec, received, me, is_accepted, (me, own_row))
-        sent = changes.with_row(sent, me, own_row)
-        change, sent = jax.tree.map(partial(_zero_unless, is_accepted[me]), (change, sent))
+        is_accepted, me = refusals.is_accepted, own.worker
+        own_mean = changes.average_changes(own.codec, received, me, is_accepted, (me, own.own_row))
+        sent = changes.with_row(own.sent, me, own.own_row)
+        change, sent = jax.tree.map(partial(_zero_unless, is_accepted[me]), (own.rows, sent))
         return change, sent, own_mean, refusals
 
     def _squares_by_all_reduce(self, own: Array) -> Array:

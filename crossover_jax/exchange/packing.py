@@ -40,7 +40,7 @@ def map_packed_leaves(
         parts = [vary(part, axis) for part in parts]
         for packing in cut.packings(names, parts, is_part=holds(tree, is_masked)):
             as_they_are = [i for i, *_ in packing.split]
-            packed = [_pack([parts[i] for i in packing.leaves], packing.bounds[-1])] if packing.leaves else []
+            packed = [pack([parts[i] for i in packing.leaves], packing.bounds[-1])] if packing.leaves else []
             # With a leading dimension of one, as in `per_worker`, XLA:CPU writes into a leaf in place. If the last
             # write also changed the shape, XLA:CPU would copy the leaf up to four times.
             arrays = packed + [parts[i][None] for i in as_they_are]
@@ -56,7 +56,8 @@ def map_packed_leaves(
     return map_parts(on_packed, tree, axis, leaves, specs, *replicated)[0]
 
 
-def _pack(leaves: list[Array], length: int) -> Array:
+def pack(leaves: list[Array], length: int) -> Array:
+    """Concatenate the flat leaves, and pad them with zeros to `length`."""
     pieces = [x.reshape(-1) for x in leaves]
     pieces.append(jnp.zeros(length - sum(x.size for x in pieces), pieces[0].dtype))
     return concatenate([x for x in pieces if x.size] or pieces[:1])  # XLA:CPU may end the process at an empty one

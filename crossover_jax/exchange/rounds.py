@@ -1,8 +1,8 @@
 """The rounds of `gossip` on one worker's tree: packs it, and chooses the form in which each round compiles."""
 
 import dataclasses
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
+from functools import cached_property, partial
 
 import jax
 import jax.numpy as jnp
@@ -16,11 +16,13 @@ from crossover_jax._base.axes import (
     is_simulated,
     mesh_platform,
     same_on_all_workers,
+    vary,
 )
-from crossover_jax._base.leaves import PyTree
+from crossover_jax._base.leaves import PyTree, holds, is_masked
 from crossover_jax.backends.cpu_hosts import InTurn
-from crossover_jax.backends.gpus import gradient_token
+from crossover_jax.backends.gpus import gradient_token, needs_single_collective
 from crossover_jax.exchange import in_memory
+from crossover_jax.exchange.all_to_all import COLLECTIVES, Routes, apply_change, exchange_rows, find_routes
 from crossover_jax.exchange.cuts import Cut
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.lowering import (
@@ -42,7 +44,7 @@ from crossover_jax.topology.tables import Table
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class Rounds:
-    """The function of a gossip `Mix`. The fields are the checked arguments of `gossip`."""
+    """The function of a gossip `Mix`. The fields are the checked arguments of `gossip` and `crossover`."""
 
     pool: Pool
     cut: Cut
@@ -52,6 +54,21 @@ class Rounds:
     specs: PyTree
     wire: Wire
     in_flight: int | None
+    all_pairs: bool = False
+    collective: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.collective not in (None, *COLLECTIVES):
+            raise ValueError(f"`collective` must be None or one of {', '.join(COLLECTIVES)}, got {self.collective!r}.")
+        if self.collective == "all_to_all" and self.pool.num_workers > 1 and self._routes is None:
+            raise ValueError(
+                "`collective` must be None or 'ppermute' unless each worker sends equally much to all others at once, "
+                "got 'all_to_all': pass `all_pairs=True`, and leave out `in_flight`."
+            )
+
+    @cached_property
+    def _routes(self) -> Routes | None:
+        return find_routes(self.pool, self.cut, self.table) if self.in_flight is None else None
 
     def __call__(self, tree: PyTree, step: Step) -> PyTree:
         return self.at_steps(tree, [step])
@@ -60,6 +77,10 @@ class Rounds:
         """The tree after the rounds of these steps, for which it is packed once."""
         axis = axis_or_default(self.axis)
         check_axis(axis, self.pool.num_workers)
+        if collective := self._choose_collective(tree, axis):
+            for step in steps:
+                tree = self._exchange_rows(tree, step, axis, collective, apply_change)
+            return tree
         # Steps are arguments of the nested `shard_map`, which may not close over values that are traced outside.
         traced = {i: same_on_all_workers(step) for i, step in enumerate(steps) if not _is_static(step)}
         values = jax.tree.leaves(tree)
@@ -79,16 +100,21 @@ class Rounds:
 
         return map_packed_leaves(all_rounds, tree, self.cut, axis, self.leaves, self.specs, gradient_token(), traced)
 
-    def overlaps_on_devices(self) -> bool:
-        """Whether all messages of a round are in flight at once, between workers with accelerators of their own."""
-        if is_simulated(axis_or_default(self.axis)) or are_devices_shared() or mesh_platform() == "cpu":
+    def computes_change(self, tree: PyTree) -> bool:
+        """Whether `change` applies: all messages of a round are in flight at once, between devices."""
+        axis = axis_or_default(self.axis)
+        if self._choose_collective(tree, axis):
+            return True
+        if is_simulated(axis) or are_devices_shared() or mesh_platform() == "cpu":
             return False
         return is_channels(self.table, self.cut) and self.in_flight is None
 
     def change(self, tree: PyTree, step: Step) -> PyTree:
-        """What such a round adds to the leaves that it sends. Meanwhile, only its encoded messages take memory."""
+        """Compute what a round adds to the leaves that it sends. Meanwhile, only its encoded messages take memory."""
         axis = axis_or_default(self.axis)
         check_axis(axis, self.pool.num_workers)
+        if collective := self._choose_collective(tree, axis):
+            return self._exchange_rows(tree, step, axis, collective, lambda x, change: change)
         fixed = self._fixed_row(step)
         traced = same_on_all_workers(step) if fixed is None else None
 
@@ -100,6 +126,36 @@ class Rounds:
             return change_by_channels(arrays, pieces, channels, self.pool, axis, wire_of, token)
 
         return map_packed_leaves(changes, tree, self.cut, axis, self.leaves, self.specs, gradient_token(), traced)
+
+    def _choose_collective(self, tree: PyTree, axis: str) -> str | None:
+        """Name the collective by which `exchange_rows` sends this tree; None if it takes a form of `lowering`."""
+        if is_simulated(axis):
+            return None
+        values = jax.tree.leaves(tree)
+        dtypes = {values[i].dtype for i in moving_leaves(tree, self.leaves)}
+        # Two workers need only one permute, which takes half the memory of an all-to-all.
+        has_several_permutes = self.pool.num_workers > 2 or len(dtypes) > 1
+        would_stall = has_several_permutes and gradient_token() is not None and needs_single_collective()
+        if self.collective == "all_to_all" or (self.collective is None and would_stall):
+            return "all_to_all" if self._routes else None
+        return "ppermute" if self.all_pairs and self._routes else None
+
+    def _exchange_rows(
+        self, tree: PyTree, step: Step, axis: str, collective: str, combine: Callable[[Array, Array], Array]
+    ) -> PyTree:
+        """Replace each leaf that is sent by `combine(leaf, change)`."""
+        assert self._routes is not None
+        exchange = partial(exchange_rows, routes=self._routes, wire=self.wire, axis=axis, collective=collective)
+
+        def on_device(names: list[str], parts: list[Array], step: Array, token: Array | None) -> list[Array]:
+            parts = [vary(part, axis) for part in parts]
+            packings = self.cut.packings(names, parts, is_part=holds(tree, is_masked))
+            return list(map(combine, parts, exchange(parts, packings, step, token)))
+
+        if _is_constant(self.table):
+            step = 0
+        step = jnp.int32(step % len(self.table)) if _is_static(step) else same_on_all_workers(step)
+        return map_parts(on_device, tree, axis, self.leaves, self.specs, step, gradient_token())[0]
 
     def _fixed_row(self, step: Step) -> np.ndarray | None:
         """The table's row, if it is known while tracing."""

@@ -4,6 +4,7 @@ It imports `_base`, of which it takes only the checks of arguments.
 """
 # ruff: noqa: F401  # imported for callers
 
+from crossover_jax.topology.dense import all_pairs
 from crossover_jax.topology.files import read
 from crossover_jax.topology.graphs import base, complete, exponential, hypercube, ring, star, strided, torus
 from crossover_jax.topology.matrices import metropolis

@@ -7,6 +7,7 @@ type is None by default, and takes None on the command line too: `--config.cross
 import math
 from functools import partial
 
+from crossover_jax.exchange.all_to_all import COLLECTIVES
 from crossover_jax.exchange.wire import FEEDBACK_WIRES, GRADIENT_WIRES, WIRES
 from crossover_jax.trainer.configs.declaration import ABSENT, Check, Key, Reader, group, one_of
 
@@ -387,6 +388,14 @@ _seed = partial(Key, "seed", 0, "for the choice of peers", NOT_NEGATIVE)
 _wire = partial(Key, "wire", str, "the dtype of messages; None: that of the parameters", WIRE)
 _rounds = partial(Key, "rounds", 1, "exchanges in a row, each with other peers", COUNT)
 _during = partial(Key, "during", False, "mix while the gradient is computed, not after the update")
+_all_pairs = partial(
+    Key,
+    "all_pairs",
+    False,
+    "up to 128 workers send to all others, as one collective; a new run takes True",
+    is_open=True,
+    for_new_runs=True,
+)
 _OUTER_STEP = (
     Key("learning_rate", 0.7, "of the outer step", FACTOR),
     Key("momentum", 0.5, "of the outer step", FRACTION),
@@ -438,11 +447,14 @@ ALGORITHMS = [
         Key("renew_every", int, "steps per reference, from which deltas are sent; None: off", COUNT, (MESH,)),
         _during(read_by=(MESH,), is_exchange=True),
         _exchange("ahead", False, "send the parameters plus a prediction of the update", read_by=(MESH, DURING)),
+        _all_pairs(read_by=(MESH, DURING), follows=("algorithm", "crossover.during")),
     ),
     *_algorithm(
         "crossover_overlap",
         _exchange("peers", 3, "workers that get each segment at once, while the gradient is computed", COUNT),
         Key("wire", "int8", "the dtype of messages", WIRE),
+        _all_pairs(follows=("algorithm",)),
+        Key("collective", str, "None: all_to_all for workers of several GPUs", one_of(*COLLECTIVES), on_resume="free"),
     ),
     *_algorithm(
         "gossip",

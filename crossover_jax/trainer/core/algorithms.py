@@ -16,6 +16,7 @@ from crossover_jax._base import marks
 from crossover_jax._base.axes import holding
 from crossover_jax.algorithms.roles import Roles
 from crossover_jax.deprecated.roles_by_name import hidden_matrices
+from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS, needs_all_pairs
 from crossover_jax.trainer import models, user_code
 from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
 from crossover_jax.trainer.core import others
@@ -151,6 +152,7 @@ def _crossover(
     renew_every: int | None,
     during: bool,
     ahead: bool = False,
+    all_pairs: bool = False,
     seed: int,
     relative: bool = False,
     reference_dtype: Any = None,
@@ -180,7 +182,11 @@ def _crossover(
         segments_per_step = min(segments_per_step, num_parameters // stream)
     pieces = CUTS[cut](segments or stream * segments_per_step)
     table = topology.stream(pieces.num_segments, chosen.num_rounds, stream, seed=seed)  # for 1 the same as `shuffle`
-    if peers > 1 and (pool, pool_size, cut, segments, stream) == ("latin", None, "size", None, 1):
+    has_default_routes = (pool, pool_size, cut, segments) == ("latin", None, "size", None)
+    if all_pairs and has_default_routes and messages.get("in_flight") is None and needs_all_pairs(num_workers, peers):
+        chosen = pieces = table = None
+        messages |= {"all_pairs": True, "stream": stream, "seed": seed}
+    elif has_default_routes and peers > 1 and stream == 1:
         chosen = pieces = table = None  # the library's own choice for several peers
     once = cj.crossover(num_workers, peers=peers, pool=chosen, cut=pieces, table=table, specs=specs, **messages)
     if num_workers == 1 and messages["wire"] is None and not (relative or renew_every or momentum_rounds):
@@ -193,6 +199,20 @@ def _crossover(
     if relative:
         return cj.mix_relative(optimizer, mix, overlap=during, ahead=ahead, reference_dtype=reference_dtype)
     return cj.mix_during(optimizer, mix, ahead=ahead) if during else cj.mix_after(optimizer, mix)
+
+
+def _crossover_overlap(
+    optimizer: optax.GradientTransformation,
+    num_workers: int,
+    params: PyTree,
+    specs: PyTree,
+    *,
+    all_pairs: bool = False,
+    **keys: Any,
+) -> cj.Algorithm:
+    del params
+    all_pairs = all_pairs and num_workers <= MAX_ALL_PAIRS_WORKERS
+    return cj.crossover_sgd(optimizer, num_workers, overlap=True, all_pairs=all_pairs, specs=specs, **keys)
 
 
 def _crossover_phases(
@@ -390,10 +410,7 @@ ALGORITHMS: dict[str, AlgorithmDefinition] = {
         sends_momentum=lambda keys: keys["momentum_rounds"] is not None,
         cycle=_crossover_cycle,
     ),
-    "crossover_overlap": AlgorithmDefinition(
-        lambda optimizer, n, params, specs, **keys: cj.crossover_sgd(optimizer, n, overlap=True, specs=specs, **keys),
-        gossips=_always,
-    ),
+    "crossover_overlap": AlgorithmDefinition(_crossover_overlap, gossips=_always),
     "crossover_phases": AlgorithmDefinition(_crossover_phases, gossips=_always),
     "multi_gossip": AlgorithmDefinition(_multi_gossip, gossips=_always),
     "crossover_paper": AlgorithmDefinition(_crossover_paper, gossips=_always),
