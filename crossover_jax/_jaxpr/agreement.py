@@ -13,7 +13,7 @@ import jax.numpy as jnp
 from crossover_jax._base import marks
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import Differs, follow
-from crossover_jax._jaxpr.reading import Equation, Program, axes_of, bodies, equations
+from crossover_jax._jaxpr.reading import Equation, Program, axes_of, bodies, equations, jaxpr_of
 from crossover_jax._jaxpr.rewriting import replace
 
 _COMPUTED = object()  # the label of a value that is not an argument itself
@@ -77,7 +77,7 @@ def with_duties_left(step: Program, duties: Duties, unbound_axes: Sequence[tuple
         program = replace(step, lambda x: _name(x) in rules, lambda x, *operands: rules[_name(x)](x, *operands))
         return as_function(program)(*arguments)
 
-    return jax.make_jaxpr(rewritten, axis_env=unbound_axes)(*(x.aval for x in step.jaxpr.invars))
+    return jax.make_jaxpr(rewritten, axis_env=unbound_axes)(*(x.aval for x in jaxpr_of(step).invars))
 
 
 def _name(equation: Equation) -> str | None:
@@ -98,12 +98,12 @@ class _Flow:
     def __init__(self, step: Program, numbers: Sequence[int | None], num_own: int, axes: tuple[str, ...]) -> None:
         self._axes = frozenset(axes)
         self._own = frozenset(numbers[:num_own]) - {None}
-        self._kinds: Mapping[Any, Any] = dict(zip(numbers, map(_kind, step.jaxpr.invars), strict=True))
+        self._kinds: Mapping[Any, Any] = dict(zip(numbers, map(_kind, jaxpr_of(step).invars), strict=True))
         self._visits: list[tuple[Equation, Sequence[Differs]]] = []
         labels = [self._axes if number is None else frozenset({number}) for number in numbers]
         self._results: dict[Any, dict[int, Differs]] = {}  # by shape and dtype
         for position, result in enumerate(follow(step, labels, axes, self._rule)):
-            self._results.setdefault(_kind(step.jaxpr.outvars[position]), {})[position] = result
+            self._results.setdefault(_kind(jaxpr_of(step).outvars[position]), {})[position] = result
 
     def shared(self, mark: str) -> tuple[Shared, ...] | None:
         """The arguments that such marks get. None if the step can make what they get, or their results, differ."""

@@ -32,7 +32,10 @@ mlir.register_lowering(_by_platform, mlir.lower_fun(_form_of("cpu")), platform="
 mlir.register_lowering(_by_platform, mlir.lower_fun(_form_of("tpu")), platform="tpu")
 
 
-def _batching_rule(arrays: Sequence[jax.Array], axes: Sequence[int | None], **forms: Form) -> tuple:
+def _batching_rule(_axis_data: Any, arrays: Sequence[jax.Array], axes: Sequence[int | None], **forms: Form) -> tuple:
+    if all(axis is None for axis in axes):  # `vmap` would refuse
+        results = _by_platform.bind(*arrays, **forms)
+        return results, [None] * len(results)
     results = _by_platform.bind(*arrays, **{name: jax.vmap(form, tuple(axes)) for name, form in forms.items()})
     return results, [0] * len(results)
 
@@ -41,5 +44,5 @@ def _jvp_rule(arrays: Sequence[jax.Array], tangents: Sequence[Any], *, default: 
     return jax.jvp(default, tuple(arrays), tuple(map(ad.instantiate_zeros, tangents)))
 
 
-batching.primitive_batchers[_by_platform] = _batching_rule
+batching.fancy_primitive_batchers[_by_platform] = _batching_rule
 ad.primitive_jvps[_by_platform] = _jvp_rule

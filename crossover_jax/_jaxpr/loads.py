@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from crossover_jax._base import marks
 from crossover_jax._jaxpr.guard import SHARED, Differs, follow
-from crossover_jax._jaxpr.reading import Equation, Program, bodies, equations
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, equations, jaxpr_of
 
 _SCALAR = object()  # the label of an array that repeats one value
 
@@ -47,7 +47,7 @@ def can_load_weights(step: Program, axes: tuple[str, ...]) -> bool:
         sources = list(zip(operands, map(_size, equation.invars), strict=True))
         return [SHARED.union(*(x for x, size in sources if size == _size(y))) - {_SCALAR} for y in equation.outvars]
 
-    results = follow(step, [frozenset({i}) for i in range(len(step.jaxpr.invars))], axes, rule)
+    results = follow(step, [frozenset({i}) for i in range(len(jaxpr_of(step).invars))], axes, rule)
 
     def is_replaced(labels: Differs) -> bool:
         if any(isinstance(label, _Replaced) for label in labels):

@@ -46,7 +46,7 @@ def subprogram(program: Program, equations: Sequence[Equation], results: Sequenc
 def call_equation(function: Callable[..., Sequence[Any]], operands: Sequence[Any], results: Sequence[Any]) -> Any:
     """One equation that sets the variables `results` to `function(*operands)`. None if JAX makes no such call."""
     with jax.disable_jit(False):  # the call keeps the function's constants, which a body may have no place for
-        trace = jax.make_jaxpr(jax.jit(function))(*(operand.aval for operand in operands)).jaxpr
+        trace = jaxpr_of(jax.make_jaxpr(jax.jit(function))(*(operand.aval for operand in operands)))
     if [(call.invars, call.outvars) for call in trace.eqns] != [(trace.invars, trace.outvars)]:
         return None
     return trace.eqns[0].replace(invars=list(operands), outvars=list(results))
@@ -58,7 +58,7 @@ def traced_body(equation: Equation, function: Callable[..., Sequence[Any]], shap
     if program.consts and equation.primitive.name in CHECKPOINTS:
         with jax.disable_jit(False):
             program = jax.make_jaxpr(jax.jit(function))(*shapes)
-    return program if isinstance(bodies(equation)[0], core.ClosedJaxpr) else program.jaxpr
+    return program if isinstance(bodies(equation)[0], core.ClosedJaxpr) else jaxpr_of(program)
 
 
 def map_bodies(rewrite: Callable[[Program], Program], equation: Equation) -> Equation:

@@ -10,7 +10,7 @@ from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base import marks
 from crossover_jax._base.axes import holding
-from crossover_jax._jaxpr.reading import Program
+from crossover_jax._jaxpr.reading import Program, jaxpr_of
 
 
 def trace_worker(function: Callable[..., Any], *args: Any, axes: dict[str, int]) -> Program:
@@ -34,7 +34,7 @@ def trace_worker(function: Callable[..., Any], *args: Any, axes: dict[str, int])
         outer = jax.make_jaxpr(on_mesh)(*jax.tree.map(_without_place, args))
     (eqn,) = outer.eqns
     # What the function closes over enters the body as arguments, which the outer jaxpr alone knows to be constants.
-    values = dict(zip(outer.jaxpr.constvars, outer.consts, strict=True))
+    values = dict(zip(jaxpr_of(outer).constvars, outer.consts, strict=True))
     held = {v: values[o] for v, o in zip(eqn.params["jaxpr"].invars, eqn.invars, strict=True) if o in values}
     free = [v for v in eqn.params["jaxpr"].invars if v not in held]
     return core.ClosedJaxpr(eqn.params["jaxpr"].replace(constvars=[*held], invars=free), [*held.values()])

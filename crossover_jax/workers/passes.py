@@ -12,7 +12,7 @@ from crossover_jax._jaxpr.agreement import duties_of, with_duties_left
 from crossover_jax._jaxpr.dataflow import copied_arguments
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import SHARED, check_collectives, collectives
-from crossover_jax._jaxpr.reading import Program
+from crossover_jax._jaxpr.reading import Program, jaxpr_of
 from crossover_jax.backends.gpus import with_late_batch
 from crossover_jax.workers import old_loads
 from crossover_jax.workers.handover import SIGNATURE
@@ -38,7 +38,7 @@ def run_passes(
     flat_step = partial(_with_unreturned_writes, step, around, treedef)
     program, shapes = jax.make_jaxpr(flat_step, axis_env=binding.unbound_axes, return_shape=True)(*leaves)
 
-    _check_kept(program.jaxpr, len(jax.tree.leaves(shapes[0])))
+    _check_kept(jaxpr_of(program), len(jax.tree.leaves(shapes[0])))
     _check_no_worker_hangs(program, leaves, num_own, axes)
     _check_processes_meet(program, axes)
     old_loads.warn_of_loads_inside(program, axes)
@@ -51,7 +51,7 @@ def run_passes(
 
     program = with_duties_left(program, duties, binding.unbound_axes)
     program = binding.adapt(program)
-    leaves = with_late_batch(program.jaxpr, leaves, num_own)
+    leaves = with_late_batch(jaxpr_of(program), leaves, num_own)
     return jax.tree.unflatten(jax.tree.structure(shapes), as_function(program)(*leaves))[0]
 
 
@@ -72,11 +72,11 @@ def _with_unreturned_writes(step: Callable[..., PyTree], around: Around, treedef
 
 def _check_no_worker_hangs(program: Program, leaves: list[Any], num_own: int, axes: tuple[str, ...]) -> None:
     differs = [frozenset(axes) if i < num_own or is_key(x) else SHARED for i, x in enumerate(leaves)]
-    check_collectives(program.jaxpr, differs, axes)
+    check_collectives(jaxpr_of(program), differs, axes)
 
 
 def _check_processes_meet(program: Program, axes: tuple[str, ...]) -> None:
-    if jax.process_count() > 1 and is_simulated(axes[0]) and any(collectives(program.jaxpr, {*axes})):
+    if jax.process_count() > 1 and is_simulated(axes[0]) and any(collectives(jaxpr_of(program), {*axes})):
         raise ValueError(
             f"`workers` must be a mesh where {jax.process_count()} processes train, as `make_mesh(8)`, got a number: "
             "each process would simulate all workers alone."
