@@ -6,6 +6,7 @@ from crossover_jax._base.text_tables import as_table
 from crossover_jax.commands.declaration import Command, Flag, switch
 from crossover_jax.commands.parser import require
 from crossover_jax.costs import plan
+from crossover_jax.costs.advice_keys import name_algorithm, translate_advice
 
 COMMAND = Command(
     "plan",
@@ -109,6 +110,8 @@ The same workers in groups whose members average gradients over the same links (
 def _advice(advice: plan.Advice, args: argparse.Namespace) -> str:
     flags = f"{flags_of(advice)} --config.num_workers={args.workers}"
     lines = [f"Take  {advice.take}: {_time(advice.step)} a step.", f"Flags {flags}", advice.reason]
+    if translate_advice(advice, name_algorithm(advice)).get("differences"):
+        lines.append("The flags send weight deltas, as `advised(opt, advice, relative=True)` does in your own loop.")
     if advice.overlaps and not args.after:
         lines.append("This counts on overlap with compute, which CPUs lack: for them, pass --after.")
     if args.steps is not None:
@@ -121,20 +124,9 @@ def _advice(advice: plan.Advice, args: argparse.Namespace) -> str:
 
 def flags_of(advice: plan.Advice) -> str:
     """The flags by which `train` runs the advice, also where a shipped config has another exchange."""
-    wire = None if advice.wire == "float32" else advice.wire
-    if advice.gossiping == 1:
-        name, keys = "allreduce", {"wire": wire} if wire else {}
-    elif advice.is_diloco:
-        name, keys = "diloco", {"every": advice.every, "stream": advice.stream > 1}
-    elif advice.every is not None:
-        name, keys = "outer", {"every": advice.every, "wire": wire}
-    elif advice.ahead:
-        name, keys = "crossover_overlap", {} if advice.peers == plan.OVERLAP_PEERS else {"peers": advice.peers}
-    elif advice.rounds > 1:
-        name, keys = "multi_gossip", {}
-    else:
-        name, keys = "crossover", {"wire": wire, "rounds": 1, "stream": advice.stream, "during": advice.overlaps}
-    flags = [f"--algorithm={name}", *(f"--config.{name}.{key}={value}" for key, value in keys.items())]
+    algorithm = name_algorithm(advice)
+    keys = translate_advice(advice, algorithm)
+    flags = [f"--algorithm={algorithm}", *(f"--config.{key}={value}" for key, value in keys.items())]
     if advice.is_diloco:
         flags.append("--optimizer=muon")
     return " ".join(flags)

@@ -328,7 +328,8 @@ def recommend(
     AllReduce comes first, in float32 and then in bfloat16. Else workers gossip, on as wide a wire as possible; from 32
     workers on, with three peers in int8 before all others. If none of these fits, each step sends a part of the model
     in int8, down to a quarter in int4, which may double the step. On still slower links all workers take outer steps,
-    so often that they double the step.
+    so often that they double the step. Sending less saves no latency, so an earlier choice is taken instead if its
+    step is within 5 % both of that advice's and of a step with an empty message.
 
     With `from_scratch`, for AdamW or Muon and random weights, AllReduce is followed by three peers in int8, one peer,
     and `diloco`. Each is taken where the messages of the one before it would take longer than compute.
@@ -351,29 +352,48 @@ def recommend(
         f"An all-reduce in bfloat16 would make a step {allreduce['bfloat16'] / work:.3g} times as long as its compute"
     )
 
-    for choice in _gossip_choices(workers, overlap=overlap, from_scratch=from_scratch):
-        advice = _for_gossip(choice, params, workers, work, link, overlap, reason)
-        if advice.step <= choice.max_slowdown * work:
-            return advice
+    choices = _gossip_choices(workers, overlap=overlap, from_scratch=from_scratch)
+    gossips = [_for_gossip(choice, params, workers, work, link, overlap, reason) for choice in choices]
+    fitting = [each for choice, each in zip(choices, gossips, strict=True) if each.step <= choice.max_slowdown * work]
+    if fitting:
+        advice = fitting[0]
+    elif from_scratch:
+        advice = for_diloco(params, workers, compute, link, inside, overlap=overlap)
+    else:
+        seconds = gossip_seconds(BYTES["int8"] * params, link)
+        every = math.ceil(seconds / work)
+        reason += (
+            f", and any exchange at each step more than twice: one after every {every} steps takes as long as they do. "
+            "It costs accuracy, see docs/algorithms.md."
+        )
+        advice = Advice.of(workers, "int8", work + seconds / every, reason, every=every)
 
-    if from_scratch:
-        return for_diloco(params, workers, compute, link, inside, overlap=overlap)
-    seconds = gossip_seconds(BYTES["int8"] * params, link)
-    every = math.ceil(seconds / work)
-    reason += (
-        f", and any exchange at each step more than twice: one after every {every} steps takes as long as they do. "
-        "It costs accuracy, see docs/algorithms.md."
-    )
-    return Advice.of(workers, "int8", work + seconds / every, reason, every=every)
+    reason = "Latency dominates: sending less than this all-reduce would save 5 % of a step or less."
+    allreduces = [Advice.of(1, wire, allreduce[wire], reason, members=workers) for wire in ("float32", "bfloat16")]
+    return _prefer_accuracy(advice, [*allreduces, *gossips], work, link, overlap)
+
+
+def _prefer_accuracy(advice: Advice, candidates: Sequence[Advice], work: float, link: Link, overlap: bool) -> Advice:
+    """Return the first of the candidates before `advice` that latency makes nearly as fast, or else `advice`."""
+    waiting = gossip_seconds(0.0, link)
+    with_empty_message = max(work, waiting) if overlap else work + waiting
+    # Within 5 % of the advice alone, a choice could add 10 % to a step by its bytes.
+    longest = HIDDEN * min(advice.step, with_empty_message)
+    return next((each for each in candidates if each == advice or each.step <= longest), advice)
 
 
 def for_least_gossip(params: float, workers: int, compute: float, link: Link, *, overlap: bool = False) -> Advice:
     """The exchange at every step that sends least, however long it takes: the alternative to outer steps.
 
+    Where latency dominates, it is the most accurate one that is within 5 % of a step with an empty message.
+
     >>> for_least_gossip(25.6e6, 8, compute=0.2, link=Link(rate=1.25e6, latency=0.05)).take
     'mix_after(opt, crossover(8, wire="int4", stream=4))'
     """
-    return _for_gossip(_LEAST_GOSSIP, params, workers, compute, link, overlap, "No exchange at each step sends less")
+    reason = "No exchange at each step is much faster"
+    choices = _gossip_choices(workers, overlap=overlap, from_scratch=False)
+    *others, least = (_for_gossip(choice, params, workers, compute, link, overlap, reason) for choice in choices)
+    return _prefer_accuracy(least, others, compute, link, overlap)
 
 
 def for_diloco(

@@ -173,7 +173,26 @@ def by_trying_all(params, workers, compute, link, inside):
         step = work + (link.latency + bits["int8"] / 8 * params / link.rate) / every
         choices[3, every] = (f"every {every}", workers, "int8", step)
     longest = lambda key: 2 if key >= (2, 5) else 1.05
-    return choices[min(key for key, (*_, step) in choices.items() if step <= longest(key) * work * (1 + 1e-12))]
+    first = min(key for key, (*_, step) in choices.items() if step <= longest(key) * work * (1 + 1e-12))
+    unavoidable = min(choices[first][-1], max(work, link.latency))
+    return choices[min([first, *(key for key in choices if key[0] < 3 and choices[key][-1] <= 1.05 * unavoidable)])]
+
+
+@pytest.mark.parametrize(
+    ("workers", "latency", "options", "take"),
+    [
+        (2, 0.015, {"overlap": False}, "allreduce_sgd(opt)"),  # 218 ms; a quarter in int4 takes 215
+        (2, 0.0098, {"overlap": False}, "allreduce_sgd(opt)"),  # 213 ms; only that quarter stays below 210
+        (2, 0.015, {"overlap": False, "from_scratch": True}, "allreduce_sgd(opt)"),
+        (8, 0.015, {"overlap": False}, "mix_after(opt, crossover(8))"),  # AllReduce waits three times
+        (8, 0.3, {}, "mix_during(opt, crossover(8))"),
+        (8, 0.3, {"from_scratch": True}, "diloco(opt, every=20)"),  # 260 ms; any gossip takes 300
+    ],
+)
+def test_no_accuracy_is_given_up_for_bytes_where_latency_dominates(workers, latency, options, take):
+    link = plan.Link(10e9 / 8, latency)
+    assert plan.recommend(1e6, workers, 0.2, link, **options).take == take
+    assert plan.for_least_gossip(1e6, workers, 0.2, link).take == f"mix_after(opt, crossover({workers}))"
 
 
 def test_what_is_recommended_is_found_by_trying_all():

@@ -1,0 +1,45 @@
+"""Translates an advice into the trainer's config keys: those that `plan` prints, and that `--link` sets."""
+
+from typing import Any
+
+from crossover_jax.costs.plan import OVERLAP_PEERS, Advice
+
+
+def name_algorithm(advice: Advice) -> str:
+    """Return the trainer's name for the advised algorithm."""
+    if advice.gossiping == 1:
+        return "allreduce"
+    if advice.is_diloco:
+        return "diloco"
+    if advice.every is not None:
+        return "outer"
+    if advice.ahead:
+        return "crossover_overlap"
+    return "multi_gossip" if advice.rounds > 1 else "crossover"
+
+
+def translate_advice(advice: Advice, algorithm: str) -> dict[str, Any]:
+    """Return the config keys with which `algorithm` runs the advice, or comes closest to it.
+
+    >>> translate_advice(Advice.of(8, "int8", step=1.0, reason="", every=9), "outer")
+    {'outer.every': 9, 'outer.wire': 'int8', 'differences': True}
+    """
+    wire = None if advice.wire == "float32" else advice.wire
+    own: dict[str, Any] = {}
+    if algorithm == "allreduce" and wire is not None:
+        own = {"wire": wire}
+    elif algorithm == "crossover_overlap" and advice.peers != OVERLAP_PEERS:
+        own = {"peers": advice.peers}
+    elif algorithm == "diloco":
+        own = {"every": advice.every, "stream": advice.stream > 1}
+    elif algorithm == "outer" and advice.every is not None:
+        own = {"every": advice.every, "wire": wire}
+    elif algorithm == "crossover":  # also at their defaults, since shipped configs have other values
+        own = {"wire": wire, "rounds": advice.rounds, "stream": advice.stream, "during": advice.overlaps}
+        if advice.ahead:
+            own |= {"peers": advice.peers, "ahead": True}
+    keys = {f"{algorithm}.{key}": value for key, value in own.items()}
+    # int4 is too coarse for whole weights, and beside so small an exchange exact evaluations would send most.
+    if (advice.stream > 1 or advice.every is not None) and not advice.is_diloco:
+        keys["differences"] = True
+    return keys
