@@ -23,6 +23,7 @@ from crossover_jax.trainer.configs.keys import BY_TIME
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.sent_bytes import Traffic
 from crossover_jax.trainer.core.shared_weights import RefusalWatch, mend_shared_weights, reset_outliers
+from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS, Row, rewrite, saying
 from crossover_jax.trainer.hooks import SAVE, Step
@@ -86,11 +87,19 @@ class Loop:
     """Steps, evaluations, rows and checkpoints of a run from `start` on, as a context. All processes call every method.
 
     `position` is that of the start. With `rewinds`, rows of later steps are dropped, because these steps come again.
-    With `traffic`, rows count the bytes sent. An island counts its own.
+    With `traffic`, rows count the bytes sent, and `slow_steps` times the first steps. An island counts its own bytes.
     """
 
     def __init__(
-        self, run: Run, job: Job, start: Start, position: Position, *, rewinds: bool, traffic: Traffic | None = None
+        self,
+        run: Run,
+        job: Job,
+        start: Start,
+        position: Position,
+        *,
+        rewinds: bool,
+        traffic: Traffic | None = None,
+        slow_steps: SlowStepWatch | None = None,
     ):
         config = run.config
         self._run = run
@@ -109,6 +118,7 @@ class Loop:
         self._save_timer = SaveTimer(60 * config.checkpoint.minutes)
         self._reports_checkpoints = processes.any_process(run.options.on_checkpoint is not None)
         self._traffic = traffic
+        self._slow_steps = slow_steps
         self._refusals = RefusalWatch()
         self._checked_step: int | None = None  # at which the shared weights were last compared
         self._mended: TrainState | None = None  # of that step, if they differed or had outliers
@@ -158,7 +168,7 @@ class Loop:
         began = time.perf_counter()
         self._mended = None
         with self._profile.named(number):
-            state, metrics = compute(*args)
+            state, metrics = self._dispatch(number, compute, args)
         self._profile.end(number, metrics)
         self.window.add(metrics)
         if self._run.options.on_step is not None:
@@ -191,6 +201,13 @@ class Loop:
         if self._checkpoints is not None:
             with processes.busy_with("writing the last checkpoint"):
                 self._checkpoints.end()
+
+    def _dispatch(self, number: int, compute: Callable[..., Any], args: tuple) -> tuple[TrainState, Metrics]:
+        if self._slow_steps is None or self._traffic is None or not self._slow_steps.is_timing:
+            return compute(*args)
+        if self._checkpoints is not None:
+            self._checkpoints.wait()  # a save in the background may share the link
+        return self._slow_steps.time_steps(compute, args, self._traffic.exchange[self._before.step : number])
 
     def _show_progress(self, position: Position) -> None:
         self.log.tick(int(position.progress) - self._shown_progress)

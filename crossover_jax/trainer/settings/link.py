@@ -13,12 +13,14 @@ import ml_collections
 from jax.sharding import Mesh
 
 from crossover_jax.costs import plan
+from crossover_jax.costs.advice_keys import name_algorithm, translate_advice
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import choose, given_values, is_given, setting
 from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.optimizers import optimizer_definition
 from crossover_jax.trainer.core.program import first_state, program_of, steps_of, train_batches
+from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
 from crossover_jax.trainer.settings.diloco import can_stream
@@ -54,28 +56,34 @@ def parse_link(text: str) -> plan.Link | None:
     return plan.Link(float(found[1]) * UNITS[found[2]] / 8, LATENCY)
 
 
-def with_exchange(
+def with_exchange(*args: Any) -> ml_collections.ConfigDict:
+    """Return only the config of `choose_exchange`."""
+    return choose_exchange(*args)[0]
+
+
+def choose_exchange(
     config: ml_collections.ConfigDict,
     task: Task,
     workers: Workers,
     recorded: Recorded,
     fits: Callable[[ml_collections.ConfigDict], bool] = lambda config: True,
-) -> ml_collections.ConfigDict:
-    """The config with the exchange for its link. All processes must call this, and all get the same.
+) -> tuple[ml_collections.ConfigDict, SlowStepWatch | None]:
+    """Return the config with the exchange for its link, and a watch on the predicted step time, if there is one.
 
+    All processes must call this, and all get the same.
     The user's values stay, and so does the choice of the `recorded` run, which `resolve` has restored. `fits` says
     whether the devices have room for a config: an overlapped exchange holds its messages beside the activations.
     """
     link = parse_link(config.link)
     if has_same_link(config, recorded):
         processes.say(f"--link={config.link}: keeping the exchange that this run began with")
-        return config
+        return config, None
     if is_given(config, "algorithm") and config.algorithm not in ("crossover", "outer", "diloco"):
         processes.say(f"WARNING: --link={config.link} has no effect: it chooses nothing for {config.algorithm}.")
-        return config
+        return config, None
     if config.num_workers == 1:
         processes.say(f"--link={config.link}: one worker sends nothing, so there is nothing to choose")
-        return config
+        return config, None
     if link is None and not isinstance(workers, Mesh):
         raise ValueError(
             "`--link` must be a rate where workers share devices, got auto: there is no link to measure. "
@@ -125,7 +133,12 @@ def with_exchange(
         processes.say(_cost_of_outer_steps(config, plan.for_least_gossip(*given, overlap=overlap)))
     if _may_have_random_weights(config, task) and plan.recommend(*given, overlap=overlap, from_scratch=True).is_diloco:
         processes.say(f"note: this is for fine-tuning. If the task's given weights are random, take {DILOCO_FLAGS}")
-    return chosen
+    if not isinstance(workers, Mesh):  # simulated workers have no link
+        return chosen, None
+    if advice.is_diloco:
+        overlap = _can_hide_diloco(config, platform)
+    overlaps = overlap and advice.overlaps and chosen.algorithm != "outer"
+    return chosen, SlowStepWatch(chosen, seconds, link, overlaps=overlaps)
 
 
 def name_flag(config: ml_collections.ConfigDict, task: Task, num_hosts: int) -> None:
@@ -145,40 +158,33 @@ def is_pretraining(config: ml_collections.ConfigDict, task: Task) -> bool:
 
 def keys_of(advice: plan.Advice, config: ml_collections.ConfigDict) -> dict[str, Any]:
     """The values that spell the advice, or come closest to it with the user's algorithm. They omit the user's keys."""
+    algorithm = _choose_algorithm(advice, config)
+    keys = {key: DEFAULTS[key] for key in keys_with(is_exchange=True)}
+    keys |= {"algorithm": algorithm} | translate_advice(advice, algorithm)
+    if algorithm == "outer" and config.outer.mix != "crossover":
+        keys["outer.wire"] = None
+    if algorithm == "crossover":
+        pool_size = config.crossover.pool_size or config.crossover.segments or advice.peers
+        keys["crossover.peers"] = min(advice.peers, pool_size)
+        keys["crossover.stream"] = math.gcd(advice.stream, config.crossover.segments or advice.stream)
+        if config.crossover.momentum_rounds is not None:
+            keys["differences"] = None
+    return {key: value for key, value in keys.items() if not is_given(config, key)}
+
+
+def _choose_algorithm(advice: plan.Advice, config: ml_collections.ConfigDict) -> str:
+    """Return the user's algorithm, else the advised one, or `crossover` if only that suits the other keys."""
+    if is_given(config, "algorithm"):
+        return config["algorithm"]
+    algorithm = name_algorithm(advice)
     needs_own_gradient = optimizer_definition(config).with_allreduce and setting(config, "optimizer").origin != "chosen"
     has_crossover_keys = any(key.startswith("crossover.") for key in given_values(config))
-    algorithm = "crossover" if advice.every is None else "outer"
-    if is_given(config, "algorithm"):
-        algorithm = config["algorithm"]
-    elif advice.is_diloco:
-        algorithm = "diloco"
-    elif advice.gossiping == 1 and not needs_own_gradient:
-        algorithm = "allreduce"
-    elif advice.ahead and not has_crossover_keys:
-        algorithm = "crossover_overlap"
-    elif advice.rounds not in (1, config.crossover.rounds) and not has_crossover_keys:
-        algorithm = "multi_gossip"
-    keys = {key: DEFAULTS[key] for key in keys_with(is_exchange=True)} | {"algorithm": algorithm}
-    wire = None if advice.wire == "float32" else advice.wire
-    if algorithm == "allreduce":
-        keys["allreduce.wire"] = wire
-    elif algorithm == "crossover_overlap":
-        keys["crossover_overlap.peers"] = advice.peers
-    elif algorithm == "diloco":
-        keys |= {"diloco.every": advice.every, "diloco.stream": advice.stream > 1}
-    elif algorithm == "outer" and advice.every is not None:
-        keys |= {"outer.every": advice.every, "outer.wire": wire if config.outer.mix == "crossover" else None}
-    elif algorithm == "crossover":
-        stream = math.gcd(advice.stream, config.crossover.segments or advice.stream)
-        own = {"wire": wire, "stream": stream, "rounds": advice.rounds, "during": advice.overlaps}
-        pool_size = config.crossover.pool_size or config.crossover.segments or advice.peers
-        own |= {"peers": min(advice.peers, pool_size), "ahead": advice.ahead}
-        keys |= {f"crossover.{key}": value for key, value in own.items()}
-    # int4 is too coarse for whole weights, and beside so small an exchange exact evaluations would send most.
-    sends_momentum = algorithm == "crossover" and config.crossover.momentum_rounds is not None
-    if (advice.stream > 1 or advice.every is not None) and not sends_momentum and not advice.is_diloco:
-        keys["differences"] = True
-    return {key: value for key, value in keys.items() if not is_given(config, key)}
+    needs_crossover = {
+        "allreduce": needs_own_gradient,
+        "crossover_overlap": has_crossover_keys,
+        "multi_gossip": has_crossover_keys or advice.rounds == config.crossover.rounds,
+    }
+    return "crossover" if needs_crossover.get(algorithm) else algorithm
 
 
 def measure(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> tuple[int, float]:
@@ -234,8 +240,11 @@ def _for_diloco(
     stream = None if can_stream(config, every) else False
     if is_given(config, "diloco.stream"):
         stream = config.diloco.stream
-    overlap = platform != "cpu" and config.diloco.delay >= plan.DILOCO_DELAY
-    return plan.for_diloco(*given, overlap=overlap, every=every, stream=stream)
+    return plan.for_diloco(*given, overlap=_can_hide_diloco(config, platform), every=every, stream=stream)
+
+
+def _can_hide_diloco(config: ml_collections.ConfigDict, platform: str) -> bool:
+    return platform != "cpu" and config.diloco.delay >= plan.DILOCO_DELAY
 
 
 def _may_have_random_weights(config: ml_collections.ConfigDict, task: Task) -> bool:

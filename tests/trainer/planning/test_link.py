@@ -75,8 +75,10 @@ def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_p
     names = vars(cj) | {"opt": opt, "outer_opt": optax.sgd(0.7, momentum=0.5, nesterov=True)}
     expected = traced(eval(advice.take, names))
     assert traced(cj.advised(opt, advice)) == expected
+    if "stream" in words or "every" in words:
+        expected = traced(cj.advised(opt, advice, relative=True))
     config = load_config(num_workers=4)
-    config.update_from_flattened_dict(link.keys_of(advice, config) | {"differences": None})
+    config.update_from_flattened_dict(link.keys_of(advice, config))
     assert traced(make_algorithm(config, opt, PARAMS)) == expected
     flags.parse_flags(["train.py", "--config=lm", "--config.num_workers=4", *flags_of(advice).split()])
     assert traced(make_algorithm(flags.CONFIG.value, opt, PARAMS)) == expected
@@ -118,7 +120,7 @@ def chosen_for(keys, recorded=None, task=FINE_TUNING):
     config.update_from_flattened_dict({"num_workers": 4, "link": "2mbit", "steps": 10_000} | keys)
     recorded = Recorded(recorded or {})
     config = resolve(config, choose_sizes=lambda config: config, recorded=recorded)
-    return as_json(link.with_exchange(config, task, config.num_workers, recorded))
+    return as_json(link.choose_exchange(config, task, config.num_workers, recorded)[0])
 
 
 RATE = "schedule.learning_rate"
@@ -199,7 +201,8 @@ def chosen_for_lm(keys, recorded=None, **options):
         load_config("lm", **{"link": "2mbit"} | keys), choose_sizes=lambda config: config, recorded=recorded
     )
     task = tasks.make_task(config, with_data=False)
-    return as_json(link.with_exchange(with_muon_defaults(config, task), task, config.num_workers, recorded, **options))
+    chosen, _ = link.choose_exchange(with_muon_defaults(config, task), task, config.num_workers, recorded, **options)
+    return as_json(chosen)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,102 @@
+"""Compares the first steps of a run with what `--link` predicts, and warns once if they are much slower."""
+
+import math
+import time
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import ml_collections
+import numpy as np
+
+from crossover_jax.costs import plan
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.core import probe
+
+SLOWDOWN = 1.5  # the prediction leaves out packing and coding; an overlap that fails can double a step
+NOISE_SECONDS = 0.05  # per step, which the host's own jitter may explain
+MIN_STEPS = 4  # in a sample
+NUM_SAMPLES = 3  # which must all be slow
+
+
+class SlowStepWatch:
+    """Times samples of steps until one is as fast as predicted, or three were slow. All processes must use it alike.
+
+    `compute` is the seconds of a step without an exchange, and `overlaps` whether the exchange should hide behind it.
+    """
+
+    def __init__(self, config: ml_collections.ConfigDict, compute: float, link: plan.Link, *, overlaps: bool):
+        self.is_timing = True
+        self._config = config
+        self._compute = compute
+        self._link = link
+        self._overlaps = overlaps
+        self._is_warm = False
+        self._seconds = 0.0  # of the present sample
+        self._sent: list[float] = []  # the bytes of each of its steps
+        self._slow_samples: list[tuple[float, float]] = []  # measured and predicted seconds per step
+
+    def time_steps(self, compute: Callable[..., Any], args: tuple, sent: np.ndarray) -> Any:
+        """Return `compute(*args)`, and record its time. `sent` has a worker's bytes in each of its steps."""
+        # A process that waits for its data would make the others wait inside their exchange.
+        jax.block_until_ready(args)
+        processes.barrier()
+        began = time.perf_counter()
+        results = jax.block_until_ready(compute(*args))
+        self.record(time.perf_counter() - began, sent)
+        return results
+
+    def record(self, seconds: float, sent: np.ndarray) -> None:
+        """Add the time of one call to the sample, and judge that once it holds an exchange and enough steps."""
+        if not self._is_warm:  # the first call loads kernels and opens connections
+            self._is_warm = True
+            return
+        self._seconds += seconds
+        self._sent.extend(sent.tolist())
+        if len(self._sent) < MIN_STEPS or not any(self._sent):
+            return
+        measured = probe.slowest(self._seconds / len(self._sent))
+        predicted = float(np.mean([self._predict(num_bytes) for num_bytes in self._sent]))
+        self._seconds, self._sent = 0.0, []
+        # Processes may leave the barrier a latency apart.
+        if measured <= max(SLOWDOWN * predicted, predicted + NOISE_SECONDS) + self._link.latency:
+            self.is_timing = False
+            return
+        self._slow_samples.append((measured, predicted))
+        if len(self._slow_samples) == NUM_SAMPLES:
+            self.is_timing = False
+            self._warn(*min(self._slow_samples))
+
+    def _predict(self, num_bytes: float) -> float:
+        """Return a step's seconds from its own bytes: the user's keys may make it send more than was advised."""
+        if not num_bytes:
+            return self._compute
+        exchange = _count_latencies(self._config) * self._link.latency + num_bytes / self._link.rate
+        return max(self._compute, exchange) if self._overlaps else self._compute + exchange
+
+    def _warn(self, measured: float, predicted: float) -> None:
+        cause = "The link may be slower than that, or coding the messages may take long."
+        if self._overlaps:
+            cause = "The exchange may not overlap with compute here, or the link may be slower than that."
+        changes = ["a lower rate in --link, which sends less"]
+        if self._config.link != "auto":
+            changes.insert(0, "--link=auto, which measures the link")
+        if self._overlaps and self._config.algorithm != "diloco":
+            changes.append("--config.crossover.during=False, with which --link counts on no overlap")
+        processes.say(
+            f"WARNING: a step takes {measured:.3g} s, but --link={self._config.link} predicted {predicted:.3g} s from "
+            f"{self._compute:.3g} s of compute and a link of {self._link}. {cause} To find out, run `crossover-jax "
+            f"doctor --workers={self._config.num_workers}` on these hosts. In a new run, try {'; or '.join(changes)}."
+        )
+
+
+def _count_latencies(config: ml_collections.ConfigDict) -> int:
+    """Return how many messages of an exchange wait for each other, as `plan` counts them."""
+    in_allreduce = math.ceil(math.log2(config.num_workers))
+    return {
+        "allreduce": in_allreduce,
+        "crossover": config.crossover.rounds + (config.crossover.momentum_rounds or 0),
+        "multi_gossip": config.multi_gossip.rounds,
+        "outer": config.outer.rounds if config.outer.mix == "crossover" else in_allreduce,
+        "diloco": 1 + in_allreduce,
+    }.get(config.algorithm, 1)
