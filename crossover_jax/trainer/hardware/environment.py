@@ -2,15 +2,28 @@
 
 import os
 
+import jax
+
 from crossover_jax._base.host import allow_cpu_backend
-from crossover_jax.backends.gpus import LAUNCH_ORDER
+from crossover_jax.backends.gpus import LAUNCH_ORDER, STREAM_ATTRIBUTE
 from crossover_jax.trainer.hardware.memory import enlarge_pool
-from crossover_jax.trainer.processes import changes
+from crossover_jax.trainer.hardware.watchdogs import set_watchdogs
+from crossover_jax.trainer.processes import changes, say
 
 
 def prepare_gpus() -> None:
     """Set those that the user has not set. JAX reads the pool's when it starts, and NCCL its own at its first use."""
     enlarge_pool()
+    set_watchdogs()
     allow_cpu_backend()  # callbacks in a user's loss need it
     if LAUNCH_ORDER not in os.environ:
         changes.add_variable(LAUNCH_ORDER, "1")
+
+
+def warn_of_single_queue(step: jax.stages.Compiled) -> None:
+    """Warn if the step sends messages on a stream of their own, but CUDA puts all streams into one queue."""
+    if os.environ.get("CUDA_DEVICE_MAX_CONNECTIONS") == "1" and STREAM_ATTRIBUTE in (step.as_text() or ""):
+        say(
+            "WARNING: CUDA_DEVICE_MAX_CONNECTIONS=1 gives each GPU one queue, in which compute may wait behind the "
+            "overlapped exchange: unset that variable."
+        )

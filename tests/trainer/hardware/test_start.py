@@ -8,7 +8,9 @@ import jax
 import pytest
 
 from crossover_jax import trainer
+from crossover_jax.backends.gpus import send_early
 from crossover_jax.trainer.hardware.announcement import announce
+from crossover_jax.trainer.hardware.environment import warn_of_single_queue
 from tests.trainer import line
 from tests.trainer.run import small
 
@@ -28,6 +30,13 @@ def test_nccl_orders_its_launches_unless_the_user_has_chosen(given, tmp_path, mo
     with pytest.raises(LookupError, match=given or "1"):
         trainer.train(trainer.load_config(), tmp_path)
     assert os.environ.get(LAUNCH_ORDER) == given
+
+
+@pytest.mark.parametrize(("queues", "token", "count"), [("1", True, 1), ("1", None, 0), ("8", True, 0)])
+def test_a_single_queue_is_named_only_if_the_step_overlaps(queues, token, count, monkeypatch, capsys):
+    monkeypatch.setenv("CUDA_DEVICE_MAX_CONNECTIONS", queues)
+    warn_of_single_queue(jax.jit(lambda x: send_early(jax.lax.sin, x, token)).lower(1.0).compile())
+    assert len(small.warnings_in(capsys)) == count
 
 
 def test_hosts_that_only_the_runtime_has_joined_are_refused_at_once(tmp_path, monkeypatch):

@@ -125,6 +125,12 @@ def test_the_users_variables_reach_every_host(name, stub):
     assert env["NCCL_LAUNCH_ORDER_IMPLICIT"] == "1"
 
 
+@pytest.mark.parametrize("name", [*ON_GPUS, "jobset.yaml", "indexed_job.yaml"])
+def test_a_hang_ends_after_two_hours_unless_the_user_has_chosen(name, stub):
+    assert started(name, stub)[1]["CROSSOVER_JAX_WATCHDOG"] == "7200"
+    assert started(name, stub, CROSSOVER_JAX_WATCHDOG="0")[1]["CROSSOVER_JAX_WATCHDOG"] == "0"
+
+
 @pytest.mark.parametrize("name", [*ON_GPUS, "islands.sbatch"])
 def test_models_are_kept_in_a_shared_folder_and_neither_a_login_nor_a_cache_is_lost(name, stub):
     _, env = started(name, stub, HOME=str(stub))

@@ -1,0 +1,34 @@
+"""Sets XLA's watchdogs, which abort a process whose program on a GPU does not end. By default it waits for ever."""
+
+import os
+
+import jaxlib.version
+
+from crossover_jax.trainer.processes import changes
+
+WATCHDOG = "CROSSOVER_JAX_WATCHDOG"  # seconds; the launch files for GPUs set it
+# Each flag, and the oldest jaxlib known to have it. An unknown flag aborts the process, so no launch file names them.
+FLAGS = {
+    "xla_gpu_execution_terminate_timeout": (0, 10, 2),  # while the host connects to peers and queues the kernels
+    "xla_gpu_device_execution_terminate_timeout": (0, 12, 1),  # until the GPU has run them
+}
+
+
+def set_watchdogs() -> None:
+    """Add those that XLA_FLAGS lacks, before JAX starts. Raises `ValueError` if the variable is no number."""
+    seconds = os.environ.get(WATCHDOG) or "0"
+    if not seconds.isdecimal():
+        raise ValueError(
+            f"`{WATCHDOG}` must be a whole number of seconds, got {seconds!r}: write 7200 for two hours, or 0 for no "
+            "limit."
+        )
+    given = os.environ.get("XLA_FLAGS")
+    known = [name for name, oldest in FLAGS.items() if jaxlib.version.__version_info__ >= oldest]
+    flags = " ".join(f"--{name}={int(seconds)}s" for name in known if name not in (given or ""))
+    if not int(seconds) or not flags:
+        return
+    if given is None:
+        changes.add_variable("XLA_FLAGS", flags)
+    else:
+        changes.undo_later(os.environ.update, {"XLA_FLAGS": given})
+        os.environ["XLA_FLAGS"] = f"{given} {flags}"
