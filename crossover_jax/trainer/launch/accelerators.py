@@ -5,6 +5,7 @@ import math
 from collections.abc import Mapping, Sequence
 
 from crossover_jax.backends.accelerators import ONE_TPU_CHIP, TPUS
+from crossover_jax.trainer.launch.failures import say
 
 GPUS = ("/dev/nvidia[0-9]*", "/dev/dxg")
 MEMORY_SETTINGS = ("XLA_PYTHON_CLIENT_MEM_FRACTION", "XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_PREALLOCATE")
@@ -17,6 +18,7 @@ def divide(islands: int, environment: Mapping[str, str]) -> list[dict[str, str]]
         return [{}] * islands
     if gpus := _visible(environment.get("CUDA_VISIBLE_DEVICES"), GPUS):
         if each := len(gpus) // islands:
+            _warn_of_idle(each * islands, len(gpus), "GPUs", f"take a number of islands that divides {len(gpus)}")
             return [{"CUDA_VISIBLE_DEVICES": ",".join(gpus[i * each : (i + 1) * each])} for i in range(islands)]
         fraction = {}
         if not any(name in environment for name in MEMORY_SETTINGS):
@@ -28,8 +30,14 @@ def divide(islands: int, environment: Mapping[str, str]) -> list[dict[str, str]]
                 f"`--islands` must be at most {len(chips)}, since a TPU chip serves one process, got {islands}: start "
                 "the others on another host, or set JAX_PLATFORMS=cpu."
             )
+        _warn_of_idle(islands, len(chips), "TPU chips", f"each gets one, so take --islands={len(chips)} or --islands=1")
         return [{"TPU_VISIBLE_CHIPS": chip, **ONE_TPU_CHIP} for chip in chips[:islands]]
     return [{}] * islands
+
+
+def _warn_of_idle(num_used: int, num_devices: int, kind: str, remedy: str) -> None:
+    if num_used < num_devices:
+        say(f"WARNING: the islands use only {num_used} of this host's {num_devices} {kind}: {remedy}")
 
 
 def _visible(listed: str | None, device_files: Sequence[str]) -> list[str]:

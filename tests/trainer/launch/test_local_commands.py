@@ -126,3 +126,19 @@ def test_islands_divide_the_accelerators(variable, devices, parts, fraction, tmp
 def test_two_islands_cannot_share_a_tpu_chip():
     with pytest.raises(ValueError, match="`--islands` must be at most 1"):
         accelerators.divide(2, {"TPU_VISIBLE_CHIPS": "0", "CUDA_VISIBLE_DEVICES": ""})
+
+
+@pytest.mark.parametrize(
+    ("variable", "islands", "warning"),
+    [
+        ("TPU_VISIBLE_CHIPS", 2, "only 2 of this host's 4 TPU chips"),
+        ("CUDA_VISIBLE_DEVICES", 3, "only 3 of this host's 4 GPUs"),
+        ("TPU_VISIBLE_CHIPS", 4, ""),
+        ("CUDA_VISIBLE_DEVICES", 2, ""),
+    ],
+)
+def test_idle_accelerators_are_named(variable, islands, warning, capsys):
+    accelerators.divide(islands, {"CUDA_VISIBLE_DEVICES": ""} | {variable: "0,1,2,3"})
+    said = capsys.readouterr().err
+    assert warning in said
+    assert bool(said) == bool(warning)
