@@ -20,7 +20,7 @@ from crossover_jax import topology
 from crossover_jax._base.text_tables import as_table
 from crossover_jax.commands.checks.hosts import from_each_process
 from crossover_jax.commands.checks.outcome import REPORT_IT
-from crossover_jax.costs import plan, profiles
+from crossover_jax.costs import plan
 from crossover_jax.exchange.cuts import Cut, by_size, whole
 from crossover_jax.exchange.lowering import is_sent_as_sums
 from crossover_jax.exchange.mixing import Mix, average, gossip, is_channels, make_table
@@ -29,6 +29,8 @@ from crossover_jax.workers.step import per_worker
 
 Report = dict[str, Any]  # plain data
 COUNTED = ("collective-permute", "collective-permute-start", "send", "conditional", "all-gather", "all-reduce")
+LEAST_MEGABYTES = 0.5
+LONGEST_MESSAGE = 0.1  # seconds; `examine` sends over a hundred
 
 
 class Kind(NamedTuple):
@@ -96,17 +98,6 @@ def seconds_per_call(run: Callable[[Any], Any], state: Any, turns: int) -> float
     return float(multihost_utils.broadcast_one_to_all(np.float32(min(times[1:]))))
 
 
-def products(a: jax.Array) -> jax.Array:
-    for _ in range(8):
-        a = jnp.tanh(a @ a)
-    return a
-
-
-def hidden_share(exchange: float, compute: float, both: float) -> float:
-    """How much of the shorter one takes no time beside the other, from their seconds apart and in one program."""
-    return min(1.0, max(0.0, (exchange + compute - both) / min(exchange, compute)))
-
-
 class Trial(NamedTuple):
     """Exchanges on a mesh; all its processes run the same ones in the same order."""
 
@@ -167,29 +158,11 @@ class Trial(NamedTuple):
             "compiled": {name: len(re.findall(rf"[\])}}] {name}\(", text)) for name in COUNTED},
         }
 
-    def beside(self, kind: Kind, megabytes: float, profile: str | None) -> Report:
-        """Seconds of an exchange, of matrix products that take about as long, and of both in one program."""
-        mix, size, width = kind.mix(), self.size(kind, megabytes), 128
-        alone = self.seconds(*self.compiled(mix, (size,)))
-        compute = self.seconds(*self.compiled(lambda s, t: [products(s[0])], (width, width)))
-        while width < 8192 and compute < alone / 2:  # from below: time grows at most with the cube of the width
-            width = min(8192, 128 * (1 + int(width / 128 * (alone / compute) ** (1 / 3))))
-            compute = self.seconds(*self.compiled(lambda s, t: [products(s[0])], (width, width)))
-        run, state = self.compiled(lambda s, t: [mix(s[0], t), products(s[1])], (size,), (width, width))
-        both = self.seconds(run, jax.tree.map(jnp.copy, state))
-        hidden = hidden_share(alone, compute, both)
-        found: Report = {"exchange": alone, "compute": compute, "both": both, "hidden": hidden}
-        return found | {"waiting": self.waiting(run, state, profile)} if profile else found
 
-    def waiting(self, run: jax.stages.Compiled, state: Any, folder: str) -> float | None:
-        """Record some calls, and read from the profile how long this process's devices only waited for messages."""
-        folder, t = f"{folder}/process{jax.process_index()}", self.placed(np.int32(0))
-        with jax.profiler.trace(folder):
-            multihost_utils.sync_global_devices("profile")  # or the first permute waits for the last profiler's start
-            for _ in range(4 * self.turns):
-                state = run(state, t)
-            jax.block_until_ready(state)
-        return profiles.waiting_share(profiles.read_newest(folder))
+def choose_megabytes(mesh: Mesh, most: float, num_hosts: int) -> float:
+    """Probe the link with a small message, and choose a size for `examine` that does not take long on it."""
+    link = Trial(mesh, turns=1).link(LEAST_MEGABYTES, num_hosts)
+    return min(most, max(LEAST_MEGABYTES, LONGEST_MESSAGE * link.rate / 1e6))
 
 
 def examine(
@@ -197,12 +170,11 @@ def examine(
     *,
     megabytes: float = 32.0,
     turns: int = 3,
-    profile: str | None = None,
     begin_stage: Callable[[str], None] = lambda stage: None,
 ) -> Report:
     """Report where the workers lie, their link, and for each kind of exchange its error, seconds and program.
 
-    The larger messages have `megabytes` MB. `profile` is a folder for a profile of an exchange beside products.
+    The larger messages have `megabytes` MB.
     `begin_stage` is told what comes next. All processes must call it alike. Raises `ValueError` for only one worker.
 
     >>> report = examine(jax.make_mesh((2,), ("worker",)), megabytes=0.1, turns=1)
@@ -219,9 +191,7 @@ def examine(
     for kind in kinds(trial.n):
         begin_stage(f"`{kind.name}`")
         exchanges.append(trial.examine(kind, megabytes, link))
-    begin_stage("an exchange beside products")
-    beside = trial.beside(kinds(trial.n)[0], megabytes, profile)
-    return report | {"link": link._asdict(), "exchanges": exchanges, "beside": beside}
+    return report | {"link": link._asdict(), "exchanges": exchanges}
 
 
 def examine_simulated(device: jax.Device, num_workers: int) -> Report:
@@ -234,7 +204,7 @@ def examine_simulated(device: jax.Device, num_workers: int) -> Report:
         off = np.abs([got[step] - kind.expected(x, step, 1) for step in (0, 1)]).max((0, 2))
         found = {"name": kind.name, "error": off.max().item(), "worker": off.argmax().item(), "allowed": kind.allowed}
         exchanges.append(found | dict.fromkeys(("seconds", "planned", "permutes", "compiled")))
-    return _layout([[device]] * num_workers) | {"link": None, "exchanges": exchanges, "beside": None}
+    return _layout([[device]] * num_workers) | {"link": None, "exchanges": exchanges}
 
 
 def _layout(rows: list[list[jax.Device]]) -> Report:
@@ -283,8 +253,6 @@ def advice(report: Report) -> Iterator[str]:
         elif times > 1.5:
             advice = "try `in_flight=1`" if x["name"] == "crossover" else "plan with what was measured"
             yield f"{name} takes {times:.1f} times what `plan` expects: {advice}"
-    if report["beside"]["hidden"] < 0.5:
-        yield "an exchange hides little beside products: take `mix_after`, or measure your own step both ways"
 
 
 def _permutes(x: Report) -> int:
@@ -304,14 +272,8 @@ def measurements(report: Report) -> str:
     ]
     gbps, us = _link(report)
     table = as_table(("exchange", "error", "measured", "plan", "permutes"), rows)
-    profiled = ""
-    if "waiting" in report["beside"]:
-        share = report["beside"]["waiting"]
-        seen = "no permute was found" if share is None else f"devices only wait for {100 * share:.0f} % of their time"
-        profiled = f"; in the profile {seen}"
     return f"""{report["title"]}
 link of a worker: {gbps} Gbit/s, {us} µs
-beside products {100 * report["beside"]["hidden"]:.0f} % of an exchange hides{profiled}
 
 {table}"""
 
@@ -319,6 +281,8 @@ beside products {100 * report["beside"]["hidden"]:.0f} % of an exchange hides{pr
 def what_to_take(report: Report) -> str:
     gbps, us = _link(report)
     flags = f"--workers {len(report['workers'])} --dcn-gbps {gbps} --dcn-us {us}"
+    if report.get("verdict") and report["verdict"]["overlap"] == "not hidden":
+        flags += " --after"
     return f"What to take: python -m crossover_jax plan {flags} --params P --compute-ms T"
 
 

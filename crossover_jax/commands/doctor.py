@@ -1,11 +1,13 @@
-"""`doctor`: whether training works on these devices, and how long its exchanges take."""
+"""`doctor`: whether training works on these devices, and whether its exchanges overlap with compute."""
 
 import argparse
+import collections
+import math
 import os
 import pathlib
 import socket
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import jax
@@ -13,12 +15,23 @@ from jax.sharding import Mesh
 
 from crossover_jax.backends.gpus import LAUNCH_ORDER
 from crossover_jax.commands import device_checks
-from crossover_jax.commands.checks import codes, hosts, machine, outer_step, step_times, training
+from crossover_jax.commands.checks import (
+    codes,
+    hosts,
+    machine,
+    outer_step,
+    overlapped_step,
+    step_times,
+    summary,
+    training,
+)
 from crossover_jax.commands.checks.checkup import GRACE_SECONDS, Checkup
 from crossover_jax.commands.checks.outcome import REPORT_IT, Outcome
+from crossover_jax.commands.checks.sharded_model import INNER_AXIS, count_shards
 from crossover_jax.commands.extra import missing_trainer
 from crossover_jax.commands.outputs import writable
 from crossover_jax.commands.parser import require
+from crossover_jax.costs.plan import Link
 from crossover_jax.workers.mesh import make_mesh
 
 NUM_SIMULATED = 4  # workers on a single device
@@ -38,15 +51,16 @@ def run(args: argparse.Namespace, check_resume: ResumeCheck) -> int:
     with Checkup(args.timeout, out, args.process or 0, has_peers=_is_joined(args)) as checkup:
         checkup.run("devices", partial(_start, args, checkup), is_needed=True)
         if checkup.report["checks"][-1]["result"] != "FAILED":
-            examine(_mesh(args.workers), args, checkup, check_resume)
+            examine(_mesh(args.workers, checkup.report["hosts"]), args, checkup, check_resume)
         return checkup.finish()
 
 
 def examine(mesh: Mesh, args: argparse.Namespace, checkup: Checkup, check_resume: ResumeCheck) -> None:
-    """All checks after the start. Models train with a worker on each device, which the CPU can simulate exactly."""
+    """Run all checks after the start. The decoder trains with a worker on each device, which the CPU can simulate."""
     jax.config.update("jax_enable_compilation_cache", False)  # with several CPU devices or hosts, a hit can hang
     report, devices = checkup.report, list(mesh.devices.flat)
     workers = make_mesh(len(devices), devices=devices) if len(devices) > 1 else NUM_SIMULATED
+    sharded_workers = mesh if len(devices) > 1 else NUM_SIMULATED
     is_one_machine = len(set(report["hosts"])) == 1
     has_link = report["platform"] != "cpu" or not is_one_machine
     megabytes = args.megabytes or (MEGABYTES if has_link else MEGABYTES_WITHOUT_LINK)
@@ -55,26 +69,45 @@ def examine(mesh: Mesh, args: argparse.Namespace, checkup: Checkup, check_resume
         if len(devices) == 1:
             report.update(device_checks.examine_simulated(devices[0], NUM_SIMULATED))
         else:
-            stage = checkup.begin_stage
-            report.update(device_checks.examine(mesh, megabytes=megabytes, profile=args.profile, begin_stage=stage))
+            size = megabytes
+            if args.megabytes is None and not is_one_machine:
+                checkup.begin_stage("the link")
+                size = device_checks.choose_megabytes(mesh, megabytes, len(set(report["hosts"])))
+            report.update(device_checks.examine(mesh, megabytes=size, begin_stage=checkup.begin_stage))
         if faults := list(device_checks.faults(report)):
             found = f"{len(faults)} of {len(report['exchanges'])} kinds are wrong"
             return Outcome("FAILED", found, f"{'; '.join(faults)}: {REPORT_IT}")
         return Outcome("ok", f"{len(report['exchanges'])} kinds as in numpy, among {len(report['workers'])} workers")
 
     def times() -> Outcome:
-        width = step_times.width_for(megabytes, report["platform"])
-        report["steps"] = step_times.measure(workers, width, checkup.begin_stage)
-        return Outcome("ok", f"of a decoder of width {width}")
+        link = Link(**report["link"]) if report.get("link") else None
+        default = step_times.limit_megabytes(megabytes * count_shards(mesh), mesh.shape["worker"], link)
+        model = step_times.make_model(sharded_workers, args.megabytes or default, report["platform"])
+        report.update(step_times.measure(model, link, args.profile, checkup.begin_stage))
+        return _describe_times(report, model.megabytes)
 
     checkup.run("exchanges", exchanges)
+    checkup.run("overlapped Crossover", partial(overlapped_step.check, sharded_workers))
+    checkup.run("step times", times)
     checkup.run("diloco's codes", partial(codes.check, workers))
     for method in training.METHODS:
         checkup.run(f"training by {method.name}", partial(training.check, method, workers))
     own_devices = [device for device in devices if device.process_index == jax.process_index()]
     checkup.run("islands' outer step", partial(outer_step.check, own_devices))
-    checkup.run("step times", times)
     checkup.run("save and resume", partial(_resume, check_resume, args.workdir, is_one_machine))
+
+
+def _describe_times(report: device_checks.Report, megabytes: float) -> Outcome:
+    found = f"with a model of {megabytes:.3g} MB"
+    if report["verdict"] is None:
+        return Outcome("ok", found)
+    overlap = report["verdict"]["overlap"]
+    found = f"{summary.HEADLINES[overlap]}, {found}"
+    if overlap != "not hidden":
+        return Outcome("ok", found)
+    if report["platform"] == "cpu":
+        return Outcome("warning", found, "steps wait for their messages, as is usual on CPUs: train without overlap")
+    return Outcome("warning", found, "overlap saves little here: `--profile` records what the devices wait for")
 
 
 def _is_joined(args: argparse.Namespace) -> bool:
@@ -131,13 +164,31 @@ def _start(args: argparse.Namespace, checkup: Checkup) -> Outcome:
     return machine.check_devices(are_virtual=args.devices is not None)
 
 
-def _mesh(num_workers: int | None) -> Mesh:
+def choose_num_workers(devices: Sequence[jax.Device], host_names: Sequence[str]) -> int:
+    """Choose a worker per TPU slice or host, or on one host as many sharded workers as fit.
+
+    `host_names` has the name of each process's host.
+    """
+    num_slices = len({getattr(device, "slice_index", 0) for device in devices})
+    if devices[0].platform == "tpu" and num_slices > 1:
+        return num_slices
+    processes_per_host = collections.Counter(host_names)
+    if len(processes_per_host) > 1:
+        return len(host_names) // math.gcd(*processes_per_host.values())  # workers must be equally large
+    per_process = len(devices) // len(host_names)
+    for size in range(2, len(devices) // 2 + 1):
+        if len(devices) % size == 0 and (per_process % size == 0 or size % per_process == 0):
+            return len(devices) // size
+    return len(devices)
+
+
+def _mesh(num_workers: int | None, host_names: Sequence[str]) -> Mesh:
     found = jax.device_count()
-    workers = found if num_workers is None else num_workers
+    workers = choose_num_workers(jax.devices(), host_names) if num_workers is None else num_workers
     fits = workers > 0 and found % workers == 0
     require("workers", workers, fits, f"divide the number of devices, {found} (`--devices` makes virtual ones)")
     require("workers", workers, workers > 1 or found == 1, "be at least 2 where there are several devices")
-    return make_mesh(workers, {"device": found // workers} if workers < found else None)
+    return make_mesh(workers, {INNER_AXIS: found // workers} if workers < found else None)
 
 
 def _resume(check_resume: ResumeCheck, workdir: str | None, is_one_machine: bool) -> Outcome:

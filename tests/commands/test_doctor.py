@@ -38,7 +38,6 @@ GOOD = {
         }
         for name, seconds in [("crossover", 1e-2), ("crossover in int8", 3e-3)]
     ],
-    "beside": {"hidden": 0.9},
 }
 
 
@@ -64,7 +63,6 @@ def test_every_kind_of_exchange_is_its_matrices_and_channels_are_permutes(report
 
 def test_an_exchange_that_does_not_exchange_is_found(monkeypatch):
     monkeypatch.setattr(rounds, "exchange_by_channels", lambda arrays, *args: arrays)
-    monkeypatch.setattr(device_checks.Trial, "beside", lambda *args: {"hidden": 1.0})
     said = [
         *device_checks.findings(
             device_checks.examine(cj.make_mesh(4, devices=jax.devices()[:4]), megabytes=0.1, turns=1)
@@ -84,6 +82,12 @@ def test_a_link_s_rate_and_latency_are_those_of_the_messages(megabytes, monkeypa
     monkeypatch.setattr(device_checks.Trial, "seconds", seconds)
     link = device_checks.Trial(cj.make_mesh(4, devices=jax.devices()[:4]), 1).link(megabytes, 1)
     assert link == pytest.approx(plan.Link(2e8, 3e-4), rel=1e-3)
+
+
+@pytest.mark.parametrize(("rate", "megabytes"), [(1e6, 0.5), (1e8, 10), (1e10, 32)])
+def test_a_slow_link_gets_smaller_messages(rate, megabytes, monkeypatch):
+    monkeypatch.setattr(device_checks.Trial, "link", lambda *args: plan.Link(rate, 1e-4))
+    assert device_checks.choose_megabytes(None, 32, 2) == pytest.approx(megabytes)
 
 
 def test_the_time_that_is_planned_is_plan_s():
@@ -156,7 +160,6 @@ def changed(path, value):
         (["exchanges", 0, "compiled", "all-gather"], 1, "`crossover` should be 3 permutes alone, but is"),
         (["exchanges", 0, "seconds"], 2e-2, "`crossover` takes 2.0 times what `plan` expects: try `in_flight=1`"),
         (["exchanges", 1, "seconds"], 2e-2, "`crossover in int8` takes 2.0 times as long as float32"),
-        (["beside", "hidden"], 0.2, "an exchange hides little beside products: take `mix_after`"),
     ],
 )
 def test_each_finding_says_what_to_do(path, value, said):
@@ -214,7 +217,7 @@ def test_two_processes_examine_together(tmp_path):
         "2",
     ]
     command += ["--coordinator", f"127.0.0.1:{local.free_port()}", "--out", str(tmp_path / "doctor.json")]
-    command += ["--profile", str(tmp_path / "profile")]
+    command += ["--workers", "4", "--profile", str(tmp_path / "profile")]
     environment = {**os.environ, "JAX_PLATFORMS": "cpu"}
     started = [
         subprocess.Popen([*command, "--process", str(i)], env=environment, stdout=subprocess.PIPE, text=True)

@@ -12,10 +12,20 @@ from jax import lax
 
 import crossover_jax as cj
 from crossover_jax.commands import device_checks
-from crossover_jax.commands.checks import codes, decoder, hosts, machine, outer_step, step_times, training
+from crossover_jax.commands.checks import (
+    codes,
+    decoder,
+    hosts,
+    machine,
+    outer_step,
+    overlapped_step,
+    step_times,
+    training,
+)
 from crossover_jax.exchange import in_memory, lowering, owners, signs
 from crossover_jax.islands.outer import arithmetic
 from tests.gpus import gpu_devices
+from tests.launches import compile_and_read_launches, hides_its_only_message
 
 ALLREDUCE, CROSSOVER, DILOCO = training.METHODS
 
@@ -57,6 +67,13 @@ def test_products_of_bfloat16_use_at_most_half_of_the_tolerance(method, num_work
     outcome = training.compare(trained, expected, method.allowed / 2)
     assert outcome.result == "ok", outcome
     assert training.compare(trained, expected, 1e-4).result == "FAILED"  # they were rounded
+
+
+@pytest.mark.slow
+def test_the_overlapped_step_tolerates_products_of_bfloat16(monkeypatch):
+    with with_short_products(monkeypatch):
+        errors = overlapped_step.measure_errors(overlapped_step.make_model(mesh_of(16)))
+    assert errors.max() < overlapped_step.ALLOWED / 2
 
 
 def test_training_fails_if_two_workers_hear_each_other_s_peers(monkeypatch):
@@ -144,27 +161,6 @@ def test_a_device_that_rounds_otherwise_is_found(monkeypatch):
     assert "differ from the CPU's, so islands would part" in outcome.cause
 
 
-# Times
-
-
-@pytest.mark.parametrize(("both", "hidden"), [(11.0, 1.0), (12.0, 0.75), (15.0, 0.0)])
-def test_the_hidden_share_leaves_out_what_every_program_costs(both, hidden, monkeypatch):
-    """A launch takes 1 s, the model 10 s, and an exchange 4 s; that of AllReduce only 0.1 s."""
-    programs = step_times.programs(mesh_of(2))
-    seconds = {name: 5.0 if name.endswith("no model") else both for name in programs}
-    seconds |= {"no exchange": 11.0, "no exchange, no model": 1.0, "AllReduce, no model": 1.1}
-    stages = []
-    monkeypatch.setattr(step_times, "_seconds", lambda *args: seconds[stages[-1]])
-    allreduce, crossover, _ = step_times.measure(mesh_of(2), 32, stages.append)
-    assert crossover == {"name": "Crossover", "both": both, "compute": 11.0, "exchange": 4.0, "hidden": hidden}
-    assert allreduce["hidden"] is None
-
-
-def test_the_timed_model_of_an_accelerator_has_the_megabytes():
-    params = jax.eval_shape(lambda: decoder.initial_params(step_times.width_for(32, "gpu")))
-    assert sum(4 * x.size for x in params.values()) == pytest.approx(32e6, rel=0.1)
-
-
 # The machine
 
 
@@ -215,23 +211,33 @@ def traced_programs(devices):
     def placed(tree):
         return jax.tree.map(lambda x: jax.ShapeDtypeStruct((n, *x.shape), x.dtype, sharding=on_workers), tree)
 
-    def step(algorithm, loss, width, rows):
-        params = jax.eval_shape(lambda: decoder.initial_params(width))
-        state, tokens = placed((params, jax.eval_shape(algorithm.init, params))), placed(decoder.tokens(0, 1, rows))
-        return training.step_of(algorithm, workers, loss).trace(state, tokens, number)
+    def step(algorithm):
+        params = jax.eval_shape(lambda: decoder.initial_params(training.WIDTH))
+        state = placed((params, jax.eval_shape(algorithm.init, params)))
+        tokens = placed(decoder.tokens(0, 1, training.ROWS))
+        return training.step_of(algorithm, workers).trace(state, tokens, number)
+
+    def trace_sharded_step(model, algorithm):
+        weights = jax.ShapeDtypeStruct(model.shape, np.float32)
+        batch = jax.ShapeDtypeStruct((model.num_shards * model.rows, model.width), np.float32)
+        shapes = (weights, jax.eval_shape(algorithm.init, weights)), batch
+        if len(devices) == 1:
+            return model.make_step(algorithm).trace(*placed(shapes), number)
+        shapes = cj.abstract_copies(shapes, model.workers, specs=(model.derive_specs(algorithm), model.batch_spec))
+        t = number.update(sharding=jax.NamedSharding(model.workers, jax.P()))
+        return model.make_step(algorithm).trace(*shapes, t)
 
     for kind in device_checks.kinds(n):
         model = placed(jax.ShapeDtypeStruct((2**20 * kind.cut.num_segments,), np.float32))
         yield kind.name, cj.per_worker(kind.mix(), workers, replicated=(1,)).trace([model], number)
     change = placed(jax.ShapeDtypeStruct((codes.SIZE,), np.float32))
     yield "codes", cj.per_worker(codes.mean_and_error, workers, donate=False).trace(change)
-    square = placed(jax.ShapeDtypeStruct((1024, 1024), np.float32))
-    yield "products", cj.per_worker(device_checks.products, workers).trace(square)
     for method in training.METHODS:
-        yield method.name, step(method.around(method.optimizer, n), decoder.loss, training.WIDTH, training.ROWS)
-    width = step_times.width_for(32, "gpu")
-    for name, program in step_times.programs(workers).items():
-        yield f"timed: {name}", step(*program, width, step_times.rows_for(width))
+        yield method.name, step(method.around(method.optimizer, n))
+    sharded = cj.make_mesh(n // 2, {"device": 2}, devices=devices) if len(devices) > 1 else n
+    model = step_times.make_model(sharded, 64, "gpu")._replace(micro_batches=4)
+    for name, algorithm in step_times.make_algorithms(model).items():
+        yield f"timed: {name}", trace_sharded_step(model, algorithm)
     inputs, sharding = outer_step.inputs_for(len(devices)), outer_step.sharding_over(devices)
     programs = outer_step.Programs(outer_step.segmentation_of(inputs), outer_step.SETTINGS, (sharding,))
     traced = programs.traced([jax.ShapeDtypeStruct(inputs.slow.shape, jnp.float32, sharding=sharding)], donate=True)
@@ -251,6 +257,17 @@ def test_the_programs_compile_for_gpus(topology):
         assert memory.argument_size_in_bytes + memory.output_size_in_bytes + memory.temp_size_in_bytes < 4 * 2**30
     for name, collective in (("Crossover", "collective-permute-start"), ("streamed diloco", "all-to-all")):
         assert (collective in compiled[name].as_text()) == (topology != "t4:1x1")
+
+
+@pytest.mark.gpus
+@pytest.mark.slow
+@pytest.mark.full_compilation
+def test_on_gpus_the_timed_step_hides_the_collective_that_the_blocking_one_waits_for(tmp_path):
+    programs = dict(traced_programs(gpu_devices("h100:4x2")))
+    _, launches = compile_and_read_launches(programs["timed: Crossover"].lower(), tmp_path, {})
+    assert hides_its_only_message(launches), launches
+    for name in ("timed: Crossover", "timed: blocking Crossover"):
+        assert programs[name].lower().as_text().count("stablehlo.all_to_all") == 1
 
 
 @pytest.mark.slow

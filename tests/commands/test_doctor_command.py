@@ -1,6 +1,7 @@
 """`crossover-jax doctor` as a user runs it: its table, its JSON and its exit code."""
 
 import contextlib
+import io
 import json
 import os
 import re
@@ -20,16 +21,17 @@ from tests import extras
 CHECKS = [
     "devices",
     "exchanges",
+    "overlapped Crossover",
     "diloco's codes",
     "training by AllReduce",
     "training by Crossover",
     "training by streamed diloco",
     "islands' outer step",
-    "step times",
     "save and resume",
 ]
 RELEASED_KEYS = {"title", "platform", "hosts", "workers", "link", "exchanges", "beside"}
 RELEASED_KEYS_OF_EXCHANGES = {"name", "error", "worker", "allowed", "seconds", "planned", "permutes", "compiled"}
+RELEASED_KEYS_OF_TIMES = {"both", "compute", "exchange", "hidden"}
 # Faults, as code that runs before the command.
 ONLY_THESE_CHECKS = """
 from crossover_jax.commands.checks import checkup
@@ -99,13 +101,18 @@ def test_it_passes_with_the_library_alone(devices, processes, library_alone, sta
     assert code == 0, output
     assert [results(other)[0] for other in others] == [0] * len(others)
     assert table.pop("devices") in ("ok", "warning")  # this machine may have an accelerator
+    assert table.pop("step times") in ("ok", "warning")
+    assert "\nVerdict: " in output
+    assert ("\nTrain with: --" in output) == (devices * processes > 1)
     assert table == dict.fromkeys(CHECKS[1:-1], "ok") | {"save and resume": "skipped"}
     assert "| jaxlib " in output
     assert "flax" not in output
     report = json.loads((tmp_path / "doctor.json").read_text())
     assert report.keys() >= RELEASED_KEYS
     assert [x.keys() for x in report["exchanges"]] == [RELEASED_KEYS_OF_EXCHANGES] * 6
-    assert [step["exchange"] is None for step in report["steps"]] == [devices * processes == 1] * 3
+    assert [step["name"] for step in report["steps"][:3]] == ["AllReduce", "Crossover", "streamed diloco"]
+    assert all(step.keys() == {"name", *RELEASED_KEYS_OF_TIMES} for step in report["steps"])
+    assert set(report["beside"] or ()) == (RELEASED_KEYS_OF_TIMES if devices * processes > 1 else set())
 
 
 @pytest.mark.slow
@@ -119,7 +126,7 @@ def test_it_passes_with_the_library_alone(devices, processes, library_alone, sta
 )
 def test_a_fault_fails_its_check(fault, check, said, library_alone, start):
     before = fault + ONLY_THESE_CHECKS.format(names=["devices", "exchanges", "islands' outer step"])
-    code, _, output = results(start(library_alone, "--devices=4", before=before))
+    code, _, output = results(start(library_alone, "--devices=4", "--workers=4", before=before))
     assert code == 1
     assert re.search(rf"^\* {check}: {said}", output, re.MULTILINE)
     assert output.endswith(f"\nFAILED: {check}.\n")
@@ -158,6 +165,13 @@ def test_a_backend_that_does_not_start_leaves_a_table(library_alone, start):
     assert (code, table) == (1, {"devices": "FAILED"})
     assert "* devices: Unable to initialize backend 'nothing'" in output
     assert "| jaxlib " in output
+
+
+def test_a_check_is_flushed_as_it_ends():
+    written = io.BytesIO()
+    with contextlib.redirect_stdout(io.TextIOWrapper(written)), Checkup(600, None) as checkup:
+        checkup.run("first", lambda: Outcome("ok", "fine"))
+        assert written.getvalue() == b"first: ok, fine\n"
 
 
 def test_an_error_fails_its_check_and_the_others_go_on(capsys):

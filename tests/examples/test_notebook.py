@@ -86,6 +86,8 @@ def test_it_checks_the_devices_and_compares_three_methods(tmp_path, monkeypatch)
     outputs = [output for cell in notebook.cells for output in cell.get("outputs", ())]
     text = "".join(output.get("text", "") for output in outputs)
     assert re.search(r"\| save and resume +\| ok ", text)
+    assert "overlapped Crossover: ok" in text
+    assert "\nTrain with: --" in text
     results = re.findall(r"^(\S+) +([\d.]+) bits per byte, +([\d.]+) MB, +[\d.]+ s$", text, re.MULTILINE)
     assert all(float(loss) < 5 for _, loss, _ in results)  # guessing takes 8
     models = {name: float(megabytes) * 1e6 / (4 * 151_872) for name, _, megabytes in results}

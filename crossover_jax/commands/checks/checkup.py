@@ -80,6 +80,8 @@ class Checkup:
         seconds = round(time.perf_counter() - self._began, 1)
         with self._lock:
             self.report["checks"].append({"name": self._name, **outcome._asdict(), "seconds": seconds})
+            if self.process == 0:
+                print(f"{self._name}: {outcome.result}, {outcome.found}", file=self._terminal, flush=True)
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
@@ -104,7 +106,7 @@ class Checkup:
             os._exit(FAILED)
 
     def _tell(self) -> None:
-        print(summary.as_text(self.report), file=self._terminal, flush=True)
+        print(f"\n{summary.as_text(self.report)}", file=self._terminal, flush=True)
         if self._out is not None and self.process == 0:
             self._out.write_text(json.dumps(self.report, indent=1))
 

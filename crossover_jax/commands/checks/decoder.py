@@ -1,7 +1,5 @@
 """A decoder of one layer and made-up text, for a library that has no models. Few leaves keep compilation short."""
 
-import math
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -10,7 +8,6 @@ import optax
 from crossover_jax.algorithms.roles import Role
 
 VOCABULARY, SEQUENCE, NUM_HEADS, NUM_MATRICES = 32, 16, 4, 6
-MOST_DRAWS = 8191  # larger leaves repeat them, since they are constants of a program
 ROLES = {
     "embedding": Role("table", (0,), (1,)),
     "hidden": Role("matrix", (1,), (2,)),
@@ -24,7 +21,7 @@ def initial_params(width: int) -> Params:
     rng = np.random.default_rng(0)
 
     def normal(scale: float, *shape: int) -> jax.Array:
-        return jnp.resize(scale * rng.standard_normal(min(math.prod(shape), MOST_DRAWS), np.float32), shape)
+        return jnp.asarray(scale * rng.standard_normal(shape, np.float32))
 
     return {
         "embedding": normal(1.0, VOCABULARY, width),

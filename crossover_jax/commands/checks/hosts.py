@@ -18,6 +18,11 @@ def from_each_process(value: Any) -> list[Any]:
     return [json.loads(bytes(row)) for row in rows]
 
 
+def find_maximum(value: float) -> float:
+    """Return the largest value of all processes."""
+    return float(multihost_utils.process_allgather(np.float32(value)).max())
+
+
 def on_host(tree: Any) -> Any:
     """Arrays as those of numpy, also if other processes hold parts of them."""
 

@@ -14,12 +14,13 @@ import jax
 
 from crossover_jax import __version__
 from crossover_jax.backends.accelerators import ACCELERATORS, advice_if_idle
+from crossover_jax.backends.gpus import LAUNCH_ORDER
 from crossover_jax.commands.checks import hosts
 from crossover_jax.commands.checks.outcome import Outcome
 from crossover_jax.commands.extra import release
 
 PACKAGES = re.compile(r"jax|jaxlib|optax|numpy|flax|orbax-checkpoint|jax-\w+-plugin|nvidia-(nccl|cudnn)-cu\d+|libtpu.*")
-VARIABLES = ("JAX_PLATFORMS", "XLA_FLAGS", "LIBTPU_INIT_ARGS")
+VARIABLES = ("JAX_PLATFORMS", "XLA_FLAGS", "LIBTPU_INIT_ARGS", LAUNCH_ORDER, "CUDA_DEVICE_MAX_CONNECTIONS")
 
 
 def versions() -> dict[str, str]:

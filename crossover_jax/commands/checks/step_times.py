@@ -1,81 +1,128 @@
-"""Times training steps with and without their exchange. All take SGD, so that one step without serves them all."""
+"""Times steps of the sharded model with and without an exchange. All take SGD, so one step without serves them all."""
 
-from collections.abc import Callable
-from typing import Any, NamedTuple
+import math
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import jax
 import numpy as np
 import optax
+from jax.sharding import Mesh
 
-from crossover_jax.algorithms.algorithm import Algorithm
-from crossover_jax.commands.checks import decoder, training
-from crossover_jax.commands.device_checks import Report, hidden_share, seconds_per_call
-from crossover_jax.workers.mesh import Workers, axis_sizes, mesh_of
-from crossover_jax.workers.state import split
+from crossover_jax.algorithms.algorithm import Algorithm, mix_after
+from crossover_jax.algorithms.diloco import diloco
+from crossover_jax.algorithms.presets import allreduce_sgd
+from crossover_jax.commands.checks import hosts, overlapped_step
+from crossover_jax.commands.checks.sharded_model import NUM_LAYERS, Model, count_shards
+from crossover_jax.commands.checks.verdict import ALLREDUCE, ALONE, BLOCKING, OVERLAPPED, TURNS, decide
+from crossover_jax.commands.device_checks import Report
+from crossover_jax.costs import plan, profiles
 
-OPTIMIZER = optax.sgd(1e-3)
-CPU_WIDTH = 64
-TURNS = 2
-LEAST_EXCHANGE = 0.1  # as a share of the compute; the overlap of a shorter one is lost in the noise
-
-
-class Program(NamedTuple):
-    algorithm: Algorithm
-    loss: Callable = decoder.loss
-
-
-def width_for(megabytes: float, platform: str) -> int:
-    """An accelerator needs a model of `megabytes`, or the time would be that of launching its steps."""
-    if platform == "cpu":
-        return CPU_WIDTH
-    return 128 * max(1, round((megabytes * 1e6 / 4 / decoder.NUM_MATRICES) ** 0.5 / 128))
+DILOCO, PERIOD = "streamed diloco", 8
+OPTIMIZER = optax.sgd(1e-6)  # the weights stay far from subnormal numbers, which are slow
+CPU_ROWS, ACCELERATOR_ROWS = 32, 2048  # with few, an accelerator would wait for the host to launch its kernels
+LONGEST_TRANSFER = 0.25  # seconds, of the default model's messages
+MOST_MICRO_BATCHES = 1024
 
 
-def rows_for(width: int) -> int:
-    return width // 8
+class Program:
+    """A compiled step with its state. All processes must run their programs in one order."""
+
+    def __init__(self, model: Model, algorithm: Algorithm, batch: jax.Array):
+        self._step = model.make_step(algorithm)
+        self._state = model.make_state(algorithm)
+        self._batch = batch
+        self.time_step()  # compiles, and connects the devices
+
+    def time_step(self) -> float:
+        """Return the seconds of a step on the slowest process. The processes meet at its end, and go on together."""
+        began = time.perf_counter()
+        self._state = jax.block_until_ready(self._step(self._state, self._batch, np.int32(PERIOD)))
+        return hosts.find_maximum(time.perf_counter() - began)
 
 
-def programs(workers: Workers) -> dict[str, Program]:
-    """By name. Workers that one device simulates have no link, so nothing of theirs can be hidden."""
-    (n,) = axis_sizes(workers, "worker")
-    algorithms = {"no exchange": Algorithm(OPTIMIZER.init, _local_update)}
-    algorithms |= {method.name: method.around(OPTIMIZER, n) for method in training.METHODS}
-    found = {name: Program(algorithm) for name, algorithm in algorithms.items()}
-    if mesh_of(workers) is not None:
-        found |= {f"{name}, no model": Program(x, _loss_without_products) for name, x in algorithms.items()}
-    return found
+def limit_megabytes(megabytes: float, num_workers: int, link: plan.Link | None) -> float:
+    """Shrink a model whose steps would take long on this link."""
+    if link is None:
+        return megabytes
+    return min(megabytes, LONGEST_TRANSFER * link.rate / _count_sent_bytes(1.0, num_workers))
 
 
-def measure(workers: Workers, width: int, begin_stage: Callable[[str], None]) -> list[Report]:
-    """For each method, the seconds of a step (`both`), of its `compute` and its `exchange`, and the share `hidden`."""
-    (n,) = axis_sizes(workers, "worker")
-    tokens, seconds = split(decoder.tokens(0, n, rows_for(width)), workers), {}
-    for name, program in programs(workers).items():
+def make_model(workers: Mesh | int, megabytes: float, platform: str) -> Model:
+    """Make a model of about `megabytes`."""
+    unit = math.lcm(32, count_shards(workers))
+    width = unit * max(1, round(math.sqrt(megabytes * 1e6 / 4 / NUM_LAYERS) / unit))
+    return Model(workers, width, CPU_ROWS if platform == "cpu" else ACCELERATOR_ROWS)
+
+
+def make_algorithms(model: Model) -> dict[str, Algorithm]:
+    return {
+        ALONE: mix_after(OPTIMIZER, lambda weights, step: weights),
+        ALLREDUCE: allreduce_sgd(OPTIMIZER, specs=model.weight_spec),
+        BLOCKING: mix_after(OPTIMIZER, overlapped_step.make_exchange(model)),
+        OVERLAPPED: overlapped_step.make_algorithm(OPTIMIZER, model),
+        DILOCO: diloco(OPTIMIZER, every=PERIOD, stream=True, specs=model.weight_spec),
+    }
+
+
+def measure(model: Model, link: plan.Link | None, profile: str | None, begin_stage: Callable[[str], None]) -> Report:
+    """Time all algorithms, and return the report's entries. `profile` is a folder for a profile of overlapped steps."""
+    algorithms, batch = make_algorithms(model), model.make_batch()
+    begin_stage(ALONE)
+    transfer = plan.gossip_seconds(_count_sent_bytes(model.megabytes, model.num_workers), link) if link else 0.0
+    model, alone = _lengthen_step(model, algorithms.pop(ALONE), batch, transfer)
+    programs = {ALONE: alone}
+    for name, algorithm in algorithms.items():
         begin_stage(name)
-        seconds[name] = _seconds(program, workers, width, tokens)
-    return [_times_of(method.name, seconds) for method in training.METHODS]
+        programs[name] = Program(model, algorithm, batch)
+    seconds: dict[str, list[float]] = {name: [] for name in programs}
+    for turn in range(TURNS):  # in turns, so that a change in the machine's load meets all programs alike
+        begin_stage(f"timed step {turn + 1}")
+        for name, program in programs.items():
+            seconds[name].append(program.time_step())
+    report = summarize(seconds, has_link=isinstance(model.workers, Mesh))
+    if profile and report["beside"]:
+        begin_stage("the profile")
+        report["beside"]["waiting"] = _profile_waiting(programs[OVERLAPPED], profile)
+    return report
 
 
-def _times_of(name: str, seconds: dict[str, float]) -> Report:
-    compute, both, exchange, hidden = seconds["no exchange"], seconds[name], None, None
-    if f"{name}, no model" in seconds:
-        # Every program pays for its launch and its update. Counted twice, they would look hidden.
-        exchange = max(0.0, seconds[f"{name}, no model"] - seconds["no exchange, no model"])
-        if exchange > LEAST_EXCHANGE * compute:
-            hidden = hidden_share(exchange, compute, both)
-    return {"name": name, "both": both, "compute": compute, "exchange": exchange, "hidden": hidden}
+def summarize(seconds: Mapping[str, list[float]], *, has_link: bool) -> Report:
+    """Turn the seconds of all turns into the report's entries. Simulated workers have no link, and get no verdict."""
+    medians = {name: float(np.median(turns)) for name, turns in seconds.items()}
+    steps: dict[str, dict[str, Any]] = {
+        name: {"both": medians[name], "compute": medians[ALONE], "exchange": None, "hidden": None}
+        for name in (ALLREDUCE, OVERLAPPED, DILOCO, BLOCKING)
+    }
+    report: Report = {"step_seconds": dict(seconds), "beside": None, "verdict": None}
+    if has_link:
+        verdict = decide(seconds)
+        steps[OVERLAPPED] |= {"exchange": verdict.exchange, "hidden": verdict.hidden}
+        report |= {"beside": steps[OVERLAPPED], "verdict": verdict._asdict()}
+    return report | {"steps": [{"name": name, **step} for name, step in steps.items()]}
 
 
-def _seconds(program: Program, workers: Workers, width: int, tokens: jax.Array) -> float:
-    step, t = training.step_of(program.algorithm, workers, program.loss), np.int32(training.PERIOD)
-    state = training.initial_state(program.algorithm, workers, width)
-    return seconds_per_call(lambda state: step(state, tokens, t)[0], state, TURNS)
+def _count_sent_bytes(megabytes: float, num_workers: int) -> float:
+    return megabytes * 1e6 / 4 * plan.BYTES["int8"] * min(plan.OVERLAP_PEERS, num_workers - 1)
 
 
-def _local_update(grads: Any, state: Any, params: Any, step: jax.Array) -> tuple[Any, Any]:
-    updates, state = OPTIMIZER.update(grads, state, params)
-    return optax.apply_updates(params, updates), state
+def _lengthen_step(model: Model, algorithm: Algorithm, batch: jax.Array, transfer: float) -> tuple[Model, Program]:
+    """Add micro-batches until the compute could cover a `transfer` of so many seconds."""
+    while True:
+        program = Program(model, algorithm, batch)
+        compute = min(program.time_step() for _ in range(3))
+        if compute >= 1.2 * transfer or model.micro_batches == MOST_MICRO_BATCHES:
+            return model, program
+        needed = math.ceil(model.micro_batches * 2 * transfer / compute)  # aim higher: each attempt is a compilation
+        model = model._replace(micro_batches=min(needed, MOST_MICRO_BATCHES))
 
 
-def _loss_without_products(params: decoder.Params, tokens: jax.Array) -> Any:
-    return optax.tree.norm(params, squared=True)
+def _profile_waiting(program: Program, folder: str) -> float | None:
+    """Record some steps, and read from the profile how long this process's devices only waited for messages."""
+    folder = f"{folder}/process{jax.process_index()}"
+    with jax.profiler.trace(folder):
+        hosts.from_each_process(None)  # or the first message waits for the last profiler's start
+        for _ in range(3):
+            program.time_step()
+    return profiles.waiting_share(profiles.read_newest(folder))

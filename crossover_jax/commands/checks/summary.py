@@ -1,9 +1,17 @@
 """The report of `doctor` as text. Its tables are Markdown, and aligned for a terminal."""
 
+import statistics
 from collections.abc import Sequence
 
 from crossover_jax.commands import device_checks
+from crossover_jax.commands.checks.verdict import ALONE, OVERLAPPED
 from crossover_jax.commands.device_checks import Report
+
+HEADLINES = {
+    "hidden": "most of the exchange is hidden behind compute",
+    "not hidden": "the exchange is not hidden",
+    "unknown": "cannot tell whether the exchange is hidden",
+}
 
 
 def failed(report: Report) -> list[str]:
@@ -18,8 +26,8 @@ def as_text(report: Report) -> str:
     if report.get("link"):
         parts.append(f"```\n{device_checks.measurements(report)}\n\n{device_checks.what_to_take(report)}\n```")
         notes += device_checks.advice(report)
-    if steps := report.get("steps"):
-        parts.append(_table(("step", "in all", "without exchange", "exchange alone", "hidden"), [*map(_step, steps)]))
+    if report.get("steps"):
+        parts.append(_format_steps(report))
     rows = [(check["name"], check["result"], check["found"], f"{check['seconds']:.0f}") for check in checks]
     parts.append(_table(("check", "result", "found", "seconds"), rows))
     if notes:
@@ -28,12 +36,37 @@ def as_text(report: Report) -> str:
         parts.append(f"FAILED: {'; '.join(names)}.")
     else:
         parts.append("No check has failed." if notes else "All is well.")
+        if report.get("steps"):
+            parts.append(_format_verdict(report))
     return "\n\n".join(parts)
 
 
-def _step(step: Report) -> list[str]:
-    times = ["" if step[key] is None else f"{1e3 * step[key]:.3g} ms" for key in ("both", "compute", "exchange")]
-    return [step["name"], *times, "" if step["hidden"] is None else f"{100 * step['hidden']:.0f} %"]
+def _format_steps(report: Report) -> str:
+    rows = []
+    for name, turns in report["step_seconds"].items():
+        median = statistics.median(turns)
+        times = [f"{1e3 * seconds:.4g} ms" for seconds in (median, min(turns), max(turns))]
+        ratio = median / statistics.median(report["step_seconds"][ALONE])
+        rows.append([f"overlapped {name}" if name == OVERLAPPED else name, *times, f"{ratio:.2f}"])
+    table = _table(("step", "median", "fastest", "slowest", "relative"), rows)
+    if "waiting" not in (report["beside"] or {}):
+        return table
+    share = report["beside"]["waiting"]
+    seen = "no message was found" if share is None else f"devices only wait for {100 * share:.0f} % of their time"
+    return f"{table}\n\nIn the profile of overlapped steps, {seen}."
+
+
+def _format_verdict(report: Report) -> str:
+    verdict = report["verdict"]
+    if verdict is None:
+        return "Verdict: a single device sends no messages, so there is nothing to overlap."
+    lines = [f"Verdict: {HEADLINES[verdict['overlap']]}.", verdict["reason"]]
+    if len(set(report["hosts"])) == 1:
+        lines.append("All workers are on one host, so this says nothing about a network.")
+    if verdict["overlap"] == "hidden":
+        lines.append("Your own step must compute for as long as its exchange takes: `plan` tells whether it does.")
+    lines.append(f"Train with: {verdict['flags']} --config.num_workers={len(report['workers'])}")
+    return "\n".join(lines)
 
 
 def _table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

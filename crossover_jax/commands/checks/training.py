@@ -50,23 +50,23 @@ class Trained(NamedTuple):
     losses: np.ndarray  # `[steps, workers]`
 
 
-def _step_of_one(algorithm: Algorithm, loss: Callable = decoder.loss) -> Callable:
+def _step_of_one(algorithm: Algorithm) -> Callable:
     def step(state: Any, tokens: jax.Array, t: jax.Array) -> tuple[Any, jax.Array]:
         params, of_algorithm = state
-        value, grads = jax.value_and_grad(loss)(params, tokens)
+        value, grads = jax.value_and_grad(decoder.loss)(params, tokens)
         return algorithm.update(grads, of_algorithm, params, t), value
 
     return step
 
 
-def step_of(algorithm: Algorithm, workers: Workers, loss: Callable = decoder.loss) -> jax.stages.Wrapped:
+def step_of(algorithm: Algorithm, workers: Workers) -> jax.stages.Wrapped:
     """`(state, tokens, t) -> (state, losses)` of all workers."""
-    return per_worker(_step_of_one(algorithm, loss), workers, replicated=["t"])
+    return per_worker(_step_of_one(algorithm), workers, replicated=["t"])
 
 
-def initial_state(algorithm: Algorithm, workers: Workers, width: int) -> Any:
+def initial_state(algorithm: Algorithm, workers: Workers) -> Any:
     def make() -> tuple[decoder.Params, Any]:
-        params = decoder.initial_params(width)
+        params = decoder.initial_params(WIDTH)
         return params, algorithm.init(params)
 
     return copies(make, workers)
@@ -88,7 +88,7 @@ def reference(method: Method, num_workers: int) -> Trained:
 
 def _run(step: Callable, algorithm: Algorithm, workers: Workers) -> Trained:
     (n,) = axis_sizes(workers, "worker")
-    state, losses = initial_state(algorithm, workers, WIDTH), []
+    state, losses = initial_state(algorithm, workers), []
     initial = _as_rows(hosts.on_host(state[0]), n)
     for t in range(NUM_STEPS):
         state, loss = jax.block_until_ready(step(state, split(decoder.tokens(t, n, ROWS), workers), np.int32(t)))

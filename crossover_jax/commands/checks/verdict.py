@@ -1,0 +1,60 @@
+"""Decides from the times of steps whether the exchange overlaps, and which flags to train with.
+
+The exchange's time is what it adds to a step that waits for it. The hidden share is how much of that overlap saves.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Literal, NamedTuple
+
+import numpy as np
+
+ALONE, ALLREDUCE, BLOCKING, OVERLAPPED = "no exchange", "AllReduce", "blocking Crossover", "Crossover"
+TURNS = 9  # in each, every program takes one step
+LEAST_EXCHANGE = 0.1  # as a share of the compute; two compilations of the same compute may differ by nearly as much
+LEAST_HIDDEN = 0.5
+ALLREDUCE_MARGIN = 1.05  # an exact mean is worth a slightly longer step
+
+
+class Verdict(NamedTuple):
+    overlap: Literal["hidden", "not hidden", "unknown"]
+    reason: str
+    exchange: float  # seconds
+    hidden: float | None  # the share of them, if it is known
+    flags: str  # of `train`
+
+
+def decide(seconds: Mapping[str, Sequence[float]]) -> Verdict:
+    """Judge the seconds that each program took in each of the `TURNS`."""
+    alone, allreduce, blocking, overlapped = (np.array(seconds[x]) for x in (ALONE, ALLREDUCE, BLOCKING, OVERLAPPED))
+    verdict = _judge_overlap(alone, blocking - alone, blocking - overlapped)
+    if _is_significant(allreduce < ALLREDUCE_MARGIN * np.minimum(blocking, overlapped)):
+        reason = f"{verdict.reason} AllReduce is about as fast as gossip here, or faster."
+        return verdict._replace(reason=reason, flags="--algorithm=allreduce")
+    return verdict
+
+
+def _judge_overlap(compute: np.ndarray, exchange: np.ndarray, saved: np.ndarray) -> Verdict:
+    seconds = max(0.0, float(np.median(exchange)))
+    if not _is_significant(exchange > LEAST_EXCHANGE * compute):
+        reason = "The exchange is too short to tell from noise: raise `--megabytes`, or stop other work on these hosts."
+        return Verdict("unknown", reason, seconds, None, "--link=auto")
+    share = float(np.clip(np.median(saved) / seconds, 0, 1))
+    reason = f"Overlap saves {100 * share:.0f} % of the {1e3 * seconds:.4g} ms that blocking gossip adds to a step."
+    if _is_significant(saved > LEAST_HIDDEN * exchange):
+        return Verdict("hidden", reason, seconds, share, "--algorithm=crossover_overlap")
+    if _is_significant(saved < LEAST_HIDDEN * np.minimum(exchange, compute)):  # no more than the compute can be saved
+        return Verdict("not hidden", reason, seconds, share, "--link=auto --config.crossover.during=False")
+    if np.median(compute) < seconds:
+        reason = "The timed step computes too briefly to cover the exchange."
+    else:
+        low, high = 1e3 * np.sort(saved)[[1, -2]]
+        reason = (
+            f"Overlap saves between {low:.3g} and {high:.3g} ms of {1e3 * seconds:.4g} ms: "
+            "raise `--megabytes`, or stop other work on these hosts."
+        )
+    return Verdict("unknown", reason, seconds, None, "--link=auto")
+
+
+def _is_significant(holds: np.ndarray) -> bool:
+    """Apply a sign test: what is as likely as not holds in eight of nine turns with a probability of 2 %."""
+    return bool(holds.sum() >= TURNS - 1)
