@@ -44,7 +44,7 @@ from crossover_jax.commands.parser import parse
 from crossover_jax.commands.tools import BATCH_NORM, EVALUATE, EXPORT, EXPORT_DTYPES
 from crossover_jax.islands.observe import OBSERVER
 from crossover_jax.trainer import checkpoints, data, models, processes, tasks
-from crossover_jax.trainer.checkpoints import Damaged, stored_run
+from crossover_jax.trainer.checkpoints import Damaged, single_replica, stored_run
 from crossover_jax.trainer.checkpoints.averaging import Model, StoredModels
 from crossover_jax.trainer.checkpoints.model import Restored, at_step, restore, stored_models  # noqa: F401  # for callers
 from crossover_jax.trainer.checkpoints.saving import in_chunks
@@ -159,6 +159,11 @@ def export(
     def export_step(number: int) -> Figures:
         record = checkpoints.read_record(root, number)
         config = stored_run.config_from(record, base=base, data_dir=data_dir, no_user_code=no_user_code)
+        if worker is not None and record.get(single_replica.KEY):
+            raise ValueError(
+                f"`--workers` must be 'mean' for step {number}, which was stored as a single replica, got {workers}: "
+                "leave it out."
+            )
         if worker is not None and worker >= record["num_workers"]:
             raise ValueError(f"`--workers` must be 'mean' or from 0 to {record['num_workers'] - 1}, got {workers}.")
         if merge and config.lora.rank is None:
@@ -204,7 +209,8 @@ def _export(
             evaluates = False
 
     held_out = HeldOut(config, task, stored.shapes.params) if task is not None and evaluates else None
-    has_other_models = stored.num_workers > 1 or not is_runs_model
+    is_replica = record.get(single_replica.KEY)
+    has_other_models = not is_replica and (stored.num_workers > 1 or not is_runs_model)
     computed = {}
     if held_out is not None and has_other_models and "eval/workers/loss" not in row:
         computed = held_out.workers_row(stored)  # first, so that each has left the memory when the mean is read
@@ -231,9 +237,11 @@ def _export(
     if held_out is not None:
         if not (recalibrates and metrics):
             metrics = held_out.metrics(model)
-        computed = computed or workers_row([metrics])
+        if not is_replica:
+            computed = computed or workers_row([metrics])
         del held_out  # with its frozen weights
-    figures = make_figures(record["step"], metrics, row, computed, model.consensus_distance)
+    distance = row.get("consensus_distance", math.nan) if is_replica else model.consensus_distance
+    figures = make_figures(record["step"], metrics, row, computed, distance)
     if caveat := _caveat(request, evaluates, bool(metrics)):
         how = "--evaluate=yes" if stored_run.is_available(config.task) else "Passing `task=`"
         processes.say(caveat if evaluates else f"{caveat} {how} evaluates it here.")
@@ -406,6 +414,8 @@ def _publish(
     out: RunPath, record: Record, task: Task | None, model: Model, figures: Figures, remarks: str, request: _Request
 ) -> None:
     what = _what(record, request)
+    if record.get(single_replica.KEY) and "eval/workers/loss" not in figures.workers:
+        record = record | {"num_workers": 1}  # the card then leaves out the workers' metrics, which are not known
     summary = summary_of(record, what, figures, remarks)
     if task is not None and task.export is not None:
         variables = Variables(model.params, model.state, task.frozen)
@@ -484,7 +494,7 @@ def main(argv: Sequence[str]) -> None:
     lines = {"exported": f"step {figures.step} to {args.out}"}
     lines |= {name: f"{value:.4f}" for name, value in figures.metrics.items()}
     name = "loss" if figures.accuracy is None else "accuracy"
-    if row["consensus_distance"]:  # else there is one worker, or all are equal
+    if row["consensus_distance"] > 0:  # else there is one worker, all are equal, or it is not known
         if f"eval/workers/{name}" in row:
             lines[f"{name}, workers"] = report.of_workers(row, name)
         lines["consensus distance"] = f"{row['consensus_distance']:.4f}"

@@ -17,7 +17,7 @@ import numpy as np
 
 import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, processes, tasks
-from crossover_jax.trainer.checkpoints import continuation
+from crossover_jax.trainer.checkpoints import continuation, single_replica
 from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, first_or_restored
 from crossover_jax.trainer.core.algorithms import streams_between_workers
@@ -43,6 +43,7 @@ from crossover_jax.trainer.files.workdir import DIVERGED, FINISHED, METRICS, Row
 from crossover_jax.trainer.hardware.announcement import announce
 from crossover_jax.trainer.hardware.cluster import Cluster, survey
 from crossover_jax.trainer.hardware.environment import prepare_gpus
+from crossover_jax.trainer.hardware.memory import num_bytes
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.loop import Loop, Position, title
 from crossover_jax.trainer.planning.admission import admit, check_step, has_room
@@ -70,6 +71,7 @@ from crossover_jax.trainer.settings.checks import (
 from crossover_jax.trainer.settings.effects import report_settings
 from crossover_jax.trainer.settings.link import name_flag, parse_link, with_exchange
 from crossover_jax.trainer.settings.loading import with_arguments
+from crossover_jax.trainer.settings.muon import automatic_muon_keys
 from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.stored import kept_settings, open_layout
 from crossover_jax.trainer.task import Task
@@ -135,7 +137,7 @@ def train(
             run.config, task, workers, cluster = settle_config(run, devices)
             job = set_up_on_cores(run.config, task, workers)
             check_step(job.step, run.config, task, cluster)
-            resume = resume._replace(allow=[*resume.allow, *open_layout(config)])
+            resume = resume._replace(allow=[*resume.allow, *open_layout(config), *automatic_muon_keys(run.config)])
             start = starting_point(run, job, resume)
         many = f"{jax.process_count()} processes, {jax.device_count()} devices, " if jax.process_count() > 1 else ""
         has_stopped = History.from_json(start.history).is_exhausted(run.config.early_stopping)
@@ -344,6 +346,7 @@ def set_up(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> M
     with processes.busy_with("tracing the optimizer and the exchange"), processes.agreement() as fields:
         num_steps = steps_of(config, task.train_data)
         program = program_of(config, task, workers, num_steps)
+        single_replica.check_algorithm(as_json(config), program.algorithm)
         report_settings(config, task, program.shapes.params, num_steps=num_steps, is_island=False)
         schedule = applied_schedule(config, program.shapes.params, num_steps)
         train_batches(config, task.train_data, program.batch_part).close()  # refuses a batch that cannot be made
@@ -364,6 +367,8 @@ def set_up(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> M
         evaluator = evaluator_for_training(config, program, workers, frozen)
         evaluator.compile(state)  # if it does not fit into memory, that shows now and not after an epoch
         traffic = traffic_of(config, program, evaluator, num_steps)
+    if single_replica.is_wanted(as_json(config)):
+        traffic = traffic._replace(checkpoint=num_bytes(single_replica.abstract_replica(state)) // config.num_workers)
     return MeshJob(
         config=config,
         workers=workers,

@@ -1,78 +1,118 @@
-"""Turns the state of a run that gossiped into that of AllReduce, with the optimizer's moments and step count."""
+"""Starts the workers of any algorithm from a single replica, with its weights and its optimizer's state."""
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-import optax
 from ml_collections import ConfigDict
 
+import crossover_jax as cj
+from crossover_jax._base.leaves import PyTree, flatten, holds, is_none, is_own_gradient
 from crossover_jax.algorithms.adam import ScaleByGossipAdamState
-from crossover_jax.algorithms.lars import GossipTrustRatioState, TrustRatioState
-from crossover_jax.trainer.configs.keys import ALGORITHMS, DEFAULTS, OPTIMIZERS
-from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_for_allreduce
-from crossover_jax.trainer.core.program import Program, program_of
-from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.trainer.checkpoints.single_replica import get_optimizer_state, replace_optimizer_state
+from crossover_jax.trainer.configs.keys import ALGORITHMS, DEFAULTS, forms_of
+from crossover_jax.trainer.core.algorithms import make_algorithm
+from crossover_jax.trainer.core.optimizers import make_optimizer
+from crossover_jax.trainer.core.program import Program
+from crossover_jax.trainer.core.step import TrainState, init_state
+from crossover_jax.trainer.tasks.variables import by_name
 from crossover_jax.trainer.user_code import is_user_code
 from crossover_jax.workers.mesh import Workers
 
-PyTree = Any
+Settings = Mapping[str, Any]
 
 
-def can_convert(was: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
-    """Whether a run with the settings `was` goes on as AllReduce, with an optimizer that has the same moments."""
-    optimizer = optimizer_for_allreduce(was["optimizer"])
-    has_same_chain = now["optimizer"] == optimizer and (was["clip_norm"] is None) == (now["clip_norm"] is None)
-    return now["algorithm"] == "allreduce" != was["algorithm"] and not is_user_code(was["algorithm"]) and has_same_chain
+def find_earlier_shapes(was: Settings, config: ConfigDict, program: Program) -> TrainState | None:
+    """Return the shapes of one worker's state under the algorithm, and the form of the optimizer, that `was` names.
+
+    Returns None if these have not changed, or cannot be converted. All other settings are those of `config`, so the
+    checkpoint of another model or optimizer does not fit these shapes, and is refused.
+    """
+    names = [key.name for key in ALGORITHMS if key.name in DEFAULTS]
+    if was["optimizer"] in forms_of(config["optimizer"]):
+        names += ["optimizer", *(name for name in DEFAULTS if name.startswith(f"{was['optimizer']}."))]
+    changes = {name: was[name] for name in names if was[name] != config[name]}
+    if not changes or is_user_code(was["algorithm"]) or not _has_known_state(config, program, program.shapes):
+        return None
+    earlier = config.copy_and_resolve_references()
+    earlier.update_from_flattened_dict(changes | {"num_workers": was["num_workers"]})
+    params, model_state, _ = program.shapes
+    optimizer = make_optimizer(earlier, num_steps=1, roles=program.task.roles)
+    algorithm = make_algorithm(earlier, optimizer, params, task=program.task)
+    shapes = jax.eval_shape(partial(init_state, algorithm=algorithm), params, model_state)
+    return shapes if _has_known_state(earlier, program, shapes) else None
 
 
-class Conversion:
-    """From the state of a run with the settings `was` to that of `program`, which `config` describes."""
-
-    def __init__(self, was: Mapping[str, Any], config: ConfigDict, program: Program, workers: Workers):
-        earlier = config.copy_and_resolve_references()
-        names = [key.name for key in (*OPTIMIZERS, *ALGORITHMS) if key.name in DEFAULTS]
-        earlier.update_from_flattened_dict({name: was[name] for name in names if was[name] != config[name]})
-        self.earlier_program = program_of(earlier, program.task, workers, num_steps=1)
-        self._algorithm = program.algorithm
-        self._num_workers = was["num_workers"]
-        optimizer = make_optimizer(earlier, num_steps=1, roles=program.task.roles)
-        optimizer_state = jax.eval_shape(optimizer.init, program.shapes.params)
-        self._optimizer_structure = jax.tree.structure(optimizer_state)
-
-    def __call__(self, state: TrainState) -> TrainState:
-        """Convert the state of all workers."""
-        return jax.vmap(self._of_worker, axis_name="worker")(state)
-
-    def _of_worker(self, state: TrainState) -> TrainState:
-        def is_optimizer(node: PyTree) -> bool:
-            return jax.tree.structure(node) == self._optimizer_structure
-
-        params = self.earlier_program.algorithm.model(state.params, state.algorithm)
-        optimizer_state = next(filter(is_optimizer, jax.tree.leaves(state.algorithm, is_leaf=is_optimizer)))
-        optimizer_state = jax.tree.map(self._as_plain, optimizer_state, is_leaf=_is_of_gossip)
-        structure = jax.tree.structure(jax.eval_shape(self._algorithm.init, params))  # only the optimizer's state
-        return state._replace(params=params, algorithm=structure.unflatten(jax.tree.leaves(optimizer_state)))
-
-    def _as_plain(self, node: PyTree) -> PyTree:
-        """Adam's second moment becomes that of the average gradient, as `scale_by_gossip_adam` estimates it."""
-        if isinstance(node, GossipTrustRatioState):
-            return TrustRatioState(node.count)
-        if not isinstance(node, ScaleByGossipAdamState):
-            return node
-        noise_share = 1 / self._num_workers
-
-        def of_average(moment: jax.Array, signal: jax.Array) -> jax.Array:
-            ratio = jnp.where(signal == 0, 1.0, jnp.clip(signal / jnp.sum(moment, dtype=jnp.float32), 0, 1))
-            return moment * (noise_share + (1 - noise_share) * ratio).astype(moment.dtype)
-
-        signals = jax.tree.structure(node.nu, is_leaf=lambda leaf: leaf is None).unflatten(node.signal)
-        nu = jax.tree.map(
-            lambda signal, moment: None if moment is None else of_average(moment, signal), signals, node.nu
-        )
-        return optax.ScaleByAdamState(node.count, node.mu, nu)
+def _has_known_state(config: ConfigDict, program: Program, shapes: TrainState) -> bool:
+    """Whether the optimizer's state can be found in the algorithm's."""
+    optimizer = make_optimizer(config, num_steps=1, roles=program.task.roles)
+    expected = jax.eval_shape(optimizer.init, shapes.params)
+    return by_name(get_optimizer_state(shapes.algorithm)).keys() == by_name(expected).keys()
 
 
-def _is_of_gossip(node: PyTree) -> bool:
-    return isinstance(node, ScaleByGossipAdamState | GossipTrustRatioState)
+def start_workers(replica: TrainState, was: Settings, now: Settings, program: Program, workers: Workers) -> TrainState:
+    """Return the state of equal workers of `program`, from the replica of a run with the settings `was`."""
+
+    def start_worker(replica: TrainState) -> TrainState:
+        params, model_state, stored = jax.tree.map(lambda leaf: leaf[0], replica)
+        state = init_state(params, model_state, program.algorithm)
+        optimizer_state = convert_optimizer_state(stored, get_optimizer_state(state.algorithm), was, now)
+        return state._replace(algorithm=replace_optimizer_state(state.algorithm, optimizer_state))
+
+    def start_all(replica: TrainState) -> TrainState:
+        return cj.copies(partial(start_worker, replica), workers, specs=program.specs)
+
+    target = cj.abstract_copies(program.shapes, workers, specs=program.specs)
+    return jax.jit(start_all, out_shardings=jax.tree.map(lambda leaf: leaf.sharding, target))(replica)
+
+
+def convert_optimizer_state(stored: PyTree, initial: PyTree, was: Settings, now: Settings) -> PyTree:
+    """Return the `initial` state with all leaves that `stored` has too. An optimizer's forms name them alike."""
+    if _squares_mean_gradient(now):
+        stored = jax.tree.map(partial(_leave_gossip_adam, was=was), stored, is_leaf=_is_adam_state)
+    stored_leaves = by_name(stored)
+    names, leaves, treedef = flatten(initial)
+    state = treedef.unflatten(stored_leaves.get(name, leaf) for name, leaf in zip(names, leaves, strict=True))
+    if not holds(stored, is_own_gradient):
+        state = jax.tree.map(partial(_enter_gossip_adam, was=was, now=now), state, is_leaf=_is_adam_state)
+    return state
+
+
+def _squares_mean_gradient(settings: Settings) -> bool:
+    """Whether Adam's second moment is that of the workers' mean gradient, which is up to n times below a worker's."""
+    return settings["algorithm"] == "allreduce" or settings["optimizer"] == "oracle_adamw"
+
+
+def _is_adam_state(node: PyTree) -> bool:
+    return {"count", "mu", "nu"} <= set(getattr(node, "_fields", ()))
+
+
+def _leave_gossip_adam(node: PyTree, was: Settings) -> PyTree:
+    """Turn the second moment into that of the mean gradient. Without an estimate it stays, which shortens steps."""
+    if not isinstance(node, ScaleByGossipAdamState):
+        return node
+    noise_share = 1 / was["num_workers"]
+
+    def scale(signal: jax.Array, moment: jax.Array | None) -> jax.Array | None:
+        if moment is None:
+            return None
+        ratio = jnp.where(signal == 0, 1.0, jnp.clip(signal / _total(moment), 0, 1))
+        return moment * (noise_share + (1 - noise_share) * ratio).astype(moment.dtype)
+
+    signals = jax.tree.structure(node.nu, is_leaf=is_none).unflatten(node.signal)
+    return node._replace(nu=jax.tree.map(scale, signals, node.nu))
+
+
+def _enter_gossip_adam(node: PyTree, was: Settings, now: Settings) -> PyTree:
+    """Keep gossip's Adam from taking a plain second moment for noise, which makes steps up to √n times too long."""
+    if isinstance(node, ScaleByGossipAdamState):
+        return node._replace(signal=tuple(map(_total, jax.tree.leaves(node.nu, is_leaf=is_none))))
+    if _is_adam_state(node) and holds(node, is_own_gradient) and _squares_mean_gradient(was):
+        return node._replace(nu=jax.tree.map(lambda moment: now["num_workers"] * moment, node.nu))
+    return node
+
+
+def _total(moment: jax.Array | None) -> jax.Array:
+    return jnp.sum(0 if moment is None else jnp.real(moment), dtype=jnp.float32)

@@ -12,8 +12,9 @@ import optax
 
 import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, data, processes, user_code
-from crossover_jax.trainer.checkpoints import Damaged, outer_state
+from crossover_jax.trainer.checkpoints import Damaged, outer_state, single_replica
 from crossover_jax.trainer.checkpoints.averaging import StoredModels
+from crossover_jax.trainer.checkpoints.conversion import start_workers
 from crossover_jax.trainer.checkpoints.errors import common_cause
 from crossover_jax.trainer.checkpoints.pieces import StoredLeaves
 from crossover_jax.trainer.checkpoints.reading import require_leaves, require_state
@@ -64,7 +65,7 @@ def stored_models(
     The algorithm is made only if it may have a `model` of its own.
     """
     require_state(record)
-    num_workers = record["num_workers"]
+    num_workers = single_replica.count_stored_workers(record)
     leaves = StoredLeaves(workdir, record)
     if task is None:
         shapes = TrainState(leaves.nested_shapes("params"), leaves.nested_shapes("model_state"), None)
@@ -78,6 +79,8 @@ def stored_models(
             f"note: at step {record['step']} outer steps were streaming, so the model of all workers is the weights "
             "that they share, as in that step's evaluation"
         )
+    if record.get(single_replica.KEY):
+        return StoredModels(leaves, num_workers, shapes)
     if facts.get("is_params") or "clock" in record:
         return StoredModels(leaves, num_workers, shapes, takes_shared_weights=facts.get("is_shared_weights", False))
     announce_import(config.algorithm, "algorithm")
@@ -103,8 +106,12 @@ def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restore
         task = task_with_data(record, config)
         program = program_of(config, task, record["num_workers"], 1)
         like = outer_state.stored_like(record, cj.abstract_copies(program.shapes, record["num_workers"]))
+        if record.get(single_replica.KEY):
+            like = single_replica.abstract_replica(cj.abstract_copies(program.shapes, 1))
         state = checkpoints.restore(workdir, record, like, None if task.pretrained is None else task.pretrained.params)
         checkpoints.verify(record, state)
+        if record.get(single_replica.KEY):
+            state = start_workers(state, record["config"], record["config"], program, record["num_workers"])
         return Restored(record, config, task.train_data, task.eval_data, program, outer_state.split(record, state)[0])
 
     return at_step(workdir, step, read)

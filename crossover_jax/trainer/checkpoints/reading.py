@@ -33,6 +33,7 @@ T = TypeVar("T")
 # Format 4 is format 3 that may omit leaves, and 5 may store them once for all workers. A format that changes a leaf
 # needs a migration in deprecated/checkpoints.py.
 FORMAT = 5
+SINGLE_REPLICA_FORMAT = 6  # so that earlier releases refuse it, instead of taking it for all workers
 
 
 def newest_whole(
@@ -67,10 +68,10 @@ def read_record(workdir: RunPath, step: int) -> dict[str, Any]:
         raise Damaged("its record is not as it was written")
     if record["format"] in old_formats.FORMATS:
         return old_formats.migrated_record(record, completed({}), lambda: _rows(workdir, step))
-    if record["format"] not in (3, 4, FORMAT):
+    if record["format"] not in (3, 4, FORMAT, SINGLE_REPLICA_FORMAT):
         raise ValueError(
-            f"the checkpoint of step {step} must have format {FORMAT} or an earlier one, got {record['format']}, of "
-            "another version of this code: go on with that one, or name another `workdir`."
+            f"the checkpoint of step {step} must have format {SINGLE_REPLICA_FORMAT} or an earlier one, got "
+            f"{record['format']}, of another version of this code: go on with that one, or name another `workdir`."
         )
     return record
 

@@ -8,22 +8,21 @@ from typing import Any, NamedTuple
 
 import jax
 import ml_collections
-import numpy as np
 
 import crossover_jax as cj
 from crossover_jax._base.outer_state import OuterState
 from crossover_jax.deprecated.config_keys import todays_keys
 from crossover_jax.trainer import checkpoints, processes
-from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, omissions, outer_state
-from crossover_jax.trainer.checkpoints.conversion import Conversion, can_convert
+from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, omissions, outer_state, single_replica
+from crossover_jax.trainer.checkpoints.conversion import find_earlier_shapes, start_workers
 from crossover_jax.trainer.checkpoints.errors import common_cause
-from crossover_jax.trainer.configs.keys import KEYS, key_in_effect, keys_with
-from crossover_jax.trainer.core.optimizers import optimizer_for_allreduce
+from crossover_jax.trainer.configs.keys import ALGORITHMS, KEYS, forms_of, key_in_effect, keys_with
 from crossover_jax.trainer.core.program import Program, first_state
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 from crossover_jax.trainer.processes.log import log_traceback
 from crossover_jax.trainer.settings.checks import as_json, completed
+from crossover_jax.trainer.tasks.variables import by_name
 from crossover_jax.workers.mesh import Workers
 
 MATRICES = {"overlap": cj.overlap_matrix, "average": cj.average_matrix}
@@ -75,17 +74,11 @@ def first_or_restored(
     """
     now = as_json(config) | {"data": provenance["data"]}
 
-    def conversion_for(record: dict[str, Any]) -> Conversion | None:
-        was = completed(record["config"])
-        return Conversion(was, config, program, workers) if can_convert(was, now) else None
-
     def like(record: dict[str, Any]) -> TrainState:
         if "clock" in record:
             raise ValueError(f"`workdir` must hold a run of `train`, got {workdir}, an island's: name another one.")
         check_config(record["config"], now, resume)
-        conversion = conversion_for(record)
-        saved_program = program if conversion is None else conversion.earlier_program
-        return _like(record["num_workers"], config.num_workers, saved_program, workers)
+        return _stored_like(record, config, program, workers)
 
     pretrained = program.task.pretrained
     found, damaged = read_newest(workdir, like, None if pretrained is None else pretrained.params)
@@ -103,11 +96,7 @@ def first_or_restored(
     if state is None:
         return _first(program, workers)
     _warn_of_differences(now, provenance, record)
-    if (matrix := _handover(record, config, resume)) is not None:
-        target = cj.abstract_copies(program.shapes, workers, specs=program.specs)
-        shardings = jax.tree.map(lambda x: x.sharding, target)
-        convert = conversion_for(record) or (lambda resized: resized)
-        state = jax.jit(lambda saved: convert(cj.resize(saved, matrix)), out_shardings=shardings)(state)
+    state = _hand_over(state, record, now, program, workers, resume)
     return Start(
         state,
         step=record["step"],
@@ -164,23 +153,45 @@ def island_start(workdir: RunPath, described: dict[str, Any], first: TrainState,
     )
 
 
-def _handover(record: dict[str, Any], config: ml_collections.ConfigDict, resume: Resume) -> np.ndarray | None:
-    """The matrix by which this run's workers take over from the checkpoint's; None if each keeps its own state."""
+def _hand_over(
+    state: TrainState, record: dict[str, Any], now: dict[str, Any], program: Program, workers: Workers, resume: Resume
+) -> TrainState:
+    """Return the state of this run's workers, from that of the checkpoint, which may be deleted."""
+    was = completed(record["config"])
     old = record["num_workers"]
-    new = config.num_workers
-    # Averaged gradients never bring workers together, so they must begin equal, as in a new run. Every other algorithm
-    # exchanges parameters or nothing.
-    if config.algorithm == "allreduce" and record["config"]["algorithm"] != "allreduce":
+    new = now["num_workers"]
+    is_replica = record.get(single_replica.KEY)
+    # Averaged gradients never bring workers together, so they must begin equal, as in a new run.
+    needs_equal_workers = now["algorithm"] == "allreduce" and was["algorithm"] != "allreduce"
+    if is_replica or needs_equal_workers or not _has_same_leaves(state, _like(old, new, program, workers)):
+        source = "a single replica" if is_replica else f"{was['algorithm']} with {was['optimizer']}"
         processes.say(
-            f"allreduce needs equal workers, which {record['config']['algorithm']} does not leave: all {new} begin "
-            "from the mean of the checkpoint's."
+            f"resuming {source} as {now['algorithm']} with {now['optimizer']}: all {new} begin from the mean of the "
+            "earlier workers. Weights, the optimizer's moments, the schedule and the position in the data carry over; "
+            "the rest of the algorithm's state begins anew."
         )
-        return cj.average_matrix(old, new)
+        replica = state
+        if not is_replica:
+            replica = single_replica.make_replica(state)
+            for leaf in jax.tree.leaves(state):  # the devices may have no room for both states
+                leaf.delete()
+        return start_workers(replica, was, now, program, workers)
+    if was["algorithm"] != now["algorithm"]:
+        processes.say(f"resuming {was['algorithm']} as {now['algorithm']}: the workers' whole state carries over.")
     if old == new:
-        return None
+        return state
     assert resume.matrix is not None  # otherwise `check_config` has raised
     processes.say(f"resuming {old} workers on {new}: {resume.matrix}")
-    return MATRICES[resume.matrix](old, new)
+    target = cj.abstract_copies(program.shapes, workers, specs=program.specs)
+    resize = partial(cj.resize, matrix=MATRICES[resume.matrix](old, new))
+    return jax.jit(resize, out_shardings=jax.tree.map(lambda x: x.sharding, target))(state)
+
+
+def _has_same_leaves(state: TrainState, other: TrainState) -> bool:
+    def describe(tree: TrainState) -> dict[str, Any]:
+        return {name: (leaf.shape, leaf.dtype) for name, leaf in by_name(tree).items()}
+
+    return describe(state) == describe(other)
 
 
 def _best(record: dict[str, Any], digests: str) -> Best | None:
@@ -251,7 +262,7 @@ def _warn_of_differences(now: dict[str, Any], provenance: dict[str, Any], record
     if "num_workers" in changed:
         return
     has_other_code = record["provenance"].get("code") != provenance.get("code")
-    is_other_version = has_other_code or record["format"] != checkpoints.FORMAT
+    is_other_version = has_other_code or record["format"] < checkpoints.FORMAT
     for name, value in provenance.items():
         if name == "data" or (name in TRACED and (changed or is_other_version)):
             continue  # other settings or another version explain it, and are named
@@ -274,8 +285,12 @@ def _changed_keys(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
         if key.follows:  # a commit counts only if both configs have one, of the same repository
             return None in (was.get(name), now.get(name)) or any(cause in changed for cause in key.follows)
         if name == "optimizer":
-            return now["algorithm"] == "allreduce" and now["optimizer"] == optimizer_for_allreduce(was["optimizer"])
-        return "algorithm" in changed and any(reader.cause == "algorithm" for reader in key.unmet_readers(now))
+            return "algorithm" in changed and now["optimizer"] in forms_of(was["optimizer"])
+        readers = [*key.unmet_readers(was), *key.unmet_readers(now)]
+        causes = {reader.cause for reader in readers if reader.cause in changed}  # why only one of both runs reads it
+        if key in ALGORITHMS:
+            return bool(causes)
+        return key.is_open and "optimizer" in causes
 
     return [name for name in changed if name not in KEYS or not follows_another(name)]
 
@@ -314,6 +329,25 @@ def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, re
         f"`workdir` must hold a run of this config, but in its checkpoint {found}: name another one, or pass "
         f"{' and '.join(flags)}."
     )
+
+
+def _stored_like(
+    record: dict[str, Any], config: ml_collections.ConfigDict, program: Program, workers: Workers
+) -> TrainState:
+    """Return the shapes that the checkpoint must have, placed on this run's devices."""
+    old = record["num_workers"]
+    new = config.num_workers
+    shapes = find_earlier_shapes(completed(record["config"]), config, program)
+    if shapes is None and not record.get(single_replica.KEY):
+        return _like(old, new, program, workers)
+    shapes = shapes or program.shapes
+    specs = program.specs
+    if specs is not None:
+        specs = specs._replace(algorithm=cj.state_specs(shapes.algorithm, shapes.params, specs.params))
+    placed = cj.abstract_copies(shapes, workers, specs=specs)
+    if record.get(single_replica.KEY):
+        return single_replica.abstract_replica(placed)
+    return placed if old == new else checkpoints.spread(cj.abstract_copies(shapes, old), workers)
 
 
 def _like(old: int, new: int, program: Program, workers: Workers) -> TrainState:

@@ -16,10 +16,16 @@ import orbax.checkpoint as ocp
 
 from crossover_jax._base.leaves import flatten
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.checkpoints import costs, folders, omissions, replicas
+from crossover_jax.trainer.checkpoints import costs, folders, omissions, replicas, single_replica
 from crossover_jax.trainer.checkpoints.checksums import inspect
 from crossover_jax.trainer.checkpoints.quiet import quieten
-from crossover_jax.trainer.checkpoints.reading import FORMAT, newest_whole, read_record, record_digest
+from crossover_jax.trainer.checkpoints.reading import (
+    FORMAT,
+    SINGLE_REPLICA_FORMAT,
+    newest_whole,
+    read_record,
+    record_digest,
+)
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
@@ -128,7 +134,12 @@ class Checkpoints:
         self.wait()
         best = self._best_with(step, score, wins_tie)
         record = {**record, "best": best, "format": FORMAT, "step": step}
+        is_replica = single_replica.is_wanted(record.get("config", {}))
         with jax.transfer_guard("allow"):
+            if is_replica:
+                record |= {single_replica.KEY: True, "format": SINGLE_REPLICA_FORMAT}
+                is_shared_weights = record["model"].get("is_shared_weights", False)
+                state = single_replica.make_replica(state, takes_shared_weights=is_shared_weights)
             record[replicas.KEY] = replicas.equal_leaves(state, record.get("config", {}).get("algorithm"))
         inspected = inspect(state)
         # The loop donates the state to the next step. It continues at once if the writer has a copy on the devices,
@@ -138,6 +149,9 @@ class Checkpoints:
         self._saving = _Save(step, best, self._thread.submit(self._finish, begun, best), time.monotonic())
         if not is_copied:
             begun.exception()
+            if is_replica:  # the next step needs its memory, though orbax may still refer to it
+                for leaf in jax.tree.leaves(state):
+                    leaf.delete()
 
     def amend(self, step: int, changes: dict[str, Any], *, score: float | None = None, wins_tie: bool = False) -> None:
         """Change the record of the last checkpoint, which is of `step`: it has been evaluated after it was saved."""

@@ -163,6 +163,13 @@ GENERAL = [
     ),
     _of_site("checkpoint.minutes", 10.0, "between saves; at least ten times as long as a save", POSITIVE, (TIMED,)),
     _of_site("checkpoint.keep", 2, "the newest ones; that of the best model is kept too", COUNT, (CHECKPOINTS,)),
+    _of_site(
+        "checkpoint.single_replica",
+        False,
+        "store only the workers' mean, which is as small as AllReduce's checkpoint; resuming is then not exact",
+        read_by=(CHECKPOINTS, MESH),
+        is_open=True,
+    ),
 ]
 
 DATA = [

@@ -1,30 +1,63 @@
 """What a run needs besides its devices: the memory of a host, and the room of a checkpoint. Both come from shapes."""
 
+import math
+import os
 from typing import Any
 
 import jax
 import ml_collections
 
-from crossover_jax.trainer.checkpoints import costs, facts, omissions, replicas
+from crossover_jax.trainer.checkpoints import costs, facts, omissions, replicas, single_replica
 from crossover_jax.trainer.core.algorithms import own_keys
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import bytes_per_chip, num_bytes
 from crossover_jax.trainer.planning.island_sizes import IslandSizes
 from crossover_jax.trainer.planning.programs import AbstractRun
+from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.tasks.variables import by_name
 
 PROCESS_BYTES = 4 * GIB  # an allowance for Python, the compiler, the runtime's libraries and batches that wait
+LARGE_CHECKPOINT = 10 * GIB  # from which a single replica is suggested
 SLOW, ERROR_FEEDBACK = "algorithm/slow/", "algorithm/outer/0/error/"  # in the state of outer steps
 
 
 def of_mesh(run: AbstractRun, cluster: Cluster) -> dict[str, Any]:
     """The findings for hosts with one process each. Their peak is while they load the largest leaf, or save."""
-    checkpoint = checkpoint_bytes(run)
-    part = checkpoint // cluster.num_hosts
+    leaves = stored_leaves(run)
+    part = first_host_bytes(leaves, list(run.mesh.devices.flat)[: cluster.devices_per_host])
     save = part + _writing_bytes(run, part)
     host = PROCESS_BYTES + max(_loading_bytes(run), save)
-    return {"host_bytes": host, "save_bytes": save, "checkpoint_bytes": checkpoint}
+    findings = {"host_bytes": host, "save_bytes": save, "checkpoint_bytes": num_bytes(leaves)}
+    settings = as_json(run.config)
+    if single_replica.is_wanted(settings):
+        findings["replica_bytes_per_chip"] = bytes_per_chip(leaves)
+    elif single_replica.has_different_workers(settings) and num_bytes(leaves) >= LARGE_CHECKPOINT:
+        findings["single_replica_bytes"] = num_bytes(single_replica.abstract_replica(run.state))
+    return findings
+
+
+def first_host_bytes(leaves: list[jax.ShapeDtypeStruct], devices: list[jax.Device]) -> int:
+    """Return what orbax copies to the host of the mesh's first `devices`, which gets the most.
+
+    The devices that hold the same shard each write a part of it, if their number divides one of its dimensions.
+    Otherwise the first of them writes all, as it always does if JAX_PLATFORMS names GPUs.
+    """
+    platforms = os.environ.get("JAX_PLATFORMS", "").lower()
+    may_divide = "gpu" not in platforms and "cuda" not in platforms
+    total = 0
+    for leaf in leaves:
+        if not leaf.size:
+            continue
+        shard_shape = leaf.sharding.shard_shape(leaf.shape)
+        indices = leaf.sharding.devices_indices_map(leaf.shape)
+        starts = [tuple(part.start for part in indices[device]) for device in devices if device in indices]
+        num_copies = len(indices) * math.prod(shard_shape) // leaf.size
+        if may_divide and any(size % num_copies == 0 for size in shard_shape):
+            total += len(starts) * bytes_per_chip(leaf) // num_copies
+        else:
+            total += len(set(starts)) * bytes_per_chip(leaf)
+    return total
 
 
 def of_island(run: AbstractRun, island: IslandSizes, *, is_offloaded: bool) -> dict[str, Any]:
@@ -47,22 +80,21 @@ def of_island(run: AbstractRun, island: IslandSizes, *, is_offloaded: bool) -> d
     return found | {"save_bytes": part + writing, "checkpoint_bytes": island.checkpoint_bytes}
 
 
-def checkpoint_bytes(run: AbstractRun) -> int:
-    """Of all workers of a mesh, before compression."""
+def stored_leaves(run: AbstractRun) -> list[jax.ShapeDtypeStruct]:
+    """Return the shapes and shardings of the arrays in a mesh's checkpoint."""
     if run.config.checkpoint.every is None:
-        return 0
+        return []
+    if single_replica.is_wanted(as_json(run.config)):
+        return jax.tree.leaves(single_replica.abstract_replica(run.state))
     if num_bytes(run.state) < omissions.LARGE:
-        return num_bytes(run.state)
+        return jax.tree.leaves(run.state)
     keys = own_keys(run.config)
     is_reference_fixed = not keys.get("renew_every") and keys.get("mix") != "average"
     omits_reference = is_reference_fixed and facts.starts_from_files(run.program.task)
-    size = 0
-    for name, leaf in by_name(run.state).items():
-        if _is_stored_once(name, run.config):
-            size += num_bytes(leaf) // run.config.num_workers
-        elif not (omits_reference and name.startswith(omissions.REFERENCE)):
-            size += num_bytes(leaf)
-    return size
+    names = list(by_name(run.state))
+    omitted = {name for name in names if omits_reference and name.startswith(omissions.REFERENCE)}
+    stored_once = {name for name in names if _is_stored_once(name, run.config)}
+    return jax.tree.leaves(replicas.once(omissions.without(run.state, omitted), stored_once))
 
 
 def _is_stored_once(name: str, config: ml_collections.ConfigDict) -> bool:

@@ -42,6 +42,12 @@ def as_table(findings: dict[str, Any]) -> str:
     if "other_host_bytes" in findings:
         rows["each other host"] = f"about {as_size(findings['other_host_bytes'])}"
     rows["a checkpoint"] = as_size(findings["checkpoint_bytes"])
+    if "single_replica_bytes" in findings:
+        size = as_size(findings["single_replica_bytes"])
+        rows["a checkpoint"] += f"; {size} with --config.checkpoint.single_replica=True"
+    if "replica_bytes_per_chip" in findings:
+        size = as_size(findings["replica_bytes_per_chip"])
+        rows["a checkpoint"] += f"; while it is saved, {size} per chip beside the state"
     if findings.get("save_seconds"):
         rate = findings["checkpoint_bytes"] / findings["save_seconds"]
         rows["time to save"] = f"{_as_time(findings['save_seconds'])}, if storage takes {rate / 1e6:,.0f} MB/s"

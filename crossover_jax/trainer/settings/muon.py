@@ -8,10 +8,12 @@ from ml_collections import ConfigDict
 import crossover_jax as cj
 from crossover_jax.algorithms.muon import default_rate
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.config import as_given, basis, choose, setting
+from crossover_jax.trainer.configs.config import as_given, basis, choose, given_values, is_given, setting
+from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.muon import roles_for_muon
 from crossover_jax.trainer.core.program import steps_of
 from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.settings.checks import config_of
 from crossover_jax.trainer.settings.optimizer import gossips_at_every_step
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import first_variables
@@ -35,16 +37,59 @@ def with_muon_defaults(
     if stored.get("optimizer") == "muon":
         for key in keys:
             choose(config, key, stored[key], "stored")
+        if not is_island and _has_other_algorithm(config):
+            _adapt_to_algorithm(config, task)
     elif task.roles is not None and keys:
         # Sites have different data, so only `steps` gives them all the same length.
         has_length = config.steps is not None or not (is_island or task.train_data is None)
         num_steps = steps_of(config, task.train_data) if has_length else None
-        gossips = not is_island and gossips_at_every_step(config, config.num_workers)
-        defaults = _defaults(config, task, RATE in keys, num_steps, config.num_workers if gossips else 1)
+        defaults = _defaults(config, task, RATE in keys, num_steps, 1 if is_island else _count_gossip_workers(config))
         for key in keys:
             choose(config, key, defaults[key])
         processes.say(f"recipe: {', '.join(f'{key}={config[key]:g}' for key in keys)}, for Muon on this model")
     return config
+
+
+def automatic_muon_keys(config: ConfigDict) -> list[str]:
+    """Return the keys that may differ from a stored run's without the user's leave: they follow the algorithm."""
+    if config.optimizer != "muon" or basis(config).stored.get("optimizer") != "muon":
+        return []
+    return [key for key in (RATE, DECAY) if key not in given_values(config)]
+
+
+def _count_gossip_workers(config: ConfigDict) -> int:
+    return config.num_workers if gossips_at_every_step(config, config.num_workers) else 1
+
+
+def _has_other_algorithm(config: ConfigDict) -> bool:
+    stored = basis(config).stored
+    is_left_to_link = config.link is not None and not is_given(config, "algorithm")
+    are_ours = config.algorithm in ALGORITHMS and stored["algorithm"] in ALGORITHMS
+    return are_ours and config.algorithm != stored["algorithm"] and not is_left_to_link
+
+
+def _adapt_to_algorithm(config: ConfigDict, task: Task) -> None:
+    """Choose an automatic learning rate anew for a run that starts or stops gossiping, and warn of any other."""
+    stored = basis(config).stored
+    old_workers = _count_gossip_workers(config_of(dict(stored)))
+    new_workers = _count_gossip_workers(config)
+    if task.roles is None or (old_workers > 1) == (new_workers > 1) or config[RATE] != stored[RATE]:
+        return
+    num_steps = steps_of(config, task.train_data)
+    old = _defaults(config, task, True, num_steps, old_workers)
+    new = _defaults(config, task, True, num_steps, new_workers)
+    if old[RATE] == new[RATE]:
+        return
+    keys = automatic_muon_keys(config)
+    if RATE in keys and stored[RATE] == old[RATE]:
+        for key in keys:
+            choose(config, key, new[key])
+    else:
+        processes.say(
+            f"WARNING: Muon keeps the learning rate {stored[RATE]:g}, though its default for {config.algorithm} is "
+            f"{new[RATE] / old[RATE]:.2g} times that for {stored['algorithm']}. To change it, pass "
+            f"--config.{RATE}=RATE, and add {RATE} to --allow_config_change."
+        )
 
 
 def _defaults(

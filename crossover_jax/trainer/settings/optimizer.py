@@ -11,7 +11,7 @@ from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definiti
 from crossover_jax.trainer.core.optimizers import optimizer_definition, optimizer_for_allreduce
 from crossover_jax.trainer.settings.checks import drop_unread
 from crossover_jax.trainer.settings.old_runs import keeps_hyperparameter
-from crossover_jax.trainer.settings.stored import Recorded, has_muon_of_link
+from crossover_jax.trainer.settings.stored import Recorded, has_muon_of_link, has_other_algorithm
 
 FOR_MANY_WORKERS = ("crossover_overlap", "multi_gossip")
 
@@ -30,7 +30,8 @@ def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -
     is_other = config.algorithm in FOR_MANY_WORKERS or is_other_crossover
     is_untuned = setting(config, "optimizer").origin == "preset" and is_other
     is_free = is_open(config, "optimizer") or (is_untuned and config.optimizer in ADAMS)
-    if (is_free and recorded.has("optimizer")) or has_muon_of_link(config, recorded):
+    needs_new_form = has_other_algorithm(config, recorded) and recorded.values["optimizer"] in ADAMS
+    if (is_free and recorded.has("optimizer") and not needs_new_form) or has_muon_of_link(config, recorded):
         choose(config, "optimizer", recorded.values["optimizer"], "stored")
     elif is_free and config.optimizer in ADAMS:
         is_gossip = gossips_at_every_step(config, num_workers) and not config.adamw.nesterov

@@ -16,6 +16,7 @@ from crossover_jax.trainer.configs.config import (
     setting,
 )
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
+from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
 from crossover_jax.trainer.settings.checks import completed, device_counts
 from crossover_jax.trainer.tasks.roles import stored_roles
@@ -29,6 +30,7 @@ class Recorded(NamedTuple):
     given: Mapping[str, Any] | None = None  # what its user had set; None before version 0.5
     may_change: Collection[str] = ()  # keys to choose anew
     roles: Mapping[str, Any] | None = {}  # as `stored_roles` gives them
+    is_island: bool = False
 
     def has(self, key: str) -> bool:
         return key in self.values and key not in self.may_change
@@ -58,7 +60,7 @@ def kept_settings(
     roles = stored_roles(record)
     if roles and "roles" in chosen_anew:
         roles = {}
-    return Recorded(values, record.get("given_values"), chosen_anew, roles)
+    return Recorded(values, record.get("given_values"), chosen_anew, roles, is_island="clock" in record)
 
 
 def open_layout(config: ConfigDict) -> list[str]:
@@ -82,6 +84,12 @@ def has_muon_of_link(config: ConfigDict, recorded: Recorded) -> bool:
     return is_muon and has_same_link(config, recorded) and not is_given(config, "optimizer")
 
 
+def has_other_algorithm(config: ConfigDict, recorded: Recorded) -> bool:
+    """Whether a mesh goes on with another of our algorithms. What follows from that is chosen as for a new run."""
+    was = recorded.values.get("algorithm")
+    return was != config.algorithm and was in ALGORITHMS and config.algorithm in ALGORITHMS and not recorded.is_island
+
+
 def keep_recorded(config: ConfigDict, recorded: Recorded) -> None:
     """Give the open keys their stored values."""
     given_before = recorded.given or {}
@@ -89,6 +97,8 @@ def keep_recorded(config: ConfigDict, recorded: Recorded) -> None:
     for key in sorted(DEFAULTS, key=lambda key: bool(KEYS[key].follows)):  # causes first, which may be open too
         if key not in recorded.values or not has_same_causes(config, key, recorded.values):
             continue
+        if key.startswith(f"{config.algorithm}.") and has_other_algorithm(config, recorded):
+            continue  # the stored run did not read it
         value = recorded.values[key]
         is_of_link = KEYS[key].is_exchange and has_same_link(config, recorded)
         is_of_link |= key == "optimizer" and has_muon_of_link(config, recorded)

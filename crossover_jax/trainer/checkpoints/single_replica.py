@@ -1,0 +1,162 @@
+"""One replica in place of all workers: the mean of their weights, model states and optimizer states.
+
+A replica is a `TrainState` with leaves `[1, ...]`, whose `algorithm` is only the optimizer's state. It lacks what an
+algorithm keeps around that, and a worker's earlier gradients. `conversion.py` makes workers from it again.
+"""
+
+import functools
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import NamedSharding, Sharding
+from jax.sharding import PartitionSpec as P
+
+import crossover_jax as cj
+from crossover_jax._base.leaves import OwnGradient, PyTree, is_none, is_own_gradient, travels, widened
+from crossover_jax.algorithms.algorithm import RelativeState, params_as_they_are
+from crossover_jax.algorithms.diloco import is_diloco_state
+from crossover_jax.algorithms.final_model import verdict_on
+from crossover_jax.algorithms.outer_steps import OuterState, RelativeOuterState
+from crossover_jax.algorithms.push_sum import PushSumState
+from crossover_jax.algorithms.sending_ahead import AheadState
+from crossover_jax.trainer.core.others import NoLoCoState
+from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.trainer.user_code import is_user_code
+
+KEY = "single_replica"  # in the record
+SETTING = "checkpoint.single_replica"
+# The states of our algorithms, with the field in which each holds the optimizer's.
+WRAPPERS: dict[type, str] = {
+    AheadState: "optimizer",
+    RelativeState: "optimizer",
+    PushSumState: "optimizer",
+    OuterState: "inner",
+    RelativeOuterState: "inner",
+    NoLoCoState: "inner",
+}
+
+
+def has_different_workers(settings: Mapping[str, Any]) -> bool:
+    return settings["num_workers"] > 1 and settings["algorithm"] != "allreduce"
+
+
+def is_wanted(settings: Mapping[str, Any]) -> bool:
+    """Whether a run stores single replicas. Where workers are equal, an exact checkpoint is as small."""
+    return bool(settings.get(SETTING)) and has_different_workers(settings)
+
+
+def check_algorithm(settings: Mapping[str, Any], algorithm: cj.Algorithm) -> None:
+    """Raise `ValueError` if single replicas are wanted, but the mean of the parameters may not be the model."""
+    if is_wanted(settings) and is_user_code(settings["algorithm"]) and algorithm.model is not params_as_they_are:
+        raise ValueError(
+            f"`config.{SETTING}` must be False for {settings['algorithm']}, whose own `model` may need the state of "
+            "all workers, got True: leave it out."
+        )
+
+
+def count_stored_workers(record: Mapping[str, Any]) -> int:
+    return 1 if record.get(KEY) else record["num_workers"]
+
+
+def get_optimizer_state(state: PyTree) -> PyTree:
+    """Return the optimizer's part of an algorithm's state. A state of a user's own type is returned whole."""
+    field = WRAPPERS.get(type(state))
+    return state if field is None else get_optimizer_state(getattr(state, field))
+
+
+def replace_optimizer_state(state: PyTree, optimizer_state: PyTree) -> PyTree:
+    field = WRAPPERS.get(type(state))
+    if field is None:
+        return optimizer_state
+    return state._replace(**{field: replace_optimizer_state(getattr(state, field), optimizer_state)})
+
+
+def select_leaves(state: TrainState) -> TrainState:
+    """Return the parts of a state, or of its shapes, that a replica has."""
+    optimizer_state = jax.tree.map(
+        lambda node: OwnGradient(None) if is_own_gradient(node) else node,
+        get_optimizer_state(state.algorithm),
+        is_leaf=is_own_gradient,
+    )
+    return state._replace(algorithm=optimizer_state)
+
+
+def abstract_replica(state: TrainState) -> TrainState:
+    """Return the shapes and shardings of `make_replica(state)`."""
+    return jax.tree.map(
+        lambda leaf: jax.ShapeDtypeStruct((1, *leaf.shape[1:]), leaf.dtype, sharding=_choose_sharding(leaf)),
+        select_leaves(state),
+    )
+
+
+def make_replica(state: TrainState, *, takes_shared_weights: bool = False) -> TrainState:
+    """Average the workers into new arrays, without those that `diloco` would refuse. All processes must call this.
+
+    With `takes_shared_weights`, the weights are φ of `diloco`. Push-sum needs no division: its weights have the mean 1.
+    """
+    jax.block_until_ready(state)
+    is_included = np.ones(len(jax.tree.leaves(state)[0]), bool)
+    if is_diloco_state(state.algorithm):
+        outliers = verdict_on(state.params, state.algorithm).outliers
+        if len(outliers) < len(is_included):
+            is_included[list(outliers)] = False
+    if takes_shared_weights:
+        shared = state.algorithm.slow
+        params = jax.tree.map(lambda slow, own: own if slow is None else slow, shared, state.params, is_leaf=is_none)
+        state = state._replace(params=params)
+    shares = tuple(is_included / is_included.sum())
+
+    def average(leaf: jax.Array) -> jax.Array:
+        # Waiting keeps the temporaries of only one leaf in memory.
+        return jit_average(leaf.sharding, _choose_sharding(leaf), shares)(leaf).block_until_ready()
+
+    return jax.tree.map(average, select_leaves(state))
+
+
+def _choose_sharding(leaf: Any) -> Sharding:
+    """Divide a leaf's mean among the workers, along a dimension of its shards. If none allows it, each has all."""
+    sharding = leaf.sharding
+    if not _is_sharded_by_workers(sharding):
+        return sharding
+    worker_axis, *axes = [*sharding.spec, *[None] * (leaf.ndim - len(sharding.spec))]
+    workers_per_device, *shard_shape = sharding.shard_shape(leaf.shape)
+    num_parts = leaf.shape[0] // workers_per_device
+    for dimension, size in enumerate(shard_shape):
+        if size and size % num_parts == 0:
+            axes[dimension] = tuple(jax.tree.leaves((axes[dimension], worker_axis)))
+            break
+    return sharding.update(spec=P(None, *axes))
+
+
+def _is_sharded_by_workers(sharding: Sharding) -> bool:
+    return isinstance(sharding, NamedSharding) and len(sharding.spec) > 0 and sharding.spec[0] is not None
+
+
+@functools.lru_cache(maxsize=64)  # so that only the first save compiles
+def jit_average(source: Sharding, target: Sharding, shares: tuple[float, ...]) -> jax.stages.Wrapped:
+    """Return the program that averages one leaf. Equal workers give their own value, so frozen weights stay."""
+
+    def average(leaf: jax.Array) -> jax.Array:
+        if travels(leaf) and _is_sharded_by_workers(source):
+            if source.shard_shape(leaf.shape)[1:] == target.shard_shape(leaf.shape)[1:]:
+                return _average_by_allreduce(leaf, np.array(shares))
+            leaf = jax.lax.with_sharding_constraint(leaf, target)  # an all-to-all, after which the sum is local
+        return cj.resize(leaf, np.array([shares]))
+
+    return jax.jit(average, out_shardings=target)
+
+
+def _average_by_allreduce(leaf: jax.Array, shares: np.ndarray) -> jax.Array:
+    """Average a leaf that cannot be divided, of which `resize` would gather all workers on each device."""
+    values = leaf.astype(widened(leaf.dtype))
+    weights = jnp.asarray(shares, values.dtype).reshape(-1, *[1] * (leaf.ndim - 1))
+
+    def weighted_sum(terms: jax.Array) -> jax.Array:
+        return jnp.sum(weights * terms, axis=0, keepdims=True, where=weights != 0)
+
+    mean = weighted_sum(values)
+    rounding_error = weighted_sum(jnp.where(jnp.isfinite(mean), values - mean, 0))
+    return (mean + rounding_error).astype(leaf.dtype)
