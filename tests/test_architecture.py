@@ -15,7 +15,7 @@ ALLOWED = {  # which other folders each folder of the library may import
     "_jaxpr": {"_base"},
     "topology": {"_base"},
     "backends": {"_base", "_jaxpr"},
-    "costs": {"_base", "_jaxpr"},
+    "costs": {"_base", "_jaxpr", "topology"},
     "exchange": {"_base", "_jaxpr", "backends", "topology"},
     "workers": {"_base", "_jaxpr", "backends", "topology", "exchange"},
     "algorithms": {"_base", "_jaxpr", "backends", "topology", "exchange", "costs"},

@@ -31,7 +31,7 @@ from crossover_jax.algorithms.optimizers import (
 from crossover_jax.algorithms.references import check_reference_dtype, make_reference, mix_differences, stored_as
 from crossover_jax.algorithms.sending_ahead import AheadState, mix_ahead, with_last_update
 from crossover_jax.backends.cpu_hosts import InTurn
-from crossover_jax.backends.gpus import beside_gradient, fenced
+from crossover_jax.backends.gpus import beside_gradient, fenced, pin_layouts
 from crossover_jax.exchange.intervals import Step, first_of_program
 from crossover_jax.exchange.mixing import AnyMix, Mix, as_mix, average, every
 from crossover_jax.exchange.packing import moving_part
@@ -240,7 +240,7 @@ def _update_beside(
 
     Returns the parameters, the optimizer's state, and the other results.
     """
-    grads, unmixed = fenced((grads, params))
+    grads, unmixed = fenced((pin_layouts(grads), params))
     updates, new = optimizer.update(grads, state, unmixed, **extra)
     mixed, *other_results = beside_gradient(exchange, params, *others, updates=updates)
     return *apply_if_finite(unmixed, updates, new, state, onto=mixed), *other_results

@@ -10,6 +10,7 @@ import optax
 from crossover_jax._base.leaves import PyTree, arrays_of, flatten, holds, is_masked, travels, widened
 from crossover_jax._jaxpr.guard import depends_on_arguments
 from crossover_jax._jaxpr.pauses import pauses
+from crossover_jax._jaxpr.reading import jaxpr_of
 from crossover_jax.backends.cpu_forms import all_finite
 
 
@@ -230,16 +231,16 @@ def kept_parameters(optimizer: Any, params: PyTree) -> list[str]:
     """Names of the state's leaves that start as the parameters and then change on their own; also of an algorithm."""
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), params)
     made, state = jax.make_jaxpr(optimizer.init, return_shape=True)(like)
-    copied = [i for i, depends in enumerate(depends_on_arguments(made.jaxpr)) if depends]
+    copied = [i for i, depends in enumerate(depends_on_arguments(jaxpr_of(made))) if depends]
     if not copied:
         return []
     goes_back = holds(state, of_class("COCOBState", "MadgradState"))  # to x₀ + f(own gradients), undoing exchanges
     try:
-        step = jax.make_jaxpr(lambda state, g, x: optimizer.update(g, state, x, value=0.0)[1])(state, like, like).jaxpr
+        step = jax.make_jaxpr(lambda state, g, x: optimizer.update(g, state, x, value=0.0)[1])(state, like, like)
     except Exception:  # it needs more than gradients, or an axis: assume that it moves what it keeps
         moved = copied
     else:
-        changed = depends_on_arguments(step, first=len(made.jaxpr.outvars))  # on gradients or parameters
+        changed = depends_on_arguments(jaxpr_of(step), first=len(made.out_avals))  # on gradients or parameters
         moved = [i for i in copied if goes_back or changed[i]]  # else it only remembers the first ones
     names, leaves, _ = flatten(state)
     # Values merely computed from the parameters have other shapes, or none, as a norm and perhaps a parameter too.

@@ -117,7 +117,7 @@ def check_elementwise(optimizer: optax.GradientTransformation, slow: PyTree) -> 
     """Raise `ValueError` if the update of one value depends on others, which may be in another segment."""
     probe = jax.tree.map(lambda x: jax.ShapeDtypeStruct((PROBE_SIZE,) * min(x.ndim, 1) + x.shape[1:], x.dtype), slow)
     program = jax.make_jaxpr(optimizer.update)(probe, jax.eval_shape(optimizer.init, probe), probe)
-    for equation in filter(_couples_values, equations(program.jaxpr)):
+    for equation in filter(_couples_values, equations(program)):
         raise ValueError(
             f"`outer_optimizer` must be elementwise with `stream=True`, as `optax.sgd` and `optax.adam` are, but this "
             f"one has a {equation.primitive.name} over a leaf, of which it would see only a segment: pass "

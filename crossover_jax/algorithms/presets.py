@@ -282,7 +282,8 @@ def advised(
     if advice.rounds > 1:
         mix = multi_gossip(advice.gossiping, rounds=advice.rounds, wire=wire, axis=axis, specs=specs)
     else:
-        mix = crossover(advice.gossiping, wire=wire, stream=advice.stream, axis=axis, specs=specs)
+        all_pairs = advice.overlaps and dense.needs_all_pairs(advice.gossiping)
+        mix = crossover(advice.gossiping, wire=wire, stream=advice.stream, all_pairs=all_pairs, axis=axis, specs=specs)
     if advice.every is not None:
         return outer(optimizer, optax.sgd(0.7, momentum=0.5, nesterov=True), mix, advice.every, relative=relative)
     if relative:

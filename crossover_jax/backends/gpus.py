@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax import lax
+from jax.experimental.layout import Layout, with_layout_constraint
 from jax.experimental.xla_metadata import set_xla_metadata
 from jax.sharding import Mesh
 
@@ -172,6 +173,21 @@ def fenced(tree: PyTree) -> PyTree:
     leaves, treedef = jax.tree.flatten(tree)
     arrays = lax.optimization_barrier({i: leaf for i, leaf in enumerate(leaves) if isinstance(leaf, jax.Array)})
     return treedef.unflatten(arrays.get(i, leaf) for i, leaf in enumerate(leaves))
+
+
+def pin_layouts(grads: PyTree) -> PyTree:
+    """Keep the gradients in row-major order, if workers have several GPUs.
+
+    FSDP's collectives want some of them transposed. XLA would spread that layout to the optimizer's state, and hold
+    transposed copies of it beside the messages: 3.5 GiB per GPU at 8B.
+    """
+
+    def pin(leaf: Any) -> Any:
+        is_matrix = isinstance(leaf, jax.Array) and travels(leaf) and leaf.ndim > 1
+        return with_layout_constraint(leaf, Layout(tuple(range(leaf.ndim)))) if is_matrix else leaf
+
+    can_pin = jax.__version_info__ >= (0, 12, 1)  # an older partitioner may gather an array to constrain it
+    return jax.tree.map(pin, grads) if can_pin and needs_single_collective() else grads
 
 
 def beside_gradient(exchange: Callable[..., PyTree], *trees: PyTree, updates: PyTree) -> PyTree:

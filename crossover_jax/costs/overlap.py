@@ -22,6 +22,8 @@ class Overlap(NamedTuple):
     dependent: int  # of these, those that need the result of a matrix operation, and so wait for the gradient
     least_share: float  # the share of the message that overlaps least
     byte_share: float = 0.0  # of the bytes between workers; a message in flight for half of the operations counts half
+    queued: int = 0  # messages for which the gradient waits, because it launches a collective behind them
+    own_permutes: int = 0  # that the model launches while a message is in flight
 
 
 class _Instruction(NamedTuple):
@@ -35,6 +37,8 @@ def overlap(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> Ov
     """The overlap in a scheduled program; None if it has no matrix operation, or sends nothing between workers.
 
     A schedule tells what may run at once, not how long it takes. XLA:CPU decides at run time, so its share is 0.
+    On GPUs, a collective starts only when all earlier ones have started, and messages run one after the other. So from
+    a worker's next own collective on, only the last message counts as in flight.
 
     Args:
       text: `compiled.as_text()` of a step.
@@ -44,28 +48,67 @@ def overlap(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> Ov
     program = _Program(text)
     entry = re.findall(r"^ENTRY %([\w.\-]+)", text, re.MULTILINE)[0]
     total = program.products_in(entry)
-    spans: dict[str, int] = {}  # for each message, the matrix operations since its start
-    sizes: dict[str, float] = {}
-    covered = dependent = 0
-    for computation, runs, has_dependent_arguments in program.scopes(entry):
-        in_flight: set[str] = set()
-        for instruction, is_dependent in program.with_dependence(computation, has_dependent_arguments):
-            if instruction.operation.endswith("-done"):
-                in_flight -= set(instruction.references[:1])
-            elif num_bytes := program.bytes_between_workers(instruction, mesh, axis):
-                dependent += is_dependent
-                spans[instruction.name] = 0
-                sizes[instruction.name] = runs * num_bytes
-                if instruction.operation.endswith(("-start", "send")):
-                    in_flight.add(instruction.name)
-            elif in_flight:
-                products = runs * program.products_of(instruction)
-                covered += products
-                spans |= {name: spans[name] + products for name in in_flight}
+    replay = _Replay(program, mesh, axis)
+    replay.run(entry)
+    spans, sizes = replay.spans, replay.sizes
     if not total or not spans:
         return None
-    byte_share = sum(size * (spans[name] / total) for name, size in sizes.items()) / sum(sizes.values())
-    return Overlap(min(covered / total, 1.0), len(spans), dependent, min(spans.values()) / total, byte_share)
+    return Overlap(
+        share=min(replay.covered / total, 1.0),
+        messages=len(spans),
+        dependent=replay.dependent,
+        least_share=min(spans.values()) / total,
+        byte_share=sum(size * (spans[name] / total) for name, size in sizes.items()) / sum(sizes.values()),
+        queued=sum(products < total for products in replay.products_before_waits),
+        own_permutes=replay.own_permutes,
+    )
+
+
+class _Replay:
+    """Follows a schedule, and counts the matrix operations that run while each message is in flight."""
+
+    def __init__(self, program: "_Program", mesh: Mesh, axis: str | tuple[str, ...]):
+        self._program, self._mesh, self._axis = program, mesh, axis
+        self._has_launch_order = mesh.devices.flat[0].platform == "gpu"
+        self._in_flight: dict[str, bool] = {}  # in the order of their launches: whether each is a permute
+        self.spans: dict[str, int] = {}
+        self.sizes: dict[str, float] = {}
+        self.products_before_waits: list[int] = []
+        self.products = self.covered = self.dependent = self.own_permutes = 0
+
+    def run(self, computation: str, runs: int = 1, has_dependent_arguments: bool = False) -> None:
+        program = self._program
+        for instruction, is_dependent in program.with_dependence(computation, has_dependent_arguments):
+            if instruction.operation.endswith("-done"):
+                self._in_flight.pop(instruction.references[0], None)
+            elif instruction.operation in _CALLERS:
+                for callee in program.callees(instruction):
+                    self.run(callee, runs * program.repeats(instruction), is_dependent)
+            elif traffic := program.traffic(instruction, self._mesh, self._axis):
+                self._launch(instruction, traffic, runs, is_dependent)
+            else:
+                products = runs * program.products_of(instruction)
+                self.products += products
+                self.covered += products if self._in_flight else 0
+                for name in self._in_flight:
+                    self.spans[name] += products
+
+    def _launch(self, start: _Instruction, traffic: list[compiled.Traffic], runs: int, is_dependent: bool) -> None:
+        is_permute = traffic[0].operation == "collective-permute"
+        if num_bytes := sum(kind.bytes_per_worker for kind in traffic):
+            self.dependent += is_dependent
+            self.spans[start.name] = 0
+            self.sizes[start.name] = runs * num_bytes
+            if start.operation.endswith(("-start", "send")):
+                self._in_flight[start.name] = is_permute
+        elif self._has_launch_order and self._in_flight:
+            self.own_permutes += is_permute
+            *awaited, last = self._in_flight
+            if is_permute and self._in_flight[last]:  # all permutes share a communicator, which runs one at a time
+                awaited.append(last)
+            for name in awaited:
+                del self._in_flight[name]
+                self.products_before_waits.append(self.products)
 
 
 class _Program:
@@ -86,15 +129,7 @@ class _Program:
     def products_of(self, instruction: _Instruction) -> int:
         if instruction.operation in ("dot", "convolution") or _LIBRARY_PRODUCT.search(instruction.line):
             return 1
-        return self._repeats(instruction) * sum(map(self.products_in, self._callees(instruction)))
-
-    def scopes(self, computation: str, runs: int = 1, is_dependent: bool = False) -> Iterator[tuple[str, int, bool]]:
-        """A computation and the bodies in it: name, how often it runs, whether its arguments need a product."""
-        yield computation, runs, is_dependent
-        for instruction, needs_product in self.with_dependence(computation, is_dependent):
-            if instruction.operation in _CALLERS:
-                for callee in self._callees(instruction):
-                    yield from self.scopes(callee, runs * self._repeats(instruction), needs_product)
+        return self.repeats(instruction) * sum(map(self.products_in, self.callees(instruction)))
 
     def with_dependence(self, computation: str, has_dependent_arguments: bool) -> Iterator[tuple[_Instruction, bool]]:
         """Each instruction, and whether it needs the result of a matrix operation."""
@@ -105,21 +140,19 @@ class _Program:
                 results.add(instruction.name)
             yield instruction, is_dependent
 
-    def bytes_between_workers(self, instruction: _Instruction, mesh: Mesh, axis: str | tuple[str, ...]) -> float:
+    def traffic(self, instruction: _Instruction, mesh: Mesh, axis: str | tuple[str, ...]) -> list[compiled.Traffic]:
         lines = [instruction.line]
         if instruction.operation.endswith("-start"):  # it may wrap its collective
-            lines += [line for callee in self._callees(instruction) for line in self._lines[callee]]
+            lines += [line for callee in self.callees(instruction) for line in self._lines[callee]]
         text = "\n".join(lines)
-        if not compiled.collectives(text):
-            return 0
-        return sum(kind.bytes_per_worker for kind in compiled.traffic(text, mesh, axis))
+        return compiled.traffic(text, mesh, axis) if compiled.collectives(text) else []
 
     def _products_in(self, computation: str) -> int:
         return sum(map(self.products_of, self._instructions[computation]))
 
-    def _callees(self, instruction: _Instruction) -> list[str]:
+    def callees(self, instruction: _Instruction) -> list[str]:
         names = " ".join(re.findall(r"(?:calls|body|to_apply|_computations?)=(\{.*?\}|\S+)", instruction.line))
         return re.findall(r"%([\w.\-]+)", names)
 
-    def _repeats(self, instruction: _Instruction) -> int:
+    def repeats(self, instruction: _Instruction) -> int:
         return compiled.trip_count(instruction.line, self._lines) if instruction.operation == "while" else 1

@@ -2,7 +2,7 @@
 
 An exchange costs the latency α for each message that waits for another, and its bytes over the link's bandwidth (the
 α–β model). The model ignores slow workers, congested switches, and the time of packing and coding. It hides behind
-compute only those messages that our programs, compiled for GPUs, start before the gradient.
+compute only those messages that our programs, compiled for GPUs, start before the gradient as one collective.
 """
 
 import math
@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
+
+from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS, needs_all_pairs
 
 BYTES = {"float32": 4.0, "bfloat16": 2.0, "int8": 65 / 64}  # per parameter; int8 has a scale for every 256
 ALL_BYTES = {**BYTES, "int4": 33 / 64}  # outer steps and parts of a model may also travel in int4
@@ -64,6 +66,14 @@ def gossip_seconds(num_bytes: float, link: Link, rounds: int = 1, swaps: float =
     return rounds * (link.latency + max((1 + swaps) * num_bytes / link.rate, link.gap))
 
 
+def _overlapped_step(work: float, transfer: float, workers: int) -> float:
+    """Predict a step with gossip during it. Too many workers for one all-to-all send permutes, which queue.
+
+    Compute waits for all but the last of these, and that one is too small a share to count.
+    """
+    return max(work, transfer) if workers <= MAX_ALL_PAIRS_WORKERS else work + transfer
+
+
 def diloco_seconds(params: float, workers: int, link: Link) -> float:
     """The mean of so many parameters in int2: an all-to-all, whose messages wait for no other, and an all-gather.
 
@@ -105,7 +115,8 @@ def outer_ways(
         for wire, each in ALL_BYTES.items():
             sent, seconds = each * params, gossip_seconds(each * params, link)
             found.append(Way(f"gossip outer, every {k}", wire, sent / k, seconds, work + seconds / k))
-            found.append(Way(f"gossip outer, every {k}, overlapped", wire, sent / k, seconds, max(work, seconds / k)))
+            step = _overlapped_step(work, seconds / k, workers)
+            found.append(Way(f"gossip outer, every {k}, overlapped", wire, sent / k, seconds, step))
     return sorted(found, key=lambda way: (way.step, way.sent))
 
 
@@ -139,14 +150,16 @@ def ways(params: float, workers: int, compute: float, link: Link, inside: float 
             sent, seconds = rounds * model, gossip_seconds(model, link, rounds)
             found.append(Way(name, wire, sent, seconds, work + seconds))
             first = seconds / rounds  # later rounds wait for the gradient
-            found.append(Way(f"{name}, during", wire, sent, seconds, max(work, first) + (seconds - first)))
+            step = _overlapped_step(work, first, workers) + (seconds - first)
+            found.append(Way(f"{name}, during", wire, sent, seconds, step))
         if wire == "int8" and (peers := min(OVERLAP_PEERS, workers - 1)) > 1:
             seconds = gossip_seconds(peers * model, link)
-            found.append(Way(f"crossover, {peers} peers, during", wire, peers * model, seconds, max(work, seconds)))
+            step = _overlapped_step(work, seconds, workers)
+            found.append(Way(f"crossover, {peers} peers, during", wire, peers * model, seconds, step))
         # If an exchange takes longer than the work of a step, each step sends only a part of the model.
         if work and (parts := math.ceil(gossip_seconds(model, link) / work)) > 1:
             name, seconds = f"crossover, streamed over {parts} steps", gossip_seconds(model / parts, link)
-            found.append(Way(name, wire, model / parts, seconds, max(work, seconds)))
+            found.append(Way(name, wire, model / parts, seconds, _overlapped_step(work, seconds, workers)))
     return sorted(found, key=lambda way: (way.step, way.sent))
 
 
@@ -209,7 +222,8 @@ def groups(
         averaging = allreduce_seconds(4 * params, members, link)  # 0 for one
         gathering = averaging / 2
         one_round = gossip_seconds(each * params / members, link)
-        step = max(compute + inside, one_round) + (rounds - 1) * one_round + averaging + gathering
+        step = _overlapped_step(compute + inside, one_round, workers // members)
+        step = step + (rounds - 1) * one_round + averaging + gathering
         found.append(Groups(workers // members, members, averaging, step))
     return found
 
@@ -256,7 +270,7 @@ class Advice(_AdviceFields):
         >>> Advice.of(8, "int4", step=1.0, reason="", stream=4).take
         'mix_after(opt, crossover(8, wire="int4", stream=4))'
         """
-        mix = _mix_code(gossiping, wire, rounds, stream)
+        mix = _mix_code(gossiping, wire, rounds, stream, all_pairs=overlaps and needs_all_pairs(gossiping))
         if gossiping == 1:
             take = "allreduce_sgd(opt)" if wire == "float32" else f'allreduce_sgd(opt, wire="{wire}")'
         elif ahead:
@@ -335,6 +349,7 @@ def recommend(
     and `diloco`. Each is taken where the messages of the one before it would take longer than compute.
     With `overlap=False` every exchange follows its step and adds to its time, as on CPUs. Three peers are then only
     for 32 workers or more. `in_groups` has no effect: `groups` wait for more bytes than AllReduce in bfloat16 does.
+    Gossip of more than 128 workers never counts as overlapped, since its messages queue.
     `advised` makes the algorithm. It ignores memory. Raises `ValueError` as `ways` does, and without compute.
 
     >>> recommend(8e9, 8, compute=4.0, link=Link(rate=50e9 / 8, latency=5e-5), from_scratch=True).take
@@ -352,8 +367,9 @@ def recommend(
         f"An all-reduce in bfloat16 would make a step {allreduce['bfloat16'] / work:.3g} times as long as its compute"
     )
 
-    choices = _gossip_choices(workers, overlap=overlap, from_scratch=from_scratch)
-    gossips = [_for_gossip(choice, params, workers, work, link, overlap, reason) for choice in choices]
+    gossip_overlaps = overlap and workers <= MAX_ALL_PAIRS_WORKERS
+    choices = _gossip_choices(workers, overlap=gossip_overlaps, from_scratch=from_scratch)
+    gossips = [_for_gossip(choice, params, workers, work, link, gossip_overlaps, reason) for choice in choices]
     fitting = [each for choice, each in zip(choices, gossips, strict=True) if each.step <= choice.max_slowdown * work]
     if fitting:
         advice = fitting[0]
@@ -370,7 +386,7 @@ def recommend(
 
     reason = "Latency dominates: sending less than this all-reduce would save 5 % of a step or less."
     allreduces = [Advice.of(1, wire, allreduce[wire], reason, members=workers) for wire in ("float32", "bfloat16")]
-    return _prefer_accuracy(advice, [*allreduces, *gossips], work, link, overlap)
+    return _prefer_accuracy(advice, [*allreduces, *gossips], work, link, gossip_overlaps)
 
 
 def _prefer_accuracy(advice: Advice, candidates: Sequence[Advice], work: float, link: Link, overlap: bool) -> Advice:
@@ -391,6 +407,7 @@ def for_least_gossip(params: float, workers: int, compute: float, link: Link, *,
     'mix_after(opt, crossover(8, wire="int4", stream=4))'
     """
     reason = "No exchange at each step is much faster"
+    overlap = overlap and workers <= MAX_ALL_PAIRS_WORKERS
     choices = _gossip_choices(workers, overlap=overlap, from_scratch=False)
     *others, least = (_for_gossip(choice, params, workers, compute, link, overlap, reason) for choice in choices)
     return _prefer_accuracy(least, others, compute, link, overlap)
@@ -472,7 +489,7 @@ def _for_gossip(
     )
 
 
-def _mix_code(workers: int, wire: str, rounds: int, parts: int) -> str:
+def _mix_code(workers: int, wire: str, rounds: int, parts: int, *, all_pairs: bool) -> str:
     if rounds > 1:
         return f"multi_gossip({workers})"
     arguments = [str(workers)]
@@ -480,4 +497,6 @@ def _mix_code(workers: int, wire: str, rounds: int, parts: int) -> str:
         arguments.append(f'wire="{wire}"')
     if parts > 1:
         arguments.append(f"stream={parts}")
+    if all_pairs:
+        arguments.append("all_pairs=True")
     return f"crossover({', '.join(arguments)})"

@@ -146,6 +146,7 @@ def preflight(
         findings["exchange"] = run.compile_exchange()
         if not exchange_only:
             findings |= run.compile_phases(sizes)
+            _warn_of_waits(findings["step"]["overlap"])
         verdict = verdicts.judge(findings, config, task, cluster)
     except DoesNotFit as error:
         refusal = str(error)
@@ -159,6 +160,19 @@ def preflight(
     if refusal is not None:
         raise DoesNotFit(f"{refusal}\n{as_table(findings)}", findings)
     return findings
+
+
+def _warn_of_waits(overlap: dict[str, Any] | None) -> None:
+    if overlap and overlap["queued"]:
+        processes.say(
+            f"WARNING: the gradient waits for {overlap['queued']} of {overlap['messages']} messages, because it "
+            "launches a collective behind them. docs/gpus.md says how to send them as one."
+        )
+    if overlap and overlap["own_permutes"]:
+        processes.say(
+            f"WARNING: the step has {overlap['own_permutes']} permutes of its own, as ring attention does. XLA gives "
+            "all permutes one communicator, so these may wait for the exchange: time a run against --algorithm=alone."
+        )
 
 
 def _require_positive(flag: str, unit: str, value: float | None) -> None:

@@ -13,7 +13,7 @@ from crossover_jax._jaxpr.dataflow import copied_arguments
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import SHARED, check_collectives, collectives
 from crossover_jax._jaxpr.reading import Program, jaxpr_of
-from crossover_jax.backends.gpus import with_late_batch
+from crossover_jax.backends.gpus import warn_of_queued_messages, with_late_batch
 from crossover_jax.workers import old_loads
 from crossover_jax.workers.handover import SIGNATURE
 from crossover_jax.workers.initial_weights import weights_in
@@ -42,6 +42,7 @@ def run_passes(
     _check_no_worker_hangs(program, leaves, num_own, axes)
     _check_processes_meet(program, axes)
     old_loads.warn_of_loads_inside(program, axes)
+    warn_of_queued_messages(jaxpr_of(program))
     numbers = [None if is_key(x) else number for number, x in zip(numbers, leaves, strict=True)]
     duties = SIGNATURE.get().accepted(duties_of(program, numbers, num_own, axes))
     note_weights([] if duties.can_part else weights_in(program, leaves, num_own, axes))

@@ -80,26 +80,24 @@ def compiled_for(name, card, num_workers):
 )
 def test_every_message_is_in_flight_during_the_gradient_on_a_stream_of_its_own(name, card, num_workers):
     text, mesh = compiled_for(name, card, num_workers)
-    assert overlap(text, mesh) == Overlap(
-        share=1.0, messages=num_workers - 1, dependent=0, least_share=1.0, byte_share=1.0
-    )
+    assert overlap(text, mesh) == Overlap(share=1.0, messages=1, dependent=0, least_share=1.0, byte_share=1.0)
     annotated = re.findall(r' ([a-z\-]+)-start\(.*_xla_stream_annotation="1"', text)
-    assert annotated == ["collective-permute"] * (num_workers - 1)
+    assert annotated == ["collective-permute" if num_workers == 2 else "all-to-all"]
 
 
 @pytest.mark.gpus
 @pytest.mark.full_compilation
 @pytest.mark.parametrize("name", ["streamed", pytest.param("accumulated", marks=pytest.mark.slow)])
-def test_both_collectives_of_streamed_outer_steps_are_in_flight_during_the_gradient(name, monkeypatch):
+def test_both_hops_of_streamed_outer_steps_are_in_flight_during_the_gradient(name, monkeypatch):
     monkeypatch.setitem(SPECS, "head", P())  # the devices of a worker gather such a leaf after the exchange
     text, mesh = compiled_for(name, "h100", 4)
-    assert overlap(text, mesh) == Overlap(share=1.0, messages=2, dependent=0, least_share=1.0, byte_share=1.0)
+    assert overlap(text, mesh) == Overlap(share=1.0, messages=1, dependent=0, least_share=1.0, byte_share=1.0)
     annotated = re.findall(r' ([a-z\-]+)-start\(.*_xla_stream_annotation="1"', text)
-    assert len(annotated) == 2
+    assert annotated == ["all-to-all"]
     row = (
         (4 * 512 * 512 // 2 + 512 * 512 // 2) / 20 / 4 * (2 / 8)
     )  # a device's values, of a segment and an owner, in int2
-    assert 1 < in_flight(text) / ((4 + 4 + 1 + 4) * row) < 1.1  # out and in of both collectives, and their scales
+    assert 1 < in_flight(text) / ((4 + 4 + 4 + 4) * row) < 1.1  # out and in of both hops, and their scales
     assert " conditional(" not in text
 
 
@@ -176,7 +174,7 @@ def test_the_plan_hides_the_bytes_that_the_schedule_hides(advice, rate, monkeypa
 
 
 @pytest.mark.parametrize(
-    "name", ["float32", *(pytest.param(name, marks=pytest.mark.slow) for name in ("int4", "outer", "streamed"))]
+    "name", ["float32", "streamed", *(pytest.param(name, marks=pytest.mark.slow) for name in ("int4", "outer"))]
 )
 def test_the_program_for_gpus_gives_the_same_values_also_inside_a_jit_and_with_a_nan(name, monkeypatch):
     mesh = cj.make_mesh(2, {"fsdp": 2}, devices=jax.devices()[:4])

@@ -44,7 +44,9 @@ def test_leaves_of_all_dtypes_travel_in_one_collective_and_are_mixed_as_by_numpy
         expected = tree[name]
         for segment, round_ in enumerate(table[5 % len(table)]):
             if round_ >= 0:
-                expected = np.where(segments[name] == segment, pool.apply(round_, tree[name]), expected)
+                expected = np.where(
+                    segments[name] == segment, np.tensordot(pool.matrix(round_), tree[name], 1), expected
+                )
         np.testing.assert_allclose(result, expected, atol=1e-3 if name == "narrow" else 1e-6, err_msg=name)
 
 

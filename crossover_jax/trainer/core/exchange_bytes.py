@@ -12,7 +12,7 @@ import numpy as np
 
 import crossover_jax as cj
 from crossover_jax._jaxpr.evaluation import bind, evaluate
-from crossover_jax._jaxpr.reading import Equation, Program, axes_of, bodies, total
+from crossover_jax._jaxpr.reading import Equation, Program, axes_of, bodies, jaxpr_of, total
 from crossover_jax.costs import traced
 from crossover_jax.trainer.core.algorithms import algorithm_definition, own_keys
 
@@ -64,7 +64,7 @@ def bytes_by_step(algorithm: cj.Algorithm, params: PyTree, num_workers: int, num
     array([  0.,   0., 600.,   0.,   0., 600.])
     """
     trace = traced_update(algorithm, params, num_workers)
-    unknown = [None] * (len(trace.jaxpr.invars) - 1)
+    unknown = [None] * (len(jaxpr_of(trace).invars) - 1)
     cost = functools.partial(traced.sent_bytes, "worker", num_workers)
 
     def sent(step: jax.Array) -> jax.Array:
@@ -113,6 +113,6 @@ def _is_short_loop(equation: Equation) -> bool:
     """Whether this is a `scan` of few steps that has only constants and a carry."""
     if equation.primitive.name != "scan" or equation.params["length"] > LONGEST_LOOP:
         return False
-    body = equation.params["jaxpr"].jaxpr
+    body = jaxpr_of(equation.params["jaxpr"])
     pairs = zip([*equation.invars, *equation.outvars], [*body.invars, *body.outvars], strict=True)
     return all(outer.aval.shape == inner.aval.shape for outer, inner in pairs)

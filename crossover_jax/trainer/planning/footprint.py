@@ -114,7 +114,7 @@ class Footprint:
             if fsdp > 1:  # XLA transposes stacked weights and gradients for their collectives
                 backward += held.parameters
         if config.num_workers > 1 and not self._cluster.is_island:
-            backward += _models_in_flight(config) * held.parameters
+            backward += _models_in_flight(config, self._cluster) * held.parameters
         # What is sent and what arrives, beside the update; or the models of an evaluation.
         models = 3 if config.num_workers > 1 and not self._cluster.is_island else 2
         if config.algorithm == "diloco" and models == 3:  # a streamed segment needs less than an evaluation
@@ -152,10 +152,13 @@ class Footprint:
         return most <= self._cluster.usable_bytes
 
 
-def _models_in_flight(config: ml_collections.ConfigDict) -> float:
+def _models_in_flight(config: ml_collections.ConfigDict, cluster: Cluster) -> float:
     """What is sent and what arrives while the gradient is computed. Sent ahead, both stay encoded."""
     keys = own_keys(config)
-    messages = 1 + keys.get("peers", 1)
+    peers, num_workers = keys.get("peers", 1), config.num_workers
+    messages = 1 + peers
+    if keys.get("all_pairs") and cluster.target.platform == "gpu" and 2 < num_workers < cluster.num_devices:
+        messages = 2 * peers * num_workers / (num_workers - 1)  # an all-to-all holds a block for every worker, twice
     if config.algorithm == "crossover_overlap" or keys.get("ahead"):
         return messages * ALL_BYTES.get(keys["wire"], 4) / 4
     return messages if keys.get("during") else 0

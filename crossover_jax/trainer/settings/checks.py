@@ -13,6 +13,7 @@ import jax
 import ml_collections
 import numpy as np
 
+from crossover_jax._jaxpr.reading import jaxpr_of
 from crossover_jax.deprecated import configs as old_configs
 from crossover_jax.trainer import data, models, processes, tasks, user_code
 from crossover_jax.trainer.configs import default
@@ -318,5 +319,5 @@ def fingerprint(config: ml_collections.ConfigDict, program: Any, *datasets: data
 def exchange_digests(program: Any, num_workers: int) -> tuple[str, str]:
     """Digests of the traced exchange (permutations, shares, segments) and of the arrays that it reads (the table)."""
     traced = traced_update(program.algorithm, program.shapes.params, num_workers)
-    text = re.sub(r"0x[0-9a-f]+", "", str(traced.jaxpr))  # addresses of functions
+    text = re.sub(r"0x[0-9a-f]+", "", str(jaxpr_of(traced)))  # addresses of functions
     return processes.digest(text.encode()), processes.digest(*(np.asarray(x) for x in traced.consts))

@@ -57,9 +57,11 @@ def make_task():
 """
 KEYS = {"task": "mine.py", "num_workers": 2, "steps": STEPS, "batch_size": 16, "eval_every": 100}
 KEYS |= {"checkpoint.every": 20, "schedule.learning_rate": 0.1}
+OVERLAPPED = KEYS | {"algorithm": "crossover_overlap", "num_workers": 4}
 ALGORITHMS = {
     "crossover": KEYS | {"algorithm": "crossover"},
-    "overlapped": KEYS | {"algorithm": "crossover_overlap", "num_workers": 4},
+    "overlapped": OVERLAPPED | {"crossover_overlap.collective": "all_to_all"},
+    "overlapped permutes": OVERLAPPED | {"crossover_overlap.peers": 1},
     # The first checkpoint lies within a period, while means are in flight.
     "streamed diloco": KEYS | {"algorithm": "diloco", "diloco.stream": True, "diloco.every": 8},
 }

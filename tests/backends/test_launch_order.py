@@ -1,0 +1,66 @@
+"""NCCL starts collectives in the order of their launches. So none that compute needs may follow a queued message."""
+
+import jax
+import numpy as np
+import pytest
+from jax import lax
+from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
+
+import crossover_jax as cj
+from crossover_jax.costs.overlap import Overlap, overlap
+from tests.backends import test_gpu_overlap as toy
+from tests.gpus import gpu_devices
+from tests.launches import advice_with_overlap, compile_and_read_launches, hides_its_only_message
+
+pytestmark = [pytest.mark.gpus, pytest.mark.full_compilation]
+IN_CI = ('crossover_sgd(opt, 6, peers=3, wire="int8", overlap=True)', "mix_during(opt, crossover(2))")
+
+
+@pytest.fixture
+def compile_step(tmp_path, monkeypatch):
+    def compile_step(algorithm, num_workers):
+        monkeypatch.setitem(toy.ALGORITHMS, "chosen", lambda n: algorithm)
+        mesh = Mesh(np.reshape(gpu_devices(f"h100:{num_workers}x2"), (num_workers, 2)), ("worker", "fsdp"))
+        step, shapes = toy.program("chosen", mesh, 512)
+        options = {"xla_gpu_enable_triton_gemm": False}
+        compiled, launches = compile_and_read_launches(step.lower(*shapes), tmp_path, options)
+        return launches, overlap(compiled.as_text(), mesh)
+
+    return compile_step
+
+
+@pytest.mark.parametrize(
+    "advice",
+    [
+        pytest.param(advice, id=name, marks=() if name in IN_CI else pytest.mark.slow)
+        for num_workers in (2, 6, 32)
+        for name, advice in advice_with_overlap(num_workers).items()
+    ],
+)
+def test_each_line_of_advice_has_one_message_in_flight(advice, compile_step):
+    launches, reported = compile_step(cj.advised(toy.ADAM, advice, specs=toy.SPECS), advice.gossiping)
+    assert hides_its_only_message(launches), launches
+    assert reported == Overlap(share=1.0, messages=1, dependent=0, least_share=1.0, byte_share=1.0)
+
+
+def test_separate_permutes_are_warned_of_and_only_the_last_counts_as_hidden(compile_step):
+    algorithm = cj.crossover_sgd(toy.ADAM, 8, overlap=True, all_pairs=False, specs=toy.SPECS)
+    with pytest.warns(UserWarning, match="overlaps 3 collectives.*all_pairs=True"):
+        launches, reported = compile_step(algorithm, 8)
+    assert not hides_its_only_message(launches)
+    assert launches.partition("m")[0].count("s") == 3
+    assert (reported.queued, reported.byte_share) == (2, pytest.approx(1 / 3))
+
+
+def test_a_permute_of_the_model_waits_for_one_of_the_exchange(compile_step, monkeypatch):
+    def pass_on(x):
+        return lax.ppermute(x, "fsdp", [(0, 1), (1, 0)])
+
+    def loss(params, x, plain_loss=toy.loss):
+        specs = {"in_specs": P(None, "fsdp"), "out_specs": P(None, "fsdp")}
+        return plain_loss(params, jax.shard_map(pass_on, axis_names={"fsdp"}, check_vma=False, **specs)(x))
+
+    monkeypatch.setattr(toy, "loss", loss)
+    _, reported = compile_step(cj.crossover_sgd(toy.ADAM, 2, overlap=True, specs=toy.SPECS), 2)
+    assert (reported.own_permutes, reported.queued, reported.byte_share) == (1, 1, 0)

@@ -1,0 +1,47 @@
+"""The order in which a program for GPUs launches its collectives, from the sequence of thunks that XLA dumps."""
+
+import itertools
+import re
+
+import numpy as np
+
+from crossover_jax.costs import plan
+
+COLLECTIVE = re.compile(r": k(AllGather|AllReduce|AllToAll|ReduceScatter|CollectivePermute)")
+MATMUL = re.compile(r"gemm|cublas|kCuDnn", re.IGNORECASE)
+# These only concern the code inside kernels, not their order.
+QUICK_KERNELS = {"xla_backend_optimization_level": 0, "xla_gpu_disable_gpuasm_optimizations": True}
+
+
+def compile_and_read_launches(lowered, folder, options):
+    """Returns the compiled program, and a letter for each launch: a message's start (s) and end (e), any other
+    collective (c), and a matmul (m)."""
+    compiled = lowered.compile(options | QUICK_KERNELS | {"xla_dump_to": str(folder)})
+    (path,) = folder.glob("*thunk_sequence.txt")
+    launches, messages = "", set()
+    for before, line in itertools.pairwise(["", *path.read_text().splitlines()]):
+        if COLLECTIVE.search(line) and "communication_stream[1]" in before:
+            messages.add(re.search(r"async_id=(\d+)", before)[1])
+            launches += "s"
+        elif "kAsyncDone" in line and re.search(r"async_id=(\d+)", line)[1] in messages:
+            launches += "e"
+        elif COLLECTIVE.search(line):
+            launches += "c"
+        elif MATMUL.search(line):
+            launches += "m"
+    return compiled, launches
+
+
+def hides_its_only_message(launches):
+    """Whether a single message is in flight from the first matmul to the last, with FSDP's collectives among them."""
+    return bool(re.fullmatch("c*s[cm]*ec*", launches)) and "cm" in launches
+
+
+def advice_with_overlap(num_workers):
+    """Every line of `plan`'s advice that claims to overlap, by its code."""
+    lines = {}
+    for from_scratch, rate in itertools.product((True, False), np.geomspace(1e12, 1e7, 200)):
+        advice = plan.recommend(8e9, num_workers, 4.0, plan.Link(rate, 0.0), from_scratch=from_scratch)
+        if advice.overlaps:
+            lines.setdefault(re.sub(r"every=\d+", f"{num_workers}", advice.take), advice)
+    return lines

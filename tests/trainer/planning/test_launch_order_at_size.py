@@ -1,0 +1,47 @@
+"""The trainer's step for Llama 8B on eight hosts of eight H100s, with each line of advice that claims to overlap."""
+
+import pytest
+
+from benchmarks import which_gpu
+from crossover_jax.costs.advice_keys import name_algorithm, translate_advice
+from crossover_jax.costs.overlap import overlap
+from crossover_jax.trainer import preflight
+from crossover_jax.trainer.hardware.gpus import GIB
+from crossover_jax.trainer.hardware.memory import total_bytes
+from crossover_jax.trainer.planning.programs import AbstractRun
+from tests.gpus import gpu_devices
+from tests.launches import advice_with_overlap, compile_and_read_launches, hides_its_only_message
+
+LINES = advice_with_overlap(8)
+
+
+class Planned(Exception):
+    """Ends a preflight before it compiles the programs that this test does not read."""
+
+
+def stop(run):
+    raise Planned(run)
+
+
+@pytest.mark.gpus
+@pytest.mark.slow
+@pytest.mark.full_compilation
+@pytest.mark.parametrize("micro_batches", [1, 4])
+@pytest.mark.parametrize("line", LINES)
+def test_8b_has_one_message_in_flight_and_fits(line, micro_batches, tmp_path, monkeypatch):
+    config = which_gpu.config_of(which_gpu.Case("8B", "full", "", sequence=4096), tmp_path)
+    config.algorithm = name_algorithm(LINES[line])
+    layout = {"inner.fsdp": 8, "batch_size": 128 * micro_batches, "micro_batches": micro_batches}
+    config.update_from_flattened_dict(layout | translate_advice(LINES[line], config.algorithm))
+    monkeypatch.setattr(preflight, "_sent_bytes", lambda *args, **kwargs: {})
+    monkeypatch.setattr(AbstractRun, "compile_exchange", stop)
+    with pytest.raises(Planned) as planned:
+        preflight.preflight(config, gpu_devices("h100:8x8"))
+    (run,) = planned.value.args
+
+    compiled, launches = compile_and_read_launches(run.trace_step().lower(), tmp_path / "dump", run.compiler_options)
+    assert hides_its_only_message(launches), launches
+    assert overlap(compiled.as_text(), run.mesh).byte_share > 0.99
+    gibibytes = total_bytes(compiled.memory_analysis()) / GIB
+    print(f"{gibibytes:.1f} GiB per GPU")
+    assert gibibytes < 64
