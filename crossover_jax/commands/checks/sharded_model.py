@@ -93,7 +93,7 @@ class Model(NamedTuple):
             gradient = jax.grad(self._compute_loss)(weights, scale * batch)
             return self._constrain(total + gradient, self.weight_spec), None
 
-        scales = np.linspace(1, 2, self.micro_batches, dtype=np.float32)  # XLA could compute equal batches only once
+        scales = jnp.linspace(1, 2, self.micro_batches, dtype=jnp.float32)  # XLA could compute equal batches only once
         return lax.scan(accumulate, jnp.zeros_like(weights), scales)[0] / self.micro_batches
 
     def _compute_loss(self, weights: jax.Array, batch: jax.Array) -> jax.Array:

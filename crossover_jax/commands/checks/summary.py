@@ -52,7 +52,7 @@ def _format_steps(report: Report) -> str:
     if "waiting" not in (report["beside"] or {}):
         return table
     share = report["beside"]["waiting"]
-    seen = "no message was found" if share is None else f"devices only wait for {100 * share:.0f} % of their time"
+    seen = "no permute was found" if share is None else f"devices only wait for {100 * share:.0f} % of their time"
     return f"{table}\n\nIn the profile of overlapped steps, {seen}."
 
 
