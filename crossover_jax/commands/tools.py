@@ -202,8 +202,8 @@ DOCTOR = Command(
     "Train a tiny model on these devices and compare it with the CPU's, check and time exchanges, and print a table "
     "for bug reports. On a cluster, run it in every process. The exit code is 1 if a check fails.",
     (
-        Flag("--workers", "N", "how many workers exchange messages (default: one for each device)", int),
-        Flag("--megabytes", "MB", "size of the larger message (default: 32, and 1 on one machine's CPU)", float),
+        Flag("--workers", "N", "number of workers (default: one per host; on one host, sharded ones)", int),
+        Flag("--megabytes", "MB", "size of the timed model and messages (default: chosen for the link)", float),
         Flag("--devices", "N", "virtual CPU devices of this process", int),
         Flag("--coordinator", "HOST:PORT", "where the first of several processes listens"),
         Flag("--processes", "N", "how many processes there are", int),
@@ -212,7 +212,7 @@ DOCTOR = Command(
         Flag("--timeout", "SECONDS", "after which a check that does not answer fails", float, 300.0),
         Flag("--workdir", "DIR", "a folder that all hosts mount, to try a checkpoint in", path),
         Flag("--out", "FILE", "write everything that was found as JSON", path),
-        Flag("--profile", "DIR", "record an exchange beside products, and read its overlap", path),
+        Flag("--profile", "DIR", "record overlapped steps, and read how long devices wait", path),
     ),
     ("", "--devices 8", "--distributed --out doctor.json"),
 )

@@ -14,6 +14,7 @@ from absl import flags, logging
 
 from crossover_jax.trainer import checkpoints, data, processes, tasks
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume
+from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.compilation_cache import add_checksums, turn_off_unless_shared, use_compilation_cache
@@ -63,6 +64,7 @@ class Run:
         self.options = options
         self.preemption = processes.Preemption(options.should_stop)
         self.setup_seconds = 0.0
+        self.slow_steps: SlowStepWatch | None = None  # if `--link` has predicted the time of a step
         self._resources = contextlib.ExitStack()
 
     def __enter__(self) -> "Run":
@@ -147,10 +149,10 @@ def as_command(
     the `passing` errors, the same command may be started again; they end the process with `passing_code`.
     """
     processes.choose_platform()
-    prepare_gpus()
     if not flags.FLAGS["verbosity"].present:
         logging.set_verbosity(logging.WARNING)  # TFDS logs each file that it reads
     try:
+        prepare_gpus()
         with changes.scope(undo=False):
             yield
     except (processes.Preempted, *passing) as error:

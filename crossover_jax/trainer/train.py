@@ -42,7 +42,7 @@ from crossover_jax.trainer.data.streams import Ordered
 from crossover_jax.trainer.files.workdir import DIVERGED, FINISHED, METRICS, Row, read_rows, record_outcome, saying
 from crossover_jax.trainer.hardware.announcement import announce
 from crossover_jax.trainer.hardware.cluster import Cluster, survey
-from crossover_jax.trainer.hardware.environment import prepare_gpus
+from crossover_jax.trainer.hardware.environment import prepare_gpus, warn_of_single_queue
 from crossover_jax.trainer.hardware.memory import num_bytes
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.loop import Loop, Position, title
@@ -69,7 +69,7 @@ from crossover_jax.trainer.settings.checks import (
     versions,
 )
 from crossover_jax.trainer.settings.effects import report_settings
-from crossover_jax.trainer.settings.link import name_flag, parse_link, with_exchange
+from crossover_jax.trainer.settings.link import choose_exchange, name_flag, parse_link
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.muon import automatic_muon_keys
 from crossover_jax.trainer.settings.resolve import resolve
@@ -136,6 +136,7 @@ def train(
             processes.say(f"this run is in {workdir}{resumes}")
             run.config, task, workers, cluster = settle_config(run, devices)
             job = set_up_on_cores(run.config, task, workers)
+            warn_of_single_queue(job.step)
             check_step(job.step, run.config, task, cluster)
             resume = resume._replace(allow=[*resume.allow, *open_layout(config), *automatic_muon_keys(run.config)])
             start = starting_point(run, job, resume)
@@ -179,8 +180,9 @@ def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list
     state = start.state
     period = run.config.period
     rounding = RoundingWatch(run.config, job.task)
+    position = job.position(start.step)
     with (
-        Loop(run, job, start, job.position(start.step), rewinds=True, traffic=job.traffic) as loop,
+        Loop(run, job, start, position, rewinds=True, traffic=job.traffic, slow_steps=run.slow_steps) as loop,
         contextlib.closing(job.batches(start.step)) as batches,
         drawing_curves(run, loop.log.rows),
     ):
@@ -324,7 +326,8 @@ def settle_config(run: Run, devices: Sequence[jax.Device]) -> tuple[ml_collectio
         fields |= tasks.device_choices(task)
     if config.link is not None:
         with processes.busy_with("choosing the exchange for the link"):
-            config = with_exchange(config, task, workers, recorded, partial(has_room, task=task, cluster=cluster))
+            fits = partial(has_room, task=task, cluster=cluster)
+            config, run.slow_steps = choose_exchange(config, task, workers, recorded, fits)
     name_flag(config, task, jax.process_count())
     stored_cores = record["provenance"].get(CORES, 1) if record else None
     return config, task, on_cores(config, task, cluster, workers, stored_cores), cluster

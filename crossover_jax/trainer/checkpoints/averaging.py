@@ -10,6 +10,7 @@ import numpy as np
 
 import crossover_jax as cj
 from crossover_jax._base.leaves import flatten, travels, widened
+from crossover_jax._jaxpr.reading import jaxpr_of
 from crossover_jax.algorithms.algorithm import params_as_they_are
 from crossover_jax.algorithms.push_sum import PushSumState
 from crossover_jax.costs.traced import trace_worker
@@ -131,7 +132,7 @@ class StoredModels:
         arguments = self.shapes.params, self.shapes.algorithm
         shapes, treedef = jax.tree.flatten(arguments)
         names = jax.tree.leaves((self._names.params, self._names.algorithm))
-        jaxpr = trace_worker(algorithm.model, *arguments, axes={"worker": self.num_workers}).jaxpr
+        jaxpr = jaxpr_of(trace_worker(algorithm.model, *arguments, axes={"worker": self.num_workers}))
         used = {id(var) for equation in jaxpr.eqns for var in equation.invars} | set(map(id, jaxpr.outvars))
         needed = {
             name: self._leaves.whole(name) for name, var in zip(names, jaxpr.invars, strict=True) if id(var) in used

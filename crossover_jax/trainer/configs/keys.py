@@ -454,13 +454,13 @@ ALGORITHMS = [
         Key("renew_every", int, "steps per reference, from which deltas are sent; None: off", COUNT, (MESH,)),
         _during(read_by=(MESH,), is_exchange=True),
         _exchange("ahead", False, "send the parameters plus a prediction of the update", read_by=(MESH, DURING)),
-        _all_pairs(read_by=(MESH, DURING), follows=("algorithm", "crossover.during")),
+        _all_pairs(read_by=(MESH, DURING)),
     ),
     *_algorithm(
         "crossover_overlap",
         _exchange("peers", 3, "workers that get each segment at once, while the gradient is computed", COUNT),
         Key("wire", "int8", "the dtype of messages", WIRE),
-        _all_pairs(follows=("algorithm",)),
+        _all_pairs(),
         Key("collective", str, "None: all_to_all for workers of several GPUs", one_of(*COLLECTIVES), on_resume="free"),
     ),
     *_algorithm(

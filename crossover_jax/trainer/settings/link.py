@@ -56,11 +56,6 @@ def parse_link(text: str) -> plan.Link | None:
     return plan.Link(float(found[1]) * UNITS[found[2]] / 8, LATENCY)
 
 
-def with_exchange(*args: Any) -> ml_collections.ConfigDict:
-    """Return only the config of `choose_exchange`."""
-    return choose_exchange(*args)[0]
-
-
 def choose_exchange(
     config: ml_collections.ConfigDict,
     task: Task,

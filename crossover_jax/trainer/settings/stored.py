@@ -15,6 +15,7 @@ from crossover_jax.trainer.configs.config import (
     set_basis,
     setting,
 )
+from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
@@ -100,6 +101,8 @@ def keep_recorded(config: ConfigDict, recorded: Recorded) -> None:
         if key.startswith(f"{config.algorithm}.") and has_other_algorithm(config, recorded):
             continue  # the stored run did not read it
         value = recorded.values[key]
+        if KEYS[key].for_new_runs is not ABSENT and value == DEFAULTS[key] and KEYS[key].unmet_readers(recorded.values):
+            continue  # a run that only now begins to read it takes today's default
         is_of_link = KEYS[key].is_exchange and has_same_link(config, recorded)
         is_of_link |= key == "optimizer" and has_muon_of_link(config, recorded)
         was_reset = setting(config, key).was_merged and value == DEFAULTS[key]

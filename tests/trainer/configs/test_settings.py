@@ -50,6 +50,7 @@ OTHER_WORDS = {"crossover.pool": "balanced", "crossover.cut": "rows", "crossover
 OTHER_WORDS |= {"outer.mix": "average", "outer.wire": "int8", "des_loc.wire": "int8", "multi_gossip.wire": "int4"}
 OTHER_WORDS |= {"gossip.topology": "torus", "gossip.wire": "int8", "diloco.wire": "int1", "muon.version": 2}
 OTHER_WORDS |= {"allreduce.wire": "bfloat16", "crossover_overlap.wire": "int4", "diloco.offload": True}
+OTHER_WORDS |= {"crossover_overlap.collective": "ppermute"}
 
 
 def another(key):
@@ -65,7 +66,8 @@ def test_a_key_may_change_where_its_group_is_chosen_and_nowhere_else(key, config
     group, other = group_of(key), another(key)
     assert other != KEYS[key]
     choice = GROUPS[group]
-    check_settings(changed(config, **{choice: group, "crossover.during": key == "crossover.ahead", key: other}))
+    needs_overlap = key in ("crossover.ahead", "crossover.all_pairs")
+    check_settings(changed(config, **{choice: group, "crossover.during": needs_overlap, key: other}))
     name = random.Random(key).choice([name for name in settings.CHOICES[choice] if name != group])
     with pytest.raises(ValueError, match=rf"^`config\.{key}` must stay .* where `config\.{choice}` is '{name}'"):
         check_settings(changed(config, **{choice: name, key: other}))

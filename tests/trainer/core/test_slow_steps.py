@@ -1,5 +1,6 @@
 """A run with `--link` warns once of steps that are much slower than predicted. All times are given."""
 
+import itertools
 import types
 
 import numpy as np
@@ -8,6 +9,7 @@ import pytest
 from crossover_jax.costs import plan
 from crossover_jax.trainer import load_config
 from crossover_jax.trainer.core import slow_steps
+from crossover_jax.trainer.settings import link
 from tests.trainer.run import small
 
 LINK = plan.Link(rate=1e6, latency=0.0)
@@ -55,3 +57,10 @@ def test_the_wait_for_the_devices_counts_and_that_for_data_or_peers_does_not(mon
         watch.time_steps(lambda batch: state, (batch,), np.array([3e6]))
     assert sum(elapsed) == 13 * 207
     assert "a step takes 7 s" in capsys.readouterr().out
+
+
+def test_a_run_warns_once(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(link, "measure", lambda *_: (24, 4.0))
+    monkeypatch.setattr(slow_steps, "time", types.SimpleNamespace(perf_counter=itertools.count(step=7).__next__))
+    small.train(tmp_path, devices=2, num_workers=2, link="1gbit", epochs=4.0)
+    assert capsys.readouterr().out.count("a step takes 7 s, but --link=1gbit predicted 4 s") == 1

@@ -28,7 +28,7 @@ from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.muon import with_muon_defaults
-from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.resolve import resolve, take_new_defaults
 from crossover_jax.trainer.settings.stored import Recorded
 from crossover_jax.trainer.task import Variables
 from tests.trainer import line
@@ -79,6 +79,7 @@ def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_p
         expected = traced(cj.advised(opt, advice, relative=True))
     config = load_config(num_workers=4)
     config.update_from_flattened_dict(link.keys_of(advice, config))
+    take_new_defaults(config)
     assert traced(make_algorithm(config, opt, PARAMS)) == expected
     flags.parse_flags(["train.py", "--config=lm", "--config.num_workers=4", *flags_of(advice).split()])
     assert traced(make_algorithm(flags.CONFIG.value, opt, PARAMS)) == expected
