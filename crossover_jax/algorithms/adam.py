@@ -11,9 +11,14 @@ from crossover_jax._base.axes import check_num_workers
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import OwnGradient, PyTree, is_none
 from crossover_jax._base.promotion import with_standard_promotion
+from crossover_jax.algorithms.sketches import sketch_leaf
 
 Scalar = float | jax.Array  # an array inside `optax.inject_hyperparams`
 ScalarOrSchedule = Scalar | optax.Schedule
+
+# An oscillation of any frequency has a correlation of at least ½, in magnitude, with one of the two previous steps.
+NUM_LAGS = 2
+LEAST_CORRELATION = 0.5
 
 
 class ScaleByGossipAdamState(NamedTuple):
@@ -21,7 +26,7 @@ class ScaleByGossipAdamState(NamedTuple):
     mu: PyTree
     nu: PyTree
     signal: PyTree  # Σ EMA(q) of each leaf, shape=(), dtype=float32
-    last: OwnGradient  # the previous gradient
+    last: OwnGradient  # the previous gradient, or a tuple with the last `NUM_LAGS` sketches of each leaf
 
 
 def gossip_adamw(
@@ -32,6 +37,8 @@ def gossip_adamw(
     eps: Scalar = 1e-8,
     weight_decay: Scalar = 1e-4,
     mask: Callable[[PyTree], PyTree] | PyTree | None = None,
+    *,
+    sketch: bool = False,
 ) -> optax.GradientTransformation:
     """`optax.adamw` whose steps are those of Adam on the average gradient of `num_workers`: see `scale_by_gossip_adam`.
 
@@ -47,17 +54,18 @@ def gossip_adamw(
       eps: is added to the second moment's root.
       weight_decay: is multiplied by the learning rate, as in `optax.adamw`.
       mask: which leaves decay, as a tree of booleans or a function of the parameters. None: all.
+      sketch: keep small sketches of earlier gradients instead of a copy, and take no oscillation for noise.
 
     Returns:
       An optax optimizer, whose updates have the shapes of one worker's parameters. It sends nothing itself. Its state
-      holds three models: both moments, and the previous gradient.
+      holds both moments and, without `sketch`, the previous gradient.
 
     >>> from crossover_jax import crossover_sgd
     >>> algorithm = crossover_sgd(gossip_adamw(1e-3, num_workers=8), num_workers=8)
     >>> state = algorithm.init({"w": jnp.zeros((100, 100))})
     """
     chained = optax.chain(
-        scale_by_gossip_adam(num_workers, b1, b2, eps),
+        scale_by_gossip_adam(num_workers, b1, b2, eps, sketch=sketch),
         optax.add_decayed_weights(weight_decay, mask),
         optax.scale_by_learning_rate(learning_rate),
     )
@@ -65,7 +73,7 @@ def gossip_adamw(
 
 
 def scale_by_gossip_adam(
-    num_workers: int | jax.Array, b1: Scalar = 0.9, b2: Scalar = 0.99, eps: Scalar = 1e-8
+    num_workers: int | jax.Array, b1: Scalar = 0.9, b2: Scalar = 0.99, eps: Scalar = 1e-8, *, sketch: bool = False
 ) -> optax.GradientTransformation:
     """Adam with the second moment of the average of `num_workers` gradients, estimated without communication.
 
@@ -82,6 +90,9 @@ def scale_by_gossip_adam(
     The estimate is wrong if the workers' gradients differ by more than batch noise (private data), and if μ changes
     sign from step to step, where r is 0 and steps are √n times too long. If each worker clips its gradients, the moment
     is that of an average of clipped gradients. With one worker, the steps are those of `optax.scale_by_adam`.
+
+    With `sketch`, an oscillating μ counts as signal: q_t = 2 max(|g_t · g_(t−1)|, |g_t · g_(t−2)|). These products come
+    from random projections of each leaf onto at most 4,096 values, which replace the previous gradient in the state.
 
     One r serves a whole leaf, and its largest gradients decide it. Parts with more noise than these, such as the rare
     rows of an embedding or one of several stacked layers, take shorter steps than with Adam on the average gradient,
@@ -106,7 +117,8 @@ def scale_by_gossip_adam(
     at_least(1, num_workers=num_workers)
 
     def init(params: PyTree) -> ScaleByGossipAdamState:
-        mu, nu, last = (optax.tree.zeros_like(params) for _ in range(3))
+        mu, nu = optax.tree.zeros_like(params), optax.tree.zeros_like(params)
+        last = _init_sketches(params) if sketch else optax.tree.zeros_like(params)
         # flax would shard a scalar in a parameter's place like the parameter, so the scalars have a tuple of their own.
         signal = tuple(jnp.zeros((), jnp.float32) for _ in jax.tree.leaves(params, is_leaf=is_none))
         return ScaleByGossipAdamState(jnp.zeros((), jnp.int32), mu, nu, signal, OwnGradient(last))
@@ -119,8 +131,11 @@ def scale_by_gossip_adam(
         def product(g: Any, last: Any, s: jax.Array) -> jax.Array:
             return s if g is None else b2 * s + (1 - b2) * jnp.sum(jnp.real(jnp.conj(g) * last), dtype=jnp.float32)
 
-        signal = jax.tree.unflatten(jax.tree.structure(updates, is_leaf=is_none), state.signal)
-        signal = jax.tree.map(product, updates, state.last.tree, signal, is_leaf=is_none)
+        grads, treedef = jax.tree.flatten(updates, is_leaf=is_none)
+        if sketch:
+            signal, last = _update_sketches(grads, state.signal, state.last.tree, b2)
+        else:
+            signal, last = tuple(map(product, grads, treedef.flatten_up_to(state.last.tree), state.signal)), updates
         mu = optax.tree.update_moment(updates, state.mu, b1, 1)
         nu = optax.tree.update_moment_per_elem_norm(updates, state.nu, b2, 2)
         m_hat, v_hat = optax.tree.bias_correction(mu, b1, count), optax.tree.bias_correction(nu, b2, count)
@@ -136,7 +151,26 @@ def scale_by_gossip_adam(
             r = jnp.where(jnp.isfinite(total), r, jnp.nan)
             return m / (jnp.sqrt(v * (1 / num_workers + (1 - 1 / num_workers) * r).astype(v.dtype)) + eps)
 
-        new = ScaleByGossipAdamState(count, mu, nu, tuple(jax.tree.leaves(signal)), OwnGradient(updates))
-        return jax.tree.map(step, m_hat, v_hat, signal, is_leaf=is_none), new
+        new = ScaleByGossipAdamState(count, mu, nu, signal, OwnGradient(last))
+        return jax.tree.map(step, m_hat, v_hat, treedef.unflatten(signal), is_leaf=is_none), new
 
     return with_standard_promotion(optax.GradientTransformation(init, update))
+
+
+def _init_sketches(params: PyTree) -> tuple[jax.Array | None, ...]:
+    shapes = jax.eval_shape(lambda leaves: jax.tree.map(sketch_leaf, leaves), jax.tree.leaves(params, is_leaf=is_none))
+    return tuple(jax.tree.map(lambda sketch: jnp.zeros((NUM_LAGS, sketch.size), sketch.dtype), shapes))
+
+
+def _update_sketches(grads: list, signals: tuple, histories: tuple, b2: Scalar) -> tuple[tuple, tuple]:
+    """Return each leaf's moving average of q, and its latest sketches, after these gradients."""
+    new_signals, new_histories = [], []
+    for grad, signal, history in zip(grads, signals, histories, strict=True):
+        if grad is not None:
+            sketch = sketch_leaf(grad).reshape(1, -1)
+            product = jnp.abs(jnp.real(jnp.conj(sketch) * history).sum(1)).max()
+            signal = b2 * signal + (1 - b2) * product / LEAST_CORRELATION
+            history = jnp.concatenate([sketch, history[:-1]])
+        new_signals.append(signal)
+        new_histories.append(history)
+    return tuple(new_signals), tuple(new_histories)

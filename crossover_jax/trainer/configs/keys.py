@@ -328,6 +328,7 @@ _LARS = (_MOMENTUM, _NESTEROV, _WEIGHT_DECAY, Key("coefficient", 0.0025, "the tr
 _B1 = Key("b1", 0.9, "decay of Adam's first moment", BELOW_1)
 _B2 = Key("b2", 0.95, "decay of Adam's second moment", BELOW_1)
 _SHARED_B2 = Key("b2", 0.99, "the same; unless you set it, a new run takes `adamw.b2`", BELOW_1)
+_SKETCH = Key("sketch", False, "keep small sketches of earlier gradients, not a copy", is_open=True)
 
 OPTIMIZERS = [
     Key("optimizer", "sgd", "--optimizer: a group below, another of optax such as lion, FILE:FUNCTION", scope="terms"),
@@ -370,7 +371,7 @@ OPTIMIZERS = [
     ),
     *group("optimizer", "gossip_lars", *_LARS),
     *group("optimizer", "adamw", _B1, _B2, _NESTEROV, _WEIGHT_DECAY),
-    *group("optimizer", "gossip_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY),
+    *group("optimizer", "gossip_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY, _SKETCH),
     *group("optimizer", "oracle_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY),
     *group(
         "optimizer",

@@ -1,0 +1,62 @@
+"""`gossip_adamw(sketch=True)`: its equation, oscillating gradients, and sharded leaves."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from jax.sharding import AxisType
+from jax.sharding import PartitionSpec as P
+
+import crossover_jax as cj
+from crossover_jax.costs.compiled import collectives
+from tests.algorithms.test_adam import run, second_moment
+
+
+def test_a_leaf_that_fits_into_its_sketch_follows_the_equation():
+    n, b1, b2 = 8, 0.8, 0.95
+    gradients = np.random.default_rng(0).normal(size=(6, 30, 4)) + 0.3
+    _, updates = run(cj.scale_by_gossip_adam(n, b1, b2, eps=0.0, sketch=True), gradients)
+    m = v = signal = 0.0
+    for t, g in enumerate(gradients):
+        products = [abs(np.sum(g * earlier)) for earlier in gradients[:t][-2:]]
+        signal = b2 * signal + (1 - b2) * 2 * max(products, default=0)
+        m, v = b1 * m + (1 - b1) * g, b2 * v + (1 - b2) * g**2
+        m_hat, v_hat = m / (1 - b1 ** (t + 1)), v / (1 - b2 ** (t + 1))
+        r = min(signal / (1 - b2**t) / v_hat.sum(), 1) if t else 1.0
+        np.testing.assert_allclose(updates[t], m_hat / np.sqrt(v_hat * (1 / n + (1 - 1 / n) * r)), atol=1e-5)
+
+
+@pytest.mark.parametrize(("period", "share"), [(2, 1), (3, 1), (4, 1), (6, 1), (None, 1 / 8)])
+def test_an_oscillation_gets_the_steps_of_plain_adam_and_noise_those_of_the_mean(period, share):
+    rng = np.random.default_rng(0)
+    gradients = rng.normal(size=(60, 150, 70))
+    if period is not None:
+        gradients = np.sqrt(2) * np.cos(2 * np.pi * (np.arange(60)[:, None, None] / period + rng.random((150, 70))))
+    moment = np.nanmean(second_moment(cj.scale_by_gossip_adam(8, sketch=True), gradients))
+    assert moment == pytest.approx(share, abs=0.06)
+
+
+@pytest.mark.parametrize("axis_type", [AxisType.Auto, AxisType.Explicit])
+def test_sharded_leaves_are_not_gathered_and_get_the_same_updates(axis_type):
+    mesh = jax.make_mesh((2, 3, 2), ("worker", "fsdp", "tensor"), (axis_type,) * 3, devices=jax.devices()[:12])
+    rng = np.random.default_rng(0)
+    grads = {"layers": rng.random((3, 300, 200), np.float32), "bias": rng.random(6, np.float32), "scale": jnp.ones(())}
+    specs = {"layers": P(None, "fsdp", "tensor"), "bias": P("fsdp"), "scale": P()}
+    tx = cj.scale_by_gossip_adam(2, sketch=True)
+    state = tx.init(grads)
+    assert sum(leaf.size for leaf in jax.tree.leaves(state)) < 2.05 * grads["layers"].size
+
+    def two_steps(grads, state):
+        return tx.update(jax.tree.map(lambda g: g - 0.6, grads), tx.update(grads, state)[1])
+
+    all_specs = specs, cj.state_specs(state, grads, specs)
+    step = cj.per_worker(two_steps, mesh, out_specs=all_specs, donate=False)
+    arguments = cj.copies((grads, state), mesh, specs=all_specs)
+    compiled = step.lower(*arguments).compile()
+    lines = compiled.as_text().splitlines()
+    if axis_type == AxisType.Explicit and jax.__version_info__ < (0, 12):  # its `shard_map` gathers even for x + 1
+        lines = [line for line in lines if "shard_map/" in line]
+    assert set(collectives("\n".join(lines))) == {"all-reduce"}
+    expected = jax.jit(two_steps)(grads, state)[0]
+    for name, update in jax.device_get(compiled(*arguments)[0]).items():
+        np.testing.assert_allclose(update[1], expected[name], atol=1e-5)
