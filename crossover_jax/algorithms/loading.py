@@ -1,15 +1,19 @@
 """Puts new weights into a running state. Like `final_model`, this knows what each algorithm keeps of the old ones."""
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from crossover_jax._base.axes import AROUND, is_bound
+from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leaves import PyTree, flatten, seal, travels
 from crossover_jax.algorithms.algorithm import RelativeState
 from crossover_jax.algorithms.diloco import ErrorFeedbackState, UnfilteredFeedbackState
+from crossover_jax.algorithms.optimizers import CountedState
 from crossover_jax.algorithms.outer_steps import OuterState, RelativeOuterState
 from crossover_jax.algorithms.push_sum import PushSumState
 from crossover_jax.algorithms.sending_ahead import AheadState
@@ -76,7 +80,43 @@ def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | 
             fields["weights"] = jax.tree.map(lambda x: broadcast_like(1, x), node.weights)
         return type(node)(**fields)
 
-    return replaced(params, new.get), jax.tree.map(loaded, state, is_leaf=_is_of_algorithm)
+    result = replaced(params, new.get), jax.tree.map(loaded, state, is_leaf=_is_of_algorithm)
+    _warn_of_several_algorithms(state, new)
+    _warn_of_master_weights(state, {name: old[name] for name in new})
+    return result
+
+
+def _warn_of_several_algorithms(state: PyTree, weights: dict[str, Any]) -> None:
+    """Warn if two algorithms keep a copy of a leaf. Its name cannot tell which of them trains these parameters."""
+    nodes = jax.tree.leaves(state, is_leaf=lambda node: type(node) in COPIES)
+    copies = [getattr(node, COPIES[type(node)][0]) for node in nodes if type(node) in COPIES]
+    counts = Counter(name for copy in copies for name in _floats_by_name(copy) if name in weights)
+    for name, count in counts.most_common(1):
+        if count > 1:
+            warn_caller(
+                f"`state` should hold one algorithm for leaf {name!r}, got {count}, and all of them get these weights: "
+                "if they train different models, pass only the state that belongs to `params`."
+            )
+
+
+def _warn_of_master_weights(state: PyTree, params: dict[str, Any]) -> None:
+    """Warn if the user's own part of the state has a leaf like a parameter, but in a wider dtype."""
+
+    def is_known(node: Any) -> bool:
+        package = type(node).__module__.partition(".")[0]
+        return package in ("optax", "crossover_jax") and not isinstance(node, CountedState)
+
+    own_state = jax.tree.map(lambda node: None if is_known(node) else node, state, is_leaf=is_known)
+    for name, leaf in _floats_by_name(own_state).items():
+        parts = name.split("/")
+        for ending in params.keys() & {"/".join(parts[i:]) for i in range(len(parts) + 1)}:
+            is_wider = jnp.result_type(leaf).itemsize > jnp.result_type(params[ending]).itemsize
+            if is_wider and np.shape(leaf) == np.shape(params[ending]):
+                warn_caller(
+                    f"leaf {name!r} of `state` may be a master copy of {ending!r}, from which the next step would "
+                    "restore the old weights: pass the master weights as `params`, and round your parameters from them."
+                )
+                return
 
 
 def _is_of_algorithm(node: Any) -> bool:
