@@ -126,7 +126,11 @@ def _complete_pool(pool: Pool | None, num_workers: int, peers: int, cut: Cut | N
     """Check the user's pool, or draw one that suits the cut, and give each of its rounds `peers` permutations."""
     if pool is None:
         segments = cut.num_segments if cut is not None and cut.is_equal else None
-        pool = latin(num_workers, advised_pool_size(num_workers, segments), seed)
+        size = advised_pool_size(num_workers, segments)
+        pool = latin(num_workers, max(size, peers), seed)
+        if size < peers:  # a round needs more shifts than the cut allows rounds
+            pool = pool.with_peers(peers)
+            return Pool(pool.receive_from[:size], pool.share[:size])
     check_pool(pool)
     if pool.num_workers != num_workers:
         raise ValueError(f"`pool` must be for `num_workers` = {num_workers} workers, got one for {pool.num_workers}.")
@@ -160,6 +164,7 @@ def crossover_sgd(
 
     Its segments are equal, and its permutations are shifts. `crossover_sgd_paper` is the paper's exact algorithm.
     Between hosts with GPUs or TPUs, take `peers=3, wire="int8", overlap=True`: no message waits for the gradient.
+    With `overlap`, the largest stable learning rate is about half of AllReduce's: beyond it, workers oscillate apart.
 
     Args:
       optimizer: any optimizer of optax, with its schedule and clipping.

@@ -6,7 +6,7 @@ every segment chooses among permutes. Index: one device holds all workers and re
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import partial, reduce
 from typing import Any
 
 import jax
@@ -128,7 +128,7 @@ def change_by_channels(
 
 def weighted_difference(share: Any, values: Array, own: Array) -> Array:
     """Compute share (values − own) without overflow. Equal infinities, as in a mask, give 0."""
-    return jnp.where(values == own, 0, _scaled(share, values) - _scaled(share, own))
+    return _select_value(values == own, 0, _scaled(share, values) - _scaled(share, own))
 
 
 def _numbered(x: Array, dimension: int, bounds: tuple[int, ...]) -> tuple[Array, tuple[int, tuple[int, ...]]]:
@@ -154,7 +154,8 @@ def _exchange(
     sent, received = lax.optimization_barrier((sent, received))
     shares = [_shares(pool, p, axis) for p, _ in channels]
     mixed = [
-        _average(x, wire.quantize(x), y, share) for x, wire, y, share in zip(sent, wires, received, shares, strict=True)
+        _mix(x, wire.quantize(x), messages, share, pool)
+        for x, wire, messages, share in zip(sent, wires, received, shares, strict=True)
     ]
     leaving = sum(count for _, segments in channels for _, count in segments)
     if leaving == len(pieces[0][1]) - 1:  # every segment has left: the old arrays are not needed any more
@@ -229,7 +230,7 @@ def exchange_by_switch(
     def mix_round(p: int, wire: Wire, x: Array) -> Array:
         if p < 0:
             return x
-        return _average(x, wire.quantize(x), _receive(x, pool, p, axis, wire), _shares(pool, p, axis))
+        return _mix(x, wire.quantize(x), _receive(x, pool, p, axis, wire), _shares(pool, p, axis), pool)
 
     in_turn = cpu_hosts.InTurn()
     mixed = []
@@ -284,16 +285,16 @@ def average_rounded(
 ) -> Array:
     """`_average` for a round that is known only at run time."""
     sent = message.values_like(x) if is_rounded else x
-    of_peers = [each.values_like(x) for each in received]
+    terms = of_peers = [each.values_like(x) for each in received]
     # XLA copies the average into each leaf's kernel, so what is constant here shortens the compilation of all.
     if (pool.share != pool.share[:1, :, :1]).any():
         share = jnp.asarray(pool.share, widened(x.dtype))[jnp.maximum(round_, 0), :, lax.axis_index(axis)]
     else:
         share = pool.share[0, :, 0].tolist()
         if sent is x:  # XLA would turn x / 2 + y / 2 into (x + y) / 2, whose sum can overflow
-            of_peers = [-values for values in of_peers]
+            terms = [-values for values in of_peers]
             share = [share[0], *(-of_peer for of_peer in share[1:])]
-    mixed = _average(x, sent, of_peers, share)
+    mixed = _keep_agreed(_average(x, sent, terms, share), x, sent, of_peers, pool)
     return jnp.where(round_ < 0, x, mixed) if may_skip else mixed
 
 
@@ -347,6 +348,28 @@ def permute(message: Array, axis: str, sources: list[int]) -> Array:
     differentiable = jax.custom_jvp(swap)
     differentiable.defjvps(lambda tangent, *_: lax.ppermute(tangent, axis, pairs))
     return differentiable(message)
+
+
+def _mix(x: Array, sent: Array, received: list[Array], share: Sequence[Any], pool: Pool) -> Array:
+    return _keep_agreed(_average(x, sent, received, share), x, sent, received, pool)
+
+
+def _keep_agreed(mixed: Array, x: Array, sent: Array, received: list[Array], pool: Pool) -> Array:
+    """Restore `x` wherever all peers sent what this worker sent. Rounding would let frozen weights drift."""
+    adds_exact_halves = sent is x and np.isin(pool.share, (0, 0.5, 1)).all()
+    if adds_exact_halves or not received or not pool.keeps_agreement:
+        return mixed
+    is_agreed = reduce(jnp.logical_and, [message == sent for message in received])
+    return _select_value(is_agreed, x, mixed)
+
+
+@jax.custom_jvp
+def _select_value(condition: Array, x: Any, mixed: Array) -> Array:
+    """`jnp.where`, with the derivative of `mixed`: equal workers depend on each other too."""
+    return jnp.where(condition, x, mixed)
+
+
+_select_value.defjvp(lambda primals, tangents: (_select_value(*primals), tangents[2]))
 
 
 def _average(x: Array, sent: Array, received: list[Array], share: Sequence[Any] | Array) -> Array:

@@ -10,7 +10,7 @@ from jax import lax
 from jaxtyping import Array
 
 from crossover_jax._base.axes import is_simulated, vary
-from crossover_jax._base.leaves import widened
+from crossover_jax._base.leaves import travels, widened
 from crossover_jax.backends.cpu_forms import add_rows, concatenate, split
 from crossover_jax.exchange.wire import Wire, seams_of
 
@@ -37,6 +37,14 @@ def bfloat16_means(parts: list[Array], axis: str) -> list[Array]:
     values = [jnp.where(jnp.isfinite(x), x, jnp.nan).astype(widened(x.dtype)) for x in parts]
     rounded = rounded_means(values, axis, Wire("bfloat16"))[len(parts) :]
     return [mean.astype(x.dtype) for mean, x in zip(rounded, parts, strict=True)]
+
+
+def round_to_bfloat16(leaf: Any) -> Any:
+    """Return what `bfloat16_means` gives a single worker."""
+    if not travels(leaf):
+        return leaf
+    values = jnp.where(jnp.isfinite(leaf), leaf, jnp.nan).astype(widened(leaf.dtype))
+    return Wire("bfloat16").quantize(values).astype(leaf.dtype)
 
 
 def _map_buckets(function: Callable[[Array, list[int]], tuple], parts: list[Array], limit: int) -> list[tuple]:

@@ -32,9 +32,10 @@ from crossover_jax.exchange.lowering import (
     Pieces,
     row_at,
 )
-from crossover_jax.exchange.means import bfloat16_means, means, rounded_means
+from crossover_jax.exchange.means import bfloat16_means, means, round_to_bfloat16, rounded_means
 from crossover_jax.exchange.packing import Leaves, map_packed, map_parts
 from crossover_jax.exchange.rounds import Rounds, is_channels
+from crossover_jax.exchange.shards import inner_axes
 from crossover_jax.exchange.wire import Wire, check_wire
 from crossover_jax.topology.pool import Pool, check_pool
 from crossover_jax.topology.tables import Table, shuffle
@@ -209,6 +210,8 @@ def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = 
     def mix(tree: PyTree, _: Step) -> PyTree:
         for along in all_axes(axis):
             check_axis(along)
+            if _is_single_sharded_worker(along):
+                continue
             (tree,) = map_parts(lambda names, parts, along=along: means(parts, along), tree, along, leaves, specs)
         return tree
 
@@ -228,10 +231,18 @@ def average_in_bfloat16(axis: Axis | None, specs: PyTree) -> Mix:
     def mix(tree: PyTree, _: Step) -> PyTree:
         for along in all_axes(axis):
             check_axis(along)
+            if _is_single_sharded_worker(along):
+                tree = jax.tree.map(round_to_bfloat16, tree)
+                continue
             (tree,) = map_parts(lambda _, parts, along=along: bfloat16_means(parts, along), tree, along, None, specs)
         return tree
 
     return Mix(mix, axis, specs=specs, wires=("bfloat16",))
+
+
+def _is_single_sharded_worker(axis: str) -> bool:
+    """Whether a mean would only divide the leaves among one worker's devices, and gather them again."""
+    return jax.lax.axis_size(axis) == 1 and bool(inner_axes(axis))
 
 
 @accepts_old_calls(old_calls.every, as_mix)

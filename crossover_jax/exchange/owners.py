@@ -157,7 +157,7 @@ class Owners:
         change, own_mean = self._encode_change(parts[:half], squares), self._encode_mean(parts[half:])
         messages = jnp.hstack([change.messages, jnp.tile(own_mean.messages, (self.num_workers, 1))])
         received = send_early(self._all_to_all, lax.optimization_barrier(messages), token)
-        received_changes, received_means = jnp.hsplit(received, [change.messages.shape[1]])
+        received_changes, received_means = jnp.split(received, [change.messages.shape[1]], axis=1)
         change_error, refusals = self._receive_changes(change, received_changes, squares)
         mean, mean_error = self._receive_means(own_mean, received_means)
         return [change_error + mean_error, mean + mean], refusals  # each result must have the shapes of `parts`

@@ -13,7 +13,8 @@ from crossover_jax.backends import gpus
 from crossover_jax.exchange import rounds
 
 SGD = optax.sgd(0.1, momentum=0.9)
-HOPS = [(1, 2, 3), (4, 1, 5), (2, 4, 6)]  # of eight workers
+HOPS = [(1, 2, 3), (4, 1, 5), (2, 4, 6)]  # of eight workers without `all_pairs`
+SOURCES = {False: (np.arange(8) - np.array(HOPS)[..., None]) % 8, True: topology.all_pairs(8, 3).receive_from}
 
 
 @pytest.fixture
@@ -35,15 +36,15 @@ def trained(algorithm, workers, params, all_grads):
     return jax.device_get(state[0])
 
 
-def by_numpy(first, all_grads, reference):
-    """Three segments of one block each, in int8."""
+def by_numpy(first, all_grads, reference, sources):
+    """One segment of one block for each round, in int8."""
     x = np.tile(first, (8, 1))
     momentum, last, correlation, moved = 0 * x, 0 * x, np.zeros((8, 1)), 0.0
     for t, grads in enumerate(all_grads):
-        y = (x - reference + 1.2 * np.maximum(correlation, 0) * last).reshape(8, 3, -1)
+        y = (x - reference + 1.2 * np.maximum(correlation, 0) * last).reshape(8, len(sources), -1)
         scale = np.abs(y).max(-1, keepdims=True) / 127 * (1 - 2**-22) + 1e-300
         y = np.trunc(y / scale) * scale
-        x += np.hstack([sum(np.roll(y[:, s], hop, 0) - y[:, s] for hop in HOPS[(s + t) % 3]) / 4 for s in range(3)])
+        x += np.hstack([(y[peers, s] - y[:, s]).sum(0) / 4 for s, peers in enumerate(np.roll(sources, -t, 0))])
         for i in np.flatnonzero(np.isfinite(grads).all(1)):
             momentum[i] = 0.9 * momentum[i] + grads[i]
             x[i] -= 0.1 * momentum[i]
@@ -54,17 +55,29 @@ def by_numpy(first, all_grads, reference):
     return x, first + moved
 
 
-@pytest.mark.parametrize(("place", "relative"), [("simulated", True), ("mesh", False), ("gpus", False)])
-def test_it_follows_its_equations_and_the_mean_moves_by_the_applied_updates(place, relative, as_on_gpus):
+@pytest.mark.parametrize(
+    ("place", "options"),
+    [
+        ("simulated", {"relative": True}),
+        ("mesh", {}),
+        ("mesh", {"collective": "all_to_all", "relative": True}),
+        ("mesh", {"all_pairs": False}),
+        ("gpus", {"all_pairs": False}),
+    ],
+    ids=str,
+)
+def test_it_follows_its_equations_and_the_mean_moves_by_the_applied_updates(place, options, as_on_gpus):
     if place == "gpus":
         as_on_gpus()
     rng = np.random.default_rng(0)
-    first, grads = rng.normal(size=12), rng.normal(size=(10, 8, 12))
+    first, grads = rng.normal(size=84), rng.normal(size=(10, 8, 84))
     grads[6, 3, 5] = np.nan
-    algorithm = cj.crossover_sgd(SGD, 8, peers=3, wire="int8", overlap=True, relative=relative)
+    algorithm = cj.crossover_sgd(SGD, 8, peers=3, wire="int8", overlap=True, **options)
     with jax.enable_x64(True):
         x = trained(algorithm, 8 if place == "simulated" else cj.make_mesh(8, devices=jax.devices()[:8]), first, grads)
-    expected, mean = by_numpy(first, grads, relative * first)
+    expected, mean = by_numpy(
+        first, grads, options.get("relative", False) * first, SOURCES[options.get("all_pairs", True)]
+    )
     np.testing.assert_allclose(x, expected, atol=1e-5)
     np.testing.assert_allclose(x.mean(0), mean, atol=1e-12)
 
@@ -77,6 +90,7 @@ def test_it_follows_its_equations_and_the_mean_moves_by_the_applied_updates(plac
         pytest.param({"wire": "bfloat16"}, marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.filterwarnings("ignore:this step overlaps")
 def test_accelerators_compute_what_cpus_do_with_sharded_leaves_and_a_mask(options, as_on_gpus):
     rng = np.random.default_rng(0)
     params = {"kernel": rng.normal(size=(6, 8)), "bias": rng.normal(size=5), "mask": np.array([0, -np.inf])}
@@ -99,15 +113,16 @@ def test_under_noise_it_removes_most_disagreement_with_momentum_and_adds_none_wi
     assert ahead < most * plain
 
 
-def test_it_lowers_for_tpus_to_permutes_without_a_conditional(monkeypatch):
+@pytest.mark.parametrize(("all_pairs", "num_permutes"), [(None, 7), (False, 9)])
+def test_it_lowers_for_tpus_to_permutes_without_a_conditional(all_pairs, num_permutes, monkeypatch):
     monkeypatch.setattr(rounds, "mesh_platform", lambda: "tpu")
-    algorithm = cj.crossover_sgd(SGD, 8, peers=3, wire="int8", overlap=True)
+    algorithm = cj.crossover_sgd(SGD, 8, peers=3, wire="int8", overlap=True, all_pairs=all_pairs)
     mesh, params = cj.make_mesh(8, devices=jax.devices()[:8]), [jnp.zeros(1000), jnp.zeros(10)]
     arguments = cj.abstract_copies((params, algorithm.init(params), params), mesh)
     update = cj.per_worker(algorithm.update, mesh, replicated=[3], donate=False)
     text = update.trace(*arguments, np.int32(0)).lower(lowering_platforms=("tpu",)).as_text()
-    assert text.count("stablehlo.collective_permute") == 9
-    assert not any(f"stablehlo.{name}" in text for name in ("case", "if", "all_reduce"))
+    assert text.count("stablehlo.collective_permute") == num_permutes
+    assert not any(f"stablehlo.{name}" in text for name in ("case", "if", "all_reduce", "all_to_all"))
 
 
 @pytest.mark.parametrize("peers", [2, 3, 7])
@@ -119,6 +134,14 @@ def test_any_number_of_workers_agrees_faster_than_with_one_peer(peers):
         for t in range(12):
             x = pool.apply(t % pool.num_rounds, x)
         assert np.square(x).sum() / (n - 1) < 0.5**12, n
+
+
+@pytest.mark.parametrize(("num_workers", "peers", "num_segments"), [(4, 3, 8), (4, 3, 2), (3, 2, 3), (8, 7, 4)])
+def test_all_others_can_be_peers_whatever_the_number_of_segments(num_workers, peers, num_segments):
+    mix = cj.crossover(num_workers, peers=peers, cut=cj.by_rows(num_segments))
+    assert mix.can_overlap
+    for round_ in range(mix.function.pool.num_rounds):
+        np.testing.assert_allclose(mix.function.pool.matrix(round_), 1 / num_workers)
 
 
 def test_a_pool_for_slices_keeps_its_symmetry_and_its_load_balance():

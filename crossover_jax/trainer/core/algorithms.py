@@ -188,6 +188,9 @@ def _crossover(
         messages |= {"all_pairs": True, "stream": stream, "seed": seed}
     elif has_default_routes and peers > 1 and stream == 1:
         chosen = pieces = table = None  # the library's own choice for several peers
+    elif (pool, pool_size) == ("latin", None) and size < min(peers, num_workers - 1) and stream == 1:
+        chosen = None  # the library draws enough shifts for all peers
+        messages["seed"] = seed
     once = cj.crossover(num_workers, peers=peers, pool=chosen, cut=pieces, table=table, specs=specs, **messages)
     if num_workers == 1 and messages["wire"] is None and not (relative or renew_every or momentum_rounds):
         once = cj.chain()  # it would only pack and unpack its parameters
