@@ -3,6 +3,7 @@
 #     crossover-jax sweep experiments/studies/lm_links_tuning.yaml --workdir=runs/lm_links_tuning
 base: lm
 algorithm: crossover_overlap
+crossover_overlap.all_pairs: false
 eval_every: 8  # so only at the end
 eval_workers: false
 simulate: "yes"
@@ -15,7 +16,8 @@ arms:
   Muon, 32, 0.25: {num_workers: 32, optimizer: muon, schedule.learning_rate: 0.25}
   AdamW, 32: {num_workers: 32}
   AdamW, 32, not ahead:
-    {num_workers: 32, optimizer: gossip_adamw, algorithm: crossover, crossover: {peers: 3, rounds: 1, during: true}}
+    {num_workers: 32, optimizer: gossip_adamw, algorithm: crossover,
+     crossover: {peers: 3, rounds: 1, during: true, all_pairs: false}}
   AdamW, 32, seven peers in int4: {num_workers: 32, crossover_overlap: {peers: 7, wire: int4}}
 
   # The rule for Muon's rate was fitted neither to this width nor to this number of workers.
