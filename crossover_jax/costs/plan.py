@@ -66,12 +66,12 @@ def gossip_seconds(num_bytes: float, link: Link, rounds: int = 1, swaps: float =
     return rounds * (link.latency + max((1 + swaps) * num_bytes / link.rate, link.gap))
 
 
-def _overlapped_step(work: float, transfer: float, workers: int) -> float:
+def _overlapped_step(work: float, transfer: float, workers: int, can_queue: bool = True) -> float:
     """Predict a step with gossip during it. Too many workers for one all-to-all send permutes, which queue.
 
     Compute waits for all but the last of these, and that one is too small a share to count.
     """
-    return max(work, transfer) if workers <= MAX_ALL_PAIRS_WORKERS else work + transfer
+    return work + transfer if can_queue and workers > MAX_ALL_PAIRS_WORKERS else max(work, transfer)
 
 
 def diloco_seconds(params: float, workers: int, link: Link) -> float:
@@ -120,12 +120,15 @@ def outer_ways(
     return sorted(found, key=lambda way: (way.step, way.sent))
 
 
-def ways(params: float, workers: int, compute: float, link: Link, inside: float = 0.0) -> list[Way]:
+def ways(
+    params: float, workers: int, compute: float, link: Link, inside: float = 0.0, *, can_queue: bool = True
+) -> list[Way]:
     """All ways to train with `workers` workers and an exchange at every step, the fastest first. Times are in seconds.
 
     `inside` is the time to average gradients inside a worker. AllReduce is listed twice: after the gradient, as
     `allreduce_sgd` does it, and for reference with perfect overlap, beside the backward pass. "Streamed" mixes a
     part of the model per step (`stream`), if an exchange takes longer than a step: as fast, but slower to agree.
+    `can_queue=False` is for workers of one device, whose compute has no collective that could wait behind a message.
     Raises `ValueError` for fewer than two workers, for no parameters and for a time that is negative.
     """
     if workers < 2:
@@ -150,16 +153,16 @@ def ways(params: float, workers: int, compute: float, link: Link, inside: float 
             sent, seconds = rounds * model, gossip_seconds(model, link, rounds)
             found.append(Way(name, wire, sent, seconds, work + seconds))
             first = seconds / rounds  # later rounds wait for the gradient
-            step = _overlapped_step(work, first, workers) + (seconds - first)
+            step = _overlapped_step(work, first, workers, can_queue) + (seconds - first)
             found.append(Way(f"{name}, during", wire, sent, seconds, step))
         if wire == "int8" and (peers := min(OVERLAP_PEERS, workers - 1)) > 1:
             seconds = gossip_seconds(peers * model, link)
-            step = _overlapped_step(work, seconds, workers)
+            step = _overlapped_step(work, seconds, workers, can_queue)
             found.append(Way(f"crossover, {peers} peers, during", wire, peers * model, seconds, step))
         # If an exchange takes longer than the work of a step, each step sends only a part of the model.
         if work and (parts := math.ceil(gossip_seconds(model, link) / work)) > 1:
             name, seconds = f"crossover, streamed over {parts} steps", gossip_seconds(model / parts, link)
-            found.append(Way(name, wire, model / parts, seconds, _overlapped_step(work, seconds, workers)))
+            found.append(Way(name, wire, model / parts, seconds, _overlapped_step(work, seconds, workers, can_queue)))
     return sorted(found, key=lambda way: (way.step, way.sent))
 
 

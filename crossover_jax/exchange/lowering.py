@@ -356,7 +356,7 @@ def _mix(x: Array, sent: Array, received: list[Array], share: Sequence[Any], poo
 
 def _keep_agreed(mixed: Array, x: Array, sent: Array, received: list[Array], pool: Pool) -> Array:
     """Restore `x` wherever all peers sent what this worker sent. Rounding would let frozen weights drift."""
-    adds_exact_halves = sent is x and np.isin(pool.share, (0, 0.5, 1)).all()
+    adds_exact_halves = (sent is x or sent.dtype.itemsize == 2) and np.isin(pool.share, (0, 0.5, 1)).all()
     if adds_exact_halves or not received or not pool.keeps_agreement:
         return mixed
     is_agreed = reduce(jnp.logical_and, [message == sent for message in received])

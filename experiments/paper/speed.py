@@ -30,7 +30,7 @@ def measured_seconds(method: str) -> dict[int, float]:
 def predicted_seconds(method: str, num_workers: int) -> float:
     row = csv_rows.read(STEPS)[0]
     link = plan.Link(bits_per_second(row["rate"]) / 8, LATENCY_SECONDS)
-    ways = plan.ways(row["params"], num_workers, row["compute_s"], link)
+    ways = plan.ways(row["params"], num_workers, row["compute_s"], link, can_queue=False)
     return next(way.step for way in ways if (way.name, way.wire) == METHODS[method][1])
 
 

@@ -1,13 +1,17 @@
 """NCCL starts collectives in the order of their launches. So none that compute needs may follow a queued message."""
 
+import re
+
 import jax
 import numpy as np
+import optax
 import pytest
 from jax import lax
-from jax.sharding import Mesh
+from jax.sharding import AxisType, Mesh
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
+from crossover_jax.backends import gpus
 from crossover_jax.costs.overlap import Overlap, overlap
 from tests.backends import test_gpu_overlap as toy
 from tests.gpus import gpu_devices
@@ -64,3 +68,35 @@ def test_a_permute_of_the_model_waits_for_one_of_the_exchange(compile_step, monk
     monkeypatch.setattr(toy, "loss", loss)
     _, reported = compile_step(cj.crossover_sgd(toy.ADAM, 2, overlap=True, specs=toy.SPECS), 2)
     assert (reported.own_permutes, reported.queued, reported.byte_share) == (1, 1, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["two dtypes", "replicated", "explicit", "own jit"])
+def test_an_unchanged_optax_loop_has_one_message_in_flight(case, tmp_path):
+    axis_types = (AxisType.Explicit if case == "explicit" else AxisType.Auto,) * 2
+    mesh = Mesh(np.reshape(gpu_devices("h100:12x2"), (12, 2)), ("worker", "fsdp"), axis_types=axis_types)
+    specs = dict.fromkeys(toy.SPECS, P()) if case == "replicated" else toy.SPECS
+    params = {
+        "layers": jax.ShapeDtypeStruct((4, 510, 510), "float32"),
+        "head": jax.ShapeDtypeStruct((510, 30), "bfloat16" if case == "two dtypes" else "float32"),
+    }
+    tx = cj.as_optax(cj.crossover_sgd(toy.ADAM, 12, peers=3, wire="int8", overlap=True, specs=specs))
+    state = params, jax.eval_shape(tx.init, params)
+    state_specs = specs, cj.state_specs(state[1], params, specs)
+    loss = toy.loss
+    if case == "explicit":
+        loss = jax.sharding.auto_axes(loss, axes="fsdp", out_sharding=P())
+
+    def train_step(state, x):
+        params, opt_state = state
+        value, grads = jax.value_and_grad(loss)(params, x)
+        updates, opt_state = tx.update(grads, opt_state, params)
+        return (optax.apply_updates(params, updates), opt_state), value
+
+    step = cj.per_worker(train_step, mesh, out_specs=(state_specs, None))
+    if case == "own jit":
+        step = jax.jit(step, compiler_options=gpus.compiler_options(mesh))
+    batch = cj.abstract_copies(jax.ShapeDtypeStruct((1024, 510), "float32"), mesh, specs=P("fsdp"))
+    lowered = step.lower(cj.abstract_copies(state, mesh, specs=state_specs), batch)
+    _, launches = compile_and_read_launches(lowered, tmp_path, {"xla_gpu_enable_triton_gemm": False})
+    assert re.fullmatch("c*s[cm]*ec*", launches), launches

@@ -14,6 +14,7 @@ FROZEN = optax.set_to_zero()
 ALGORITHMS = {
     "overlapped": cj.crossover_sgd(FROZEN, 4, peers=3, wire="int8", overlap=True),
     "int4": cj.crossover_sgd(FROZEN, 4, peers=2, wire="int4"),
+    "bfloat16": cj.crossover_sgd(FROZEN, 4, wire="bfloat16"),
     "multi_gossip": cj.mix_after(FROZEN, cj.multi_gossip(4)),
     "thirds": cj.d_psgd(FROZEN, 4),
     "switch": cj.crossover_sgd(FROZEN, 4, peers=2, table=topology.cycle),
