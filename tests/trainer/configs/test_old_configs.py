@@ -118,6 +118,8 @@ def test_the_cases_have_all_27_keys():
 
 @cases
 def test_on_the_command_line(old, expected):
+    if expected.get("crossover.during"):  # parsing also applies the defaults for new runs
+        expected = expected | {"crossover.all_pairs": True}
     assert differences(parsed(*(f"--config.{key}={value}" for key, value in old.items()))) == expected
 
 

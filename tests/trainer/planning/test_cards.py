@@ -139,6 +139,7 @@ def planned_run(config, devices, cluster):
 
 
 @pytest.mark.parametrize(("platform", "layout", "algorithm", "optimizer", "model"), list(table()))
+@pytest.mark.filterwarnings("ignore:this step overlaps")  # as the two permutes of `d_psgd` do
 def test_the_step_lowers(platform, layout, algorithm, optimizer, model, tmp_path, monkeypatch):
     num_hosts, devices_per_host, layout_keys = LAYOUTS[layout]
     config = MODELS[model](tmp_path)

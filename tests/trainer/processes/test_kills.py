@@ -102,6 +102,8 @@ def test_a_killed_run_of_two_processes_ends_with_the_bits_of_an_undisturbed_one(
     expected = lasting(read_rows(tmp_path / "whole"))
     if keys["num_workers"] > 2:  # Gloo adds the workers' mean in another order than one process does
         expected[-1]["eval/mean/loss"] = pytest.approx(expected[-1]["eval/mean/loss"], rel=1e-4)
+        for key in ("consensus_distance", "eval/consensus/"):  # from that mean
+            expected[-1][key] = pytest.approx(expected[-1][key], rel=1e-6)
     assert lasting(read_rows(tmp_path / "killed")) == expected
     assert_is_the_optimum(read_model(tmp_path / "killed")[2])
 
