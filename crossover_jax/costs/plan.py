@@ -23,6 +23,17 @@ IDEAL_ALLREDUCE = "allreduce, beside the backward pass"  # a reference: `allredu
 OVERLAP_PEERS = 3  # at once, in int8
 
 
+def default_peers(num_workers: int) -> int:
+    """Return to how many peers overlapped Crossover sends each segment by default.
+
+    With eight workers one peer reaches the loss of three. With 32 it costs about 0.6 % of the loss.
+
+    >>> default_peers(8), default_peers(9)
+    (1, 3)
+    """
+    return 1 if num_workers <= 8 else OVERLAP_PEERS
+
+
 class Link(NamedTuple):
     """A link of every worker, the same in both directions."""
 
