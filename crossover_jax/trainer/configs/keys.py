@@ -437,7 +437,13 @@ ALGORITHMS = [
         is_open=True,
         unrecorded=False,
     ),
-    *_algorithm("allreduce", _exchange("wire", str, "the dtype of messages; None: float32", one_of(*GRADIENT_WIRES))),
+    *_algorithm(
+        "allreduce",
+        _exchange("wire", str, "the dtype of messages; None: float32", one_of(*GRADIENT_WIRES)),
+        _exchange(
+            "overlap", False, "average the gradients during the last backward pass", read_by=(MESH,), on_resume="free"
+        ),
+    ),
     *_algorithm(
         "crossover",
         _exchange("peers", 1, "workers that get each segment at once", COUNT, (MESH,)),
