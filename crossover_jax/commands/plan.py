@@ -1,6 +1,7 @@
-"""`plan`: how long a step takes on given links, for every algorithm."""
+"""`plan`: recommends an algorithm for given links, and prints the predicted step time of all others."""
 
 import argparse
+from typing import NamedTuple
 
 from crossover_jax._base.text_tables import as_table
 from crossover_jax.commands.declaration import Command, Flag, switch
@@ -18,6 +19,7 @@ COMMAND = Command(
         Flag("--compute-ms", "MS", "time of a step without communication", float, required=True),
         Flag("--dcn-gbps", "GBPS", "bandwidth of a worker's link to the others", float, required=True),
         Flag("--dcn-us", "US", "latency of that link", float, 50.0),
+        Flag("--micro-batches", "N", "micro-batches of a step; AllReduce overlaps only with the last", int, 1),
         Flag("--every", "N", "show outer steps too, every N steps", int, (), nargs="+"),
         Flag("--tokens", "N", "tokens per worker and step, to show bytes per token too", float),
         switch("--after", "advise an exchange after the step, as on CPUs, and not one that overlaps with compute"),
@@ -31,87 +33,77 @@ COMMAND = Command(
 )
 
 
+class _Workload(NamedTuple):
+    """The model, its step and its link: the first arguments of the functions in `costs.plan`."""
+
+    params: float
+    workers: int
+    compute: float  # seconds
+    link: plan.Link
+    inside: float  # seconds to average gradients inside a worker
+
+
 def run(args: argparse.Namespace) -> str:
-    if args.chips is None:
-        require("chips", None, args.ici_gbps is None, "be given with `--ici-gbps`")
-        args.chips = 1
-    for name in ("params", "workers", "dcn_gbps", "chips", *(["tokens"] if args.tokens is not None else [])):
-        require(name, getattr(args, name), getattr(args, name) > 0, "be positive")
+    """Return the command's output: the advice with its flags, and then the tables of step times."""
+    _check_flags(args)
+    workload = _make_workload(args)
+    sections = []
+    if args.compute_ms:  # else there is nothing to compare an exchange with
+        sections.append(_format_advice(workload, args, from_scratch=False))
+        from_scratch = _recommend(workload, args, from_scratch=True)
+        if from_scratch.take != _recommend(workload, args, from_scratch=False).take:
+            optimizer = "Muon" if from_scratch.is_diloco else "AdamW or Muon"
+            text = _format_advice(workload, args, from_scratch=True)
+            sections.append(f"To train from scratch, with {optimizer} as `opt`:\n{text}")
+    sections.append(_format_step_times(workload, args))
+    if args.every:
+        sections.append(_format_outer_steps(workload, args))
+    return "\n\n".join(sections)
+
+
+def _check_flags(args: argparse.Namespace) -> None:
+    require("chips", args.chips, args.chips is not None or args.ici_gbps is None, "be given with `--ici-gbps`")
+    for name in ("params", "workers", "dcn_gbps", "chips", "tokens", "micro_batches", "steps", "evaluations"):
+        value = getattr(args, name)
+        require(name, value, value is None or value > 0, "be positive")
     for name in ("compute_ms", "dcn_us", "ici_us"):
         require(name, getattr(args, name), getattr(args, name) >= 0, "not be negative")
-    require("steps", args.steps, args.steps is None or args.steps > 0, "be positive")
-    require("evaluations", args.evaluations, args.evaluations > 0, "be positive")
-    inside = 0.0
-    if args.chips > 1:
+    if args.chips not in (None, 1):
         require("ici_gbps", args.ici_gbps, (args.ici_gbps or 0) > 0, f"be positive for {args.chips} chips")
+
+
+def _make_workload(args: argparse.Namespace) -> _Workload:
+    """Convert the flags for the model and its links to bytes and seconds."""
+    inside = 0.0
+    if args.chips not in (None, 1):
         ici = plan.Link(1e9 * args.ici_gbps / 8, 1e-6 * args.ici_us)
         inside = plan.allreduce_seconds(4 * args.params, args.chips, ici)
     link = plan.Link(1e9 * args.dcn_gbps / 8, 1e-6 * args.dcn_us)
-    given = args.params, args.workers, 1e-3 * args.compute_ms, link, inside
-    advice = ""
-    if args.compute_ms:  # else there is nothing to compare an exchange with
-        usual = plan.recommend(*given, overlap=not args.after)
-        from_scratch = plan.recommend(*given, overlap=not args.after, from_scratch=True)
-        advice = _advice(usual, args)
-        if from_scratch.take != usual.take:
-            optimizer = "Muon" if from_scratch.is_diloco else "AdamW or Muon"
-            advice += f"To train from scratch, with {optimizer} as `opt`:\n{_advice(from_scratch, args)}"
-    text = _text_of_plan(*given, args.tokens, advice)
-    if not args.every:
-        return text
-    outer = _table_of_ways(plan.outer_ways(*given, args.every), args.tokens)
-    links = "".join(f"\n{_slowest_links(given, every)}" for every in args.every if every > plan.DILOCO_DELAY)
-    return f"{text}\n\nLess often, per step; what it costs in accuracy is another question:\n\n{outer}\n{links}"
+    return _Workload(args.params, args.workers, 1e-3 * args.compute_ms, link, inside)
 
 
-def _slowest_links(given: tuple[float, int, float, plan.Link, float], every: int) -> str:
-    rates = (plan.slowest_link_for_diloco(*given, every=every, stream=stream) for stream in (False, True))
-    blocking, streamed = ("none" if rate is None else f"{8 * rate / 1e6:.3g} Mbit/s" for rate in rates)
-    return (
-        f"The slowest link on which DiLoCo in int2, every {every}, adds at most 5 % to a step: {blocking} blocking, "
-        f"{streamed} streamed and overlapped."
+def _recommend(workload: _Workload, args: argparse.Namespace, *, from_scratch: bool) -> plan.Advice:
+    """Recommend an algorithm for a run of the trainer."""
+    return plan.recommend(
+        *workload, overlap=not args.after, from_scratch=from_scratch, micro_batches=args.micro_batches
     )
 
 
-def _table_of_ways(found: list[plan.Way], tokens: float | None) -> str:
-    rows = [
-        (_label(way), way.wire, f"{way.sent / 1e6:.4g} MB", _time(way.transfer), _time(way.step))
-        + ((f"{way.sent / tokens:.4g} B",) if tokens else ())
-        for way in found
+def _format_advice(workload: _Workload, args: argparse.Namespace, *, from_scratch: bool) -> str:
+    """Format the recommended algorithm as code and as flags, with the reason and its caveats."""
+    advice = _recommend(workload, args, from_scratch=from_scratch)
+    lines = [
+        f"Take  {advice.take}: {_format_seconds(advice.step)} a step.",
+        f"Flags {flags_of(advice)} --num_workers={args.workers}",
+        advice.reason,
     ]
-    return as_table(("algorithm", "wire", "sent", "exchange", "step", *(["per token"] if tokens else [])), rows)
-
-
-def _label(way: plan.Way) -> str:
-    return "reference: allreduce with perfect overlap" if way.name == plan.IDEAL_ALLREDUCE else way.name
-
-
-def _text_of_plan(
-    params: float, workers: int, compute: float, link: plan.Link, inside: float, tokens: float | None, advice: str
-) -> str:
-    found = plan.ways(params, workers, compute, link, inside)
-    title = f"{workers} workers, {params / 1e6:g} million parameters, {1e3 * compute:g} ms of compute, links of {link}"
-    title += f", {1e3 * inside:.3g} ms inside a worker" if inside else ""
-    groups = plan.groups(params, workers, compute, link, inside)
-    fewer = [(own.gossiping, own.members, _time(own.averaging), _time(own.step)) for own in groups]
-    return f"""{title}
-
-{advice}{_table_of_ways(found, tokens)}
-
-The reference hides behind the whole backward pass, which `allreduce_sgd` does not.
-Crossover, during, saves 5 % of the reference's step, both in float32, \
-{_rates(plan.where_it_pays(params, workers, compute, link, inside))}.
-
-The same workers in groups whose members average gradients over the same links (float32, during):
-
-{as_table(("gossiping", "members", "averaging", "step"), fewer)}"""
-
-
-def _advice(advice: plan.Advice, args: argparse.Namespace) -> str:
-    flags = f"{flags_of(advice)} --config.num_workers={args.workers}"
-    lines = [f"Take  {advice.take}: {_time(advice.step)} a step.", f"Flags {flags}", advice.reason]
-    if translate_advice(advice, name_algorithm(advice)).get("differences"):
+    keys = translate_advice(advice, name_algorithm(advice))
+    if keys.get("differences"):
         lines.append("The flags send weight deltas, as `advised(opt, advice, relative=True)` does in your own loop.")
+    if keys.get("allreduce.overlap"):
+        own_loop = plan.recommend(*workload, from_scratch=from_scratch)
+        lines.append(f"That holds for --micro-batches {args.micro_batches}: only the last one hides messages.")
+        lines.append(f"In your own loop, AllReduce blocks: take {own_loop.take} there.")
     if advice.overlaps and not args.after:
         lines.append("This counts on overlap with compute, which CPUs lack: for them, pass --after.")
     if args.steps is not None:
@@ -119,11 +111,60 @@ def _advice(advice: plan.Advice, args: argparse.Namespace) -> str:
         parts = ", ".join(f"{purpose} {size / 1e6:,.1f}" for purpose, size in sent.items())
         lines.append(f"In {args.steps} steps a worker sends {sum(sent.values()) / 1e6:,.1f} MB: {parts}.")
         lines.append(f"It writes {4 * args.params / 1e6:,.1f} MB to a checkpoint for each float32 copy in its state.")
-    return "\n".join(lines) + "\n\n"
+    return "\n".join(lines)
+
+
+def _format_step_times(workload: _Workload, args: argparse.Namespace) -> str:
+    """Format the predictions for the algorithms that exchange at every step, and for groups of workers."""
+    params, workers, compute, link, inside = workload
+    title = f"{workers} workers, {params / 1e6:g} million parameters, {1e3 * compute:g} ms of compute, links of {link}"
+    title += f", {1e3 * inside:.3g} ms inside a worker" if inside else ""
+    ways = [way for way in plan.ways(*workload, micro_batches=args.micro_batches) if way.name != plan.IDEAL_ALLREDUCE]
+    bandwidths = plan.where_it_pays(*workload, micro_batches=args.micro_batches)
+    groups = [
+        (group.gossiping, group.members, _format_seconds(group.averaging), _format_seconds(group.step))
+        for group in plan.groups(*workload)
+    ]
+    return f"""{title}
+
+{_format_table(ways, args.tokens)}
+
+Crossover, during, saves 5 % of the faster AllReduce's step, both in float32, {_format_bandwidth_range(bandwidths)}.
+
+The same workers in groups whose members average gradients over the same links (float32, during):
+
+{as_table(("gossiping", "members", "averaging", "step"), groups)}"""
+
+
+def _format_outer_steps(workload: _Workload, args: argparse.Namespace) -> str:
+    """Format the predictions for the algorithms that exchange only every `--every` steps."""
+    table = _format_table(plan.outer_ways(*workload, args.every), args.tokens)
+    links = "".join(f"\n{_format_slowest_links(workload, every)}" for every in args.every if every > plan.DILOCO_DELAY)
+    return f"Less often, per step; what it costs in accuracy is another question:\n\n{table}\n{links}"
+
+
+def _format_slowest_links(workload: _Workload, every: int) -> str:
+    """Say which bandwidth blocking and streamed DiLoCo need to add at most 5 % to a step."""
+    rates = (plan.slowest_link_for_diloco(*workload, every=every, stream=stream) for stream in (False, True))
+    blocking, streamed = ("none" if rate is None else f"{8 * rate / 1e6:.3g} Mbit/s" for rate in rates)
+    return (
+        f"The slowest link on which DiLoCo in int2, every {every}, adds at most 5 % to a step: {blocking} blocking, "
+        f"{streamed} streamed and overlapped."
+    )
+
+
+def _format_table(ways: list[plan.Way], tokens: float | None) -> str:
+    """Format each algorithm's bytes, exchange time and step time as a table."""
+    rows = [
+        (way.name, way.wire, f"{way.sent / 1e6:.4g} MB", _format_seconds(way.transfer), _format_seconds(way.step))
+        + ((f"{way.sent / tokens:.4g} B",) if tokens else ())
+        for way in ways
+    ]
+    return as_table(("algorithm", "wire", "sent", "exchange", "step", *(["per token"] if tokens else [])), rows)
 
 
 def flags_of(advice: plan.Advice) -> str:
-    """The flags by which `train` runs the advice, also where a shipped config has another exchange."""
+    """Return the flags by which `train` runs the advice, also where a shipped config has another exchange."""
     algorithm = name_algorithm(advice)
     keys = translate_advice(advice, algorithm)
     flags = [f"--algorithm={algorithm}", *(f"--config.{key}={value}" for key, value in keys.items())]
@@ -132,11 +173,11 @@ def flags_of(advice: plan.Advice) -> str:
     return " ".join(flags)
 
 
-def _time(seconds: float) -> str:
+def _format_seconds(seconds: float) -> str:
     return f"{1e3 * seconds:.4g} ms" if seconds < 10 else f"{seconds:.4g} s"
 
 
-def _rates(pays: tuple[float, float] | None) -> str:
+def _format_bandwidth_range(pays: tuple[float, float] | None) -> str:
     if pays is None:
         return "at no rate"
     low, high = (None if rate in plan.RATES[[0, -1]] else f"{8 * rate / 1e9:.3g} Gbit/s" for rate in pays)

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from crossover_jax.costs.plan import OVERLAP_PEERS, Advice
+from crossover_jax.costs.plan import Advice, default_peers
 
 
 def name_algorithm(advice: Advice) -> str:
@@ -26,9 +26,12 @@ def translate_advice(advice: Advice, algorithm: str) -> dict[str, Any]:
     """
     wire = None if advice.wire == "float32" else advice.wire
     own: dict[str, Any] = {}
-    if algorithm == "allreduce" and wire is not None:
-        own = {"wire": wire}
-    elif algorithm == "crossover_overlap" and advice.peers != OVERLAP_PEERS:
+    if algorithm == "allreduce":
+        if wire is not None:
+            own["wire"] = wire
+        if advice.overlaps:
+            own["overlap"] = True
+    elif algorithm == "crossover_overlap" and advice.peers != default_peers(advice.gossiping):
         own = {"peers": advice.peers}
     elif algorithm == "diloco":
         own = {"every": advice.every, "stream": advice.stream > 1}

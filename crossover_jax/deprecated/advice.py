@@ -3,6 +3,7 @@
 import re
 from typing import Any
 
+from crossover_jax.costs.advice import TRAINER_OVERLAPS
 from crossover_jax.costs.plan import MULTI_GOSSIP_ROUNDS, Advice
 
 
@@ -15,11 +16,12 @@ def setting_from_code(advice: Advice, name: str) -> Any:
 
     every = number_after("every=")
     streams = "stream=True" in advice.take
+    gossips_during = advice.gossiping > 1 and every is None and not advice.take.startswith("mix_after")
     settings = {
         "rounds": MULTI_GOSSIP_ROUNDS if "multi_gossip(" in advice.take else number_after("repeat(") or 1,
         "stream": every if streams else number_after("stream=") or 1,
         "every": every,
-        "overlaps": streams or (advice.gossiping > 1 and every is None and not advice.take.startswith("mix_after")),
+        "overlaps": streams or gossips_during or advice.take.endswith(TRAINER_OVERLAPS),
         "peers": number_after("peers=") or 1,
         "ahead": "overlap=True" in advice.take and every is None,
         "is_diloco": advice.take.startswith("diloco("),

@@ -92,18 +92,18 @@ def test_gossip_s_time_does_not_depend_on_the_number_of_workers_and_all_reduce_s
 
 def saved(rate, workers=16):
     link = plan.Link(rate, LINK.latency)
-    of_gossip, of_allreduce = (
+    of_gossip, *of_allreduces = (
         step_of(name, workers=workers, link=link).step
-        for name in ("crossover, during", "allreduce, beside the backward pass")
+        for name in ("crossover, during", "allreduce", "allreduce, overlapped")
     )
-    return 1 - of_gossip / of_allreduce
+    return 1 - of_gossip / min(of_allreduces)
 
 
 def test_between_the_rates_where_gossip_pays_it_saves_5_percent_and_beyond_them_less():
     low, high = plan.where_it_pays(1e6, 16, 0.09, LINK)
     assert low == plan.RATES[0]
     assert saved(high) > 0.05 > saved(1.02 * high)
-    assert high == pytest.approx(7.5e6 / (0.09 / 0.95 - 0.034), rel=0.02)  # 0.03 + 0.004 + 7.5e6 / rate = 0.09 / 0.95
+    assert high == pytest.approx(7.5e6 / (0.09 / 0.95 - 0.094), rel=0.02)  # 0.09 + 0.004 + 7.5e6 / rate = 0.09 / 0.95
     low, high = plan.where_it_pays(1e6, 2, 0.09, LINK)  # two workers send the same: slow links leave nothing to save
     assert saved(0.98 * low, 2) < 0.05 < saved(low, 2)
     assert saved(high, 2) > 0.05 > saved(1.02 * high, 2)
@@ -143,6 +143,7 @@ def test_the_command_prints_the_table_and_refuses_in_one_line(capsys):
         (["--chips", "4", "--ici-gbps", "0"], "`--ici-gbps` must be positive for 4 chips, got 0."),
         (["--chips", "0"], "`--chips` must be positive, got 0."),
         (["--ici-gbps", "400"], "`--chips` must be given with `--ici-gbps`, got nothing."),
+        (["--micro-batches", "0"], "`--micro-batches` must be positive, got 0."),
         (["--dcn-us", "-1"], "`--dcn-us` must not be negative, got -1."),
         (["--compute-ms", "-1"], "`--compute-ms` must not be negative, got -1."),
     ):
@@ -230,14 +231,52 @@ def test_what_is_recommended_can_be_written_so(workers, rate):
 def test_the_command_says_what_to_take_and_why(capsys):
     given = ["plan", "--params", "25.6e6", "--workers", "64", "--compute-ms", "200", "--dcn-gbps"]
     assert main([*given, "10"]) == 0
-    shown = capsys.readouterr().out
-    assert 'Take  crossover_sgd(opt, 64, peers=3, wire="int8", overlap=True): 200 ms a step.\n' in shown
-    assert "Flags --algorithm=crossover_overlap --config.num_workers=64\n" in shown
-    assert "An all-reduce in bfloat16 would make a step 1.4 times as long as its compute" in shown
+    take, flags, reason, *_ = capsys.readouterr().out.splitlines()
+    assert take == 'Take  crossover_sgd(opt, 64, peers=3, wire="int8", overlap=True): 200 ms a step.'
+    assert flags == "Flags --algorithm=crossover_overlap --num_workers=64"
+    assert "An overlapped all-reduce in bfloat16 would make a step 1.07 times" in reason  # 15 % of 80.6 + 9.6 ms
     assert main([*given, "200"]) == 0
     assert "Take  allreduce_sgd(opt): 208.4 ms a step." in capsys.readouterr().out
     with pytest.raises(ValueError, match="`compute` must be positive to hide an exchange behind, got 0"):
         plan.recommend(1e6, 4, 0.0, LINK)
+
+
+@pytest.mark.parametrize(
+    ("transfer", "micro_batches", "latency", "step"),
+    [(1.0, 1, 0.0, 6.15), (10.0, 1, 0.0, 12.0), (1.0, 4, 0.0, 6.15), (2.0, 4, 0.0, 7.0), (2.0, 4, 0.1, 10.2)],
+)
+def test_allreduce_hides_most_bytes_behind_the_last_backward_pass(transfer, micro_batches, latency, step):
+    ways = plan.ways(1e6, 2, 6.0, plan.Link(4e6 / transfer, latency), micro_batches=micro_batches)
+    assert {way[:2]: way.step for way in ways}["allreduce, overlapped", "float32"] == pytest.approx(step)
+
+
+BFLOAT16 = "--algorithm=allreduce --config.allreduce.wire=bfloat16"
+
+
+@pytest.mark.parametrize(
+    ("given", "flags"),
+    [  # an all-reduce of eight workers sends 224 Gbit in bfloat16, and one peer 65 Gbit
+        ("--workers 8 --dcn-gbps 1200", BFLOAT16),
+        ("--workers 8 --dcn-gbps 400", "--algorithm=allreduce --config.allreduce.overlap=True"),
+        ("--workers 8 --dcn-gbps 400 --micro-batches 4", f"{BFLOAT16} --config.allreduce.overlap=True"),
+        ("--workers 8 --dcn-gbps 200", f"{BFLOAT16} --config.allreduce.overlap=True"),
+        ("--workers 8 --dcn-gbps 200 --micro-batches 4", "--algorithm=crossover_overlap"),
+        ("--workers 8 --dcn-gbps 400 --dcn-us 20000", "--algorithm=crossover_overlap"),
+        ("--workers 8 --dcn-gbps 16", "--algorithm=crossover_overlap"),
+        ("--workers 9 --dcn-gbps 50", "--algorithm=crossover_overlap"),
+        ("--workers 9 --dcn-gbps 16", "--algorithm=crossover_overlap --config.crossover_overlap.peers=1"),
+    ],
+)
+def test_the_flags_for_8b_from_scratch(given, flags, capsys):
+    assert main(["plan", "--params", "8e9", "--compute-ms", "4000", *given.split()]) == 0
+    shown = capsys.readouterr().out
+    assert re.findall(r"Flags (.*) --num_workers", shown)[-1] == flags
+    assert ("In your own loop, AllReduce blocks" in shown) == ("allreduce.overlap" in flags)
+
+
+@pytest.mark.parametrize("options", [{}, {"micro_batches": 1, "overlap": False}])
+def test_no_overlapped_allreduce_is_advised_for_own_loops_or_cpus(options):
+    assert plan.recommend(8e9, 8, 4.0, plan.Link(400e9 / 8, 5e-5), **options).gossiping == 8
 
 
 def test_the_command_gives_the_bytes_of_a_run_without_overlap(capsys):
@@ -336,7 +375,9 @@ def test_an_advice_is_six_fields_and_one_made_of_them_has_the_same_settings(from
         ]
 
     for rate in np.geomspace(1e3, 1e9, 40):
-        advice = plan.recommend(1e6, 32, 1.0, plan.Link(rate, 0.0), overlap=overlap, from_scratch=from_scratch)
+        advice = plan.recommend(
+            1e6, 32, 1.0, plan.Link(rate, 0.0), overlap=overlap, from_scratch=from_scratch, micro_batches=1
+        )
         take, gossiping, members, wire, step, reason = advice
         assert settings(advice) == list(vars(advice).values())  # they are stored, and not read from `take`
         by_hand = plan.Advice(take, gossiping, members, wire, step, reason)

@@ -1,0 +1,108 @@
+"""Describes a recommended algorithm: its settings, the code that builds it, and the bytes that it sends."""
+
+from typing import NamedTuple
+
+from crossover_jax.costs.transfers import ALL_BYTES, BYTES, INT2_BYTES
+from crossover_jax.topology.dense import needs_all_pairs
+
+TRAINER_OVERLAPS = "  # overlapped by the trainer"  # in a loop of your own, `allreduce_sgd` blocks
+
+
+class _AdviceFields(NamedTuple):
+    take: str  # the code to write
+    gossiping: int  # how many workers gossip; 1: none, all average their gradients
+    members: int  # of each gossiping worker
+    wire: str
+    step: float  # seconds
+    reason: str
+
+
+class Advice(_AdviceFields):
+    """What to take, and why. Programs unpack it into its six fields, so the settings of the exchange are attributes."""
+
+    rounds: int  # exchanges per step
+    stream: int  # each step sends one of so many parts of the model
+    every: int | None  # inner steps per outer step; None without outer steps
+    overlaps: bool  # whether messages travel during the gradient, not after the update
+    is_diloco: bool  # whether outer steps take the mean of all workers, and do not gossip
+    peers: int  # that get each segment at once
+    ahead: bool  # whether messages carry a prediction of the update
+
+    @classmethod
+    def of(
+        cls,
+        gossiping: int,
+        wire: str,
+        step: float,
+        reason: str,
+        *,
+        members: int = 1,
+        rounds: int = 1,
+        stream: int = 1,
+        every: int | None = None,
+        overlaps: bool = False,
+        is_diloco: bool = False,
+        peers: int = 1,
+        ahead: bool = False,
+    ) -> "Advice":
+        """The advice to take these settings, with the code that spells them.
+
+        >>> Advice.of(8, "int4", step=1.0, reason="", stream=4).take
+        'mix_after(opt, crossover(8, wire="int4", stream=4))'
+        """
+        mix = _mix_code(gossiping, wire, rounds, stream, all_pairs=overlaps and needs_all_pairs(gossiping))
+        if gossiping == 1:
+            take = "allreduce_sgd(opt)" if wire == "float32" else f'allreduce_sgd(opt, wire="{wire}")'
+            if overlaps:
+                take += TRAINER_OVERLAPS
+        elif ahead:
+            take = f'crossover_sgd(opt, {gossiping}, peers={peers}, wire="{wire}", overlap=True)'
+        elif is_diloco:
+            take = f"diloco(opt, every={every}{', stream=True' if stream > 1 else ''})"
+        elif every is not None:
+            take = f"outer(opt, outer_opt, {mix}, every={every})"
+        else:
+            take = f"{'mix_during' if overlaps else 'mix_after'}(opt, {mix})"
+        advice = cls(take, gossiping, members, wire, step, reason)
+        vars(advice).update(
+            rounds=rounds, stream=stream, every=every, overlaps=overlaps, is_diloco=is_diloco, peers=peers, ahead=ahead
+        )
+        return advice
+
+
+def _mix_code(workers: int, wire: str, rounds: int, parts: int, *, all_pairs: bool) -> str:
+    if rounds > 1:
+        return f"multi_gossip({workers})"
+    arguments = [str(workers)]
+    if wire != "float32":
+        arguments.append(f'wire="{wire}"')
+    if parts > 1:
+        arguments.append(f"stream={parts}")
+    if all_pairs:
+        arguments.append("all_pairs=True")
+    return f"crossover({', '.join(arguments)})"
+
+
+def sent_in_a_run(params: float, workers: int, advice: Advice, steps: int, evaluations: int) -> dict[str, float]:
+    """The bytes that a gossiping worker, or one of an AllReduce, sends in a run of the trainer, by purpose.
+
+    The last of the `evaluations` takes an exact mean. On a narrow wire the others take it from differences in int8.
+    AllReduce needs none, and `diloco` only the last, if it streams or the run ends between two outer steps.
+
+    >>> sent_in_a_run(100, 4, Advice.of(4, "float32", step=1.0, reason=""), steps=10, evaluations=3)
+    {'exchange': 4000.0, 'evaluations': 1200.0, 'last mean': 600.0}
+    """
+    peers = workers if advice.gossiping == 1 else advice.gossiping
+    ring = 2 * (peers - 1) / peers * params
+    if advice.is_diloco:
+        num_means, steps_left = divmod(steps, advice.every or 1)
+        last_mean = ring * BYTES["float32"] if steps_left or advice.stream > 1 else 0.0
+        if advice.stream > 1:
+            num_means = steps / advice.stream
+        return {"exchange": num_means * ring * INT2_BYTES, "evaluations": 0.0, "last mean": last_mean}
+    if advice.gossiping == 1:
+        return {"exchange": steps * ring * BYTES[advice.wire], "evaluations": 0.0, "last mean": 0.0}
+    models = advice.rounds * advice.peers / advice.stream
+    exchange = steps // (advice.every or 1) * models * ALL_BYTES[advice.wire] * params
+    early = ring * BYTES["float32" if advice.wire == "float32" else "int8"]
+    return {"exchange": exchange, "evaluations": (evaluations - 1) * early, "last mean": ring * BYTES["float32"]}

@@ -1,0 +1,218 @@
+"""Predicts the step time of each algorithm on a given link.
+
+A message counts as hidden behind compute only if our programs, compiled for GPUs, overlap it.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from crossover_jax.costs.transfers import (
+    ALL_BYTES,
+    BYTES,
+    INT2_BYTES,
+    Link,
+    allreduce_seconds,
+    diloco_seconds,
+    gossip_seconds,
+)
+from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS
+
+BACKWARD = 2 / 3  # of a gradient's time, in which gradients of the last layers can already travel
+IDEAL_ALLREDUCE = "allreduce, beside the backward pass"  # a lower bound for any trainer, which none reaches
+OVERLAPPED_ALLREDUCE = "allreduce, overlapped"  # the trainer's `allreduce.overlap`
+OVERLAPPING_SHARE = 0.85  # of its bytes, compiled for a decoder of 8B: the embedding and the head stay exposed
+ALLREDUCE_BUCKETS = 32  # it sends layer by layer, and each message pays the latency; that decoder has so many layers
+OVERLAP_PEERS = 3  # at once, in int8
+HIDDEN = 1.05  # an exchange counts as hidden if it makes a step at most so many times as long
+RATES = np.geomspace(1e3, 1e14, 2201)  # bytes per second
+
+
+class Way(NamedTuple):
+    """An algorithm with its order and wire format, and what it costs per step."""
+
+    name: str
+    wire: str
+    sent: float  # bytes per worker and step
+    transfer: float  # seconds of the exchange by itself
+    step: float  # seconds of a step
+
+
+def _overlapped_step(work: float, transfer: float, workers: int, can_queue: bool = True) -> float:
+    """Predict the seconds of a step whose gossip overlaps with its compute.
+
+    Too many workers for one all-to-all send permutes, which queue. Compute waits for all but the last of these, and
+    that one is too small a share to count.
+    """
+    return work + transfer if can_queue and workers > MAX_ALL_PAIRS_WORKERS else max(work, transfer)
+
+
+def overlapped_allreduce_step(compute: float, transfer: float, micro_batches: int) -> float:
+    """Predict the seconds of a step whose all-reduce overlaps with the backward pass of the last micro-batch.
+
+    >>> overlapped_allreduce_step(compute=6.0, transfer=3.0, micro_batches=4)
+    8.0
+    """
+    last_backward_pass = BACKWARD * compute / micro_batches
+    return compute + transfer - min(OVERLAPPING_SHARE * transfer, last_backward_pass)
+
+
+def diloco_step(params: float, workers: int, work: float, link: Link, every: int, stream: bool, overlap: bool) -> float:
+    """The mean seconds of a step of `diloco`, of which `work` are compute. Only a streamed exchange can overlap.
+
+    Both forms send the same bytes, but the streamed one has its latencies in every step.
+    """
+    if not stream:
+        return work + diloco_seconds(params, workers, link) / every
+    seconds = diloco_seconds(params / every, workers, link)
+    return max(work, seconds) if overlap else work + seconds
+
+
+def ways(
+    params: float,
+    workers: int,
+    compute: float,
+    link: Link,
+    inside: float = 0.0,
+    *,
+    can_queue: bool = True,
+    micro_batches: int = 1,
+) -> list[Way]:
+    """All ways to train with `workers` workers and an exchange at every step, the fastest first. Times are in seconds.
+
+    `inside` is the time to average gradients inside a worker. AllReduce is listed three times: blocking, as in
+    `allreduce_sgd`; "overlapped" with the last of the `micro_batches`, as the trainer can; and "beside the backward
+    pass", a lower bound in which all bytes overlap with all backward passes. "Streamed" mixes a
+    part of the model per step (`stream`), if an exchange takes longer than a step: as fast, but slower to agree.
+    `can_queue=False` is for workers of one device, whose compute has no collective that could wait behind a message.
+    Raises `ValueError` for fewer than two workers, for no parameters or micro-batches, and for a negative time.
+    """
+    if workers < 2:
+        raise ValueError(f"`workers` must be at least 2, got {workers}.")
+    if params <= 0:
+        raise ValueError(f"`params` must be positive, got {params:g}.")
+    if compute < 0:
+        raise ValueError(f"`compute` must not be negative, got {compute:g}.")
+    if micro_batches < 1:
+        raise ValueError(f"`micro_batches` must be at least 1, got {micro_batches}.")
+    # Transfers beside the backward pass can start when it starts.
+    forward = (1 - BACKWARD) * compute
+    found, work = [], compute + inside
+    for wire in ("float32", "bfloat16"):
+        model = BYTES[wire] * params
+        sent, seconds = 2 * (workers - 1) / workers * model, allreduce_seconds(model, workers, link)
+        found.append(Way("allreduce", wire, sent, seconds, work + seconds))
+        beside = max(compute, forward + inside + seconds)
+        found.append(Way(IDEAL_ALLREDUCE, wire, sent, seconds, beside))
+        seconds = ALLREDUCE_BUCKETS * allreduce_seconds(model / ALLREDUCE_BUCKETS, workers, link)
+        step = inside + overlapped_allreduce_step(compute, seconds, micro_batches)
+        found.append(Way(OVERLAPPED_ALLREDUCE, wire, sent, seconds, step))
+    for wire, each in BYTES.items():
+        model = each * params
+        for rounds in (1, 3) if wire == "int8" else (1,):
+            name = "crossover" if rounds == 1 else f"crossover, {rounds} rounds"
+            sent, seconds = rounds * model, gossip_seconds(model, link, rounds)
+            found.append(Way(name, wire, sent, seconds, work + seconds))
+            first = seconds / rounds  # later rounds wait for the gradient
+            step = _overlapped_step(work, first, workers, can_queue) + (seconds - first)
+            found.append(Way(f"{name}, during", wire, sent, seconds, step))
+        if wire == "int8" and (peers := min(OVERLAP_PEERS, workers - 1)) > 1:
+            seconds = gossip_seconds(peers * model, link)
+            step = _overlapped_step(work, seconds, workers, can_queue)
+            found.append(Way(f"crossover, {peers} peers, during", wire, peers * model, seconds, step))
+        # If an exchange takes longer than the work of a step, each step sends only a part of the model.
+        if work and (parts := math.ceil(gossip_seconds(model, link) / work)) > 1:
+            name, seconds = f"crossover, streamed over {parts} steps", gossip_seconds(model / parts, link)
+            found.append(Way(name, wire, model / parts, seconds, _overlapped_step(work, seconds, workers, can_queue)))
+    return sorted(found, key=lambda way: (way.step, way.sent))
+
+
+def outer_ways(
+    params: float, workers: int, compute: float, link: Link, inside: float = 0.0, every: Sequence[int] = (16, 64)
+) -> list[Way]:
+    """Ways to train that exchange only after every `every` steps, the fastest first; seconds and bytes are per step.
+
+    An "overlapped" exchange overlaps with all these steps (`outer(..., overlap=True)` in a `period`). `ways` has none
+    of these: they exchange less, which costs accuracy (docs/results.md). Raises `ValueError` for `every` < 1.
+    """
+    found, work = [], compute + inside
+    for k in every:
+        if k < 1:
+            raise ValueError(f"`every` must be at least 1, got {k}.")
+        sent, seconds = 2 * (workers - 1) / workers * 4 * params, allreduce_seconds(4 * params, workers, link)
+        found.append(Way(f"DiLoCo, every {k}", "float32", sent / k, seconds, work + seconds / k))
+        for name, parts in ((f"DiLoCo, every {k}", 1), (f"DiLoCo, every {k}, streamed and overlapped", k)):
+            step = diloco_step(params, workers, work, link, k, stream=parts > 1, overlap=True)
+            seconds = diloco_seconds(params / parts, workers, link)
+            found.append(Way(name, "int2", sent * INT2_BYTES / 4 / k, seconds, step))
+        for wire, each in ALL_BYTES.items():
+            sent, seconds = each * params, gossip_seconds(each * params, link)
+            found.append(Way(f"gossip outer, every {k}", wire, sent / k, seconds, work + seconds / k))
+            step = _overlapped_step(work, seconds / k, workers)
+            found.append(Way(f"gossip outer, every {k}, overlapped", wire, sent / k, seconds, step))
+    return sorted(found, key=lambda way: (way.step, way.sent))
+
+
+def where_it_pays(
+    params: float, workers: int, compute: float, link: Link, inside: float = 0.0, *, micro_batches: int = 1
+) -> tuple[float, float] | None:
+    """The bandwidths, in bytes per second, between which float32 gossip saves 5 % of AllReduce's step; None: at none.
+
+    Bandwidths are in bytes per second, and None means at none. An end of `RATES` stands for all bandwidths beyond it.
+    Both send float32, and AllReduce takes the faster of its blocking and overlapped forms. With two workers both
+    send the same, so neither pays off on slow links.
+    """
+
+    def saves(rate: float) -> bool:
+        found = ways(params, workers, compute, link._replace(rate=rate), inside, micro_batches=micro_batches)
+        by_name = {way.name: way.step for way in found if way.wire == "float32"}
+        return by_name["crossover, during"] < 0.95 * min(by_name["allreduce"], by_name[OVERLAPPED_ALLREDUCE])
+
+    # Found by trying: steps are maxima of sums, and a formula would need a case for each order of their terms.
+    rates = [rate for rate in RATES.tolist() if saves(rate)]
+    return (rates[0], rates[-1]) if rates else None
+
+
+def slowest_link_for_diloco(
+    params: float, workers: int, compute: float, link: Link, inside: float = 0.0, *, every: int, stream: bool
+) -> float | None:
+    """The least bytes per second at which `diloco` lengthens a step by at most 5 %; None: its latency alone does more.
+
+    The streamed form overlaps with compute. Of `link`, only the rate is varied.
+    """
+    work = compute + inside
+    for rate in RATES.tolist():
+        if diloco_step(params, workers, work, link._replace(rate=rate), every, stream, overlap=True) <= HIDDEN * work:
+            return rate
+    return None
+
+
+class Groups(NamedTuple):
+    """Some gossiping workers, each of several members that average their gradients."""
+
+    gossiping: int
+    members: int
+    averaging: float  # seconds, among members
+    step: float  # seconds
+
+
+def groups(
+    params: float, workers: int, compute: float, link: Link, inside: float = 0.0, each: float = 4.0, rounds: int = 1
+) -> list[Groups]:
+    """Split the workers into groups: members average gradients, and the groups gossip (`during`) over the same links.
+
+    One entry for each number of members that divides `workers`. Each member sends its part of the group's model, `each`
+    bytes per parameter in each of the `rounds`; then the members gather the whole. Only the first round overlaps
+    with compute.
+    """
+    found = []
+    for members in (m for m in range(workers // 2, 0, -1) if workers % m == 0):
+        averaging = allreduce_seconds(4 * params, members, link)  # 0 for one
+        gathering = averaging / 2
+        one_round = gossip_seconds(each * params / members, link)
+        step = _overlapped_step(compute + inside, one_round, workers // members)
+        step = step + (rounds - 1) * one_round + averaging + gathering
+        found.append(Groups(workers // members, members, averaging, step))
+    return found
