@@ -1,4 +1,4 @@
-"""An exchange in which every worker sends equally many segments to every other, as a single collective.
+"""Sends a gossip round as one all-to-all, if every worker sends equally many segments to every other.
 
 NCCL launches collectives in one order, so FSDP's all-gathers would wait for all but the last of several permutes
 (docs/design.md). Segments are the rows of one array here, so the program does not grow with the number of workers.
@@ -30,7 +30,9 @@ COLLECTIVES = ("ppermute", "all_to_all")
 
 
 class Routes(NamedTuple):
-    """The n − 1 messages of a step. Each has a fixed permutation of the workers, and equally many slots for segments.
+    """The plan of which segments a worker sends to which of the n − 1 others at each step.
+
+    Each of the n − 1 messages has a fixed permutation of the workers, and equally many slots for segments.
 
     The segments that a step sends are its *rows*. A row takes one slot for each of its peers.
     """
@@ -38,7 +40,7 @@ class Routes(NamedTuple):
     sources: Int[np.ndarray, "messages workers"]  # from whom each worker receives
     segments: Int[np.ndarray, "period rows"]
     slots: Int[np.ndarray, "period rows peers"]  # numbered through all messages
-    share: float  # of each peer
+    share: float  # the mixing weight of each peer
 
 
 def find_routes(pool: Pool, cut: Cut, table: Table) -> Routes | None:
@@ -73,7 +75,9 @@ def exchange_rows(
     axis: str,
     collective: str,
 ) -> list[Array]:
-    """Exchange a device's leaves, and return their changes Σ_j share (Q(x_j) − Q(x_i)), in float32 or wider.
+    """Exchange a device's leaves with all other workers, and return the update that gossip adds to each leaf.
+
+    The update is Σ_j share (Q(x_j) − Q(x_i)), in float32 or wider.
 
     With the `token` of `gpus.gradient_token`, the messages are in flight while the gradient is computed.
     """
@@ -95,7 +99,7 @@ def exchange_rows(
 
 
 def apply_change(x: Array, change: Array) -> Array:
-    """Add a change of `exchange_rows` to its leaf. A rounded message may have pushed it beyond the largest number."""
+    """Add a gossip update to its leaf, clipped so that rounding cannot overflow the leaf's dtype."""
     mixed = x.astype(change.dtype) + change
     if not jnp.iscomplexobj(x):
         largest = jnp.asarray(jnp.finfo(x.dtype).max, change.dtype)
@@ -104,7 +108,10 @@ def apply_change(x: Array, change: Array) -> Array:
 
 
 def _send_all_to_all(rows: Array, step: Array, token: Array | None, routes: Routes, axis: str) -> list[Array]:
-    """Send the rows. Returns this worker's own, and then those of each row's first peer, second peer, and so on."""
+    """Send each segment to its peers in one all-to-all, and return the sent and the received segments.
+
+    The result has this worker's own rows, and then those of each row's first peer, second peer, and so on.
+    """
     worker = lax.axis_index(axis)
     num_messages, num_workers = routes.sources.shape
     sources = jnp.asarray(routes.sources.T)[worker]
@@ -123,7 +130,7 @@ def _send_all_to_all(rows: Array, step: Array, token: Array | None, routes: Rout
 
 
 def _send_permutes(rows: Array, step: Array, token: Array | None, routes: Routes, axis: str) -> list[Array]:
-    """Send the same messages as `_send_all_to_all`, each by a `ppermute`."""
+    """Send each segment to its peers, with one `ppermute` per worker. Returns what `_send_all_to_all` does."""
     messages: list[Array] = []
     for contents, sources in zip(_rows_in_slots(routes, step), routes.sources.tolist(), strict=True):
         message = _take_rows(rows, contents)
@@ -135,6 +142,7 @@ def _send_permutes(rows: Array, step: Array, token: Array | None, routes: Routes
 
 
 def _rows_in_slots(routes: Routes, step: Array) -> Int[Array, "messages slots"]:
+    """Return which of the step's segments goes into each slot of each message."""
     period, _, num_peers = routes.slots.shape
     rows = np.argsort(routes.slots.reshape(period, -1), axis=1).astype(np.int32) // num_peers
     return row_at(rows, step).reshape(len(routes.sources), -1)
@@ -156,6 +164,8 @@ class _RowCodec:
         self._seams = seams and seams.of(segments)
 
     def encode(self) -> Array:
+        """Pack the leaves into one row per segment, and quantize the rows that this step sends."""
+
         def encode_row(row: Array, seams: Seams | None) -> Array:
             return self._wire._replace(seams=seams).encode(row)
 
@@ -165,13 +175,15 @@ class _RowCodec:
         return jax.vmap(encode_row)(rows, self._seams)
 
     def decode(self, messages: Array) -> Array:
+        """Dequantize one message per segment, to float32 or wider."""
+
         def decode_row(message: Array, seams: Seams | None) -> Array:
             return self._wire._replace(seams=seams).decode(message, self._row)
 
         return jax.vmap(decode_row)(messages, self._seams).astype(widened(self._row.dtype))
 
     def unpack(self, rows: Any) -> dict[int, Array]:
-        """Return the leaves by their numbers, with zeros in the segments that were not sent."""
+        """Split segments back into leaves, keyed by leaf index, with zeros for the segments that were not sent."""
         if len(self._segments) < self._num_segments:
             is_row = jnp.arange(self._num_segments, dtype=jnp.int32)[:, None] == self._segments[None]
             rows = jnp.where(is_row.any(1, keepdims=True), _take_rows(rows, is_row.argmax(1)), 0)
@@ -180,13 +192,14 @@ class _RowCodec:
 
 
 def _join_dtypes(arrays: list[Array]) -> Array:
-    """Put rows side by side, as bytes if there are several arrays: a collective takes only one dtype."""
+    """Concatenate arrays of different dtypes as bytes, because a collective takes only one dtype."""
     if len(arrays) == 1:
         return arrays[0]
     return jnp.concatenate([array.view(jnp.uint8) for array in arrays], axis=1)
 
 
 def _split_dtypes(joined: Array, like: list[Array]) -> list[Array]:
+    """Split concatenated bytes back into arrays with the shapes and dtypes of `like`."""
     if len(like) == 1:
         return [joined]
     parts = lax.split(joined, [array.shape[1] * array.dtype.itemsize for array in like], axis=1)

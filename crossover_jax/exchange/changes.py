@@ -1,4 +1,6 @@
-"""The mean of the workers' changes, as pure functions of messages. Collectives or sockets may carry these.
+"""Encodes, checks and averages DiLoCo's pseudo-gradients, here called *changes*.
+
+These are pure functions of messages, which collectives or sockets may carry.
 
 Each of n owners has one row of the values. A worker encodes its change, and sends row j to owner j. The owner averages
 what it gets, and sends that mean to all.
@@ -26,20 +28,22 @@ from crossover_jax.exchange.means import BUCKET_BYTES, buckets
 from crossover_jax.exchange.wire import Seams, Wire, seams_of
 
 Rows = list[Array]  # `[rows, length]` for each bucket of leaves; the last axis alone for one row
-NORM_BYTES = 2  # a bfloat16, behind each message of a change
-LEAST_RATIO = 16  # of a refused norm to the median
-HARMLESS_SHARE = 0.01  # of the norm of φ; no smaller change is refused
-GROWTH = 4  # of a healthy norm, beyond its history
+NORM_BYTES = 2  # each message of a change ends with its norm, as a bfloat16
+LEAST_RATIO = 16  # a rejected norm is more than this multiple of the median
+HARMLESS_SHARE = 0.01  # a change below this share of the outer parameters' norm is never rejected
+GROWTH = 4  # a healthy norm may grow by this factor over earlier ones
 
 
 class _Bucket(NamedTuple):
+    """Leaves of one dtype that are concatenated and quantized together."""
+
     leaves: list[int]
     row: jax.ShapeDtypeStruct
-    seams: Seams | None  # of each row
+    seams: Seams | None  # the leaf boundaries in each row
 
 
 class Codec:
-    """Lays leaves out as one row for each owner, and turns a row of all leaves into a single message.
+    """Splits a model into equal rows, one for each worker that averages a part, and encodes each row as bytes.
 
     Args:
       leaves: arrays or their shapes, in float32 or wider.
@@ -60,10 +64,11 @@ class Codec:
 
     @property
     def row(self) -> list[jax.ShapeDtypeStruct]:
-        """The shapes of one row."""
+        """The shape and dtype of one worker's part of each bucket of leaves."""
         return [bucket.row for bucket in self._buckets]
 
     def to_rows(self, leaves: Sequence[Array]) -> Rows:
+        """Concatenate the leaves of each bucket, and reshape them to one equally long row per worker."""
         rows = []
         for bucket in self._buckets:
             values = concatenate([leaves[i].reshape(-1) for i in bucket.leaves])
@@ -74,6 +79,7 @@ class Codec:
         return rows
 
     def to_leaves(self, rows: Rows) -> list[Array]:
+        """Split the rows of `to_rows` back into leaves of their original shapes."""
         leaves = {}
         for bucket, values in zip(self._buckets, rows, strict=True):
             sizes = [math.prod(self._shapes[i]) for i in bucket.leaves]
@@ -81,18 +87,24 @@ class Codec:
         return [leaves[i].reshape(shape) for i, shape in enumerate(self._shapes)]
 
     def encode(self, row: Rows, owner: Any) -> UInt8[Array, " bytes"]:
+        """Quantize the part of the model that worker `owner` averages, and return it as bytes."""
         encoded = [self._wire_of(bucket, owner).encode(x) for bucket, x in zip(self._buckets, row, strict=True)]
         return jnp.concatenate([values.view(jnp.uint8) for values in encoded])
 
     def decode(self, message: UInt8[Array, " bytes"], owner: Any) -> Rows:
+        """Dequantize a message that holds worker `owner`'s part of the model."""
         return [wire.decode(encoded, row).astype(row.dtype) for wire, encoded, row in self._split(message, owner)]
 
     def largest(self, message: UInt8[Array, " bytes"], owner: Any) -> Float[Array, ""]:
-        """The largest magnitude in a message. It is infinite if one is not finite: a maximum may drop NaN."""
+        """Return the largest absolute value in a message, or infinity if any value is not finite.
+
+        A plain maximum may drop NaN.
+        """
         sizes = [wire.magnitudes(encoded, row) for wire, encoded, row in self._split(message, owner)]
         return jnp.stack([jnp.where(jnp.isfinite(x), x, jnp.inf).max().astype(jnp.float32) for x in sizes]).max()
 
     def _split(self, message: UInt8[Array, " bytes"], owner: Any) -> Iterator[tuple[Wire, Array, jax.ShapeDtypeStruct]]:
+        """Split a message by bucket, and yield each bucket's encoding, encoded values and decoded shape."""
         start = 0
         for bucket in self._buckets:
             wire = self._wire_of(bucket, owner)
@@ -102,11 +114,12 @@ class Codec:
             start = end
 
     def _wire_of(self, bucket: _Bucket, owner: Any) -> Wire:
+        """Return the quantizer for one row of a bucket, which knows where leaves begin in that row."""
         return self._wire._replace(seams=bucket.seams and bucket.seams.of(owner))
 
 
 def encode_change(codec: Codec, change: Rows, norm: Array | None = None) -> tuple[UInt8[Array, "owners bytes"], Rows]:
-    """A message for each owner, and the values that these stand for.
+    """Quantize a pseudo-gradient into one message per worker. Returns the messages and their decoded values.
 
     Each message ends with `norm`, if one is given. That should be of the change of the whole model, also if only a
     segment is sent: a part may be rare rows, which one worker alone has changed.
@@ -121,7 +134,7 @@ def encode_change(codec: Codec, change: Rows, norm: Array | None = None) -> tupl
 
 
 def norms_in(messages: UInt8[Array, "senders bytes"]) -> Float[Array, " senders"]:
-    """The norms that the senders have given to `encode_change`."""
+    """Read each sender's pseudo-gradient norm from the end of its message."""
     return lax.bitcast_convert_type(messages[:, -NORM_BYTES:], jnp.bfloat16).astype(jnp.float32)
 
 
@@ -133,15 +146,15 @@ def average_changes(
     own: tuple[Any, Rows] | None = None,
     shares: Float[Array, " senders"] | None = None,
 ) -> Rows:
-    """An owner's mean of the changes. There may be any number of senders.
+    """Decode and average one part of the pseudo-gradients of any number of senders.
 
     Args:
-      codec: that of the senders.
+      codec: the codec that the senders used.
       messages: for this owner, from `encode_change`.
-      owner: its row.
+      owner: the index of this owner's row.
       is_accepted: which changes count, as `accepted` gives it. None: all.
       own: its place among the senders and its own row, which does not travel and so need not be quantized.
-      shares: of the changes in the mean, in place of `is_accepted`. None: equal ones.
+      shares: the weights of the changes in the mean, in place of `is_accepted`. None: equal ones.
     """
     changes = jax.vmap(codec.decode, in_axes=(0, None))(messages, owner)
     if own is not None:
@@ -155,20 +168,22 @@ def average_changes(
 
 
 def encode_row(codec: Codec, row: Rows, owner: Any) -> tuple[UInt8[Array, " bytes"], Rows]:
-    """The message of one row, such as an owner's mean, and the values that it stands for."""
+    """Quantize one worker's part of the model, and return the message and its decoded values."""
     message = lax.optimization_barrier(codec.encode(row, owner))
     return message, codec.decode(message, owner)
 
 
 def decode_mean(codec: Codec, messages: UInt8[Array, "owners bytes"]) -> Rows:
-    """The mean that all owners' messages stand for."""
+    """Decode the whole mean pseudo-gradient from the parts that the workers have averaged and sent."""
     return jax.vmap(codec.decode)(messages, jnp.arange(codec.num_owners))
 
 
 def accepted(
     norms: Float[Array, " senders"], weights_norm: Float[Array, ""], momentum_norm: Float[Array, ""] | float = 0.0
 ) -> Bool[Array, " senders"]:
-    """Which changes count: finite ones up to 16 times the median norm, or up to four times what was usual before.
+    """Return a mask of the pseudo-gradients whose norms are finite and not outliers.
+
+    A norm may be up to 16 times the median, or up to four times what was usual before.
 
     The median alone would refuse a worker that still learns while its peers have converged. Its earlier changes are in
     the outer momentum, at 1/n of their norm; `momentum_norm` is infinite if they are unknown. This second bound is at
@@ -189,17 +204,20 @@ def accepted(
 
 
 def finite_values(weights: Array) -> Array:
-    """With zeros in place of NaN and infinities: a mask of −inf may be among the parameters."""
+    """Replace NaN and infinities by zero, because a mask of −inf may be among the parameters."""
     return jnp.where(jnp.isfinite(weights), weights, 0)
 
 
 def over_accepted(mean: Array, is_accepted: Bool[Array, " senders"]) -> Array:
-    """The mean of the accepted changes, from that in which the others count as zero. If all are, no bit changes."""
+    """Rescale a mean in which rejected workers counted as zero to the mean of the accepted workers.
+
+    If all are accepted, no bit changes.
+    """
     count = jnp.maximum(is_accepted.sum(), 1).astype(jnp.float32)
     return jnp.where(is_accepted.all(), mean, mean * (len(is_accepted) / count).astype(mean.dtype))
 
 
 def with_row(rows: Rows, index: Any, row: Rows) -> Rows:
-    """The rows, of which one is replaced."""
+    """Replace row `index` of each array by the matching entry of `row`."""
     is_replaced = jnp.arange(len(rows[0]), dtype=jnp.int32)[:, None] == index
     return [jnp.where(is_replaced, new[None], old) for old, new in zip(rows, row, strict=True)]

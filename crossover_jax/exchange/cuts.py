@@ -1,4 +1,4 @@
-"""What is sent together: a cut divides a tree of parameters into segments.
+"""Divides a tree of parameters into segments, the parts that are sent together. Such a division is a *cut*.
 
 The leaves to send are packed into one vector per dtype; a cut says in which order, and where the vector is cut.
 """
@@ -16,7 +16,9 @@ from crossover_jax._base.leaves import PyTree, arrays_of, flatten, travels
 
 
 class Packing(NamedTuple):
-    """Leaves of one dtype: some packed in one vector, in this order, and cut at `bounds`, others cut as they are.
+    """The layout of one dtype's leaves in segments.
+
+    Some leaves are packed in one vector, in this order, and cut at `bounds`. Others are cut as they are.
 
     `bounds` has one entry more than there are segments. The last bound may lie beyond the last element: the rest is
     padding. Each entry of `split` is a leaf, a dimension, and the length of a segment's part in it.
@@ -27,7 +29,10 @@ class Packing(NamedTuple):
     split: tuple[tuple[int, int, int], ...] = ()
 
     def pieces(self) -> list[tuple[int, tuple[int, ...]]]:
-        """Dimension and bounds of each cut: of the vector, if there is one, then of split leaves as `[1, ...]`."""
+        """Return, for each array that is exchanged, the dimension along which it is cut and its segments' bounds.
+
+        The packed vector comes first, if there is one. Split leaves follow, with the shape `[1, ...]`.
+        """
         segments = len(self.bounds) - 1
         cut = [(1 + dimension, tuple(range(0, segments * part + 1, part))) for _, dimension, part in self.split]
         return [(0, self.bounds)] * bool(self.leaves) + cut
@@ -53,11 +58,14 @@ class Cut:
 
     @property
     def is_equal(self) -> bool:
-        """All segments of one packed vector have the same length."""
+        """Whether all segments of one packed vector have the same length."""
         return self.segment_of_name is None
 
     def packings(self, names: Sequence[str], leaves: Sequence[Any], *, is_part: bool = False) -> list[Packing]:
-        """One `Packing` per dtype. Raises `ValueError` if a whole tree has fewer elements than there are segments."""
+        """Lay the leaves out in segments, and return one layout per dtype.
+
+        Raises `ValueError` if a whole tree has fewer elements than there are segments.
+        """
         sizes = [math.prod(np.shape(leaf)) for leaf in leaves]
         total = sum(sizes)
         if total and self.num_segments > total and not (is_part or self.may_pad):
@@ -74,6 +82,7 @@ class Cut:
         return [self._pack_named(group, segments, sizes) for group in groups.values()]
 
     def _pack_equal(self, group: list[int], sizes: list[int], leaves: Sequence[Any]) -> Packing:
+        """Lay out the leaves of one dtype in segments of equal length."""
         split = {i: d for i in group if (d := self._dimension(np.shape(leaves[i]))) is not None}
         group = [i for i in group if i not in split]
         size, count = sum(sizes[i] for i in group), self.num_segments
@@ -84,19 +93,23 @@ class Cut:
         return Packing(tuple(group), bounds, parts)
 
     def _dimension(self, shape: tuple[int, ...]) -> int | None:
-        """The first dimension that the segments divide; None for leaves of fewer than `align` elements per segment."""
+        """Return the first dimension along which a leaf splits evenly into segments, or None to pack the leaf.
+
+        Leaves of fewer than `align` elements per segment are always packed.
+        """
         if not self.by_rows or math.prod(shape) < self.num_segments * self.align:
             return None
         return next((d for d, length in enumerate(shape) if length % self.num_segments == 0), None)
 
     def _pack_named(self, group: list[int], segments: list[int], sizes: list[int]) -> Packing:
+        """Lay out the leaves of one dtype so that each lies whole in the segment that its name chooses."""
         lengths = np.zeros(self.num_segments, int)
         for i in group:
             lengths[segments[i]] += sizes[i]
         return Packing(tuple(sorted(group, key=lambda i: segments[i])), (0, *np.cumsum(lengths).tolist()))
 
     def segment_of(self, tree: PyTree) -> PyTree:
-        """For every element of every leaf, the segment it belongs to; −1 for leaves that are not sent.
+        """Return the segment index of every element of every leaf, and −1 for leaves that are not sent.
 
         Use it for a reference in numpy: element e of segment s is mixed by the matrix of round `table[t, s]`.
 
@@ -126,7 +139,7 @@ def check_cut(cut: Any) -> None:
 
 
 def whole() -> Cut:
-    """One segment: the whole model goes to the same peer, as in SGP (arXiv:1811.10792).
+    """Make a single segment, so that the whole model goes to the same peer, as in SGP (arXiv:1811.10792).
 
     Returns:
       A `Cut`, for `gossip` or `crossover`.
@@ -138,7 +151,7 @@ def whole() -> Cut:
 
 
 def by_size(num_segments: int, *, align: int = 1024) -> Cut:
-    """`num_segments` equal segments of the packed vector, which lets an exchange compile without conditionals.
+    """Cut the flattened model into `num_segments` equal segments, whose exchange compiles without conditionals.
 
     Args:
       num_segments: how many messages the model is cut into.
@@ -157,7 +170,7 @@ def by_size(num_segments: int, *, align: int = 1024) -> Cut:
 
 
 def by_rows(num_segments: int, *, align: int = 1024) -> Cut:
-    """`num_segments` equal segments, each with an equal part of every large leaf: an exchange without packing.
+    """Cut every large leaf into `num_segments` equal slices, so that an exchange need not concatenate the model.
 
     A leaf of at least `align` elements per segment is cut along its first dimension that `num_segments` divides; all
     other leaves are packed and cut as in `by_size`. This cut needs the least memory on TPUs with `in_flight=k`
@@ -180,7 +193,7 @@ def by_rows(num_segments: int, *, align: int = 1024) -> Cut:
 
 
 def by_module(tree: PyTree, depth: int | Callable[[str], str] = 1) -> Cut:
-    """Segments at module boundaries: the parameters below one module, `depth` levels down, are sent together.
+    """Cut the model at module boundaries: the parameters of one module, `depth` levels down, are sent together.
 
     Levels count from where the names part: "params/Dense_0/kernel" and "params/Dense_1/kernel" are two segments.
 

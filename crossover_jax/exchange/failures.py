@@ -27,7 +27,7 @@ def lossy_gossip(
     specs: PyTree = None,
     wire: str | None = None,
 ) -> Mix:
-    """`gossip` of the whole model, where each message is lost with the probability `drop`, and the mean is kept.
+    """Build a gossip of the whole model that loses each message with the probability `drop`, but keeps the mean.
 
     A worker takes its own value in place of a lost one: x_i <- x_i + Σ_j arrived[i, j] W[i, j] (x_j − x_i). That keeps
     the mean only if whoever loses an incoming message also loses an outgoing one. So a link of a symmetric W fails in
@@ -77,7 +77,7 @@ def lossy_gossip(
 
 
 def _fates(pool: Pool, p: int) -> Int[np.ndarray, "peers workers"]:
-    """A number for each message of a round. Those with the same number arrive together, or not at all."""
+    """Assign each message of round `p` to a group whose messages arrive together or are lost together."""
     sources, shares = pool.receive_from[p], pool.share[p, 1:]
     workers = np.arange(pool.num_workers)
     matrix = pool.matrix(p)
@@ -89,7 +89,7 @@ def _fates(pool: Pool, p: int) -> Int[np.ndarray, "peers workers"]:
             "`drop` cannot keep the mean on a directed graph with unequal weights: use a symmetric matrix, such as "
             "(W + W.T) / 2."
         )
-    lowest = np.broadcast_to(workers, sources.shape)  # of each worker's cycle, by doubling the steps along it
+    lowest = np.broadcast_to(workers, sources.shape)  # becomes the lowest worker of each cycle, by pointer jumping
     for _ in range(pool.num_workers.bit_length()):
         lowest = np.minimum(lowest, np.take_along_axis(lowest, sources, axis=1))
         sources = np.take_along_axis(sources, sources, axis=1)

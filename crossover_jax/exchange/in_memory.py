@@ -1,8 +1,9 @@
-"""Exchanges whose messages cross no link: on one device, or between devices of one process that workers share.
+"""Computes gossip between workers in one process, on one device or on devices that several workers share.
 
 They give the values of `lowering`, but their cost is the passes over memory, not the bytes of messages. So they work on
 *runs*, the parts of a leaf that lie in one segment. Floats are averaged run by run, without packing. For integers, runs
-are packed once for all rounds, with zeros between them so that no two share a block, and no round looks for seams.
+are packed once for all rounds, with zeros between them so that no two share a block, and no round has to find
+the boundaries of leaves.
 """
 
 import itertools
@@ -27,15 +28,17 @@ SMALLEST_MEAN_LEAF = 4 * BLOCK  # with smaller leaves, zeros and kernels cost mo
 
 
 class Run(NamedTuple):
+    """The part of one leaf that lies in one segment."""
+
     leaf: int
     start: int  # in the flat leaf
     size: int
     segment: int
-    lane: int  # where it begins in its first block
+    lane: int  # its offset in its first quantization block
 
 
 def applies(leaves: Sequence[Array], cut: Cut, wire: Wire, axis: str, is_channels: bool) -> bool:
-    """Whether `exchange` can, and should, exchange these leaves."""
+    """Return whether the fast path for workers in one process can, and should, exchange these leaves."""
     size = sum(leaf.size for leaf in leaves)
     if cut.by_rows or not SMALLEST_MEAN_LEAF * len(leaves) <= size <= LARGEST_INDEX // 2:
         return False
@@ -49,7 +52,7 @@ def applies(leaves: Sequence[Array], cut: Cut, wire: Wire, axis: str, is_channel
 def exchange(
     pool: Pool, cut: Cut, table: Table, wire: Wire, axis: str, names: list[str], leaves: list[Array], steps: list[Array]
 ) -> list[Array]:
-    """The leaves after one round for each of `steps`."""
+    """Apply one gossip round for each of `steps` to the leaves of workers in one process."""
     may_skip = bool(table.min() < 0)
 
     def mix(x: Array, round_: Array) -> Array:
@@ -84,6 +87,7 @@ def exchange(
 
 
 def _runs(leaf_sizes: dict[int, int], bounds: tuple[int, ...]) -> list[Run]:
+    """Split the concatenated leaves at the segments' bounds, and return where each piece lies."""
     runs, leaf_start = [], 0
     for leaf, size in leaf_sizes.items():
         for segment, (first, last) in enumerate(itertools.pairwise(bounds)):
@@ -95,7 +99,10 @@ def _runs(leaf_sizes: dict[int, int], bounds: tuple[int, ...]) -> list[Run]:
 
 
 def _packed_apart(parts: list[Array], runs: list[Run], num_segments: int) -> tuple[Array, list[int]]:
-    """`[segments, length]`, in which each run has blocks of its own; and the sizes of zeros and runs in it, in turn."""
+    """Pack pieces of leaves as `[segments, length]`, padded so that no two share a quantization block.
+
+    Also returns the sizes of the paddings and the pieces, alternately.
+    """
     num_blocks, offsets = [0] * num_segments, []
     for run in runs:
         offsets.append(num_blocks[run.segment] * BLOCK + run.lane)
@@ -111,7 +118,10 @@ def _packed_apart(parts: list[Array], runs: list[Run], num_segments: int) -> tup
 
 
 def _arrivals(table: Table, step: Array, pool: Pool, peer: int, axis: str, messages: Array) -> Array:
-    """For each of `[segments, ...]`, what the peer of its round has sent. An unsent one gets any message."""
+    """Permute each segment along its round of this step, and return what arrives, `[segments, ...]`.
+
+    A segment that is not sent gets an arbitrary message.
+    """
     channels = [(p, jnp.stack([segment for segment, _ in segments])) for p, segments in traced_channels(table, step)]
     arrived = [permute(messages[sent], axis, pool.receive_from[p, peer].tolist()) for p, sent in channels]
     order = jnp.concatenate([sent for _, sent in channels])

@@ -1,4 +1,4 @@
-"""What happens only after every k-th step: a single step needs a conditional, in a `period` it is known in advance."""
+"""Runs a function after every k-th step: by a conditional, or without one inside a `period`."""
 
 import contextlib
 import contextvars
@@ -17,28 +17,29 @@ Step = Integer[Array, ""] | int | np.integer
 
 
 class Place:
-    """The position in its period of the step that is being traced."""
+    """The position of the step that is being traced within a `period`, a program of several steps."""
 
     def __init__(self, step: Array, first: Step, length: int, is_last: bool) -> None:
         self.step, self.first, self.length, self.is_last = step, first, length, is_last
-        self.was_asked = False  # whether another place would have made another program
+        self.was_asked = False  # whether `is_due` used the position, so that the last step needs its own trace
 
 
 _PLACE: contextvars.ContextVar[Place | None] = contextvars.ContextVar("place", default=None)
 
 
 def tracing_at(place: Place) -> contextlib.AbstractContextManager[None]:
+    """Return a context that tells `is_due` which step of a multi-step program is being traced."""
     return holding(_PLACE, place)
 
 
 def first_of_program(step: Step) -> Step:
-    """The first step of the period that gave `step`, or else `step`."""
+    """Return the number of the first step of the multi-step program being traced, or `step` outside of one."""
     place = _PLACE.get()
     return place.first if place is not None and step is place.step else step
 
 
 def is_due(step: Step, every: int) -> bool | None:
-    """Whether `step` is the last of `every` steps; None where only the running program can tell."""
+    """Return whether `step` is the last of an interval of `every` steps, or None if that is unknown while tracing."""
     if isinstance(step, int | np.integer):
         return bool(step % every == every - 1)
     place = _PLACE.get()
@@ -54,7 +55,10 @@ def is_due(step: Step, every: int) -> bool | None:
 def after_each(
     every: int, step: Step, function: Callable[[PyTree, Step], PyTree], tree: PyTree, axis: Axis | None
 ) -> PyTree:
-    """`function(tree, number of earlier calls)` after every `every` steps, else `tree`; all workers decide alike."""
+    """Apply `function` to `tree` after every `every` steps, and return `tree` unchanged at other steps.
+
+    The function also gets the number of its earlier calls. All workers decide alike.
+    """
     for name in all_axes(axis):
         check_axis(name)
     if every == 1:

@@ -1,7 +1,9 @@
-"""What an exchange compiles to. Only this module calls `ppermute`.
+"""Sends the segments of a gossip round by `ppermute`, and averages what arrives. There are three forms:
 
-Channels: every round is a permute, and a table that is read at run time chooses the segments that travel on it. Switch:
-every segment chooses among permutes. Index: one device holds all workers and reads what they would send.
+* By channels: each round of the pool is one static permute, a *channel*. A table that is read at run time chooses the
+  segments that it carries.
+* By switch: each segment chooses its permute in a `lax.switch`.
+* By index: one device holds all workers, and reads what they would send.
 """
 
 import math
@@ -25,7 +27,7 @@ from crossover_jax.topology.tables import Table
 
 
 def row_at(table: np.ndarray, step: Any) -> Array:
-    """The table's row at a traced `step`."""
+    """Return row `step % len(table)` of a table, for a traced `step`."""
     step = step.astype(jnp.int32) if step.dtype.itemsize < 4 else step  # a uint8 cannot be compared with 1024
     return jnp.asarray(table)[step % len(table)]
 
@@ -34,14 +36,17 @@ def row_at(table: np.ndarray, step: Any) -> Array:
 Pieces = Sequence[tuple[int, tuple[int, ...]]]
 # A channel: a round and the segments that travel on it, (first, count); traced if the table decides at run time.
 Channels = Sequence[tuple[int, Sequence[tuple[Any, int]]]]
-# From the segments of a message to its encoding.
+# Returns the quantizer for a message of these segments.
 WireOf = Callable[[Sequence[tuple[Any, int]]], Wire]
 
 
 def wire_of_message(
     wire: Wire, arrays: list[Array], pieces: Pieces, starts: tuple[int, ...], segments: Sequence[tuple[Any, int]]
 ) -> Wire:
-    """The wire with the seams of the message that `_take` makes; at `starts` leaves begin in the packed vector."""
+    """Return the quantizer for a message of these segments, with a new scale wherever a leaf begins.
+
+    The message is the one that `_take` makes. `starts` says where leaves begin in the packed vector.
+    """
     if wire.name not in LARGEST or (len(arrays) == 1 and not starts):
         return wire
     found, at = [], 0
@@ -62,14 +67,17 @@ def wire_of_message(
 
 
 def static_channels(row: np.ndarray) -> Channels:
-    """Adjacent segments with the same round travel as one."""
+    """Group segments by the permutation that they take at a known step, and merge adjacent ones."""
     at = [np.flatnonzero(row == p) for p in np.unique(row[row >= 0])]
     runs = [np.split(s, np.flatnonzero(np.diff(s) > 1) + 1) for s in at]
     return [(int(row[r[0][0]]), [(int(s[0]), len(s)) for s in r]) for r in runs]
 
 
 def traced_channels(table: Table, step: Any) -> Channels:
-    """The channels of a table whose rows all use each round equally often."""
+    """Group segments by the permutation that they take at a traced step.
+
+    All rows of the table must use each round equally often.
+    """
     segments = row_at(np.argsort(table, axis=1, kind="stable").astype(np.int32), step)  # in the order of their rounds
     rounds = np.sort(table[0])
     travelling = np.unique(rounds[rounds >= 0]).tolist()
@@ -86,7 +94,9 @@ def exchange_by_channels(
     in_flight: int | None,
     token: Array | None = None,
 ) -> list[Array]:
-    """Exchange in groups of `in_flight` channels (None: all at once). In a group no message waits for another.
+    """Average segments with their peers by static permutes, `in_flight` of them at a time (None: all).
+
+    Within such a group, no message waits for another.
 
     With the `token` of `gpus.gradient_token`, the first group is in flight while the gradient is computed.
     """
@@ -105,7 +115,10 @@ def exchange_by_channels(
 def change_by_channels(
     arrays: list[Array], pieces: Pieces, channels: Channels, pool: Pool, axis: str, wire_of: WireOf, token: Array | None
 ) -> list[Array]:
-    """Σ_k share[1 + k] (Q(x_j) − Q(x_i)): what `exchange_by_channels` adds to the arrays, from the messages alone."""
+    """Send segments by static permutes, and return the update that gossip would add to the arrays.
+
+    The update is Σ_k share[1 + k] (Q(x_j) − Q(x_i)), and needs only the messages.
+    """
     shapes = [x.shape for x in arrays]
     numbered = [_numbered(x, *piece) for x, piece in zip(arrays, pieces, strict=True)]
     arrays = [x for x, _ in numbered]
@@ -127,12 +140,15 @@ def change_by_channels(
 
 
 def weighted_difference(share: Any, values: Array, own: Array) -> Array:
-    """Compute share (values − own) without overflow. Equal infinities, as in a mask, give 0."""
+    """Compute `share * (values - own)` without overflow. Equal infinities, as in a mask, give 0."""
     return _select_value(values == own, 0, _scaled(share, values) - _scaled(share, own))
 
 
 def _numbered(x: Array, dimension: int, bounds: tuple[int, ...]) -> tuple[Array, tuple[int, tuple[int, ...]]]:
-    """An array and its piece; where an int32 cannot say where equal segments begin, a new dimension numbers them."""
+    """Give equal segments a dimension of their own if their offsets would overflow int32.
+
+    Returns the array, and the dimension and bounds at which it is now cut.
+    """
     if bounds[-1] <= LARGEST_INDEX or len(set(np.diff(bounds))) > 1:
         return x, (dimension, bounds)
     count = len(bounds) - 1
@@ -143,7 +159,7 @@ def _numbered(x: Array, dimension: int, bounds: tuple[int, ...]) -> tuple[Array,
 def _exchange(
     arrays: list[Array], pieces: Pieces, channels: Channels, pool: Pool, axis: str, wire_of: WireOf, token: Array | None
 ) -> list[Array]:
-    """All segments leave before any is written back.
+    """Send a group of segments at once, average each with what arrives, and only then write them back.
 
     The barriers keep alive only what was sent and received. Without them the TPU compiler holds the arrays while
     messages arrive, and allocates the result before the last message is averaged (tests/exchange/test_memory.py).
@@ -167,7 +183,7 @@ def _exchange(
 
 
 def _take(arrays: list[Array], pieces: Pieces, segments: Sequence[tuple[Any, int]]) -> Array:
-    """The parts of all arrays that belong to these segments, in one vector."""
+    """Concatenate the parts of all arrays that belong to these segments into one vector."""
     parts = [
         _slice(x, *_place(bounds, first, count), d).reshape(-1)
         for first, count in segments
@@ -183,6 +199,7 @@ def _take(arrays: list[Array], pieces: Pieces, segments: Sequence[tuple[Any, int
 
 
 def _fill(*parts: Array) -> Array:
+    """Concatenate vectors by writing each into a preallocated one."""
     vector, at = jnp.zeros_like(parts[0], shape=sum(part.size for part in parts)), 0
     for part in parts:
         vector = _write(vector, part, at, 0)
@@ -191,6 +208,7 @@ def _fill(*parts: Array) -> Array:
 
 
 def _write(x: Array, part: Array, start: Any, dimension: int) -> Array:
+    """Write `part` into `x` at `start` along a dimension, even at a static offset beyond int32."""
     if isinstance(start, int) and start > LARGEST_INDEX:  # JAX would wrap it
         before = lax.slice_in_dim(x, 0, start, axis=dimension)
         after = lax.slice_in_dim(x, start + part.shape[dimension], None, axis=dimension)
@@ -199,13 +217,14 @@ def _write(x: Array, part: Array, start: Any, dimension: int) -> Array:
 
 
 def _slice(x: Array, start: Any, length: int, dimension: int) -> Array:
+    """Slice `x` along a dimension, from a static or a traced `start`."""
     if isinstance(start, int):
         return lax.slice_in_dim(x, start, start + length, axis=dimension)
     return lax.dynamic_slice_in_dim(x, start, length, dimension)
 
 
 def _put(arrays: list[Array], pieces: Pieces, segments: Sequence[tuple[Any, int]], vector: Array) -> list[Array]:
-    """The arrays with a vector written where it was `_take`n from."""
+    """Write a vector of concatenated segments back to their places in the arrays."""
     arrays, at = list(arrays), 0
     for first, count in segments:
         for i, (d, bounds) in enumerate(pieces):
@@ -218,7 +237,10 @@ def _put(arrays: list[Array], pieces: Pieces, segments: Sequence[tuple[Any, int]
 
 
 def _place(bounds: tuple[int, ...], first: Any, count: int) -> tuple[Any, int]:
-    """Where segments begin, and how long they are; `first` is traced only if all segments are equally long."""
+    """Return the offset and total length of `count` consecutive segments.
+
+    `first` may be traced only if all segments are equally long.
+    """
     if isinstance(first, int):
         return bounds[first], bounds[first + count] - bounds[first]
     return first * bounds[1], count * bounds[1]
@@ -227,6 +249,8 @@ def _place(bounds: tuple[int, ...], first: Any, count: int) -> tuple[Any, int]:
 def exchange_by_switch(
     arrays: list[Array], pieces: Pieces, row: Array, table: Table, pool: Pool, axis: str, wire_of: WireOf
 ) -> list[Array]:
+    """Average each segment with its peers, choosing its permute by a `lax.switch` at run time."""
+
     def mix_round(p: int, wire: Wire, x: Array) -> Array:
         if p < 0:
             return x
@@ -248,7 +272,7 @@ def exchange_by_switch(
 def exchange_by_index(
     arrays: list[Array], pieces: Pieces, row: Array, pool: Pool, axis: str, wire_of: WireOf, may_skip: bool = True
 ) -> list[Array]:
-    """The same exchange if one device holds all workers: each worker reads what it would have received.
+    """Average segments between workers that one device simulates, by indexing the worker axis.
 
     A batched `ppermute` would read element by element on a CPU. `may_skip` says whether `row` can hold −1.
     """
@@ -267,7 +291,7 @@ def exchange_by_index(
 
 
 def read_messages(message: Rounded, round_: Array, pool: Pool, axis: str) -> list[Rounded]:
-    """The messages of a simulated worker's peers in this round."""
+    """Read the messages of a simulated worker's peers in this round, by indexing the worker axis."""
     sources = jnp.asarray(pool.receive_from)[jnp.maximum(round_, 0), :, lax.axis_index(axis)]
     everyone = lax.all_gather(message, axis)
     return [jax.tree.map(partial(jnp.take, indices=j, axis=0, mode="clip"), everyone) for j in sources]
@@ -283,7 +307,7 @@ def average_rounded(
     may_skip: bool,
     is_rounded: bool,
 ) -> Array:
-    """`_average` for a round that is known only at run time."""
+    """Average a worker's values with its peers' quantized messages, in a round that is chosen at run time."""
     sent = message.values_like(x) if is_rounded else x
     terms = of_peers = [each.values_like(x) for each in received]
     # XLA copies the average into each leaf's kernel, so what is constant here shortens the compilation of all.
@@ -299,7 +323,7 @@ def average_rounded(
 
 
 def _join(arrays: list[Array], pieces: Pieces, vectors: list[Array]) -> list[Array]:
-    """The arrays rebuilt from all segments, each a vector as `_take` makes it."""
+    """Rebuild the arrays from one vector per segment."""
     parts: list[list[Array]] = [[] for _ in arrays]
     for s, vector in enumerate(vectors):
         at = 0
@@ -311,18 +335,21 @@ def _join(arrays: list[Array], pieces: Pieces, vectors: list[Array]) -> list[Arr
 
 
 def _receive(x: Array, pool: Pool, p: int, axis: str, wire: Wire, token: Array | None = None) -> list[Array]:
-    """The decoded messages of a round."""
+    """Encode `x`, send it along the permutations of round `p`, and return the peers' decoded values."""
     return [wire.decode(message, x) for message in _send(wire.encode(x), pool, p, axis, token)]
 
 
 def _send(message: Array, pool: Pool, p: int, axis: str, token: Array | None) -> Iterator[Array]:
-    """The peers' messages, from one `ppermute` for each peer index that any worker listens to."""
+    """Send a message along the permutations of round `p`, and yield what arrives from each peer.
+
+    A permutation whose message no worker uses is skipped.
+    """
     for k in _peers(pool, p) if message.size else ():
         yield gpus.send_early(partial(permute, axis=axis, sources=pool.receive_from[p, k].tolist()), message, token)
 
 
 def is_sent_as_sums(sources: Sequence[int]) -> bool:
-    """Whether a permutation, in which worker i receives from `sources[i]`, is sent as an all-reduce of each pair.
+    """Return whether a permutation is sent as pairwise all-reduces instead of a `ppermute`.
 
     That holds for swaps between CPU hosts. Gloo sends the two directions of a permute one after the other, and those
     of an all-reduce at once.
@@ -331,6 +358,7 @@ def is_sent_as_sums(sources: Sequence[int]) -> bool:
 
 
 def permute(message: Array, axis: str, sources: list[int]) -> Array:
+    """Send a message so that worker i receives that of worker `sources[i]`."""
     # Fixed points are pairs too: vmap refuses partial permutations, and on GPUs partial ones can hang.
     pairs = [(j, i) for i, j in enumerate(sources)]
     # No integer holds a complex number's bits, and JAX has no sums over groups where it checks types.
@@ -351,6 +379,7 @@ def permute(message: Array, axis: str, sources: list[int]) -> Array:
 
 
 def _mix(x: Array, sent: Array, received: list[Array], share: Sequence[Any], pool: Pool) -> Array:
+    """Average a worker's values with those of its peers, leaving values on which all agree unchanged."""
     return _keep_agreed(_average(x, sent, received, share), x, sent, received, pool)
 
 
@@ -365,7 +394,10 @@ def _keep_agreed(mixed: Array, x: Array, sent: Array, received: list[Array], poo
 
 @jax.custom_jvp
 def _select_value(condition: Array, x: Any, mixed: Array) -> Array:
-    """`jnp.where`, with the derivative of `mixed`: equal workers depend on each other too."""
+    """Select like `jnp.where`, but always with the derivative of `mixed`.
+
+    Workers with equal values depend on each other too.
+    """
     return jnp.where(condition, x, mixed)
 
 
@@ -373,7 +405,9 @@ _select_value.defjvp(lambda primals, tangents: (_select_value(*primals), tangent
 
 
 def _average(x: Array, sent: Array, received: list[Array], share: Sequence[Any] | Array) -> Array:
-    """x_i <- share[0] x_i + Σ_k share[1 + k] x_j, in float32 at least, returned in the dtype of `x`.
+    """Compute the weighted average of a worker's values and its peers' messages.
+
+    x_i <- share[0] x_i + Σ_k share[1 + k] x_j, in float32 at least, returned in the dtype of `x`.
 
     Where messages are rounded to Q(x), a worker subtracts what it *sent*, not what it holds:
     x_i − (1 − share[0]) Q(x_i) + Σ_k share[1 + k] Q(x_j). The sum over i is then exact for any Q.
@@ -391,17 +425,21 @@ def _average(x: Array, sent: Array, received: list[Array], share: Sequence[Any] 
 
 
 def _peers(pool: Pool, p: int) -> list[int]:
+    """Return the indices of the peers to which any worker gives a nonzero weight in round `p`."""
     return np.flatnonzero(pool.share[p, 1:].any(-1)).tolist()
 
 
 def _shares(pool: Pool, p: int, axis: str) -> list[Any]:
-    """This worker's share of itself and of each peer in use; a plain number if all workers have the same share."""
+    """Return this worker's mixing weights in round `p`: its own, and then each peer's.
+
+    A weight that is the same on all workers is a plain number.
+    """
     rows = [pool.share[p, k] for k in (0, *(1 + k for k in _peers(pool, p)))]
     return [row[0] if (row == row[0]).all() else jnp.asarray(row)[lax.axis_index(axis)] for row in rows]
 
 
 def _scaled(share: Any, x: Array) -> Array:
-    """A share of 0 takes nothing, not even the NaN of a message that no worker uses."""
+    """Multiply `x` by a mixing weight. A weight of 0 gives 0 even for the NaN of an unused message."""
     if isinstance(share, float) and share:
         return jnp.asarray(share, x.dtype) * x
     share = jnp.asarray(share, x.dtype)

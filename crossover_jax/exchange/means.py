@@ -1,4 +1,4 @@
-"""How `average` computes the mean of all workers: by an all-reduce, or by its two halves with rounded messages."""
+"""Averages over all workers: by an all-reduce, or with quantized messages by an all-to-all and an all-gather."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -14,25 +14,34 @@ from crossover_jax._base.leaves import travels, widened
 from crossover_jax.backends.cpu_forms import add_rows, concatenate, split
 from crossover_jax.exchange.wire import Wire, seams_of
 
-BUCKET_BYTES = 1 << 22  # of the leaves that travel together
+BUCKET_BYTES = 1 << 22  # leaves are sent together up to this size
 SIMULATED_BUCKET_BYTES = 1 << 16  # larger leaves take longer to pack than to average one by one
 
 
 def means(parts: list[Array], axis: str) -> list[Array]:
-    """The mean of each part, several of a dtype together: on CPU hosts an all-reduce is 2 (n − 1) serial messages."""
+    """Average each array over all workers, with one all-reduce per bucket of small arrays.
+
+    Buckets matter on CPU hosts, where an all-reduce is 2 (n − 1) serial messages.
+    """
     limit = SIMULATED_BUCKET_BYTES if is_simulated(axis) else BUCKET_BYTES
     return [mean for (mean,) in _map_buckets(lambda x, _: (_mean(x, axis),), parts, limit)]
 
 
 def rounded_means(parts: list[Array], axis: str, wire: Wire) -> list[Array]:
-    """Each part after an exchange in `wire`, and behind all of them each part's rounded mean."""
+    """Average arrays over all workers with quantized messages.
+
+    Returns each array after the exchange, followed by each array's quantized mean.
+    """
     # A simulation has the same buckets as a mesh, because they decide which values share a scale.
     pairs = _map_buckets(lambda x, starts: _rounded_mean(x, starts, axis, wire), parts, BUCKET_BYTES)
     return [mixed for mixed, _ in pairs] + [mean for _, mean in pairs]
 
 
 def bfloat16_means(parts: list[Array], axis: str) -> list[Array]:
-    """The rounded means alone. An all-reduce of bfloat16 would round after each addition, and CPUs would widen it."""
+    """Average arrays over all workers, sending bfloat16 but adding in float32.
+
+    An all-reduce of bfloat16 would round after each addition, and CPUs would widen it.
+    """
     # The wire would send an infinity as its largest number.
     values = [jnp.where(jnp.isfinite(x), x, jnp.nan).astype(widened(x.dtype)) for x in parts]
     rounded = rounded_means(values, axis, Wire("bfloat16"))[len(parts) :]
@@ -40,7 +49,7 @@ def bfloat16_means(parts: list[Array], axis: str) -> list[Array]:
 
 
 def round_to_bfloat16(leaf: Any) -> Any:
-    """Return what `bfloat16_means` gives a single worker."""
+    """Round a floating-point leaf to bfloat16's precision, as `bfloat16_means` does for a single worker."""
     if not travels(leaf):
         return leaf
     values = jnp.where(jnp.isfinite(leaf), leaf, jnp.nan).astype(widened(leaf.dtype))
@@ -48,7 +57,10 @@ def round_to_bfloat16(leaf: Any) -> Any:
 
 
 def _map_buckets(function: Callable[[Array, list[int]], tuple], parts: list[Array], limit: int) -> list[tuple]:
-    """The results of `function` for each part, from one call with each bucket and where later parts begin in it."""
+    """Call `function` once per concatenated bucket of arrays, and split its results by array again.
+
+    The function also gets the offsets of all arrays in the bucket but the first.
+    """
     found = {}
     for at in buckets(parts, limit):
         if len(at) == 1:
@@ -62,7 +74,11 @@ def _map_buckets(function: Callable[[Array, list[int]], tuple], parts: list[Arra
 
 
 def buckets(parts: Sequence[Any], limit: int) -> list[list[int]]:
-    """Small buckets: in a single one the first part would wait for the last and could not overlap with the gradient."""
+    """Group the indices of arrays by dtype into buckets of at most `limit` bytes.
+
+    A larger array gets a bucket of its own. In a single bucket for all, the first array would wait for the last, and
+    could not overlap with the gradient.
+    """
     found: list[list[int]] = []
     sizes = [part.size * part.dtype.itemsize for part in parts]
     for i, part in enumerate(parts):
@@ -76,6 +92,7 @@ def buckets(parts: Sequence[Any], limit: int) -> list[list[int]]:
 
 
 def _mean(leaf: Array, axis: str) -> Array:
+    """Average one array over all workers, in float32 or wider."""
     wide = leaf.astype(widened(leaf.dtype))
     if is_simulated(axis):
         return (add_rows(lax.all_gather(wide, axis)) / lax.axis_size(axis)).astype(leaf.dtype)
@@ -83,7 +100,11 @@ def _mean(leaf: Array, axis: str) -> Array:
 
 
 def _rounded_mean(leaf: Array, starts: list[int], axis: str, wire: Wire) -> tuple[Array, ...]:
-    """Worker j gets row j of every worker's values and sends their mean to all. An all-reduce cannot add such bits."""
+    """Average one array over all workers with quantized messages. Returns its new value and the quantized mean.
+
+    An all-reduce cannot add quantized values. So worker j gets row j of every worker's values, and sends their mean to
+    all.
+    """
     if not wire.is_narrower(leaf):
         return (_mean(leaf, axis),) * 2
     n, wide = lax.axis_size(axis), widened(leaf.dtype)

@@ -1,4 +1,4 @@
-"""One exchange between workers: a `Mix` is called as `mix(tree, step)` on the values of one worker.
+"""Builds and combines exchanges between workers. Each is a `Mix`, called as `mix(tree, step)` by one worker.
 
 It runs wherever the axis of the workers has a name: inside `jax.shard_map` over a mesh, where `gossip` becomes
 `ppermute`, or inside `jax.vmap(..., axis_name=...)`, where one device simulates all workers.
@@ -46,7 +46,7 @@ TableOrFunction = Table | Callable[[int, int], Table]
 
 @dataclasses.dataclass(frozen=True)
 class Mix:
-    """A function `(tree, step) -> tree` on one worker's values, and what an algorithm must know about it.
+    """An exchange between workers: a function `(tree, step) -> tree`, and what an algorithm must know about it.
 
     Any function with that signature is a mix too; it is assumed to mix all leaves, without a conditional.
 
@@ -56,12 +56,12 @@ class Mix:
 
     function: Callable[[PyTree, Step], PyTree]
     axis: Axis | None = None  # None: the axis that names the workers
-    leaves: Leaves = None  # which are sent
-    specs: PyTree = None  # how leaves lie inside a worker
+    leaves: Leaves = None  # chooses the leaves that are sent
+    specs: PyTree = None  # how leaves are sharded inside a worker
     can_overlap: bool = True  # compiles without a conditional, which nothing can overlap
     stays: Callable[[PyTree, Step], PyTree] | None = None  # which elements are not sent at a step; None: none ever
     wires: tuple[str | None, ...] = ()  # dtypes of messages; None: that of the leaves
-    # In place of `function`: its result, and a mean of the tree that is the same on all workers, bit for bit.
+    # An alternative to `function` that also returns a mean of the tree, bitwise equal on all workers.
     with_mean: Callable[[PyTree, Step], tuple[PyTree, PyTree]] | None = None
 
     def __post_init__(self) -> None:
@@ -75,7 +75,7 @@ AnyMix = Mix | Callable[[PyTree, Step], PyTree]
 
 
 def check_axis_and_leaves(axis: Any, leaves: Any) -> None:
-    """Raise `ValueError` for arguments of another kind."""
+    """Raise `ValueError` unless `axis` holds axis names and `leaves` is a function. Both may be None."""
     if not isinstance(axis, Sequence | None):
         raise ValueError(f"`axis` must be a name, as 'worker', got {axis}: leave out the number of workers.")
     if leaves is not None and not callable(leaves):
@@ -83,7 +83,7 @@ def check_axis_and_leaves(axis: Any, leaves: Any) -> None:
 
 
 def as_mix(mix: AnyMix) -> Mix:
-    """Any mix as a `Mix`. Raises `ValueError` if it cannot be called."""
+    """Wrap a plain exchange function in a `Mix`. Raises `ValueError` if it cannot be called."""
     if not callable(mix):
         raise ValueError(f"`mix` must be an exchange, as `crossover(8)`, got {mix}.")
     return mix if isinstance(mix, Mix) else Mix(mix)
@@ -102,7 +102,9 @@ def gossip(
     wire: str | None = None,
     in_flight: int | None = None,
 ) -> Mix:
-    """Mix every segment with the peers that `table` names: x_i <- Σ_j W[i, j] x_j, W = pool.matrix(round).
+    """Build an exchange that averages each segment of the parameters with the peers that `table` chooses.
+
+    It computes x_i <- Σ_j W[i, j] x_j, with W = pool.matrix(round).
 
     Args:
       pool: who receives from whom; it must be row-stochastic (see `push_sum` for those that do not).
@@ -150,7 +152,10 @@ def gossip(
 def exchange(
     pool: Pool, cut: Cut, table: TableOrFunction, axis: str | None, leaves: Leaves, specs: PyTree, wire, in_flight
 ) -> Mix:
-    """`gossip` for pools that may keep only mass; its result then needs the weights of `push_sum`."""
+    """Build a gossip exchange without requiring that the rows of its mixing matrices sum to 1.
+
+    If only the columns do, the result needs the weights of `push_sum`.
+    """
     table = make_table(table, pool, cut)
     check_wire(wire)
     if in_flight is not None and in_flight < 1:
@@ -171,7 +176,7 @@ def exchange(
 
 
 def by_segment(values: Array, like: Array, dimension: int, bounds: tuple[int, ...]) -> Array:
-    """An array of the shape of `like`, filled in each segment with that segment's value."""
+    """Broadcast one value per segment to an array of the shape of `like`."""
     values = values.astype(like.dtype)
     if bounds[-1] <= LARGEST_INDEX:
         along = jnp.repeat(values, np.diff(bounds), total_repeat_length=bounds[-1])
@@ -226,7 +231,10 @@ def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = 
 
 
 def average_in_bfloat16(axis: Axis | None, specs: PyTree) -> Mix:
-    """x_i <- Q((1/n) Σ_j Q(x_j)), the same bits on all workers. It is NaN wherever one x_j is not finite."""
+    """Build an exchange that averages over all workers with bfloat16 messages.
+
+    x_i <- Q((1/n) Σ_j Q(x_j)) has the same bits on all workers. It is NaN wherever one x_j is not finite.
+    """
 
     def mix(tree: PyTree, _: Step) -> PyTree:
         for along in all_axes(axis):
@@ -241,7 +249,10 @@ def average_in_bfloat16(axis: Axis | None, specs: PyTree) -> Mix:
 
 
 def _is_single_sharded_worker(axis: str) -> bool:
-    """Whether a mean would only divide the leaves among one worker's devices, and gather them again."""
+    """Return whether there is only one worker, and it has several devices.
+
+    A mean would then only divide the leaves among these devices, and gather them again.
+    """
     return jax.lax.axis_size(axis) == 1 and bool(inner_axes(axis))
 
 
@@ -307,6 +318,7 @@ def repeat(k: int, mix: AnyMix) -> Mix:
 
 
 def _at_home(mix: Mix, tree: PyTree, step: Step) -> PyTree:
+    """Return a mask of the elements that an exchange does not send at this step."""
     if mix.stays is not None:
         return mix.stays(tree, step)
     names, leaves, treedef = flatten(tree)
@@ -352,7 +364,10 @@ def chain(*mixes: AnyMix) -> Mix:
 
 
 def make_table(table: TableOrFunction, pool: Pool, cut: Cut) -> Table:
-    """A checked copy of the table, so that later changes by the caller do not reach the compiled program."""
+    """Build and validate the table of which permutation each segment takes at each step.
+
+    It is a copy, so that later changes by the caller do not reach the compiled program.
+    """
     check_cut(cut)
     table = np.array(table(cut.num_segments, pool.num_rounds) if callable(table) else table)
     if table.ndim != 2 or not table.size or not np.issubdtype(table.dtype, np.integer):

@@ -9,10 +9,12 @@ from crossover_jax.exchange.cuts import Cut
 
 
 def gossip(today: Function, /, *args: Any, **kwargs: Any) -> Any:
+    """Call `gossip`, also accepting version 0.1's order of arguments."""
     return with_cut_at(1, today, args, kwargs)
 
 
 def exchange(today: Function, /, *args: Any, **kwargs: Any) -> Any:
+    """Call `exchange`, also accepting version 0.1's defaults and order of arguments."""
     for position, name in enumerate(("leaves", "specs", "wire", "in_flight"), start=4):  # they had defaults
         if position >= len(args):
             kwargs.setdefault(name, None)
@@ -20,7 +22,10 @@ def exchange(today: Function, /, *args: Any, **kwargs: Any) -> Any:
 
 
 def with_cut_at(position: int, today: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Call a function whose cut is at `position`, before the table. In version 0.1 the table came first."""
+    """Call a function, swapping its arguments `table` and `cut` if they are in version 0.1's order.
+
+    Today the cut is at `position`, before the table.
+    """
     if len(args) == position + 1 and "cut" in kwargs:
         args = (*args, kwargs.pop("cut"))
     if len(args) > position + 1 and isinstance(args[position + 1], Cut):
@@ -31,6 +36,7 @@ def with_cut_at(position: int, today: Function, args: tuple[Any, ...], kwargs: d
 
 
 def every(today: Function, as_mix: Function, /, k: int, mix: Any, axis: str | None = None) -> Any:
+    """Call `every`, also accepting version 0.1's argument `axis`."""
     if axis is not None:
         warn("`every(..., axis)` is of version 0.1: leave it out, or give it to a mix of your own, `Mix(mix, axis)`.")
         mix = completed(as_mix(mix), axis, specs=None)
@@ -38,7 +44,7 @@ def every(today: Function, as_mix: Function, /, k: int, mix: Any, axis: str | No
 
 
 def completed(mix: Any, axis: str | None, specs: PyTree) -> Any:
-    """The mix with the axis and specs that were passed beside it, unless it has its own: a plain function has none."""
+    """Give an exchange the axis and specs that were passed beside it, unless it has its own."""
     if mix.axis is None and axis != "worker":  # the default, which on two levels stands for both
         mix = dataclasses.replace(mix, axis=axis)
     if mix.specs is None:

@@ -1,4 +1,7 @@
-"""Carries the messages of `changes.py` by collectives: an all-to-all to the owners, and an all-gather of their means.
+"""Averages DiLoCo's pseudo-gradients (*changes*) over a mesh, with the messages of `changes.py`.
+
+Each worker owns one row of the values. An all-to-all brings the rows to their owners, and an all-gather returns their
+means. φ stands for the outer parameters.
 
 A worker's own row does not travel and has no error. So that row of its error buffer holds n times what it has yet to
 send of the mean, and the workers' buffers always average to all that φ still lacks. They have the shapes of the
@@ -29,14 +32,14 @@ from crossover_jax.exchange.wire import Wire
 
 
 class Refusals(NamedTuple):
-    """The verdict on the changes of one mean."""
+    """Which workers' pseudo-gradients a mean includes, and whether this worker is an extreme outlier."""
 
     is_accepted: Array  # [workers]
-    is_far_off: Array  # whether this worker's change is refused also at a `1 / far_off` of its norm
+    is_far_off: Array  # whether this worker's change would be rejected even at `1 / far_off` of its norm
 
 
 class _Outgoing(NamedTuple):
-    """What a worker sends in one hop, with the values that it needs again when the others' messages arrive."""
+    """What a worker sends in one collective, with the values that it needs again when the others' messages arrive."""
 
     codec: Codec
     worker: Array
@@ -47,7 +50,9 @@ class _Outgoing(NamedTuple):
 
 
 class Owners:
-    """All workers along `axes`, each of which owns a row. Methods take one worker's tree, in float32 or wider.
+    """A quantized all-reduce with error feedback, in which each worker along `axes` averages one part of the values.
+
+    Methods take one worker's tree, in float32 or wider.
 
     `squares` are `[devices, 3]`: the squared norms of the whole change, of φ and of the outer momentum in each device's
     shards. They are added only after they have arrived. XLA:GPU would merge an earlier sum with one of the gradient,
@@ -64,25 +69,31 @@ class Owners:
         self._inner_axes = tuple(inner_axes(axes[0]))
 
     def mean(self, change: PyTree, squares: Array | None) -> tuple[PyTree, PyTree, Array]:
-        """Both hops at once: the mean, this worker's error, and the number of refused changes."""
+        """Average pseudo-gradients; return the mean, this worker's quantization error, and the number rejected."""
         if self.num_workers == 1:  # nothing is sent
             return change, jax.tree.map(jnp.zeros_like, change), jnp.int32(0)
         return self._on_devices(self._mean, change, squares, results=2)[:3]
 
     def scatter(self, change: PyTree, squares: Array | None) -> tuple[PyTree, Array, Array]:
-        """The first hop: this worker's error with its row's mean, the number of refusals, and whether it is far off."""
+        """Reduce-scatter the pseudo-gradients, and keep this worker's part of the mean in its error buffer.
+
+        Returns that buffer, the number of rejected workers, and whether this one is far off.
+        """
         if self.num_workers == 1:
             return change, jnp.int32(0), jnp.bool_(False)
         return self._on_devices(self._scatter, change, squares, gradient_token(), results=1)
 
     def gather(self, error: PyTree) -> tuple[PyTree, ...]:
-        """The second hop: the mean that `scatter` has left in the workers' errors, and what remains of this one's."""
+        """All-gather the mean that `scatter` left in the error buffers, and return it with the remaining error."""
         if self.num_workers == 1:
             return error, jax.tree.map(jnp.zeros_like, error)
         return map_parts(self._gather, error, self.axes[0], None, self.specs, gradient_token(), results=2)
 
     def scatter_and_gather(self, change: PyTree, error: PyTree, squares: Array | None) -> tuple[tuple, tuple]:
-        """Run `scatter(change, squares)` and `gather(error)` as one all-to-all of the same bytes."""
+        """Reduce-scatter new pseudo-gradients and all-gather the previous mean, in a single all-to-all.
+
+        The results and the bytes are those of `scatter(change, squares)` and `gather(error)`.
+        """
         if self.num_workers == 1:
             return self.scatter(change, squares), self.gather(error)
         for_pairs = Owners(self.axes, self.wire, None if self.specs is None else (self.specs, self.specs), self.far_off)
@@ -92,7 +103,11 @@ class Owners:
         return (change_error, *refusals), (mean, mean_error)
 
     def _on_devices(self, function: Callable, tree: PyTree, squares: Array | None, *others: Any, results: int) -> tuple:
-        """The trees of `function(parts, squares, *others) -> (lists of parts, Refusals)`, and the latter's counts."""
+        """Run a collective `function` on each device's shards, and return its results with the count of rejections.
+
+        `function(parts, squares, *others)` returns lists of parts and `Refusals`. The result has a tree for each list,
+        the number of rejected workers, and whether this one is far off.
+        """
 
         def on_device(_: list[str], parts: list[Array], *others: Any) -> list[Array]:
             if squares is None:
@@ -111,6 +126,7 @@ class Owners:
         return *(tree for tree, _ in pairs), num_refused, num_far_off > 0
 
     def _mean(self, parts: list[Array], squares: Array | None) -> tuple[list[list[Array]], Refusals]:
+        """Average one device's shards over the accepted workers, quantized wherever that saves bytes."""
         is_quantized = [self.wire.is_narrower(part) for part in parts]
         quantized = [part for part, flag in zip(parts, is_quantized, strict=True) if flag]
         exact = [part for part, flag in zip(parts, is_quantized, strict=True) if not flag]
@@ -128,6 +144,7 @@ class Owners:
         return [[mean for mean, _ in pairs], [error for _, error in pairs]], refusals
 
     def _quantized_mean(self, parts: list[Array], squares: Array | None) -> tuple[list[Array], list[Array], Refusals]:
+        """Average by a quantized all-to-all and all-gather; return the mean, the error and the rejections."""
         me, own = self._index(), self._encode_change(parts, squares)
         codec = own.codec
         change, sent, own_mean, refusals = self._average_row(own, self._all_to_all(own.messages), squares)
@@ -141,11 +158,13 @@ class Owners:
         return codec.to_leaves(mean), codec.to_leaves(list(map(error_of, change, sent, own_mean, mean))), refusals
 
     def _scatter(self, parts: list[Array], squares: Array | None, token: Array | None) -> tuple[list[list], Refusals]:
+        """Reduce-scatter one device's shards of the pseudo-gradient, overlapped with the gradient computation."""
         change = self._encode_change(parts, squares)
         error, refusals = self._receive_changes(change, send_early(self._all_to_all, change.messages, token), squares)
         return [error], refusals
 
     def _gather(self, _: list[str], parts: list[Array], token: Array | None) -> list[Array]:
+        """All-gather one device's shards of the mean, and return them followed by the remaining errors."""
         own_mean = self._encode_mean(parts)
         mean, error = self._receive_means(own_mean, send_early(self._all_gather, own_mean.messages, token))
         return mean + error
@@ -153,6 +172,7 @@ class Owners:
     def _scatter_and_gather(
         self, parts: list[Array], squares: Array | None, token: Array | None
     ) -> tuple[list[list], Refusals]:
+        """Reduce-scatter the first half of one device's shards and all-gather the second, in one all-to-all."""
         half = len(parts) // 2
         change, own_mean = self._encode_change(parts[:half], squares), self._encode_mean(parts[half:])
         messages = jnp.hstack([change.messages, jnp.tile(own_mean.messages, (self.num_workers, 1))])
@@ -163,6 +183,7 @@ class Owners:
         return [change_error + mean_error, mean + mean], refusals  # each result must have the shapes of `parts`
 
     def _encode_change(self, parts: list[Array], squares: Array | None) -> _Outgoing:
+        """Quantize this worker's pseudo-gradient into one message for each worker."""
         codec, me = Codec(parts, self.num_workers, self.wire), self._index()
         change = codec.to_rows(self._varying(parts))
         own_row = [rows[me] for rows in change]
@@ -172,27 +193,30 @@ class Owners:
         return _Outgoing(codec, me, change, own_row, _zero_unless(self._index() >= 0, messages), sent)
 
     def _encode_mean(self, parts: list[Array]) -> _Outgoing:
+        """Quantize this worker's part of the mean, which waits in its error buffer."""
         codec, me = Codec(parts, self.num_workers, self.wire), self._index()
         error = codec.to_rows(self._varying(parts))
         own_mean = [rows[me] / self.num_workers for rows in error]
         return _Outgoing(codec, me, error, own_mean, *changes.encode_row(codec, own_mean, me))
 
     def _receive_changes(self, own: _Outgoing, received: Array, squares: Array | None) -> tuple[list[Array], Refusals]:
-        """Return this worker's error, with the mean of its row in it, and which changes that mean has."""
+        """Average the received pseudo-gradients into the error buffer, and return it with the rejections."""
         change, sent, own_mean, refusals = self._average_row(own, received, squares)
         error = list(map(jnp.subtract, change, sent))
         error = changes.with_row(error, self._index(), [self.num_workers * x for x in own_mean])
         return own.codec.to_leaves(error), refusals
 
     def _receive_means(self, own: _Outgoing, received: Array) -> tuple[list[Array], list[Array]]:
-        """Return the mean of all rows, and this worker's error without the part of it that was sent."""
+        """Decode the gathered mean, and return it with this worker's error buffer less what was sent."""
         mean = changes.decode_mean(own.codec, received)
         unsent = [self.num_workers * (x - y) for x, y in zip(own.own_row, own.sent, strict=True)]
         error = changes.with_row(own.rows, own.worker, unsent)
         return own.codec.to_leaves(mean), own.codec.to_leaves(error)
 
     def _average_row(self, own: _Outgoing, received: Array, squares: Array | None) -> tuple[Rows, Rows, Rows, Refusals]:
-        """Return this worker's change, what the owners have got of it, the mean of its row, and which changes that has.
+        """Average this worker's part of all pseudo-gradients, leaving out the outliers.
+
+        Returns this worker's change, what the owners have got of it, the mean of its row, and which changes that has.
 
         A refused change is forgotten. Error feedback would send it again.
         """
@@ -204,10 +228,14 @@ class Owners:
         return change, sent, own_mean, refusals
 
     def _squares_by_all_reduce(self, own: Array) -> Array:
+        """Gather one squared norm from each worker, by an all-reduce of one-hot vectors."""
         return lax.psum(_zero_unless(self._is_own(), own), self.axes)
 
     def _refusals(self, squares: Array | None, of_all_workers: Callable[[Array], Array]) -> Refusals:
-        """By the squares of this device, to which those of the worker's other devices are added."""
+        """Decide from their norms which workers' pseudo-gradients are rejected.
+
+        `squares` are those of this device. Those of the worker's other devices are added here.
+        """
         if squares is None:
             return Refusals(jnp.ones(self.num_workers, bool), jnp.bool_(False))
         norms = jnp.sqrt(lax.psum(jnp.append(of_all_workers(squares[0]), squares[1:]), self._inner_axes))
@@ -223,17 +251,20 @@ class Owners:
         return lax.axis_index(self.axes)
 
     def _varying(self, parts: list[Array]) -> list[Array]:
+        """Mark the arrays as varying between workers, for `shard_map`'s type checks."""
         for axis in self.axes:
             parts = [vary(part, axis) for part in parts]
         return parts
 
     def _all_to_all(self, messages: Array) -> Array:
+        """Send message j to worker j, over one or two mesh axes, and return the messages received."""
         by_level = messages.reshape(*map(lax.axis_size, self.axes), -1)
         for level, axis in enumerate(self.axes):
             by_level = lax.all_to_all(by_level, axis, level, level)
         return by_level.reshape(messages.shape)
 
     def _all_gather(self, message: Array) -> Array:
+        """Gather every worker's message as `[workers, bytes]`, over one or two mesh axes."""
         length = message.size
         if mesh_platform() == "tpu":  # which gathers only multiples of 1024 elements, and reduces others
             message = jnp.pad(message, (0, -length % 1024))

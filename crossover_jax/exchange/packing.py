@@ -1,4 +1,4 @@
-"""From a tree to what an exchange sees: the leaves that travel, each device's part of them, packed as the cut says."""
+"""Selects the leaves that are sent, and packs each device's part of them into vectors for an exchange."""
 
 import itertools
 from collections.abc import Callable
@@ -23,7 +23,10 @@ Leaves = Callable[[str], bool] | None  # which leaves travel, by name; None: all
 def map_packed(
     function: OnParts, tree: PyTree, cut: Cut, axis: str, leaves: Leaves, specs: PyTree, *replicated: Array
 ) -> PyTree:
-    """Apply `function(arrays, pieces, *replicated)` to what travels: a packed vector, and leaves cut as they are."""
+    """Pack the exchanged leaves into one vector per dtype, apply `function`, and unpack the result.
+
+    The arrays of `function(arrays, pieces, *replicated)` are the packed vector, and leaves that are cut as they are.
+    """
 
     def without_starts(arrays: list[Array], pieces: Any, _: tuple[int, ...], *replicated: Array) -> list[Array]:
         return function(arrays, pieces, *replicated)
@@ -34,7 +37,10 @@ def map_packed(
 def map_packed_leaves(
     function: OnParts, tree: PyTree, cut: Cut, axis: str, leaves: Leaves, specs: PyTree, *replicated: PyTree
 ) -> PyTree:
-    """`map_packed` for a `function(arrays, pieces, starts, *replicated)`: where the vector's later leaves begin."""
+    """Apply `function` to the packed leaves as `map_packed` does, and also pass it the leaves' offsets.
+
+    In `function(arrays, pieces, starts, *replicated)`, `starts` omits the vector's first leaf.
+    """
 
     def on_packed(names: list[str], parts: list[Array], *replicated: PyTree) -> list[Array]:
         parts = [vary(part, axis) for part in parts]
@@ -66,7 +72,7 @@ def pack(leaves: list[Array], length: int) -> Array:
 def map_parts(
     function: OnParts, tree: PyTree, axis: str, leaves: Leaves, specs: PyTree, *replicated: PyTree, results: int = 1
 ) -> tuple[PyTree, ...]:
-    """Apply `function(names, parts, *replicated)` to each device's parts of the leaves that travel.
+    """Apply `function(names, parts, *replicated)` to each device's shards of the leaves that are exchanged.
 
     `function` returns the parts of `results` trees, one tree after the other. Raises `ValueError` if `leaves` chooses
     none, and if `specs` are missing.
@@ -88,7 +94,7 @@ def map_parts(
 
 
 def moving_part(tree: PyTree, leaves: Leaves) -> PyTree:
-    """The leaves that travel; None, which has no leaves, replaces each other one."""
+    """Return the tree with None in place of every leaf that is not exchanged."""
     tree = jax.tree.map(jnp.asarray, tree)  # a Python number may be a parameter too
     values, treedef = jax.tree.flatten(tree)
     moving = set(moving_leaves(tree, leaves))
@@ -96,7 +102,10 @@ def moving_part(tree: PyTree, leaves: Leaves) -> PyTree:
 
 
 def moving_leaves(tree: PyTree, leaves: Leaves) -> list[int]:
-    """The numbers of the leaves that travel. Raises `ValueError` if `leaves` chooses none of a whole tree."""
+    """Return the indices of the leaves that are exchanged.
+
+    Raises `ValueError` if `leaves` chooses none of a whole tree.
+    """
     names, values, _ = flatten(tree)
     can_travel = [i for i, leaf in enumerate(values) if hasattr(leaf, "dtype") and travels(leaf)]
     moving = [i for i in can_travel if leaves is None or leaves(names[i])]

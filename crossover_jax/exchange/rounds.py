@@ -1,4 +1,4 @@
-"""The rounds of `gossip` on one worker's tree: packs it, and chooses the form in which each round compiles."""
+"""Runs gossip rounds on one worker's tree: packs it, and chooses the collectives that each round compiles to."""
 
 import dataclasses
 from collections.abc import Callable, Sequence
@@ -44,7 +44,7 @@ from crossover_jax.topology.tables import Table
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class Rounds:
-    """The function of a gossip `Mix`. The fields are the checked arguments of `gossip` and `crossover`."""
+    """The callable that runs a gossip exchange. Its fields are the checked arguments of `gossip` and `crossover`."""
 
     pool: Pool
     cut: Cut
@@ -68,13 +68,15 @@ class Rounds:
 
     @cached_property
     def _routes(self) -> Routes | None:
+        """The plan for sending a step's segments as one all-to-all, or None if that is impossible."""
         return find_routes(self.pool, self.cut, self.table) if self.in_flight is None else None
 
     def __call__(self, tree: PyTree, step: Step) -> PyTree:
+        """Average the tree with this step's peers."""
         return self.at_steps(tree, [step])
 
     def at_steps(self, tree: PyTree, steps: Sequence[Step]) -> PyTree:
-        """The tree after the rounds of these steps, for which it is packed once."""
+        """Apply the gossip rounds of several steps to a tree, packing it only once."""
         axis = axis_or_default(self.axis)
         check_axis(axis, self.pool.num_workers)
         if collective := self._choose_collective(tree, axis):
@@ -101,7 +103,10 @@ class Rounds:
         return map_packed_leaves(all_rounds, tree, self.cut, axis, self.leaves, self.specs, gradient_token(), traced)
 
     def computes_change(self, tree: PyTree) -> bool:
-        """Whether `change` applies: all messages of a round are in flight at once, between devices."""
+        """Return whether the gossip update can be computed on its own, by `change`, and applied later.
+
+        All messages of a round must then be in flight at once, between devices.
+        """
         axis = axis_or_default(self.axis)
         if self._choose_collective(tree, axis):
             return True
@@ -110,7 +115,10 @@ class Rounds:
         return is_channels(self.table, self.cut) and self.in_flight is None
 
     def change(self, tree: PyTree, step: Step) -> PyTree:
-        """Compute what a round adds to the leaves that it sends. Meanwhile, only its encoded messages take memory."""
+        """Compute the update that a gossip round adds to the leaves that it sends.
+
+        Meanwhile, only its encoded messages take memory.
+        """
         axis = axis_or_default(self.axis)
         check_axis(axis, self.pool.num_workers)
         if collective := self._choose_collective(tree, axis):
@@ -128,7 +136,7 @@ class Rounds:
         return map_packed_leaves(changes, tree, self.cut, axis, self.leaves, self.specs, gradient_token(), traced)
 
     def _choose_collective(self, tree: PyTree, axis: str) -> str | None:
-        """Name the collective by which `exchange_rows` sends this tree; None if it takes a form of `lowering`."""
+        """Choose "all_to_all" or "ppermute" for an exchange between all pairs, or None for ordinary gossip."""
         if is_simulated(axis):
             return None
         values = jax.tree.leaves(tree)
@@ -143,7 +151,7 @@ class Rounds:
     def _exchange_rows(
         self, tree: PyTree, step: Step, axis: str, collective: str, combine: Callable[[Array, Array], Array]
     ) -> PyTree:
-        """Replace each leaf that is sent by `combine(leaf, change)`."""
+        """Run a gossip round between all pairs of workers, and replace each sent leaf by `combine(leaf, update)`."""
         assert self._routes is not None
         exchange = partial(exchange_rows, routes=self._routes, wire=self.wire, axis=axis, collective=collective)
 
@@ -158,7 +166,7 @@ class Rounds:
         return map_parts(on_device, tree, axis, self.leaves, self.specs, step, gradient_token())[0]
 
     def _fixed_row(self, step: Step) -> np.ndarray | None:
-        """The table's row, if it is known while tracing."""
+        """Return which permutation each segment takes at this step, or None if that is unknown while tracing."""
         if _is_static(step):
             return self.table[int(step) % len(self.table)]
         return self.table[0] if _is_constant(self.table) else None
@@ -173,6 +181,7 @@ class Rounds:
         token: Array | None,
         in_turn: InTurn,
     ) -> list[Array]:
+        """Run one gossip round on packed arrays: by indexing, by static permutes, or by a `lax.switch`."""
         table, pool = self.table, self.pool
         fixed = self._fixed_row(step)
         wire_of = partial(wire_of_message, self.wire, arrays, pieces, starts)
@@ -190,7 +199,9 @@ def _is_static(step: Step) -> bool:
 
 
 def is_channels(table: Table, cut: Cut) -> bool:
-    """Whether `gossip` compiles without a conditional: every row uses each round as often as the first row does.
+    """Return whether `gossip` with this table and cut compiles to static permutes, without a conditional.
+
+    For that, every row must use each round as often as the first row does.
 
     >>> from crossover_jax import by_size
     >>> from crossover_jax.topology import sample, shuffle

@@ -1,4 +1,4 @@
-"""Segments that have an equal part of every leaf, so that a traced number chooses one without a conditional."""
+"""Cuts every leaf into equal slices, so that a traced index chooses a segment of a tree without a conditional."""
 
 import math
 from collections.abc import Callable
@@ -34,27 +34,31 @@ class Segments(NamedTuple):
     specs: PyTree = None
 
     def read(self, tree: PyTree, number: Any) -> PyTree:
+        """Return segment `number` of a tree: an equal slice of every leaf."""
         return self._map(self._read, number, tree)
 
     def write(self, tree: PyTree, number: Any, segment: PyTree) -> PyTree:
+        """Return the tree with its segment `number` replaced by `segment`."""
         return self._map(self._write, number, tree, segment)
 
     def has_rows(self, shape: tuple[int, ...]) -> bool:
-        """Whether a leaf is cut into whole rows along its last axis, and not as one vector."""
+        """Return whether a leaf is cut into whole rows along its last axis, and not as one vector."""
         return math.prod(shape[:-1]) >= LEAST_ROWS * self.num_segments
 
     def window(self, size: int, number: Array) -> tuple[Array, Array]:
-        """Where a slice of so many rows or values begins, and which of its places are the segment's."""
+        """Return the start of a segment's slice of an axis, and a mask of the slice's entries that belong to it."""
         length = -(-size // self.num_segments)
         start = jnp.clip(number * length, 0, size - length)
         return start, (number >= 0) & (start + jnp.arange(length, dtype=jnp.int32) >= number * length)
 
     def _map(self, function: Callable[..., Array], number: Any, *trees: PyTree) -> PyTree:
+        """Apply `function(*shards, number)` to each device's shards of the trees' leaves."""
         specs, lists = spec_of_each_leaf(self.specs, trees[0]), [jax.tree.leaves(tree) for tree in trees]
         leaves = on_shards(function, lists, specs, self.axis, jnp.asarray(number, jnp.int32))
         return jax.tree.structure(trees[0]).unflatten(leaves)
 
     def _read(self, leaf: Array, number: Array) -> Array:
+        """Slice one segment out of a leaf, padded with zeros."""
         if not leaf.size:
             return leaf
         rows, start, is_inside = self._window(leaf, number)
@@ -62,6 +66,7 @@ class Segments(NamedTuple):
         return values.reshape((1,) * (leaf.ndim - 1) + (-1,) if leaf.ndim else ())
 
     def _write(self, leaf: Array, segment: Array, number: Array) -> Array:
+        """Overwrite one segment of a leaf."""
         if not leaf.size:
             return leaf
         rows, start, is_inside = self._window(leaf, number)
@@ -70,7 +75,7 @@ class Segments(NamedTuple):
         return lax.dynamic_update_slice_in_dim(rows, new, start, 0).reshape(leaf.shape)
 
     def _window(self, leaf: Array, number: Array) -> tuple[Array, Array, Array]:
-        """The leaf as rows or as a vector, where a slice of it begins, and which part of that slice is the segment."""
+        """Reshape a leaf to rows or a vector, and return it with the start and the mask of a segment's slice."""
         has_rows = self.has_rows(leaf.shape)
         rows = leaf.reshape(-1, leaf.shape[-1]) if has_rows else leaf.reshape(-1)
         start, is_inside = self.window(len(rows), number)

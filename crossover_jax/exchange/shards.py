@@ -1,4 +1,4 @@
-"""The devices of one worker: each sends its own part of every leaf, so that one worker sends one model in total."""
+"""Divides an exchange among the devices of one worker, so that together they send the model only once."""
 
 import math
 from collections.abc import Callable, Collection, Sequence
@@ -17,7 +17,10 @@ Specs = Sequence[P | None]
 
 
 def inner_axes(axis: str) -> dict[str, int]:
-    """Names and sizes of the axes inside a worker; none if one device is a worker, or simulates all workers."""
+    """Return the names and sizes of the mesh axes inside a worker, such as that of FSDP.
+
+    There are none if one device is a worker, or simulates all workers.
+    """
     mesh = jax.sharding.get_abstract_mesh()
     if axis not in mesh.manual_axes:
         return {}
@@ -25,17 +28,19 @@ def inner_axes(axis: str) -> dict[str, int]:
 
 
 def has_inner_axes(axis: str) -> bool:
-    """Whether the caller must tell how leaves lie inside a worker: it has several devices, and types do not say it."""
+    """Return whether the caller must pass PartitionSpecs: a worker has several devices, and no Explicit axes."""
     return bool(inner_axes(axis)) and AxisType.Explicit not in jax.sharding.get_abstract_mesh().axis_types
 
 
 def on_parts(
     function: OnParts, leaves: list[jax.Array], specs: Sequence[P | None], axis: str, replicated: tuple, results: int
 ) -> list[jax.Array]:
-    """Call `function(parts, *replicated)` on each device with its part of each leaf; returns leaves laid out as before.
+    """Call `function(parts, *replicated)` on each of a worker's devices, with a distinct part of each leaf.
 
-    Inside the `shard_map` over `axis`, a nested one takes the inner axes too. Leaves whose spec names all of them enter
-    as they lie. Leaves that are whole on every device enter flat, 1/n per device, and are gathered in the worker
+    The results are sharded as the leaves were.
+
+    Inside the `shard_map` over `axis`, a nested one takes the inner axes too. Leaves whose spec names all of them keep
+    their sharding. Replicated leaves are flattened and split, 1/n per device, and are gathered in the worker
     afterwards. Others are split further. Without inner axes, and under `vmap`, the leaves are the parts.
 
     `specs` are over inner axes; None means as the type says (Explicit axes), or whole on every device. `function`
@@ -78,9 +83,9 @@ def on_parts(
 
 
 def on_shards(function: Callable, lists: Sequence[list], specs: Specs, axis: str, replicated: Any) -> list[jax.Array]:
-    """`function(*shards, replicated)` with each device's shards of the lists' i-th leaves, for each i.
+    """Apply `function(*shards, replicated)` leaf by leaf to each device's shards of several lists of leaves.
 
-    Leaves and results lie as `specs` say, and nothing moves between devices.
+    Leaves and results are sharded as `specs` say, and nothing moves between devices.
     """
 
     def on_device(lists: Sequence[list], replicated: Any) -> list[jax.Array]:
@@ -90,7 +95,7 @@ def on_shards(function: Callable, lists: Sequence[list], specs: Specs, axis: str
 
 
 def sums_by_device(function: Callable, lists: Sequence[list], specs: Specs, axis: str) -> jax.Array:
-    """The sum of `function(*shards)` over the leaves, `[devices, ...]`, of which each device holds its own."""
+    """Sum `function(*shards)` over the leaves on each device, and return the sums as `[devices, ...]`."""
 
     def on_device(lists: Sequence[list], _: None) -> jax.Array:
         return jnp.stack(list(map(function, *lists))).sum(0, keepdims=True)
@@ -101,6 +106,7 @@ def sums_by_device(function: Callable, lists: Sequence[list], specs: Specs, axis
 def _with_shards(
     function: Callable, lists: Sequence[list], specs: Specs, axis: str, replicated: Any, out_spec: P | None
 ) -> Any:
+    """Run `function(lists, replicated)` under a `shard_map` over the mesh axes inside a worker."""
     mesh, inner = jax.sharding.get_abstract_mesh(), inner_axes(axis)
     if any(map(_names_single_device, lists[0])):
         plain = [[_typed_over(inner, x) for x in leaves] for leaves in lists]
@@ -118,12 +124,12 @@ def _with_shards(
 
 
 def _over(inner: Collection[str], spec: P) -> P:
-    """The spec without any other axes."""
+    """Remove from a PartitionSpec all axes that are not in `inner`."""
     return P(*(tuple(name for name in jax.tree.leaves(part) if name in inner) or None for part in spec))
 
 
 def _leaves_of(rows: jax.Array, like: list[jax.Array]) -> list[jax.Array]:
-    """Row j of a gathered vector is what device j held: its part of each leaf, one after the other."""
+    """Rebuild leaves from an all-gathered array whose row j has device j's part of each leaf."""
     leaves, start = [], 0
     for leaf in like:
         length = -(-leaf.size // len(rows))
@@ -133,6 +139,7 @@ def _leaves_of(rows: jax.Array, like: list[jax.Array]) -> list[jax.Array]:
 
 
 def _enter(leaf: jax.Array, own: P, split: P | None, inner: dict[str, int], mesh: AbstractMesh) -> jax.Array:
+    """Shard a leaf over all devices of its worker: by the spec `split`, or flattened if that is None."""
     leaf = _place(leaf, own, mesh)  # without this the split leaks into the compute before the exchange
     if split is not None:
         return _place(leaf, split, mesh)
@@ -141,7 +148,10 @@ def _enter(leaf: jax.Array, own: P, split: P | None, inner: dict[str, int], mesh
 
 
 def _split_spec(shape: tuple[int, ...], own: P, inner: dict[str, int]) -> P | None:
-    """The leaf's spec with the missing inner axes added to its largest dimension that they divide; None: flat."""
+    """Extend a leaf's spec to shard it over all of a worker's devices, or return None if it must be flattened.
+
+    The missing inner axes go to the largest dimension that they divide.
+    """
     own = _over(inner, own)
     used = set(jax.tree.leaves(tuple(own)))
     missing = tuple(name for name in inner if name not in used)
@@ -159,6 +169,7 @@ def _split_spec(shape: tuple[int, ...], own: P, inner: dict[str, int]) -> P | No
 
 
 def _place(x: jax.Array, spec: P, mesh: AbstractMesh) -> jax.Array:
+    """Shard `x` by `spec`, on a mesh with Auto axes, Explicit axes or both."""
     if not mesh.explicit_axes:
         return lax.with_sharding_constraint(x, spec)
     if not mesh.auto_axes:
@@ -173,12 +184,16 @@ def _place(x: jax.Array, spec: P, mesh: AbstractMesh) -> jax.Array:
 
 
 def _names_single_device(x: jax.Array) -> bool:
-    """Whether its type has an Explicit axis of size 1. That shards nothing, but JAX refuses to flatten such a leaf."""
+    """Return whether an array's type names an Explicit mesh axis of size 1.
+
+    That shards nothing, but JAX refuses to flatten such a leaf.
+    """
     sharding = jax.typeof(x).sharding
     return any(sharding.mesh.shape[name] == 1 for name in jax.tree.leaves(tuple(sharding.spec)))
 
 
 def _typed_over(axes: Collection[str], x: jax.Array) -> jax.Array:
+    """Reshard `x` so that its type names no mesh axes other than `axes`."""
     return jax.sharding.reshard(x, _over(axes, jax.typeof(x).sharding.spec))
 
 

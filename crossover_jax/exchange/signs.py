@@ -1,4 +1,4 @@
-"""Values in one or two bits: a sign and, with two bits, the choice between a small and a large magnitude.
+"""Quantizes values to one or two bits: a sign and, with two bits, a choice between a small and a large magnitude.
 
 A magnitude is the mean of those that it stands for, which gives the least squared error. Evenly spaced levels would
 spend one of four on a block's largest value. All functions take blocks `[blocks, values]`, and a mask of the values
@@ -14,7 +14,9 @@ ZERO_THRESHOLD = 0.75  # likewise between zero and one magnitude, where the best
 
 
 def to_codes(blocks: Array, mask: Array, bits: int, keeps_zeros: bool = False) -> tuple[Array, Array]:
-    """Each value's code, whose lowest bit is its sign, and each block's magnitudes: `[blocks, bits]` in bfloat16.
+    """Quantize blocks of values to one or two bits, and return the codes and each block's magnitudes.
+
+    A code's lowest bit is its sign. The magnitudes are `[blocks, bits]`, in bfloat16.
 
     No such code stands for zero. With `keeps_zeros`, a block that has zeros gives up a magnitude, or a sign, for it.
 
@@ -44,7 +46,7 @@ def to_codes(blocks: Array, mask: Array, bits: int, keeps_zeros: bool = False) -
 
 
 def _with_one_sign(blocks: Array, mask: Array) -> tuple[Array, Array]:
-    """One bit for blocks with zeros: 0 stands for zero, and 1 for a value of the sign that predominates.
+    """Quantize blocks with zeros to one bit: 0 stands for zero, and 1 for a value of the predominant sign.
 
     A negative magnitude marks such a block, and its last bit is that sign.
     """
@@ -67,7 +69,7 @@ def _masked_mean(sizes: Array, mask: Array) -> Array:
 
 
 def from_codes(codes: Array, magnitudes: Array) -> Array:
-    """The values that codes stand for, in the dtype of the magnitudes."""
+    """Dequantize codes of one or two bits, to the dtype of the magnitudes."""
     sizes = jnp.where(codes >= 2, magnitudes[:, -1:], magnitudes[:, :1])
     values = jnp.where(codes & 1 == 1, -sizes, sizes)
     if magnitudes.shape[1] == 2:
@@ -78,7 +80,10 @@ def from_codes(codes: Array, magnitudes: Array) -> Array:
 
 
 def packed(codes: Array, magnitudes: Array, bits: int) -> Array:
-    """The bytes of a vector of codes, whose later parts are in the upper bits, and then those of the magnitudes."""
+    """Pack codes of one or two bits into bytes, followed by the bytes of the magnitudes.
+
+    Later parts of the vector go into the upper bits.
+    """
     per_byte = 8 // bits
     parts = jnp.pad(codes, (0, -codes.size % per_byte)).reshape(per_byte, -1)
     code_bytes = parts[0]
@@ -88,7 +93,7 @@ def packed(codes: Array, magnitudes: Array, bits: int) -> Array:
 
 
 def unpacked(message: Array, size: int, bits: int) -> tuple[Array, Array]:
-    """The `size` codes and the magnitudes that `packed` has put into a message."""
+    """Unpack `size` codes of one or two bits, and their magnitudes, from the bytes of a message."""
     per_byte = 8 // bits
     num_bytes = -(-size // per_byte)
     parts = [(message[:num_bytes] >> i * bits) & (2**bits - 1) for i in range(per_byte)]

@@ -1,4 +1,4 @@
-"""The encoding of messages: a vector `x` is sent as `encode(x)`, which decodes to Q(x) = `quantize(x)`."""
+"""Quantizes messages: a vector `x` is sent as `encode(x)`, which decodes to Q(x) = `quantize(x)`."""
 
 from collections.abc import Iterable, Sequence
 from functools import partial
@@ -25,13 +25,15 @@ FEEDBACK_WIRES = (*WIRES, *SIGN_BITS)
 
 @renamed_arguments(wire="name")
 def check_wire(name: str | None, known: Sequence[str] = WIRES) -> None:
-    """Raise `ValueError` for an unknown wire."""
+    """Raise `ValueError` for an unknown dtype of messages."""
     if name not in (None, *known):
         raise ValueError(f"`wire` must be None or one of {', '.join(known)}, got {name!r}.")
 
 
 class Seams(NamedTuple):
-    """The places inside blocks at which another leaf begins; both are integers `[..., seams]`, in any order.
+    """The leaf boundaries (*seams*) that fall inside quantization blocks.
+
+    Both fields are integers `[..., seams]`, in any order.
 
     What follows a seam in its block has a scale of its own. With a shared one, a leaf that is equal on all workers
     would be rounded differently by each, and a leaf of small values as coarsely as its neighbour.
@@ -41,12 +43,14 @@ class Seams(NamedTuple):
     lane: Any  # the position in the block; `BLOCK` for an entry that only fills a row
 
     def of(self, message: Any) -> "Seams":
-        """One row of a table that `seams_of` made; its number may be traced."""
+        """Select the leaf boundaries of one message, whose index may be traced, from a table for several."""
         return Seams(jnp.asarray(self.block)[message], jnp.asarray(self.lane)[message])
 
 
 def seams_of(messages: Sequence[Iterable[int]]) -> Seams | None:
-    """A table `[messages, seams]` of the positions at which leaves begin in each message; None if none is in a block.
+    """Find the leaf boundaries inside quantization blocks, given where leaves begin in each message.
+
+    Returns a table `[messages, seams]`, or None if there is no such boundary.
 
     >>> seams = seams_of([[0, 256, 300], [10, 20]])
     >>> seams.block.tolist(), seams.lane.tolist()
@@ -64,13 +68,13 @@ def seams_of(messages: Sequence[Iterable[int]]) -> Seams | None:
 
 
 def _before_seams(seams: Seams, num_blocks: int) -> Array:
-    """`[blocks, BLOCK]`: the values of each block up to its first seam."""
+    """Return a mask `[blocks, BLOCK]` of each quantization block's values before its first leaf boundary."""
     ends = jnp.full(num_blocks, BLOCK, jnp.int32).at[seams.block].min(seams.lane)
     return jnp.arange(BLOCK, dtype=jnp.int32)[None] < ends[:, None]
 
 
 def _after_seams(seams: Seams) -> Array:
-    """`[seams, BLOCK]`: the values of each seam's block from there up to the next seam."""
+    """Return a mask `[seams, BLOCK]` of the values from each leaf boundary to the next in its quantization block."""
     block, lane = seams.block[:, None], seams.lane[:, None]
     is_later = (block == block.T) & (lane < lane.T)
     ends = jnp.where(is_later, lane.T, BLOCK).min(1, keepdims=True)
@@ -79,13 +83,13 @@ def _after_seams(seams: Seams) -> Array:
 
 
 class Rounded(NamedTuple):
-    """A message that stays in memory: its values, or integers `[blocks, BLOCK]` with a scale for each block."""
+    """A quantized vector that is not packed into bytes: its values, or integers `[blocks, BLOCK]` with scales."""
 
     values: Array
     scales: Array | None = None
 
     def values_like(self, x: Array) -> Array:
-        """Q(x), for a vector of the size of `x`."""
+        """Dequantize to a vector of the size of `x`."""
         if self.scales is None:
             return self.values
         wide = widened(x.dtype)
@@ -93,7 +97,7 @@ class Rounded(NamedTuple):
 
 
 class Wire(NamedTuple):
-    """The dtype of messages, and whether Q(x) lies between 0 and x (`toward_zero`) or is the nearest value.
+    """The quantizer Q of messages: their dtype, and whether it rounds toward zero or to the nearest value.
 
     A worker keeps x − (1 − s) Q(x), where s is its own share. If s is ½ or more, the nearest Q(x) keeps this on x's
     side of zero. For a smaller s, only a Q with |Q(x)| ≤ |x| does. Finite numbers are never sent as infinity.
@@ -101,11 +105,11 @@ class Wire(NamedTuple):
 
     name: str | None = None
     toward_zero: bool = False
-    seams: Seams | None = None  # of one message; only integers have scales that leaves could share
+    seams: Seams | None = None  # the leaf boundaries in one message; they matter only for integers' scales
     keeps_zeros: bool = False  # int1 and int2 send zeros as zeros, as all other wires do
 
     def with_seams(self, starts: Iterable[int]) -> "Wire":
-        """The wire for a message in which leaves begin at these positions.
+        """Return a quantizer that starts a new scale at each of these positions, where leaves begin.
 
         >>> x = jnp.array([700.0, 0.7, -0.2])
         >>> Wire("int4").quantize(x).tolist(), (10 * Wire("int4").with_seams([1]).quantize(x)).round().tolist()
@@ -115,7 +119,7 @@ class Wire(NamedTuple):
         return self._replace(seams=table and Seams(table.block[0], table.lane[0]))
 
     def is_narrower(self, x: Array | jax.ShapeDtypeStruct) -> bool:
-        """Whether messages have fewer bits than the vector `x`."""
+        """Return whether messages have fewer bits than the vector `x`."""
         return (
             self.name is not None
             and jnp.issubdtype(x.dtype, jnp.floating)
@@ -124,18 +128,20 @@ class Wire(NamedTuple):
         )
 
     def has_blocks(self, x: Array | jax.ShapeDtypeStruct) -> bool:
-        """Whether the vector `x` is sent as integers, with a scale for each block of them."""
+        """Return whether the vector `x` is sent as integers, with a scale for each block of them."""
         return self.name in LARGEST and self.is_narrower(x)
 
     def rounded(self, x: Array) -> "Rounded":
-        """Q(x) in as few bytes as a message has, without packing them into one."""
+        """Quantize `x` for an exchange in memory, without packing its integers and scales into one message."""
         if not self.has_blocks(x) or self.seams is not None:
             return Rounded(self.quantize(x))
         most = LARGEST[str(self.name)]
         return Rounded(*stored(lambda x: self._round(_finite_blocks(x), most), x))
 
     def encode(self, x: Array) -> Array:
-        """What is sent for the vector `x`: itself or, because a CPU would send a bfloat16 as a float32, its bits.
+        """Quantize the vector `x` into the message that is sent, or return `x` if that would save no bytes.
+
+        Narrower floats are sent as their bits, because a CPU would send a bfloat16 as a float32.
 
         int8: a byte per value, then a float32 scale for every `BLOCK` values, their largest magnitude / 127. int4: half
         a byte per value, with the second half of the values in the upper bits; the scale is the magnitude / 7. int2
@@ -157,6 +163,7 @@ class Wire(NamedTuple):
         return bits
 
     def _encode_blocks(self, x: Array, most: int) -> Array:
+        """Quantize a vector to int8 or int4 with a scale per block, and pack both into bytes."""
         blocks = _finite_blocks(x)
         if self.seams is None:
             whole, scale = self._round(blocks, most)
@@ -170,7 +177,7 @@ class Wire(NamedTuple):
         return jnp.concatenate([lax.bitcast_convert_type(y, jnp.uint8).reshape(-1) for y in coded])
 
     def _round(self, blocks: Array, most: int) -> tuple[Array, Array]:
-        """Integers from −`most` to `most`, and the scale of each row."""
+        """Quantize each block to integers of at most `max_int` in magnitude, and return them with the scales."""
         wide = blocks.dtype
         largest = jnp.minimum(largest_magnitudes(blocks) / most, jnp.asarray(jnp.finfo(jnp.float32).max / most, wide))
         scale = largest.astype(jnp.float32)
@@ -184,6 +191,7 @@ class Wire(NamedTuple):
         return whole.astype(jnp.int8), scale
 
     def _encode_signs(self, x: Array, bits: int) -> Array:
+        """Quantize a vector to one or two bits per value, and pack it into bytes."""
         blocks = _finite_blocks(x)
         is_value = _in_blocks(jnp.ones(x.shape, bool))  # padding would lower the mean magnitudes
         to_codes = partial(signs.to_codes, bits=bits, keeps_zeros=self.keeps_zeros)
@@ -198,6 +206,7 @@ class Wire(NamedTuple):
         return signs.packed(codes.reshape(-1)[: x.size], magnitudes, bits)
 
     def _decode_signs(self, message: Array, x: Array | jax.ShapeDtypeStruct, bits: int) -> Array:
+        """Dequantize a message of one or two bits per value."""
         codes, magnitudes = signs.unpacked(message, x.size, bits)
         codes = _in_blocks(codes)
         magnitudes = magnitudes.astype(widened(x.dtype))
@@ -209,7 +218,7 @@ class Wire(NamedTuple):
         return values.reshape(-1)[: x.size]
 
     def decode(self, message: Array, x: Array | jax.ShapeDtypeStruct) -> Array:
-        """The vector Q(x) that a message stands for; `x` has the dtype and size of the encoded vector.
+        """Dequantize a message to the vector Q(x). `x` gives the dtype and size of the encoded vector.
 
         >>> wire, x = Wire("int8"), jnp.array([127.0, 0.4, -3.6])
         >>> wire.decode(wire.encode(x), x).tolist(), wire.encode(x).nbytes
@@ -234,28 +243,33 @@ class Wire(NamedTuple):
         return values.at[self.seams.block].add(rest).reshape(-1)[: x.size]
 
     def magnitudes(self, message: Array, x: Array | jax.ShapeDtypeStruct) -> Array:
-        """Those that occur in Q(x). One and two bits have few, which need no decoding."""
+        """Return the absolute values that occur in a decoded message.
+
+        Messages of one and two bits have few, which need no decoding.
+        """
         if self.name in SIGN_BITS and self.is_narrower(x):
             return jnp.abs(signs.unpacked(message, x.size, SIGN_BITS[self.name])[1].astype(jnp.float32))
         return jnp.abs(self.decode(message, x))
 
     def quantize(self, x: Array) -> Array:
-        """Q(x), the vector that a message of `x` decodes to: `x` itself if nothing is lost."""
+        """Return Q(x), the values of `x` after encoding and decoding: `x` itself if nothing is lost."""
         return self.decode(self.encode(x), x) if self.is_narrower(x) else x
 
 
 def _in_blocks(x: Array) -> Array:
+    """Pad a vector with zeros, and reshape it to quantization blocks `[blocks, BLOCK]`."""
     return jnp.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK)
 
 
 def _finite_blocks(x: Array) -> Array:
+    """Reshape a vector to quantization blocks, in float32 or wider, with zeros for NaN and infinities."""
     blocks = _in_blocks(x).astype(widened(x.dtype))
     # One number that is not finite must not spoil the scale of the 255 around it.
     return jnp.where(jnp.isfinite(blocks), blocks, 0)
 
 
 def _halved(whole: Array) -> Array:
-    """Integers from −8 to 7, two in each int8: the second half of them is in the upper bits."""
+    """Pack two integers from −8 to 7 into each int8, with the vector's second half in the upper bits."""
     lower, upper = jnp.pad(whole, (0, whole.size % 2)).reshape(2, -1)
     return (lower & 15) | (upper << 4)
 
