@@ -1,4 +1,4 @@
-"""Where workers live: their mesh, the state of all of them, and `per_worker`, which maps one worker's step over all.
+"""Places workers on devices: their mesh, their stacked state, and `per_worker`, which runs one worker's step on all.
 
 Start at `step.per_worker`. Nothing here knows an algorithm.
 It imports `_base`, `_jaxpr`, `backends`, `topology` and `exchange`.

@@ -1,4 +1,7 @@
-"""The role of each argument of a step. Users choose an argument by position or by name, and may pass it either way."""
+"""Records whether each argument of a step is per-worker, split, replicated or static.
+
+Users choose an argument by position or by name, and may pass it either way.
+"""
 
 import enum
 import inspect
@@ -22,7 +25,7 @@ class Role(enum.Enum):
 
 
 class Roles:
-    """The one role of each argument of a step whose positional parameters are `names`.
+    """Says which arguments of a step are per-worker, split, replicated or static. `names` are its positional ones.
 
     >>> roles = Roles(["state", "batch", "t"], replicated=2, split="batch", static=())
     >>> [roles.of(place).value for place in (0, 1, "t")]
@@ -37,17 +40,19 @@ class Roles:
         self._static = self.keys(static)
 
     def key(self, place: Place) -> Place:
-        """The name of an argument; only one without a name, as in `*args`, goes by its position."""
+        """Return the name of an argument, or its position if it has no name, as in `*args`."""
         if isinstance(place, int) and 0 <= place < len(self.names):
             return self.names[place]
         return place
 
     def keys(self, places: Batches) -> set[Place]:
+        """Return the set of names for one or several arguments that are given by position or by name."""
         if isinstance(places, int | str):
             return {self.key(places)}
         return {self.key(place) for place in places}
 
     def of(self, place: Place) -> Role:
+        """Return whether an argument is per-worker, split, replicated or static."""
         key = self.key(place)
         if key in self._static:  # also if it is replicated, as every constant is
             return Role.STATIC
@@ -58,7 +63,7 @@ class Roles:
         return Role.OWN
 
     def dimension(self, place: Place) -> int:
-        """That of the examples, in an argument that is split."""
+        """Return the batch dimension of an argument that is split among the workers."""
         return self._dimensions.get(self.key(place), 0)
 
     def check(self, keywords: Collection[str]) -> None:
@@ -70,7 +75,10 @@ class Roles:
             raise ValueError(f"`split` must not name a `replicated` argument, got {max(map(str, both))!r} in both.")
 
     def options_of_jit(self, donate: bool | Arguments) -> dict[str, Any]:
-        """What `jax.jit` must know. Only what has a leading axis of workers can be donated."""
+        """Return the options of `jax.jit` that name the donated and the static arguments.
+
+        Only what has a leading axis of workers can be donated.
+        """
         if isinstance(donate, bool):
             donate = [0] if donate else []
         donated = self.keys(donate) - self._replicated - self._static
@@ -82,12 +90,13 @@ class Roles:
         }
 
     def _positions(self, keys: set[Place]) -> tuple[int, ...]:
+        """Convert names of arguments to their positions."""
         named = [position for position, name in enumerate(self.names) if name in keys]
         return (*named, *(key for key in keys if isinstance(key, int)))
 
 
 def parameters_of(step: Callable[..., Any], kinds: Sequence[Any] = BY_POSITION) -> list[str]:
-    """Names of the step's parameters of these kinds; none for a callable without a signature."""
+    """Return the names of a function's parameters of these kinds; none if it has no signature."""
     try:
         parameters = inspect.signature(step).parameters.values()
     except (TypeError, ValueError):
@@ -96,7 +105,7 @@ def parameters_of(step: Callable[..., Any], kinds: Sequence[Any] = BY_POSITION) 
 
 
 def takes(step: Callable[..., Any], keywords: dict[str, Any]) -> bool:
-    """Whether the step can be called with these keywords, and perhaps more."""
+    """Return whether the step can be called with these keywords, and perhaps more."""
     try:
         inspect.signature(step).bind_partial(**keywords)
     except (TypeError, ValueError):

@@ -1,4 +1,4 @@
-"""Shares one worker's part of a batch among its devices. Left alone, each device would compute all of it.
+"""Shards one worker's part of a batch over its devices. Otherwise each device would compute all of it.
 
 On automatic axes a constraint does that. On the Explicit axes of `jax.make_mesh`, it depends on the step. One that
 says `out_sharding` needs a batch whose type names the axes, and JAX refuses such a batch in any other step. So the ways
@@ -26,7 +26,7 @@ ABOUT_SHARDING = re.compile(r"[Ss]harding|Spec|Auto|Explicit|mesh")  # JAX expor
 
 
 def shared_inside(batch: PyTree, axis: str, dimension: int) -> PyTree:
-    """One worker's examples, shared by its devices along as many automatic axes as divide them."""
+    """Shard one worker's examples over its devices, along as many Auto axes as divide them evenly."""
 
     def share(x: jax.Array) -> jax.Array:
         inner = () if is_simulated(axis) else _dividing(x.shape[dimension], jax.sharding.get_abstract_mesh().auto_axes)
@@ -38,7 +38,10 @@ def shared_inside(batch: PyTree, axis: str, dimension: int) -> PyTree:
 
 
 def over_workers(batch: PyTree, mesh: Mesh, axes: tuple[str, ...], dimension: int) -> PyTree:
-    """The batch of all workers. If its type shards the examples over other axes, it could not be cut into theirs."""
+    """Reshard a global batch over the workers' axes if its type shards the examples over other axes.
+
+    It could otherwise not be cut into the workers' parts.
+    """
     num_workers = math.prod(mesh.shape[name] for name in axes)
 
     def place(x: jax.Array) -> jax.Array:
@@ -53,7 +56,10 @@ def over_workers(batch: PyTree, mesh: Mesh, axes: tuple[str, ...], dimension: in
 
 
 def with_shared_batches(step: Step, dimensions: Mapping[Place, int], own: PyTree, shared: PyTree) -> PyTree:
-    """`step(own, shared)` inside a worker. `dimensions` has that of the examples for each batch among `own`."""
+    """Call a worker's step with its batches sharded over its devices, in the first way that JAX's types allow.
+
+    `dimensions` has the batch dimension of each batch among `own`.
+    """
     mesh = jax.sharding.get_abstract_mesh()
     inner = tuple(name for name in mesh.axis_names if name not in mesh.manual_axes)
     named = _axes_in_types((own, shared))
@@ -90,6 +96,8 @@ def with_shared_batches(step: Step, dimensions: Mapping[Place, int], own: PyTree
 def _with_types(
     step: Step, dimensions: Mapping[Place, int], axes: tuple[str, ...], own: PyTree, shared: PyTree
 ) -> PyTree:
+    """Call the step with its batches resharded over these Explicit axes."""
+
     def share(x: jax.Array, dimension: int) -> jax.Array:
         return jax.sharding.reshard(x, _with_entry(x, dimension, _dividing(x.shape[dimension], axes)))
 
@@ -98,7 +106,7 @@ def _with_types(
 
 
 def _on_automatic_axes(step: Step, axes: tuple[str, ...], own: PyTree, shared: PyTree) -> PyTree:
-    """No type names these axes. Along the others, arguments and results keep theirs."""
+    """Call the step with these mesh axes made Auto. Along the others, arguments and results keep their sharding."""
     mesh = jax.sharding.get_abstract_mesh()
     if set(mesh.explicit_axes) <= set(axes):
         on_axes: Any = jax.sharding.auto_axes(step, axes=axes, out_sharding=P())
@@ -114,16 +122,19 @@ def _on_automatic_axes(step: Step, axes: tuple[str, ...], own: PyTree, shared: P
 
 
 def _dividing(num_examples: int, axes: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the longest prefix of the mesh `axes` whose devices divide the examples evenly."""
     while num_examples % math.prod(jax.sharding.get_abstract_mesh().shape[name] for name in axes):
         axes = axes[:-1]
     return axes
 
 
 def _axes_in_types(tree: PyTree) -> set[str]:
+    """Return the mesh axes over which the types of a tree's arrays are sharded."""
     return {name for x in jax.tree.leaves(tree) for name in jax.tree.leaves(tuple(jax.typeof(x).sharding.spec))}
 
 
 def _with_entry(x: jax.Array, dimension: int, axes: tuple[str, ...]) -> P:
+    """Return the PartitionSpec of `x`, with one dimension sharded over `axes` instead."""
     spec = list(jax.typeof(x).sharding.spec)
     spec[dimension] = axes or None
     return P(*spec)

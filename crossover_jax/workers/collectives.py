@@ -1,4 +1,4 @@
-"""The collectives of workers that share devices, as collectives of the devices and of the workers on each.
+"""Rewrites collectives for several workers per device, as collectives between devices and within each device.
 
 The step is traced with one axis for all workers, as everywhere. It then runs under a `shard_map` over `DEVICE_AXIS` and
 a `vmap` over `LOCAL_AXIS`, so each of its collectives is replaced by the same one on these two.
@@ -33,11 +33,15 @@ LARGE_SUM = 4096  # elements, from which a loop over a device's workers is faste
 
 
 def worker_index() -> jax.Array:
+    """Return this worker's index among the workers of all devices."""
     return lax.axis_index(DEVICE_AXIS) * lax.axis_size(LOCAL_AXIS) + lax.axis_index(LOCAL_AXIS)
 
 
 def on_two_axes(step: Program, axis: str) -> Program:
-    """The step without `axis`. Raises `ValueError` for a collective that cannot be replaced."""
+    """Replace a jaxpr's collectives over `axis` by collectives between devices and between a device's workers.
+
+    Raises `ValueError` for a collective that cannot be replaced.
+    """
 
     def uses_axis(equation: Equation) -> bool:
         return axis in axes_of(equation)
@@ -66,6 +70,7 @@ def on_two_axes(step: Program, axis: str) -> Program:
 
 
 def _reduce(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
+    """Run a `psum`, `pmax` or `pmin` first over each device's workers, and then over the devices."""
     others = tuple(name for name in equation.params["axes"] if name != axis)
     if equation.primitive.name == "psum" and not others and x.size >= LARGE_SUM:
         x = add_rows(lax.all_gather(x, LOCAL_AXIS))
@@ -75,12 +80,16 @@ def _reduce(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
 
 
 def _all_gather(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
+    """All-gather first over each device's workers, and then over the devices."""
     rows = lax.all_gather(lax.all_gather(x, LOCAL_AXIS), DEVICE_AXIS, tiled=True)
     return jnp.moveaxis(rows, 0, equation.params["all_gather_dimension"]).reshape(equation.outvars[0].aval.shape)
 
 
 def _all_to_all(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
-    """JAX traces this one as tiled: the parts of `split_axis` arrive along `concat_axis`."""
+    """Run an all-to-all first between the devices, and then between each device's workers.
+
+    JAX traces it as tiled: the parts of `split_axis` arrive along `concat_axis`.
+    """
     parts = lax.all_to_all(_by_receiver(x, equation.params["split_axis"]), DEVICE_AXIS, 0, 0)
     parts = lax.all_to_all(parts, LOCAL_AXIS, 1, 1)
     parts = parts.reshape(-1, *parts.shape[2:])
@@ -88,18 +97,20 @@ def _all_to_all(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
 
 
 def _reduce_scatter(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
+    """Sum over each device's workers, reduce-scatter over the devices, and return this worker's part."""
     parts = lax.psum(_by_receiver(x, equation.params["scatter_dimension"]), LOCAL_AXIS)
     return lax.psum_scatter(parts, DEVICE_AXIS)[lax.axis_index(LOCAL_AXIS)].reshape(equation.outvars[0].aval.shape)
 
 
 def _by_receiver(x: jax.Array, dimension: int) -> jax.Array:
-    """`[devices, workers of each, ...]`: the equal parts of `x` along a dimension."""
+    """Split `x` along a dimension into one part per worker: `[devices, workers per device, ...]`."""
     sizes = (lax.axis_size(DEVICE_AXIS), lax.axis_size(LOCAL_AXIS))
     parts = x.reshape(*x.shape[:dimension], *sizes, x.shape[dimension] // np.prod(sizes), *x.shape[dimension + 1 :])
     return jnp.moveaxis(parts, (dimension, dimension + 1), (0, 1))
 
 
 def _permute(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
+    """Run a `ppermute` between workers of which each device holds several."""
     num_workers = lax.axis_size((DEVICE_AXIS, LOCAL_AXIS))
     source_of = {receiver: sender for sender, receiver in equation.params["perm"]}
     # In a partial permutation, those that send nothing are paired with those that get zeros.
@@ -113,7 +124,7 @@ def _permute(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
 
 
 def _permute_rows(sources: list[int], rows: jax.Array) -> jax.Array:
-    """The messages for this device's workers, from those that they send: both are `[workers of the device, ...]`."""
+    """Permute messages `[workers per device, ...]` between all workers, by `ppermute`s between their devices."""
     all_routes = routes(sources, lax.axis_size(DEVICE_AXIS))
     arrivals = []
     for route in all_routes:
@@ -125,7 +136,10 @@ def _permute_rows(sources: list[int], rows: jax.Array) -> jax.Array:
 
 
 def _take_rows(rows: jax.Array, table: np.ndarray) -> jax.Array:
-    """`rows[table[device]]`. For a shift of the workers that is a slice, the same on all devices."""
+    """Select the rows that `table` lists for this device.
+
+    For a shift of the workers that is a slice, the same on all devices.
+    """
     start, width = int(table[0, 0]), table.shape[1]
     if (table == start + np.arange(width)).all():
         return rows[start : start + width]
@@ -133,7 +147,7 @@ def _take_rows(rows: jax.Array, table: np.ndarray) -> jax.Array:
 
 
 def _on_rows(function: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
-    """This worker's row of `function(rows)`, where `rows` has the `x` of all workers of the device."""
+    """Apply `function` to the stacked `x` of all workers on this device, and return this worker's row."""
 
     @custom_vmap
     def own_row(_: jax.Array, x: jax.Array) -> jax.Array:

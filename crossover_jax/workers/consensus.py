@@ -1,4 +1,4 @@
-"""How far apart the workers are."""
+"""Measures how far apart the workers' values are."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ from crossover_jax.backends.placement import without_set_mesh
 
 
 def consensus_distance(tree: PyTree) -> jax.Array:
-    """Ξ = sqrt((1/n) Σ_i |x_i − x̄|²), the root mean square distance of the workers to their average.
+    """Compute the root mean square distance of the workers to their average: Ξ = sqrt((1/n) Σ_i |x_i − x̄|²).
 
     Reference: Kong et al., Consensus Control for Decentralized Deep Learning, arXiv:2102.04828.
 
@@ -33,19 +33,23 @@ def consensus_distance(tree: PyTree) -> jax.Array:
 
 @jax.jit
 def _mean_squared_distance(x: jax.Array) -> jax.Array:
+    """Compute the workers' mean squared distance to their average, for one leaf."""
     x = x.astype(widened(x.dtype))
     mean = x.mean(0, keepdims=True)
     return jnp.square(jnp.abs(jnp.where(x == mean, 0, x - mean))).sum() / x.shape[0]  # equal infinities are 0 apart
 
 
 def _first_that_differs(x: Any) -> Any:
-    """The first worker that differs from worker 0, or 0 if none does. For arrays of JAX and of numpy."""
+    """Return the first worker that differs from worker 0, or 0 if none does. For arrays of JAX and of numpy."""
     same = (x == x[:1]) | ((x != x) & (x[:1] != x[:1]))  # NaN equals NaN
     return (~same).any(axis=tuple(range(1, x.ndim))).argmax()
 
 
 def _first_with_other_checksum(leaves: list[jax.Array]) -> jax.Array:
-    """`_first_that_differs` by four bytes of each leaf. A comparison of the values would send them all."""
+    """Return, for each leaf, the first worker whose checksum differs from worker 0's, or 0 if none does.
+
+    A checksum has four bytes. A comparison of the values would send them all.
+    """
     return jax.jit(jax.vmap(_first_that_differs))(stacked_results(checksums, leaves))
 
 
@@ -65,7 +69,10 @@ def check_copies(tree: PyTree) -> None:
 
 
 def first_difference(tree: PyTree) -> tuple[str, int] | None:
-    """The name of the first leaf, keys apart, in which a worker differs from worker 0, and that worker."""
+    """Return the name of the first leaf in which a worker differs from worker 0, and that worker, or None.
+
+    Random keys do not count.
+    """
     names, leaves, _ = flatten(stacked(tree))
     alike = [(name, leaf) for name, leaf in zip(names, leaves, strict=True) if not is_key(leaf, leading=1)]
     firsts = workers_that_differ([leaf for _, leaf in alike])
@@ -73,11 +80,12 @@ def first_difference(tree: PyTree) -> tuple[str, int] | None:
 
 
 def are_values_on_host() -> bool:
+    """Return whether all arrays are in this process's CPU memory, where reading them is cheap."""
     return jax.process_count() == 1 and jax.default_backend() == "cpu"
 
 
 def workers_that_differ(leaves: list[Any]) -> list[int]:
-    """For each leaf, the first worker that differs from worker 0, or 0 if none does."""
+    """Return, for each leaf, the first worker that differs from worker 0, or 0 if none does."""
     if not leaves or are_values_on_host():
         return [int(_first_that_differs(jax.device_get(leaf))) for leaf in leaves]  # numpy compiles nothing
     with without_set_mesh():

@@ -1,7 +1,10 @@
-"""Does the work that `per_worker` has taken out of a step, but only for a state that no step has returned.
+"""Synchronizes the workers' shared state before a step is called, unless a step has just returned that state.
 
-Arrays are immutable. So what a step returned equal on all workers still is, and is known by its identity. All else may
-have been loaded, reset, restored or edited. All processes run the same programs, and so decide alike.
+Some state must be equal on all workers, such as the step count and DiLoCo's outer parameters. `per_worker` hoists the
+collectives that ensure this out of the compiled step, and a `SyncPlan` says which leaves they concern.
+
+Arrays are immutable, so an array that a step returned equal on all workers stays equal, and its `id` identifies it. Any
+other array may have been loaded, reset, restored or edited. All processes run the same programs, and so decide alike.
 """
 
 import contextlib
@@ -28,15 +31,19 @@ from crossover_jax.workers.consensus import are_values_on_host, workers_that_dif
 
 
 class Signature:
-    """What the traces for one structure of arguments, and one value of the static ones, leave to the caller."""
+    """The synchronization plan for one tree structure of a step's arguments, and one value of the static ones."""
 
     def __init__(self) -> None:
         self.duties: Duties | None = None
-        self.is_unanimous = True
-        self.has_warned = False  # of replaced parameters; to look for more would make the host wait
+        self.is_unanimous = True  # whether all traces had the same plan
+        self.has_warned = False  # about replaced parameters; further checks would make the host wait
 
     def accepted(self, duties: Duties) -> Duties:
-        """What this trace may leave. A later one, for other shapes, happens when the arguments are prepared already."""
+        """Record a trace's synchronization plan, and return the plan that this trace may rely on.
+
+        A later trace, for other shapes, happens when the arguments are prepared already. If its plan differs from the
+        first, its step must synchronize by itself.
+        """
         if self.duties is None:
             self.duties = duties
         if duties == self.duties:
@@ -47,7 +54,7 @@ class Signature:
 
 SIGNATURE: contextvars.ContextVar[Signature] = contextvars.ContextVar("signature")  # of the step that is being traced
 
-
+# The arrays that a step returned equal on all workers, by their `id` and the axes along which they are equal.
 _EQUAL: weakref.WeakValueDictionary[tuple[int, tuple[str, ...]], jax.Array] = weakref.WeakValueDictionary()
 
 
@@ -56,13 +63,16 @@ class _NewSignature(Exception):
 
 
 def require_signature() -> None:
-    """Call this when a trace begins, before any argument is donated."""
+    """Abort a trace that began on the fast path, so that the caller can first synchronize the arguments.
+
+    Call this when a trace begins, before any argument is donated.
+    """
     if SIGNATURE.get(None) is None:
         raise _NewSignature
 
 
 class _Count(NamedTuple):
-    """Where a count of `as_optax` lies among a step's arguments and results: the child to take at each level."""
+    """The paths to a step counter of `as_optax` in a step's arguments and results: a child's index at each level."""
 
     argument: list[int]
     result: list[int]
@@ -70,6 +80,7 @@ class _Count(NamedTuple):
 
 
 def _path_to(leaf: int, treedef: Any) -> list[int]:
+    """Return the child indices that lead from the root of a tree to the leaf with this flat index."""
     for i, child in enumerate(treedef.children()):
         if leaf < child.num_leaves:
             return [i, *_path_to(leaf, child)]
@@ -78,7 +89,7 @@ def _path_to(leaf: int, treedef: Any) -> list[int]:
 
 
 def _at(path: list[int], tree: PyTree) -> Any:
-    """None if the tree has no such node."""
+    """Return the node of a tree at a path of child indices, or None if there is none."""
     for i in path:
         children: Any = tree
         if type(tree) not in (tuple, list):
@@ -88,7 +99,10 @@ def _at(path: list[int], tree: PyTree) -> Any:
 
 
 def without_static(roles: Roles, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[PyTree, tuple[Any, ...]]:
-    """The traced arguments, whose leaves are those of a compiled step's; and the static ones, with their places."""
+    """Split a call's arguments into the traced ones and the static ones.
+
+    The former have the leaves that a compiled step takes. The latter come with their positions or names.
+    """
     given: dict[Any, Any] = {**dict(enumerate(args)), **dict(sorted(kwargs.items()))}
     static = {place: value for place, value in given.items() if roles.of(place) is Role.STATIC}
     positional = [None if i in static else x for i, x in enumerate(args)]
@@ -96,18 +110,19 @@ def without_static(roles: Roles, args: tuple[Any, ...], kwargs: Mapping[str, Any
 
 
 class Handover:
-    """A jitted step of all workers, whose calls see to what its traces have left."""
+    """Wraps a jitted step of all workers, and synchronizes their shared state before a call if it may differ."""
 
     def __init__(self, run: Any, roles: Roles, sizes: Mapping[str, int]) -> None:
         self._run = run
         self._roles = roles
         self._sizes = sizes
         self._signatures: dict[Any, Signature] = {}
-        self._counts: list[_Count] | None = None  # if all traces so far have left nothing else
+        self._counts: list[_Count] | None = None  # set if only counters need synchronization
         self.clear_cache = run.clear_cache
         self._cache_size = run._cache_size
 
     def __call__(self, *args: Any, **kwargs: Any) -> PyTree:
+        """Run the step, after synchronizing any shared state that no step has returned."""
         traced = without_static(self._roles, args, kwargs)[0] if kwargs else (args, kwargs)
         if self._counts is not None and self._is_ready(traced, self._counts):
             with contextlib.suppress(_NewSignature):
@@ -120,7 +135,10 @@ class Handover:
 
     @staticmethod
     def _is_ready(traced: PyTree, counts: list[_Count]) -> bool:
-        """Whether `jax.jit` can be called directly. A look at every leaf would cost the host half as much as that."""
+        """Return whether the step counters are known to be equal, so that the jitted step can be called directly.
+
+        A look at every leaf would cost the host half as much as that call.
+        """
         if is_tracing() or jax.debug_nans.value or jax.debug_infs.value:  # these run a step again after donating
             return False
         return all((id(_at(count.argument, traced)), count.axes) in _EQUAL for count in counts)
@@ -128,6 +146,7 @@ class Handover:
     def _call_with_duties(
         self, traced: PyTree, static: tuple[Any, ...], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> PyTree:
+        """Trace the step if necessary to learn which state is shared, synchronize that state, and run the step."""
         signature = self._signature(traced, static)
 
         def run(*positional: Any, **named: Any) -> PyTree:
@@ -144,9 +163,11 @@ class Handover:
         return result
 
     def trace(self, *args: Any, **kwargs: Any) -> Any:
+        """Trace the step, as the method of `jax.jit` does."""
         return self._staged(self._run.trace, args, kwargs)
 
     def lower(self, *args: Any, **kwargs: Any) -> Any:
+        """Lower the step, as the method of `jax.jit` does."""
         return self._staged(self._run.lower, args, kwargs)
 
     def eval_shape(self, *args: Any, **kwargs: Any) -> PyTree:
@@ -154,12 +175,14 @@ class Handover:
             return self._run.eval_shape(*args, **kwargs)
 
     def _staged(self, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Trace or lower the step, and wrap the result so that its calls synchronize shared state too."""
         signature = self._signature(*without_static(self._roles, args, kwargs))
         with holding(SIGNATURE, signature):
             stage = method(*args, **kwargs)
         return stage if signature.duties == Duties() else _Stage(stage, signature, self._sizes)
 
     def _signature(self, traced: PyTree, static: tuple[Any, ...]) -> Signature:
+        """Return the cached synchronization record for this structure of arguments, or a new one."""
         self._counts = None  # a trace may follow
         try:
             return self._signatures.setdefault((jax.tree.structure(traced), static), Signature())
@@ -168,7 +191,7 @@ class Handover:
 
 
 def _paths_of_counts(counts: tuple[Shared, ...], arguments: PyTree, results: PyTree) -> list[_Count] | None:
-    """None if the step does not return them all."""
+    """Locate the step counters in a step's arguments and results. Returns None unless the step returns them all."""
     paths = []
     for argument, result, axes in counts:
         if result is None:
@@ -179,7 +202,7 @@ def _paths_of_counts(counts: tuple[Shared, ...], arguments: PyTree, results: PyT
 
 
 class _Stage:
-    """A traced, lowered or compiled step. Its calls have the same duties."""
+    """Wraps a traced, lowered or compiled step, so that its calls synchronize shared state first."""
 
     def __init__(self, stage: Any, signature: Signature, sizes: Mapping[str, int]) -> None:
         self._stage = stage
@@ -204,6 +227,7 @@ class _Stage:
 
 
 def _call(run: Callable[..., PyTree], arguments: PyTree, signature: Signature, sizes: Mapping[str, int]) -> PyTree:
+    """Make the shared state equal on all workers, run the step, and record which results are known to be equal."""
     duties = signature.duties
     if duties is None or not (duties.counts or duties.shared or duties.weights):
         return run(*arguments[0], **arguments[1])
@@ -229,10 +253,12 @@ def _call(run: Callable[..., PyTree], arguments: PyTree, signature: Signature, s
 
 
 def _unknown(shared: tuple[Shared, ...], leaves: list[Any]) -> list[Shared]:
+    """Return the shared leaves that no step has returned, and that may therefore differ between workers."""
     return [x for x in shared if (id(leaves[x.argument]), x.axes) not in _EQUAL]
 
 
 def _remember(duties: Duties, results: list[jax.Array], replaced: set[Weights]) -> None:
+    """Record a step's shared results as equal on all workers, so that the next call need not compare them."""
     for shared in (*duties.counts, *duties.shared):
         if shared.result is not None:
             _EQUAL[id(results[shared.result]), shared.axes] = results[shared.result]
@@ -240,11 +266,13 @@ def _remember(duties: Duties, results: list[jax.Array], replaced: set[Weights]) 
 
 
 def _differing(shared: list[Shared], leaves: list[Any]) -> list[Shared]:
+    """Return the shared leaves whose values differ between workers."""
     others = workers_that_differ([leaves[x.argument] for x in shared])
     return [x for x, other in zip(shared, others, strict=True) if other]
 
 
 def _equalize(shared: list[Shared], leaves: list[Any], sizes: Mapping[str, int]) -> None:
+    """Replace the shared entries of `leaves`, in place, by values that are equal on all workers."""
     for x in shared:
         dimensions = tuple(i for i, name in enumerate(sizes) if name in x.axes)
         common = placed_like(leaves[x.argument], _common, static=(1, 2))
@@ -252,7 +280,10 @@ def _equalize(shared: list[Shared], leaves: list[Any], sizes: Mapping[str, int])
 
 
 def _common(leaf: jax.Array, sizes: tuple[int, ...], dimensions: tuple[int, ...]) -> jax.Array:
-    """As `marks.equalized`, on the values of all workers. Equal values keep their bits."""
+    """Give all workers the mean of a floating-point leaf, or the maximum of a counter.
+
+    This does to stacked values what `marks.equalized` does inside a step. Equal values keep their bits.
+    """
     x = leaf.reshape(*sizes, *leaf.shape[1:])
     largest = x.max(dimensions, keepdims=True)
     if not travels(x):

@@ -8,7 +8,7 @@ from crossover_jax.workers.arguments import parameters_of, takes
 
 
 def in_place(step: Callable[..., Any]) -> Callable[..., tuple[PyTree, Any]]:
-    """`(state, *args) -> (state, what step returned)`, for a step that updates some of its arguments in place.
+    """Turn a step that updates some arguments in place into a function `(state, *args) -> (state, result)`.
 
     `state` is a tuple of the first arguments, or a dict of any arguments by name: nnx modules, optimizers, metrics.
     Without `in_place` their new values would be lost, because every worker updates copies.
@@ -30,10 +30,12 @@ def in_place(step: Callable[..., Any]) -> Callable[..., tuple[PyTree, Any]]:
 
 
 class InPlace(NamedTuple):
+    """Wraps a step that updates its arguments in place, so that it also returns them."""
+
     step: Callable[..., Any]
 
     def behind(self, state: PyTree) -> list[str]:
-        """Names of the arguments that are not in the state."""
+        """Return the names of the step's parameters that `state` does not fill."""
         names = parameters_of(self.step)
         if isinstance(state, dict) and (not names or takes(self.step, state)):
             return [name for name in names if name not in state]
@@ -45,6 +47,7 @@ class InPlace(NamedTuple):
         return names[len(state) :]
 
     def __call__(self, state: PyTree, *args: Any, **kwargs: Any) -> tuple[PyTree, Any]:
+        """Call the step with the objects in `state`, and return them beside its result."""
         if not isinstance(state, dict):
             return state, self.step(*state, *args, **kwargs)
         others = [name for name in self.behind(state) if name not in kwargs][: len(args)]

@@ -1,4 +1,4 @@
-"""Names weights that differ where AllReduce or DiLoCo begins: these give all workers the same steps."""
+"""Warns if workers start AllReduce or DiLoCo with different weights. These give all workers the same updates."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -17,7 +17,7 @@ _PROBLEM = "AllReduce keeps workers as far apart as they begin. It expects equal
 
 
 class Weight(NamedTuple):
-    """A leaf of a step's argument."""
+    """The location of a parameter leaf in a step's arguments."""
 
     place: Place  # how the argument was passed
     name: Place
@@ -25,7 +25,7 @@ class Weight(NamedTuple):
 
 
 def weights_in(step: Program, arguments: Sequence[Any], num_own: int, axes: tuple[str, ...]) -> list[int]:
-    """Those of a traced step's first `num_own` arguments from which it takes the parameters of an AllReduce.
+    """Find which of a traced step's first `num_own` arguments hold the parameters that AllReduce trains.
 
     Warns if it draws them from a worker's own random key.
     """
@@ -40,7 +40,7 @@ def weights_in(step: Program, arguments: Sequence[Any], num_own: int, axes: tupl
 
 
 def warn_if_unequal(arguments: Mapping[Place, PyTree], positions: Sequence[Weight]) -> None:
-    """Compare the workers' values of these leaves of a call's arguments."""
+    """Warn if the workers' initial weights, at these positions of a call's arguments, differ."""
     flat = {place: flatten(arguments[place]) for place in {position.place for position in positions}}
     weights = {
         describe_leaf(flat[place][0][i], f"argument {name!r}"): flat[place][1][i]

@@ -30,9 +30,9 @@ ChunkSize = int | Literal["auto"] | None
 class Binding(NamedTuple):
     """What one worker's step needs from the mapping around it."""
 
-    index: Callable[[], Any]  # of this worker
-    adapt: Callable[[Program], Program] = lambda step: step  # the traced step, as it is to run
-    unbound_axes: tuple[tuple[str, int], ...] = ()  # names and sizes of axes that exist only until then
+    index: Callable[[], Any]  # returns this worker's index
+    adapt: Callable[[Program], Program] = lambda step: step  # rewrites the traced step for this mapping
+    unbound_axes: tuple[tuple[str, int], ...] = ()  # names and sizes of axes that `adapt` removes
 
 
 # (binding, arguments that differ between workers, shared arguments) -> results
@@ -42,7 +42,10 @@ OneWorker = Callable[[Binding, PyTree, PyTree], PyTree]
 def on_mesh(
     step: OneWorker, own: PyTree, shared: PyTree, axes: tuple[str, ...], mesh: Mesh, batches: Mapping[Place, int]
 ) -> PyTree:
-    """Each worker has devices of its own. They share the arguments in `batches`, along the dimensions given there."""
+    """Run one worker's step on all workers of a mesh, by `shard_map`.
+
+    A worker's devices share the arguments in `batches`, along the dimensions given there.
+    """
     one: Any = partial(with_inner_auto_axes, step, Binding(partial(lax.axis_index, axes)))
     axis = axes if len(axes) > 1 else axes[0]
     own = _reshard(own, mesh, axis)
@@ -59,7 +62,7 @@ def on_mesh(
 def on_one_device(
     step: OneWorker, own: PyTree, shared: PyTree, axes: tuple[str, ...], sizes: tuple[int, ...], chunk_size: ChunkSize
 ) -> PyTree:
-    """One device simulates all workers."""
+    """Run one worker's step for all workers on a single device, by `vmap`."""
     if math.prod(sizes) == 1 and not jax.debug_nans.value:  # which runs the step again, with its axes
         return _single_worker(step, own, shared, axes)
     one = partial(step, Binding(partial(lax.axis_index, axes), partial(_in_chunks, axes, chunk_size)))
@@ -72,7 +75,7 @@ def on_one_device(
 def on_shared_devices(
     step: OneWorker, own: PyTree, shared: PyTree, axis: str, workers: SharedDevices, chunk_size: ChunkSize
 ) -> PyTree:
-    """Each device simulates a block of the workers."""
+    """Run one worker's step for several workers on each device, by `vmap` inside `shard_map`."""
 
     def adapt(program: Program) -> Program:
         return _in_chunks((LOCAL_AXIS,), chunk_size, on_two_axes(program, axis))
@@ -89,7 +92,7 @@ def on_shared_devices(
 
 
 def without_callers_mesh(step: Callable[..., Any]) -> Callable[..., Any]:
-    """The compiled step of workers that share devices, as it is where `jax.set_mesh` has set no mesh."""
+    """Wrap a compiled step so that it ignores the mesh that `jax.set_mesh` has set."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
         with without_set_mesh():
@@ -99,19 +102,24 @@ def without_callers_mesh(step: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _single_worker(step: OneWorker, own: PyTree, shared: PyTree, axes: tuple[str, ...]) -> PyTree:
-    """Only its collectives run under `vmap`, so the step may have operations that cannot, such as `ragged_dot`."""
+    """Run the step of a sole worker, with only its collectives under `vmap`.
+
+    So the step may have operations that `vmap` refuses, such as `ragged_dot`.
+    """
     binding = Binding(lambda: 0, partial(without_axes, names=axes), tuple((name, 1) for name in axes))
     result = step(binding, jax.tree.map(lambda x: x[0], own), shared)
     return jax.tree.map(lambda x: jnp.expand_dims(x, 0), result)
 
 
 def _in_chunks(axes: tuple[str, ...], chunk_size: ChunkSize, step: Program) -> Program:
+    """Rewrite a traced step so that simulated workers compute in chunks, unless `chunk_size` is None."""
     if chunk_size is None:
         return step
     return in_chunks(step, axes, None if chunk_size == "auto" else chunk_size)
 
 
 def _shard_map(function: Callable, mesh: Mesh | AbstractMesh, axis: Axis, names: set[str]) -> Callable:
+    """Wrap `function(per_worker_args, replicated_args)` in a `shard_map` over the workers' axis."""
     # With types that track which values vary between workers (`check_vma`), a mesh would differ from `vmap`: loops and
     # conditionals that start from constants are errors there, and gradients of replicated values are summed.
     return jax.shard_map(
@@ -120,7 +128,10 @@ def _shard_map(function: Callable, mesh: Mesh | AbstractMesh, axis: Axis, names:
 
 
 def _reshard(tree: PyTree, mesh: Mesh, axis: Axis) -> PyTree:
-    """On Explicit axes an argument's type must say where its workers lie, and the type of a numpy array does not."""
+    """Shard the leading axis of each leaf over the workers, if the mesh has Explicit axes.
+
+    On Explicit axes an argument's type must say where its workers lie, and the type of a numpy array does not.
+    """
     if AxisType.Explicit not in mesh.axis_types:
         return tree
 

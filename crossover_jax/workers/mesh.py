@@ -1,4 +1,4 @@
-"""The mesh: one axis of workers outside, any axes inside a worker."""
+"""Builds the device mesh: an outer axis of workers, and any axes inside a worker."""
 
 import collections
 import dataclasses
@@ -28,6 +28,7 @@ class SharedDevices:
 
     @property
     def per_device(self) -> int:
+        """The number of workers on each device."""
         return self.num_workers // self.mesh.size
 
 
@@ -35,7 +36,7 @@ Workers = Mesh | SharedDevices | int | np.integer | tuple[int, ...]  # a number:
 
 
 def on_devices(num_workers: int, devices: Sequence[jax.Device] | None = None, *, axis: str = "worker") -> Workers:
-    """Equally many workers on each device, for `per_worker`, `copies` and all else that takes a mesh of workers.
+    """Place equally many workers on each device, for `per_worker`, `copies` and all else that takes a mesh.
 
     A device simulates a block of consecutive workers. Messages between them stay on it, and of the others each travels
     once. With one device for each worker, the result is `make_mesh(num_workers)`.
@@ -67,7 +68,10 @@ def on_devices(num_workers: int, devices: Sequence[jax.Device] | None = None, *,
 
 
 def _fewer_devices(num_workers: int, devices: Sequence[jax.Device]) -> str:
-    """Advice on the most devices that the workers fit. A mesh needs equally many on every host."""
+    """Return advice for an error message: the most devices that divide the workers evenly.
+
+    A mesh needs equally many on every host.
+    """
     per_host = collections.Counter(device.process_index for device in devices)
     if num_workers % len(per_host):
         return f"choose at least a multiple of the {len(per_host)} hosts"
@@ -78,7 +82,7 @@ def _fewer_devices(num_workers: int, devices: Sequence[jax.Device]) -> str:
 
 
 def mesh_of(workers: Workers) -> Mesh | None:
-    """The mesh over which the workers' values are sharded. None if the default device simulates all of them."""
+    """Return the mesh over which the workers' values are sharded. None if the default device simulates all of them."""
     if isinstance(workers, SharedDevices):
         return workers.mesh
     return workers if isinstance(workers, Mesh) else None
@@ -91,7 +95,7 @@ def make_mesh(
     devices: Sequence[jax.Device] | None = None,
     axis: str = "worker",
 ) -> Mesh:
-    """A mesh of `num_workers` workers, each of `inner` devices: axes (`axis`, *inner), all automatic.
+    """Build a mesh of `num_workers` workers, each of `inner` devices: axes (`axis`, *inner), all automatic.
 
     Devices are ordered by slice and then by host, so that the devices of one worker are neighbours and slow links carry
     gossip. A worker is a part of a host, or whole hosts of one slice, or whole slices. Where it is one TPU slice of
@@ -135,7 +139,7 @@ def _slice(device: jax.Device) -> int:
 
 
 def _rings(path: list[jax.Device], remaining: list[jax.Device]) -> Iterator[list[jax.Device]]:
-    """The rings of direct links that continue `path`, and pass through each host once.
+    """Yield the rings of directly linked TPU chips that continue `path`, and pass through each host once.
 
     JAX's own ring returns to hosts, so that a process would hold no single block of a batch.
     """
@@ -148,10 +152,12 @@ def _rings(path: list[jax.Device], remaining: list[jax.Device]) -> Iterator[list
 
 
 def _hops(first: jax.Device, second: jax.Device) -> int:
+    """Return the Manhattan distance between two TPU chips."""
     return sum(abs(a - b) for a, b in zip(first.coords, second.coords, strict=True))
 
 
 def _check_count(num_workers: int, each: int, found: int) -> None:
+    """Raise `ValueError` unless the workers use exactly the available devices."""
     needed = num_workers * each
     if needed > found:
         raise ValueError(
@@ -167,6 +173,7 @@ def _check_count(num_workers: int, each: int, found: int) -> None:
 
 
 def _check_cuts(num_workers: int, each: int, devices: list[jax.Device]) -> None:
+    """Raise `ValueError` if the workers would divide hosts or TPU slices unevenly."""
     per_host = set(collections.Counter((_slice(d), d.process_index) for d in devices).values())
     per_slice = set(collections.Counter(map(_slice, devices)).values())
     if len(per_host) > 1 or len(per_slice) > 1:
@@ -188,7 +195,7 @@ def _check_cuts(num_workers: int, each: int, devices: list[jax.Device]) -> None:
 
 
 def axis_sizes(workers: Workers, axis: Axis) -> tuple[int, ...]:
-    """How many workers there are along each axis."""
+    """Return how many workers there are along each axis."""
     names = all_axes(axis)
     if isinstance(workers, SharedDevices):
         if names != workers.mesh.axis_names:
@@ -213,6 +220,7 @@ def axis_sizes(workers: Workers, axis: Axis) -> tuple[int, ...]:
 
 
 def shardings_of(workers: Workers, specs: PyTree, axis: Axis) -> PyTree:
+    """Turn one worker's PartitionSpecs into shardings for arrays with a leading axis of workers."""
     mesh = mesh_of(workers)
     assert mesh is not None
     return jax.tree.map(lambda spec: NamedSharding(mesh, P(axis, *(as_spec(spec) or ()))), specs, is_leaf=is_spec)

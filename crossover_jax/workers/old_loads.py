@@ -1,7 +1,9 @@
-"""The old spelling of `load_weights`: a loop replaces the parameters between two steps, and φ of outer steps follows.
+"""Detects that a loop has replaced the parameters between two steps, and updates the outer parameters to match.
 
-It tells that by the identity of arrays, and so misses loads into copied states. It stays for the loops of version 0.8,
-and is not to be extended. Steps without outer steps never reach it.
+This is the old spelling of `load_weights`. θ or `fast` are a worker's parameters, and φ or `slow` the outer ones.
+
+The detection compares the identity of arrays, and so misses loads into copied states. It stays for loops of version
+0.8, and is not to be extended. Steps without outer steps never reach it.
 """
 
 import functools
@@ -27,26 +29,28 @@ HOW_TO_LOAD = (
     "`params, opt_state = crossover_jax.load_weights(params, opt_state, weights)`, and clamp or mask them "
     "inside the step."
 )
-FAR = 0.1  # of φ's norm
+FAR = 0.1  # a distance from θ to φ above this share of φ's norm suggests a load
 
 
 class _Returned(NamedTuple):
-    """θ as a step returned it beside a leaf of φ. It is kept as long as that leaf lives."""
+    """A parameter leaf that a step returned. It is kept as long as the matching outer parameter lives."""
 
     slow: weakref.ref
     fast: jax.Array
-    was_replaced: bool  # before that step too
+    was_replaced: bool  # whether θ had been replaced before that step
 
 
 _RETURNED: dict[int, _Returned] = {}  # by the identity of φ
 
 
 def warn_of_loads_inside(step: Program, axes: tuple[str, ...]) -> None:
+    """Warn if a traced step can replace its parameters without also replacing the outer parameters."""
     if can_load_weights(step, axes):
         warn_caller(f"`step` can replace the parameters by others. After the first step, {HOW_TO_LOAD}")
 
 
 def remember(duties: Duties, results: list[jax.Array], replaced: set[Weights]) -> None:
+    """Record the parameters that a step returned, so that the next call can tell whether they were replaced."""
     for weights in duties.weights:
         if weights.fast_result is not None and weights.slow_result is not None:
             fast, slow = results[weights.fast_result], results[weights.slow_result]
@@ -56,7 +60,9 @@ def remember(duties: Duties, results: list[jax.Array], replaced: set[Weights]) -
 
 
 def follow_weights(duties: Duties, leaves: list[Any], *, is_checked: bool) -> tuple[set[Weights], str | None]:
-    """Make φ take the weights that were loaded or edited. Returns those that no step returned, and a warning.
+    """Copy weights that were loaded or edited between steps into the outer parameters among `leaves`.
+
+    Returns the weights that no step returned, and a warning.
 
     As a change, an edit would be quantized and enter the outer momentum. One that precedes every step, as a projection
     does, is part of the inner step, and stays a change.
@@ -83,7 +89,7 @@ def follow_weights(duties: Duties, leaves: list[Any], *, is_checked: bool) -> tu
         if is_due is not False:
             needs_all = (duties.can_part or weights.slow in shared) and not is_tracing()  # it takes a collective
             with_edits = placed_like(slow, _with_edits, static=(4,))
-            with jax.transfer_guard_host_to_device("allow"):  # of the flag
+            with jax.transfer_guard_host_to_device("allow"):  # `is_due` may be a Python bool
                 leaves[weights.slow] = in_order(with_edits(slow, before, fast, is_due, needs_all))
     if not is_checked or is_tracing() or not (successions or unexplained):
         return replaced, None
@@ -92,7 +98,10 @@ def follow_weights(duties: Duties, leaves: list[Any], *, is_checked: bool) -> tu
 
 
 def _problem(successions: list[tuple[jax.Array, Any]], unexplained: list[tuple[Any, Any]]) -> str | None:
-    """`successions` are θ as it was returned and as it is now; `unexplained` are θ and φ of a copied state."""
+    """Return a warning if the parameters seem to have been replaced without `load_weights`, or else None.
+
+    `successions` are θ as it was returned and as it is now; `unexplained` are θ and φ of a copied state.
+    """
     if any(before.is_deleted() for before, _ in successions):
         return f"the parameters that the last step returned were freed or donated. If these are others, {HOW_TO_LOAD}"
     if not all(jax.device_get(_are_equal(*pair)) for pair in on_automatic_axes(successions)):
@@ -111,7 +120,10 @@ def _are_equal(before: jax.Array, fast: jax.Array) -> jax.Array:
 
 
 def _seem_loaded(pairs: list[tuple[Any, Any]]) -> bool:
-    """Of θ and φ in a copied or restored state. Workers with the same data look so too, so this may only warn."""
+    """Guess whether weights were loaded: all workers have the same parameters, but other outer parameters.
+
+    The pairs are θ and φ of a copied or restored state. Workers with the same data look so too, so this may only warn.
+    """
     if not pairs or len(pairs[0][0]) == 1:
         return False
     fast, slow = on_automatic_axes([*map(list, zip(*pairs, strict=True))])
@@ -123,13 +135,13 @@ def _seem_loaded(pairs: list[tuple[Any, Any]]) -> bool:
 
 @jax.jit
 def _squares(fast: jax.Array, slow: jax.Array) -> jax.Array:
-    """The squared norms of θ − φ and of φ."""
+    """Return the squared distance from the parameters to the outer parameters, and the latter's squared norm."""
     both = (jnp.abs(x).astype(jnp.float32) for x in (fast.astype(slow.dtype) - slow, slow))
     return jnp.stack([jnp.square(x).sum(where=jnp.isfinite(x)) for x in both])
 
 
 def _is_zero(step: Any) -> Any:
-    """A bool, unless a program of the caller's is being traced."""
+    """Return whether the step number is 0 on all workers: a bool, or a tracer under the caller's `jit`."""
     is_zero = _all_zero(step) if isinstance(step, jax.Array) else not np.any(step)
     return is_zero if isinstance(is_zero, jax.core.Tracer) else bool(jax.device_get(is_zero))
 
@@ -140,7 +152,10 @@ def _all_zero(step: jax.Array) -> jax.Array:
 
 
 def _with_edits(slow: jax.Array, before: jax.Array, fast: jax.Array, is_due: jax.Array, needs_all: bool) -> jax.Array:
-    """φ, with θ where that has been edited. An edit of only some workers may be a fault, which a mean must refuse."""
+    """Copy the edited elements of a parameter leaf into the outer parameters.
+
+    An edit of only some workers may be a fault, which a mean must refuse.
+    """
     is_edited = fast.astype(before.dtype) != before
     if needs_all:
         is_edited &= is_edited.any(tuple(range(1, slow.ndim)), keepdims=True).all(0, keepdims=True)

@@ -1,4 +1,4 @@
-"""What `per_worker` does to the step of one worker while `jax.jit` traces it."""
+"""Checks and rewrites the jaxpr of one worker's step while `per_worker` traces it."""
 
 from collections.abc import Callable
 from functools import partial
@@ -31,7 +31,7 @@ def run_passes(
 ) -> PyTree:
     """Trace one worker's step once, check it, rewrite it, and run it. docs/design.md explains each pass.
 
-    `numbers` are the places of the leaves of `own` and `shared` among those of the caller's arguments.
+    `caller_indices` are the indices of the leaves of `own` and `shared` among those of the caller's arguments.
     """
     leaves, treedef = jax.tree.flatten((own, _with_own_keys(shared, binding.index())))
     num_own, axes = len(jax.tree.leaves(own)), around.axes
@@ -57,11 +57,12 @@ def run_passes(
 
 
 def _with_own_keys(shared: PyTree, worker: Any) -> PyTree:
+    """Give each worker different random keys in the replicated arguments."""
     return jax.tree.map(lambda x: fold_in(x, worker) if is_key(x) else x, shared)
 
 
 def _with_unreturned_writes(step: Callable[..., PyTree], around: Around, treedef: Any, *leaves: Any) -> PyTree:
-    """The step's result, and what it has written into objects among its arguments without returning it."""
+    """Call the step, and return its result with the arrays that it wrote into its arguments but did not return."""
     own, shared = unseal(jax.tree.unflatten(treedef, leaves))
     objects = _objects((own, shared))
     before = {id(x) for x in jax.tree.leaves(objects)}
@@ -72,11 +73,13 @@ def _with_unreturned_writes(step: Callable[..., PyTree], around: Around, treedef
 
 
 def _check_no_worker_hangs(program: Program, leaves: list[Any], num_own: int, axes: tuple[str, ...]) -> None:
+    """Raise `ValueError` if the step has a collective that only some workers might reach."""
     differs = [frozenset(axes) if i < num_own or is_key(x) else SHARED for i, x in enumerate(leaves)]
     check_collectives(jaxpr_of(program), differs, axes)
 
 
 def _check_processes_meet(program: Program, axes: tuple[str, ...]) -> None:
+    """Raise `ValueError` if several processes would each simulate all workers, and never communicate."""
     if jax.process_count() > 1 and is_simulated(axes[0]) and any(collectives(jaxpr_of(program), {*axes})):
         raise ValueError(
             f"`workers` must be a mesh where {jax.process_count()} processes train, as `make_mesh(8)`, got a number: "
@@ -85,12 +88,13 @@ def _check_processes_meet(program: Program, axes: tuple[str, ...]) -> None:
 
 
 def _objects(tree: PyTree) -> list[Any]:
-    """The nodes of a tree that a step may change in place, such as modules of nnx; no Python containers."""
+    """Return the nodes of a tree that a step may change in place, such as nnx modules, but no Python containers."""
     nodes = jax.tree.leaves(tree, is_leaf=lambda x: not isinstance(x, dict | list | tuple))
     return [x for x in nodes if not is_frozen(x) and not jax.tree_util.all_leaves([x])]
 
 
 def _returned(result: PyTree) -> set[int]:
+    """Return the `id` of each leaf of a step's result. Raises `ValueError` if it has none."""
     returned = {id(x) for x in jax.tree.leaves(result)}
     if not returned:
         raise ValueError(
@@ -101,7 +105,10 @@ def _returned(result: PyTree) -> set[int]:
 
 
 def _check_kept(program: Any, results: int) -> None:
-    """Behind its results a traced step returns what it wrote into objects and did not return: it must be as before."""
+    """Raise `ValueError` if a step changes an argument in place and does not return it.
+
+    The traced step returns such writes behind its results. They must equal its arguments.
+    """
     if len(program.outvars) > results and (num_lost := copied_arguments(program)[results:].count(None)):
         raise ValueError(
             f"`step` must return what it changes, but it changes {num_lost} leaves of its arguments in place, and "

@@ -1,4 +1,4 @@
-"""Many steps as one program, in which an exchange can overlap with the steps."""
+"""Combines many steps into one program, in which an exchange can overlap with the steps."""
 
 from collections.abc import Callable
 from functools import partial
@@ -15,7 +15,7 @@ OneStep = Callable[[PyTree, PyTree, Step], tuple[PyTree, PyTree]]
 
 
 def period(step: OneStep, length: int) -> OneStep:
-    """`(state, batches, first) -> (state, outputs)`: `length` steps of one worker as one program.
+    """Combine `length` steps of one worker into one function `(state, batches, first) -> (state, outputs)`.
 
     `step(state, batch, t)` is the step of one worker; leaves of `batches` and `outputs` are `[length, ...]`. It gets
     t = first, first + 1, …, so learning rates, dropout keys and data are those of single steps. `first` is the number
@@ -72,6 +72,7 @@ def period(step: OneStep, length: int) -> OneStep:
 
 
 def _check_length(batches: PyTree, length: int) -> None:
+    """Raise `ValueError` unless every leaf stacks `length` batches along its first axis."""
     for leaf in jax.tree.leaves(batches):
         if leaf.shape[:1] != (length,):
             raise ValueError(

@@ -1,4 +1,4 @@
-"""How one worker's values lie on its devices: PartitionSpecs over the inner axes of a mesh."""
+"""Builds the PartitionSpecs that shard one worker's values over its devices."""
 
 from typing import Any
 
@@ -11,10 +11,10 @@ from crossover_jax._base.leaves import PyTree, flatten, spec_of_each_leaf
 
 
 def fsdp_specs(params: PyTree, mesh: Mesh, axis: str = "fsdp", *, min_size: int = 2**16) -> PyTree:
-    """Specs that shard leaves of at least `min_size` elements over `axis`, along the largest dimension that it divides.
+    """Return PartitionSpecs that shard each large leaf over `axis`, along the largest dimension that it divides.
 
-    Among equal dimensions it takes the first. All other leaves, and all leaves on a mesh without `axis`, lie whole on
-    every device.
+    Among equal dimensions it takes the first. Leaves below `min_size`, leaves without such a dimension, and all leaves
+    on a mesh without `axis` are replicated.
 
     Args:
       params: one worker's, as arrays or shapes.
@@ -44,7 +44,7 @@ def fsdp_specs(params: PyTree, mesh: Mesh, axis: str = "fsdp", *, min_size: int 
 
 
 def on_mesh(specs: PyTree, mesh: Mesh) -> PyTree:
-    """The specs without the axes that `mesh` lacks: a model's annotations may name more than a run uses.
+    """Remove from PartitionSpecs the axes that `mesh` lacks: a model's annotations may name more than a run uses.
 
     >>> mesh = jax.sharding.Mesh(np.array(jax.devices()[:2]), ("fsdp",))
     >>> on_mesh(P(("fsdp", "tensor"), "tensor"), mesh) == P("fsdp")
@@ -62,11 +62,11 @@ def on_mesh(specs: PyTree, mesh: Mesh) -> PyTree:
 
 
 def state_specs(state: PyTree, params: PyTree, specs: PyTree) -> PyTree:
-    """Specs for an algorithm's or optimizer's state: a leaf that mirrors a parameter is sharded like it.
+    """Return PartitionSpecs for an optimizer's state, in which a leaf that mirrors a parameter is sharded like it.
 
     A leaf of `state` mirrors a parameter if its name ends with the parameter's name and their shapes are equal: momenta
-    and second moments, inside masks and partitions too. All else (counters, factored moments, push-sum weights) lies
-    whole on every device.
+    and second moments, inside masks and partitions too. All else (counters, factored moments, push-sum weights) is
+    replicated.
 
     Args:
       state: one worker's, as arrays or shapes: `jax.eval_shape(init, params)`.

@@ -35,7 +35,7 @@ from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, mesh_
 def copies(
     tree: PyTree | Callable[[], PyTree], workers: Workers, *, specs: PyTree = None, axis: Axis = "worker"
 ) -> PyTree:
-    """One copy of the tree per worker: each leaf gets a leading axis of workers, placed where `per_worker` wants it.
+    """Copy a tree for every worker: each leaf gets a leading axis of workers, placed where `per_worker` wants it.
 
     Args:
       tree: the state of one worker, or a function that makes it. A function is compiled so that its result is made in
@@ -70,9 +70,9 @@ def copies(
 def abstract_copies(
     tree: PyTree | Callable[[], PyTree], workers: Workers, *, specs: PyTree = None, axis: Axis = "worker"
 ) -> PyTree:
-    """Shapes `[workers, ...]`, dtypes and shardings of what `copies` would return, for restoring it in place.
+    """Return the shapes, dtypes and shardings of the state of all workers, for restoring it in place.
 
-    Nothing is computed. Simulated workers lie on the default device.
+    They are those that `copies` would return, but nothing is computed. Simulated workers lie on the default device.
 
     Args:
       tree: the arrays or shapes of one worker, or a function that makes them.
@@ -97,11 +97,13 @@ def abstract_copies(
 
 
 def _function(tree: Any) -> Callable[[], PyTree] | None:
-    """`tree` if it is a function that makes a tree, else None: a module is a tree, though it can be called."""
+    """Return `tree` if it is a function that makes a tree, or else None. A callable module counts as a tree."""
     return tree if callable(tree) and jax.tree_util.all_leaves([tree]) else None
 
 
 def _stack(tree: PyTree, num_workers: int) -> PyTree:
+    """Repeat every leaf along a new leading axis of workers, giving each worker its own random keys."""
+
     @partial(jax.jit, inline=True)  # leaves of one shape are traced once
     def stack(x):
         # Python numbers, and arrays made from them, have weak types: the first step would strip them and compile again.
@@ -115,6 +117,7 @@ def _stack(tree: PyTree, num_workers: int) -> PyTree:
 
 
 def _checked(tree: PyTree) -> PyTree:
+    """Check that a state has only arrays and no tied weights, and return it with Equinox's non-arrays made static."""
     _check_untied(tree)
     tree = seal(tree)
     names, leaves, _ = flatten(tree)
@@ -133,6 +136,7 @@ def _checked(tree: PyTree) -> PyTree:
 
 
 def _check_untied(tree: PyTree) -> None:
+    """Raise `ValueError` if the same flax.nnx Variable occurs twice in the tree."""
     places: dict[int, str] = {}
     for path, node in jax.tree.leaves_with_path(tree, is_leaf=is_variable):
         name = jax.tree_util.keystr(path, simple=True, separator="/")
@@ -182,7 +186,7 @@ def split(batch: PyTree, workers: Workers, spec: P | None = None, *, axis: Axis 
 
 
 def deal_out(batch: PyTree, num_workers: int, dimension: int = 0, argument: str = "`batch`") -> PyTree:
-    """The batch as `[workers, ...]`, with a part of `dimension` for each. Raises `ValueError` for a remainder."""
+    """Split a batch along `dimension` into equal parts `[workers, ...]`. Raises `ValueError` for a remainder."""
     names, leaves, treedef = flatten(batch)
     parts = []
     for name, leaf in zip(names, leaves, strict=True):
@@ -200,6 +204,7 @@ def deal_out(batch: PyTree, num_workers: int, dimension: int = 0, argument: str 
 
 
 def describe_leaf(name: str, argument: str) -> str:
+    """Name a leaf of an argument for an error message."""
     return f"leaf {name!r} of {argument}" if name else argument
 
 
@@ -207,7 +212,7 @@ def describe_leaf(name: str, argument: str) -> str:
 def local_part(
     shape: Sequence[int], workers: Mesh | SharedDevices, spec: P | None = None, *, axis: Axis = "worker"
 ) -> tuple[slice, ...]:
-    """The part of a global array of shape `[workers, ...]` that the devices of this process hold.
+    """Return the part of a global array of shape `[workers, ...]` that the devices of this process hold.
 
     A process reads only this part, and `from_local` puts it in place.
 
@@ -240,12 +245,13 @@ def local_part(
 
 
 def _volume(box: Iterable[tuple[int, int]]) -> int:
+    """Count the elements in a block that is given by a (start, stop) pair for each dimension."""
     return math.prod(stop - start for start, stop in box)
 
 
 @renamed_arguments(where="workers")
 def from_local(batch: PyTree, workers: Mesh | SharedDevices, spec: P | None = None, *, axis: Axis = "worker") -> PyTree:
-    """Global arrays `[workers, per worker, ...]`, made from the parts that the devices of each process hold.
+    """Assemble global arrays `[workers, per worker, ...]` from the parts that each process holds.
 
     Nothing is sent between processes.
 
@@ -268,7 +274,7 @@ def from_local(batch: PyTree, workers: Mesh | SharedDevices, spec: P | None = No
 
 
 def mean_over_workers(tree: PyTree) -> PyTree:
-    """The averaged model: floating-point leaves are averaged in float32 at least, all others are the first worker's.
+    """Average the workers' models: floating-point leaves in float32 at least; all others are the first worker's.
 
     With `diloco`, take `final_model`, which leaves out refused workers.
     Counts in metrics of flax.nnx are averaged too, because workers may have seen different numbers of examples.
@@ -288,7 +294,7 @@ def mean_over_workers(tree: PyTree) -> PyTree:
 
 
 def one_worker(tree: PyTree, i: int) -> PyTree:
-    """The values of worker `i`, without the leading axis. Raises `ValueError` if there is no such worker.
+    """Return the values of worker `i`, without the leading axis. Raises `ValueError` if there is no such worker.
 
     Args:
       tree: a state or a part of it, whose leaves have a leading axis of workers.

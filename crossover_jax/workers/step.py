@@ -1,4 +1,4 @@
-"""From the step of one worker to all workers: its arguments, its checks and its compilation."""
+"""Compiles the step of one worker into a step of all workers, and checks its arguments."""
 
 import math
 import sys
@@ -102,7 +102,7 @@ def per_worker(
     shardings = None if mesh_of(workers) is None else shardings_of(workers, out_specs, axis)
     is_sharded = any(any(as_spec(spec) or ()) for spec in jax.tree.leaves(out_specs, is_leaf=is_spec))
 
-    weights: list[Weight] = []  # of an AllReduce, once the step is traced
+    weights: list[Weight] = []  # tracing fills in the parameters that must start equal, as with AllReduce
 
     def all_workers(*args, **kwargs):
         require_signature()
@@ -144,7 +144,10 @@ def per_worker(
 
 
 def _check_static(given: dict[Place, Any], roles: Roles, declared: Roles) -> None:
-    """`jax.jit` was told the static arguments of `in_place` before it was known which name has which position."""
+    """Raise `ValueError` if a static argument was declared by name but passed by position, or the reverse.
+
+    `jax.jit` was told the static arguments of `in_place` before it was known which name has which position.
+    """
     for place in given:
         if roles.of(place) is Role.STATIC and declared.of(place) is not Role.STATIC:
             how = "by its name, got it by position" if isinstance(place, int) else "by its position, got it by name"
@@ -152,7 +155,7 @@ def _check_static(given: dict[Place, Any], roles: Roles, declared: Roles) -> Non
 
 
 def _traced_arguments(given: dict[Place, Any], roles: Roles, num_workers: int) -> tuple[PyTree, PyTree]:
-    """The arguments with a leading axis of workers, batches among them, and those that all workers share."""
+    """Sort a call's arguments into per-worker and replicated ones, and split its batches among the workers."""
     # JAX cannot sort a plain dict of positions and names. This order does not depend on that of the caller's keywords.
     own = OrderedDict()
     shared = OrderedDict()
@@ -171,7 +174,10 @@ def _traced_arguments(given: dict[Place, Any], roles: Roles, num_workers: int) -
 def _sealed(
     run: Any, roles: Roles, axes: tuple[str, ...], weights: list[Weight], *, shares_devices: bool = False
 ) -> jax.stages.Wrapped:
-    """`run` for Equinox modules too: `jax.jit` takes no functions, and would make arrays of their flags."""
+    """Wrap a jitted step so that it accepts Equinox modules, and checks the initial weights at its first call.
+
+    `jax.jit` alone takes no functions, and would make arrays of a module's flags.
+    """
 
     def seal_traced(place, arg):
         return arg if roles.of(place) is Role.STATIC else seal(arg)
@@ -206,6 +212,7 @@ def _sealed(
 
 
 def _check_leading_axis(tree: PyTree, num_workers: int, what: str) -> None:
+    """Raise `ValueError`, with advice, for a leaf whose leading axis is not that of the workers."""
     names, leaves, _ = flatten(tree)
     for name, leaf in zip(names, leaves, strict=True):
         shape = np.shape(leaf)
