@@ -1,7 +1,10 @@
-"""Reads the marks of `_base/marks.py`: which arguments of a step they concern, and whether the step can part workers.
+"""Finds the state that must be equal on all workers, and moves its synchronization out of a traced step.
 
-A value is followed by labels: the numbers of the arguments that it comes from, and the axes along which it may differ
-even if these arguments do not. Whatever cannot be followed keeps its mark's work in the step.
+Algorithms name that state by the markers of `_base/marks.py`. θ or `fast` are a worker's parameters, and φ or `slow`
+the outer parameters.
+
+Each value gets a set of labels: the indices of the arguments that it comes from, and the axes along which it may differ
+even if these arguments do not. If a marked value cannot be traced to an argument, the step keeps its synchronization.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -21,7 +24,7 @@ _UNCHANGED = ("convert_element_type", "broadcast_in_dim", "sharding_constraint",
 
 
 class Shared(NamedTuple):
-    """An argument that the step takes to be equal along `axes`, and the result that then is so too."""
+    """The positions of an argument that must be equal along `axes`, and of the result that replaces it."""
 
     argument: int
     result: int | None
@@ -29,7 +32,7 @@ class Shared(NamedTuple):
 
 
 class Weights(NamedTuple):
-    """The arguments θ and φ of one leaf, and the results that take their places."""
+    """The positions of a parameter leaf and of its outer parameter, among a step's arguments and results."""
 
     fast: int
     slow: int
@@ -39,18 +42,20 @@ class Weights(NamedTuple):
 
 
 class Duties(NamedTuple):
-    """What the caller of a step must see to, once the work of the marks has left the step."""
+    """The leaves that a step's caller must synchronize between workers, because the step no longer does."""
 
-    counts: tuple[Shared, ...] = ()
-    shared: tuple[Shared, ...] = ()
+    counts: tuple[Shared, ...] = ()  # step counters
+    shared: tuple[Shared, ...] = ()  # all other state that must be equal
     weights: tuple[Weights, ...] = ()
     can_part: bool = False  # the step can make shared values differ, so it compares them itself
 
 
 def duties_of(step: Program, numbers: Sequence[int | None], num_own: int, axes: tuple[str, ...]) -> Duties:
-    """For one worker's step, whose first `num_own` arguments are its own.
+    """Find the arguments of a traced step that must be equal on all workers.
 
-    `numbers` says by which number the caller knows each argument. None is for one that it has made for each worker.
+    The step is that of one worker, and its first `num_own` arguments are per-worker.
+
+    `caller_indices` has each argument's index among the caller's leaves, or None for one that is made for each worker.
     """
     if not any(_name(equation) in (marks.HIGHEST, marks.AGREED, marks.RESTARTED) for equation in equations(step)):
         return Duties()
@@ -62,7 +67,10 @@ def duties_of(step: Program, numbers: Sequence[int | None], num_own: int, axes: 
 
 
 def with_duties_left(step: Program, duties: Duties, unbound_axes: Sequence[tuple[str, int]]) -> Program:
-    """The step without the work that its caller does, and with the comparison that only the step can make."""
+    """Remove from a traced step the synchronization that can run before the call.
+
+    A step that can itself make shared values differ gets a comparison of them instead.
+    """
     rules: dict[str | None, Callable[..., list[jax.Array]]] = {}
     if duties.counts:
         rules[marks.HIGHEST] = lambda _, count: [jnp.copy(count)]
@@ -81,10 +89,12 @@ def with_duties_left(step: Program, duties: Duties, unbound_axes: Sequence[tuple
 
 
 def _name(equation: Equation) -> str | None:
+    """Return the name of the function that a `jit` equation calls, or None for any other equation."""
     return equation.params.get("name") if equation.primitive.name == "jit" else None
 
 
 def _axes_inside(equation: Equation) -> tuple[str, ...]:
+    """Return the named axes that the jaxprs nested in an equation use."""
     return tuple(sorted({name for body in bodies(equation) for inner in equations(body) for name in axes_of(inner)}))
 
 
@@ -93,7 +103,7 @@ def _kind(variable: Any) -> tuple[Any, Any]:
 
 
 class _Flow:
-    """The labels of a step's results, and of the operands of its marks each time that one is reached."""
+    """Records which arguments of a step its results, and the operands of its markers, depend on."""
 
     def __init__(self, step: Program, numbers: Sequence[int | None], num_own: int, axes: tuple[str, ...]) -> None:
         self._axes = frozenset(axes)
@@ -106,7 +116,10 @@ class _Flow:
             self._results.setdefault(_kind(jaxpr_of(step).outvars[position]), {})[position] = result
 
     def shared(self, mark: str) -> tuple[Shared, ...] | None:
-        """The arguments that such marks get. None if the step can make what they get, or their results, differ."""
+        """Find the arguments that a marker requires to be equal on all workers.
+
+        Returns None if the step can make the marked values, or the results that replace them, differ.
+        """
         found: dict[int, Shared] = {}
         for equation, operands in self._visits_of(mark):
             axes = _axes_inside(equation)
@@ -121,11 +134,14 @@ class _Flow:
         return tuple(found.values())
 
     def are_known(self, mark: str, arguments: set[int]) -> bool:
-        """Whether such marks get nothing of a worker's own but these arguments."""
+        """Return whether the marked values depend on no per-worker arguments other than these."""
         return all(labels & self._own <= arguments for _, operands in self._visits_of(mark) for labels in operands)
 
     def weights(self) -> tuple[Weights, ...]:
-        """The pairs of θ and φ among the arguments. They have a `step` only if the caller can restart all φ."""
+        """Pair each parameter among the step's arguments with its outer parameter.
+
+        The pairs have a `step` only if the caller can reset all outer parameters.
+        """
         found: dict[int, Weights] = {}
         taken: set[int | None] = set()
         are_all_known = True
@@ -142,25 +158,30 @@ class _Flow:
         return tuple(weights if are_all_known else weights._replace(step=None) for weights in found.values())
 
     def _visits_of(self, mark: str) -> list[tuple[Equation, Sequence[Differs]]]:
+        """Return each call of a marker in the step, with the dependencies of its operands."""
         return [visit for visit in self._visits if _name(visit[0]) == mark]
 
     def _argument(self, labels: Differs, variable: Any) -> Any:
-        """The argument that this variable is, or None."""
+        """Return the index of the step's argument of which a variable is an unchanged copy, or None."""
         label = next(iter(labels)) if len(labels) == 1 else None
         return label if isinstance(label, int) and self._kinds[label] == _kind(variable) else None
 
     def _result(self, argument: int, taken: set[int | None]) -> int | None:
-        """The result that takes an argument's place: of those like it, the one that comes from the least else."""
+        """Find the result that is an argument's next value: it has the same type, and the fewest other dependencies."""
         alike = self._results.get(self._kinds[argument], {})
         candidates = [position for position, labels in alike.items() if argument in labels and position not in taken]
         return min(candidates, key=lambda position: len(alike[position]), default=None)
 
     def _may_differ(self, labels: Differs, kind: Any) -> bool:
-        """Whether a value is more than one argument of its kind, or else what all workers share."""
+        """Return whether a value may differ between workers even if the argument that it copies does not.
+
+        It cannot if it comes from replicated values, and at most one per-worker argument of its shape and dtype.
+        """
         own = [self._kinds[number] for number in labels & self._own]
         return bool(labels & self._axes) or own not in ([], [kind])
 
     def _rule(self, equation: Equation, operands: Sequence[Differs], default: Callable[[], list]) -> Sequence[Differs]:
+        """Compute the dependencies of an equation's results, and record the equation if it is a marker."""
         mark, primitive = _name(equation), equation.primitive.name
         if mark == marks.SUCCESSORS:
             return operands[1::2]
@@ -174,4 +195,4 @@ class _Flow:
         more: set[Any] = {_COMPUTED}
         if any(not self._own.isdisjoint(labels) for labels in deciding):
             more |= self._axes - axes_of(equation)
-        return [labels if isinstance(labels, set) else labels | more for labels in default()]  # a set is a reference's
+        return [labels if isinstance(labels, set) else labels | more for labels in default()]  # a `Ref` has a set

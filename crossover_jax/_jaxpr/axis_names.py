@@ -1,4 +1,4 @@
-"""The named axes of a function: who uses one, and the same function where one means something else."""
+"""Finds, renames and removes the named axes that a function's collectives use."""
 
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
@@ -24,13 +24,13 @@ from crossover_jax._jaxpr.rewriting import replace
 
 
 def users_of(program: Program, name: str) -> dict[str, str]:
-    """For each collective over the axis `name`, the Python calls that led to it, and the last of them."""
+    """Find the collectives over the axis `name`, and map the traceback of each to its source line."""
     collectives = (equation for equation in equations(program) if name in axes_of(equation))
     return {str(equation.source_info.traceback): source_line(equation) for equation in collectives}
 
 
 def with_aliases(function: Callable[[], Any], aliases: Collection[str], axis: str) -> Any:
-    """What `function` returns if each of the `aliases` is another name of the bound `axis`.
+    """Call `function` with each of the `aliases` as another name of the bound `axis`.
 
     >>> total = lambda x: with_aliases(lambda: lax.psum(x, "batch"), ["batch"], "worker")
     >>> jax.vmap(total, axis_name="worker")(jax.numpy.arange(3)).tolist()
@@ -54,7 +54,7 @@ def with_aliases(function: Callable[[], Any], aliases: Collection[str], axis: st
 
 
 def with_axis_of_one(function: Callable[[], Any], axis: str) -> Any:
-    """What `function` returns if `axis` has size 1, whether it is bound or not.
+    """Call `function` as if the named `axis` had size 1, whether it is bound or not.
 
     >>> jax.vmap(lambda x: with_axis_of_one(lambda: lax.psum(x, "i"), "i"), axis_name="i")(jax.numpy.arange(3)).tolist()
     [0, 1, 2]
@@ -63,7 +63,7 @@ def with_axis_of_one(function: Callable[[], Any], axis: str) -> Any:
 
 
 def without_axes(program: Program, names: Sequence[str]) -> Program:
-    """A program that was traced with these axes, each of size 1, as one that needs none of them.
+    """Rewrite a jaxpr that was traced with named axes of size 1, so that it runs without them.
 
     Only its collectives run under `vmap`, which some operations cannot, such as `ragged_dot`.
     """
@@ -75,7 +75,7 @@ def without_axes(program: Program, names: Sequence[str]) -> Program:
 
 
 def under_axes(function: Callable[[], Any], names: Sequence[str]) -> Any:
-    """What `function` returns where these axis names are bound, each with size 1."""
+    """Call `function` with these axis names bound by `vmap`, each with size 1."""
     if not names:
         return function()
     mapped = jax.vmap(partial(under_axes, function, names[1:]), axis_name=names[0], axis_size=1)
@@ -83,12 +83,12 @@ def under_axes(function: Callable[[], Any], names: Sequence[str]) -> Any:
 
 
 def _needs_axes(names: Collection[str], equation: Equation) -> bool:
-    """Whether it is a collective over one of them, or holds one and has more to it than its bodies."""
+    """Return whether an equation is a collective over one of these axes, or an opaque operation that holds one."""
     is_transparent = equation.primitive.name in (*CALLS, *CHECKPOINTS, *CONTROL_FLOW)
     return not is_transparent and contains(equation, lambda inner: not axes_of(inner).isdisjoint(names))
 
 
 def _rewritten(function: Callable[[], Any], sizes: dict[str, int], rewrite: Callable[[Program], Program]) -> Any:
-    """The result of the rewritten program of `function`, which is traced with axes of these sizes."""
+    """Trace `function` with named axes of these sizes, rewrite its jaxpr, and run the result."""
     program, shapes = jax.make_jaxpr(function, axis_env=list(sizes.items()), return_shape=True)()
     return jax.tree.unflatten(jax.tree.structure(shapes), as_function(rewrite(program))())

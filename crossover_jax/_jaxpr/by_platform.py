@@ -1,4 +1,4 @@
-"""A primitive that has other forms on some platforms, chosen while a program is lowered.
+"""A primitive with a separate implementation (*form*) per platform, which is chosen during lowering.
 
 Unlike `lax.platform_dependent`, it leaves no conditional in the lowered program, and traces a platform's form only
 there.
@@ -15,11 +15,15 @@ Form = Callable[..., list[jax.Array]]  # a function of arrays, which closes over
 
 
 def by_platform(*arrays: jax.Array, default: Form, cpu: Form, tpu: Form | None = None) -> list[jax.Array]:
-    """`default(*arrays)`, or on CPUs and TPUs their own form, which must give the same values."""
+    """Call the implementation for the platform that is compiled for: `cpu`, `tpu` or else `default`.
+
+    All must give the same values.
+    """
     return _by_platform.bind(*arrays, default=default, cpu=cpu, tpu=tpu or default)
 
 
 def _form_of(platform: str) -> Form:
+    """Return a function that calls the primitive's implementation for this platform."""
     return lambda *arrays, **forms: forms[platform](*arrays)
 
 
@@ -33,6 +37,7 @@ mlir.register_lowering(_by_platform, mlir.lower_fun(_form_of("tpu")), platform="
 
 
 def _batching_rule(_axis_data: Any, arrays: Sequence[jax.Array], axes: Sequence[int | None], **forms: Form) -> tuple:
+    """Batch the primitive by applying `vmap` to each platform's implementation."""
     if all(axis is None for axis in axes):  # `vmap` would refuse
         results = _by_platform.bind(*arrays, **forms)
         return results, [None] * len(results)
@@ -41,6 +46,7 @@ def _batching_rule(_axis_data: Any, arrays: Sequence[jax.Array], axes: Sequence[
 
 
 def _jvp_rule(arrays: Sequence[jax.Array], tangents: Sequence[Any], *, default: Form, **_: Form) -> tuple:
+    """Differentiate the primitive through its default implementation."""
     return jax.jvp(default, tuple(arrays), tuple(map(ad.instantiate_zeros, tangents)))
 
 

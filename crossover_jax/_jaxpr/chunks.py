@@ -1,4 +1,4 @@
-"""Simulated workers take turns where `vmap` over all of them would be slow, or would not fit.
+"""Runs simulated workers in chunks where `vmap` over all of them would be slow, or would not fit in memory.
 
 Between two collectives workers are independent. So each such stretch of a traced step can become a loop over chunks of
 workers, from its first matmul or convolution to its last. All else stays under `vmap`.
@@ -35,7 +35,7 @@ PLANNED_DEVICE: contextvars.ContextVar[Device | None] = contextvars.ContextVar("
 
 
 def in_chunks(step: Program, axes: tuple[str, ...], chunk_size: int | None = None) -> Program:
-    """The same step of one worker, which makes loops of its costly stretches when `vmap` maps it over `axes`.
+    """Rewrite a step so that, under `vmap` over `axes`, its matmuls and convolutions loop over chunks of workers.
 
     At most `chunk_size` workers compute at once. None: as many as suit the device.
     """
@@ -72,6 +72,7 @@ def in_chunks(step: Program, axes: tuple[str, ...], chunk_size: int | None = Non
 
 
 def _default_device() -> Device:
+    """Return the platform and memory size of JAX's default device."""
     device = jax.config.values["jax_default_device"]
     if device is None or isinstance(device, str):
         device = jax.local_devices(backend=device)[0]
@@ -79,7 +80,7 @@ def _default_device() -> Device:
 
 
 def _is_local(equation: Equation) -> bool:
-    """Whether it needs no other worker, and has no side effect but to print."""
+    """Return whether an equation needs no other worker, and has no side effect but to print."""
     return not _is_callback(equation) and _may_only_print(equation) and not contains(equation, _uses_an_axis)
 
 
@@ -88,17 +89,18 @@ def _uses_an_axis(equation: Equation) -> bool:
 
 
 def _may_only_print(equation: Equation) -> bool:
+    """Return whether an equation has no side effects other than debug output."""
     return all(type(effect).__name__.endswith("DebugEffect") for effect in equation.effects)
 
 
 def _is_callback(equation: Equation) -> bool:
-    """Whether it only hands values to the host."""
+    """Return whether an equation is a host callback without results."""
     is_call_of_host = all(type(effect).__name__.endswith(("DebugEffect", "IOEffect")) for effect in equation.effects)
     return bool(equation.effects) and is_call_of_host and not equation.outvars
 
 
 def _with_long_stretches(old: Sequence[Equation]) -> list[Equation]:
-    """Move the worker's index before each stretch, and callbacks behind it.
+    """Move `axis_index` to the start, and host callbacks to the end, of each run of equations without collectives.
 
     In a loss they would part the forward from the backward pass, and all workers' activations would stay alive between.
     """
@@ -115,7 +117,7 @@ def _is_costly(equation: Equation) -> bool:
 
 
 def _chunk_size(part: Program, device: Device, num_workers: int) -> int:
-    """How many workers may compute this part at once."""
+    """Choose how many simulated workers compute this part of the step at once."""
     if device.platform == "cpu" and any(map(is_convolution, equations(part))):
         return 1  # `vmap` would make grouped convolutions, which take up to three times as long
     variables = (variable for equation in equations(part) for variable in equation.outvars)
@@ -134,7 +136,7 @@ def _chunk_size(part: Program, device: Device, num_workers: int) -> int:
 
 
 def _activation_bytes(program: Program) -> int:
-    """The peak of the values that are neither arguments nor results, if the compiler fused nothing."""
+    """Estimate the peak memory of a jaxpr's intermediate values, if the compiler fused nothing."""
     last_uses = last_uses_of(program)
     freed = [0] * len(program.eqns)
     live = peak = 0
@@ -150,11 +152,13 @@ def _activation_bytes(program: Program) -> int:
 
 
 def _num_bytes(variable: Any) -> int:
+    """Return the size of a jaxpr variable in bytes, or 0 if it is no array."""
     is_array = isinstance(variable.aval, jax.core.ShapedArray)
     return variable.aval.size * variable.aval.dtype.itemsize if is_array else 0
 
 
 def _loop_equation(part: Program, axes: tuple[str, ...], chunk_size: int) -> Equation | None:
+    """Wrap part of a step in one equation that loops over chunks of workers under `vmap`, or return None."""
     one_worker = jax.jit(as_function(part))  # with `jit`, it is traced once
 
     def workers_in_turn(*arguments: jax.Array) -> list[jax.Array]:
@@ -166,7 +170,10 @@ def _loop_equation(part: Program, axes: tuple[str, ...], chunk_size: int) -> Equ
 def _call_in_chunks(
     function: Callable, arguments: Sequence[jax.Array], part: Program, axes: tuple[str, ...], chunk_size: int
 ) -> list[jax.Array]:
-    """`function(*arguments)`, which computes `part`. The `vmap` over each of `axes` makes a loop of it."""
+    """Call `function` so that the `vmap` over each of `axes` becomes a loop over chunks of workers.
+
+    `part` is the function's jaxpr.
+    """
     if not axes:
         return function(*arguments)
 

@@ -1,4 +1,4 @@
-"""Convolutions that are as fast inside a loop as outside, on CPUs.
+"""Transposes convolutions so that, on CPUs, they are as fast inside a loop as outside.
 
 XLA:CPU has a fast kernel only for images in the order NHWC and filters in HWIO. It transposes other convolutions, such
 as those of gradients, to that order. But it misses those inside a loop, which then take several times as long.
@@ -16,12 +16,12 @@ from crossover_jax._jaxpr.rewriting import replace, transformed
 
 
 def with_channels_last(function: Callable) -> Callable:
-    """The same function of pytrees of arrays, with transposes around its convolutions."""
+    """Wrap a function of pytrees of arrays so that its convolutions run in the NHWC layout."""
     return transformed(function, channels_last)
 
 
 def channels_last(program: Program) -> Program:
-    """The same program, with transposes around its convolutions."""
+    """Rewrite a jaxpr so that its convolutions run in the NHWC layout, with transposes around them."""
     return replace(program, lambda x: is_convolution(x) and not _is_sharded_explicitly(x), _convolution)
 
 
@@ -34,6 +34,7 @@ def _is_sharded_explicitly(equation: Equation) -> bool:
 
 
 def _convolution(equation: Equation, images: jax.Array, filters: jax.Array) -> list[jax.Array]:
+    """Run a convolution in the NHWC layout, and transpose its result back."""
     order = equation.params["dimension_numbers"]
     last = images.ndim - 1
     nhwc = (0, last, *range(1, last))  # the axes of the batch, of channels, and of space

@@ -14,7 +14,7 @@ CUDNN_VERSION = 91_000  # 9.10
 
 @contextlib.contextmanager
 def assuming_cudnn() -> Iterator[None]:
-    """Without a GPU, JAX takes a recent cuDNN and card for granted in the block. With one, nothing changes.
+    """Let JAX assume a recent cuDNN and GPU inside this context, if the machine has no GPU.
 
     Raises `ImportError` or `AttributeError` if JAX has moved the names.
     """

@@ -1,4 +1,4 @@
-"""Which results of a traced program are its arguments, unchanged.
+"""Finds the results of a jaxpr that are unchanged copies of its arguments.
 
 The transformations of flax.nnx return every variable of a module, whether it was written or not. So only the program
 tells a write from a copy. What this cannot follow counts as changed.
@@ -29,12 +29,14 @@ _COPIES = (
 
 
 class _Copy(NamedTuple):
+    """A value that equals an argument, up to a transpose."""
+
     argument: int
     order: tuple[int, ...]  # of its dimensions above size 1
 
 
 def copied_arguments(program: Program) -> list[int | None]:
-    """For each result, the position of the argument that it equals, or None.
+    """Return, for each result of a jaxpr, the position of the argument that it equals, or None.
 
     >>> copied_arguments(jax.make_jaxpr(lambda x, y: (jax.checkpoint(lambda: y)(), x + y, x))(1.0, 2.0))
     [1, None, 0]
@@ -49,6 +51,7 @@ def _sizes(variable: Any) -> list[int]:
 
 
 def _results(equation: Equation, *operands: _Copy | None) -> list[_Copy | None]:
+    """Return, for each result of an equation, which of the jaxpr's arguments it is a copy of, or None."""
     if equation.primitive.name == "transpose" and operands[0]:
         dimensions = [d for d, size in enumerate(equation.invars[0].aval.shape) if size != 1]
         order = (operands[0].order[dimensions.index(d)] for d in equation.params["permutation"] if d in dimensions)
@@ -57,6 +60,7 @@ def _results(equation: Equation, *operands: _Copy | None) -> list[_Copy | None]:
 
 
 def _copied_operands(equation: Equation) -> list[int | None]:
+    """Return, for each result of an equation, the index of the operand that it equals, or None."""
     name, params = equation.primitive.name, equation.params
     if name in _COPIES and _sizes(equation.invars[0]) == _sizes(equation.outvars[0]):
         return [0]

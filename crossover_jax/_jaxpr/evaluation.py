@@ -9,12 +9,12 @@ from crossover_jax._jaxpr.reading import Equation, Program, is_literal, jaxpr_of
 
 
 def as_function(program: Program) -> Callable[..., list[Any]]:
-    """The program as a function of arrays."""
+    """Turn a jaxpr into a function of arrays."""
     return core.jaxpr_as_fun(core.ClosedJaxpr(jaxpr_of(program), getattr(program, "consts", [])))
 
 
 def bind(equation: Equation, *operands: Any, **params: Any) -> list[Any]:
-    """The results of an equation on these operands, with `params` in place of its own."""
+    """Evaluate a jaxpr equation on these operands, with `params` overriding its own."""
     primitive = equation.primitive
     results = primitive.bind(*operands, **primitive.get_bind_params({**equation.params, **params}))
     return list(results) if primitive.multiple_results else [results]
@@ -26,7 +26,7 @@ def evaluate(
     apply: Callable[..., Sequence[Any]],
     constant: Callable[[Any, Any], Any] = lambda value, variable: value,
 ) -> list[Any]:
-    """The program's results if `apply(equation, *operands)` gives those of each equation. Values may be of any kind.
+    """Interpret a jaxpr on values of any kind, with `apply(equation, *operands)` computing each equation.
 
     `constant(value, variable)` gives what stands for a literal or a constant; its value is None if it is not known.
     """

@@ -36,8 +36,10 @@ _PACKAGE_FOLDER = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
 class _Walk(NamedTuple):
+    """The settings of one propagation of labels through a jaxpr."""
+
     axes: frozenset[str]  # of the workers
-    rule: Rule | None = None  # with one, labels are followed and nothing is refused
+    rule: Rule | None = None  # with a rule, labels are only propagated, and no collective is refused
 
 
 def check_collectives(step: Program, differs: Sequence[Differs], axes: Iterable[str]) -> None:
@@ -49,12 +51,17 @@ def check_collectives(step: Program, differs: Sequence[Differs], axes: Iterable[
 
 
 def follow(step: Program, labels: Sequence[Differs], axes: Iterable[str], rule: Rule) -> list[Differs]:
-    """The labels of a checked step's results, if its arguments have these and `rule` has the last word."""
+    """Propagate sets of labels from a jaxpr's arguments to its results; `rule` may override any equation.
+
+    It refuses nothing, so the step should have passed `check_collectives`.
+    """
     return _flow(step, labels, _Walk(frozenset(axes), rule))
 
 
 def origins_of_marked(step: Program, labels: Sequence[Differs], axes: Iterable[str]) -> set[Any]:
-    """The labels of the arguments from which a checked step computes the values that `must_begin_equal` has marked.
+    """Return the labels of the arguments from which a step computes the values that must start equal on all workers.
+
+    These are the values that `must_begin_equal` has marked. The step should have passed `check_collectives`.
 
     What comes from a worker's index has the names of `axes` as its labels. What all workers have reduced has none.
     """
@@ -75,38 +82,44 @@ def origins_of_marked(step: Program, labels: Sequence[Differs], axes: Iterable[s
 
 
 def _is_mark(equation: Equation) -> bool:
+    """Return whether an equation marks values that must start equal on all workers."""
     return equation.params.get("name") == BEGIN_EQUAL
 
 
 def collectives(program: Program, axes: AbstractSet[str]) -> Iterator[Equation]:
-    """The equations that communicate over `axes`."""
+    """Yield the equations that communicate over `axes`."""
     return (x for x in equations(program) if axes_of(x) & axes and x.primitive.name != "axis_index")
 
 
 def depends_on_arguments(program: Program, first: int = 0) -> list[bool]:
-    """For each result of a traced program, whether it depends on the values of its arguments from `first` on."""
+    """Return, for each result of a jaxpr, whether it depends on any argument from position `first` on."""
     return depends_on(program, [i >= first for i in range(len(jaxpr_of(program).invars))])
 
 
 def depends_on(program: Program, is_chosen: Sequence[bool]) -> list[bool]:
-    """For each result of a traced program, whether it depends on the values of the chosen arguments."""
+    """Return, for each result of a jaxpr, whether it depends on any of the chosen arguments."""
     differs = [frozenset({"argument"}) if chosen else SHARED for chosen in is_chosen]
     return [bool(result) for result in _flow(program, differs, _Walk(SHARED))]
 
 
 def _flow(program: Program, arguments: Sequence[Differs], walk: _Walk) -> list[Differs]:
-    """How the program's results differ. Literals and constants are the same on all workers."""
+    """Compute along which worker axes each result of a jaxpr may differ, given the same for its arguments.
+
+    Literals and constants are the same on all workers.
+    """
     arguments = list(map(_held_by, arguments, jaxpr_of(program).invars))
     return evaluate(program, arguments, partial(_results, walk), lambda _, variable: _held_by(SHARED, variable))
 
 
 def _held_by(differs: Differs, variable: Any) -> Differs:
+    """Return a variable's labels as a frozen set, or as a mutable one if the variable is a `jax.Ref`."""
     if not is_reference(variable):
         return frozenset(differs)
     return differs if isinstance(differs, set) else set(differs)
 
 
 def _results(walk: _Walk, equation: Equation, *operands: Differs) -> list[Differs]:
+    """Compute along which worker axes each result of an equation may differ."""
     rule = {"cond": _cond, "while": _while, "scan": _scan}.get(equation.primitive.name, _any_other)
     default = partial(rule, equation, operands, walk)
     results = default() if walk.rule is None else walk.rule(equation, operands, default)
@@ -114,6 +127,7 @@ def _results(walk: _Walk, equation: Equation, *operands: Differs) -> list[Differ
 
 
 def _any_other(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
+    """Compute along which worker axes the results may differ, for an equation that is no loop or conditional."""
     name, count = equation.primitive.name, len(equation.outvars)
     if equation.params.get("name") == SAME and operands[0] and walk.rule is None:
         raise ValueError(message_of_step(frozenset(operands[0])))
@@ -135,6 +149,7 @@ def _any_other(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> 
 
 
 def _cond(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
+    """Compute which results of a `cond` differ between workers, and refuse collectives that some might skip."""
     chosen, *operands = operands
     _refuse(equation, chosen, walk, "a condition")
     _write(chosen, operands)
@@ -143,6 +158,7 @@ def _cond(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[
 
 
 def _while(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
+    """Compute which results of a `while` differ between workers, and refuse collectives that some might skip."""
     params = equation.params
     first, second = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
 
@@ -156,6 +172,7 @@ def _while(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list
 
 
 def _scan(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
+    """Compute along which worker axes each result of a `scan` may differ."""
     start, carried = scan_arguments(equation)
     end = start + carried
 
@@ -166,13 +183,17 @@ def _scan(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[
 
 
 def _write(differs: Differs, operands: Sequence[Differs]) -> None:
+    """Record that every `jax.Ref` among the operands may now also differ along these axes."""
     for reference in operands:
         if isinstance(reference, set):
             reference.update(differs)
 
 
 def _until_stable(once: Callable, carry: list[Differs], operands: Sequence[Differs]) -> list[Differs]:
-    """How the results of a loop differ: what it carries, and behind it what a scan stacks."""
+    """Propagate labels through a loop's body until they stop growing, and return those of its results.
+
+    The carry comes first, followed by what a scan stacks.
+    """
     while True:  # ends: each turn adds an axis or a label to the carry or to a reference
         before = [frozenset(operand) for operand in operands]
         results = once(carry)
@@ -183,6 +204,7 @@ def _until_stable(once: Callable, carry: list[Differs], operands: Sequence[Diffe
 
 
 def _refuse(equation: Equation, differs: Differs, walk: _Walk, what: str) -> None:
+    """Raise `ValueError` if a loop or conditional has a collective, and its predicate differs between workers."""
     if walk.rule is not None:
         return
     axes = walk.axes

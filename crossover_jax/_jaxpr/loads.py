@@ -1,4 +1,6 @@
-"""Finds a step that can replace θ by other weights while φ stays, as `jnp.where(flag, loaded, params)` does.
+"""Detects a step that can replace its parameters θ but not its outer parameters φ.
+
+An example is `jnp.where(flag, loaded, params)`.
 
 A value is labelled with the arguments that it comes from through values of its own size. A choice for a whole array
 replaces those that only some of its cases come from. Projections, masks and undone steps replace nothing.
@@ -16,11 +18,13 @@ _SCALAR = object()  # the label of an array that repeats one value
 
 
 class _Replaced(NamedTuple):
+    """The label of a value that is either this argument or a replacement for it."""
+
     argument: int
 
 
 def can_load_weights(step: Program, axes: tuple[str, ...]) -> bool:
-    """Whether a choice in one worker's step replaces θ before or after an update, and none replaces φ."""
+    """Return whether a conditional in a traced step can replace the parameters but not the outer parameters."""
     if not any(equation.params.get("name") == marks.RESTARTED for equation in equations(step)):
         return False
     pairs: list[tuple[Differs, Differs]] = []  # θ and φ, as each update gets them
@@ -60,6 +64,7 @@ def can_load_weights(step: Program, axes: tuple[str, ...]) -> bool:
 
 
 def _chosen(cases: Sequence[Differs]) -> Differs:
+    """Merge the dependencies of a conditional's branches, flagging arguments that only some of them use."""
     labels = SHARED.union(*cases) - {_SCALAR}
     return labels | {_Replaced(i) for i in labels if isinstance(i, int) and not all(i in case for case in cases)}
 

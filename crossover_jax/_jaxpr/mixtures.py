@@ -12,7 +12,10 @@ from crossover_jax._jaxpr.weight_flow import Source, Value
 
 
 def remainders(value: Value, dimensions: Dimensions, *, is_mixed: bool) -> Iterator[View]:
-    """What a product or a sum leaves of the weights in an operand. Unless they are mixed, they count as modulated."""
+    """Yield the weights that keep two or more axes after a matmul or a sum, and so may be stacks of matrices.
+
+    Unless coefficients have mixed them, they count as modulated.
+    """
     if dimensions.in_result is None or not value.is_weight:
         return
     for view in value.views:
@@ -23,7 +26,10 @@ def remainders(value: Value, dimensions: Dimensions, *, is_mixed: bool) -> Itera
 
 
 def after_sum(value: Value, ndim: int, summed: Collection[int]) -> Iterator[View]:
-    """The remainders of a plain sum, which mixes with equal coefficients."""
+    """Yield the weights that may still be stacks of matrices after a `reduce_sum`.
+
+    A plain sum mixes with equal coefficients.
+    """
     kept = [d for d in range(ndim) if d not in summed]
     yield from remainders(value, Dimensions(list(summed), kept, [*kept]), is_mixed=True)
     for remainder in value.remainders:
@@ -32,7 +38,7 @@ def after_sum(value: Value, ndim: int, summed: Collection[int]) -> Iterator[View
 
 
 def dimensions_of_gates(value: Value) -> set[int]:
-    """Of a product of gates and inputs, the dimensions that only the gates have."""
+    """Return the dimensions that only the gates have, if the value is an elementwise product of gates and inputs."""
     for (gates, own), (inputs, other) in (value.terms, value.terms[::-1]) if value.terms else ():
         if gates.is_gate and not inputs.is_gate:
             return {d for d in range(len(own)) if own[d] > other[d]}
@@ -40,14 +46,17 @@ def dimensions_of_gates(value: Value) -> set[int]:
 
 
 def are_coefficients(value: Value, dimensions: Dimensions) -> bool:
-    """Whether an operand is no batch of inputs: it is learned, a gate, or one fixed vector."""
+    """Return whether a matmul's operand holds mixing coefficients rather than a batch of inputs.
+
+    Coefficients are learned, a gate, or one fixed vector.
+    """
     if value.is_gate or value.is_one_hot or not value.source & Source.FIXED:
         return True
     return value.source == Source.FIXED and not dimensions.outputs
 
 
 def sides_of_stack(remainder: View, dimensions: Dimensions, other: Value) -> tuple[Axes, Axes] | None:
-    """The inputs and outputs of each matrix, if this product with `other` shows the weight to be a stack."""
+    """Return a weight's input and output axes if this matmul shows it to be a stack of matrices, or else None."""
     assert remainder.as_factor is not None
     summed, kept = remainder.as_factor
     inputs, outputs = (remainder.along(each) - COPIES for each in dimensions[:2])

@@ -1,4 +1,4 @@
-"""Whether a traced optimizer pauses: it gives updates only in some calls, as one that accumulates gradients does.
+"""Detects an optimizer that *pauses*: it gives updates only in some calls, as one that accumulates gradients does.
 
 The sign is a value that is set to zero by a counter that wraps around. A schedule's counter only grows, so a warm-up is
 no pause. A preconditioner that is renewed in every tenth call is none either, since nothing is set to zero. What this
@@ -20,7 +20,7 @@ from crossover_jax._jaxpr.reading import CALLS, CHECKPOINTS, WITH_CUSTOM_DERIVAT
 
 
 class _Is(enum.Flag):
-    """What is known of a value."""
+    """Flags for what is known about a value in an optimizer's jaxpr."""
 
     # Results inherit these from their operands.
     COUNTED = enum.auto()  # it depends on a counter
@@ -38,7 +38,9 @@ _COPIES = ("broadcast_in_dim", "convert_element_type", "reshape", "copy", "pvary
 
 
 def pauses(program: Program) -> bool:
-    """For a program from an optimizer's counters to their next values, followed by the new parameters.
+    """Return whether an optimizer periodically gives zero updates, as under gradient accumulation.
+
+    `program` maps the optimizer's counters to their next values, followed by the new parameters.
 
     >>> pauses(jax.make_jaxpr(lambda count: (count + 1, 0.1 * (count % 4 == 3)))(0))
     True
@@ -52,10 +54,12 @@ def pauses(program: Program) -> bool:
 
 
 def _run(program: Program, arguments: list[_Is]) -> list[_Is]:
+    """Compute how each result of a jaxpr depends on the optimizer's step counters."""
     return evaluate(program, arguments, _results, _constant)
 
 
 def _constant(value: Any, _: Any) -> _Is:
+    """Classify a jaxpr's constant as zero, another scalar, or data."""
     if value is None or isinstance(value, jax.core.Tracer) or np.ndim(value):
         return _Is.DATA
     # An array's value would have to be fetched from its device.
@@ -63,6 +67,7 @@ def _constant(value: Any, _: Any) -> _Is:
 
 
 def _results(equation: Equation, *operands: _Is) -> list[_Is]:
+    """Compute how each result of an equation depends on the optimizer's step counters."""
     name = equation.primitive.name
     is_quotient = equation.params.get("name") == "floor_divide"  # it only rounds by a remainder
     if name in (*CALLS, *CHECKPOINTS, *WITH_CUSTOM_DERIVATIVE) and not is_quotient:
@@ -79,6 +84,7 @@ def _results(equation: Equation, *operands: _Is) -> list[_Is]:
 
 
 def _chosen(condition: _Is, cases: list[_Is], is_real: bool) -> _Is:
+    """Compute the flags of a conditional's result, noting whether a step counter can make it zero."""
     # The index of a conditional is a converted flag too, but no factor.
     result = (condition & _INHERITED & ~_Is.PAUSED) | (_any_of(cases) & ~_Is.ZERO)
     if _Is.ZERO not in _any_of(cases):

@@ -1,4 +1,4 @@
-"""What a product does with the dimensions of its operands: a matmul, a convolution, or a sum of products."""
+"""Finds the contracted and the kept dimensions of a *product*: a matmul, a convolution, or a multiply and sum."""
 
 from collections.abc import Collection
 from typing import NamedTuple
@@ -10,17 +10,17 @@ Shape = tuple[int, ...]
 
 
 class Dimensions(NamedTuple):
-    """Those of one operand. The ones that are neither inputs nor outputs stack separate products."""
+    """The contracted and the kept dimensions of one operand of a matmul. All others are batch dimensions."""
 
-    inputs: list[int]  # that the product sums over
-    outputs: list[int]  # that only this operand gives the result
+    inputs: list[int]  # the contracted dimensions
+    outputs: list[int]  # the dimensions that only this operand gives the result
     in_result: list[int | None] | None = None  # for each dimension of the result, this operand's; None: not known
-    num_groups: int = 1  # of a filter's outputs, each of which has its own input channels
-    has_one_channel: bool = False  # in each group of a filter
+    num_groups: int = 1  # a convolution's feature groups, each with its own input channels
+    has_one_channel: bool = False  # whether each group has one input channel, as in a depthwise convolution
 
 
 def dimensions_of_product(equation: Equation) -> tuple[Dimensions, Dimensions]:
-    """For the two operands of one of the `PRODUCTS`."""
+    """Return the contracted and the kept dimensions of both operands of a matmul or convolution."""
     name, params = equation.primitive.name, equation.params
     shapes = [operand.aval.shape for operand in equation.invars[:2]]
     if name == "conv_general_dilated":
@@ -48,7 +48,7 @@ def dimensions_of_product(equation: Equation) -> tuple[Dimensions, Dimensions]:
 
 
 def dimensions_of_sum(own: Shape, other: Shape, summed: Collection[int]) -> Dimensions:
-    """For the first operand of `(own * other).sum(summed)`.
+    """Return the contracted and the kept dimensions of the first operand of `(own * other).sum(summed)`.
 
     >>> dimensions_of_sum((1, 4, 8), (5, 4, 1), summed=[1])[:2]
     ([1], [2])

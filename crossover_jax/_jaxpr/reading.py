@@ -1,4 +1,4 @@
-"""What is in a traced program: the bodies of its equations, and the axes over which they communicate."""
+"""Inspects jaxprs: the jaxprs nested in their equations, and the axes over which they communicate."""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -19,7 +19,7 @@ WITH_BODIES = (*CALLS, *CHECKPOINTS, *WITH_CUSTOM_DERIVATIVE, *CONTROL_FLOW)
 
 
 def jaxpr_of(program: Program) -> Any:
-    """The program without the values of its constants."""
+    """Return the plain `Jaxpr` of a `Jaxpr` or `ClosedJaxpr`."""
     return getattr(program, "jaxpr", program)
 
 
@@ -32,16 +32,20 @@ def is_literal(operand: Any) -> bool:
 
 
 def is_reference(variable: Any) -> bool:
+    """Return whether a jaxpr variable is a mutable `jax.Ref`."""
     return hasattr(variable.aval, "inner_aval")
 
 
 def is_high_level(equation: Equation) -> bool:
-    """Whether JAX expands this into plain equations only while lowering, as it does `checkpoint` under `jax_remat3`."""
+    """Return whether JAX expands an equation into plain primitives only while lowering.
+
+    An example is `checkpoint` under `jax_remat3`.
+    """
     return "_prim" in equation.params
 
 
 def expanded(equation: Equation, axes: Mapping[str, int] | None = None) -> Program:
-    """What a high-level equation computes, as a program of plainer ones. `axes` are those that nothing binds."""
+    """Expand a high-level equation into a jaxpr of plainer ones. `axes` are the named axes that nothing binds."""
 
     def expand(*operands: Any) -> list[Any]:
         return equation.primitive.to_lojax(*operands, **equation.params)
@@ -51,12 +55,12 @@ def expanded(equation: Equation, axes: Mapping[str, int] | None = None) -> Progr
 
 
 def parameters(equation: Equation) -> dict[str, Any]:
-    """The equation's parameters. A high-level one keeps them in an object."""
+    """Return the equation's parameters. A high-level one keeps them in an object."""
     return equation.params["_prim"].params if is_high_level(equation) else equation.params
 
 
 def bodies(equation: Equation) -> list[Program]:
-    """The programs inside a call, loop, conditional, kernel or function with custom rules, whatever their names.
+    """Return the jaxprs nested in an equation: a call, loop, conditional, kernel or function with custom rules.
 
     Derivative rules are not among them: they are functions until somebody differentiates. Raises `ValueError` for a
     high-level equation that shows no program and cannot be expanded, since it may hide a collective.
@@ -79,7 +83,7 @@ def bodies(equation: Equation) -> list[Program]:
 
 
 def equations(program: Program) -> Iterator[Equation]:
-    """All equations of a program, also those inside others."""
+    """Yield all equations of a jaxpr, including those of nested jaxprs."""
     for equation in program.eqns:
         yield equation
         for body in bodies(equation):
@@ -87,18 +91,21 @@ def equations(program: Program) -> Iterator[Equation]:
 
 
 def contains(equation: Equation, matches: Callable[[Equation], bool]) -> bool:
-    """Whether the equation matches, or any inside it."""
+    """Return whether an equation, or any equation nested in it, satisfies `matches`."""
     return matches(equation) or any(matches(inner) for body in bodies(equation) for inner in equations(body))
 
 
 def last_uses_of(program: Program) -> dict[Any, int]:
-    """The position of the last equation that reads each variable. Results are read after all equations."""
+    """Map each variable to the position of the last equation that reads it. Results are read after all equations."""
     readings = [*(equation.invars for equation in program.eqns), jaxpr_of(program).outvars]
     return {x: position for position, operands in enumerate(readings) for x in operands if not is_literal(x)}
 
 
 def axes_of(equation: Equation) -> frozenset[str]:
-    """The named axes that the equation itself uses: those of its parameters, or of its effects if it has no body."""
+    """Return the named axes that an equation itself uses, not counting nested jaxprs.
+
+    They are in its parameters, or in its effects if it has no body.
+    """
     names = equation.params.get("axes", equation.params.get("axis_name", ()))
     names = names if isinstance(names, tuple) else (names,)
     if equation.effects and not bodies(equation):
@@ -107,12 +114,15 @@ def axes_of(equation: Equation) -> frozenset[str]:
 
 
 def is_axis_effect(effect: Any) -> bool:
-    """Whether it is JAX's note that an equation or a program uses a named axis."""
+    """Return whether an effect is JAX's record that a named axis is used."""
     return type(effect).__name__ == "NamedAxisEffect"
 
 
 def total(equation: Equation, cost: Callable[[Equation], float]) -> float:
-    """The cost of an equation with its bodies: a scan's as often as it runs, a conditional's most expensive one."""
+    """Sum `cost` over an equation and its nested jaxprs.
+
+    A scan's body counts as often as it runs, and of a conditional the most expensive branch counts.
+    """
     inside = [sum(total(inner, cost) for inner in body.eqns) for body in bodies(equation)]
     if equation.primitive.name == "cond":
         return max(inside)
@@ -120,7 +130,7 @@ def total(equation: Equation, cost: Callable[[Equation], float]) -> float:
 
 
 def scan_arguments(equation: Equation) -> tuple[int, int]:
-    """How many of its first operands a scan only reads, and how many of the next ones it carries."""
+    """Return the number of a scan's constant operands, and the number of its carried ones."""
     if "num_carry" in equation.params:  # until JAX 0.10
         return equation.params["num_consts"], equation.params["num_carry"]
     read, carried, _ = equation.params["ft_in"].unpack()
@@ -128,5 +138,5 @@ def scan_arguments(equation: Equation) -> tuple[int, int]:
 
 
 def source_line(equation: Equation) -> str:
-    """The file, line and function outside of JAX that made the equation."""
+    """Return the file, line and function outside of JAX that made the equation."""
     return source_info_util.summarize(equation.source_info)

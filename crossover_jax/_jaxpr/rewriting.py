@@ -24,19 +24,19 @@ from crossover_jax._jaxpr.reading import (
 
 
 def with_equations(program: Program, equations: Sequence[Equation]) -> Program:
-    """The program with these equations in place of its own."""
+    """Return a copy of a jaxpr with these equations in place of its own."""
     jaxpr = jaxpr_of(program).replace(eqns=list(equations), effects=_effects(program, equations))
     return core.ClosedJaxpr(jaxpr, program.consts) if isinstance(program, core.ClosedJaxpr) else jaxpr
 
 
 def _effects(whole: Program | Equation, parts: Sequence[Program | Equation]) -> frozenset[Any]:
-    """Those of a program or an equation once it has these parts, which may use other axes."""
+    """Recompute the effects of a jaxpr or an equation whose new parts may use other named axes."""
     of_axes = frozenset(effect for part in parts for effect in part.effects if is_axis_effect(effect))
     return of_axes.union(itertools.filterfalse(is_axis_effect, whole.effects))
 
 
 def subprogram(program: Program, equations: Sequence[Equation], results: Sequence[Any]) -> Program:
-    """Some equations of a program, as a program from what they read to `results`."""
+    """Extract some equations into a jaxpr of their own, from the variables that they read to `results`."""
     written = {variable for equation in equations for variable in equation.outvars}
     read = dict.fromkeys(x for equation in equations for x in equation.invars if isinstance(x, core.Var))
     debug_info = jaxpr_of(program).debug_info.with_unknown_names()
@@ -44,7 +44,7 @@ def subprogram(program: Program, equations: Sequence[Equation], results: Sequenc
 
 
 def call_equation(function: Callable[..., Sequence[Any]], operands: Sequence[Any], results: Sequence[Any]) -> Any:
-    """One equation that sets the variables `results` to `function(*operands)`. None if JAX makes no such call."""
+    """Build a `jit` equation that computes `results = function(*operands)`, or return None if JAX makes none."""
     with jax.disable_jit(False):  # the call keeps the function's constants, which a body may have no place for
         trace = jaxpr_of(jax.make_jaxpr(jax.jit(function))(*(operand.aval for operand in operands)))
     if [(call.invars, call.outvars) for call in trace.eqns] != [(trace.invars, trace.outvars)]:
@@ -53,7 +53,10 @@ def call_equation(function: Callable[..., Sequence[Any]], operands: Sequence[Any
 
 
 def traced_body(equation: Equation, function: Callable[..., Sequence[Any]], shapes: Sequence[Any]) -> Program:
-    """The program of `function`, as a body for this equation. `checkpoint` has no place for constants: a call has."""
+    """Trace `function` into a jaxpr that can replace the body of this equation.
+
+    `checkpoint` has no place for constants, so there they go into a nested call.
+    """
     program = jax.make_jaxpr(function)(*shapes)
     if program.consts and equation.primitive.name in CHECKPOINTS:
         with jax.disable_jit(False):
@@ -62,7 +65,7 @@ def traced_body(equation: Equation, function: Callable[..., Sequence[Any]], shap
 
 
 def map_bodies(rewrite: Callable[[Program], Program], equation: Equation) -> Equation:
-    """A call, loop or conditional with its bodies rewritten. Any other equation stays as it is."""
+    """Apply `rewrite` to the jaxprs nested in a call, loop or conditional. Any other equation stays as it is."""
     if equation.primitive.name not in WITH_BODIES:
         return equation
 
@@ -78,7 +81,7 @@ def map_bodies(rewrite: Callable[[Program], Program], equation: Equation) -> Equ
 def replace(
     program: Program, matches: Callable[[Equation], bool], replacement: Callable[..., Sequence[Any]]
 ) -> Program:
-    """The program in which `replacement(equation, *operands)` gives the results of each equation that matches.
+    """Replace every matching equation of a jaxpr, nested ones too, by `replacement(equation, *operands)`.
 
     An equation that cannot be reached or replaced stays. A caller that needs it gone must look at the result.
     """
@@ -95,14 +98,14 @@ def replace(
 
 
 def without_dead_code(program: Program) -> tuple[Program, list[bool]]:
-    """The program without what its results do not need, and which of its former arguments it still takes."""
+    """Remove dead code from a jaxpr, and return it with a mask of the arguments that it still takes."""
     jaxpr = jaxpr_of(program)
     jaxpr, is_constant_used, is_used = partial_eval.dce_jaxpr_consts(jaxpr, [True] * len(jaxpr.outvars))
     return core.ClosedJaxpr(jaxpr, list(itertools.compress(program.consts, is_constant_used))), list(is_used)
 
 
 def transformed(function: Callable, rewrite: Callable[[Program], Program]) -> Callable:
-    """A function of pytrees of arrays that runs the rewritten program of `function`."""
+    """Wrap a function of pytrees of arrays so that `rewrite` is applied to its jaxpr before it runs."""
 
     def run(*args: Any) -> Any:
         program, shapes = jax.make_jaxpr(function, return_shape=True)(*args)

@@ -1,4 +1,6 @@
-"""What each weight of a traced loss is, by how the loss uses it. No name is read.
+"""Classifies each weight as a hidden matrix, head, embedding table or elementwise, by its use in a traced loss.
+
+No name is read.
 
 A weight is followed until it is applied. Indexing makes it a table. A matmul or a convolution makes it a matrix, whose
 contracted axes are its inputs; the axes that a scan, a slice or a batch dimension takes stack several. A matrix whose
@@ -38,7 +40,7 @@ _SUMMARIES = ("reduce_", "arg", "cum", "eq", "ne", "lt", "le", "gt", "ge", "is_f
 
 
 class Role(NamedTuple):
-    """What a weight is to its model.
+    """How a model uses a weight, and which of its axes are inputs and outputs.
 
     Attributes:
       kind: a hidden "matrix" or filter; a "head", whose result feeds no other matrix; a "table" whose rows are looked
@@ -56,7 +58,7 @@ class Role(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """By the positions of the program's arguments."""
+    """The roles of a loss's weights, and the doubtful cases, by the positions of the jaxpr's arguments."""
 
     roles: dict[int, Role]  # a filter has axes whatever its kind, for an override to keep
     doubtful_heads: list[int]  # a nonlinear function and a fixed matrix follow them, which may be a frozen layer
@@ -64,7 +66,9 @@ class Findings(NamedTuple):
 
 
 def roles_of_arguments(program: Program, weights: Sequence[int]) -> Findings:
-    """The role of each of the program's arguments at the positions `weights`. Its other arguments are fixed.
+    """Classify each weight of a traced loss as a hidden matrix, head, embedding table or elementwise.
+
+    `weights` are their positions among the arguments. All other arguments are fixed.
 
     >>> import jax
     >>> import numpy as np
@@ -85,29 +89,35 @@ def roles_of_arguments(program: Program, weights: Sequence[int]) -> Findings:
 
 
 class _Claim(enum.IntEnum):
-    """Of a product's two operands, the one with the higher claim is the layer, and the other is its input."""
+    """How much a matmul's operand looks like a weight matrix. The higher of two is the layer, the other its input."""
 
     NONE = 0  # an activation, or a fixed array
-    WEIGHT = 1  # but no matrix: a vector, rows of a table, or copies for a batch
+    WEIGHT = 1  # a weight that is no matrix: a vector, rows of a table, or copies for a batch
     MIXED_MATRIX = 2  # merged with a fixed array, or chosen by indices
     MATRIX = 3
 
 
 class _Operand(NamedTuple):
+    """One operand of a matmul: what it is made of, and which of its dimensions are contracted."""
+
     value: Value
     dimensions: Dimensions
 
     def sides(self, view: View) -> tuple[Axes, Axes]:
-        """The axes of a weight that the product sums over, and those that it keeps."""
+        """Return the axes of a weight that the matmul contracts, and those that it keeps."""
         return view.along(self.dimensions.inputs), view.along(self.dimensions.outputs)
 
     def is_matrix(self, view: View) -> bool:
+        """Return whether the matmul uses this weight as a matrix, with both input and output axes."""
         inputs, outputs = self.sides(view)
         has_sides = bool(inputs or outputs) if view.as_factor else bool(inputs and outputs)
         return has_sides and not view.is_modulated and not inputs | outputs >= COPIES
 
     def without_gates_of(self, other: "_Operand") -> "_Operand":
-        """The dimensions that meet only the gates of `gates[:, :, None] * x[:, None]` stack matrices."""
+        """Stop counting as inputs the dimensions that are contracted only with a mixture's gates.
+
+        Against `gates[:, :, None] * x[:, None]`, these dimensions stack matrices.
+        """
         pairs = zip(self.dimensions.inputs, other.dimensions.inputs, strict=False)
         gates = dimensions_of_gates(other.value)
         inputs = [own for own, theirs in pairs if theirs not in gates]
@@ -115,6 +125,7 @@ class _Operand(NamedTuple):
 
     @property
     def claim(self) -> _Claim:
+        """How much this operand looks like the matmul's weight matrix, rather than its input."""
         value = self.value
         views = [view for view in value.views if value.is_weight or (view.is_looked_up and not view.is_modulated)]
         is_pure = value.source == Source.WEIGHTS
@@ -126,36 +137,41 @@ class _Operand(NamedTuple):
 
     @property
     def is_fixed_layer(self) -> bool:
-        """A filter of one channel blurs or pools, as the window of SSIM does."""
+        """Whether this operand is a frozen dense matrix or convolution filter.
+
+        A filter of one channel is none: it blurs or pools, as the window of SSIM does.
+        """
         is_dense = bool(self.dimensions.inputs and self.dimensions.outputs) and not self.dimensions.has_one_channel
         return is_dense and self.value.source == Source.FIXED and not self.value.is_one_hot
 
 
 class _Uses:
-    """Runs a program on `Value`s, and notes what happens to each weight."""
+    """An abstract interpreter of a loss's jaxpr, which records how each weight is used."""
 
     def __init__(self, shapes: Sequence[Shape]) -> None:
         self.shapes = shapes
+        # All of the following are keyed by a weight's position among the arguments.
         self.tables: dict[int, Role] = {}
         self.matrices: dict[int, Role] = {}  # by their first product with an input
         self.normalized: dict[int, Role] = {}  # likewise; the products before it have only estimated the norm
-        self.factors: dict[int, Role] = {}  # of products among weights
+        self.factors: dict[int, Role] = {}  # weights that are multiplied by other weights
         self.merged: dict[int, Role] = {}  # the factors whose product is a layer, as that of an adapter is
         self.grouped: dict[int, Role] = {}  # filters that are no single matrix
         self.stacks: dict[int, tuple[Axes, Role]] = {}  # mixtures, with the axes that their first product has summed
-        self.experts: set[int] = set()  # what is looked up in them is a matrix
-        self.added: set[int] = set()  # to an activation, as learned queries are
-        self.feeding: set[int] = set()  # another layer
+        self.experts: set[int] = set()  # tables whose entries are matrices
+        self.added: set[int] = set()  # weights that are added to an activation, as learned queries are
+        self.feeding: set[int] = set()  # matrices whose result feeds another layer
         self.recurrent: set[int] = set()  # they feed themselves, as a stack of layers does
         self.transposed: set[int] = set()  # also used backwards: a power iteration feeds itself, but is no stack
-        self.feeding_fixed: set[int] = set()
-        self.last_factors: set[int] = set()  # of a merged layer: its input meets none of their axes
+        self.feeding_fixed: set[int] = set()  # matrices that a nonlinearity and a fixed matrix follow
+        self.last_factors: set[int] = set()  # factors of a merged layer that its input is not contracted with
         # For those, whether a nonlinear function comes before their result first meets another activation.
         self.attending: dict[int, bool] = {}
-        self.lost: set[int] = set()
-        self._results: dict[tuple, list[Value]] = {}  # nested loops repeat their bodies
+        self.lost: set[int] = set()  # weights whose axes could not be followed
+        self._results: dict[tuple, list[Value]] = {}  # a cache, because nested loops repeat their bodies
 
     def role(self, argument: int) -> Role:
+        """Classify a weight as a hidden matrix, head, embedding table or elementwise, from its recorded uses."""
         matrix = self._first_use(argument)
         if argument in self.stacks:
             summed, stack = self.stacks[argument]
@@ -169,6 +185,7 @@ class _Uses:
         return matrix if is_hidden else matrix._replace(kind="head")
 
     def _first_use(self, argument: int) -> Role | None:
+        """Return the role that a weight has in its first lookup or matmul, or None if it has neither."""
         if argument in self.tables and argument not in self.experts:
             return self.tables[argument]
         matrix = self.normalized.get(argument) or self.matrices.get(argument)
@@ -177,12 +194,14 @@ class _Uses:
         return matrix
 
     def of_program(self, program: Program, arguments: Sequence[Value]) -> list[Value]:
+        """Follow the weights through a jaxpr, and return what each result is made of."""
         call = jaxpr_of(program), *arguments
         if call not in self._results:
             self._results[call] = evaluate(program, arguments, self._of_equation, of_constant)
         return self._results[call]
 
     def _of_equation(self, equation: Equation, *operands: Value) -> list[Value]:
+        """Follow the weights through one equation, by the rule for its primitive."""
         name = equation.primitive.name
         if name in PRODUCTS:
             left, right = map(_Operand, operands, dimensions_of_product(equation))
@@ -210,6 +229,7 @@ class _Uses:
         return [self._of_other(equation, operands, result) for result in range(len(equation.outvars))]
 
     def _of_scan(self, equation: Equation, operands: Sequence[Value]) -> list[Value]:
+        """Follow the weights through a `scan`, which slices the leading axis of stacked layers."""
         num_read, num_carried = scan_arguments(equation)
         end = num_read + num_carried
         slices = [with_axes(x, lambda axes: axes[1:]) for x in operands[end:]]
@@ -217,7 +237,10 @@ class _Uses:
         return [*results[:num_carried], *(with_axes(x, lambda axes: (NO_AXES, *axes)) for x in results[num_carried:])]
 
     def _of_loop(self, body: Program, arguments: Sequence[Value], start: int, end: int) -> list[Value]:
-        """The arguments from `start` to `end` are carried. The body is repeated until they tell nothing new."""
+        """Follow the weights through a loop's body until its carry reaches a fixed point.
+
+        The arguments from `start` to `end` are carried.
+        """
         arguments = list(arguments)
         while True:
             results = self.of_program(body, arguments)
@@ -227,6 +250,7 @@ class _Uses:
             arguments[start:end] = carried
 
     def _of_indexing(self, equation: Equation, operands: Sequence[Value]) -> Value:
+        """Follow the weights through a gather or dynamic slice, and record those used as embedding tables."""
         array, *indices = operands
         before, after = shape_of(equation.invars[0]), shape_of(equation.outvars[0])
         is_gather = equation.primitive.name == "gather"
@@ -253,6 +277,7 @@ class _Uses:
         return value._replace(source=Source.ACTIVATION) if is_lookup and array.is_weight else value
 
     def _of_product(self, left: _Operand, right: _Operand) -> Value:
+        """Follow the weights through a matmul or convolution, including mixtures of stacked matrices."""
         value, kept = self._of_contraction(left, right), set()
         for operand, other in [(left, right), (right, left)]:
             kept.update(remainders(*operand, is_mixed=are_coefficients(*other)))
@@ -262,9 +287,9 @@ class _Uses:
         return value._replace(remainders=frozenset(kept))
 
     def _stacks_in(self, operand: _Operand, other: _Operand) -> set[int]:
-        """Note the weights that this product shows to be mixtures."""
+        """Record and return the weights that this matmul shows to be mixtures of stacked matrices."""
         stacks = set()
-        whole = {view.argument for view in operand.value.views if not view.as_factor}  # less their mean, say
+        whole = {view.argument for view in operand.value.views if not view.as_factor}  # as in `w - w.mean(0)`
         for remainder in operand.value.remainders:
             sides = sides_of_stack(remainder, operand.dimensions, other.value)
             is_with_input = remainder.is_modulated or other.claim < _Claim.MIXED_MATRIX
@@ -274,12 +299,14 @@ class _Uses:
         return stacks
 
     def _note_stack(self, remainder: View, kind: Kind, inputs: Axes, outputs: Axes) -> None:
+        """Record that a weight is a stack of matrices or tables, with these input and output axes."""
         assert remainder.as_factor is not None
         is_clear = outputs and not inputs & outputs  # a reshape may have cut across the axes
         role = Role(kind, tuple(sorted(inputs)), tuple(sorted(outputs))) if is_clear else Role("unknown")
         self.stacks.setdefault(remainder.argument, (remainder.as_factor[0], role))
 
     def _of_contraction(self, left: _Operand, right: _Operand) -> Value:
+        """Decide which operand of a matmul is the layer and which its input, and record the layer's weights."""
         if left.claim == right.claim == _Claim.MATRIX and left.dimensions.in_result is not None:
             return self._of_factors(left, right)
         value = combined([left.value, right.value])
@@ -306,7 +333,7 @@ class _Uses:
         return value
 
     def _apply(self, layer: _Operand, other: Value) -> frozenset[int]:
-        """Note the weights that a layer is made of, and what feeds it. Returns those that are matrices."""
+        """Record the roles of a layer's weights, and which layers feed it. Returns the weights that are matrices."""
         applied = set()
         is_forward = bool(layer.dimensions.inputs)
         for view in layer.value.views:
@@ -355,7 +382,7 @@ class _Uses:
         return frozenset(applied)
 
     def _of_factors(self, left: _Operand, right: _Operand) -> Value:
-        """A product of two weights is a weight."""
+        """Follow a matmul of two weights, such as LoRA's factors, whose result counts as a weight again."""
         value = combined([left.value, right.value])
         views, passed = set(), set(value.passed)
         for operand, other in [(left, right), (right, left)]:
@@ -374,6 +401,7 @@ class _Uses:
         return value._replace(views=frozenset(views), passed=frozenset(passed))
 
     def _of_other(self, equation: Equation, operands: Sequence[Value], result: int) -> Value:
+        """Follow the weights' axes through an elementwise, reshaping, reducing or unknown operation."""
         name = equation.primitive.name
         operands = without_scales(equation, operands)
         views = []
@@ -400,7 +428,7 @@ class _Uses:
         return after_operation(equation, operands, views)._replace(remainders=frozenset(filter(None, kept)))
 
     def _note(self, roles: dict[int, Role], view: View, kind: Kind, inputs: Axes, outputs: Axes) -> bool:
-        """Keep the first use of a weight as a matrix. False if these axes do not make it one."""
+        """Record a weight's role unless it has one. Returns False if these axes do not make it a matrix."""
         if not inputs - COPIES or not outputs - COPIES:
             return False
         if inputs & outputs or inputs | outputs >= COPIES:  # a reshape has cut across an axis, or joined its copies
@@ -411,7 +439,7 @@ class _Uses:
 
 
 def _multiplied(equation: Equation, operands: Sequence[_Operand]) -> Value:
-    """The result of a `dot_general` that sums nothing, as that of `einsum("io,o->io", w, gains)` does."""
+    """Follow the weights through a `dot_general` that contracts nothing, such as `einsum("io,o->io", w, gains)`."""
     terms, views = [], []
     for i, (value, dimensions) in enumerate(operands):
         places, shape = dimensions.in_result or [], shape_of(equation.invars[i])
@@ -421,11 +449,15 @@ def _multiplied(equation: Equation, operands: Sequence[_Operand]) -> Value:
 
 
 def _spread(value: Value, places: Sequence[int | None], new: Axes) -> Value:
+    """Move an operand's tracked axes to their places in a product's result, and fill the others with `new`."""
     return with_axes(value, lambda axes: tuple(new if d is None else axes[d] for d in places))
 
 
 def _sides_of_table(view: View, indexed: Axes) -> tuple[Axes, Axes]:
-    """Of two factors of a table, one has the rows that are looked up, and the other is a matrix that they enter."""
+    """Return the axes along which an embedding table is indexed, and those of the rows that it gives.
+
+    Of two factors of a table, one has the rows that are looked up, and the other is a matrix that they enter.
+    """
     if view.as_factor:
         summed, kept = view.as_factor
         return (kept, summed) if indexed else (NO_AXES, NO_AXES)
@@ -433,7 +465,7 @@ def _sides_of_table(view: View, indexed: Axes) -> tuple[Axes, Axes]:
 
 
 def _summed_factors(equation: Equation, value: Value) -> list[_Operand]:
-    """The operands of a matmul that is spelled as `(x[:, :, None] * w).sum(1)`. None of any other sum."""
+    """Return the operands of a matmul that is spelled as `(x[:, :, None] * w).sum(1)`, and none for any other sum."""
     if not value.terms:
         return []
     operands = [
@@ -450,12 +482,18 @@ def _summed_factors(equation: Equation, value: Value) -> list[_Operand]:
 
 
 def _without_repeats(view: View, dimensions: Sequence[int]) -> Axes:
-    """The weight's axes in these dimensions. Copies along the first are for a batch; others are shared heads."""
+    """Return the weight's axes in these dimensions of a value, ignoring broadcasts along all but the first.
+
+    Copies along the first dimension are for a batch; others are shared heads.
+    """
     return NO_AXES.union(*(view.axes[d] - COPIES if d else view.axes[d] for d in dimensions))
 
 
 def _called_program(equation: Equation) -> Program | None:
-    """The body of a call of any kind: the only one, with the equation's own operands and results."""
+    """Return the jaxpr that an equation calls, or None if it is no plain call.
+
+    A call has only one body, with the equation's own operands and results.
+    """
     with contextlib.suppress(ValueError):  # it cannot be looked into, so its weights are unknown
         programs = bodies(equation)
         if len(programs) == 1:
@@ -466,4 +504,5 @@ def _called_program(equation: Equation) -> Program | None:
 
 
 def _ranks(variables: Sequence[Any]) -> list[int]:
+    """Return the number of dimensions of each jaxpr variable."""
     return [len(shape_of(variable)) for variable in variables]

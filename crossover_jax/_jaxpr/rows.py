@@ -1,4 +1,4 @@
-"""Whether a function of a batch computes each example's results from that example alone.
+"""Detects whether a function of a batch computes each example's results from that example alone.
 
 The function is traced for two batch sizes. A dimension that differs between the traces runs over examples, so no rule
 is needed to follow it through the program. What remains is to check that no equation moves values along it.
@@ -38,13 +38,17 @@ _OF_ELEMENTWISE = {"accuracy", "y", "new_dtype", "weak_type", "sharding", "out_d
 
 
 class Coupling(enum.IntEnum):
+    """How certain it is that the examples of a batch affect each other's results."""
+
     NONE = 0
     POSSIBLE = 1  # such as by the batch's size, an example's position, or an unknown operation
     CERTAIN = 2  # by a reduction or a sort over examples, an array of all pairs, or a collective
 
 
 def coupling(first: Program, second: Program, sizes: tuple[int, int]) -> Coupling:
-    """That of a function whose programs for batches of two coprime `sizes` above 1 are `first` and `second`.
+    """Detect whether the examples of a batch affect each other, by comparing jaxprs for two batch sizes.
+
+    The `sizes` must be coprime and above 1.
 
     >>> import jax
     >>> def coupling_of(function):
@@ -62,10 +66,12 @@ def coupling(first: Program, second: Program, sizes: tuple[int, int]) -> Couplin
 
 
 def _is_by_row(equation: Equation) -> bool:
+    """Return whether an equation lies in a named scope that declares its examples independent."""
     return BY_ROW in str(equation.source_info.name_stack)
 
 
 def _of_equation(one: Equation, other: Equation, sizes: tuple[int, int]) -> Coupling:
+    """Detect whether one equation, traced for two batch sizes, lets examples affect each other."""
     variables = [[*equation.invars, *equation.outvars] for equation in (one, other)]
     shapes, other_shapes = ([getattr(variable.aval, "shape", ()) for variable in each] for each in variables)
     if list(map(len, shapes)) != list(map(len, other_shapes)):
@@ -92,7 +98,10 @@ def _of_equation(one: Equation, other: Equation, sizes: tuple[int, int]) -> Coup
 
 
 def _keeps_rows(equation: Equation, operands: list[list[int]], dimension: int) -> bool:
-    """`operands` has the examples' dimension of each operand, if any. `dimension` is that of the result."""
+    """Return whether an equation moves no values along the batch dimension.
+
+    `operands` has the examples' dimension of each operand, if any. `dimension` is that of the result.
+    """
     name, params = equation.primitive.name, equation.params
     shapes = [operand.aval.shape for operand in equation.invars]
     result_shape = equation.outvars[0].aval.shape

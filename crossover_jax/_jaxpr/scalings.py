@@ -15,18 +15,24 @@ from crossover_jax._jaxpr.reading import Equation, Program, bodies, jaxpr_of
 
 
 class Scaling(NamedTuple):
+    """A factor, such as a learning rate, by which a jaxpr multiplies a value."""
+
     label: int  # the highest of the arguments from which the scaled value is computed
     factor: float  # without its sign; products in a row count as one
 
 
 class _Value(NamedTuple):
+    """A lazily computed value of a jaxpr, with the label of the argument that it comes from."""
+
     compute: Callable[[], Any]
     label: int | None = None  # None: it is computed from no labelled argument
-    scaling: Scaling | None = None  # of which it is the result
+    scaling: Scaling | None = None  # the multiplication that produced it
 
 
 def scalings(program: Program, arguments: Sequence[Any], labels: Sequence[int | None]) -> set[Scaling]:
-    """The products of values that follow from labelled arguments with values that do not. It does not enter loops.
+    """Find the factors, such as learning rates, by which a jaxpr multiplies values from its labelled arguments.
+
+    A factor depends on no labelled argument. Loops are not entered.
 
     >>> import jax
     >>> scalings(jax.make_jaxpr(lambda x, y: 3 * (-2 * x) + y * x)(1.0, 1.0), [1.0, 1.0], labels=[0, 1])
@@ -38,14 +44,17 @@ def scalings(program: Program, arguments: Sequence[Any], labels: Sequence[int | 
 
 
 def _known(array: Any, label: int | None = None) -> _Value:
+    """Wrap an existing array as a lazily computed value."""
     return _Value(lambda: array, label)
 
 
 def _run(program: Program, arguments: Sequence[_Value], counts: Counter[Scaling]) -> list[_Value]:
+    """Interpret a jaxpr lazily, and add the scale factors that it applies to `counts`."""
     return evaluate(program, arguments, partial(_results, counts), lambda value, variable: _known(value))
 
 
 def _results(counts: Counter[Scaling], equation: Equation, *operands: _Value) -> list[_Value]:
+    """Interpret one equation lazily, and count its factor if it multiplies a tracked value by an untracked one."""
     name, programs = equation.primitive.name, bodies(equation)
     if name == "cond":
         return _run(programs[int(operands[0].compute())], operands[1:], counts)

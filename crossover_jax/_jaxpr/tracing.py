@@ -14,7 +14,7 @@ from crossover_jax._jaxpr.reading import Program, jaxpr_of
 
 
 def trace_worker(function: Callable[..., Any], *args: Any, axes: dict[str, int]) -> Program:
-    """The jaxpr of `function` as one worker of a mesh runs it, with the arrays that it reads as its constants.
+    """Trace `function` to the jaxpr that one worker of a mesh runs, with the arrays that it reads as constants.
 
     `axes` has the names and sizes of the axes that `function` expects around it. The devices need not exist.
 
@@ -41,17 +41,19 @@ def trace_worker(function: Callable[..., Any], *args: Any, axes: dict[str, int])
 
 
 def _without_place(x: Any) -> Any:
+    """Replace an array by its shape and dtype, without its sharding."""
     if not hasattr(x, "sharding"):
         return x
     return jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=getattr(x, "weak_type", False))
 
 
 def current_trace() -> Any:
-    """A value that is equal for all code that runs in one trace, and differs inside a nested `jit`."""
+    """Return a value that is equal for all code that runs in one trace, and differs inside a nested `jit`."""
     return core.get_opaque_trace_state()
 
 
 def is_tracing() -> bool:
+    """Return whether the caller runs under a JAX transformation, such as `jit`."""
     trace = current_trace()
     with jax.core.eval_context():
         return trace != current_trace()

@@ -27,7 +27,7 @@ _JOINING = ("concatenate", "pad", "tile")
 
 
 class View(NamedTuple):
-    """A value that still is one of the arguments, or a part of it."""
+    """A value that is a rearranged or rescaled weight, or a part of one, with the origin of each dimension."""
 
     argument: int
     axes: tuple[Axes, ...]  # for each dimension of the value, the argument's axes that it is made of
@@ -37,19 +37,25 @@ class View(NamedTuple):
     as_factor: tuple[Axes, Axes] | None = None  # after a product with another weight: the summed axes, and the kept
 
     def along(self, dimensions: tuple[int, ...] | list[int]) -> Axes:
+        """Return the weight's axes that these dimensions of the value come from."""
         return NO_AXES.union(*(self.axes[dimension] for dimension in dimensions))
 
     @property
     def has_two_axes(self) -> bool:
+        """Whether the value still spans at least two axes of its weight."""
         return len(NO_AXES.union(*self.axes) - COPIES) > 1
 
 
 def whole_view(argument: int, ndim: int) -> View:
+    """Start tracking a weight: each dimension maps to the weight's own axis."""
     return View(argument, tuple(frozenset({axis}) for axis in range(ndim)))
 
 
 def moved(view: View, equation: Equation, operand: int, result: int) -> View | None:
-    """The view of an operand as one of a result. None unless the equation is known to rearrange or rescale it."""
+    """Follow a weight's axes from an operand of an equation to a result.
+
+    Returns None unless the equation is known to rearrange or rescale it.
+    """
     name, params = equation.primitive.name, equation.params
     before, after = (getattr(x.aval, "shape", ()) for x in (equation.invars[operand], equation.outvars[result]))
     axes = list(view.axes)
@@ -77,7 +83,7 @@ def moved(view: View, equation: Equation, operand: int, result: int) -> View | N
 
 
 def reshaped(view: View, equation: Equation, argument_shape: tuple[int, ...]) -> View:
-    """As `moved`, for any `reshape`. An argument that was flattened gets its own axes back with its shape."""
+    """Follow a weight's axes through a `reshape`. A flattened weight gets its own axes back with its shape."""
     before, after = equation.invars[0].aval.shape, equation.outvars[0].aval.shape
     order = equation.params["dimensions"] or range(len(before))
     axes = _reshaped([view.axes[d] for d in order], tuple(before[d] for d in order), after)
@@ -88,7 +94,7 @@ def reshaped(view: View, equation: Equation, argument_shape: tuple[int, ...]) ->
 
 
 def gathered(view: View, equation: Equation) -> tuple[View, Axes]:
-    """The view of what a `gather` takes from it, and the argument's axes that the indices choose along."""
+    """Follow a weight's axes through a `gather`, and also return those along which it is indexed."""
     numbers = equation.params["dimension_numbers"]
     dropped = (*numbers.collapsed_slice_dims, *numbers.operand_batching_dims)
     kept = iter(axes for dimension, axes in enumerate(view.axes) if dimension not in dropped)
@@ -97,17 +103,21 @@ def gathered(view: View, equation: Equation) -> tuple[View, Axes]:
 
 
 def tiled(view: View, equation: Equation) -> View:
-    """`jnp.tile` broadcasts the dimensions of size 1."""
+    """Follow a weight's axes through `jnp.tile`, which broadcasts the dimensions of size 1."""
     axes = _repeated(list(view.axes), equation.invars[0].aval.shape, equation.outvars[0].aval.shape)
     return view._replace(axes=tuple(axes))
 
 
 def _repeated(axes: list[Axes], before: tuple[int, ...] | list[int], after: tuple[int, ...]) -> list[Axes]:
+    """Mark the dimensions that grow from size 1 as holding copies of the weight."""
     return [COPIES if old == 1 != new else each for each, old, new in zip(axes, before, after, strict=False)]
 
 
 def _reshaped(axes: list[Axes], before: tuple[int, ...], after: tuple[int, ...]) -> list[Axes]:
-    """A new dimension is made of the old ones whose range of strides overlaps its own."""
+    """Return the weight's axes that each dimension comes from after a reshape.
+
+    A new dimension is made of the old ones whose range of strides overlaps its own.
+    """
     if before == after:
         return axes
 

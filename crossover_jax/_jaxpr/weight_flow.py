@@ -1,4 +1,4 @@
-"""What a value of a traced loss is made of, and how operations other than products change that."""
+"""Tracks which weights each value of a traced loss comes from, through operations other than matmuls."""
 
 import enum
 import itertools
@@ -11,7 +11,7 @@ from crossover_jax._jaxpr.products import Shape
 from crossover_jax._jaxpr.reading import Equation
 from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View, moved, whole_view
 
-# They bend a value, as an activation function or a normalization does.
+# The primitives of activation functions and normalizations.
 _NONLINEAR = (
     *("max", "min", "clamp", "lt", "le", "gt", "ge", "abs", "tanh", "logistic", "erf", "erfc", "sin", "cos"),
     *("exp", "expm1", "log", "log1p", "pow", "integer_pow", "square", "sqrt", "rsqrt"),
@@ -32,8 +32,10 @@ class Source(enum.IntFlag):
 
 
 class Value(NamedTuple):
+    """The abstract value of a jaxpr variable: which weights it holds, and which layers it has passed through."""
+
     source: Source = Source.NOTHING
-    views: frozenset[View] = frozenset()  # the weights that it still is
+    views: frozenset[View] = frozenset()  # the weights of which it is a rearranged or rescaled copy
     passed: frozenset[int] = frozenset()  # the matrices that it has come through
     bent: frozenset[int] = frozenset()  # those of them that a nonlinear function has followed
     adapters: frozenset[int] = frozenset()  # those of them that add to a fixed layer
@@ -41,24 +43,32 @@ class Value(NamedTuple):
     is_one_hot: bool = False
     is_gate: bool = False  # the result of a softmax or a sigmoid
     remainders: frozenset[View] = frozenset()  # what the last product has left of weights (`mixtures.py`)
-    terms: "tuple[tuple[Value, Shape], ...]" = ()  # of an elementwise product, which a sum may turn into a matmul
+    terms: "tuple[tuple[Value, Shape], ...]" = ()  # the operands of a `mul`, which a sum may turn into a matmul
 
     @property
     def is_activation(self) -> bool:
+        """Whether the value is the result of applying a weight to an input."""
         return self.source == Source.ACTIVATION
 
     @property
     def is_weight(self) -> bool:
+        """Whether the value consists of weights, perhaps merged with a fixed array."""
         return self.source in (Source.WEIGHTS, Source.MERGED)
 
 
 def of_argument(variable: Any) -> Value:
-    """For one that is no weight. Random keys are no data: a weight with noise stays a weight."""
+    """Return the abstract value of an argument that is no weight: fixed data, unless it is a random key.
+
+    So a weight with noise stays a weight.
+    """
     return Value(Source.NOTHING if is_key(variable.aval) else Source.FIXED)
 
 
 def of_constant(array: Any, variable: Any) -> Value:
-    """Integers and flags count as positions: a loop takes layers from a stack by them."""
+    """Return the abstract value of a constant: fixed data if it is a floating-point array, or else nothing.
+
+    Integers and flags count as positions: a loop takes layers from a stack by them.
+    """
     del array
     if math.prod(shape_of(variable)) <= 1 or not travels(variable.aval):
         return Value()
@@ -66,7 +76,7 @@ def of_constant(array: Any, variable: Any) -> Value:
 
 
 def combined(operands: Sequence[Value]) -> Value:
-    """What any result of these operands is."""
+    """Merge the operands' origins, and the layers that they have passed, into the abstract value of a result."""
     source = Source.NOTHING
     for operand in operands:
         source |= operand.source
@@ -80,6 +90,7 @@ def combined(operands: Sequence[Value]) -> Value:
 
 
 def either(*values: Value) -> Value:
+    """Merge the abstract values that a variable may have in different branches or loop iterations."""
     views = frozenset().union(*(x.views for x in values))
     return combined(values)._replace(
         views=views,
@@ -90,6 +101,8 @@ def either(*values: Value) -> Value:
 
 
 def with_axes(value: Value, change: Callable[[tuple[Axes, ...]], tuple[Axes, ...]]) -> Value:
+    """Apply `change` to the axis mapping of every weight that a value holds."""
+
     def changed(views: frozenset[View]) -> frozenset[View]:
         return frozenset(view._replace(axes=change(view.axes)) for view in views)
 
@@ -97,7 +110,7 @@ def with_axes(value: Value, change: Callable[[tuple[Axes, ...]], tuple[Axes, ...
 
 
 def without_scales(equation: Equation, operands: Sequence[Value]) -> list[Value]:
-    """The operands, without the source of those that only scale a weight: scalars, and results of the weight itself."""
+    """Forget the origin of operands that only scale a weight: scalars, and results of the weight itself."""
     weights = {view.argument for x in operands if x.is_weight for view in x.views if is_whole(view)}
     if not weights:
         return list(operands)
@@ -116,7 +129,10 @@ def without_scales(equation: Equation, operands: Sequence[Value]) -> list[Value]
 
 
 def after_operation(equation: Equation, operands: Sequence[Value], views: Sequence[tuple[int, View]]) -> Value:
-    """The result of an operation that is no product and no lookup, given the moved `views` and their operands."""
+    """Compute the abstract result of an operation that is no matmul and no lookup.
+
+    `views` has the weights as they lie in the result, each with the index of its operand.
+    """
     name = equation.primitive.name
     arrays = [i for i, x in enumerate(equation.invars) if math.prod(shape_of(x)) > 1]
     value = combined(operands)
@@ -157,20 +173,20 @@ def after_operation(equation: Equation, operands: Sequence[Value], views: Sequen
 
 
 def is_whole(view: View) -> bool:
-    """Whether it is a matrix, or a factor of one, that is not repeated and that no activation has changed."""
+    """Return whether a weight is still a matrix, or a factor of one, neither broadcast nor changed by activations."""
     is_repeated = NO_AXES.union(*view.axes) >= COPIES
     return (view.has_two_axes or view.as_factor is not None) and not view.is_modulated and not is_repeated
 
 
 def _is_one_hot(equation: Equation, operands: Sequence[Value], arrays: Sequence[int]) -> bool:
-    """Whether the result is a test for equality, or one that has only been rearranged or scaled."""
+    """Return whether the result is a test for equality, or one that has only been rearranged or scaled."""
     if len(arrays) != 1 or not operands[arrays[0]].is_one_hot:
         return equation.primitive.name == "eq"
     return _keeps_axes(equation, arrays[0])
 
 
 def _is_gate(equation: Equation, operands: Sequence[Value], arrays: Sequence[int]) -> bool:
-    """Whether the result is an exponential or a sigmoid, also after it has been normalized or rearranged."""
+    """Return whether the result is an exponential or a sigmoid, also after it has been normalized or rearranged."""
     name = equation.primitive.name
     if name in _NONLINEAR:
         return name in ("exp", "logistic")
@@ -180,6 +196,7 @@ def _is_gate(equation: Equation, operands: Sequence[Value], arrays: Sequence[int
 
 
 def _keeps_axes(equation: Equation, operand: int) -> bool:
+    """Return whether an equation only rearranges or rescales this operand."""
     return moved(whole_view(0, len(shape_of(equation.invars[operand]))), equation, operand, 0) is not None
 
 
