@@ -1,4 +1,4 @@
-"""What JAX knows about the axis of the workers."""
+"""Looks up and checks the named axis of the workers while a step is traced."""
 
 import contextlib
 import contextvars
@@ -18,17 +18,17 @@ LOCAL_AXIS = "worker_on_device"
 class Around(NamedTuple):
     """What `per_worker` tells the exchanges in the step that it traces."""
 
-    axes: tuple[str, ...]  # that name the workers
-    is_sharded: bool  # the state lies in parts inside its worker
+    axes: tuple[str, ...]  # the named axes of the workers
+    is_sharded: bool  # whether the state is sharded over a worker's devices
 
 
-OUTSIDE = Around(("worker",), False)  # of every `per_worker`
+OUTSIDE = Around(("worker",), False)  # the default, outside of any `per_worker`
 AROUND: contextvars.ContextVar[Around] = contextvars.ContextVar("around", default=OUTSIDE)
 
 
 @contextlib.contextmanager
 def holding(variable: contextvars.ContextVar, value: Any) -> Iterator[None]:
-    """The variable has this value while the context lasts."""
+    """Set a context variable for the duration of a `with` block."""
     token = variable.set(value)
     try:
         yield
@@ -37,7 +37,7 @@ def holding(variable: contextvars.ContextVar, value: Any) -> Iterator[None]:
 
 
 def axis_or_default(axis: Any) -> str:
-    """The axis along which to exchange: `axis`, or else the workers' axis; if there are two, the one named "worker"."""
+    """Return the axis along which to exchange: `axis`, or else the workers' axis; of two, the one named "worker"."""
     axes = AROUND.get().axes
     if axis is None and ("worker" in axes or len(axes) == 1):
         return "worker" if "worker" in axes else axes[0]
@@ -49,7 +49,7 @@ def axis_or_default(axis: Any) -> str:
 
 
 def all_axes(axis: Axis | None) -> tuple[str, ...]:
-    """The names in `axis`, or else all that name workers."""
+    """Return `axis` as a tuple of names, or all axes of the workers if it is None."""
     return AROUND.get().axes if axis is None else (axis,) if isinstance(axis, str) else axis
 
 
@@ -66,7 +66,9 @@ def check_axis(axis: str, num_workers: int | None = None) -> None:
 
 
 def check_num_workers(num_workers: int) -> None:
-    """Raise `ValueError` if an optimizer is neither for all workers nor, with two levels, for those of one level.
+    """Raise `ValueError` if an optimizer was built for another number of workers than the step has.
+
+    With two levels, it may also be for the workers of one level.
 
     A worker alone may be an island, whose optimizer is for all islands.
     """
@@ -78,19 +80,19 @@ def check_num_workers(num_workers: int) -> None:
 
 
 def is_simulated(axis: str) -> bool:
-    """Whether one device holds all workers along `axis` by `vmap`, inside any transformation; else a mesh has them."""
+    """Return whether one device simulates all workers along `axis` by `vmap`, rather than a mesh holding them."""
     if are_devices_shared() and axis in AROUND.get().axes:
         return False
     return axis not in jax.sharding.get_abstract_mesh().manual_axes
 
 
 def mesh_platform() -> str | None:
-    """The platform of the mesh around the running trace. None where there is none, or it has no devices."""
+    """Return the platform of the mesh around the running trace. None where there is none, or it has no devices."""
     return getattr(jax.sharding.get_abstract_mesh().abstract_device, "platform", None)
 
 
 def are_devices_shared() -> bool:
-    """Whether each of several devices holds several workers."""
+    """Return whether each of several devices holds several workers."""
     return DEVICE_AXIS in jax.sharding.get_abstract_mesh().manual_axes
 
 
@@ -102,16 +104,18 @@ def vary(x: jax.Array, axis: str) -> jax.Array:
 
 
 def checks_types(axis: str) -> bool:
-    """Whether the `shard_map` around us knows which values differ between workers; that of `per_worker` does not."""
+    """Return whether the enclosing `shard_map` has `check_vma=True`. That of `per_worker` does not."""
     return axis in _varying(lax.axis_index(axis))
 
 
 def _varying(x: Any) -> frozenset[str]:
+    """Return the manual mesh axes over which a value varies, according to its type."""
     kind = jax.typeof(x)
     return kind.vma if hasattr(kind, "vma") else kind.manual_axis_type.varying  # `vma` until JAX 0.10.1
 
 
 def is_bound(axis: str) -> bool:
+    """Return whether an enclosing `shard_map` or `vmap` binds this axis name."""
     try:
         return lax.axis_size(axis) > 0
     except NameError:
@@ -119,7 +123,10 @@ def is_bound(axis: str) -> bool:
 
 
 def mark(name: str, static_argnames: tuple[str, ...] = ()) -> Callable[[Callable[..., Any]], Any]:
-    """Makes a function a call of this name in traced programs. With a dot in it, no user's function has that name."""
+    """Return a decorator that jits a function under `name`, so that passes can find its calls in a jaxpr.
+
+    With a dot in it, no user's function has that name.
+    """
 
     def decorate(function: Callable[..., Any]) -> Any:
         function.__name__ = name
@@ -134,11 +141,12 @@ BEGIN_EQUAL = "crossover_jax.begin_equal"
 
 @mark(SAME)
 def _same_on_all_workers(step: jax.Array) -> jax.Array:
+    """Return the step number unchanged, leaving a marker in the jaxpr that it must be equal on all workers."""
     return step
 
 
 def same_on_all_workers(step: Any) -> Any:
-    """The step, marked in the traced program, so that `guard` refuses it if it differs between workers.
+    """Mark the step number in the jaxpr, so that `per_worker` raises an error if it differs between workers.
 
     Workers that disagree about the round would overwrite one another's segments, or wait for each other forever.
     Raises `ValueError` if the types already say that the step differs.
@@ -149,16 +157,21 @@ def same_on_all_workers(step: Any) -> Any:
 
 
 def must_begin_equal(tree: Any) -> None:
-    """Marks values in a traced step, so that `per_worker` names them if they differ. No compiled program has it."""
+    """Mark values in a traced step, so that `per_worker` warns if they differ between workers at the start.
+
+    No compiled program has the marker.
+    """
     _begin_equal([leaf for leaf in jax.tree.leaves(tree) if isinstance(leaf, jax.core.Tracer)])
 
 
 @mark(BEGIN_EQUAL)
 def _begin_equal(leaves: list[jax.Array]) -> None:
+    """Leave a marker in the jaxpr that these leaves must start equal on all workers."""
     del leaves
 
 
 def message_of_step(axes: frozenset[str]) -> str:
+    """Return the error message for a step number that differs between workers."""
     return (
         f"`step` must be the same on all workers, but it varies over axis {', '.join(sorted(axes))!r}: pass one "
         "replicated step (`per_worker(..., replicated=...)`), not a counter of the worker's own state."

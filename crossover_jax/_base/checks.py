@@ -28,7 +28,7 @@ def warn_caller(message: str, category: type[Warning] = UserWarning) -> None:
 
 
 def frame_of_caller() -> tuple[FrameType, int]:
-    """The nearest frame outside of the package, and its `stacklevel` for a warning by the function that asks."""
+    """Return the nearest stack frame outside of the package, and its `stacklevel` for a warning."""
     frame = inspect.currentframe()
     assert frame is not None
     level = 0

@@ -10,7 +10,7 @@ FACTOR = 0x45D9F3B
 
 
 def checksum_of_words(words: jax.Array) -> jax.Array:
-    """The sum of 32-bit words, each mixed one to one with its position. Islands of different versions compare it.
+    """Sum 32-bit words, each hashed one to one with its position. Islands of different versions compare the sum.
 
     >>> [checksum_of_words(jnp.array(words, jnp.uint32)).item() for words in ([1, 2], [2, 1])]
     [2473557894, 2180579994]
@@ -22,7 +22,7 @@ def checksum_of_words(words: jax.Array) -> jax.Array:
 
 @jax.jit
 def checksums(x: jax.Array) -> jax.Array:
-    """For each worker, the sum of its words, each mixed one to one with its position."""
+    """Compute a 32-bit checksum of each worker's values in an array `[workers, ...]`."""
     if jnp.iscomplexobj(x):
         x = jnp.stack([x.real, x.imag], axis=-1)
     if travels(x):  # equal values need equal bits
@@ -32,4 +32,5 @@ def checksums(x: jax.Array) -> jax.Array:
 
 
 def _mixed(words: jax.Array) -> jax.Array:
+    """Scramble the bits of each 32-bit word, one to one."""
     return (words ^ (words >> 16)) * jnp.uint32(FACTOR)

@@ -23,6 +23,7 @@ def allow_cpu_backend() -> None:
 
 @functools.cache
 def cpu_device() -> jax.Device | None:
+    """Return this process's CPU device, or warn and return None if JAX has started without one."""
     try:
         return jax.local_devices(backend="cpu")[0]
     except RuntimeError:  # JAX had started before `allow_cpu_backend`
@@ -34,7 +35,7 @@ def cpu_device() -> jax.Device | None:
 
 
 def on_host(function: Callable) -> Callable:
-    """A jitted function that runs on the CPU, and returns numpy arrays."""
+    """Wrap a jitted function so that it runs on the CPU, and returns numpy arrays."""
 
     def call(*args: Any) -> Any:
         with jax.default_device(cpu_device()):

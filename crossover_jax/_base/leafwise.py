@@ -1,4 +1,4 @@
-"""A few numbers of each leaf of a tree, in a compile time that grows with the number of shapes, not of leaves."""
+"""Computes a few numbers for each leaf, in a compile time that grows with the number of shapes, not of leaves."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -7,11 +7,11 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-OPERANDS = 32  # of one concatenation: XLA:CPU takes seconds to compile one of a thousand
+OPERANDS = 32  # the most operands of one concatenation: XLA:CPU takes seconds to compile one of a thousand
 
 
 def stacked_results(function: Callable[..., jax.Array], *leaves: Sequence[Any]) -> jax.Array:
-    """`jnp.stack(list(map(function, *leaves)))` for a jitted `function` with small results, also under `jit`.
+    """Apply a jitted `function` with small results to each leaf, and stack the results. It also works under `jit`.
 
     >>> stacked_results(jnp.sum, [jnp.ones(2), jnp.ones(3)]).tolist()
     [2.0, 3.0]
@@ -29,7 +29,10 @@ def _block(results: list[jax.Array]) -> jax.Array:
 
 
 def in_order(result: jax.Array) -> jax.Array:
-    """CPU devices run independent programs at once, and then their collectives can meet the wrong partner."""
+    """Wait for an array that lies on several CPU devices, so that the next program starts only after it.
+
+    CPU devices run independent programs at once, and then their collectives can meet the wrong partner.
+    """
     if not isinstance(result, jax.core.Tracer):
         devices = result.sharding.device_set
         if len(devices) > 1 and next(iter(devices)).platform == "cpu":

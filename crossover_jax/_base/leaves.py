@@ -23,11 +23,12 @@ class OwnGradient(NamedTuple):
 
 
 def is_own_gradient(node: Any) -> bool:
+    """Return whether a node of an optimizer's state is a worker's own gradient, which is not to be exchanged."""
     return isinstance(node, OwnGradient)
 
 
 def holds(tree: PyTree, is_kind: Callable[[Any], bool]) -> bool:
-    """Whether some part of a tree is of a kind."""
+    """Return whether any node of a tree satisfies `is_kind`."""
     return any(map(is_kind, jax.tree.leaves(tree, is_leaf=is_kind)))
 
 
@@ -36,7 +37,7 @@ def is_none(node: Any) -> bool:
 
 
 def is_masked(node: Any) -> bool:
-    """Whether a node of optax stands for parameters that are in another tree."""
+    """Return whether a node is optax's placeholder for parameters that are masked out."""
     return isinstance(node, optax.MaskedNode)
 
 
@@ -54,7 +55,7 @@ class Constant(NamedTuple):
 
 
 def seal(tree: PyTree) -> PyTree:
-    """The tree with every value in Equinox modules that is not an array as a `Constant`; `unseal` undoes this."""
+    """Wrap the non-array values of Equinox modules as static `Constant`s, so that the tree can pass through `jit`."""
     arrays = jax.Array | np.ndarray | np.generic | jax.ShapeDtypeStruct
     if "equinox" not in sys.modules or all(issubclass(x, arrays) for x in set(map(type, jax.tree.leaves(tree)))):
         return tree  # without a look at every node, which takes much longer
@@ -66,11 +67,12 @@ def seal(tree: PyTree) -> PyTree:
 
 
 def unseal(tree: PyTree) -> PyTree:
+    """Restore the non-array values of Equinox modules from their static `Constant` wrappers."""
     return jax.tree.map(lambda node: node.value if _is_constant(node) else node, tree, is_leaf=_is_constant)
 
 
 def arrays_of(tree: PyTree) -> PyTree:
-    """The tree with None for every value in Equinox modules that is not an array."""
+    """Replace the non-array values of Equinox modules by None."""
     return jax.tree.map(lambda node: None if _is_constant(node) else node, seal(tree), is_leaf=_is_constant)
 
 
@@ -79,7 +81,7 @@ def _is_constant(node: Any) -> bool:
 
 
 def flatten(tree: PyTree) -> tuple[list[str], list[Any], Any]:
-    """Names "layers/0/kernel", leaves and structure of a tree.
+    """Flatten a tree into its leaves' names, such as "layers/0/kernel", its leaves and its structure.
 
     The attribute `value` in which flax.nnx keeps the array of a Variable is no part of the name.
     """
@@ -92,7 +94,10 @@ def flatten(tree: PyTree) -> tuple[list[str], list[Any], Any]:
 
 
 def stacked(tree: PyTree) -> PyTree:
-    """The state of all workers, sealed. Raises `ValueError` unless its leaves have one leading axis of workers."""
+    """Check that all leaves have the same leading axis of workers, or raise `ValueError`.
+
+    Returns the tree with the non-array values of Equinox modules made static.
+    """
     tree = seal(tree)
     names, leaves, _ = flatten(tree)
     found = {np.shape(x)[:1]: f"{np.shape(x)} of leaf {name!r}" for name, x in zip(names, leaves, strict=True)}
@@ -107,7 +112,10 @@ def stacked(tree: PyTree) -> PyTree:
 
 
 def put(x: Any, sharding: Any) -> jax.Array:
-    """`device_put`, also onto the devices of other processes, where JAX takes no keys and no committed arrays."""
+    """Place an array as `device_put` does, also on the devices of other processes.
+
+    There, JAX itself takes no keys and no committed arrays.
+    """
     is_value = isinstance(x, jax.Array) and not isinstance(x, jax.core.Tracer)
     if sharding is None or sharding.is_fully_addressable or not is_value:
         return jax.device_put(x, sharding)
@@ -117,7 +125,9 @@ def put(x: Any, sharding: Any) -> jax.Array:
 
 
 def on_automatic_axes(tree: PyTree) -> PyTree:
-    """The same arrays: on Explicit axes, as `jax.make_mesh` makes them, JAX refuses much along the workers.
+    """Move arrays from a mesh with Explicit axes to the same mesh with Auto axes.
+
+    On Explicit axes, as `jax.make_mesh` makes them, JAX refuses many operations along the workers.
 
     Under a mesh that the caller has set they stay as they are, since JAX takes no others there: see `without_set_mesh`.
     """
@@ -134,7 +144,7 @@ def on_automatic_axes(tree: PyTree) -> PyTree:
 
 
 def of_worker(x: jax.Array, worker: Any) -> jax.Array:
-    """`x[worker]`, also where the type of `x` shards its workers."""
+    """Return `x[worker]`, also where the type of `x` shards its workers."""
     at = jax.typeof(x).sharding
     if at.spec[0] is None:
         return x[worker]
@@ -142,17 +152,17 @@ def of_worker(x: jax.Array, worker: Any) -> jax.Array:
 
 
 def is_spec(x: Any) -> bool:
-    """Whether a node of `specs` stands for one leaf, or for all below it."""
+    """Return whether a node is a leaf of a tree of specs: a PartitionSpec or None."""
     return x is None or isinstance(x, PartitionSpec)
 
 
 def as_spec(x: Any) -> PartitionSpec | None:
-    """A `NamedSharding` may stand for its spec."""
+    """Return the PartitionSpec of a `NamedSharding`, and any other value unchanged."""
     return getattr(x, "spec", x)
 
 
 def spec_of_each_leaf(specs: PyTree, tree: PyTree) -> list[PartitionSpec | None]:
-    """The spec of each leaf: `specs` may be a prefix of the tree, with one spec for all below, or have more leaves."""
+    """Return the PartitionSpec of each leaf. `specs` may be a prefix of the tree, or have more leaves."""
     # By names, because an attribute of a module of flax.nnx is a key in its state. A Variable in `specs` stands for its
     # value, because an optimizer gets pure arrays.
     of_names = {}
@@ -163,6 +173,7 @@ def spec_of_each_leaf(specs: PyTree, tree: PyTree) -> list[PartitionSpec | None]
 
 
 def _nearest(of_names: dict[str, PartitionSpec | None], name: str) -> PartitionSpec | None:
+    """Return the PartitionSpec of a named leaf, or else that of its nearest ancestor."""
     keys = name.split("/")
     above = [prefix for k in range(len(keys), -1, -1) if (prefix := "/".join(keys[:k])) in of_names]
     if not above:
@@ -172,7 +183,7 @@ def _nearest(of_names: dict[str, PartitionSpec | None], name: str) -> PartitionS
 
 @jax.jit
 def averaged(tree: PyTree) -> PyTree:
-    """The mean of all workers' values where there is one, else the first worker's."""
+    """Average floating-point leaves over the workers, and take all other leaves from the first worker."""
 
     def average(x: jax.Array) -> jax.Array:
         return x.astype(widened(x.dtype)).mean(0).astype(x.dtype) if travels(x) else of_worker(x, 0)
@@ -184,42 +195,46 @@ def averaged(tree: PyTree) -> PyTree:
 
 
 def is_variable(node: Any) -> bool:
-    """Whether a node is a Variable of flax.nnx."""
+    """Return whether a node is a Variable of flax.nnx."""
     return _is_kind(node, "Variable", "flax.")
 
 
 def is_parameter(node: Any) -> bool:
-    """Whether a node is a Param of flax.nnx."""
+    """Return whether a node is a Param of flax.nnx."""
     return _is_kind(node, "Param", "flax.")
 
 
 def is_frozen(node: Any) -> bool:
-    """Whether a node is a module or a State of Equinox, which a step replaces and never changes in place."""
+    """Return whether a node is a module or a State of Equinox, which a step replaces and never changes in place."""
     return _is_kind(node, "Module", "equinox.") or _is_kind(node, "State", "equinox.")
 
 
 def _is_kind(node: Any, name: str, package: str) -> bool:
-    """Whether a node is of a class that is known by its name, because the library does not import its package."""
+    """Test `isinstance` by the names of a class and its package, which the library does not import."""
     return any(kind.__name__ == name and kind.__module__.startswith(package) for kind in type(node).__mro__)
 
 
 def _name(path: tuple[Any, ...]) -> str:
+    """Join the keys of a tree path into a name such as "layers/0/kernel"."""
     return jax.tree_util.keystr(path, simple=True, separator="/")
 
 
 def travels(leaf: Any) -> bool:
-    """Floating-point and complex leaves can be averaged; counters, flags and random keys are not sent."""
+    """Return whether a leaf can be exchanged and averaged: it is floating-point or complex.
+
+    Counters, flags and random keys are not sent.
+    """
     dtype = leaf.dtype if hasattr(leaf, "dtype") else jnp.result_type(leaf)
     return jax.dtypes.issubdtype(dtype, np.inexact)
 
 
 def widened(dtype: Any) -> Any:
-    """The dtype in which values are averaged: float32 for the narrower ones, whose averages would stall."""
+    """Return the dtype in which values are averaged: float32 for the narrower ones, whose averages would stall."""
     return dtype if jnp.finfo(dtype).bits >= 32 else np.dtype(np.float32)
 
 
 def is_key(leaf: Any, leading: int = 0) -> bool:
-    """Whether a leaf holds random keys: typed ones, or after `leading` dimensions one like `jax.random.PRNGKey(0)`.
+    """Return whether a leaf holds random keys: typed ones, or after `leading` dimensions a raw `PRNGKey`.
 
     >>> is_key(jax.random.key(0)), is_key(jax.random.PRNGKey(0)), is_key(jnp.zeros(2))
     (True, True, False)
@@ -232,7 +247,10 @@ def is_key(leaf: Any, leading: int = 0) -> bool:
 
 
 def fold_in(keys: jax.Array, worker: Any, purpose: int = 0x776F726B) -> jax.Array:
-    """New keys for every worker except the first, which keeps its own: a single worker draws what it always drew."""
+    """Derive different random keys for each worker.
+
+    The first worker keeps its keys, so a single worker draws what it always drew.
+    """
     is_older = not jax.dtypes.issubdtype(keys.dtype, jax.dtypes.prng_key)
     typed = jax.random.wrap_key_data(keys) if is_older else keys
 

@@ -1,7 +1,9 @@
-"""Marks by which algorithms say what they need of their state, so that a loop may undo, reset or restore it.
+"""Markers by which algorithms declare the state that must be equal on all workers.
 
-A mark is a call with a known name in the traced step. `per_worker` reads them (`_jaxpr/agreement.py`). It takes their
-work out of a step that does not need it, and does that work only for a state that comes from elsewhere.
+With them, a loop may undo, reset or restore that state.
+
+A mark is a call with a known name in the traced step. `per_worker` reads them (`_jaxpr/agreement.py`). It moves their
+synchronization out of a step that does not need it, and runs it only for a state that no step has returned.
 """
 
 import contextvars
@@ -31,7 +33,7 @@ SUCCESSORS = "crossover_jax.successors"
 
 
 def highest(count: jax.Array) -> jax.Array:
-    """The highest count of any worker, the same on all of them; `count` itself where no axis of workers is bound."""
+    """Return the maximum of a step counter over all workers, or the counter itself if no worker axis is bound."""
     if (n := np.size(count)) > 1:
         raise ValueError(f"`state` must be of one worker, got {n}: call `copies` once, and the step by `per_worker`.")
     axes = AROUND.get().axes
@@ -44,13 +46,14 @@ def highest(count: jax.Array) -> jax.Array:
 
 @mark(HIGHEST, static_argnames=("axes",))
 def _highest(count: jax.Array, axes: tuple[str, ...]) -> jax.Array:
+    """Take the maximum of a counter over `axes`, in a named call that `per_worker` can move out of the step."""
     for name in axes:
         count = lax.pmax(count, name)
     return count
 
 
 def agreed(tree: PyTree, axes: Sequence[str]) -> PyTree:
-    """Values that must be the same along `axes`. Where a loop can make them differ, this becomes `equalized`."""
+    """Mark values that must be equal along `axes`, so that they are synchronized if a loop makes them differ."""
     leaves, treedef = jax.tree.flatten(tree)
     values = {i: leaf for i, leaf in enumerate(leaves) if not is_key(leaf)}
     axes = tuple(filter(is_bound, axes))
@@ -65,13 +68,14 @@ def agreed(tree: PyTree, axes: Sequence[str]) -> PyTree:
 
 @mark(AGREED, static_argnames=("axes",))
 def _agreed(values: dict[int, jax.Array], axes: tuple[str, ...]) -> dict[int, jax.Array]:
+    """Copy the values, leaving a marker in the jaxpr that they must be equal along `axes`."""
     for name in axes:
         lax.axis_index(name)  # only so does the traced call name its axes
     return jax.tree.map(jnp.copy, values)
 
 
 def equalized(values: Sequence[jax.Array], axes: tuple[str, ...]) -> list[jax.Array]:
-    """The values. If their checksums differ between workers: the mean of each, and the highest of each counter."""
+    """Make values equal on all workers if their checksums differ: average floats, and take the maximum of counters."""
 
     def varying(x: jax.Array) -> jax.Array:
         for name in axes:
@@ -92,23 +96,27 @@ def equalized(values: Sequence[jax.Array], axes: tuple[str, ...]) -> list[jax.Ar
 
 
 def restarted(step: Any, fast: PyTree, slow: PyTree) -> PyTree:
-    """φ, which before the first step is θ: weights may have been loaded since `init` copied them."""
+    """Return the outer parameters `slow`, or at step 0 the worker's parameters `fast`.
+
+    Weights may have been loaded since `init` copied them.
+    """
     return jax.tree.structure(slow).unflatten(_restarted(step, jax.tree.leaves(fast), jax.tree.leaves(slow)))
 
 
 @mark(RESTARTED)
 def _restarted(step: jax.Array, fast: list[jax.Array], slow: list[jax.Array]) -> list[jax.Array]:
+    """Reset the outer parameters at step 0, in a named call that `per_worker` can move out of the step."""
     return [jnp.where(step == 0, x.astype(y.dtype), y) for x, y in zip(fast, slow, strict=True)]
 
 
 @mark(ALWAYS_TRUE)
 def always_true(flag: jax.Array) -> jax.Array:
-    """A value that waits for `flag`, and is the same on all workers."""
+    """Return True, with a data dependency on `flag` that XLA cannot remove."""
     return flag | ~lax.optimization_barrier(flag)  # without the barrier, XLA would see that it is true
 
 
 def successors(new: PyTree, old: PyTree) -> PyTree:
-    """`new`, which takes the place of `old`. Values that must be equal on all workers still are, if `old` was."""
+    """Mark `new` as the next value of `old`, which is equal on all workers wherever `old` was."""
     if AROUND.get() is OUTSIDE:
         return new
     leaves, treedef = jax.tree.flatten(new)
@@ -119,4 +127,5 @@ def successors(new: PyTree, old: PyTree) -> PyTree:
 
 @mark(SUCCESSORS)
 def _successors(pairs: dict[int, tuple[jax.Array, jax.Array]]) -> dict[int, jax.Array]:
+    """Copy the new values, leaving a marker in the jaxpr that pairs each with its old value."""
     return {i: jnp.copy(new) for i, (new, _) in pairs.items()}

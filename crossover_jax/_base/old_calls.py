@@ -14,12 +14,14 @@ F = TypeVar("F", bound=Function)
 
 
 def warn(message: str) -> None:
-    """Warn about the line outside of the package that uses an old spelling."""
+    """Issue a `DeprecationWarning` that points to the user's line."""
     warn_caller(message, DeprecationWarning)
 
 
 def accepts_old_calls(adapter: Function, *helpers: Any) -> Callable[[F], F]:
-    """Every call goes through `adapter(function, *helpers, *args, **kwargs)`.
+    """Return a decorator that passes every call through an adapter for the arguments of earlier versions.
+
+    It is called as `adapter(function, *helpers, *args, **kwargs)`.
 
     An adapter has its function's name, which Python's errors about wrong arguments show.
     """
@@ -35,7 +37,7 @@ def accepts_old_calls(adapter: Function, *helpers: Any) -> Callable[[F], F]:
 
 
 def renamed_arguments(**new_names: str) -> Callable[[F], F]:
-    """Each keyword is an argument's old name, and its value today's."""
+    """Return a decorator that accepts old keyword names with a warning, given as `old_name="new_name"`."""
 
     def rename(function: Function, /, *args: Any, **kwargs: Any) -> Any:
         for old, new in new_names.items():

@@ -6,7 +6,7 @@ from crossover_jax._base.leaves import PyTree
 
 
 class OuterState(NamedTuple):
-    """What `Island.outer_state` returns, and `Island.join` takes.
+    """An island's outer parameters and momentum, as `Island.outer_state` returns and `Island.join` takes them.
 
     >>> import numpy as np
     >>> saved = OuterState(slow={"w": np.ones(2)}, momentum={"w": np.zeros(2)}, record={"tick": 7})

@@ -9,7 +9,7 @@ Transformation = TypeVar("Transformation", bound=optax.GradientTransformation)
 
 
 def with_standard_promotion(transformation: Transformation) -> Transformation:
-    """The same transformation, whose update promotes dtypes as by default, whatever the caller has chosen.
+    """Wrap an optax transformation so that its update uses standard dtype promotion, even in strict mode.
 
     Casts of our own would not be enough: optax' schedules and bias correction mix integers with floats.
     """

@@ -1,11 +1,11 @@
-"""Text for people."""
+"""Formats tables as plain text."""
 
 from collections.abc import Iterable
 from typing import Any
 
 
 def as_table(header: Iterable[str], rows: Iterable[Iterable[Any]]) -> str:
-    """A table whose columns are as wide as their widest entry; the first is aligned to the left.
+    """Format rows as a text table, with the first column aligned to the left and all others to the right.
 
     >>> print(as_table(("wire", "MB"), [("float32", 26.0), ("int8", 6.6)]))
     wire       MB
