@@ -47,7 +47,10 @@ def all_pairs(num_workers: int, peers: int = 1, seed: int = 0) -> Pool:
 
 
 def needs_all_pairs(num_workers: int, peers: int = 1) -> bool:
-    """Whether an overlapped `crossover` should take `all_pairs`. For few workers, its own pool has all shifts."""
+    """Return whether overlapped gossip should use the topology in which every worker sends to all others.
+
+    For few workers, the usual pool of `crossover` has all shifts already.
+    """
     has_all_shifts = peers == 1 and advised_pool_size(num_workers) >= num_workers - 1
     return not has_all_shifts and num_workers <= MAX_ALL_PAIRS_WORKERS
 
@@ -101,5 +104,5 @@ def _search_shifts(num_workers: int, peers: int, seed: int) -> Int[np.ndarray, "
 
 
 def _remaining_variance(squared_gains: Float[np.ndarray, "steps windows frequencies"]) -> float:
-    """Sum what is left of unit noise after each of these steps."""
+    """Sum the variance between workers that is left of unit noise after each of these gossip steps."""
     return np.cumprod(squared_gains, axis=0).sum()

@@ -1,4 +1,4 @@
-"""The properties of a pool, in numbers, in words and as a picture."""
+"""Describes a gossip topology in numbers, in words and as a plot."""
 
 import itertools
 import math
@@ -12,7 +12,7 @@ from crossover_jax.topology.random import advised_pool_size
 
 
 def describe(pool: Pool, *, hosts: int = 1, slices: int = 1) -> dict[str, Any]:
-    """The properties of `pool` as plain data: its mixing, and the messages that leave workers, hosts and slices.
+    """Report how fast a topology mixes, and how many messages leave workers, hosts and slices, as plain data.
 
     "at random" draws every round uniformly from the pool (`shuffle`, `sample`); "in turn" takes them in order
     (`rotate`, `cycle`). "Rounds to a tenth" is about the worst disagreement. In turn, it is measured; at random, it is
@@ -58,7 +58,7 @@ def describe(pool: Pool, *, hosts: int = 1, slices: int = 1) -> dict[str, Any]:
 
 
 def as_text(name: str, report: dict[str, Any]) -> str:
-    """The report of `describe` as lines for the command line, with a hint if a larger pool mixes better."""
+    """Format a topology's report for the command line, with a hint if a larger pool mixes better."""
     exact = report["exact_after"]
     lines = {
         "keeps agreement": "yes" if report["keeps_agreement"] else "no",
@@ -84,7 +84,7 @@ def as_text(name: str, report: dict[str, Any]) -> str:
 
 
 def draw(name: str, pool: Pool, hosts: int, slices: int) -> Any:
-    """A matplotlib figure: the peers, what is left of disagreement, what leaves workers, hosts and slices."""
+    """Plot a topology's links, the decay of the workers' disagreement, and its message counts, with matplotlib."""
     try:
         from matplotlib import collections, figure
     except ModuleNotFoundError:

@@ -26,12 +26,14 @@ FORMATS = "a square matrix, or an edge list with two workers on each line"
 
 
 class Line(NamedTuple):
+    """The cells of one line of a text file, with its line number."""
+
     number: int
     cells: list[str]
 
 
 class Graph(NamedTuple):
-    """What a file holds."""
+    """The matrix that a graph file holds, and how it was read."""
 
     matrix: np.ndarray  # one or a stack, of mixing weights or of 0 and 1
     header: str = ""  # in words, what was skipped above the numbers; empty for .npy
@@ -39,7 +41,7 @@ class Graph(NamedTuple):
 
 
 def read(path: str | os.PathLike, num_workers: int) -> Pool:
-    """The pool of the graph in a file, by `Pool.from_matrix`.
+    """Read a gossip topology from a file with a mixing matrix, an adjacency matrix or an edge list.
 
     The file is `.npy`, or text with commas, semicolons, tabs or spaces, with or without a header. It holds one of:
 
@@ -60,7 +62,10 @@ def read(path: str | os.PathLike, num_workers: int) -> Pool:
 
 
 def read_with_summary(path: str | os.PathLike, num_workers: int) -> tuple[Pool, str]:
-    """`read`, and a line that says how the file was understood: it cannot tell a direction or a header by itself."""
+    """Read a topology from a file, and also return a line that says how the file was understood.
+
+    A file cannot tell a direction or a header by itself.
+    """
     file = pathlib.Path(path).expanduser()
     try:
         graph = _graph_in(file, num_workers)
@@ -86,6 +91,7 @@ def read_with_summary(path: str | os.PathLike, num_workers: int) -> tuple[Pool, 
 
 
 def _summary(graph: Graph, rounds: Float[np.ndarray, "pool workers workers"], is_adjacency: bool) -> str:
+    """Describe in one line how a graph file was read: its kind, direction, number of links and header."""
     links = (rounds > 0) & ~np.eye(rounds.shape[-1], dtype=bool)
     is_directed = not np.allclose(rounds, rounds.swapaxes(1, 2))
     content = "edge list" if graph.is_edge_list else "adjacency matrix" if is_adjacency else "mixing matrix"
@@ -97,6 +103,7 @@ def _summary(graph: Graph, rounds: Float[np.ndarray, "pool workers workers"], is
 
 
 def _graph_in(path: pathlib.Path, num_workers: int) -> Graph:
+    """Parse a text or `.npy` file as a matrix or an edge list."""
     if (size := path.stat().st_size) > MAX_BYTES:
         raise ValueError(f"a graph must take at most {MAX_BYTES >> 20} MiB, got {size >> 20}: save its edge list.")
     content = path.read_bytes()
@@ -120,16 +127,19 @@ def _graph_in(path: pathlib.Path, num_workers: int) -> Graph:
 
 
 def _header_above(lines: list[Line], num_rows: int) -> str:
+    """Describe the header line that was skipped above the last `num_rows` lines, if there is one."""
     above = lines[: len(lines) - num_rows]
     return f"below the header {_shown(above[-1])} in line {above[-1].number}" if above else "no header"
 
 
 def _shown(line: Line) -> str:
+    """Quote a line for a message, shortened to 40 characters."""
     text = ",".join(line.cells)
     return repr(text if len(text) <= 40 else f"{text[:37]}...")
 
 
 def _require_size(size: int, num_workers: int) -> None:
+    """Raise `ValueError` unless the graph has one node per worker."""
     if size != num_workers:
         raise ValueError(f"the graph must have a node for each of the {num_workers} workers, got {size} nodes.")
 
@@ -138,6 +148,7 @@ def _require_size(size: int, num_workers: int) -> None:
 
 
 def _decoded(content: bytes) -> str:
+    """Decode a file as UTF-16, UTF-8 or cp1252. Raises `ValueError` for binary files and XML."""
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return content.decode("utf-16")
     if b"\0" in content or content.lstrip().startswith(b"<"):
@@ -149,7 +160,7 @@ def _decoded(content: bytes) -> str:
 
 
 def _lines(text: str) -> list[Line]:
-    """The cells of all lines but comments and empty ones."""
+    """Split text into lines of cells, detecting the separator, and skipping comments and empty lines."""
     texts = {number: re.split(COMMENT, line)[0] for number, line in enumerate(text.splitlines(), start=1)}
     texts = {number: line for number, line in texts.items() if line.strip(' \t,;|"\x1a')}
     # networkx writes attributes as a dict, and the nodes of a grid as tuples. Both hold commas and spaces.
@@ -172,7 +183,7 @@ def _lines(text: str) -> list[Line]:
 
 
 def _number(cell: str) -> float | None:
-    """A number such as 0.25, 0,25 or 1/4. None for other text."""
+    """Parse a number such as 0.25, 0,25 or 1/4. Returns None for other text."""
     numerator, _, denominator = {"true": "1", "false": "0"}.get(cell.lower(), cell).replace(",", ".").partition("/")
     try:
         return float(numerator) / float(denominator or 1)
@@ -181,6 +192,7 @@ def _number(cell: str) -> float | None:
 
 
 def _is_text(line: Line) -> bool:
+    """Return whether no cell of a line is a number."""
     return all(_number(cell) is None for cell in line.cells)
 
 
@@ -188,7 +200,7 @@ def _is_text(line: Line) -> bool:
 
 
 def _matrix_of_table(lines: list[Line]) -> Float[np.ndarray, "workers workers"] | None:
-    """The square of numbers below any header, and right of any column of names. None for an edge list."""
+    """Parse lines as a square matrix, skipping any header and column of names. Returns None for an edge list."""
     width = len(lines[-1].cells)
     if any(map(_edge_columns, lines)):
         return None
@@ -218,7 +230,10 @@ def _matrix_of_table(lines: list[Line]) -> Float[np.ndarray, "workers workers"] 
 
 
 def _require_ascending(column_names: list[str]) -> None:
-    """Rows without names may belong to numbered columns by their place or by their number."""
+    """Raise `ValueError` if the numbered columns of a matrix are out of order.
+
+    Rows without names may belong to numbered columns by their place or by their number.
+    """
     is_numbered = len({re.sub(r"\d+", "0", name) for name in column_names}) == 1
     if is_numbered and column_names != sorted(column_names, key=_natural_order):
         raise ValueError(
@@ -227,6 +242,7 @@ def _require_ascending(column_names: list[str]) -> None:
 
 
 def _fault_of_table(lines: list[Line]) -> str:
+    """Explain why these lines are no square matrix of numbers."""
     rows = [line for line in lines if not _is_text(line)]
     has_names = all(_number(line.cells[0]) is None for line in rows)
     has_numbered_header = bool(rows) and rows[0] == lines[0] and rows[0].cells[:2] in (["", "0"], ["", "1"])
@@ -239,7 +255,10 @@ def _fault_of_table(lines: list[Line]) -> str:
 
 
 def _could_be_edges(square: np.ndarray) -> bool:
-    """Two or three edges can form a square too, but then it has the number of a third worker, and no weight is 2."""
+    """Return whether a small square array is really an edge list.
+
+    Two or three edges can form a square too, but then it has the number of a third worker, and no weight is 2.
+    """
     return len(square) <= 3 and square.dtype.kind in "iuf" and bool((square >= 2).any())
 
 
@@ -247,14 +266,14 @@ def _could_be_edges(square: np.ndarray) -> bool:
 
 
 def _edge_columns(line: Line) -> list[int]:
-    """Where a header has source, target and any weight. Empty if the line is no such header."""
+    """Return the columns of source, target and any weight in an edge list's header; none for any other line."""
     names = [re.sub(r"[\W_]", "", cell.lower()) for cell in line.cells]
     columns = [[i for i, name in enumerate(names) if name in known] for known in (SOURCES, TARGETS, WEIGHTS)]
     return [places[0] for places in columns if places] if columns[0] and columns[1] else []
 
 
 def _without_header(lines: list[Line]) -> list[Line]:
-    """Lines of source, target and any weight."""
+    """Remove an edge list's header and index, leaving lines of source, target and any weight."""
     has_numbers = _number(lines[-1].cells[0]) is not None
     for place, line in enumerate(lines):
         columns = _edge_columns(line)
@@ -269,7 +288,7 @@ def _without_header(lines: list[Line]) -> list[Line]:
 
 
 def _is_above_edges(line: Line, last: Line) -> bool:
-    """Whether a line is a title or a header. pandas numbers the columns that have no names."""
+    """Return whether a line is a title or a header. pandas numbers the columns that have no names."""
     if line.cells[:3] == ["", "0", "1"]:
         return True
     if line.cells == ["0", "1", "2"] and 0 < (_number(last.cells[-1]) or 0) < 1:  # no mixing weight is 2
@@ -280,7 +299,7 @@ def _is_above_edges(line: Line, last: Line) -> bool:
 
 
 def _matrix_of_edges(lines: list[Line], num_workers: int) -> Float[np.ndarray, "workers workers"]:
-    """The adjacency matrix, or the mixing matrix if the edges have weights."""
+    """Convert an edge list to an adjacency matrix, or to a mixing matrix if the edges have weights."""
     edges: dict[tuple[str, str], float] = {}
     for line in lines:
         source, target, weight = _edge(line)
@@ -314,6 +333,7 @@ def _matrix_of_edges(lines: list[Line], num_workers: int) -> Float[np.ndarray, "
 
 
 def _edge(line: Line) -> tuple[str, str, float]:
+    """Parse a line of an edge list as source, target and weight."""
     refusal = f"line {line.number} is neither an edge nor a row of a square matrix"
     if len(line.cells) not in (2, 3) or not all(line.cells):
         raise ValueError(f"{refusal}: an edge is two workers and perhaps a weight, got {line.cells[:5]}.")
@@ -335,17 +355,16 @@ def _edge(line: Line) -> tuple[str, str, float]:
 
 
 def _workers(nodes: set[str], num_workers: int) -> dict[str, int]:
-    """The worker of each node."""
+    """Assign a worker index to each node name of an edge list."""
     if num_workers > MAX_WORKERS:
         raise ValueError(f"a graph must have at most {MAX_WORKERS} workers, got {num_workers}.")
     if str(num_workers - 1) in nodes and all(node.isdecimal() and int(node) < num_workers for node in nodes):
-        return {
-            node: int(node) for node in sorted(nodes, key=int)
-        }  # one that is missing has no link, which is named later
+        # A missing number is a worker without links, which a later check reports.
+        return {node: int(node) for node in sorted(nodes, key=int)}
     _require_size(len(nodes), num_workers)
     return {node: worker for worker, node in enumerate(sorted(nodes, key=_natural_order))}
 
 
 def _natural_order(name: str) -> tuple[str, str]:
-    """A key by which gpu2 comes before gpu10."""
+    """Return a sort key by which gpu2 comes before gpu10."""
     return re.sub(r"\d+", lambda digits: digits[0].zfill(20), name), name

@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 
 class Format(NamedTuple):
+    """An unsupported format of graph files: how to recognize it, and how to convert it."""
+
     name: str
     signature: bytes  # a regular expression for the beginning of a file
     suffixes: tuple[str, ...]
@@ -13,6 +15,7 @@ class Format(NamedTuple):
 
 
 def _of_graph(code: str) -> str:
+    """Wrap Python code that loads a networkx graph in code that converts the graph to a matrix."""
     return f"nx.to_numpy_array({code})"
 
 
@@ -41,7 +44,7 @@ SIGNATURE_BYTES = 2**16
 
 
 def refusal_of_format(path: pathlib.Path) -> str | None:
-    """Why the file cannot be read, if it has one of `FORMATS`."""
+    """Return an error message with advice on conversion if a graph file has a known unsupported format, else None."""
     with path.open("rb") as file:
         beginning = file.read(SIGNATURE_BYTES).removeprefix(b"\xef\xbb\xbf").lstrip()
     by_content = [each for each in FORMATS if re.match(each.signature, beginning)]

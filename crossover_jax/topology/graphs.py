@@ -16,7 +16,9 @@ from crossover_jax.topology.pool import Pool
 
 
 def ring(num_workers: int, directed: bool = False) -> Pool:
-    """Every worker receives from both neighbours with weights 1/3; if `directed`, from the previous one with 1/2.
+    """Build a ring in which each worker averages with both neighbours, or if `directed` with the previous one.
+
+    The weights are 1/3, or 1/2 on a directed ring.
 
     Two workers simply average. A round on a directed ring leaves cos(π/n) of the disagreement, so it mixes slowly.
 
@@ -29,7 +31,7 @@ def ring(num_workers: int, directed: bool = False) -> Pool:
 
 
 def torus(num_workers: int) -> Pool:
-    """A grid that wraps around, as square as `num_workers` allows, with equal weights for a worker and its neighbours.
+    """Build a grid that wraps around, as square as possible, with equal weights for a worker and its neighbours.
 
     Workers are numbered row by row. Raises `ValueError` for a prime number above 3, whose only grid is a ring.
 
@@ -50,7 +52,9 @@ def torus(num_workers: int) -> Pool:
 
 
 def star(num_workers: int) -> Pool:
-    """Worker 0 exchanges with all others, with weights 1/n. So it sends n − 1 messages, and each other worker one.
+    """Build a star in which worker 0 exchanges with all others, with weights 1/n.
+
+    So it sends n − 1 messages, and each other worker one.
 
     >>> star(4).matrix(0)[1]
     array([0.25, 0.75, 0.  , 0.  ])
@@ -61,7 +65,7 @@ def star(num_workers: int) -> Pool:
 
 
 def exponential(num_workers: int, peers: int = 1) -> Pool:
-    """Exponential graph: in round `p` everyone sends `j * (peers + 1)**p` workers ahead, for j = 1..peers.
+    """Build the exponential graph: in round `p` everyone sends `j * (peers + 1)**p` workers ahead, j = 1..peers.
 
     All weights are `1 / (peers + 1)`, and each hop (peers + 1)**p below `num_workers` is a round. With 1 or 3 peers, a
     pass averages exactly if `num_workers` is a power of two. Hops to the same worker are sent once, with added weights.
@@ -78,7 +82,7 @@ def exponential(num_workers: int, peers: int = 1) -> Pool:
 
 
 def strided(num_workers: int, peers: int) -> Pool:
-    """`exponential`, with strides that wrap around: for `rotate`, where a segment may begin at any round.
+    """Build an exponential graph whose strides wrap around, so that a segment may begin at any round (`rotate`).
 
     Hops are taken modulo n − 1, which rotates their digits, so the last round has as many new peers as the first. If
     `peers` + 1 and n − 1 share a divisor, this is `exponential`. Raises `ValueError` for more peers than other workers.
@@ -100,7 +104,7 @@ def strided(num_workers: int, peers: int) -> Pool:
 
 
 def hypercube(num_workers: int) -> Pool:
-    """In round `p`, workers whose numbers differ in bit `p` average in pairs; one pass averages exactly.
+    """Build a hypercube: in round `p`, workers that differ in bit `p` average in pairs. One pass averages exactly.
 
     Raises `ValueError` unless `num_workers` is a power of two; `base` does the same for any number.
 
@@ -115,7 +119,7 @@ def hypercube(num_workers: int) -> Pool:
 
 
 def complete(num_workers: int) -> Pool:
-    """All receive from all, with weight 1/n: the exact average in one round of n − 1 messages per worker.
+    """Build the complete graph with weights 1/n: the exact average in one round of n − 1 messages per worker.
 
     >>> complete(3).num_peers
     2
@@ -126,7 +130,7 @@ def complete(num_workers: int) -> Pool:
 
 @renamed_arguments(max_degree="peers")
 def base(num_workers: int, peers: int = 1) -> Pool:
-    """Base-(k+1) graph: one pass averages exactly for any number of workers, with at most k = `peers` peers each.
+    """Build the Base-(k+1) graph, which averages any number of workers exactly, with up to k = `peers` peers each.
 
     At most 2·log_{k+1}(n) + 2 rounds; every W is symmetric. A worker without a partner in a round sends nothing.
     Reference: Takezawa et al., Beyond Exponential Graph, arXiv:2305.11420, Algorithm 3.
@@ -151,7 +155,10 @@ def base(num_workers: int, peers: int = 1) -> Pool:
 
 
 def _circulant(num_workers: int, hops: list[list[int]]) -> Pool:
-    """In round `p` everyone sends `hops[p][k]` workers ahead, with equal weights; equal hops are one message."""
+    """Build a topology of cyclic shifts: in round `p` everyone sends `hops[p][k]` workers ahead.
+
+    All hops have equal weights, and equal hops are one message.
+    """
     hop = np.array(hops if num_workers > 1 else [[0]]) % num_workers
     # With few workers, several hops can reach the same one, which would get the same message several times. So the
     # first of these hops takes the weight of all, and the others become a hop to the worker itself: no message.
@@ -169,7 +176,7 @@ class _Round:
         self.share = np.zeros((peers, num_workers))
 
     def average(self, workers: Int[np.ndarray, "workers"], factors: list[int], j: int) -> None:
-        """Workers that differ only in digit `j mod len(factors)` of their mixed-radix numbers take their average."""
+        """Connect the workers that differ only in digit `j mod len(factors)` of their mixed-radix numbers."""
         if not factors:
             return
         # There are as many rounds as the largest block needs. A smaller block averages again, which changes nothing.
@@ -182,7 +189,7 @@ class _Round:
             self.share[shift - 1, cliques] = 1 / size
 
     def in_groups(self, groups: int) -> "_Round":
-        """The round in which each of several groups of workers does what one group does in this round."""
+        """Repeat this round's links in each of several consecutive groups of workers."""
         peers, size = self.share.shape
         copy = _Round(groups * size, peers)
         first = np.repeat(np.arange(groups), size) * size
@@ -192,7 +199,7 @@ class _Round:
 
 
 def _factors(number: int, largest: int) -> tuple[list[int], int]:
-    """Factors of `number` between 2 and `largest`, in ascending order, and what is left without such factors."""
+    """Return the factors of `number` from 2 to `largest`, in ascending order, and the quotient that remains."""
     factors = []
     # Large factors first: each one is a round, and 6 = 2 · 3 takes one with five peers instead of two.
     for factor in range(largest, 1, -1):
@@ -203,7 +210,10 @@ def _factors(number: int, largest: int) -> tuple[list[int], int]:
 
 
 def _hyper_hypercube(num_workers: int, factors: list[int], peers: int, *, first: int = 0) -> list[_Round]:
-    """Algorithm 1: one round per factor, from `first` on, averages the cliques that differ in its digit."""
+    """Build one round per factor of n, in which cliques of that size average (Takezawa et al., Algorithm 1).
+
+    A clique's workers differ in that factor's digit. The factors before `first` are skipped.
+    """
     rounds = [_Round(num_workers, peers) for _ in range(first, max(1, len(factors)))]
     for j, this in enumerate(rounds, start=first):
         this.average(np.arange(num_workers), factors, j)
@@ -211,7 +221,10 @@ def _hyper_hypercube(num_workers: int, factors: list[int], peers: int, *, first:
 
 
 def _blocks(workers: Int[np.ndarray, "workers"], base: int) -> list[Int[np.ndarray, "parts size"]]:
-    """The workers, split by the digits of their count in base k+1, highest first; a digit counts one block's parts."""
+    """Split the workers into one block for each nonzero digit of their count in this base, largest first.
+
+    The digit is the number of the block's parts.
+    """
     blocks, size = [], 1
     # The last block first: what is left after each is a multiple of the next power of `base`.
     while workers.size:
@@ -224,7 +237,10 @@ def _blocks(workers: Int[np.ndarray, "workers"], base: int) -> list[Int[np.ndarr
 
 
 def _simple_base(num_workers: int, peers: int) -> list[_Round]:
-    """Algorithm 2: every block averages; each passes down to all later ones; every part of a block averages."""
+    """Build the rounds of the Simple Base-(k+1) graph (Takezawa et al., Algorithm 2).
+
+    Every block averages; each passes down to all later ones; every part of a block averages.
+    """
     factors, rest = _factors(num_workers, peers + 1)
     if rest == 1:  # n is a product of small numbers, and one digit after the other is exact
         return _hyper_hypercube(num_workers, factors, peers)
@@ -250,7 +266,7 @@ def _simple_base(num_workers: int, peers: int) -> list[_Round]:
 
 
 def _pass_down(this: _Round, block: Int[np.ndarray, "parts size"], later: Int[np.ndarray, "later"]) -> None:
-    """Every later worker exchanges with one worker of each part, and then holds the average of block and later."""
+    """Link each `later` worker with one worker of each part of a block, so that it gets the average of both groups."""
     # The whole block holds its average b. So a later worker takes b with the block's share of both, in equal parts from
     # each part. A part has at least as many workers as come later, because its size is a higher power.
     weight = block.size / (block.size + len(later)) / len(block)

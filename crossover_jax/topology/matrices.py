@@ -1,4 +1,4 @@
-"""Mixing matrices: the weights of a graph, and the faults that keep workers from reaching their mean."""
+"""Builds mixing matrices from graphs, and checks that they bring the workers to their mean."""
 
 import functools
 
@@ -8,12 +8,12 @@ from numpy.typing import ArrayLike
 
 MAX_WORKERS = 4096  # the matrix is dense
 MAX_PEERS = 256  # each is a permute in the compiled step
-ROUNDING = 1e-5  # of a sum of weights that were saved in float32, or with six digits
-SCALINGS = 1000  # of rows and columns, to restore the sums of rounded weights
+ROUNDING = 1e-5  # the tolerance for a sum of weights that were saved in float32, or with six digits
+SCALINGS = 1000  # the most Sinkhorn iterations that restore the sums of rounded weights
 
 
 def metropolis(adjacency: ArrayLike) -> Float[np.ndarray, "workers workers"]:
-    """The mixing matrix of an undirected graph: W[i, j] = 1 / (1 + the larger degree of i and j) for each link.
+    """Compute the mixing matrix of an undirected graph: W[i, j] = 1 / (1 + the larger degree of i and j) per link.
 
     Each worker keeps what is left to 1, so W is symmetric and doubly stochastic. Any entry of `adjacency` but 0 is a
     link, and its diagonal does not count. Raises `ValueError` for a link that has only one direction.
@@ -36,7 +36,7 @@ def metropolis(adjacency: ArrayLike) -> Float[np.ndarray, "workers workers"]:
 
 
 def as_rounds(matrix: ArrayLike) -> Float[np.ndarray, "pool workers workers"]:
-    """One matrix or several as a checked stack, in which rows that sum to 1 but for rounding do so exactly."""
+    """Validate one or several mixing matrices, stack them, and correct row sums that miss 1 only by rounding."""
     rounds = _square("matrix", matrix, ranks=(2, 3))
     rounds = rounds.reshape(-1, *rounds.shape[-2:])
     diagonal = np.arange(rounds.shape[1])
@@ -53,7 +53,7 @@ def as_rounds(matrix: ArrayLike) -> Float[np.ndarray, "pool workers workers"]:
 
 
 def rounding_of(weights: np.ndarray) -> float:
-    """How far each of these weights may be from its value, if all have two to six significant digits; else 0.
+    """Estimate the rounding error of weights that were saved with two to six significant digits; else return 0.
 
     >>> rounding_of(np.array([0.333, 0.0833, 0.5])), rounding_of(np.array([1 / 3]))
     (0.0005, 0.0)
@@ -67,7 +67,7 @@ def rounding_of(weights: np.ndarray) -> float:
 
 
 def unrounded(weights: Float[np.ndarray, "workers workers"]) -> Float[np.ndarray, "workers workers"]:
-    """Scale weights whose columns miss the sum 1 only by rounding, and their rows too if these do. Others stay.
+    """Rescale a mixing matrix whose columns, and perhaps rows, miss the sum 1 only by rounding. Others stay.
 
     Scaling adds no link, and a symmetric matrix stays symmetric.
 
@@ -98,7 +98,7 @@ def unrounded(weights: Float[np.ndarray, "workers workers"]) -> Float[np.ndarray
 
 
 def require_consensus(rounds: Float[np.ndarray, "pool workers workers"]) -> None:
-    """Raise `ValueError` for weights that lose the mean, and for rounds after which, in turn, workers never agree."""
+    """Raise `ValueError` unless the mixing matrices, applied in turn, bring all workers to their mean."""
     sums = rounds.sum(1)
     for p, j in np.argwhere(np.abs(sums - 1) > ROUNDING)[:1]:
         advice = "for a graph, take the weights of `topology.metropolis`, or save its edge list"
@@ -131,7 +131,7 @@ def require_consensus(rounds: Float[np.ndarray, "pool workers workers"]) -> None
 
 
 def _hops_from_first(hears: Bool[np.ndarray, "workers workers"]) -> Int[np.ndarray, "workers"]:
-    """After how many rounds each worker has heard of worker 0; −1: never."""
+    """Return each worker's distance from worker 0 in a directed graph, or −1 if it is unreachable."""
     hops = np.full(len(hears), -1)
     reached = np.arange(len(hears)) == 0
     while reached.any():
@@ -141,6 +141,7 @@ def _hops_from_first(hears: Bool[np.ndarray, "workers workers"]) -> Int[np.ndarr
 
 
 def _square(name: str, values: ArrayLike, ranks: tuple[int, ...]) -> np.ndarray:
+    """Convert values to square float64 matrices. Raises `ValueError` for another shape or dtype."""
     array = np.asarray(values)
     if array.dtype.kind not in "biufV" or array.dtype.names:  # bfloat16 is of the kind V
         raise ValueError(

@@ -1,4 +1,4 @@
-"""Topologies by name or by file, as `describe` and the trainer take them."""
+"""Looks up a topology by its name or its file, for `describe` and the trainer."""
 
 import difflib
 import inspect
@@ -16,7 +16,10 @@ TOPOLOGIES: dict[str, Callable[..., Pool]] = dict(sorted((make.__name__, make) f
 
 
 def options_of(name: str) -> list[str]:
-    """The arguments of a topology besides the number of workers. Raises `ValueError` unless it is a name or a file."""
+    """Return the arguments of a topology besides the number of workers.
+
+    Raises `ValueError` unless it is a name or a file.
+    """
     if name in TOPOLOGIES:
         return list(inspect.signature(TOPOLOGIES[name]).parameters)[1:]
     if "." in name or os.sep in name or os.path.isfile(name):
@@ -27,12 +30,12 @@ def options_of(name: str) -> list[str]:
 
 
 def summary_of_file(name: str, num_workers: int) -> str | None:
-    """How the file `name` is read; None for the name of a topology."""
+    """Describe how the graph file `name` is read, or return None if `name` is a built-in topology."""
     return None if name in TOPOLOGIES else files.read_with_summary(name, num_workers)[1]
 
 
 def pool_of(name: str, num_workers: int, **options: int) -> Pool:
-    """The pool of a name or a file, with those `options` that it takes.
+    """Build a topology from its name or its file, passing on those `options` that it takes.
 
     >>> pool_of("exponential", 9, peers=2).num_rounds
     2

@@ -7,7 +7,9 @@ from jaxtyping import Bool, Int
 
 
 def permutations_of(hears: Bool[np.ndarray, "workers workers"], num_peers: int) -> Int[np.ndarray, "peers workers"]:
-    """Permutations in which worker i receives from j at least once wherever `hears[i, j]`, whose diagonal is False.
+    """Decompose a directed graph into `num_peers` permutations of the workers that cover all its links.
+
+    Worker i receives from j at least once wherever `hears[i, j]`, whose diagonal is False.
 
     `num_peers` must be at least the most messages that one worker sends or receives. That many suffice, by Kőnig's
     theorem: a bipartite graph with equal degrees is a union of perfect matchings. Degrees are made equal by fixed
@@ -36,7 +38,7 @@ def permutations_of(hears: Bool[np.ndarray, "workers workers"], num_peers: int) 
 
 
 def _perfect_matching(sources: list[collections.Counter[int]]) -> list[int]:
-    """A different sender for each receiver, out of its `sources`, by augmenting paths."""
+    """Find a different sender for each receiver, out of its `sources`, by augmenting paths."""
     sender_of = [-1] * len(sources)
     receiver_of: dict[int, int] = {}
     for newcomer in range(len(sources)):
@@ -51,7 +53,7 @@ def _perfect_matching(sources: list[collections.Counter[int]]) -> list[int]:
 def _free_sender(
     newcomer: int, sources: list[collections.Counter[int]], receiver_of: dict[int, int]
 ) -> tuple[int, dict[int, int]]:
-    """The nearest sender without a receiver, and the receiver by which the search came to each sender."""
+    """Search breadth-first for the nearest unmatched sender, and return it with each visited sender's predecessor."""
     wanted_by: dict[int, int] = {}
     queue = collections.deque([newcomer])
     while True:

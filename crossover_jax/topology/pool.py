@@ -12,7 +12,7 @@ from crossover_jax.topology.permutations import permutations_of
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Pool:
-    """Rounds of communication; each round is one or more permutations of the workers, with shares.
+    """A gossip topology: a list of rounds, each one or more permutations of the workers with mixing weights.
 
     In round `p`, worker `i` takes
 
@@ -54,7 +54,7 @@ class Pool:
         receive_from: Int[np.ndarray, "pool peers workers"],
         share: float | Float[np.ndarray, "pool peers #workers"],
     ) -> "Pool":
-        """The pool in which every worker takes `share` from each peer, and what is left to 1 from itself.
+        """Build a pool in which every worker gives the weight `share` to each peer, and the rest to itself.
 
         >>> Pool.from_peers(np.array([[[1, 0]]]), 0.25).share
         array([[[0.75, 0.75],
@@ -65,7 +65,7 @@ class Pool:
 
     @classmethod
     def from_matrix(cls, matrix: ArrayLike, *, strict: bool = True) -> "Pool":
-        """The pool whose round is x <- W x, with as few permutes as the busiest worker needs.
+        """Build a pool from a mixing matrix W, with as few permutes as the busiest worker needs: x <- W x.
 
         Row i of `matrix` holds the weights that worker i gives to each worker. A stack `[rounds, workers, workers]`
         makes a graph that varies in time. For an adjacency matrix, pass `metropolis(adjacency)`. A weight of 0 sends
@@ -109,7 +109,7 @@ class Pool:
         return self.receive_from.shape[2]
 
     def matrix(self, p: int | np.integer) -> Float[np.ndarray, "workers workers"]:
-        """Mixing matrix W of round `p`: row `i` holds the weights that worker `i` gives to each worker."""
+        """Return the mixing matrix W of round `p`: row `i` holds the weights that worker `i` gives to each worker."""
         mixing = np.diag(self.share[p, 0]).astype(np.float64)
         for k, sources in enumerate(self.receive_from[p]):
             # Two peers may be the same worker: their shares add up, which an assignment would not do.
@@ -117,12 +117,12 @@ class Pool:
         return mixing
 
     def apply(self, p: int | np.integer, x: Float[np.ndarray, "workers *rest"]) -> Float[np.ndarray, "workers *rest"]:
-        """One round on the host, `matrix(p) @ x` without the matrix: linear in the number of workers."""
+        """Compute `matrix(p) @ x` on the host without forming the matrix, in time linear in the number of workers."""
         share = self.share[p].reshape(self.share.shape[1:] + (1,) * (x.ndim - 1))
         return share[0] * x + sum(share[1 + k] * x[sources] for k, sources in enumerate(self.receive_from[p]))
 
     def with_peers(self, peers: int) -> "Pool":
-        """The pool whose round p has the permutations of rounds p, p + 1, ... at once, all with equal shares.
+        """Merge the permutations of rounds p, p + 1, ... into round p, for `peers` peers with equal weights.
 
         It has no new permutation, so it keeps the load balance, and any symmetry between hosts or slices.
         Raises `ValueError` unless this pool has one peer with a share of ½, and at least `peers` rounds.
@@ -141,7 +141,7 @@ class Pool:
         return Pool.from_peers(np.concatenate(permutations, axis=1), 1 / (peers + 1))
 
     def transpose(self) -> "Pool":
-        """The pool with the transposed matrices: what was pulled is pushed."""
+        """Return the pool with transposed mixing matrices, in which every link is reversed."""
         # The worker that sent to i receives from i, with the same share: permutation and shares are inverted.
         backward = np.argsort(self.receive_from, axis=-1)
         pushed = np.take_along_axis(self.share[:, 1:], backward, axis=-1)
@@ -149,12 +149,12 @@ class Pool:
 
     @property
     def keeps_agreement(self) -> bool:
-        """Rows of every W sum to 1: workers that agree keep agreeing."""
+        """Whether the rows of every mixing matrix sum to 1, so that workers that agree keep agreeing."""
         return bool(np.allclose(self.share.sum(1), 1.0, rtol=0, atol=1e-6))
 
     @property
     def keeps_mass(self) -> bool:
-        """Columns of every W sum to 1: the sum over workers, hence the average, is kept."""
+        """Whether the columns of every mixing matrix sum to 1, so that the average over workers is kept."""
         return self.transpose().keeps_agreement
 
 

@@ -16,7 +16,7 @@ from crossover_jax.topology.pool import Pool
 
 
 def latin(num_workers: int, pool_size: int, seed: int = 0, *, tries: int = 40, swaps: bool = True) -> Pool:
-    """Rows of the cyclic Latin square: in round `p` everyone sends `s_p` workers ahead, for distinct random `s_p`.
+    """Draw distinct random cyclic shifts, rows of a Latin square: in round `p` everyone sends `s_p` workers ahead.
 
     No worker sends to another twice in a pass. In every round, all hosts and all slices send equally many messages.
     Between slices a shift compiles without conditionals. Of `tries` draws the best contracting one is kept: it has the
@@ -47,7 +47,7 @@ def latin(num_workers: int, pool_size: int, seed: int = 0, *, tries: int = 40, s
 
 
 def advised_pool_size(num_workers: int, num_segments: int | None = None) -> int:
-    """The number of shifts for `latin` that mixes well: about 2 log2 n, at least 8, at most n − 1.
+    """Return the number of shifts for `latin` that mixes well: about 2 log2 n, at least 8, at most n − 1.
 
     For an exchange in `num_segments` equal segments, the size is a divisor of their number, so that every shift is one
     channel. It is then between half and twice the usual size, and a round mixes at least half as much (in the logarithm
@@ -78,7 +78,10 @@ def advised_pool_size(num_workers: int, num_segments: int | None = None) -> int:
 
 
 def _divisor_near(wanted: int, most: int, number: int) -> int | None:
-    """The largest divisor of `number` from `wanted` / 2 to `wanted`, else the smallest up to twice that, else None."""
+    """Find a divisor of `number` near `wanted`, or return None.
+
+    It is the largest from `wanted` / 2 to `wanted`, or else the smallest up to twice `wanted`.
+    """
     # Below half, some direction of disagreement hardly shrinks: one shift for 64 workers leaves 0.998 of it per round.
     smaller = range(wanted, (wanted - 1) // 2, -1)
     # Above, a pool mixes no worse, but a program of more channels sends more and smaller messages.
@@ -87,7 +90,9 @@ def _divisor_near(wanted: int, most: int, number: int) -> int | None:
 
 
 def symmetric(num_workers: int, pool_size: int, slices: int, *, seed: int = 0) -> Pool:
-    """Random permutations without fixed points that are alike in every slice: moving all slices by one changes nothing.
+    """Draw random permutations without fixed points that have the same pattern in every TPU slice.
+
+    Moving all slices by one changes nothing.
 
     `(slice, local)` receives from `(slice + d[local], π[local])`: every slice sends equally many messages out, and the
     permutation compiles without a branch per slice. Raises `ValueError` when `slices` does not divide `num_workers`.
@@ -106,7 +111,7 @@ def symmetric(num_workers: int, pool_size: int, slices: int, *, seed: int = 0) -
 
 
 def balanced(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
-    """The paper's load-balanced random topology: workers choose in turn among those that nobody has chosen yet.
+    """Draw the paper's load-balanced random topology: workers choose in turn among those not yet chosen.
 
     Worker `i` receives from the one it chose. The published listing can leave the last worker only itself. So, as in
     the authors' code, worker n−2 takes worker n−1 if that one is still free. The distribution is not quite uniform over
@@ -124,7 +129,7 @@ def balanced(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
 
 
 def derangements(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
-    """Independent permutations without fixed points, each exactly uniform (drawn until one has none: e ≈ 2.7 tries).
+    """Draw independent, exactly uniform permutations without fixed points, by rejection (e ≈ 2.7 tries each).
 
     >>> (derangements(5, pool_size=9).receive_from == np.arange(5)).any()
     np.False_
@@ -133,7 +138,7 @@ def derangements(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
 
 
 def pull(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
-    """An ablation without load balancing: every worker receives from an independent random other one, with weight 1/2.
+    """Draw a topology without load balancing: each worker averages with an independently chosen random other one.
 
     Popular workers send several copies, unpopular ones none: rows of W sum to 1, columns do not, and the average
     drifts. The pool has K permutations, with share 0 where nothing is wanted; K is the most copies that a worker sends
@@ -158,7 +163,7 @@ def pull(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
 
 
 def _alike(rng: np.random.Generator, slices: int, size: int) -> Int[np.ndarray, "workers"]:
-    """Uniform among the permutations of (slice, local) without fixed points that commute with moving the slices."""
+    """Draw a uniform permutation without fixed points that has the same pattern in every TPU slice."""
     # Rejection keeps the law exactly uniform, and at least one draw of e has no fixed point, whatever the size.
     while True:
         local, distance = rng.permutation(size), rng.integers(slices, size=size)
@@ -167,6 +172,7 @@ def _alike(rng: np.random.Generator, slices: int, size: int) -> Int[np.ndarray, 
 
 
 def _choose_in_turn(rng: np.random.Generator, num_workers: int) -> Int[np.ndarray, "workers"]:
+    """Draw a permutation without fixed points, in which each worker in turn picks a sender that is still free."""
     # A list without gaps, and each number's place in it, make a choice as fast for 16,384 workers as for 8.
     free, chosen = list(range(num_workers)), []
     place = list(range(num_workers))  # place[j] is where j stands in `free`, −1 once taken
@@ -186,14 +192,14 @@ def _choose_in_turn(rng: np.random.Generator, num_workers: int) -> Int[np.ndarra
 
 
 def _rank_among_equals(values: Int[np.ndarray, "workers"]) -> Int[np.ndarray, "workers"]:
-    """How many earlier entries hold the same value."""
+    """Count, for each entry, how many earlier entries hold the same value."""
     order = np.argsort(values, kind="stable")
     rank = np.arange(len(values)) - np.searchsorted(values[order], values[order])
     return rank[np.argsort(order)]
 
 
 def _completed(source: Int[np.ndarray, "workers"], wanted: Bool[np.ndarray, "workers"]) -> Int[np.ndarray, "workers"]:
-    """A permutation that agrees with `source` where `wanted`, with as few other messages as possible."""
+    """Extend the `wanted` entries of `source` to a full permutation, with as few extra messages as possible."""
     everyone = np.arange(len(source))
     result = np.where(wanted, source, -1)
     # A worker that neither receives nor sends keeps itself: no message. A worker that only sends must receive too:

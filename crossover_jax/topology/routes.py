@@ -1,4 +1,4 @@
-"""A permutation of workers as permutations of the devices that hold several workers each."""
+"""Decomposes a permutation of workers into permutations of the devices that hold several workers each."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -15,11 +15,14 @@ class Route(NamedTuple):
 
     @property
     def is_local(self) -> bool:
+        """Whether every device sends only to itself, so that no collective is needed."""
         return bool((self.receive_from == np.arange(len(self.receive_from))).all())
 
 
 def routes(sources: Sequence[int], num_devices: int) -> list[Route]:
-    """The routes by which worker i gets the message of `sources[i]`. Each device has a block of consecutive workers.
+    """Decompose a permutation of workers into permutes between devices that each hold consecutive workers.
+
+    Worker i gets the message of `sources[i]`.
 
     Every message travels once, and none is padding. Each device sends as many messages as it receives, so they always
     fall into permutations (König's theorem): two for a shift, and at most as many as a device has workers.
@@ -46,7 +49,10 @@ def routes(sources: Sequence[int], num_devices: int) -> list[Route]:
 
 
 def _matching(counts: np.ndarray) -> np.ndarray:
-    """For each device another source from which it awaits a message: a shift if one fits, else by augmenting paths."""
+    """Match each device to a distinct source from which it awaits a message.
+
+    The result is a shift if one fits, and is otherwise found by augmenting paths.
+    """
     devices = np.arange(len(counts))
     for distance in devices:  # the shift by 0 sends nothing
         if counts[devices, shift := (devices - distance) % len(counts)].all():

@@ -1,4 +1,4 @@
-"""How fast a pool mixes, and how many messages that takes.
+"""Computes how fast a pool mixes, and how many messages that takes.
 
 The disagreement of a state x is (I − J) x, J = 11ᵀ/n. Pools of shifts are solved by Fourier transform, pools of few
 workers by dense matrices, and all others without a matrix, so that 16,384 workers work as well as 8.
@@ -42,7 +42,7 @@ class Messages(NamedTuple):
 
 
 def contraction(pool: Pool) -> Contraction:
-    """Mean-square contraction of disagreement by a round drawn uniformly from the pool: E|(I−J)Wd|² / |d|².
+    """Compute the share of the workers' squared disagreement that a random round leaves: E|(I−J)Wd|² / |d|².
 
     `worst` is the largest over all directions d of disagreement, `mean` their average (0 for one worker). With k peers
     of equal weight the mean is `ideal_contraction`, so `worst` cannot be smaller than that.
@@ -70,7 +70,9 @@ def contraction(pool: Pool) -> Contraction:
 
 
 def ideal_contraction(num_workers: int, peers: int = 1) -> float:
-    """Contraction in every direction when all others are met equally often: (n/(k+1) − 1) / (n − 1), k = `peers`.
+    """Return the share of squared disagreement that a round leaves if all workers are met equally often.
+
+    It is (n/(k+1) − 1) / (n − 1) in every direction, with k = `peers`.
 
     >>> round(ideal_contraction(64), 3)
     0.492
@@ -79,7 +81,7 @@ def ideal_contraction(num_workers: int, peers: int = 1) -> float:
 
 
 def product(pool: Pool, rounds: Rounds) -> Float[np.ndarray, "workers workers"]:
-    """The exact effect of `rounds` in sequence, such as a column of a table: the last W times … times the first.
+    """Multiply the mixing matrices of `rounds`, such as a column of a table: the last W times … times the first.
 
     Rounds of −1 change nothing. The result is a dense matrix: for thousands of workers use `decay`.
 
@@ -91,7 +93,7 @@ def product(pool: Pool, rounds: Rounds) -> Float[np.ndarray, "workers workers"]:
 
 
 def decay(pool: Pool, rounds: Rounds) -> Iterator[float]:
-    """After each of `rounds`, the largest share of any disagreement that is left: |(I−J) W…W (I−J)|₂.
+    """Yield, after each of `rounds`, the largest share of the workers' disagreement left: |(I−J) W…W (I−J)|₂.
 
     For doubly stochastic rounds this is the second singular value of the product. Rounds of −1 send nothing.
 
@@ -119,7 +121,7 @@ def decay(pool: Pool, rounds: Rounds) -> Iterator[float]:
 
 
 def rounds_until(pool: Pool, rounds: Rounds, below: float = 0.1) -> int | None:
-    """The number of `rounds` after which less than the share `below` is left of any disagreement, None if never.
+    """Count the `rounds` until less than the share `below` is left of any disagreement. Returns None if never.
 
     >>> from crossover_jax.topology import ring
     >>> rounds_until(ring(8, directed=True), [0] * 100)
@@ -129,7 +131,7 @@ def rounds_until(pool: Pool, rounds: Rounds, below: float = 0.1) -> int | None:
 
 
 def effective_neighbors(pool: Pool, gamma: float = 0.9, *, in_turn: bool = False) -> float:
-    """The number of workers over which one effectively averages: from 1 (nothing is sent) to n (exact averages).
+    """Compute over how many workers a topology effectively averages: from 1 (nothing is sent) to n (exactly).
 
     In the random walk x <- W (√γ x + noise), with white noise of unit variance,
 
@@ -161,7 +163,7 @@ def effective_neighbors(pool: Pool, gamma: float = 0.9, *, in_turn: bool = False
 
 
 def messages(pool: Pool, hosts: int = 1, slices: int = 1) -> Messages:
-    """How many messages every worker sends in each round, and how many leave every host and every slice.
+    """Count how many messages every worker sends in each round, and how many leave every host and every slice.
 
     Workers are numbered host by host and slice by slice. As rows are permutations, as many arrive as leave. A message
     with share 0 counts: it is sent. Raises `ValueError` unless `hosts` and `slices` divide the number of workers.
@@ -181,7 +183,7 @@ def messages(pool: Pool, hosts: int = 1, slices: int = 1) -> Messages:
 
 
 def modes(pool: Pool) -> Complex[np.ndarray, "pool workers"] | None:
-    """Eigenvalues of every round (mode 0: agreement) if all are shifts with the same shares everywhere, else None.
+    """Return the eigenvalues of each round's mixing matrix if all are circulant, else None. Mode 0 is agreement.
 
     >>> from crossover_jax.topology import ring
     >>> np.abs(modes(ring(4, directed=True))).round(2).tolist()
@@ -204,7 +206,7 @@ def _centred(x: Float[np.ndarray, "workers *rest"]) -> Float[np.ndarray, "worker
 
 
 def _squared_disagreement(pool: Pool, back: Pool, p: int) -> float:
-    """|(I−J) W (I−J)|²_F of round `p`, from the entries of W and its row and column sums."""
+    """Compute the squared Frobenius norm |(I−J) W (I−J)|² of round `p`'s centred mixing matrix, without forming it."""
     # |W|² sums over pairs of peers that are the same worker, because their shares add up in one entry. Centring
     # subtracts the squares of row sums and column sums, and adds the square of the total, which was subtracted twice.
     sources = np.concatenate([np.arange(pool.num_workers)[None], pool.receive_from[p]])
@@ -215,6 +217,7 @@ def _squared_disagreement(pool: Pool, back: Pool, p: int) -> float:
 
 
 def _run(pool: Pool, rounds: Rounds, x: Float[np.ndarray, "workers *rest"]) -> Float[np.ndarray, "workers *rest"]:
+    """Apply the mixing matrices of `rounds` to `x` in sequence, skipping rounds of −1."""
     for p in rounds:
         x = x if p < 0 else pool.apply(p, x)
     return x
@@ -223,7 +226,10 @@ def _run(pool: Pool, rounds: Rounds, x: Float[np.ndarray, "workers *rest"]) -> F
 def _largest_singular_value(
     forward: Callable[[np.ndarray], np.ndarray], backward: Callable[[np.ndarray], np.ndarray], num_workers: int
 ) -> float:
-    """Lanczos on backward(forward(·)) from a random disagreement, fully orthogonalised, until the residual is small."""
+    """Compute the largest singular value of a linear map on zero-mean vectors, by Lanczos iteration.
+
+    It runs on backward(forward(·)) from a random start, fully orthogonalised, until the residual is small.
+    """
     # Power iteration is too slow: the largest singular values of a well mixing pool lie close together. Lanczos reaches
     # every eigenvalue of a symmetric operator in n − 1 steps, from a start that has a part in all directions.
     steps = min(num_workers - 1, 300)
@@ -248,7 +254,10 @@ def _largest_singular_value(
 
 
 def _disagreement_left(pool: Pool, in_turn: bool) -> Iterator[float]:
-    """E|W_t…W_1 (I−J)|²_F for t = 1, 2, …, with rounds drawn uniformly or taken in turn from a uniform phase."""
+    """Yield the workers' expected squared disagreement E|W_t…W_1 (I−J)|²_F after t = 1, 2, … rounds.
+
+    Rounds are drawn uniformly, or taken in turn from a uniform phase.
+    """
     eigenvalues = modes(pool)
     if eigenvalues is None and pool.num_workers > _DENSE:
         yield from _left_of_probes(pool, in_turn)
@@ -266,6 +275,7 @@ def _disagreement_left(pool: Pool, in_turn: bool) -> Iterator[float]:
 
 
 def _left_of_probes(pool: Pool, in_turn: bool, probes: int = 64) -> Iterator[float]:
+    """Estimate the workers' squared disagreement after 1, 2, … rounds, by mixing random vectors."""
     # E|M (I−J)|²_F is what M leaves, on average, of white noise. A phase drawn for each probe stands for all phases.
     rng = np.random.default_rng(0)
     states = [_centred(x) for x in rng.standard_normal((probes, pool.num_workers))]

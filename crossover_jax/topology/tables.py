@@ -12,7 +12,7 @@ Table = Int[np.ndarray, "period segments"]
 
 
 def shuffle(num_segments: int, pool_size: int, period: int = 1024, *, seed: int = 0) -> Table:
-    """At every step, a random assignment of the rounds to the segments that uses every round equally often.
+    """Build a table that assigns gossip rounds to segments at random, using every round equally often at each step.
 
     Rounds are equally likely in every segment; where `pool_size` does not divide `num_segments`, counts differ by one.
 
@@ -26,7 +26,7 @@ def shuffle(num_segments: int, pool_size: int, period: int = 1024, *, seed: int 
 
 
 def rotate(num_segments: int, pool_size: int) -> Table:
-    """Segment `s` takes round (s + t) mod P at step `t`: all walk through the pool in order, each in its own phase.
+    """Build a table in which segment `s` takes gossip round (s + t) mod P at step `t`.
 
     With one peer and 2^k workers, P steps of `exponential` or `base` average every segment exactly. A worker meets up
     to P others per step.
@@ -41,7 +41,7 @@ def rotate(num_segments: int, pool_size: int) -> Table:
 
 
 def sample(num_segments: int, pool_size: int, period: int = 1024, *, seed: int = 0) -> Table:
-    """Every segment draws its round independently and uniformly at every step, as in Crossover-SGD.
+    """Build a table in which each segment draws its gossip round independently at every step, as in Crossover-SGD.
 
     How often a step uses a round is random, so the rounds cannot be compiled to static channels.
     Reference: Yeo et al., Crossover-SGD, arXiv:2012.15198, Algorithm 1.
@@ -55,7 +55,7 @@ def sample(num_segments: int, pool_size: int, period: int = 1024, *, seed: int =
 
 
 def cycle(num_segments: int, pool_size: int) -> Table:
-    """All segments take round t mod P at step `t`: the whole model goes to the same peers, as in SGP.
+    """Build a table in which all segments take round t mod P at step `t`, and so go to the same peers, as in SGP.
 
     >>> cycle(3, pool_size=2)
     array([[0, 0, 0],
@@ -66,7 +66,7 @@ def cycle(num_segments: int, pool_size: int) -> Table:
 
 
 def stream(num_segments: int, pool_size: int, every: int, *, period: int = 1024, seed: int = 0) -> Table:
-    """Segment `s` is sent only at steps t ≡ s (mod `every`), and then takes a random round, as in `shuffle`.
+    """Build a table that sends segment `s` only at steps t ≡ s (mod `every`), in a random round as in `shuffle`.
 
     So every step sends 1/`every` of the model. `period` is rounded up to a multiple of `every`.
 
@@ -87,6 +87,7 @@ def stream(num_segments: int, pool_size: int, every: int, *, period: int = 1024,
 
 
 def _shuffled(rng: np.random.Generator, period: int, num_segments: int, pool_size: int) -> Table:
+    """Draw random assignments of gossip rounds to segments, each using all rounds equally often, up to one."""
     # Rows that list all rounds in random orders, one order after the other, use them equally often up to one.
     passes = -(-num_segments // pool_size)
     orders = rng.permuted(np.tile(np.arange(pool_size, dtype=np.int32), (period, passes, 1)), axis=-1)
