@@ -1,4 +1,17 @@
-"""Gossip training in JAX: workers exchange parameters, segment by segment, along load-balanced random permutations."""
+"""Gossip training in JAX: workers exchange parameters, segment by segment, along load-balanced random permutations.
+
+Most programs need only these twelve names:
+
+* `crossover_sgd` adds gossip to an optax optimizer. With `overlap=True` it communicates while the gradient is
+  computed, and with `relative=True` it sends weight deltas.
+* `diloco` and `allreduce_sgd` are the alternatives: DiLoCo, and ordinary data parallelism.
+* `as_optax` turns any of the three into an optax optimizer.
+* `make_mesh` gives each worker devices of its own, and `on_devices` puts several workers on each device.
+* `copies` copies the training state for all workers.
+* `per_worker` compiles one worker's step for all workers, and `in_place` adapts a step of flax.nnx to it.
+* `consensus_distance` measures how far apart the workers are.
+* `mean_over_workers` returns their average model. With `diloco`, use `final_model`.
+"""
 
 # ruff: noqa: F401  # imported for callers
 
