@@ -530,7 +530,7 @@ class Island:
         """Make this island reachable, and give it an incarnation of its own."""
         node = self._node
         node.life.begin_joining()
-        node.clock.merge(clock or {})
+        node.clock.merge(clock or {}, keep_zeros=True)
         # The clock of an island that joins again has heard of training that its state has missed.
         counts = node.lineage.counts if self._has_joined else node.clock.counts
         node.lineage.fork(self.life, counts, is_restored=clock is not None or self._has_joined)

@@ -416,3 +416,67 @@ def test_a_step_that_takes_longer_than_patience_is_no_absence():
 
     for value in run(scene()):
         np.testing.assert_array_equal(value["w"], tree(2.0)["w"])
+
+
+@pytest.mark.parametrize("case", ["connected", "cut off", "cut off, second hand", "cut off, twice", "saved by 0.9"])
+@pytest.mark.parametrize("founder_steps", [0, 20])
+def test_a_checkpoint_from_before_the_founders_first_step_is_of_its_run(case, founder_steps):
+    """The founder hands over its state while it waits, and still compiles when the other one saves and is killed."""
+
+    async def scene():
+        network, roster = Network(latency=0.01), static({name: f"{name}:1" for name in "abc"})
+        a, b, c = (island(network, name, roster=roster) for name in "abc")
+
+        async def hand_over(donor, newcomer):
+            joining = asyncio.create_task(newcomer.joined(tree(3.0)))
+            while not joining.done():
+                donor.exchange(one, one, delivered=0)
+                await asyncio.sleep(0.5)
+            assert newcomer.status()["origin"].startswith(f"{donor.name}, at its step")
+
+        one = await a.joined(tree(1.0), found=True)
+        await hand_over(a, c if "second hand" in case else b)
+        if "cut off" in case:
+            network.parts = [{"a"}, {"b", "c"}]
+        if "second hand" in case:
+            await hand_over(c, b)
+        c.kill()
+        await steps([b], [one], 3)
+        b.kill()
+        if "twice" in case:
+            b, counts = island(network, "b", 2), b.counts
+            await b.joined(one, counts)
+            b.kill()
+        counts = {"b@1": 3.0} if case == "saved by 0.9" else b.counts
+        assert sum(counts.values()) == 3
+
+        network.parts = []
+        await steps([a], [one], founder_steps)
+        again = island(network, "b", 3)
+        if founder_steps:
+            return await joined_beside(a, one, again, tree(2.0), clock=counts)
+        return await again.joined(tree(2.0), counts)
+
+    np.testing.assert_array_equal(run(scene())["w"], tree(1.0 if founder_steps else 2.0)["w"])  # the newer state
+
+
+@pytest.mark.parametrize("how", ["gossip", "a leader's average", "a spread average"])
+@pytest.mark.parametrize(("theirs", "expected"), [(0.5, 0.25), (1e9, 0.0), (np.inf, 0.0)])
+def test_parameters_that_are_all_zero_are_averaged_with_plausible_ones_only(how, theirs, expected, monkeypatch):
+    if how == "a spread average":
+        monkeypatch.setattr("crossover_jax.islands.lifecycle.ending.SMALL", 0)
+
+    async def scene():
+        network = Network(latency=0.01)
+        a, b = island(network, "a"), island(network, "b")
+        zeros = await a.joined(tree(0.0), found=True)
+        await joined_beside(a, zeros, b, zeros)
+        if how == "gossip":
+            ours, _ = await steps([a, b], [zeros, tree(theirs)])
+        else:
+            ending, _ = await asyncio.gather(a.finished(zeros), b.finished(tree(theirs)))
+            ours = ending.params
+        assert bool(a.status()["counts"].get("failed")) == (expected == 0)
+        return ours
+
+    np.testing.assert_array_equal(run(scene())["w"], tree(expected)["w"])

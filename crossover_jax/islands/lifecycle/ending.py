@@ -16,6 +16,7 @@ from crossover_jax.islands.lifecycle.spreading import Plan, References, Spread, 
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.protocol.heads import FINAL, MEAN, as_dict, is_count, is_island
+from crossover_jax.islands.protocol.layout import magnitude_limit
 from crossover_jax.islands.transfer.state import Pieces, Receiver, Spoiled
 
 log = logging.getLogger("crossover_jax.islands")
@@ -64,7 +65,7 @@ async def agree(
     began = asyncio.get_running_loop().time() - waited
     like = Pieces(own)
     node.donor.keep(FINAL, like.batch(0, EVERYTHING, list))
-    limit = node.limit * await node.blocking(_largest, own)
+    limit = magnitude_limit(await node.blocking(_largest, own), node.limit)
     with contextlib.closing(Spread(node, own, references, limit)) as spread:
         return await _agree(node, like, spread, await node.blocking(digest_of, references), within, pause, began)
 
@@ -298,7 +299,7 @@ def _names(said: Any) -> list[str]:
 
 def _is_plausible(theirs: Sequence[np.ndarray], ours: Sequence[np.ndarray], limit: float) -> bool:
     largest = _largest(theirs)
-    return bool(np.isfinite(largest) and not largest > limit * _largest(ours))  # ours may be NaN
+    return bool(np.isfinite(largest) and not largest > magnitude_limit(_largest(ours), limit))  # ours may be NaN
 
 
 def _largest(arrays: Sequence[np.ndarray]) -> float:

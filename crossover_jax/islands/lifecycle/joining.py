@@ -323,13 +323,21 @@ def _check_same_run(node: Node, poll: Poll) -> None:
     """Raise `NoState` if a donor founded another run than that of this island's checkpoint."""
     if not node.clock.total or node.life.origin:
         return
-    for peer, head in poll.heads.items():  # in the same run, this checkpoint's clock would know the founder's life
-        if (
-            head.get("donor")
-            and head.get("origin") == SEED
-            and f"{peer}@{head['incarnation']}" not in node.clock.counts
-        ):
+    for peer, head in poll.heads.items():
+        is_founder = head.get("donor") and head.get("origin") == SEED
+        if is_founder and not _shares_history(node.clock.counts, peer, head):
             raise NoState(_SECOND_RUN.format(peer=peer, name=node.name))
+
+
+def _shares_history(counts: Counts, founder: str, status: Head) -> bool:
+    """Return whether a checkpoint with these sample counts belongs to the run that `founder` has begun."""
+    if f"{founder}@{status['incarnation']}" in counts:
+        return True
+    if any(count and life.startswith(f"{founder}@") for life, count in counts.items()):
+        return False  # it has trained in the checkpoint's run, and then begun again from the seed
+    # Checkpoints up to version 0.9 omit a founder that had not trained yet, but the founder has heard of their samples.
+    # A version without branches proves nothing by that: it merges the counts of anybody who asks for its status.
+    return bool(branches_in(status)) and not counts.keys().isdisjoint(as_dict(status.get("clock")))
 
 
 async def _fetch(
@@ -360,6 +368,7 @@ async def _fetch(
             node.life.catch_up()
             node.lineage.adopt(branches_in(head), counts_in(head))
             node.hear(head)  # only now is its clock this island's
+            node.clock.merge(as_dict(head.get("clock")), keep_zeros=True)
             return True
     return False
 

@@ -48,16 +48,21 @@ class Clock:
             self._own = {life: self.counts.get(life, 0.0) + delivered}
             self._grow({})
 
-    def merge(self, counts: Mapping[str, Any]) -> None:
+    def merge(self, counts: Mapping[str, Any], *, keep_zeros: bool = False) -> None:
         """Merge another island's counts; entries that cannot be counts are left out.
 
         Of more than `LIVES` lives, those that delivered most are kept. So the total never goes back.
+        Pass `keep_zeros` for the counts that come with a state: the founder's life identifies the run, even if the
+        founder has not trained yet.
         """
         with self._lock:
             grown, known = {}, self.counts
             for life, count in counts.items():
                 # A larger integer would make the sum raise.
-                if isinstance(count, int | float) and known.get(life, 0.0) < count < MOST and LIFE.fullmatch(life):
+                if not isinstance(count, int | float) or not 0 <= count < MOST:
+                    continue
+                is_news = count > known.get(life, 0.0) or (keep_zeros and life not in known)
+                if is_news and LIFE.fullmatch(life):
                     grown[life] = float(count)
             self._grow(grown)
 

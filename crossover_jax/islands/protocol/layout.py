@@ -44,11 +44,19 @@ class Layout(NamedTuple):
         """What is wrong with a received segment, as the end of a sentence; empty if nothing is."""
         largest = self.largest(segment, theirs)
         # Compared with our whole model, not with this segment: one that is still zero may change completely.
-        if np.isfinite(largest) and largest <= limit * scale:
+        if np.isfinite(largest) and largest <= magnitude_limit(scale, limit):
             return ""
         return (
             f"must be finite and at most {limit:g} times as large as our parameters, {scale:.3g}, and has {largest:g}"
         )
+
+
+def magnitude_limit(scale: float, factor: float) -> float:
+    """Return the largest magnitude that is accepted from a peer, if the largest own parameter has magnitude `scale`.
+
+    Parameters that are all zero, as some are before their first step, say nothing about the scale. They count as 1.
+    """
+    return factor * (scale or 1.0)
 
 
 def digest(said: Any) -> str:
