@@ -50,7 +50,9 @@ def axis_or_default(axis: Any) -> str:
 
 def all_axes(axis: Axis | None) -> tuple[str, ...]:
     """Return `axis` as a tuple of names, or all axes of the workers if it is None."""
-    return AROUND.get().axes if axis is None else (axis,) if isinstance(axis, str) else axis
+    if axis is None:
+        return AROUND.get().axes
+    return (axis,) if isinstance(axis, str) else axis
 
 
 def check_axis(axis: str, num_workers: int | None = None) -> None:

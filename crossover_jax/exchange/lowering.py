@@ -68,9 +68,12 @@ def wire_of_message(
 
 def static_channels(row: np.ndarray) -> Channels:
     """Group segments by the permutation that they take at a known step, and merge adjacent ones."""
-    at = [np.flatnonzero(row == p) for p in np.unique(row[row >= 0])]
-    runs = [np.split(s, np.flatnonzero(np.diff(s) > 1) + 1) for s in at]
-    return [(int(row[r[0][0]]), [(int(s[0]), len(s)) for s in r]) for r in runs]
+    channels = []
+    for p in np.unique(row[row >= 0]).tolist():
+        segments = np.flatnonzero(row == p)
+        runs = np.split(segments, np.flatnonzero(np.diff(segments) > 1) + 1)
+        channels.append((p, [(int(run[0]), len(run)) for run in runs]))
+    return channels
 
 
 def traced_channels(table: Table, step: Any) -> Channels:
@@ -103,9 +106,7 @@ def exchange_by_channels(
     if in_flight is None and cpu_hosts.are_in_use():
         in_flight = 1  # hosts that send in different orders wait for each other
     shapes = [x.shape for x in arrays]
-    numbered = [_numbered(x, *piece) for x, piece in zip(arrays, pieces, strict=True)]
-    arrays = [x for x, _ in numbered]
-    pieces = [piece for _, piece in numbered]
+    arrays, pieces = _numbered(arrays, pieces)
     size = in_flight or len(channels) or 1
     for first in range(0, len(channels), size):
         arrays = _exchange(arrays, pieces, channels[first : first + size], pool, axis, wire_of, token)
@@ -120,9 +121,7 @@ def change_by_channels(
     The update is Σ_k share[1 + k] (Q(x_j) − Q(x_i)), and needs only the messages.
     """
     shapes = [x.shape for x in arrays]
-    numbered = [_numbered(x, *piece) for x, piece in zip(arrays, pieces, strict=True)]
-    arrays = [x for x, _ in numbered]
-    pieces = [piece for _, piece in numbered]
+    arrays, pieces = _numbered(arrays, pieces)
     vectors = [_take(arrays, pieces, segments) for _, segments in channels]
     wires = [wire_of(segments) for _, segments in channels]
     sent = lax.optimization_barrier([wire.encode(x) for x, wire in zip(vectors, wires, strict=True)])
@@ -144,16 +143,15 @@ def weighted_difference(share: Any, values: Array, own: Array) -> Array:
     return _select_value(values == own, 0, _scaled(share, values) - _scaled(share, own))
 
 
-def _numbered(x: Array, dimension: int, bounds: tuple[int, ...]) -> tuple[Array, tuple[int, tuple[int, ...]]]:
-    """Give equal segments a dimension of their own if their offsets would overflow int32.
-
-    Returns the array, and the dimension and bounds at which it is now cut.
-    """
-    if bounds[-1] <= LARGEST_INDEX or len(set(np.diff(bounds))) > 1:
-        return x, (dimension, bounds)
-    count = len(bounds) - 1
-    shape = (*x.shape[:dimension], count, bounds[1], *x.shape[dimension + 1 :])
-    return x.reshape(shape), (dimension, tuple(range(count + 1)))
+def _numbered(arrays: list[Array], pieces: Pieces) -> tuple[list[Array], Pieces]:
+    """Give an array's equal segments a dimension of their own if their offsets would overflow int32."""
+    arrays, new_pieces = list(arrays), list(pieces)
+    for i, (dimension, bounds) in enumerate(pieces):
+        if bounds[-1] > LARGEST_INDEX and len(set(np.diff(bounds))) == 1:
+            shape, count = arrays[i].shape, len(bounds) - 1
+            arrays[i] = arrays[i].reshape(*shape[:dimension], count, bounds[1], *shape[dimension + 1 :])
+            new_pieces[i] = (dimension, tuple(range(count + 1)))
+    return arrays, new_pieces
 
 
 def _exchange(

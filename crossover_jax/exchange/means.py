@@ -42,8 +42,7 @@ def bfloat16_means(parts: list[Array], axis: str) -> list[Array]:
 
     An all-reduce of bfloat16 would round after each addition, and CPUs would widen it.
     """
-    # The wire would send an infinity as its largest number.
-    values = [jnp.where(jnp.isfinite(x), x, jnp.nan).astype(widened(x.dtype)) for x in parts]
+    values = [_infinities_to_nan(x) for x in parts]
     rounded = rounded_means(values, axis, Wire("bfloat16"))[len(parts) :]
     return [mean.astype(x.dtype) for mean, x in zip(rounded, parts, strict=True)]
 
@@ -52,8 +51,12 @@ def round_to_bfloat16(leaf: Any) -> Any:
     """Round a floating-point leaf to bfloat16's precision, as `bfloat16_means` does for a single worker."""
     if not travels(leaf):
         return leaf
-    values = jnp.where(jnp.isfinite(leaf), leaf, jnp.nan).astype(widened(leaf.dtype))
-    return Wire("bfloat16").quantize(values).astype(leaf.dtype)
+    return Wire("bfloat16").quantize(_infinities_to_nan(leaf)).astype(leaf.dtype)
+
+
+def _infinities_to_nan(x: Array) -> Array:
+    """Widen `x` to float32 at least, with NaN for infinities, which quantization would clip to a finite number."""
+    return jnp.where(jnp.isfinite(x), x, jnp.nan).astype(widened(x.dtype))
 
 
 def _map_buckets(function: Callable[[Array, list[int]], tuple], parts: list[Array], limit: int) -> list[tuple]:

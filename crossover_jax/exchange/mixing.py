@@ -13,13 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array
 
-from crossover_jax._base.axes import (
-    Axis,
-    all_axes,
-    axis_or_default,
-    check_axis,
-    mesh_platform,
-)
+from crossover_jax._base.axes import Axis, all_axes, axis_or_default, check_axis, mesh_platform
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, flatten
 from crossover_jax._base.old_calls import accepts_old_calls, renamed_arguments
@@ -27,11 +21,7 @@ from crossover_jax.backends.cpu_hosts import InTurn
 from crossover_jax.exchange import old_calls
 from crossover_jax.exchange.cuts import Cut, check_cut
 from crossover_jax.exchange.intervals import Step, after_each
-from crossover_jax.exchange.lowering import (
-    LARGEST_INDEX,
-    Pieces,
-    row_at,
-)
+from crossover_jax.exchange.lowering import LARGEST_INDEX, Pieces, row_at
 from crossover_jax.exchange.means import bfloat16_means, means, round_to_bfloat16, rounded_means
 from crossover_jax.exchange.packing import Leaves, map_packed, map_parts
 from crossover_jax.exchange.rounds import Rounds, is_channels
@@ -357,9 +347,11 @@ def chain(*mixes: AnyMix) -> Mix:
 
     choices = [one.leaves for one in known if one.leaves is not None]
     chosen = (lambda name: any(choose(name) for choose in choices)) if len(choices) == len(known) else None
-    axes, wires = {one.axis for one in known}, tuple(wire for one in known for wire in one.wires)
+    axes = {one.axis for one in known}
+    wires = tuple(wire for one in known for wire in one.wires)
     axis = None if None in axes else tuple(sorted({name for axis in axes for name in all_axes(axis)}))
-    some_stay, can_overlap = all(one.stays or one.leaves for one in known), all(one.can_overlap for one in known)
+    some_stay = all(one.stays or one.leaves for one in known)
+    can_overlap = all(one.can_overlap for one in known)
     return Mix(mix, axis, chosen, known[0].specs, can_overlap, stays if some_stay else None, wires)
 
 

@@ -234,7 +234,7 @@ class Wire(NamedTuple):
         whole = lax.bitcast_convert_type(message[:size], jnp.int8)
         whole = (_whole(whole)[: x.size] if self.name == "int4" else whole).astype(widened(x.dtype))
         scale = lax.bitcast_convert_type(message[size:].reshape(-1, 4), jnp.float32).astype(whole.dtype)
-        blocks = jnp.pad(whole, (0, -x.size % BLOCK)).reshape(-1, BLOCK)
+        blocks = _in_blocks(whole)
         if self.seams is None:
             return (blocks * scale[:, None]).reshape(-1)[: x.size]
         count = len(blocks)

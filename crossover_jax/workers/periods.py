@@ -46,7 +46,8 @@ def period(step: OneStep, length: int) -> OneStep:
         _check_length(batches, length)
         if isinstance(first, int) and first % length:
             raise ValueError(f"`first` must be a multiple of `length` = {length}, got {first}.")
-        given, state, was_asked = state, seal(state), False  # functions in Equinox modules are no leaves for JAX
+        was_asked = False
+        given, state = state, seal(state)  # functions in Equinox modules are no leaves for JAX
 
         def at(is_last: bool, state: PyTree, own: tuple[PyTree, jax.Array]) -> tuple[PyTree, PyTree]:
             nonlocal was_asked
