@@ -17,6 +17,7 @@ LONGEST_TERM = 200  # characters; a longer one ends in a digest
 
 
 def check_algorithm(algorithm: Any, *, cut: Any, wire: Any, every: int, rounds: int, reference: Any) -> None:
+    """Raise `ValueError` unless the arguments describe either gossip or DiLoCo."""
     if algorithm is None and cut is None:
         raise ValueError(
             "an island needs `cut=cj.by_size(8)` or another cut to gossip, or `algorithm=islands.Diloco()`."
@@ -35,6 +36,7 @@ def check_algorithm(algorithm: Any, *, cut: Any, wire: Any, every: int, rounds: 
 
 
 def check_said(label: str, settings: Any) -> None:
+    """Raise `ValueError` unless the label and the settings fit into a message's header."""
     if not is_label(label):
         raise ValueError(f"`label` must be at most {LONGEST_LABEL} characters of ASCII, got {label!r}.")
     try:
@@ -46,6 +48,7 @@ def check_said(label: str, settings: Any) -> None:
 
 
 def check_place(roster: Roster, bind: str | None, advertise: str | None, hosts: int) -> None:
+    """Raise `ValueError` unless `bind` and `advertise` suit the roster and the number of hosts."""
     if bind is None and advertise is not None:
         raise ValueError(
             f"`advertise` must be None for an island that does not listen, got {advertise!r}: pass `bind`."
@@ -60,7 +63,7 @@ def check_place(roster: Roster, bind: str | None, advertise: str | None, hosts: 
 
 
 def advertised(advertise: str, bound: str) -> str:
-    """The address that peers are told. Without a port, or with 0, it has that of the `bound` address.
+    """Return the address that peers are told. Without a port, or with 0, it has that of the `bound` address.
 
     >>> [advertised(address, "10.0.0.1:7000") for address in ("a.org", "a.org:0", "a.org:80", "::1", "[::1]")]
     ['a.org:7000', 'a.org:7000', 'a.org:80', '[::1]:7000', '[::1]:7000']
@@ -76,12 +79,13 @@ def advertised(advertise: str, bound: str) -> str:
 
 
 def _lacks_port(address: str) -> bool:
-    """For an IPv6 address without brackets: a last group of four decimal digits or more is read as its port."""
+    """Return whether an IPv6 address without brackets has no port, a last group of four or more decimal digits."""
     last = address.rpartition(":")[2]
     return not (last.isdigit() and len(last) >= 4)
 
 
 def checked_weight(weight: Any) -> float:
+    """Return an averaging coefficient as a float. Raises `ValueError` if it is out of range."""
     number = weight.item() if hasattr(weight, "item") else weight
     if not is_weight(number):
         raise ValueError(f"`weight` must be a number from {LIGHTEST:g} to {HEAVIEST:g}, got {weight!r}.")
@@ -89,7 +93,7 @@ def checked_weight(weight: Any) -> float:
 
 
 def checked_terms(terms: Mapping[str, str]) -> dict[str, str]:
-    """The terms in order, with values that are short enough to be sent and shown."""
+    """Check the settings that all islands must share, and return them sorted, with long values shortened."""
     if len(terms) > MOST_TERMS or not all(is_label(name) and isinstance(value, str) for name, value in terms.items()):
         raise ValueError(f"`terms` must have at most {MOST_TERMS} texts, by short names in ASCII, got {terms!r}.")
     return {

@@ -1,4 +1,4 @@
-"""What an island needs of the way in which its parameters meet those of others: gossip, or outer steps."""
+"""The interface that `Island` needs of an averaging algorithm. Gossip and DiLoCo implement it."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
@@ -9,40 +9,43 @@ from crossover_jax.islands.outer.saved import OuterState
 
 
 class Exchange(Protocol):
-    """The training loop calls all but `run` and `settle`, on all hosts at the same steps. None waits for a peer."""
+    """An algorithm by which islands average their parameters.
+
+    The training loop calls all but `run` and `settle`, on all hosts at the same steps. None waits for a peer.
+    """
 
     def compilations(self) -> list[Callable[[], Any]]:
-        """What compiles its programs ahead of their first call."""
+        """Return functions that compile the algorithm's programs ahead of their first call."""
 
     def prepare(self, state: PyTree, outer_state: OuterState | None) -> None:
-        """Look at what `join` was given. Raises `ValueError` if it cannot resume from that."""
+        """Inspect the states that `join` was given. Raises `ValueError` if it cannot resume from them."""
 
     def begin(self, leaves: Sequence[Any] | None, is_taken: bool, outer_state: OuterState | None) -> None:
-        """The island has joined, with a peer's state or its own. `leaves` are its parameters, if they are known."""
+        """Initialize after a join, with a peer's state if `is_taken`. `leaves` are the parameters, if known."""
 
     async def run(self) -> None:
         """Talk to the peers, forever."""
 
     def count(self, delivered: float) -> float:
-        """What a step adds to the run's clock."""
+        """Count a step of `delivered` samples, and return what it adds to the run's sample count."""
 
     def outer_state(self) -> OuterState | None:
-        """What a checkpoint must hold beside the loop's own state."""
+        """Return the algorithm's own state for a checkpoint, if it has one."""
 
     def receive(self, params: PyTree, delivered: float) -> PyTree:
-        """The parameters after a step, with what has arrived."""
+        """Return the parameters with the peers' updates applied."""
 
     def offer(self, params: PyTree) -> None:
         """Copy what is to be sent of the parameters that `receive` has returned."""
 
     async def settle(self, within: float) -> None:
-        """Wait for what the last mean needs; for islands that train on, at most so many seconds."""
+        """Finish the exchanges in flight before the final average. Wait `within` seconds for peers that train on."""
 
     def catch_up(self, params: PyTree) -> PyTree:
-        """The parameters with what has arrived. The loop calls this at least once while `settle` runs."""
+        """Apply the peers' updates while `settle` runs. The training loop calls this at least once."""
 
     def last(self, params: PyTree) -> PyTree:
-        """The parameters with all that has arrived, for the last mean."""
+        """Return the parameters that this island contributes to the final average."""
 
     def references(self) -> References:
-        """For each leaf, a copy of the values whose differences may travel in the last mean."""
+        """Return copies of the shared weights against which the final average may send deltas."""

@@ -56,7 +56,7 @@ class LongAway(RuntimeError):
 
 
 class Island:
-    """This process's place among islands that come and go.
+    """A worker that trains by itself, and averages its parameters with peers that may come and go.
 
     By default islands gossip. An exchange moves two islands towards each other, the lighter one further: x_i ← x_i +
     w_j / (w_i + w_j) (Q(x_j) − Q(x_i)), and its mirror, of segments packed since the last such step. This keeps Σ w x,
@@ -156,7 +156,7 @@ class Island:
         self._payload = payload
         self._hosts = payload.hosts
         self._like = payload.leaves_of(like)  # until the first `join`
-        self._places: list[int | None] = []
+        self._places: list[int | None] = []  # of the parameters among the state's leaves
         arguments.check_place(roster, bind, advertise, self._hosts.count)
         if buffer is None:
             buffer = max(BUFFER, sum(leaf.size * leaf.dtype.itemsize for leaf in payload.shapes) // 16)
@@ -200,6 +200,7 @@ class Island:
         self.census = Census(node, self._loop.time, self._pause)
 
     def _first_incarnation(self) -> int:
+        """Return a number that grows with each start of a process: the wall clock in microseconds."""
         return time.time_ns() // 1000
 
     def _start(self) -> asyncio.AbstractEventLoop:
@@ -214,7 +215,7 @@ class Island:
 
     @property
     def clock(self) -> float:
-        """What all islands have delivered in all their lives, as far as this one knows: the same on all its hosts.
+        """The samples that all islands have trained on, as far as this one knows. It is the same on all its hosts.
 
         With `Diloco`, work that is known to be lost does not count.
         """
@@ -222,17 +223,17 @@ class Island:
 
     @property
     def counts(self) -> dict[str, float]:
-        """The clock, split by island and life. Keep it in a checkpoint, for `join`."""
+        """The samples that each start of each island has trained on. Keep them in a checkpoint, for `join`."""
         return dict(self._node.clock.counts)
 
     @property
     def life(self) -> str:
-        """Name and incarnation, unique to this start of the island. Use it as a seed for data and dropout."""
+        """The identifier "name@incarnation" of this start of the island. Use it to seed data and dropout."""
         return f"{self.name}@{self._node.life.incarnation}"
 
     @property
     def weight(self) -> float:
-        """Of this island in exchanges and means."""
+        """This island's averaging coefficient, relative to those of its peers."""
         return self._node.training.weight
 
     @weight.setter
@@ -240,7 +241,7 @@ class Island:
         self.weigh(weight, self._node.training.gradient_scale)
 
     def weigh(self, weight: float, gradient_scale: float | None) -> None:
-        """Set a `weight` that has a factor for the size of the gradients, as one needs under Adam.
+        """Set the averaging coefficient, and tell which factor of it follows the gradients' size, as under Adam.
 
         With `Diloco`, an island whose factor leaps 16-fold gains no weight by that, and may be refused as an outlier.
         """
@@ -263,7 +264,7 @@ class Island:
         self._wait_for(self._compile(()))
 
     def outer_state(self) -> OuterState | None:
-        """With `Diloco`: φ and its momentum. Keep them in a checkpoint with the parameters and `counts`, for `join`.
+        """Return DiLoCo's global parameters φ and outer momentum. Save them with parameters and `counts`, for `join`.
 
         Call it between `exchange` and the next step. It is None for gossip, and until a newcomer has fetched φ.
         """
@@ -278,7 +279,7 @@ class Island:
         progress: Callable[[int, int], Any] | None = None,
         outer_state: OuterState | None = None,
     ) -> PyTree:
-        """The state to continue from: a peer's, or else the given one. Use what this returns from here on.
+        """Join the run, and return the training state to continue from: a peer's, or else the given one.
 
         `state` is this island's own: from a checkpoint, with the `counts` saved beside it as `clock` and with its
         `outer_state`, or fresh from the run's seed, with None. A peer's state is taken unless this one has trained
@@ -293,6 +294,15 @@ class Island:
         self._exchange.prepare(state, outer_state)
         receiver = self._receiver(state, clock is not None, progress)
         self._wait_for(self._open(clock, receiver.like.slices()))
+        is_taken = self._join_on_all_hosts(receiver, clock is not None, found)
+        if is_taken:
+            state = receiver.like.placed(receiver.values)
+        self._exchange.begin(self._parameters_in(state), is_taken, outer_state)
+        self._wait_for(self._begin())
+        return state
+
+    def _join_on_all_hosts(self, receiver: Receiver, is_restored: bool, found: bool | None) -> bool:
+        """Let the first host choose the initial state, and tell the others. Return whether it is a peer's."""
         hosts, node = self._hosts, self._node
         node.life.set_hosts(hosts.gather(self._address))
         head = {}
@@ -300,7 +310,7 @@ class Island:
             receiver.serve(None)
         else:
             try:
-                with self._running(self._first_state(receiver, clock is not None, found)) as transfer:
+                with self._running(self._first_state(receiver, is_restored, found)) as transfer:
                     receiver.serve(transfer)
                     is_taken = transfer.result()
             except Exception as error:
@@ -317,14 +327,10 @@ class Island:
         self._total = head["total"]
         if not hosts.is_first:
             node.lineage.adopt(head["branches"], {})
-        if head["taken"]:
-            state = receiver.like.placed(receiver.values)
-        self._exchange.begin(self._parameters_in(state), head["taken"], outer_state)
-        self._wait_for(self._begin())
-        return state
+        return head["taken"]
 
     def _receiver(self, state: PyTree, is_restored: bool, progress: Callable[[int, int], Any] | None) -> Receiver:
-        """What takes a peer's state. A state of the run is kept until another one is whole; a fresh one need not be."""
+        """Make the receiver of a peer's state. It may overwrite a fresh state in place, but never a trained one."""
         if self._like:
             places = {id(leaf): place for place, leaf in enumerate(jax.tree.leaves(state))}
             self._places = [places.get(id(leaf)) for leaf in self._like]
@@ -338,13 +344,13 @@ class Island:
         return Receiver(like, replace=replace, progress=progress)
 
     def _parameters_in(self, state: PyTree) -> list[Any] | None:
-        """The leaves of a state at the places where the first one had the very arrays of `like`, if it had them."""
+        """Return the parameter leaves of a state; None unless the first `join` got the very arrays of `like`."""
         leaves = jax.tree.leaves(state)
         parameters = [leaves[place] for place in self._places if place is not None and place < len(leaves)]
         return parameters if len(parameters) == len(self._payload.names) else None
 
     def exchange(self, params: PyTree, state: PyTree, *, delivered: float | int = 1) -> PyTree:
-        """The parameters plus what has arrived: train on with them. They are offered to others; this waits for nobody.
+        """Apply the peers' updates to `params`, offer the result to them, and return it. This waits for nobody.
 
         Call it after each step. `state` is what a new island would get, in the structure that `join` was given; it is
         copied only if somebody asks. `delivered` is the amount trained on since the last call, in the unit of the run's
@@ -387,6 +393,7 @@ class Island:
         return params
 
     def _why_away(self) -> str:
+        """Return why this island must join again, for the message of `LongAway`."""
         if peer := self._node.lineage.overtaken_by:
             return f"has a stale state, and {peer!r} a newer one"
         if (missed := self._watchdog.missed) > self.max_lag:
@@ -394,7 +401,7 @@ class Island:
         return f"was away for longer than `patience`, {self.patience:g} s"
 
     def _hand_over(self, what: str, tree: PyTree, parameters: Sequence[str], first: int, num_bytes: int) -> None:
-        """Copy the pieces that a peer has ordered, if any. What goes wrong is its answer, not the loop's concern."""
+        """Copy the pieces of a tree that a peer has requested. Errors go to that peer, not to the training loop."""
         if not num_bytes:
             return
         try:
@@ -405,7 +412,7 @@ class Island:
 
     @contextlib.contextmanager
     def working(self) -> Iterator[None]:
-        """Around a long evaluation or save: peers wait for this island, instead of thinking that its loop has ended."""
+        """Mark a long evaluation or save, so that peers wait instead of assuming that the training loop has ended."""
         training = self._node.training
         was_working = training.is_working
         training.set_working(True)
@@ -444,12 +451,13 @@ class Island:
         return self._ending(params, model_state, like, Agreed(mean, islands, late, self._node.final.work))
 
     def _last(self, params: PyTree, model_state: PyTree) -> tuple[Pieces, list[np.ndarray]]:
-        """All that is averaged at the end, with the last differences added, and a copy of it on the host."""
+        """Apply the last updates, and return the leaves of the final average with a copy of them on the host."""
         params = self._exchange.last(params)
         leaves = self._payload.leaves_of(params) + [leaf for leaf in jax.tree.leaves(model_state) if _is_averaged(leaf)]
         return Pieces(leaves), self._hosts.copied(leaves, is_for_all=False)
 
     def _ending(self, params: PyTree, model_state: PyTree, like: Pieces, agreed: Agreed) -> Ending:
+        """Put the averaged leaves back into the trees of parameters and model state, as the result of `finish`."""
         placed = iter(like.placed(agreed.mean))
         params = self._payload.with_leaves(params, [next(placed) for _ in self._payload.names])
         model_state = jax.tree.map(lambda leaf: next(placed) if _is_averaged(leaf) else leaf, model_state)
@@ -458,16 +466,17 @@ class Island:
         return Ending(params, model_state, tuple(agreed.islands), tuple(missing), tuple(agreed.late))
 
     def leave(self) -> None:
-        """End this life: the island tells others nothing more, and exchanges nothing more."""
+        """Leave the run, close all connections and stop the network thread."""
         if not self._has_left:
             self._wait_for(self._leave())
             self._loop.call_soon_threadsafe(self._loop.stop)
 
     def status(self) -> Head:
-        """What others can see of this island: steps, clock, participation, distance, the last error of each link."""
+        """Return this island's status: steps, sample counts, participation, distance, and each link's last error."""
         return self._node.hello() | self._node.describe(self._loop.time())
 
     def _raise_if_over(self) -> None:
+        """Raise if this island cannot exchange any more; otherwise record that the training loop is alive."""
         if self._node.over is not None:
             raise self._node.over
         if self._failure is not None:
@@ -494,20 +503,24 @@ class Island:
     # and lends them to the coroutines that it waits for: `_open`, `_begin` and `_leave`.
 
     def _do(self, coroutine: Coroutine) -> None:
+        """Start a coroutine in the network thread, from any thread."""
         self._loop.call_soon_threadsafe(self._spawn, coroutine)
 
     def _spawn(self, coroutine: Coroutine) -> asyncio.Task:
+        """Start a background task, which `leave` cancels and whose error the next `exchange` raises."""
         task = self._loop.create_task(coroutine)
         self._tasks[task] = None
         task.add_done_callback(self._look_at)
         return task
 
     def _wait_for(self, coroutine: Coroutine) -> Any:
+        """Run a coroutine in the network thread, and return its result."""
         with self._running(coroutine) as future:
             return future.result()
 
     @contextlib.contextmanager
     def _running(self, coroutine: Coroutine) -> Iterator[concurrent.futures.Future]:
+        """Run a coroutine in the network thread until the `with` block ends, and yield its future."""
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         try:
             yield future
@@ -515,7 +528,7 @@ class Island:
             future.cancel()  # after Ctrl-C
 
     def _look_at(self, task: asyncio.Task) -> None:
-        """No fault is silent: what fails in the background is raised by the next `exchange`."""
+        """Keep the error of a finished background task, so that the next `exchange` raises it."""
         del self._tasks[task]
         error = None if task.cancelled() else task.exception()
         if isinstance(error, Superseded):
@@ -524,10 +537,11 @@ class Island:
             self._failure = error
 
     async def _blocking(self, function: Callable, *args: Any) -> Any:
+        """Call a blocking function in a worker thread, so that peers are still answered."""
         return await asyncio.to_thread(function, *args)
 
     async def _open(self, clock: Mapping[str, float] | None, slices: Sequence[boxes.Slice] = ()) -> None:
-        """Make this island reachable, and give it an incarnation of its own."""
+        """Restore the sample counts, choose an incarnation newer than all earlier ones, and begin to listen."""
         node = self._node
         node.life.begin_joining()
         node.clock.merge(clock or {}, keep_zeros=True)
@@ -547,7 +561,7 @@ class Island:
             self._spawn(self._compile(slices if self._hosts.count == 1 else ()))
 
     async def _compile(self, slices: Sequence[boxes.Slice]) -> None:
-        """Compile while this island joins. Else its loop would stall for each new kind of piece or segment."""
+        """Compile the exchange's programs during the join, or the training loop would stall for each new one."""
         compilations = [functools.partial(boxes.compile_slice, leaf, shape) for leaf, shape in slices]
         compilations += self._exchange.compilations()
         for compilation in compilations:
@@ -557,7 +571,7 @@ class Island:
                 log.debug("a program is compiled when it is first needed: %r", error)
 
     async def _begin(self) -> None:
-        """Become one of the islands, after all hosts have settled what they have in common."""
+        """Start the background tasks and greet the peers, once all hosts have their initial state."""
         if not self._has_joined:
             await self._announce()
             self._has_joined = True
@@ -576,6 +590,7 @@ class Island:
         self._called_at = math.inf  # the first step may take as long to compile as it likes
 
     async def _announce(self) -> None:
+        """Write this island's address into the roster, and mark the run as begun once it has trained."""
         if self._hosts.is_first:
             if self._node.listens:
                 await self._blocking(self._roster.announce, self.name, self._address, self._node.life.incarnation)
@@ -583,6 +598,7 @@ class Island:
                 await self._blocking(self._roster.begun)
 
     async def _first_state(self, receiver: Receiver, is_restored: bool, found: bool | None) -> bool:
+        """Fetch a peer's state or decide for the own one, and return whether a peer's was taken."""
         has_own = is_restored or self._has_joined  # who joins again holds a state of the run
         if isinstance(self._roster, through) and not self._roster.addresses:
             await asyncio.sleep(3 * self._pause)  # if the run has begun, its islands call by then
@@ -590,20 +606,22 @@ class Island:
 
     @property
     def _pause(self) -> float:
+        """The seconds between two polls of a background task."""
         return min(1.0, self.patience / 10)
 
     def _is_running(self) -> bool:
+        """Return whether this process is not suspended. Only a simulation can answer no."""
         return True
 
     async def _tick(self) -> None:
-        """Notice that this process was stopped. A long step does not stop this thread."""
+        """Send the watchdog heartbeats, whose gaps show that the process was suspended. A long step leaves none."""
         while True:
             if self._is_running():
                 self._watchdog.beat(self._loop.time(), self.patience)
             await asyncio.sleep(self._pause)
 
     async def _beat(self) -> None:
-        """Announce this island again and again, and look who else is there."""
+        """Announce this island in the roster and update the list of peers, forever."""
         while True:
             try:
                 await self._announce()
@@ -632,6 +650,7 @@ class Island:
         return await ending.agree(self._node, own, references, within, self._pause / 4, waited)
 
     async def _leave(self) -> None:
+        """Cancel all background tasks, tell the peers, withdraw from the roster and close the transport."""
         self._has_left = True
         tasks = list(self._tasks)
         for task in tasks:
@@ -647,4 +666,5 @@ class Island:
 
 
 def _is_averaged(leaf: Any) -> bool:
+    """Return whether a leaf of the model state is a floating-point array, and so part of the final average."""
     return isinstance(leaf, jax.Array | np.ndarray) and travels(leaf)

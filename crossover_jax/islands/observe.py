@@ -1,4 +1,4 @@
-"""Islands seen from outside: who is there and how they are, and the mean of their parameters."""
+"""Queries of a running group of islands from outside: their status, settings and mean parameters."""
 
 import asyncio
 import concurrent.futures
@@ -23,14 +23,14 @@ _NOTHING = Layout("", "")
 
 
 def look(roster: Roster, *, tls: Tls | None, timeout: float = 10.0) -> dict[str, Head]:
-    """The status of each island in the roster, by name; {"error": ...} for an island that does not answer."""
+    """Return the status of each island in the roster, by name; {"error": ...} for an island that does not answer."""
     return _run(_look(roster, tls, timeout))
 
 
 def gather_mean(
     roster: Roster, *, like: PyTree, tls: Tls | None, timeout: float = 10.0, patience: float = 600.0
 ) -> PyTree:
-    """The weighted mean of all islands' parameters, to evaluate or to keep. The islands do not change.
+    """Fetch all islands' parameters and return their weighted mean. The islands do not change.
 
     `like` has the names, shapes and dtypes of the parameters; leaves that do not travel are taken from it. Each island
     hands over what it has after its next exchange, for which this waits up to `patience` seconds. An island that does
@@ -43,7 +43,7 @@ def gather_mean(
 
 
 def settings_of(roster: Roster, name: str, *, tls: Tls | None, timeout: float = 10.0) -> Any:
-    """The `settings` of the first island in the roster that answers the newcomer `name`. Raises `LinkError`."""
+    """Fetch the run's `settings` for the newcomer `name`, from the first island that answers. Raises `LinkError`."""
     return _run(_settings(roster, Node(name, 0, _NOTHING, Tcp("127.0.0.1:0", tls=tls, timeout=timeout))))
 
 
@@ -64,9 +64,11 @@ async def _settings(roster: Roster, node: Node) -> Any:
 
 
 async def _members(roster: Roster, node: Node) -> dict[str, str]:
-    """The roster's addresses; for `through`, those that the first peer to answer knows."""
+    """Return the roster's addresses; for `through`, those that the first peer to answer knows."""
     given = roster.members()
-    for address in given if isinstance(roster, through) else ():
+    if not isinstance(roster, through):
+        return given
+    for address in given:
         with contextlib.suppress(LinkError):
             async with node.ask(address, "members", address) as (_, head):
                 told = as_dict(head.get("members")).items()
@@ -75,7 +77,7 @@ async def _members(roster: Roster, node: Node) -> dict[str, str]:
 
 
 def _run(coroutine: Coroutine) -> Any:
-    """Run it in a thread of its own: a notebook's thread has a running event loop already."""
+    """Run a coroutine in a thread of its own: a notebook's thread has a running event loop already."""
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         return pool.submit(asyncio.run, coroutine).result()
 
@@ -106,6 +108,7 @@ async def _look(roster: Roster, tls: Tls | None, timeout: float) -> dict[str, He
 
 
 async def _gather(roster: Roster, like: Pieces, node: Node) -> list[Any]:
+    """Fetch every island's parameters, and return the leaves of their weighted mean."""
     found: dict[str, tuple[list[Any], float]] = {}  # by name: a DNS name may list several hosts of one island
     errors: list[str] = []
 
@@ -129,5 +132,6 @@ async def _gather(roster: Roster, like: Pieces, node: Node) -> list[Any]:
 
 
 def _observer(layout: Layout, tls: Tls | None, timeout: float, patience: float = 0.0) -> Node:
+    """Make a network endpoint that may query islands, but not exchange with them."""
     transport = Tcp("127.0.0.1:0", tls=tls, timeout=timeout)
     return Node(OBSERVER, time.time_ns() // 1000, layout, transport, patience=patience)

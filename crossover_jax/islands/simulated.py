@@ -35,9 +35,12 @@ class VirtualTime(asyncio.SelectorEventLoop):
 
 
 class _Jumping(selectors.DefaultSelector):
+    """A selector that advances a virtual clock instead of sleeping."""
+
     now = 0.0
 
     def select(self, timeout: Any = None) -> Any:
+        """Advance the virtual clock by `timeout`, and return at once."""
         if timeout is None:
             raise RuntimeError("everybody waits, and nothing is going to happen")
         self.now += timeout
@@ -79,17 +82,17 @@ class Network:
         self._tasks: dict[asyncio.Task, str] = {}  # that answer, with the name of their island
 
     def transport(self, name: str) -> "SimulatedTransport":
-        """This island's end of the network. Its address is its name and ":1"."""
+        """Return an island's end of the network. Its address is its name and ":1"."""
         return SimulatedTransport(self, name)
 
     def passes(self, one: str, other: str) -> bool:
-        """Whether messages get from one island to the other at present."""
+        """Return whether messages get from one island to the other at present."""
         if {one, other} & (self.dead | self.stopped):
             return False
         return not self.parts or any({one, other} <= part for part in self.parts)
 
     def delay(self, sender: str, size: int) -> float:
-        """Seconds until a message of this size arrives if it is sent now."""
+        """Queue a message of `size` bytes on the sender's link, and return the seconds until it arrives."""
         now = asyncio.get_running_loop().time()
         self._free_at[sender] = max(now, self._free_at.get(sender, 0.0)) + size / self.rate
         self.sent[sender] = self.sent.get(sender, 0) + size
@@ -97,7 +100,7 @@ class Network:
         return self._free_at[sender] - now + self.round_trip / 2 + jitter
 
     def loses(self, head: Head) -> bool:
-        """Whether this message never arrives."""
+        """Decide at random whether a message is lost."""
         del head
         return bool(self.loss) and self._rng.random() < self.loss
 
@@ -113,7 +116,7 @@ class Network:
         task.add_done_callback(self._tasks.pop)
 
     def hang_up(self, name: str) -> None:
-        """An island's process has ended, and so have its answers. They would go on in its next life."""
+        """Stop answering for an island whose process has ended. Its answers must not go on after a restart."""
         self._answers.pop(name, None)
         for task in [task for task, island in self._tasks.items() if island == name]:
             task.cancel()
@@ -177,6 +180,7 @@ class _Queues:
         await asyncio.sleep(0)
 
     def _put(self, message: Any, seconds: float) -> None:
+        """Let a message arrive after `seconds` and after all earlier ones, unless it is lost."""
         head = message[0] if message else {}
         self._is_cut = self._is_cut or self.network.loses(head)
         if self._is_cut:  # a stream has no gaps: after a lost message nothing arrives
@@ -206,6 +210,7 @@ class _Queues:
         return head, body
 
     def packets(self) -> tuple[int, int]:
+        """Return zero packets sent and retransmitted: the simulation counts none."""
         return 0, 0
 
     def close(self) -> None:
@@ -232,9 +237,8 @@ class SimulatedIsland(Island):
         return function(*args)
 
     async def _compile(self, slices: Sequence[Slice]) -> None:
-        if (
-            isinstance(self._payload, Payload) and self._payload.is_large
-        ):  # the programs of a small model stall nobody in virtual time
+        """Compile the exchange's programs for a large model. Those of a small one stall nobody in virtual time."""
+        if isinstance(self._payload, Payload) and self._payload.is_large:
             await super()._compile(slices)
 
     def _is_running(self) -> bool:
@@ -248,7 +252,7 @@ class SimulatedIsland(Island):
         found: bool | None = None,
         outer_state: OuterState | None = None,
     ) -> PyTree:
-        """As `Island.join`."""
+        """Join the run in virtual time, as `Island.join` does."""
         self._exchange.prepare(state, outer_state)
         receiver = self._receiver(state, clock is not None, None)
         await self._open(clock, receiver.like.slices())
@@ -260,7 +264,7 @@ class SimulatedIsland(Island):
         return state
 
     async def finished(self, params: PyTree, model_state: PyTree = None, *, within: float = 60.0) -> Ending:
-        """As `Island.finish`."""
+        """End the run with the mean of all islands in virtual time, as `Island.finish` does."""
         self._raise_if_over()
         settling = self._spawn(self._settle(within))
         while not settling.done():
@@ -272,11 +276,11 @@ class SimulatedIsland(Island):
         return self._ending(params, model_state, like, agreed)
 
     async def left(self) -> None:
-        """As `Island.leave`."""
+        """Leave the run in virtual time, as `Island.leave` does."""
         await self._leave()
 
     def kill(self) -> None:
-        """End this life without a word, as SIGKILL does."""
+        """Stop this island without telling its peers, as SIGKILL does."""
         for task in self._tasks:
             task.cancel()
         self.network.hang_up(self.name)

@@ -1,4 +1,4 @@
-"""One view of all islands of a run."""
+"""The status of all islands of a run, as JSON and as tables for the terminal."""
 
 import json
 import shutil
@@ -30,7 +30,7 @@ EVENTS = {
 
 
 def ask(roster: Roster, tls: Tls | None) -> dict[str, Head]:
-    """What each island says. Raises `ValueError` if the roster cannot be read."""
+    """Fetch the status of each island. Raises `ValueError` if the roster cannot be read."""
     try:
         return look(roster, tls=tls, timeout=TIMEOUT)
     except OSError as error:
@@ -53,7 +53,7 @@ def watch(show: Callable[[], str], every: float) -> str:
 
 
 def overview(said: Mapping[str, Head]) -> dict[str, Any]:
-    """What `look` has found, and what follows from it: participation, and examples delivered, in total and by island.
+    """Combine the islands' statuses, and add participation and sample counts, in total and by island.
 
     `gone` has the islands of the clock that are no longer in the roster, and `callers` those that only dial out.
 
@@ -80,7 +80,7 @@ def overview(said: Mapping[str, Head]) -> dict[str, Any]:
 
 
 def _sites(said: Mapping[str, Head]) -> dict[str, Head]:
-    """The figures that each island tells; of one that does not answer, those that its peers have heard."""
+    """Return the metrics that each island reports; for a silent one, those that its peers have last heard."""
     sites = {}
     for head in said.values():
         for name, row in as_dict(head.get("census")).items():
@@ -91,7 +91,7 @@ def _sites(said: Mapping[str, Head]) -> dict[str, Head]:
 
 
 def _callers(said: Mapping[str, Head]) -> set[str]:
-    """The peers of which some island has no address."""
+    """Return the islands that only dial out: the peers of which some island has no address."""
     found = set()
     for head in said.values():
         if isinstance(head.get("members"), list) and isinstance(head.get("addresses"), dict):
@@ -100,7 +100,7 @@ def _callers(said: Mapping[str, Head]) -> set[str]:
 
 
 def as_text(found: Mapping[str, Any]) -> str:
-    """An `overview` as text."""
+    """Format an `overview` as tables, followed by lines about links and errors."""
     islands, gone = found["islands"], found["gone"]
     answer = {name: head for name, head in islands.items() if "error" not in head}
     title = f"{len(answer)} of {len(islands)} islands in the roster answer; delivered in all: {found['delivered']:,.0f}"
@@ -119,7 +119,7 @@ def as_text(found: Mapping[str, Any]) -> str:
 
 
 def _site_table(sites: Mapping[str, Head]) -> tuple[tuple[str, ...], Sequence[tuple[str, ...]]]:
-    """Only outer steps measure shares."""
+    """Return header and rows of the table of the sites' data. Only DiLoCo measures actual share and goodput."""
     is_measured = any("goodput" in site for site in sites.values())
     columns = {key: form for key, form in SITES.items() if is_measured or key not in ("actual_share", "goodput")}
     rows = [(short(name), *(_shown(site, *column) for column in columns.items())) for name, site in sites.items()]
@@ -127,6 +127,7 @@ def _site_table(sites: Mapping[str, Head]) -> tuple[tuple[str, ...], Sequence[tu
 
 
 def _outer_steps(name: str, head: Head) -> list[str]:
+    """Describe an island's DiLoCo period, goodput and faults in one or two lines."""
     held = f"; the model holds {_shown(head, 'goodput', '.0%')} of them" if head.get("goodput") is not None else ""
     figures = head | as_dict(head.get("counts"))
     events = [f"{what} {_shown(figures, key, ',.0f')}" for key, what in EVENTS.items() if figures.get(key)]
@@ -135,6 +136,7 @@ def _outer_steps(name: str, head: Head) -> list[str]:
 
 
 def _link(name: str, peer: str, head: Head) -> str:
+    """Describe the bandwidth and the round-trip time of a link in one line."""
     achieved = _shown(head.get("achieved_rates"), peer, ",.1f")
     rate = _shown(head.get("rates"), peer, ",.1f")
     round_trip = _shown(head.get("round_trips"), peer, ",.0f", unit=1e-3)
@@ -142,12 +144,13 @@ def _link(name: str, peer: str, head: Head) -> str:
 
 
 def _shown(said: Any, key: str, form: str, unit: float = 1.0) -> str:
+    """Format a number in a peer's dict, or return "-" if there is none."""
     value = as_dict(said).get(key)
     return f"{value / unit:{form}}" if _is_number(value) else "-"
 
 
 def _row(head: Head) -> tuple[str, ...]:
-    """An island's row in the table. Values from other islands may have any type."""
+    """Format an island's row of the status table. Values from other islands may have any type."""
     numbers = [("steps", ",.0f"), ("total", ",.0f"), ("age", ".1f"), ("participation", ".0%"), ("delivered", ",.0f")]
     shown = [f"{head.get(key):{form}}" if _is_number(head.get(key)) else "-" for key, form in numbers]
     shown[2] += " s" if shown[2] != "-" else ""

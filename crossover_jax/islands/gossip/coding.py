@@ -26,16 +26,20 @@ class Vector(NamedTuple):
 
     @property
     def is_narrowed(self) -> bool:
+        """Whether the values are sent in fewer bits than their dtype has."""
         return self.wire.is_narrower(jax.ShapeDtypeStruct((1,), self.dtype))
 
     @property
     def block(self) -> int:
-        """How many values share a scale."""
+        """The number of values that share a quantization scale."""
         return BLOCK if self.wire.name in LARGEST and self.is_narrowed else 1
 
     @property
     def offsets(self) -> list[int]:
-        """Where each box begins. A leaf begins a block: with its neighbour's scale, equal leaves would not stay so."""
+        """The position at which each leaf slice begins in the vector.
+
+        A leaf begins a new quantization block: with its neighbour's scale, equal leaves would not stay equal.
+        """
         offsets = []
         end = 0
         for before, box in zip((None, *self.boxes), self.boxes, strict=False):
@@ -47,7 +51,7 @@ class Vector(NamedTuple):
 
     @property
     def row(self) -> jax.ShapeDtypeStruct:
-        """One row, before it is encoded."""
+        """The shape and dtype of one device's row of the vector, before encoding."""
         length = -(-(self.offsets[-1] + self.boxes[-1].size) // self.rows)
         if self.rows > 1:
             length += -length % self.block
@@ -55,10 +59,11 @@ class Vector(NamedTuple):
 
     @property
     def bits(self) -> jax.ShapeDtypeStruct:
-        """One row, encoded."""
+        """The shape and dtype of one device's row of the vector, after encoding."""
         return _bits(self.wire, self.row)
 
     def encode(self, parts: Sequence[jax.Array]) -> jax.Array:
+        """Pad and concatenate the leaf slices, and encode them for sending."""
         ends = [*self.offsets[1:], self.rows * self.row.size]
         padded = [
             jnp.pad(part.reshape(-1).astype(self.dtype), (0, end - offset - part.size))
@@ -70,22 +75,22 @@ class Vector(NamedTuple):
         return jax.vmap(functools.partial(_encode, self.wire))(vector.reshape(self.rows, -1))
 
     def decode(self, bits: jax.Array) -> jax.Array:
+        """Decode received bits into a flat vector, in float32 or wider."""
         decode = functools.partial(self.wire.decode, x=self.row)
         vector = decode(bits) if self.rows == 1 else jax.vmap(decode)(bits).reshape(-1)
         return vector.astype(widened(self.dtype))
 
     def mixed(self, offered: np.ndarray, mine: np.ndarray, theirs: np.ndarray, fraction: float = 0.5) -> Any:
-        """The row offered + fraction (theirs − mine), encoded, on the host."""
+        """Compute offered + fraction (theirs − mine) for one encoded row, on the host."""
         if not self.is_narrowed:
             wide = widened(self.dtype)
             return (offered + (theirs.astype(wide) - mine.astype(wide)) * fraction).astype(mine.dtype)
-        with jax.default_device(
-            cpu_device()
-        ):  # an accelerator would first finish all steps that the loop has dispatched
+        # An accelerator would first finish all steps that the loop has dispatched.
+        with jax.default_device(cpu_device()):
             return _mix(self.wire, self.row, offered, mine, theirs, fraction)
 
     def largest(self, bits: np.ndarray) -> float:
-        """The largest magnitude in an encoded row; NaN or infinite if one of its numbers is."""
+        """Return the largest magnitude in an encoded row; NaN or infinite if one of its numbers is."""
         most = 1
         if not self.is_narrowed:
             dtype = np.zeros(0, self.dtype).real.dtype
@@ -108,7 +113,7 @@ Program = tuple[tuple[Vector, ...], ...]  # the segments that are packed, and ad
 def packer(
     program: Program, shardings: tuple[Any, ...], of_references: tuple[Any, ...], of_bits: Any
 ) -> jax.stages.Wrapped:
-    """`pack(leaves, references, shift)`: the bits of each segment, of leaf − reference where there is one.
+    """Build the jitted `pack(leaves, references, shift)`, which encodes segments, as deltas if they have references.
 
     `shift` is None, or moves every box. So the equal boxes of a large leaf share one program.
     """
@@ -128,7 +133,9 @@ def packer(
 
 @functools.lru_cache(256)
 def adder(program: Program, shardings: tuple[Any, ...], donate: bool) -> jax.stages.Wrapped:
-    """`add(leaves, mine, theirs, fractions, shift)`: leaves + fraction (theirs − mine), and each ‖theirs − mine‖².
+    """Build the jitted function that adds fraction × (theirs − mine) to the leaves.
+
+    `add(leaves, mine, theirs, fractions, shift)` also returns each segment's ‖theirs − mine‖².
 
     There is a fraction for each row and segment, because the hosts of an island meet different peers.
     """
@@ -155,12 +162,15 @@ def adder(program: Program, shardings: tuple[Any, ...], donate: bool) -> jax.sta
 
 
 def _read(leaf: jax.Array, box: Box, shift: Any, sharding: Any) -> jax.Array:
+    """Slice a box out of a leaf, at the traced position `shift` if there is one."""
     if box.shape == leaf.shape:
         return leaf
     return leaf[box.slices] if shift is None else shards.read(leaf, shift, box.shape, sharding)
 
 
 def _moved(leaf: jax.Array, move: jax.Array, box: Box, shift: Any, sharding: Any) -> jax.Array:
+    """Return the leaf with `move` added to the elements of a box."""
+
     def plus(values: jax.Array, move: jax.Array) -> jax.Array:
         return (values.astype(move.dtype) + move).astype(values.dtype)
 
@@ -170,7 +180,7 @@ def _moved(leaf: jax.Array, move: jax.Array, box: Box, shift: Any, sharding: Any
 
 
 def _encode(wire: Wire, row: jax.Array) -> jax.Array:
-    """Integers cannot say NaN, so their scales do: then the others refuse the segment."""
+    """Encode a row. If it is not finite, its quantization scales become NaN, so that peers refuse the segment."""
     bits = wire.encode(row)
     if wire.name not in LARGEST or not wire.is_narrower(row):
         return bits
@@ -186,5 +196,6 @@ def _bits(wire: Wire, row: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
 def _mix(
     wire: Wire, row: jax.ShapeDtypeStruct, offered: jax.Array, mine: jax.Array, theirs: jax.Array, fraction: float
 ) -> jax.Array:
+    """Decode three rows, and encode offered + fraction (theirs − mine)."""
     x, a, b = (wire.decode(bits, row) for bits in (offered, mine, theirs))
     return _encode(wire, (x + (b - a) * fraction).astype(row.dtype))

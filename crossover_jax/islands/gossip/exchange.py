@@ -51,29 +51,36 @@ class Gossip:
         node.handlers.add_to_status(lambda: {"distance": self._distance})
 
     def compilations(self) -> list[Callable[[], Any]]:
+        """Return functions that compile the programs that pack and add segments."""
         kinds = self._payload.kinds() if self._hosts.count == 1 else ()
         return [functools.partial(self._payload.compile, k, donate=self._donate) for k in kinds]
 
     def prepare(self, state: PyTree, outer_state: object) -> None:
+        """Raise `ValueError` if `join` was given an outer state, which only DiLoCo has."""
         del state
         if outer_state is not None:
             raise ValueError("`outer_state` must be None for gossip, which has none: pass `algorithm=Diloco()` too.")
 
     def outer_state(self) -> None:
+        """Return None: gossip adds nothing to a checkpoint."""
         return None
 
     def count(self, delivered: float) -> float:
+        """Return `delivered` as it is: in gossip, every sample counts towards the run's progress."""
         return delivered
 
     def begin(self, leaves: Sequence[Any] | None, is_taken: bool, outer_state: object) -> None:
+        """Withdraw the segments on offer after a join, which may have replaced the parameters."""
         del leaves, is_taken, outer_state
         self._node.ledger.outdate(self._number + 1)
         self._is_measured = False
 
     async def run(self) -> None:
+        """Exchange segments with the peers, forever."""
         await (self._node.gossip() if self._sweep is None else self._sweep.run())
 
     def receive(self, params: PyTree, delivered: float) -> PyTree:
+        """Return the parameters, moved towards the peers' segments that have arrived."""
         del delivered
         if not self._is_measured:
             self._is_measured = True
@@ -83,6 +90,7 @@ class Gossip:
         return params
 
     def offer(self, params: PyTree) -> None:
+        """Encode the parameters and pass them to the network thread, unless it is still copying the last ones."""
         if self._hosts.count > 1 or not self._is_publishing:
             packed = self._payload.pack(params, self._lacking() if self._wanted is None else self._wanted)
             if not self._is_publishing:
@@ -90,14 +98,17 @@ class Gossip:
                 self._start(self._publish(self._number, packed))
 
     async def settle(self, within: float) -> None:
+        """Wait until every exchange in flight is committed or aborted."""
         del within  # islands that train on exchange no more with this one
         while self._node.ledger.is_busy:
             await asyncio.sleep(self._pause / 10)
 
     def catch_up(self, params: PyTree) -> PyTree:
+        """Return the parameters as they are: `last` applies what arrives at the end of the run."""
         return params
 
     def last(self, params: PyTree) -> PyTree:
+        """Apply all remaining exchanges, and return the parameters for the final average."""
         ledger = self._node.ledger
         arrived = ledger.take(self._number + 1)
         if arrived or self._hosts.count > 1:
@@ -105,10 +116,11 @@ class Gossip:
         return params
 
     def references(self) -> References:
+        """Return host copies of the initial weights, against which the final average sends deltas."""
         return References(self._payload.references_on_host())
 
     def _add_arrived(self, params: PyTree) -> tuple[PyTree, set[int] | None]:
-        """The parameters plus what has arrived; and the segments to pack, if several hosts had to agree on them."""
+        """Apply the committed exchanges. Also return the segments to pack, if several hosts had to agree on them."""
         ledger = self._node.ledger
         agreed = wanted = None
         if self._sweep is not None and self._hosts.count > 1:
@@ -122,7 +134,7 @@ class Gossip:
         return params, wanted
 
     def _lacking(self) -> list[int]:
-        """The segments of a large model that are about to be sent, and are not packed yet."""
+        """Return the segments of a large model that are about to be sent, and are not packed yet."""
         wanted = self._sweep.wanted if self._sweep is not None else ()
         return [segment for segment in wanted if not self._node.ledger.is_packed(segment)]
 
@@ -138,6 +150,7 @@ class Gossip:
             self._distance = distance if math.isfinite(distance) else None
 
     async def _publish(self, number: int, packed: list[Segment | None]) -> None:
+        """Copy encoded segments to the host, and offer them to the peers."""
         try:
             publication = await self._node.blocking(self._publication, number, packed)
             self._node.publish(publication, self._sweep.wanted if self._sweep is not None else ())

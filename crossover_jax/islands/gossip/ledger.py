@@ -29,7 +29,7 @@ class Arrival(NamedTuple):
 
 
 class Ledger:
-    """One island's side of all exchanges.
+    """Tracks an island's gossip exchanges as transactions, which are reserved and then committed or aborted.
 
     An exchange has an id, and a segment takes part in one exchange at a time. An offered segment includes every
     difference so far: those added before it was packed and, through `mixed`, those still to be added. Exchanges of
@@ -51,7 +51,7 @@ class Ledger:
         self._lock = threading.Lock()
 
     def publish(self, publication: Publication, kept: Collection[int] = ()) -> None:
-        """Offer this publication instead of the last one; segments reserved from the last one stay reserved.
+        """Replace the encoded parameters on offer. Segments that are reserved from the last ones stay reserved.
 
         The `kept` segments that it lacks are taken over from the last one, if they are complete there.
         """
@@ -65,12 +65,12 @@ class Ledger:
         self.now = publication
 
     def is_packed(self, segment: int) -> bool:
-        """Whether the segment has been packed since its last difference was added."""
+        """Return whether a segment has been encoded anew since its last exchange was applied."""
         now = self.now
         return now is not None and now.segments[segment] is not None and now.number >= self._packed_from[segment]
 
     def is_offered(self, segment: int) -> bool:
-        """Whether `reserve` would succeed."""
+        """Return whether a segment is available for a new exchange."""
         if self.is_closed or segment in self._busy:
             return False
         return self.is_packed(segment) and self._done[segment] < self.rounds
@@ -131,12 +131,15 @@ class Ledger:
             self._outcomes.popitem(last=False)
 
     def arrived(self) -> set[int]:
-        """The segments of which `take` has something."""
+        """Return the segments with committed exchanges that the training loop has yet to apply."""
         with self._lock:
             return {arrival.segment for arrival in self._arrived}
 
     def take(self, next_number: int, only: Collection[int] | None = None) -> list[Arrival]:
-        """What has arrived, or that of `only` some segments: to be added before publication `next_number` is packed."""
+        """Remove and return the committed exchanges, of all segments or of `only` some.
+
+        They must be applied before publication `next_number` is packed.
+        """
         with self._lock:
             taken = [arrival for arrival in self._arrived if only is None or arrival.segment in only]
             self._arrived = [arrival for arrival in self._arrived if only is not None and arrival.segment not in only]
@@ -146,6 +149,6 @@ class Ledger:
             return taken
 
     def outdate(self, next_number: int) -> None:
-        """Offer nothing that was packed before publication `next_number`: the parameters have been replaced."""
+        """Withdraw all segments packed before publication `next_number`, because the parameters have been replaced."""
         with self._lock:
             self._packed_from = [next_number] * len(self._packed_from)

@@ -58,13 +58,13 @@ class GossipNode(Node):
         on_published: Callable[[], None],
         is_offered_again: Callable[[], bool],
     ) -> None:
-        """For whoever chooses segments and peers in the place of `gossip`."""
+        """Register the callbacks of a scheduler that chooses segments and peers in the place of `gossip`."""
         self._on_exchanged = on_exchanged
         self._on_published = on_published
         self._is_offered_again = is_offered_again
 
     def publish(self, publication: Publication, kept: Collection[int] = ()) -> None:
-        """Offer what has just been packed, and the `kept` segments of the last publication."""
+        """Offer newly encoded segments to the peers, together with the `kept` segments of the last offer."""
         self.ledger.publish(publication, kept)
         self.stats.note_publication(publication.number, asyncio.get_running_loop().time())
         self.stats.count_due(len(self.layout.segments) * self.ledger.rounds if self.links.peers else 0)
@@ -77,15 +77,17 @@ class GossipNode(Node):
         self.ledger.is_closed = True
 
     def is_current(self) -> bool:
-        """Whether the last publication is recent enough to be exchanged."""
+        """Return whether the parameters on offer are recent enough to be exchanged."""
         age = asyncio.get_running_loop().time() - self.stats.published_at
         is_withdrawn = self.ledger.is_closed or self.life.is_joining or self.lineage.overtaken_by
         return not is_withdrawn and age <= self.longest_pause
 
     def _reserve(self, segment: int, id: str) -> Publication | None:
+        """Lock a segment for the exchange `id`, and return the parameters on offer; None if it is unavailable."""
         return self.ledger.reserve(segment, id) if self.is_current() else None
 
     def _commit(self, id: str, theirs: Segment, fraction: float, segment: int, peer: str) -> bool:
+        """Queue a peer's segment for the training loop to average in. Return False if the exchange was aborted."""
         if not self.ledger.commit(id, theirs, fraction, again=self._is_offered_again()):
             return False
         self.stats.count_exchanged(1)
@@ -93,12 +95,13 @@ class GossipNode(Node):
         return True
 
     async def gossip(self) -> None:
-        """Exchange every segment of every publication, forever. A peer that hangs delays only one segment."""
+        """Exchange each segment whenever it is offered anew, forever. A peer that hangs delays only one segment."""
         async with asyncio.TaskGroup() as group:
             for segment in range(len(self.layout.segments)):
                 group.create_task(self._gossip_of(segment))
 
     async def _gossip_of(self, segment: int) -> None:
+        """Try peers for one segment whenever it is offered anew, forever."""
         while True:
             published, now = self._published, self.ledger.now
             peers = self._peers(now.number, segment) if now else []
@@ -108,13 +111,14 @@ class GossipNode(Node):
                         break
                     await self.exchange(segment, peer)
                 # A segment that has met no peer by then draws again. Not sooner than asking takes: an asker is busy.
-                wait = max(0.1 * self.stats.last_interval, 4 * self._asking) * self._rng.uniform(0.5, 1.5)
+                wait = max(0.1 * self.stats.last_interval, 4 * self.answer_seconds) * self._rng.uniform(0.5, 1.5)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(wait):
                         await published.wait()
                 peers = deal_again(self.name, self.living(), segment, self._rng, self.links.one_way)
 
     def _peers(self, number: int, segment: int) -> list[str]:
+        """Return the peers to ask for a segment. They are drawn once for each offer of parameters."""
         if self._dealt[0] != number:
             count = len(self.layout.segments)
             self._dealt = number, deal(self.name, self.living(), count, self._rng, self.links.one_way)
@@ -186,7 +190,7 @@ class GossipNode(Node):
         raise LinkError(f"refused: segment {segment} {problem}")
 
     async def _outcome(self, peer: str, id: str, incarnation: int) -> str:
-        """The outcome of an exchange whose last message was lost; aborted if nobody is left who knows it."""
+        """Ask whether a peer has committed an exchange whose last message was lost; aborted if it cannot tell."""
         loop = asyncio.get_running_loop()
         until, wait = loop.time() + self.patience, 0.1
         while loop.time() < until and self.incarnations.get(peer, incarnation) == incarnation:
@@ -203,6 +207,7 @@ class GossipNode(Node):
     # Answering
 
     async def _answer_exchange(self, conversation: Conversation, head: Head) -> None:
+        """Swap a segment with a peer that asks for it, and commit once that peer confirms."""
         segment, id = head["segment"], head["id"]
         round_trip = head.get("round_trip")
         if head["from"] in self.links.callers and is_count(round_trip) and round_trip:  # only who asks can measure it
@@ -228,10 +233,11 @@ class GossipNode(Node):
         await conversation.send({"outcome": outcome})
 
     async def _answer_outcome(self, conversation: Conversation, head: Head) -> None:
+        """Tell a peer whether an exchange was committed. An undecided one is aborted."""
         await conversation.send(self.hello() | {"outcome": self.ledger.abort(head["id"])})
 
 
 def _fraction(weight: float, head: Head) -> float:
-    """How far an island of this weight moves towards the sender of a checked message."""
+    """Return how far an island of this weight moves towards the sender of a checked header."""
     peer_weight = head.get("weight", 1)
     return peer_weight / (weight + peer_weight)

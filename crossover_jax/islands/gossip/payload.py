@@ -33,7 +33,7 @@ class _Group(NamedTuple):
 
 
 class Payload(Parameters):
-    """How a tree of parameters, cut and encoded, travels between islands.
+    """Cuts and encodes a tree of parameters into segments for gossip, and applies those of peers.
 
     A segment is one vector of bits for each dtype of its leaves. With several hosts, it has one such vector for each
     row of `hosts`, and each host sends its own rows. What is sent is a copy, so the parameters may be donated to the
@@ -65,7 +65,7 @@ class Payload(Parameters):
         self._largest = np.zeros(len(segments))  # of each segment, when it was last packed
 
     def _cut(self, cut: Cut) -> tuple[list[list[Box]], bool]:
-        """The boxes of each segment, and whether the model is large."""
+        """Cut the model into segments, each a list of leaf slices. Also return whether the model counts as large."""
         shapes = [leaf.shape for leaf in self.shapes]
         packings = cut.packings(self.names, self.shapes)
         if sum(leaf.size for leaf in self.shapes) <= SMALL * boxes.LARGEST_MESSAGE:
@@ -77,17 +77,20 @@ class Payload(Parameters):
         return boxes.bounded([[i] for i in order], shapes), True
 
     def _vectors(self, segment: Sequence[Box]) -> tuple[Vector, ...]:
+        """Group the leaf slices of a segment into one vector for each dtype."""
         of_dtype: dict[Any, list[Box]] = {}
         for box in segment:
             of_dtype.setdefault(self.shapes[box.leaf].dtype, []).append(box)
         return tuple(Vector(tuple(own), dtype, self._wire, self.hosts.rows) for dtype, own in of_dtype.items())
 
     def _grouped(self, segments: Sequence[Sequence[Box]]) -> list[_Group]:
+        """Assign the segments to compiled programs: one for all of a small model, or one for each of a large one."""
         if not self.is_large:
             return [self._group(range(len(segments)), None)]
         return [self._group(range(k, k + 1), own[0].start if len(own) == 1 else None) for k, own in enumerate(segments)]
 
     def _group(self, segments: range, shift: tuple[int, ...] | None) -> _Group:
+        """Describe the program for these segments, with leaves renumbered so that equal segments share it."""
         leaves = list(dict.fromkeys(box.leaf for k in segments for vector in self.vectors[k] for box in vector.boxes))
         numbers = {leaf: number for number, leaf in enumerate(leaves)}
 
@@ -98,20 +101,22 @@ class Payload(Parameters):
         return _Group(segments, leaves, tuple(tuple(map(renumbered, self.vectors[k])) for k in segments), shift)
 
     def _groups_of(self, segments: Collection[int] | None) -> list[_Group]:
+        """Return the groups whose programs pack these segments; all groups for None."""
         if segments is None or not self.is_large:
             return self._groups
         return [self._groups[k] for k in sorted(segments)]
 
     def kinds(self) -> list[int]:
-        """One segment for each program."""
+        """Return one representative segment for each distinct program that must be compiled."""
         kinds = {(group.program, *self._like(group)): group.segments.start for group in self._groups}
         return sorted(kinds.values())
 
     def _like(self, group: _Group) -> list[jax.ShapeDtypeStruct]:
+        """Return the shapes, dtypes and shardings of a group's leaves."""
         return [self.shapes[i].update(sharding=self.shardings[i]) for i in group.leaves]
 
     def compile(self, k: int, *, donate: bool) -> None:
-        """Compile what packs and adds segment `k`, one of `kinds`, on one host, for leaves that lie as in `like`."""
+        """Compile the programs that pack and add segment `k` of `kinds`, for one host and the shardings of `like`."""
         group = self._groups[k]
         leaves = self._like(group)
         references = [self._reference.leaves[i] for i in group.leaves]
@@ -122,11 +127,12 @@ class Payload(Parameters):
         add.lower(leaves, bits, bits, fractions, group.shift).compile()
 
     def _packer(self, group: _Group, leaves: Sequence[Any], references: Sequence[Any]) -> jax.stages.Wrapped:
+        """Return the jitted function that encodes a group's segments, for the shardings of these arrays."""
         shardings, of_references = (tuple(map(named_sharding, arrays)) for arrays in (leaves, references))
         return coding.packer(group.program, shardings, of_references, self.hosts.along)
 
     def pack(self, params: PyTree, wanted: Collection[int] | None = None) -> list[Segment | None]:
-        """The encoded segments, still on the devices. Of a large model, those that are not `wanted` are None."""
+        """Encode the parameters as segments on the devices. Of a large model, those not `wanted` are None."""
         leaves = self.leaves_of(params)
         packed: list[Segment | None] = [None] * len(self.vectors)
         for group in self._groups_of(wanted):
@@ -145,7 +151,9 @@ class Payload(Parameters):
         *,
         donate: bool = False,
     ) -> tuple[PyTree, Squares]:
-        """The parameters plus every arrival's fraction of theirs − mine; ‖theirs − mine‖² of each segment's first.
+        """Add each exchange's fraction × (theirs − mine) to the parameters, and return them with squared distances.
+
+        These are the ‖theirs − mine‖² of each segment's first arrival.
 
         A segment has at most `rounds` arrivals. To stay in step, several hosts add that many to each `agreed` segment,
         if need be zeros. With `donate` the leaves are changed in place; without it, those that change are copied once.
@@ -171,7 +179,7 @@ class Payload(Parameters):
         return self.with_leaves(params, leaves), squares
 
     def _sides(self, group: _Group, arrivals: Sequence[Sequence[Arrival]], turn: int) -> tuple[list, list, Any]:
-        """Our bits, theirs and the fraction of each segment's arrival number `turn`; zeros if it has fewer."""
+        """Collect our bits, the peer's and the mixing fraction of each segment's `turn`-th exchange, or zeros."""
         mine = []
         theirs = []
         fractions = []
@@ -188,7 +196,7 @@ class Payload(Parameters):
         return mine, theirs, self.hosts.with_rows(by_row)
 
     def references_on_host(self) -> list[np.ndarray | None]:
-        """A copy of the reference of each leaf whose differences the wire rounds. All hosts must call this."""
+        """Copy the reference weights of the quantized leaves to the host. All hosts must call this."""
         return [
             self.hosts.copied([reference])[0] if reference is not None and self._wire.is_narrower(leaf) else None
             for leaf, reference in zip(self.shapes, self._reference.leaves, strict=True)
@@ -200,14 +208,14 @@ class Payload(Parameters):
             self._largest[:] = largest_of(self.leaves_of(params))
 
     def scale(self, segments: Sequence[Segment | None]) -> float:
-        """The largest magnitude in the model, after these segments have been packed: what peers are compared with."""
+        """Update and return the model's largest magnitude, by which implausible segments of peers are refused."""
         for k, segment in enumerate(segments):
             if segment is not None:
                 self._largest[k] = self.largest(k, segment)
         return float(self._largest.max(initial=self._reference.largest))  # differences begin at zero
 
     def mixed(self, k: int, offered: Segment, mine: Segment, theirs: Segment, fraction: float = 0.5) -> Segment:
-        """The sum offered + fraction (theirs − mine), encoded, on the host: what the next peer is offered."""
+        """Compute offered + fraction (theirs − mine) for an encoded segment on the host, to offer to the next peer."""
         return tuple(
             np.concatenate(
                 [
@@ -219,7 +227,7 @@ class Payload(Parameters):
         )
 
     def largest(self, k: int, segment: Segment) -> float:
-        """The largest magnitude among the numbers of segment `k`; NaN or infinite if one of them is."""
+        """Return the largest magnitude among the numbers of segment `k`; NaN or infinite if one of them is."""
         vectors = zip(self.vectors[k], segment, strict=True)
         return float(np.max([vector.largest(row) for vector, bits in vectors for row in self._rows(bits)], initial=0))
 

@@ -13,7 +13,7 @@ TRIES = 4  # peers that are asked for a segment of one publication
 def deal(
     name: str, living: Sequence[str], num_segments: int, rng: np.random.Generator, one_way: Collection[str] = ()
 ) -> list[list[str]]:
-    """For each segment, the peers that the island `name` asks, in order; none if it waits to be asked.
+    """Draw, for each segment, the peers that the island `name` asks in turn; none if it waits to be asked.
 
     An asking island is busy. So for each segment about half of the islands ask and half listen, drawn again each time.
     Of two islands, always the same one asks for a segment; otherwise each would find the other busy. The peers in
@@ -39,16 +39,17 @@ def deal(
 def deal_again(
     name: str, living: Sequence[str], segment: int, rng: np.random.Generator, one_way: Collection[str] = ()
 ) -> list[str]:
-    """The same for one segment that has met no peer yet, in random order."""
+    """Draw new peers to ask, in random order, for one segment that has not been exchanged yet."""
     mine = _asked(name, [living[i] for i in rng.permutation(len(living))], segment, one_way)
     return mine[:TRIES] if living and rng.random() < len(mine) / len(living) else []
 
 
 def _asked(name: str, order: Sequence[str], segment: int, one_way: Collection[str]) -> list[str]:
+    """Select the peers with which this island is the one to begin a segment's exchange."""
     return [peer for peer in order if peer in one_way or asks(name, peer, segment)]
 
 
 def asks(one: str, other: str, segment: int) -> bool:
-    """Whether island `one` asks `other` for a segment; if not, `other` asks `one`."""
+    """Return whether island `one` asks `other` for a segment; if not, `other` asks `one`."""
     pair = f"{segment} {min(one, other)} {max(one, other)}".encode()
     return bool(hashlib.sha256(pair).digest()[0] & 1) == (one < other)

@@ -1,4 +1,4 @@
-"""The weights that all islands began from: checked, kept, and told from any others by a digest."""
+"""The initial weights that all islands share, against which gossip sends weight deltas."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -24,7 +24,7 @@ class Reference(NamedTuple):
 def reference_of(
     tree: PyTree, names: Sequence[str], shapes: Sequence[tuple[int, ...]], *, is_seeded: bool = False
 ) -> Reference:
-    """A copy of `tree`, which may be donated afterwards. Raises `ValueError` unless it fits the leaves that travel.
+    """Copy and hash the initial weights, which may then be donated. Raises `ValueError` if they do not fit.
 
     Numbers drawn from a seed may differ in their last bits between kinds of devices. That does no harm, because an
     exchange keeps the sum under any references. So with `is_seeded`, the digest has only their signs and their scale.
@@ -51,7 +51,7 @@ def reference_of(
 
 
 def largest_of(leaves: Sequence[Any]) -> float:
-    """The largest magnitude in all leaves; NaN if one has any. One by one, so that equal shapes share a program."""
+    """Return the largest magnitude in all leaves, or NaN. It goes leaf by leaf, so equal shapes share a program."""
     return float(np.max([float(_largest(leaf)) for leaf in leaves]))
 
 

@@ -24,6 +24,8 @@ FEWEST = 2  # segments in the window, however slow the link
 
 @dataclasses.dataclass
 class _Appointment:
+    """An agreement with a peer that both pack a segment and then exchange it."""
+
     peer: str
     made_at: float
     not_before: float = 0.0
@@ -31,7 +33,7 @@ class _Appointment:
 
 
 class Sweep:
-    """Which segments of a large model are packed, and with whom they are exchanged.
+    """Schedules which segments of a large model are packed, and with whom they are exchanged.
 
     An island proposes the segments that have waited longest, and a peer accepts some of them. Both pack them at their
     next step, and the proposer asks for the exchange. The *window*, the number of such appointments, is what the links
@@ -57,7 +59,7 @@ class Sweep:
         )
 
     async def run(self) -> None:
-        """Propose and exchange, forever."""
+        """Propose segments to the peers and exchange those that they accept, forever."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_exchanging(group))
             while True:
@@ -74,12 +76,14 @@ class Sweep:
                 await self._wait()
 
     def _window(self) -> int:
+        """Return how many segments may be scheduled at once, by the links' throughput and the buffer."""
         links = self._node.links
         in_flight = sum(map(links.bytes_in_flight, links.peers))
         carried = 2 * links.meter.rate * self._node.stats.interval + 2 * TRIPS * in_flight
         return min(FEWEST + math.ceil(carried / self._size), self._most)
 
     def _change(self) -> None:
+        """Update the set of segments that the training loop should pack, and wake the waiting tasks."""
         self.wanted = frozenset([*self._asked, *self._promised])
         if self.wanted and self._window() >= len(self._queue):  # each is due again before a proposal could return
             self.wanted = frozenset(self._queue)
@@ -87,14 +91,17 @@ class Sweep:
         self._changed = asyncio.Event()
 
     def _pause(self) -> float:
+        """Draw the seconds until the next attempt: about a tenth of a step."""
         return min(0.1 * self._node.stats.interval, 1.0) * self._rng.uniform(0.5, 1.5)
 
     async def _wait(self) -> None:
+        """Sleep until the schedule changes, or the next attempt is due."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._pause()):
                 await self._changed.wait()
 
     def _exchanged(self, segment: int, peer: str) -> None:
+        """Move an exchanged segment to the back of the queue, and remove it from the schedule."""
         self._queue[segment] = self._queue.pop(segment)
         for appointments in (self._asked, self._promised):
             if segment in appointments and appointments[segment].peer == peer:
@@ -102,7 +109,7 @@ class Sweep:
         self._change()
 
     def _expire(self) -> None:
-        """Drop the appointments with peers that are gone, and those that have not come about for long."""
+        """Cancel the scheduled exchanges with peers that are gone, and those that are long overdue."""
         node = self._node
         oldest = asyncio.get_running_loop().time() - node.longest_pause
         away = node.links.members.keys() - node.living()
@@ -118,7 +125,10 @@ class Sweep:
     # Asking
 
     def _shares(self) -> Mapping[str, int]:
-        """How many more segments to propose to whom. Those with the fewest come first: a slow peer keeps its own."""
+        """Return how many more segments to propose to each peer. Those with the fewest scheduled come first.
+
+        So a slow peer holds up only its own segments.
+        """
         node = self._node
         peers = [str(peer) for peer in self._rng.permutation(node.living()) if peer not in self._proposing]
         if not peers or not node.is_current():
@@ -135,6 +145,7 @@ class Sweep:
         return shares
 
     async def _propose(self, peer: str) -> None:
+        """Propose segments to a peer, and schedule those that it accepts."""
         count, proposed = self._proposing[peer]
         kept = [segment for segment, appointment in self._asked.items() if appointment.peer == peer]
         prepared = []
@@ -156,6 +167,7 @@ class Sweep:
         del self._proposing[peer]
 
     async def _keep_exchanging(self, group: asyncio.TaskGroup) -> None:
+        """Start each scheduled exchange as soon as it is ready, forever."""
         while True:
             segment = self._next(asyncio.get_running_loop().time())
             if segment is None:
@@ -165,6 +177,7 @@ class Sweep:
                 group.create_task(self._exchange(segment, self._asked[segment]))
 
     async def _exchange(self, segment: int, appointment: _Appointment) -> None:
+        """Try a scheduled exchange. If it fails, postpone it and the later ones with that peer."""
         took_place = await self._node.exchange(segment, appointment.peer)
         appointment.is_under_way = False
         if not took_place:  # the peer has not packed it yet, nor what was agreed later
@@ -175,6 +188,7 @@ class Sweep:
         self._change()
 
     def _next(self, now: float) -> int | None:
+        """Return a scheduled segment that is packed and whose link has room, or None."""
         under_way = collections.Counter(each.peer for each in self._asked.values() if each.is_under_way)
         living = self._node.living()
         waiting = {peer: round(TRIPS * self._node.links.bytes_in_flight(peer) / self._size) for peer in living}

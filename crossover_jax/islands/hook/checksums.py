@@ -12,7 +12,9 @@ from crossover_jax._base.leaves import PyTree, arrays_of
 
 
 def checksum(tree: PyTree, *, with_positions: bool = False) -> int:
-    """Of the bits of all numbers. All hosts must call this. Islands of 0.8 know only the form without positions.
+    """Hash the bits of all numbers in a tree, on the devices.
+
+    All hosts must call this. Islands of 0.8 know only the form without positions.
 
     >>> checksum({"w": jnp.ones(3)}) == checksum([np.ones(3)]) != checksum([np.ones(3) + 1e-6])
     True

@@ -29,7 +29,7 @@ VARIABLES: dict[str, tuple[str, Callable[[str], Any], str]] = {
 
 
 def arguments_in(environment: Mapping[str, str]) -> dict[str, Any]:
-    """The arguments of `Member`. An empty variable counts as unset. Raises `ValueError`."""
+    """Read the arguments of `Member` from environment variables. An empty one counts as unset. Raises `ValueError`."""
     given = {key.removeprefix(PREFIX): text for key, text in environment.items() if key.startswith(PREFIX) and text}
     if missing := [PREFIX + key for key in REQUIRED if key not in given]:
         raise ValueError(
@@ -49,6 +49,7 @@ def arguments_in(environment: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _argument(key: str, text: str) -> tuple[str, Any]:
+    """Return the name and the value of the argument that one environment variable sets."""
     if key not in VARIABLES:
         raise ValueError(
             f"a variable must end in one of {', '.join(VARIABLES)}, got {PREFIX}{key}: correct or unset it."

@@ -1,4 +1,4 @@
-"""How far an island has run ahead of those with other data. It would draw the model to its own optimum."""
+"""Limits how far an island runs ahead of those with other data. It would draw the model to its own optimum."""
 
 import collections
 from collections.abc import Collection, Mapping
@@ -25,7 +25,7 @@ class Lead:
         self._stepped_at: dict[str, float] = {}
 
     def awaited(self, counts: Mapping[str, float], peers: Collection[str], now: float) -> list[str]:
-        """Those of `peers` that must step first, by the `counts` of the run's clock."""
+        """Return the peers that are so many steps behind that this island must wait for them."""
         before, steps = self._steps, steps_by_island(counts)
         self._steps = steps
         for peer in peers:
@@ -41,7 +41,7 @@ class Lead:
 
 
 def steps_by_island(counts: Mapping[str, float]) -> collections.defaultdict[str, float]:
-    """The run's clock has a count for each start of an island."""
+    """Sum each island's steps over all its restarts."""
     steps = collections.defaultdict(float)
     for life, count in counts.items():
         steps[life.rpartition("@")[0]] += count

@@ -123,7 +123,7 @@ class Member:
 
     @classmethod
     def from_env(cls, algorithm: Diloco | None = None) -> Self:
-        """The member that the variables `CJ_ISLAND_*` describe. An `algorithm` replaces theirs. Raises `ValueError`."""
+        """Make a member from the variables `CJ_ISLAND_*`. An `algorithm` replaces theirs. Raises `ValueError`."""
         arguments = arguments_in(os.environ)
         if algorithm is not None:
             arguments["algorithm"] = algorithm
@@ -153,7 +153,7 @@ class Member:
         donate: bool = False,
         schedules: Collection[str] | None = None,
     ) -> State:
-        """The parameters and optimizer state to train on with: a peer's, or these. A new run waits for all islands.
+        """Join the run, and return a peer's parameters and optimizer state, or these. A new run waits for all.
 
         Args:
           params: those that are trained.
@@ -215,7 +215,7 @@ class Member:
         return self._handed_back(state)
 
     def after_step(self, params: PyTree, opt_state: PyTree, steps: int = 1) -> State:
-        """The parameters with what has arrived from peers, and the optimizer state with its schedules at `run_step`.
+        """Exchange with the peers; return the new parameters, and the optimizer state with schedules at `run_step`.
 
         `steps` are the optimizer's updates since the last call: none after a micro-batch, several after a compiled
         loop. An island that was suspended joins again.
@@ -279,6 +279,7 @@ class Member:
         self._island = None
 
     def _exchanged(self, state: State, steps: int) -> State:
+        """Exchange parameters with the peers once, or join again if the state is stale. Return the new state."""
         island = self.island
         try:
             state = island.exchange(state[0], state, delivered=steps), state[1]
@@ -289,6 +290,7 @@ class Member:
         return state
 
     def _handed_back(self, state: State) -> State:
+        """Wait for peers that are too far behind, and set the optimizer's schedules to the run's step."""
         island, lead = self.island, self._lead
         self.run_step = int(island.clock // self.num_islands)
         if lead is not None:
@@ -307,6 +309,7 @@ class Member:
     # The start
 
     def _schedules_in(self, opt_state: PyTree, names: Collection[str] | None) -> Collection[str]:
+        """Return the paths of the counters in `opt_state` that are kept at the run's step."""
         counters.check_counters(opt_state, names or ())
         if self.num_islands == 1:
             return ()
@@ -319,7 +322,7 @@ class Member:
         return names
 
     def _check_num_islands(self, record: dict[str, Any]) -> None:
-        """It is the unit of `run_step`, and decides the shards of the data."""
+        """Raise `ValueError` for a checkpoint of another number of islands, which sets `run_step` and the shards."""
         if record.get("num_islands", self.num_islands) != self.num_islands:
             raise ValueError(
                 f"`num_islands` must be {record['num_islands']}, as in checkpoint {record['step']}, got "
@@ -331,14 +334,20 @@ class Member:
             log.warning(sentence, self.name, len(names), self.num_islands)
 
     def _has_founded(self) -> bool:
-        """Then its initial weights are the checkpoint of step 0, from which the run begins again if nobody has more."""
+        """Return whether this island founded the run in an earlier start.
+
+        Then its initial weights are the checkpoint of step 0, from which the run begins again if nobody has more.
+        """
         roster = self._roster
         if not isinstance(roster, directory) or not (roster.path / "begun").exists():
             return False
         return roster.is_founder(self.name) if self._found is None else self._found
 
     def _check_frozen_weights(self) -> None:
-        """The checksum among the terms ignores positions, and must stay as islands of 0.8 compute it."""
+        """Raise `Mismatch` if a peer's frozen weights have the same values in other positions.
+
+        The checksum among the terms ignores positions, and must stay as islands of 0.8 compute it.
+        """
         own, peers = self._figures["frozen"], self.island.census.entries()
         others = [name for name, peer in peers.items() if not peer.absence and peer.figures.get("frozen", own) != own]
         if _of_first_host(bool(others)):
@@ -354,18 +363,18 @@ class Member:
         self.island.census.tell(self._figures)
 
     def _training(self) -> list[str]:
-        """The peers that are there, and have not ended."""
+        """Return the peers that are there, and have not ended."""
         peers = self.island.census.entries()
         return [name for name, peer in peers.items() if not peer.absence and "has_ended" not in peer.figures]
 
     def _with_steps_left(self) -> set[str]:
-        """The peers that have not ended, also those that are away."""
+        """Return the peers that have not ended, also those that are away."""
         peers = self.island.census.entries()
         known = {*peers, *(life.rpartition("@")[0] for life in self.island.counts)}
         return known - {self.name, *(name for name, peer in peers.items() if "has_ended" in peer.figures)}
 
     def _gathered(self, state: State) -> State:
-        """Before a new run's first step, so that no newcomer waits for its state while the founder compiles."""
+        """Wait for all islands before a new run's first step, or newcomers would wait while the founder compiles."""
         deadline = time.monotonic() + self._wait
 
         def num_missing() -> int:
@@ -379,14 +388,14 @@ class Member:
         return state
 
     def _waited(self, state: State, must_wait: Callable[[], Any]) -> State:
-        """Exchange without a step, which also serves newcomers, while the first host says so and the run goes on."""
+        """Keep exchanging and serving newcomers, without training, while the first host's `must_wait()` holds."""
         while not self.is_done and _of_first_host(bool(must_wait())):
             state = self._exchanged(state, 0)
             time.sleep(POLL)
         return state
 
     def _warn_of_same_data(self, state: State) -> None:
-        """Two islands whose first steps give the same bits have had the same batch."""
+        """Warn if a peer's first step gave the same bits as ours, which means that both had the same batch."""
         if self._first_checksum is not None:
             if (after := checksum(_inexact(state))) != self._first_checksum:
                 self._tell(first_step=after)
@@ -402,15 +411,16 @@ class Member:
 
 
 def _cut_of(params: PyTree) -> Cut:
+    """Choose how gossip splits the parameters: into `SEGMENTS` equal segments, or fewer for a tiny model."""
     rows = jax.device_count() if jax.process_count() > 1 else 1  # that hosts exchange by themselves
     return by_size(min(SEGMENTS, max(sum(map(np.size, _inexact(params))) // rows, 1)))
 
 
 def _inexact(tree: PyTree) -> list[Any]:
-    """Without counters, which advance also in a step that changes nothing."""
+    """Return the floating-point leaves. Counters would advance also in a step that changes nothing."""
     return list(filter(travels, jax.tree.leaves(arrays_of(tree))))
 
 
 def _of_first_host(decision: bool) -> bool:
-    """Hosts hear of their peers at different times, and must act alike."""
+    """Return the first host's decision on all hosts, which hear of their peers at different times."""
     return decision if jax.process_count() == 1 else bool(multihost_utils.broadcast_one_to_all(np.bool_(decision)))

@@ -42,6 +42,7 @@ class Records:
         self._claim()
 
     def _claim(self) -> None:
+        """Mark the checkpoint folder as this island's. Raises `ValueError` if another island uses it."""
         for other in self._root.glob("island-*"):
             if other.name != self._folder.name and (other / "owner").exists():
                 raise ValueError(
@@ -53,7 +54,7 @@ class Records:
             (self._folder / "owner").write_text("")
 
     def write(self, step: int, record: dict[str, Any], outer_state: OuterState | None) -> None:
-        """`record` is JSON, with the island's `life`. All hosts must call this."""
+        """Save a step's JSON `record`, which has the island's `life`, and the outer state. All hosts must call this."""
         self._claim()  # two islands that began at once have not seen each other then
         stem = f"{step}.{record['life']}"
         if outer_state is not None:
@@ -70,7 +71,7 @@ class Records:
                 path.unlink()
 
     def read(self, step: int) -> dict[str, Any]:
-        """The record of this step, or else the last before it: a kill may have come between the two saves. Or {}."""
+        """Load the record of this step, or else the last before it, or {}: a kill may come between the two saves."""
         steps = [int(path.stem) for path in self._folder.glob("*.json") if path.stem.isdigit()]
         if not (earlier := [saved for saved in steps if saved <= step]):
             return {}
@@ -79,7 +80,7 @@ class Records:
         return record if record["step"] == step else record | {"outer": None, "mean_of": None}
 
     def outer_state(self, record: dict[str, Any], params: PyTree) -> OuterState | None:
-        """That of a record, for parameters in any sharding; None unless it is whole."""
+        """Load a record's DiLoCo state, for parameters in any sharding; None if it is incomplete."""
         if not record.get("outer"):
             return None
         likes, tree = jax.tree.flatten(jax.tree.map(lambda leaf: leaf if travels(leaf) else None, arrays_of(params)))
@@ -104,7 +105,7 @@ def _opened(file: Any) -> Any:
 
 
 def _own_shards(outer_state: OuterState) -> Iterator[tuple[str, Any]]:
-    """What this host writes, by field, number of the leaf and box. No value is written twice."""
+    """Yield the shards of the outer state that this host saves, keyed by field, leaf and bounds. None is repeated."""
     for field in FIELDS:
         for number, leaf in enumerate(jax.tree.leaves(getattr(outer_state, field))):
             if isinstance(leaf, jax.Array):
@@ -116,6 +117,7 @@ def _own_shards(outer_state: OuterState) -> Iterator[tuple[str, Any]]:
 
 
 def _box(index: Any, shape: tuple[int, ...]) -> Box:
+    """Convert a shard's index into a start and a stop for each axis."""
     slices = index or [slice(None)] * len(shape)
     return tuple(part.indices(length)[:2] for part, length in zip(slices, shape, strict=True))
 
@@ -125,7 +127,7 @@ def _size(shards: Shards) -> int:
 
 
 def _assembled(shards: Shards, like: Any) -> Any:
-    """Shard by shard: a host may lack the room for a whole model."""
+    """Build a leaf from its saved shards, shard by shard: a host may lack the room for a whole model."""
 
     def values_at(index: Any) -> np.ndarray:
         wanted = _box(index, like.shape)
@@ -142,4 +144,5 @@ def _assembled(shards: Shards, like: Any) -> Any:
 
 
 def _within(box: Box, part: list[tuple[int, int]]) -> tuple[slice, ...]:
+    """Return the slices that select the region `part` from an array that covers `box`."""
     return tuple(slice(start - origin, stop - origin) for (origin, _), (start, stop) in zip(box, part, strict=True))

@@ -17,7 +17,7 @@ CONDITIONAL_STATES = optax.ConditionallyMaskState, optax.ConditionallyTransformS
 
 
 def known_counters(opt_state: PyTree) -> list[str]:
-    """The names of the leaves that optax's types show to be the counters of schedules.
+    """Return the names of the leaves that optax's types show to be the counters of schedules.
 
     >>> known_counters(optax.adamw(optax.linear_schedule(1.0, 0.0, 100)).init(jnp.ones(2)))
     ['2/count']
@@ -37,7 +37,9 @@ def known_counters(opt_state: PyTree) -> list[str]:
 
 
 def unknown_counters(opt_state: PyTree) -> list[str]:
-    """The integers outside of optax's core. A trainer may drop the types, and `optax.contrib` shares its counters.
+    """Return the paths of the integers outside of optax's core states, which a schedule may or may not read.
+
+    A trainer may drop the types, and `optax.contrib` shares its counters.
 
     >>> unknown_counters((optax.adam(0.1).init(jnp.ones(2)), optax.contrib.prodigy().init(jnp.ones(2))))
     ['1/count']
@@ -50,7 +52,7 @@ def unknown_counters(opt_state: PyTree) -> list[str]:
 
 
 def check_counters(opt_state: PyTree, counters: Collection[str]) -> None:
-    """Raise `ValueError` unless these name integers of the state."""
+    """Raise `ValueError` unless all `counters` are paths of integer scalars in the optimizer state."""
     if isinstance(counters, str) or set(counters) - set(_counters(opt_state)):
         raise ValueError(
             f"`schedules` must list integers of `opt_state`, got {counters!r}: choose among {_counters(opt_state)}."
@@ -58,7 +60,7 @@ def check_counters(opt_state: PyTree, counters: Collection[str]) -> None:
 
 
 def at_step(opt_state: PyTree, step: int, counters: Collection[str]) -> PyTree:
-    """The state with these counters at `step`."""
+    """Return the optimizer state with these counters set to `step`."""
     names, leaves, tree = flatten(opt_state)
     for i, (name, leaf) in enumerate(zip(names, leaves, strict=True)):
         if name in counters:  # `full_like` drops the sharding of a weak type

@@ -10,7 +10,7 @@ LEAST_SHARE = 0.8  # of the run's steps
 def shortfalls(
     counts: Mapping[str, float], figures: Mapping[str, Mapping[str, float]], run_step: int, *, is_iid: bool
 ) -> dict[str, str]:
-    """A sentence for each, from the `counts` of the run's clock and what each island has told the census.
+    """Explain, for each island that has contributed too few steps, why. `figures` are the islands' census metrics.
 
     >>> shortfalls({"a@1": 600, "b@1": 200}, {"b": {"ended_at": 200}}, 400, is_iid=False)
     {'b': 'only 200 of its 400 steps count, because it ended at step 200'}

@@ -8,7 +8,7 @@ from crossover_jax.islands.network.transport import Conversation
 
 
 class Comparisons:
-    """Asks each unrelated peer that is heard of, and answers such peers. `Lineage` decides."""
+    """Compares training progress with each peer whose state has another origin. `Lineage` decides who is stale."""
 
     def __init__(self, node: Node, pause: float):
         self._node = node
@@ -19,11 +19,13 @@ class Comparisons:
         node.handlers.add_listener(self._hear)
 
     async def run(self) -> None:
+        """Start a comparison of training progress with each queued peer, forever."""
         async with asyncio.TaskGroup() as group:
             while True:
                 group.create_task(self._ask(await self._strangers.get()))
 
     def _hear(self, head: Head) -> None:
+        """Queue a message's sender for a comparison, unless its state is known to be related to ours."""
         node = self._node
         peer = head["from"]
         if not node.lineage.is_related(head) and peer in node.links.members and peer not in self._pending:
@@ -31,17 +33,20 @@ class Comparisons:
             self._strangers.put_nowait(peer)
 
     def _summary(self) -> Head:
+        """Return the training progress of this island's state for a peer; empty while it joins."""
         node = self._node
         if node.life.is_joining:  # its state is about to change
             return {}
         return node.lineage.summary(node.clock.counts) | {"idle": node.is_idle(asyncio.get_running_loop().time())}
 
     def _conclude(self, ours: Head, theirs: Head) -> None:
+        """Decide which of two states is stale, unless either island has been joining meanwhile."""
         node = self._node
         if ours and "held" in theirs and not node.life.is_joining and node.lineage.branch in ours["branches"]:
             node.lineage.compare(ours, theirs)
 
     async def _ask(self, peer: str) -> None:
+        """Swap summaries of training progress with a peer, and decide whether one of us is stale."""
         try:
             if ours := self._summary():
                 async with self._node.ask(peer, "compare", **ours) as (_, theirs):
@@ -52,6 +57,7 @@ class Comparisons:
         self._pending.remove(peer)
 
     async def _answer(self, conversation: Conversation, head: Head) -> None:
+        """Answer a peer's summary of training progress with ours, and decide whether one of us is stale."""
         ours = self._summary()
         self._conclude(ours, head)
         await conversation.send(self._node.hello() | ours)

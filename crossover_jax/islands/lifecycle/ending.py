@@ -55,7 +55,7 @@ async def agree(
     pause: float,
     waited: float,
 ) -> Agreed:
-    """The mean of `own` and the arrays of the other islands, for which this one has `waited` some seconds already.
+    """Average `own` with the other islands' final arrays. `waited` seconds of the wait for them have passed already.
 
     The leader is the first by name of the islands that all can dial. It waits `within` seconds for those that still
     train, and longer for those that are on their way to the end. Every island decides from the status of the others,
@@ -73,6 +73,7 @@ async def agree(
 async def _agree(
     node: Node, like: Pieces, spread: Spread, reference: str, within: float, pause: float, began: float
 ) -> Agreed:
+    """Poll the peers until this island can lead the final average, take part in it, or fetch its result."""
     now = asyncio.get_running_loop().time
     longest = LONGEST_WAIT * within
     survey = _Survey(node, within)
@@ -125,6 +126,7 @@ async def _agree(
 
 
 def _readiness(node: Node, reference: str) -> Head:
+    """Return the status by which this island tells peers that it is ready for the final average."""
     return {
         "phase": READY,
         "leads": node.is_reachable(),
@@ -136,11 +138,13 @@ def _readiness(node: Node, reference: str) -> Head:
 
 
 def _work_in(ending: Head) -> dict[str, float]:
+    """Return the valid sample counts, by island, in a peer's final status."""
     said = as_dict(ending.get("work")).items()
     return {name: samples for name, samples in said if is_island(name) and is_count(samples)}
 
 
 def _mean_work(works: Mapping[str, Mapping[str, float]], weights: Mapping[str, float]) -> dict[str, float]:
+    """Return how many samples of each island the weighted mean of the islands' models holds."""
     mean: dict[str, float] = collections.defaultdict(float)
     for island, weight in weights.items():
         for name, samples in works[island].items():
@@ -149,6 +153,7 @@ def _mean_work(works: Mapping[str, Mapping[str, float]], weights: Mapping[str, f
 
 
 def _plan(leader: str, endings: Mapping[str, Head]) -> Plan:
+    """Decide which islands enter the final average, with which weights, and which compute a part of it."""
     names = sorted(endings)  # in this order, two leaders of the same islands get the same bits
     late = [name for name in names if endings[name].get("behind") is True]
     if late == names:  # nobody has newer parameters
@@ -165,6 +170,7 @@ def _plan(leader: str, endings: Mapping[str, Head]) -> Plan:
 async def _follow(
     node: Node, survey: "_Survey", spread: Spread, plan: Plan, work: dict[str, float], within: float, pause: float
 ) -> Agreed | None:
+    """Take part in the distributed final average, and return it; None if it fails."""
     node.final.announce({"phase": AVERAGING, "plan": list(plan), "work": work})
     mean = await spread.follow(plan)
     if mean is None:
@@ -186,7 +192,7 @@ def _kept(node: Node, agreed: Agreed) -> Agreed:
 
 
 class _Survey:
-    """What the islands of this run say about their end.
+    """Polls the peers for their progress towards the final average.
 
     One that is silent is believed gone after some tries, and no sooner than after `within` seconds if it has just been
     seen to train: a busy machine may miss a few calls.
@@ -203,18 +209,20 @@ class _Survey:
         self._snapshots: collections.Counter[str] = collections.Counter()  # new ones since it was first asked
 
     async def of(self, peers: Collection[str]) -> dict[str, Head]:
-        """The last word of each peer that is there; it is empty for one that still trains."""
+        """Fetch the final status of each peer that is alive. It is empty for one that still trains."""
         await asyncio.gather(*(self._ask(peer) for peer in peers if self.is_there(peer)))
         return {peer: self._said[peer] for peer in peers if peer in self._said and self.is_there(peer)}
 
     def is_there(self, peer: str) -> bool:
+        """Return whether a peer has answered recently enough to be waited for."""
         return self._misses[peer] < TRIES or self._now() < self._excused_until.get(peer, -math.inf)
 
     def is_on_its_way(self, peer: str) -> bool:
-        """Whether a peer has had no chance yet to act on the clock, which it learns when it is first asked."""
+        """Return whether a peer has stepped too seldom to react to the run's end, of which the first poll tells it."""
         return self._snapshots[peer] < SNAPSHOTS
 
     async def _ask(self, peer: str) -> None:
+        """Fetch and record one peer's final status, or count that it has not answered."""
         try:
             head = await self._node.status(peer)
         except LinkError:
@@ -249,6 +257,7 @@ async def _lead(
     within: float,
     pause: float,
 ) -> Agreed:
+    """Fetch all islands' final parameters, average them here, and serve the mean until all have it."""
     node.final.announce({"phase": AVERAGING})
     total = Mean()
     names = []
@@ -278,6 +287,7 @@ async def _linger(node: Node, survey: _Survey, plan: Plan, within: float, pause:
 
 
 async def _fetch(node: Node, peer: str, what: str, like: Pieces) -> list[np.ndarray] | None:
+    """Fetch a peer's final parameters or mean; None if the link fails or the values are implausible."""
     receiver = Receiver(like)
     try:
         await node.fetch(peer, what, receiver)
@@ -298,6 +308,7 @@ def _names(said: Any) -> list[str]:
 
 
 def _is_plausible(theirs: Sequence[np.ndarray], ours: Sequence[np.ndarray], limit: float) -> bool:
+    """Return whether a peer's arrays are finite and at most `limit` times as large as ours."""
     largest = _largest(theirs)
     return bool(np.isfinite(largest) and not largest > magnitude_limit(_largest(ours), limit))  # ours may be NaN
 
@@ -332,7 +343,7 @@ class Mean:
         return True
 
     def result(self) -> list[np.ndarray]:
-        """The mean, in the dtypes of the first island. It takes the memory of the sums, so call it once."""
+        """Return the mean, in the first island's dtypes. It takes the memory of the sums, so call it once."""
         for total in self._sums:
             total /= self._weight
         return [total.astype(dtype, copy=False) for total, dtype in zip(self._sums, self._dtypes, strict=True)]

@@ -1,4 +1,4 @@
-"""What an island begins with: a peer's state, its own checkpoint, or the run's seed."""
+"""The choice of a joining island's initial state: a peer's, its own checkpoint, or the run's seed."""
 
 import asyncio
 import contextlib
@@ -61,7 +61,7 @@ class Action(enum.Enum):
 
 
 class Deadlines(NamedTuple):
-    """Times of the event loop."""
+    """The times, on the event loop's clock, at which a joining island stops waiting for peers."""
 
     settle: float  # from then on a checkpoint will do, or the seed although a peer is silent
     give_up: float  # later, because whoever founds the run may have started later
@@ -82,7 +82,7 @@ class Poll:
 
     @functools.cached_property
     def states(self) -> dict[str, Counts]:
-        """The counts of the peers whose states are not stale beside another one that runs."""
+        """The sample counts of each peer whose state is not stale compared with the most advanced running one."""
         states = {peer: counts_in(head) for peer, head in self.heads.items()}
         running = [counts for peer, counts in states.items() if self.heads[peer].get("origin")]
         best = max(running, key=lambda counts: sum(counts.values()), default={})
@@ -96,14 +96,14 @@ class Poll:
 
     @property
     def ahead(self) -> list[str]:
-        """The peers beside which this island's own state is stale. Some may be joining themselves."""
+        """The peers that have trained so much more that this island's state is stale. Some may be joining too."""
         if self.counts is None:
             return []
         return [peer for peer, counts in self.states.items() if is_stale(self.counts, counts)]
 
     @property
     def donors(self) -> list[str]:
-        """The peers that are ahead, and those that have met others and lack nothing of this island's state."""
+        """The peers to fetch a state from: those ahead, and established ones that have all of our training."""
         donors = [peer for peer in self.ahead if self.heads[peer].get("origin")]
         for peer, counts in self.states.items():
             if self.heads[peer].get("donor") and peer not in donors and not lead(self.counts or {}, counts):
@@ -112,13 +112,13 @@ class Poll:
 
     @property
     def loners(self) -> list[str]:
-        """The peers that have a state, but have met nobody."""
+        """The peers that have a state, but have neither founded the run nor exchanged with anybody."""
         return [peer for peer in self.states if self.heads[peer].get("origin") and not self.heads[peer].get("donor")]
 
 
 @dataclasses.dataclass
 class Progress:
-    """How far broken transfers of a state have come."""
+    """The progress of interrupted downloads of a state, from which the next one may resume."""
 
     num_pieces: int = 0  # that the next one may keep
     branches: frozenset[int] = frozenset()  # of their last donor
@@ -127,11 +127,14 @@ class Progress:
     record: int = 0  # the most pieces that there ever were
 
     def first_piece(self, donor: Head, now: float) -> int:
-        """Where a transfer goes on. States of unrelated branches, or of distant times, make no model together."""
+        """Return the piece at which a download from `donor` resumes, or 0 if it must start again.
+
+        States of unrelated branches, or of distant times, make no model together.
+        """
         return self.num_pieces if now <= self.expires and not self.branches.isdisjoint(branches_in(donor)) else 0
 
     def note_break(self, donor: Head, num_pieces: int, asked_at: float, now: float, patience: float) -> None:
-        """The pieces are kept for as long as they took to come, and at least for `patience`."""
+        """Record an interrupted download. Its pieces stay valid for as long as they took, and at least `patience`."""
         first = self.first_piece(donor, asked_at)
         if not first:
             self.began = asked_at
@@ -142,7 +145,7 @@ class Progress:
 
 
 def decide(poll: Poll, is_restored: bool, now: float, deadlines: Deadlines) -> Action:
-    """What to do after a poll. `is_restored` says whether this island has a state of the run."""
+    """Choose a joining island's next action after a poll. `is_restored` says whether it has a trained state."""
     if not poll.has_tried_fetching and (poll.donors or _last_resorts(poll, is_restored, now, deadlines)):
         return Action.FETCH
     if is_restored:
@@ -162,14 +165,14 @@ def decide(poll: Poll, is_restored: bool, now: float, deadlines: Deadlines) -> A
 
 
 def _last_resorts(poll: Poll, is_restored: bool, now: float, deadlines: Deadlines) -> list[str]:
-    """A loner's state is only its checkpoint or the seed: it is for an island that has waited and has nothing."""
+    """Return the peers that have only a checkpoint or the seed, once an island without a state has waited in vain."""
     if is_restored or now <= deadlines.settle:
         return []
     return poll.loners
 
 
 def _seems_new(poll: Poll, now: float, deadlines: Deadlines) -> bool:
-    """Whether the run has delivered nothing, as far as anybody tells. A silent peer has until `settle` to object."""
+    """Return whether nobody is known to have trained in this run. A silent peer has until `settle` to object."""
     if poll.has_begun or "roster" in poll.problems:
         return False
     return not poll.problems or now > deadlines.settle
@@ -183,7 +186,7 @@ async def first_state(
     roster: Roster,
     found: bool | None,
 ) -> bool:
-    """Whether `receiver` has taken a peer's state; if not, this island begins with its own.
+    """Fetch a peer's state into `receiver` and return True, or return False to begin with the own state.
 
     The sources, in this order: a peer that is ahead, the own checkpoint, a peer's checkpoint, the seed. Only the
     founder uses the seed, and only if no peer knows of anything that was delivered; a silent one might, and has
@@ -231,7 +234,7 @@ async def first_state(
 
 
 def _place_checkpoint(node: Node, poll: Poll) -> None:
-    """Note which peers this island's own state goes with, and whether the run has ended without it."""
+    """Record which peers the own checkpoint may be averaged with, and whether the run has ended without it."""
     counts = node.lineage.counts
     for peer, theirs in poll.states.items():
         if not is_stale(counts, theirs) and not is_stale(theirs, counts):
@@ -249,7 +252,7 @@ def _deadlines_from(now: float, patience: float) -> Deadlines:
 
 
 def _postponed(deadlines: Deadlines, poll: Poll, now: float, patience: float) -> Deadlines:
-    """An island does not give up while a peer has a state, and settles for nothing less while one is a donor."""
+    """Extend both deadlines while a donor exists, and that for giving up while any peer has a state."""
     if poll.donors:
         return _deadlines_from(now, patience)
     if poll.loners:
@@ -291,7 +294,7 @@ async def poll_peers(
 
 
 async def _check_terms(node: Node, heads: dict[str, Head], problems: dict[str, str]) -> None:
-    """Raise `Mismatch` if none of the peers that are in a run has this island's terms."""
+    """Raise `Mismatch` if no running peer has this island's model, version and required settings."""
     reasons = [_other_terms(node, peer, head) for peer, head in sorted(heads.items()) if head.get("origin")]
     reasons += [why for why in problems.values() if why.endswith(SAME_VERSION)]
     for address, why in problems.items():
@@ -304,6 +307,7 @@ async def _check_terms(node: Node, heads: dict[str, Head], problems: dict[str, s
 
 
 def _other_terms(node: Node, peer: str, head: Head) -> str:
+    """Describe how a peer's required settings or model differ from this island's; empty if they do not."""
     theirs = as_dict(head.get("terms"))
     differences = [
         f"{short(name)} must be as on {peer}, {short(theirs.get(name, 'none'))}, got {node.terms.get(name, 'none')}"
@@ -343,7 +347,7 @@ def _shares_history(counts: Counts, founder: str, status: Head) -> bool:
 async def _fetch(
     node: Node, peers: list[str], receiver: Receiver, poll: Poll, spoiled: dict[str, str], progress: Progress
 ) -> bool:
-    """Whether one of `peers`, asked in turn, has given a state without a NaN. Notes why they did not."""
+    """Ask `peers` in turn for a state without a NaN, and return whether one gave it. Record why others did not."""
     now = asyncio.get_running_loop().time
     for peer in peers:
         checksums = []
@@ -374,12 +378,13 @@ async def _fetch(
 
 
 def _why_none(poll: Poll) -> str:
+    """List why each peer could not give a state, for the message of `NoState`."""
     reasons = dict.fromkeys(poll.heads, "it has none either") | poll.problems
     return "; ".join(f"{peer}: {why}" for peer, why in reasons.items()) or "the roster names no other island"
 
 
 def _state_of(peer: str) -> str:
-    """Under this key a peer's state is noted as spoiled; its link, under its name, may be fine."""
+    """Return the error key for a NaN in a peer's state. Its link, whose key is its name, may be fine."""
     return f"the state of {peer}"
 
 
@@ -389,7 +394,7 @@ def _note(node: Node, problems: dict[str, str], who: str, why: str) -> None:
 
 
 def _unable(head: Head, node: Node) -> str:
-    """Why a peer that answers has no state to give; empty if it may have one."""
+    """Return why a peer that answers cannot give its state; empty if it may."""
     if why := other_run(head, node.layout):
         return f"it has {why}"
     if head.get("ending"):
@@ -400,12 +405,13 @@ def _unable(head: Head, node: Node) -> str:
 
 
 def _newest(head: Head, name: str) -> int:
+    """Return the newest incarnation of the island `name` that a peer's status lists, or 0."""
     found = as_dict(head.get("incarnations")).get(name)
     return found if is_incarnation(found) else 0
 
 
 async def _ask_all(node: Node, problems: dict[str, str]) -> dict[str, Head]:
-    """The status of each other island that answers and whose state is not spoiled; failures go into `problems`."""
+    """Fetch the status of each peer whose state has had no NaN, and record failures in `problems`."""
     found: dict[str, Head] = {}
 
     async def ask(peer: str) -> None:

@@ -1,4 +1,4 @@
-"""Whether the run has gone on too far while one island's training loop stalled."""
+"""Measures how much the peers have trained while one island's training loop stalled."""
 
 import math
 
@@ -21,13 +21,13 @@ class Lag:
         self.begin(0.0)
 
     def begin(self, total: float) -> None:
-        """The island has joined at this clock. Its first step counts as a stall, because it compiles."""
+        """Start measuring at the run's sample count `total`. The first step counts as a stall, because it compiles."""
         self._called_at = -math.inf
         self._total = total
         self._before_stall: float | None = None
 
     def at_call(self, now: float, total: float, interval: float) -> float:
-        """The lag at a call of the loop, which usually comes every `interval` seconds.
+        """Return the samples that peers trained on during a stall, or 0. Calls are usually `interval` seconds apart.
 
         A stall still counts at the next call: a process that was stopped hears of the others only by then.
         """

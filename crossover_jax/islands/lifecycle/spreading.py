@@ -1,4 +1,4 @@
-"""The last mean over all links at once: each island averages one part of the model, and all fetch that part from it."""
+"""The distributed final average: each island averages one part of the model, and all fetch that part from it."""
 
 import asyncio
 import hashlib
@@ -20,14 +20,14 @@ MOST_NAMES = 4096  # in a plan
 
 
 class References(NamedTuple):
-    """Values that all islands may share, so that only differences to them travel. The mean takes over their memory."""
+    """Weights that all islands may share, so that only deltas to them are sent. The mean takes over their memory."""
 
     leaves: list[np.ndarray | None]  # `Spread.close` empties it
     code_dtype: type[np.signedinteger] = np.int16  # of a difference
 
 
 class Plan(NamedTuple):
-    """What the leader has decided."""
+    """The leader's decision on who contributes to the final average, and who computes it."""
 
     weights: dict[str, float]  # of the islands whose mean it is
     owners: list[str]  # those that average a part
@@ -36,7 +36,7 @@ class Plan(NamedTuple):
 
 
 def plan_in(ending: Head) -> Plan | None:
-    """The plan that a peer follows, if it has told a valid one."""
+    """Return the plan for the final average in a peer's status; None unless it is valid."""
     match ending.get("plan"):
         case [dict() as weights, [_, *_] as owners, list() as late, str() as reference]:
             names = [*weights, *owners, *late]
@@ -47,7 +47,7 @@ def plan_in(ending: Head) -> Plan | None:
 
 
 def digest_of(references: References) -> str:
-    """Identifies the exact values of a reference; empty without one."""
+    """Hash the exact values of the reference weights; empty if there are none."""
     hasher = hashlib.sha256()
     leaves = {number: leaf for number, leaf in enumerate(references.leaves) if leaf is not None}
     for number, leaf in leaves.items():
@@ -72,6 +72,7 @@ class _Chunk(NamedTuple):
         return np.dtype(self.code_dtype).itemsize * self.values.size + 4 * -(-self.values.size // BLOCK)
 
     def encode(self, values: np.ndarray) -> bytes:
+        """Serialize values, as block-quantized deltas if the chunk has a reference."""
         if self.reference is None:
             return values.astype(self.values.dtype).tobytes()
         most = np.iinfo(self.code_dtype).max
@@ -82,7 +83,7 @@ class _Chunk(NamedTuple):
             return scales.tobytes() + levels.clip(-most, most).astype(self.code_dtype).tobytes()
 
     def decode(self, body: bytes | bytearray) -> np.ndarray:
-        """By one product and one sum in numpy, which give the same bits on every machine."""
+        """Invert `encode`, by one product and one sum in numpy, which give the same bits on every machine."""
         if self.reference is None:
             return np.frombuffer(body, self.values.dtype)
         scales = np.frombuffer(body, np.float32, -(-self.values.size // BLOCK))
@@ -110,7 +111,7 @@ class Spread:
         node.handlers.add_answer("part", self._answer)
 
     async def follow(self, plan: Plan) -> list[np.ndarray] | None:
-        """The mean; None if an island has failed, or has sent numbers that are refused."""
+        """Run the reduce-scatter and the all-gather, and return the mean; None if a peer fails or sends bad values."""
         self.plan = plan
         mean = []
         for number, leaf in enumerate(self._leaves):
@@ -143,11 +144,12 @@ class Spread:
         self._references.clear()
 
     def _reference(self, plan: Plan, number: int) -> np.ndarray | None:
+        """Return the reference weights of leaf `number`, or None if it is not sent as deltas."""
         has_reference = plan.reference and number < len(self._references)  # the model state has none
         return self._references[number] if has_reference and self._leaves[number].dtype == np.float32 else None
 
     def _chunks(self, plan: Plan, owner: str) -> list[_Chunk]:
-        """An owner's part: an equal stretch of all leaves, end to end."""
+        """Return the chunks that `owner` averages: its equal stretch of the concatenated leaves."""
         total = sum(leaf.size for leaf in self._leaves)
         index = plan.owners.index(owner)
         begin = total * index // len(plan.owners)
@@ -164,6 +166,7 @@ class Spread:
         return chunks
 
     async def _average(self, plan: Plan, chunks: Sequence[_Chunk]) -> list[bytes]:
+        """Fetch these chunks from all islands, and return their encoded weighted mean."""
         sums = [np.zeros(chunk.values.size, widened(chunk.values.dtype)) for chunk in chunks]
         heaviest = max(plan.weights.values())
         total = sum(plan.weights.values()) / heaviest
@@ -181,7 +184,7 @@ class Spread:
     async def _values(
         self, plan: Plan, name: str, chunks: Sequence[_Chunk], *, is_mean: bool
     ) -> AsyncIterator[tuple[int, np.ndarray]]:
-        """Each chunk of an island's mean, or of its own parameters. Raises `LinkError`."""
+        """Yield each chunk of an island's mean, or of its own parameters. Raises `LinkError`."""
         if name == self._node.name:
             for number, chunk in enumerate(chunks):
                 values = chunk.decode(self._part[number]) if self._part and is_mean else chunk.values
@@ -206,11 +209,13 @@ class Spread:
                 yield number, self._checked(name, chunk.decode(body))
 
     def _checked(self, name: str, values: np.ndarray) -> np.ndarray:
+        """Return the values, or raise `LinkError` if they are not finite or too large."""
         if not np.isfinite(values).all() or float(np.abs(values).max()) > self._limit:
             raise LinkError(f"the last parameters of {name} must be finite and at most {self._limit:.3g}, and are not")
         return values
 
     async def _answer(self, conversation: Conversation, head: Head) -> None:
+        """Send a peer the part of this island's parameters, or of the mean, that it asks for."""
         await conversation.send(self._node.hello() | {"wait": True})
         plan = plan_in(head)
         bodies = None
@@ -227,6 +232,7 @@ class Spread:
                 await conversation.send({}, body)
 
     def _own_bodies(self, plan: Plan, owner: str) -> Iterator[bytes]:
+        """Yield the encoded chunks of this island's parameters that `owner` averages."""
         for chunk in self._chunks(plan, owner):
             # An owner has all changes before it has a mean. So only a second leader, or a second life, gets this.
             if owner in self._taken or (self._taken and plan != self.plan):
@@ -234,6 +240,7 @@ class Spread:
             yield chunk.encode(chunk.values)
 
     async def _awaited_part(self, conversation: Conversation, plan: Plan) -> list[bytes] | None:
+        """Wait for this island's part of the mean, with keep-alives to the asker; None if there will be none."""
         now = asyncio.get_running_loop().time
         deadline = now() + self._node.patience  # for this island to hear of the plan
         while self.plan == plan or (self.plan is None and now() < deadline):
@@ -247,7 +254,7 @@ class Spread:
 
 
 async def _all(awaitables: Iterable[Awaitable[Any]]) -> None:
-    """Run them at once. The first error ends the others, and is raised as it is."""
+    """Run awaitables concurrently. The first error cancels the others, and is raised as it is."""
     tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
     try:
         await asyncio.gather(*tasks)

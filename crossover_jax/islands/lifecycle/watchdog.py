@@ -1,4 +1,4 @@
-"""Whether an island has been away for so long that it must join again."""
+"""Detects that an island has been suspended or stalled for so long that it must join again."""
 
 import math
 
@@ -24,23 +24,24 @@ class Watchdog:
 
     @property
     def is_away(self) -> bool:
+        """Whether the island's state is stale, so that it must join again."""
         return self._is_stale or self._num_stops > self._num_reported_stops
 
     def begin(self, now: float, total: float) -> None:
-        """The island has joined, at this time and clock."""
+        """Start watching an island that has joined at time `now`, when the run had trained on `total` samples."""
         self._beat_at = now
         self._lag.begin(total)
         self.reset()
 
     def beat(self, now: float, patience: float) -> None:
-        """This process runs."""
+        """Record a heartbeat. A gap of over `patience` seconds means that the process was suspended."""
         self._num_stops += now - self._beat_at > patience
         self._beat_at = now
 
     def check(
         self, now: float, total: float, *, interval: float, patience: float, max_lag: float, is_overtaken: bool
     ) -> None:
-        """Judge at a call of the loop, which usually comes every `interval` seconds."""
+        """Decide whether the state is stale. The training loop calls this about every `interval` seconds."""
         # After a stop, the loop may run before the next heartbeat.
         self._is_stale |= now - self._beat_at > patience or is_overtaken
         if not self.is_away:
@@ -48,6 +49,6 @@ class Watchdog:
             self._is_stale = self.missed > max_lag
 
     def reset(self) -> None:
-        """The loop has been told."""
+        """Clear the verdict that the state is stale, once the training loop has been told."""
         self._is_stale = False
         self._num_reported_stops = self._num_stops

@@ -34,7 +34,7 @@ class _News(NamedTuple):
 
 
 class Census:
-    """The figures of all islands that this one has ever heard of, also through others.
+    """A gossiped table of the metrics, or `figures`, of all islands that this one has ever heard of.
 
     An island's own figures go with each of its requests and answers. Once a beat it swaps the whole table with one
     peer, and with those that were silent. An island that tells no figures sends nothing.
@@ -61,7 +61,7 @@ class Census:
         node.handlers.add_to_status(lambda: {"census": self.table()})
 
     def tell(self, figures: Mapping[str, float]) -> None:
-        """Replace this island's figures. Raises `ValueError` for what peers would not accept."""
+        """Set the metrics that this island reports to all peers. Raises `ValueError` if they would not accept them."""
         if not _are_figures(dict(figures)) or len(figures) == MOST_FIGURES:
             raise ValueError(
                 f"`figures` must be fewer than {MOST_FIGURES} named numbers from 0 to 1e18, got {figures}."
@@ -70,14 +70,14 @@ class Census:
         self._renew()
 
     def entries(self) -> dict[str, Entry]:
-        """The other islands, by name."""
+        """Return the label, the metrics and the seconds of absence of each other island."""
         now = self._now()
         return {
             name: Entry(news.label, news.figures, max(now - news.expires_at, 0.0)) for name, news in self._news.items()
         }
 
     def table(self) -> Head:
-        """All news as JSON, for a peer or a checkpoint. Machines have no common time, so each has its seconds left."""
+        """Return the peers' metrics as JSON. Machines share no clock, so each row has the seconds until it expires."""
         now = self._now()
         return {
             name: [*news.version, news.label, news.figures, round(news.expires_at - now, 3)]
@@ -90,6 +90,7 @@ class Census:
             self._merge(name, [*row, -1e-3])
 
     async def run(self) -> None:
+        """Swap tables of metrics with one peer in turn, and with all silent ones, forever."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch_loop())
             for beat in itertools.count():
@@ -105,6 +106,7 @@ class Census:
                         group.create_task(self._ask(peer))
 
     async def _watch_loop(self) -> None:
+        """Keep the peers informed whether the training loop pauses for an evaluation or a save."""
         node = self._node
         while True:
             seconds = min(max(node.stats.interval / 2, self._pause / 20), self._pause)
@@ -117,7 +119,7 @@ class Census:
                 self._renew()
 
     async def greet(self) -> None:
-        """Swap tables with all peers before the first step. One that hangs is not waited for."""
+        """Swap tables of metrics with all peers before the first step. One that hangs is not waited for."""
         if self._figures:
             self._renew()
             await self._ask_all()
@@ -131,16 +133,19 @@ class Census:
                 await asyncio.sleep(1.5 * self._pause)
 
     async def _ask_all(self) -> None:
+        """Swap tables of metrics with all peers, within a short timeout."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(2 * self._pause):
                 await asyncio.gather(*map(self._ask, self._node.links.members))
 
     def _renew(self) -> None:
+        """Put this island's current metrics into its outgoing headers, under a new version number."""
         if not self._node.life.is_joining:  # until it has a state, others must not count on it
             figures = {**self._figures, PAUSED: 1} if self._is_paused else self._figures
             self._message = {"number": next(self._numbers), "figures": figures}
 
     def _hear(self, head: Head) -> None:
+        """Merge the sender's metrics, and any table that it has sent, into this island's table."""
         seconds_left = 0.0 if head.get("leaves") else self._silence
         row = [head["incarnation"], head.get("number"), head.get("label"), head.get("figures"), seconds_left]
         self._merge(head["from"], row)
@@ -148,6 +153,7 @@ class Census:
             self._merge(name, row)
 
     def _merge(self, name: str, row: Any) -> None:
+        """Store an island's row of metrics, if it is valid and newer than the known one."""
         if name == self._node.name or not is_island(name) or not is_row(row):
             return
         incarnation, number, label, figures, seconds_left = row
@@ -161,6 +167,7 @@ class Census:
         self._news = table
 
     async def _ask(self, peer: str) -> None:
+        """Swap tables of metrics with a peer, and mark it as absent if nobody reaches it."""
         self._asking.add(peer)
         known = self._news.get(peer)
         try:
@@ -175,12 +182,13 @@ class Census:
             self._asking.discard(peer)
 
     async def _answer(self, conversation: Conversation, head: Head) -> None:
+        """Send a peer this island's table of metrics."""
         del head
         await conversation.send(self._node.hello() | {"census": self.table()})
 
 
 def is_row(said: Any) -> bool:
-    """Whether this can be a row of `Census.table`."""
+    """Return whether this can be a row of `Census.table`."""
     match said:
         case [incarnation, number, label, figures, int() | float() as seconds_left]:
             is_version = is_incarnation(incarnation) and is_incarnation(number)

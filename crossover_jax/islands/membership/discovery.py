@@ -1,4 +1,4 @@
-"""From a roster to the addresses that this host dials."""
+"""Finds the addresses of the peers that this host dials, from a roster."""
 
 import asyncio
 from collections.abc import Mapping
@@ -22,7 +22,7 @@ class Discovery:
         self._lives: dict[str, int] = {}  # incarnations of other islands whose hosts are known
 
     async def look_around(self, seconds: float | None = None) -> dict[str, str]:
-        """Learn who is there; returns why some do not tell. Peers that are asked for members have `seconds`."""
+        """Update the peers' addresses, and return the errors of silent ones. Peers have `seconds` to answer."""
         node = self._node
         links = node.links
         if isinstance(self._roster, through):
@@ -39,7 +39,8 @@ class Discovery:
 
     async def _read_roster(self) -> dict[str, str]:
         """Read the roster, and learn the names behind addresses that have none; returns why some do not tell."""
-        links, node, found, silent = self._node.links, self._node, {}, {}
+        node, links = self._node, self._node.links
+        found, silent = {}, {}
         for name, address in (await node.blocking(self._roster.members)).items():
             if address in node.life.hosts:  # of this island: a DNS name lists all of them
                 continue
@@ -55,7 +56,7 @@ class Discovery:
         return silent
 
     async def _hosts_of(self, firsts: Mapping[str, str], silent: dict[str, str]) -> dict[str, str]:
-        """For each other island, the address of the host that has this host's rows; its first host tells it."""
+        """Ask each other island's first host for the address of the host that holds the same shards as this one."""
         node, known = self._node, firsts.keys() - self._node.links.errors.keys()
         moved = {name for name in known if self._lives.get(name) != node.incarnations.get(name)}  # or may have
         found = {name: at for name, at in node.links.members.items() if name in known - moved}

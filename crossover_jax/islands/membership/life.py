@@ -1,4 +1,4 @@
-"""Where an island is in its life, from `join` to `leave`."""
+"""An island's identity and phase, from `join` to `leave`."""
 
 from collections.abc import Sequence
 
@@ -25,18 +25,20 @@ class Life:
         self.is_joining = True
 
     def supersede(self, incarnation: int) -> None:
-        """Be newer than an earlier process of this name."""
+        """Raise this process's incarnation number above that of an earlier process of the same name."""
         self.incarnation = max(self.incarnation, incarnation + 1)
 
     def set_hosts(self, addresses: Sequence[str]) -> None:
+        """Record the addresses of this island's hosts."""
         self.hosts = list(addresses)
 
     def begin_from(self, origin: str, *, is_founder: bool = False) -> None:
-        """The island has a state to train from."""
+        """Record where the island's initial state has come from."""
         self.is_founder |= is_founder
         self.origin = origin
 
     def follow_first_host(self, incarnation: int, origin: str) -> None:
+        """Copy the incarnation and the state's origin from the island's first host."""
         self.incarnation = incarnation
         self.origin = origin
 
@@ -44,12 +46,15 @@ class Life:
         self.is_joining = False
 
     def fall_behind(self) -> None:
+        """Mark the state as outdated, which keeps it out of the final average."""
         self.is_behind = True
 
     def catch_up(self) -> None:
+        """Mark the state as up to date again."""
         self.is_behind = False
 
     def close(self) -> None:
+        """Mark the island as finished or leaving."""
         self.is_closed = True
 
 
@@ -64,7 +69,9 @@ class FinalAverage:
         self.work: dict[str, float] = {}  # samples by island: in its last parameters, and then in their average
 
     def announce(self, status: Head) -> None:
+        """Set what peers are told about this island's progress in the final average."""
         self.status = status
 
     def note_work(self, work: dict[str, float]) -> None:
+        """Record how many samples of each island the final parameters hold."""
         self.work = work

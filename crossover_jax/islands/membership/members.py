@@ -1,4 +1,4 @@
-"""Who else is in the run, without a shared roster: islands ask each other, and believe only who answers by name."""
+"""Peer discovery without a shared roster: islands ask each other, and trust only those that answer by name."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
@@ -13,7 +13,7 @@ MOST = 256  # islands in each table, and in an answer
 
 
 class Members:
-    """What an island learns by asking every peer for its members, once a beat.
+    """The table of peers that an island builds by regularly asking each known peer for its own peers.
 
     A peer's own address, and those that it tells of others, are only hints. An island becomes a member when it answers
     at that address with the certificate of its name. A hint never moves a member that answers. Who asks, but cannot be
@@ -28,13 +28,12 @@ class Members:
         self._settings = settings
         self._node = node
         self._spawn = spawn
-        self._hints: dict[str, str] = {}
-        self._known: dict[
-            str, tuple[str, float]
-        ] = {}  # who has answered: where, and when last; the longest silent first
+        self._hints: dict[str, str] = {}  # unconfirmed addresses, by name
+        # The address of each island that has answered, and when it last did. The longest silent one comes first.
+        self._known: dict[str, tuple[str, float]] = {}
         self._distant: dict[str, tuple[str, float]] = {}  # the callers of others: label, and when last heard of
         self._polls: dict[tuple[str | None, str], asyncio.Task] = {}
-        self._silent: dict[str, str] = {}  # why, by address
+        self._silent: dict[str, str] = {}  # the last error, by address
         node.handlers.add_answer("members", self._answer)
         node.handlers.add_answer("settings", self._answer_settings)
 
@@ -43,7 +42,7 @@ class Members:
         self._address = address
 
     async def poll(self, given: Mapping[str, str], seconds: float | None, *, learns: bool) -> dict[str, str]:
-        """Ask the `given` islands, by name or address, and with `learns` all others; returns why some do not answer.
+        """Ask the `given` islands, and with `learns` all known ones, for their peers. Return the errors by address.
 
         It waits for at most `seconds`; a slower answer counts at a later call.
         """
@@ -68,20 +67,22 @@ class Members:
         return {address: why for address, why in self._silent.items() if address in given.values()}
 
     def answering(self) -> dict[str, str]:
-        """The addresses of the islands that have answered within `patience`."""
+        """Return the addresses of the islands that have answered within `patience`."""
         return self._recent(self._known)
 
     def labels(self) -> dict[str, str]:
-        """The label of every other island that is there, also of those that neither side can dial."""
+        """Return the label of every other island that is there, also of those that neither side can dial."""
         node = self._node
         near = node.links.peers
         return self._recent(self._distant) | {name: node.labels[name] for name in near if name in node.labels}
 
     def _recent(self, table: Mapping[str, tuple[str, float]]) -> dict[str, str]:
+        """Return the values of the table's entries that were updated within `patience` seconds."""
         oldest = asyncio.get_running_loop().time() - self._node.patience
         return {name: said for name, (said, when) in table.items() if when >= oldest}
 
     async def _ask(self, name: str | None, address: str) -> None:
+        """Ask one island for its peers, and then answer its own request if it has one waiting."""
         node = self._node
         try:
             async with node.ask(
@@ -96,10 +97,12 @@ class Members:
             self._silent.pop(address, None)
 
     async def _answer_turned(self, conversation: Conversation, target: tuple[str | None, str]) -> None:
-        self._polls.pop(target, None)  # a state may take hours, and the beat must go on
+        """Answer a request on a connection that this island has opened, because the peer cannot dial it."""
+        self._polls.pop(target, None)  # a state may take hours, and polling must go on
         await self._node.answer(conversation)
 
     def _learn(self, head: Head, address: str) -> None:
+        """Record that a peer answers at `address`, and keep the addresses that it lists as hints."""
         node = self._node
         name = head["from"]
         if name == node.name or not is_island(name):
@@ -116,6 +119,7 @@ class Members:
                 _put(self._distant, other, (label, now))
 
     async def _answer(self, conversation: Conversation, head: Head) -> None:
+        """Tell a peer which islands this one knows, and lend its connection to a request that waits for it."""
         node = self._node
         links = node.links
         name = head["from"]
@@ -133,12 +137,13 @@ class Members:
             await turn(conversation)
 
     async def _answer_settings(self, conversation: Conversation, head: Head) -> None:
+        """Send a newcomer the run's settings."""
         del head
         await conversation.send(self._node.hello() | {"settings": self._settings})
 
 
 def _put(table: dict[str, Any], name: str, value: Any) -> None:
-    """Put an entry last, and drop the first one of too many: anybody can invent names."""
+    """Insert an entry as the newest, and drop the oldest of too many: anybody can invent names."""
     table.pop(name, None)
     table[name] = value
     if len(table) > MOST:

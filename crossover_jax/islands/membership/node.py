@@ -5,7 +5,7 @@ import contextlib
 import functools
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from crossover_jax.islands.membership.handlers import Handlers
 from crossover_jax.islands.membership.life import FinalAverage, Life
@@ -33,6 +33,13 @@ from crossover_jax.islands.transfer import handover
 from crossover_jax.islands.transfer.state import Receiver
 
 TURN = 10.0  # seconds within which a caller must call again, if this island has a question for it
+
+
+class _Loan(NamedTuple):
+    """A caller's connection, lent to a request of this island."""
+
+    conversation: Conversation
+    has_completed: asyncio.Future[bool]  # set when the request ends
 
 
 class Node:
@@ -79,18 +86,18 @@ class Node:
 
         self.incarnations: dict[str, int] = {}  # the newest known one, by name
         self.labels: dict[str, str] = {}  # of others, by name
-        self.over: Superseded | None = None  # why this life must end
-        self._turns: dict[str, list[asyncio.Future]] = {}  # who waits for a caller's next call
-        self._asking = 0.0  # seconds to an answer
+        self.over: Superseded | None = None  # set once a newer process has this island's name
+        self._turns: dict[str, list[asyncio.Future[_Loan]]] = {}  # requests that wait for a caller's next call
+        self.answer_seconds = 0.0  # a moving average of the time from a request to its answer
 
     # What the island calls
 
     def close(self) -> None:
-        """Offer no further parameters."""
+        """Stop offering parameters to peers."""
         self.life.close()
 
     def note_superseded(self, error: Superseded) -> None:
-        """A newer process has this island's name. The training loop's next call raises the error."""
+        """Record that a newer process has this island's name. The training loop's next call raises the error."""
         self.over = error
 
     @property
@@ -99,36 +106,36 @@ class Node:
         return max(self.patience, 3 * self.training.longest_step)
 
     def is_idle(self, now: float) -> bool:
-        """Whether the training loop seems to have ended."""
+        """Return whether the training loop seems to have ended."""
         return not self.training.is_working and now - self.training.called_at > self.longest_pause
 
     def is_reachable(self) -> bool:
-        """Whether all peers can dial this island, as far as it knows."""
+        """Return whether all peers can dial this island, as far as it knows."""
         return self.listens and not self.links.one_way
 
     def is_same_run(self, head: Head) -> bool:
-        """Whether the sender of a message trains what this island trains."""
+        """Return whether the sender of a message trains what this island trains."""
         return not other_run(head, self.layout)
 
     def is_donor(self) -> bool:
-        """Whether newcomers prefer this island's state: it has met another or began the run, and is not behind."""
+        """Return whether newcomers prefer this island's state: it has exchanged or founded, and is not behind."""
         is_established = self.stats.exchanged > 0 or self.life.is_founder
         return is_established and not self.life.is_behind and not self.lineage.overtaken_by
 
     def living(self) -> list[str]:
-        """The peers that this island can dial, and that are not known to be away."""
+        """Return the peers that this island can dial, and that are not known to be away."""
         return self.links.living(asyncio.get_running_loop().time())
 
     # Asking
 
     def failed(self, peer: str, error: LinkError) -> None:
-        """Note a link's error, and ask that peer for nothing for a while."""
+        """Record a link's error, and back off from that peer for a while."""
         self.links.leave_alone(peer, asyncio.get_running_loop().time())
         if not self.life.is_closed:  # by then peers leave
             self.links.keep_error(peer, str(error), "failed")
 
     async def status(self, peer: str, address: str | None = None) -> Head:
-        """The status of a peer, or of the island at an address. Raises `LinkError`."""
+        """Fetch the status of a peer, or of the island at an address. Raises `LinkError`."""
         async with self.ask(peer, "status", address) as (_, head):
             return head
 
@@ -141,7 +148,7 @@ class Node:
         checksums: Sequence[str] = (),
         first: int = 0,
     ) -> Head:
-        """Fill `receiver` with one of a peer's `TREES`; returns the last head. Raises as `handover.take` does.
+        """Download a peer's state or parameters into `receiver`; return the last header. Raises as `handover.take`.
 
         It keeps the pieces before number `first`. With the `checksums` of its own, only pieces that differ travel.
         """
@@ -184,7 +191,9 @@ class Node:
         body: Sequence[Any] = (),
         **request: Any,
     ) -> AsyncIterator[tuple[Conversation, Head]]:
-        """A conversation and its first answer: with a peer, perhaps `at` a new place, or with anybody at `address`.
+        """Send the request `do` to a peer, and yield the open conversation with the header of its first answer.
+
+        `at` replaces the peer's known address. With `address`, whichever island listens there may answer.
 
         A `body` follows the request at once, in a message of its own, so the peer can check the request first.
         """
@@ -200,7 +209,7 @@ class Node:
                 await conversation.send({}, *body)
             head, _ = await conversation.receive()
             if where:
-                self._asking += 0.1 * (asyncio.get_running_loop().time() - began - self._asking)
+                self.answer_seconds += 0.1 * (asyncio.get_running_loop().time() - began - self.answer_seconds)
             if (self.name, do) != (OBSERVER, "status") and "from" in head and (why := other_version(head)):
                 raise OtherVersion(why)
             self.raise_if_refused(head)
@@ -210,7 +219,7 @@ class Node:
 
     @contextlib.asynccontextmanager
     async def _turned(self, caller: str) -> AsyncIterator[Conversation]:
-        """A conversation with an island that cannot be dialled, on the connection of its next call."""
+        """Yield a conversation with a peer that cannot be dialled, on the connection of its next call."""
         turn = asyncio.get_running_loop().create_future()
         self._turns.setdefault(caller, []).append(turn)
         is_whole = False
@@ -219,24 +228,24 @@ class Node:
             if not turn.done():
                 self.links.callers = {peer: at for peer, at in self.links.callers.items() if peer != caller}
                 raise LinkError(f"{caller} only dials out, and has not called again")
-            yield turn.result()[0]
+            yield turn.result().conversation
             is_whole = True
         finally:
             self._turns[caller].remove(turn)
             if not self._turns[caller]:
                 del self._turns[caller]
-            if not turn.cancel() and not turn.result()[1].done():
-                turn.result()[1].set_result(is_whole)
+            if not turn.cancel() and not turn.result().has_completed.done():
+                turn.result().has_completed.set_result(is_whole)
 
     def next_turn(self, caller: str) -> Callable[[Conversation], Awaitable[None]] | None:
-        """If this island has a question for a caller: what lends it the caller's conversation, until it has ended."""
+        """Return a function that lends a caller's connection to a request that waits for it; None if none waits."""
         turn = next((turn for turn in self._turns.get(caller, ()) if not turn.done()), None)
 
         async def lend(conversation: Conversation) -> None:
             is_whole = asyncio.get_running_loop().create_future()
             if turn is None or turn.done():
                 raise LinkError("the question has been withdrawn")
-            turn.set_result((conversation, is_whole))
+            turn.set_result(_Loan(conversation, is_whole))
             if not await is_whole:
                 raise LinkError("the conversation has ended early")
 
@@ -268,12 +277,16 @@ class Node:
             await conversation.send(self.hello() | {"refused": f"{head['do']} is nothing that can be asked for"})
 
     async def _answer_fetch(self, conversation: Conversation, head: Head) -> None:
+        """Send a peer the state or the parameters that it asks for."""
+
         def waiting() -> Head:
+            """Return a keep-alive header, or a refusal if the training loop seems to have ended."""
             if self.is_idle(asyncio.get_running_loop().time()):
                 return {"refused": f"its loop has not called `exchange` for {self.longest_pause:g} s"}
             return {"wait": True, "working": self.training.is_working or self.longest_pause > self.patience}
 
         def last() -> Head:
+            """Return the header of the last piece, which tells how far the state has trained."""
             return self.hello() | {"steps": self.training.steps} | self.lineage.summary(self.clock.counts)
 
         await conversation.send(self.hello() | {"wait": True})
@@ -282,7 +295,7 @@ class Node:
     # What all messages carry
 
     def hello(self) -> Head:
-        """The sender's name, life and model, and how far the run is."""
+        """Return the header fields of every first message: this island's identity, model and sample counts."""
         return {
             "from": self.name,
             "incarnation": self.life.incarnation,
@@ -299,7 +312,7 @@ class Node:
         }
 
     def hear(self, head: Head, expected: str | None = None) -> None:
-        """Accept what another island says of itself, and of the clock."""
+        """Validate a peer's header, record its incarnation, label and sample counts, and pass it to the listeners."""
         name, incarnation, counts = head.get("from"), head.get("incarnation"), head.get("clock")
         if not is_name(name) or not is_incarnation(incarnation):
             raise LinkError("an answer that is not in this protocol")
@@ -320,12 +333,13 @@ class Node:
             self.labels.pop(name, None)
             self.labels[name] = head["label"]
             self.links.forget_the_oldest(self.labels)
-        # Who has no state yet would keep the clock of a run that has died.
+        # An island without a state must not merge: it might keep the sample counts of a run that then dies.
         if self.life.origin and isinstance(counts, dict) and self.lineage.is_related(head):
             self.clock.merge(counts)
         self.handlers.notify(head)
 
     def _supersede(self, incarnation: Any) -> None:
+        """Mark this process as replaced if `incarnation` is newer than its own."""
         if is_incarnation(incarnation) and incarnation > self.life.incarnation:
             self.over = Superseded(
                 f"a newer process has the name {self.name!r} (incarnation {incarnation}, this one is "
@@ -333,7 +347,7 @@ class Node:
             )
 
     def describe(self, now: float) -> Head:
-        """What others can see of this island. Any thread may ask, also when the network's has ended."""
+        """Return this island's status for peers and observers. Any thread may ask, also after `leave`."""
         age, impaired = now - self.training.called_at, self.links.impaired.copy()
         return {
             "steps": self.training.steps,

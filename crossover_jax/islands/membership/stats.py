@@ -18,11 +18,11 @@ class ExchangeStats:
 
     @property
     def interval(self) -> float:
-        """The usual seconds between two publications; an evaluation does not count."""
+        """The median seconds between two offers of parameters, so that an evaluation does not count."""
         return statistics.median_low(self._intervals)
 
     def note_publication(self, number: int, now: float) -> None:
-        """The training loop has offered its parameters."""
+        """Record that the training loop has offered its parameters at time `now`."""
         if now > self.published_at > -math.inf:
             self.last_interval = now - self.published_at
             self._intervals.append(self.last_interval)
@@ -33,4 +33,5 @@ class ExchangeStats:
         self.exchanged += count
 
     def count_due(self, count: int) -> None:
+        """Add to the number of exchanges that should have taken place."""
         self.due += count

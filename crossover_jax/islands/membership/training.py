@@ -21,12 +21,15 @@ class TrainingLoop:
         self.steps += 1
 
     def weigh(self, weight: float, gradient_scale: float | None) -> None:
+        """Set the island's averaging coefficient, and the factor of it that follows the gradients' size."""
         self.gradient_scale = gradient_scale  # first: the network's thread must not see a leap of the weight without it
         self.weight = weight
 
     def note_call(self, now: float, step_seconds: float = 0.0) -> None:
+        """Record that the training loop is alive at time `now`, and how long its step took."""
         self.longest_step = max(self.longest_step, step_seconds)
         self.called_at = now
 
     def set_working(self, is_working: bool) -> None:
+        """Record whether the loop is in a long evaluation or save."""
         self.is_working = is_working

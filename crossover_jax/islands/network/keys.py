@@ -78,7 +78,7 @@ def _cryptography() -> Any:
 
 
 def _signer(folder: pathlib.Path) -> Signer:
-    """The existing authority, so that its islands trust those that come later; a new one if there is none."""
+    """Load the run's certificate authority, so that its islands trust later ones, or create it if there is none."""
     x509 = _cryptography()
     from cryptography.hazmat.primitives import serialization
 
@@ -99,7 +99,7 @@ def _signer(folder: pathlib.Path) -> Signer:
 
 
 def _issue(name: str | None, begins: datetime.datetime, ends: datetime.datetime, signer: Signer | None) -> Signer:
-    """A new key and its certificate: for an island or, without `name` and `signer`, for an authority."""
+    """Create a key and its certificate: for an island or, without `name` and `signer`, for an authority."""
     x509 = _cryptography()
     from cryptography.hazmat.primitives import hashes
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -138,6 +138,7 @@ def _usage(x509: Any, is_authority: bool) -> Any:
 
 
 def _write(folder: pathlib.Path, name: str, certificate: Any, key: Any) -> None:
+    """Write NAME.key and NAME.crt atomically, readable only by their owner."""
     from cryptography.hazmat.primitives import serialization as form
 
     private = key.private_bytes(form.Encoding.PEM, form.PrivateFormat.PKCS8, form.NoEncryption())

@@ -25,22 +25,22 @@ class Roster(Protocol):
     """The possible islands of a run. All calls may block; `Island` makes them outside of the training loop."""
 
     def members(self) -> dict[str, str]:
-        """Addresses by name. If names are not known in advance, the address stands for the name."""
+        """Return the islands' addresses by name. If names are not known in advance, the address stands for the name."""
 
     def announce(self, name: str, address: str, incarnation: int) -> None:
         """Say that this island is alive; called repeatedly. Raises `Superseded`."""
 
     def incarnation(self, name: str) -> int:
-        """The newest life of this island that was announced; 0 if none is known."""
+        """Return the number of this island's newest announced start, or 0."""
 
     def withdraw(self, name: str, incarnation: int) -> None:
-        """Say that this life of the island has left."""
+        """Remove an island from the roster, unless a newer process has its name."""
 
     def may_found(self, name: str, found: bool | None = None) -> bool:
-        """Whether this island begins the run, from the run's seed. `found` is what the user says, if anything."""
+        """Return whether this island may begin the run from the seed. `found` is what the user says, if anything."""
 
     def begun(self) -> None:
-        """Say that the run has delivered something: from now on nobody begins it from the seed."""
+        """Record that the run has trained, so that nobody begins it from the seed again."""
 
 
 class _Given:
@@ -50,15 +50,18 @@ class _Given:
         pass
 
     def incarnation(self, name: str) -> int:
+        """Return 0: this roster does not record the starts of islands."""
         return 0
 
     def withdraw(self, name: str, incarnation: int) -> None:
         pass
 
     def may_found(self, name: str, found: bool | None = None) -> bool:
+        """Let an island begin the run only if the user says so."""
         return bool(found)
 
     def begun(self) -> None:
+        """Do nothing: this roster cannot record that the run has trained."""
         pass
 
 
@@ -91,6 +94,7 @@ class dns(_Given):
         self.host, self.port = split_address(address)
 
     def members(self) -> dict[str, str]:
+        """Resolve the DNS name into the islands' addresses."""
         found = socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM)
         hosts = sorted({str(address[0]) for *_, address in found})
         addresses = [f"[{host}]:{self.port}" if ":" in host else f"{host}:{self.port}" for host in hosts]
@@ -98,7 +102,7 @@ class dns(_Given):
 
 
 class through(_Given):
-    """No list at all: an island learns the members from any one of them, at one of these addresses, "10.0.3.7:7000".
+    """A roster without a list: an island learns its peers from any one of them, at addresses like "10.0.3.7:7000".
 
     From then on it asks all that it knows, so the run goes on without that peer. The founder needs no address.
 
@@ -139,6 +143,7 @@ class directory:
         self._seen: dict[str, tuple[Any, float]] = {}  # what a file said last, and since when
 
     def members(self) -> dict[str, str]:
+        """Return the addresses of the islands whose files have changed within `patience` seconds."""
         now, found = self._now(), {}
         for path in sorted(self.path.glob("*.island")):
             said = _read(path)
@@ -152,6 +157,7 @@ class directory:
         return found
 
     def announce(self, name: str, address: str, incarnation: int) -> None:
+        """Rewrite an island's file as a heartbeat. Raises `Superseded` if a newer process has its name."""
         check_name(name)
         self.path.mkdir(parents=True, exist_ok=True)
         if self.incarnation(name) > incarnation:
@@ -162,14 +168,17 @@ class directory:
         new.replace(self.path / f"{name}.island")
 
     def incarnation(self, name: str) -> int:
+        """Return the number of the island's last start from its file, or 0."""
         found = (_read(self.path / f"{name}.island") or {}).get("incarnation")
         return found if isinstance(found, int) else 0
 
     def withdraw(self, name: str, incarnation: int) -> None:
+        """Delete an island's file, unless a newer process has written it."""
         if self.incarnation(name) == incarnation:
             (self.path / f"{name}.island").unlink(missing_ok=True)
 
     def may_found(self, name: str, found: bool | None = None) -> bool:
+        """Try to claim the right to begin the run from the seed, and return whether this island has it."""
         self.path.mkdir(parents=True, exist_ok=True)
         has_begun = (self.path / "begun").exists()
         if found is not None or has_begun:
@@ -190,6 +199,7 @@ class directory:
         return os.path.islink(founder) and os.readlink(founder) == name
 
     def begun(self) -> None:
+        """Create the marker file that keeps anybody from beginning the run from the seed again."""
         path = self.path / "begun"
         if not path.exists():
             path.write_text("")
@@ -215,7 +225,7 @@ def _read(path: Any) -> dict[str, Any] | None:
 
 
 def roster_of(text: str) -> Roster:
-    """The roster that a command line names: a directory, "dns:NAME:PORT", "a=HOST:PORT,b=…" or "join:HOST:PORT"."""
+    """Parse a roster from a command line: a directory, "dns:NAME:PORT", "a=HOST:PORT,b=…" or "join:HOST:PORT"."""
     if text.startswith("join:"):
         return through(*text.removeprefix("join:").split(","))
     if text.startswith("dns:"):

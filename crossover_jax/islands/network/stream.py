@@ -69,12 +69,12 @@ class Stream:
         self.whom = self.peer or whom
 
     def can_be_kept(self) -> bool:
-        """Whether the connection is not too old and, as far as this side knows, still open."""
+        """Return whether the connection is not too old and, as far as this side knows, still open."""
         is_old = asyncio.get_running_loop().time() >= self._until
         return not (is_old or self.reader.at_eof() or self.writer.is_closing())
 
     async def begins(self) -> bool:
-        """Whether the other side begins another conversation, before it closes the connection or the time-out ends."""
+        """Wait for the peer's next request, and return False if the connection closes or times out first."""
         with contextlib.suppress(OSError):
             async with asyncio.timeout(self.timeout):
                 self._begun = await self.reader.read(1)
@@ -133,6 +133,7 @@ class Stream:
         return head, body
 
     def _note_purpose(self, head: Head) -> None:
+        """Attribute the following bytes to this kind of request, and turn on header compression for DiLoCo."""
         if isinstance(head.get("do"), str):
             self._purpose = PURPOSES.get(head["do"], OTHER)
         if head.get("do") == DEFLATING and self._deflater is None:
@@ -148,7 +149,7 @@ class Stream:
         return head
 
     def packets(self) -> tuple[int, int]:
-        """Packets sent, and packets sent again, since the last call; zeros if the system does not say."""
+        """Return the packets sent and retransmitted since the last call; zeros if the system does not say."""
         try:
             sock = self.writer.get_extra_info("socket")
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 220)
@@ -175,12 +176,13 @@ class Stream:
 
 
 def bytes_of(part: Any) -> memoryview:
-    """The bytes of an array. Python's own buffers know neither bfloat16 nor arrays without elements."""
+    """View an array as bytes. Python's own buffers know neither bfloat16 nor arrays without elements."""
     return part.reshape(-1).view(np.uint8).data if isinstance(part, np.ndarray) else memoryview(part).cast("B")
 
 
 @contextlib.contextmanager
 def as_link_error(whom: str, if_ended: str = "") -> Iterator[None]:
+    """Turn socket, TLS and parsing errors inside the `with` block into a `LinkError` that names the peer."""
     try:
         yield
     except LinkError:

@@ -35,10 +35,10 @@ class Conversation(Protocol):
         """Send a message; each part of the body is anything with a contiguous buffer."""
 
     async def receive(self, longest: int = 0) -> tuple[Head, bytearray]:
-        """The next message. If its body is longer than `longest` bytes, it is refused before it is read."""
+        """Return the next message. If its body is longer than `longest` bytes, it is refused before it is read."""
 
     def packets(self) -> tuple[int, int]:
-        """Packets sent, and packets sent again, since the last call; zeros if that is unknown."""
+        """Return the packets sent and retransmitted since the last call; zeros if that is unknown."""
 
 
 @runtime_checkable
@@ -67,7 +67,7 @@ class Tls(NamedTuple):
 
     @classmethod
     def of(cls, directory: str, name: str) -> "Tls":
-        """The files that `python -m crossover_jax islands keys` has made. Raises `ValueError` if one is missing."""
+        """Find an island's files in a folder of `crossover-jax islands keys`. Raises `ValueError` if one is missing."""
         found = cls(*(os.path.join(directory, file) for file in ("ca.crt", f"{name}.crt", f"{name}.key")))
         for path in found:
             if not os.path.isfile(path):
@@ -78,7 +78,7 @@ class Tls(NamedTuple):
         return found
 
     def context(self, *, server: bool, check_name: bool = True) -> ssl.SSLContext:
-        """TLS 1.3 with certificates of this authority on both sides."""
+        """Return a TLS 1.3 context that requires certificates of the run's authority on both sides."""
         return _context(self, server, check_name, tuple(os.stat(path).st_mtime_ns for path in self))
 
 
@@ -164,6 +164,7 @@ class Tcp:
     async def _answered(
         self, sock: socket.socket, host: str, answer: Callable[[Conversation], Awaitable[None]]
     ) -> None:
+        """Answer requests on an accepted socket until it is closed, fails or stays idle."""
         whom, task, stream = f"a connection from {host}", asyncio.current_task(), None
         assert task is not None
 
@@ -192,6 +193,7 @@ class Tcp:
                 await stream.end(seconds)
 
     async def _opened(self, sock: socket.socket) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Wrap an accepted socket in asyncio streams, after the TLS handshake if there is one."""
         loop = asyncio.get_running_loop()
         reader = asyncio.StreamReader(limit=CHUNK, loop=loop)
         protocol = asyncio.StreamReaderProtocol(reader, loop=loop)
@@ -239,7 +241,7 @@ class Tcp:
                 self._let_go(stream)
 
     def _kept_one(self, address: str, name: str | None, context: ssl.SSLContext | None) -> Stream | None:
-        """The most recently used connection that both sides have kept.
+        """Take the most recently used idle connection to this peer, if one is still open.
 
         One that was opened to a bare address serves for the name in its certificate, which saves a join a handshake.
         """
@@ -272,9 +274,11 @@ class Tcp:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _secure(self, **how: bool) -> dict[str, Any]:
+        """Return asyncio's keyword arguments for TLS; none for plain text."""
         return {"ssl": self.tls.context(**how), "ssl_handshake_timeout": self.timeout} if self.tls else {}
 
     def _keep(self, tasks: set[asyncio.Task], coroutine: Coroutine) -> asyncio.Task:
+        """Start a task, and keep it in `tasks` until it is done."""
         task = asyncio.get_running_loop().create_task(coroutine)
         tasks.add(task)
         task.add_done_callback(tasks.discard)
@@ -282,7 +286,7 @@ class Tcp:
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Host and port of "host:port"; raises `ValueError`."""
+    """Split "host:port" into host and port. Raises `ValueError`."""
     host, _, port = address.rpartition(":")
     if not re.fullmatch("[0-9]{1,5}", port) or int(port) > 65535:
         raise ValueError(f'an address must be "host:port" with a port up to 65535, got {address!r}.')

@@ -39,7 +39,7 @@ def check_keys(tls: Tls, name: str) -> str:
 
 
 def _shake_hands(tls: Tls, name: str) -> None:
-    """With itself, in memory: OpenSSL then checks authority, name and key as it does for a peer."""
+    """Run a TLS handshake with oneself in memory, so that OpenSSL checks authority, name and key as for a peer."""
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
     client = tls.context(server=False).wrap_bio(to_client, to_server, server_hostname=name)
@@ -50,7 +50,7 @@ def _shake_hands(tls: Tls, name: str) -> None:
 
 
 def _validity(path: str) -> list[datetime.datetime]:
-    """The two dates of a file's first certificate (RFC 5280, 4.1). `ssl` tells only those of a valid one."""
+    """Read start and expiry of a file's first certificate (RFC 5280, 4.1). `ssl` tells only those of a valid one."""
     text = pathlib.Path(path).read_text()
     begin = text.index("-----BEGIN CERTIFICATE-----")
     footer = "-----END CERTIFICATE-----"
@@ -64,7 +64,7 @@ def _validity(path: str) -> list[datetime.datetime]:
 
 
 def _elements(der: bytes) -> list[tuple[int, bytes]]:
-    """The tag and content of each element of a sequence."""
+    """Return the tag and content of each element of a sequence."""
     elements = []
     while der:
         start = 2

@@ -1,1 +1,16 @@
-"""The exchange in which all islands take the same outer steps, with no coordinator. docs/protocol.md has its rules."""
+"""Streaming DiLoCo between islands, with no coordinator. docs/protocol.md has its rules.
+
+Terms:
+  θ, fast: an island's local parameters, which its training loop updates.
+  φ, slow: the global parameters, which only outer steps update. Every island holds the same bits of them.
+  change: a pseudo-gradient, φ − θ. A mean is the weighted average of all islands' changes.
+  segment: one of `Diloco.every` slices of the model. Segment `tick % every` is sent at each tick.
+  part: a slice of a segment, which one island, its owner, averages in a round. `row` is its index in the segment.
+  work: samples by island, as far as some parameters hold them.
+
+One outer step passes through these modules:
+  1. Training loop (`exchange`): `schedule` says which segment is due, and `store` encodes its change on the devices.
+  2. Network thread (`background`): `sender` takes each part to its owner, where `rounds` collects and averages.
+  3. Network thread: `updates` validates the mean, and queues it in `replica`. `repairs` fetches what was missed.
+  4. Training loop: `local` and `rows` decide how θ follows, and `store` runs the `programs` that update φ and θ.
+"""

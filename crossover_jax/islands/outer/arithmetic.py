@@ -1,4 +1,4 @@
-"""What a device computes of one part: its encoded change, and its outer step. These are pure functions of vectors.
+"""DiLoCo's arithmetic on one part, as pure functions: encoding its pseudo-gradient, and taking its outer step.
 
 Islands must get the same bits from an outer step, on any processor. So it relies on IEEE products and sums alone, no
 compiler can fuse the two, and no value comes near the subnormal range, which GPUs keep and CPUs and TPUs flush.
@@ -47,7 +47,10 @@ class Feedback(enum.IntEnum):
 
 
 class Write(NamedTuple):
-    """θ ← `keep` × θ + `slow` × φ + `shift` × (φ − the earlier φ) − `sent` × θ as it was sent."""
+    """The coefficients of an update of the local parameters θ from the global parameters φ.
+
+    θ ← `keep` × θ + `slow` × φ + `shift` × (φ − the earlier φ) − `sent` × θ as it was sent.
+    """
 
     keep: float = 1.0
     slow: float = 0.0
@@ -57,7 +60,7 @@ class Write(NamedTuple):
 
 
 class Arithmetic:
-    """`row` is the number of a part in its segment."""
+    """The pure functions that a device applies to one part. `row` is the part's number in its segment."""
 
     def __init__(self, segmentation: Segmentation, settings: Diloco):
         self._codec = codec = segmentation.codec
@@ -73,7 +76,7 @@ class Arithmetic:
         self.values_bytes = sum(self._sizes) + TRAILER.itemsize
 
     def begin(self, slow: Rows, momentum: Rows | None) -> tuple[Values, jax.Array]:
-        """The values of a part before its first outer step here, and the largest magnitude in φ."""
+        """Initialize a part's outer state from the global parameters `slow`. Also return their largest magnitude."""
         zeros = [jnp.zeros(row.shape, row.dtype) for row in self._narrow]
         slow = list(map(_flushed, slow))
         momentum = [_flushed(x).astype(y.dtype) for x, y in zip(momentum, zeros, strict=True)] if momentum else zeros
@@ -81,7 +84,10 @@ class Arithmetic:
         return values, _largest(slow)
 
     def encode(self, row: jax.Array, values: Values, fast: Rows, scale: jax.Array) -> tuple[jax.Array, Rows]:
-        """The message of `scale` × (φ − θ) plus the error feedback, with `STATISTICS`; and what it leaves out."""
+        """Quantize the pseudo-gradient `scale` × (φ − θ) plus error feedback; return the message and the new error.
+
+        `STATISTICS` are appended to the message.
+        """
         change = list(map(difference, values.slow, fast))
         wanted = [scale.astype(x.dtype) * x for x in change]
         for i, error in enumerate(values.error):
@@ -95,7 +101,7 @@ class Arithmetic:
     def step(
         self, row: jax.Array, values: Values, next_error: Rows, mean: jax.Array, residual: jax.Array, flags: jax.Array
     ) -> tuple[Values, jax.Array]:
-        """Nesterov's step on the message of a mean; also returns whether the part is damaged.
+        """Take Nesterov's outer step on an encoded mean pseudo-gradient. Also return whether the part is corrupt.
 
         `flags` say whether there is a mean at all, and the `Feedback`. `residual` is what the mean has left out, if
         this island has owned it, and else zeros.
@@ -117,17 +123,20 @@ class Arithmetic:
         return Values(slow, momentum, error, _checksum(slow, momentum) + damage), damage != 0
 
     def copy(self, values: Values) -> Rows:
-        """φ, the momentum and a `TRAILER`. The host joins their bytes, since TPUs may pad an axis of four bytes."""
+        """Return a part's global parameters, momentum and `TRAILER`, for sending to a peer.
+
+        The host joins their bytes, since TPUs may pad an axis of four bytes.
+        """
         return [*values.slow, *values.momentum, _trailer(values)]
 
     def split(self, bodies: np.ndarray) -> list[np.ndarray]:
-        """The arrays of `copy`, as views of their joined bytes `[parts, values_bytes]` on the host."""
+        """View received bytes `[parts, values_bytes]` as global parameters, momentum and trailer, as in `copy`."""
         pieces = np.split(bodies, list(itertools.accumulate(self._sizes)), axis=1)
         dtypes = [*(row.dtype for row in (*self._codec.vectors, *self._narrow)), np.uint32]
         return [piece.view(dtype) for piece, dtype in zip(pieces, dtypes, strict=True)]
 
     def with_copy(self, values: Values, copy: Rows, is_taken: jax.Array) -> Values:
-        """The part with a `copy` from elsewhere, if that `is_taken` and has no NaN."""
+        """Replace a part's global parameters and momentum by a peer's `copy`, if that `is_taken` and has no NaN."""
         *new, trailer = copy
         old = [*values.slow, *values.momentum]
         is_taken = functools.reduce(jnp.logical_and, [~jnp.isnan(x).any() for x in new], is_taken)
@@ -137,14 +146,14 @@ class Arithmetic:
 
 
 def offset_of(write: Write, slow: jax.Array, earlier: jax.Array, origin: jax.Array, sent: jax.Array) -> jax.Array:
-    """What a `Write`, whose fields are arrays, adds to θ. A factor of zero also cancels what is not finite."""
+    """Compute what a `Write` of arrays adds to the local parameters. A factor of zero also cancels NaN and inf."""
     shift = difference(slow, jnp.where(write.is_from_origin == 1, origin, earlier))
     terms = (write.slow, slow), (write.shift, shift), (-write.sent, changes.finite_values(sent))
     return functools.reduce(jnp.add, [jnp.where(x == 0, 0, jnp.asarray(x, slow.dtype) * y) for x, y in terms])
 
 
 def _by_bits(function: Callable[[jax.Array, jax.Array], jax.Array], x: jax.Array) -> jax.Array:
-    """`function(bits, those of SMALLEST)` for each real number in `x`."""
+    """Apply `function(bits, bits of SMALLEST)` to the bit pattern of each real number in `x`."""
     if jnp.iscomplexobj(x):
         return lax.complex(_by_bits(function, x.real), _by_bits(function, x.imag))
     words = jnp.dtype(f"uint{8 * x.dtype.itemsize}")
@@ -156,12 +165,12 @@ def _flushed(x: jax.Array) -> jax.Array:
 
 
 def _pinned(product: jax.Array) -> jax.Array:
-    """Without its last bit, so it must be rounded before it is added. A fused multiply-add would not round it."""
+    """Clear a product's last bit, so that it is rounded before it is added, unlike in a fused multiply-add."""
     return _by_bits(lambda bits, _: bits >> 1 << 1, _flushed(product))
 
 
 def _checksum(slow: Rows, momentum: Rows) -> jax.Array:
-    """Changes with any one value. It is to find faults, and members are trusted."""
+    """Hash the global parameters and the momentum. It detects any one changed value, but no deliberate forgery."""
     total = jnp.uint32(0)
     for x in (*slow, *momentum):
         words = x.view(jnp.uint16).astype(jnp.uint32) if x.dtype.itemsize == 2 else x.view(jnp.uint32)
@@ -170,12 +179,13 @@ def _checksum(slow: Rows, momentum: Rows) -> jax.Array:
 
 
 def _scrambled(words: jax.Array) -> jax.Array:
-    """One to one."""
+    """Scramble 32-bit words by a bijective hash."""
     words = (words ^ words >> 16) * jnp.uint32(0x9E3779B1)
     return words ^ words >> 15
 
 
 def _trailer(values: Values) -> jax.Array:
+    """Return a part's actual checksum, and whether it differs from the expected one."""
     checksum = _checksum(values.slow, values.momentum)
     return jnp.stack([checksum, (checksum != values.checksum).astype(jnp.uint32)])
 
@@ -185,5 +195,5 @@ def _norm(rows: Rows) -> jax.Array:
 
 
 def _largest(rows: Rows) -> jax.Array:
-    """Of the finite magnitudes."""
+    """Return the largest magnitude in all rows, ignoring NaN and infinity."""
     return jnp.stack([jnp.abs(changes.finite_values(x)).max().astype(jnp.float32) for x in rows]).max()

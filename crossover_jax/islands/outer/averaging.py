@@ -1,4 +1,4 @@
-"""An owner's mean of encoded changes. It runs on the host: an accelerator would first finish its loop's step."""
+"""Averages encoded pseudo-gradients on the host, because an accelerator would first finish its training step."""
 
 import functools
 from collections.abc import Callable, Sequence
@@ -21,7 +21,10 @@ class Average(NamedTuple):
 
 
 class Averaging:
-    """`largest(message, row)` bounds the magnitudes in a message, and is infinite if one is not finite."""
+    """The compiled host programs that average and inspect encoded pseudo-gradients.
+
+    `largest(message, row)` bounds the magnitudes in a message, and is infinite if one is not finite.
+    """
 
     def __init__(self, segmentation: Segmentation, has_error: bool):
         self.message_bytes = segmentation.message_bytes
@@ -32,19 +35,21 @@ class Averaging:
         self._average_on_host = on_host(jax.jit(self._average))
 
     def average(self, messages: Sequence[np.ndarray], shares: Sequence[float], row: int, factor: float) -> Average:
-        """The sum of the changes times their shares, which may add up to less than 1."""
+        """Return the encoded sum of the pseudo-gradients times their shares, which may add up to less than 1."""
         padding = max(2, 1 << (len(messages) - 1).bit_length()) - len(messages)  # few programs serve all numbers
         padded = np.array([*messages, *[messages[0]] * padding]), np.array([*shares, *[0.0] * padding], np.float32)
         return Average(*self._average_on_host(*padded, row, np.float32(factor)))
 
     def compile(self) -> None:
-        """Run each program once, for up to four senders."""
+        """Compile the programs for up to four senders, by running each once."""
         message = np.zeros(self.message_bytes, np.uint8)
         self.largest(message, 0)
         for count in (2, 4):
             self.average([message] * count, [1.0] * count, 0, 1.0)
 
     def _average(self, messages: jax.Array, shares: jax.Array, row: jax.Array, factor: jax.Array) -> tuple:
+        """Decode, average and encode the messages window by window. Also encode `factor` × the rounding error."""
+
         def average(codec: Codec, residual_codec: Codec, windows: jax.Array) -> tuple[jax.Array, jax.Array]:
             mean = changes.average_changes(codec, windows, row, shares=shares)
             message, quantized = changes.encode_row(codec, mean, row)

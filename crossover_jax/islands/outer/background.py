@@ -93,6 +93,7 @@ class Background:
 
     @property
     def _takes_part(self) -> bool:
+        """Whether this island takes part in outer steps: it is neither joining nor stale."""
         return not self._node.life.is_joining and not self._node.lineage.overtaken_by
 
     @property
@@ -102,9 +103,11 @@ class Background:
 
     @property
     def num_faults(self) -> int:
+        """The number of own pseudo-gradients that were not finite."""
         return self._sender.num_faults
 
     async def run(self) -> None:
+        """Greet absent peers, fetch outdated parts, and take outer steps for a busy training loop, forever."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._stand_in())
             while True:
@@ -115,7 +118,7 @@ class Background:
                 await asyncio.sleep(self._pause)
 
     async def settle(self, within: float) -> None:
-        """Follow φ for up to so many seconds, while other islands train on. An older φ would undo their work."""
+        """Keep taking outer steps for up to `within` seconds while peers train on. An older φ would undo their work."""
         self._settling_since = asyncio.get_running_loop().time()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within):
@@ -126,29 +129,33 @@ class Background:
                     await asyncio.sleep(self._pause / 10)
 
     async def _make_up_for_missed_ticks(self) -> None:
-        """During the run, a segment's next tick does that."""
+        """Catch up on outer steps that were missed at the run's end. Earlier, a segment's next turn does that."""
         for part in filter(self._rounds.is_gathering, self._replica):
             self._rounds.serve(part, self._schedule.tick)
-        for peer in () if self._awaited() else self._differing_peers():
-            await self._repairs.compare(peer, list(self._replica))
+        if not self._awaited():
+            for peer in self._differing_peers():
+                await self._repairs.compare(peer, list(self._replica))
         self._repair()
 
     def _awaited(self) -> list[int]:
-        """The segments of which a peer has a better state."""
+        """Return the segments of which a peer has a better state."""
         return sorted({part.segment for part in self._replica if part.donor})
 
     def _needy_peers(self) -> list[str]:
-        """Those that train on, or may need this island's loop for a part."""
+        """Return the peers that still train, or may need to fetch global parameters from this island."""
         needy = [peer for peer, news in self._peers.present.items() if news.last_digest is None or news.lacking]
         return self._living(needy) + self._differing_peers()
 
     def _differing_peers(self) -> list[str]:
-        """Those that have finished with another φ."""
+        """Return the peers that have finished with other global parameters than this island's."""
         digests = {peer: x.last_digest for peer, x in self._peers.present.items() if x.last_digest is not None}
         return self._living([peer for peer, digest in digests.items() if digest != self._replica.digest])
 
     def _living(self, peers: list[str]) -> list[str]:
-        """Between two long steps a peer is silent too, so silence counts only since this island greets it."""
+        """Select the peers that have been heard recently, while this island finishes.
+
+        Between two long steps a peer is silent too, so silence counts only since this island greets it.
+        """
         seconds = asyncio.get_running_loop().time() - self._settling_since
         return [peer for peer in peers if min(self.shares.silence(peer), seconds) < SILENCE * self._pause]
 
@@ -163,25 +170,32 @@ class Background:
         self._repair()
 
     async def _upload_ahead(self, segment: int) -> None:
+        """Put a segment's next mean pseudo-gradients on the devices, before the training loop needs them."""
         firsts = {x.row: x.state.backlog[0] for x in self._replica.segments[segment] if x.state and x.state.backlog}
         if means := {row: x for row, x in firsts.items() if isinstance(x, Mean) and x.message is not None}:
             self.uploads[segment] = await self._node.blocking(self._upload, means)
 
     def _repair(self) -> None:
+        """Start a download from each peer that has newer parts of the global parameters."""
         for donor in self._repairs.new_donors():
             self._spawn(self._fetch(donor))
 
     async def _fetch(self, donor: str) -> None:
+        """Download outdated parts from a peer, and then start the next downloads."""
         await self._repairs.fetch(donor)
         self._repair()
 
     def _remind(self, peer: str, part: Part) -> None:
+        """Schedule a comparison of a part's version with a peer whose pseudo-gradient has not come."""
         if peer not in self._reminders:
             self._spawn(self._compare(peer))
         self._reminders.setdefault(peer, {})[part] = None
 
     async def _compare(self, peer: str) -> None:
-        """One conversation at a time: a peer that only dials out lends one with each of its calls."""
+        """Compare versions with a silent peer, and stop waiting for pseudo-gradients that it will not send.
+
+        One conversation at a time: a peer that only dials out lends one with each of its calls.
+        """
         await asyncio.sleep(self._pause / 100)  # the rows of a segment share it
         while parts := [part for part in self._reminders[peer] if self._rounds.is_gathering(part)]:
             self._reminders[peer] = {}
@@ -194,7 +208,7 @@ class Background:
         del self._reminders[peer]
 
     async def _stand_in(self) -> None:
-        """Ask for the means without a change while the loop does not call, so that no owner waits for it."""
+        """Join outer steps without a pseudo-gradient while the training loop is busy, so that no peer waits for it."""
         while True:
             await self._has_ticked.wait()
             seconds = self.called_at + HOLD * self._node.stats.interval - asyncio.get_running_loop().time()
@@ -202,25 +216,30 @@ class Background:
                 await asyncio.sleep(seconds)
                 continue
             self._has_ticked.clear()
-            for departure in self._schedule.departures() if self._takes_part else ():
-                self._spawn(self.send(departure.tick, None))
+            if self._takes_part:
+                for departure in self._schedule.departures():
+                    self._spawn(self.send(departure.tick, None))
 
     # Who takes part
 
     def _hello(self) -> Head:
+        """Return this island's DiLoCo status for outgoing headers; nothing while it does not take part."""
         if not self._takes_part:
             return {}
         tick, peak, num_peers = self._schedule.tick, self.norms.peak, len(self._peers.present)
         is_closed = self._node.life.is_closed
-        lacking, fetching = self._awaited() if is_closed else self._replica.lacking, self._repairs.fetching
+        lacking = self._awaited() if is_closed else self._replica.lacking
+        fetching = self._repairs.fetching
         digest = self._replica.digest if is_closed and not self._schedule.under_way else None
         return {"outer": News(tick, self.report(), peak, lacking, fetching, num_peers, digest)}
 
     def report(self) -> Report:
+        """Return this island's averaging weight and pseudo-gradient norm, by which peers detect outliers."""
         training = self._node.training  # its weight is read first, because `weigh` writes that last
         return self.norms.report(training.weight, training.gradient_scale, has_peers=len(self.present) > 1)
 
     def _is_partner(self, head: Head) -> bool:
+        """Return whether a message's sender has our model and settings, and a state that may be averaged with ours."""
         node = self._node
         return (
             is_island(head["from"])
@@ -229,6 +248,7 @@ class Background:
         )
 
     def _hear(self, head: Head) -> None:
+        """Record a peer's DiLoCo status from its header, or drop the peer if it does not take part."""
         peer, news = head["from"], news_in(head)
         if news is None or not self._is_partner(head) or peer == self._node.name:
             self._peers.give_up(peer)
@@ -242,6 +262,8 @@ class Background:
             self._has_ticked.set()
 
     def _if_taking_part(self, answer: Answer) -> Answer:
+        """Wrap a request handler so that it refuses while either island is joining or stale."""
+
         async def guarded(conversation: Conversation, head: Head) -> None:
             if self._takes_part and self._is_partner(head):
                 await answer(conversation, head)
@@ -252,16 +274,19 @@ class Background:
         return guarded
 
     def _greet_all(self) -> None:
+        """Schedule a swap of DiLoCo statuses with every reachable peer."""
         for peer in self._node.living():
             self._greet(peer)
 
     def _greet(self, peer: str) -> None:
+        """Schedule a swap of DiLoCo statuses with a peer, one at a time."""
         if self._takes_part:
             if peer not in self._greeting:
                 self._spawn(self._tell_news(peer))
             self._greeting[peer] = True
 
     async def _tell_news(self, peer: str) -> None:
+        """Swap DiLoCo statuses with a peer, and again if another swap was asked for meanwhile."""
         try:
             while self._greeting[peer]:
                 self._greeting[peer] = False
@@ -274,5 +299,6 @@ class Background:
             del self._greeting[peer]
 
     async def _answer_greeting(self, conversation: Conversation, head: Head) -> None:
+        """Answer a peer with this island's DiLoCo status."""
         del head
         await conversation.send(self._node.hello())

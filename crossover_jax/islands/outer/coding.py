@@ -12,7 +12,10 @@ from crossover_jax.exchange.changes import Codec, Rows
 
 
 class PartCodec:
-    """`codecs` encode one window of each bucket, of which a part has `num_windows`. `row` is the part's number."""
+    """Quantizes the vectors of one part into a message of bytes, and back.
+
+    `codecs` encode one window of each bucket, of which a part has `num_windows`. `row` is the part's number.
+    """
 
     def __init__(self, codecs: Sequence[Codec], num_windows: Sequence[int]):
         self.codecs = codecs
@@ -34,18 +37,18 @@ class PartCodec:
         return [_by_window(codec.decode, windows, row)[0].reshape(-1) for codec, windows in buckets]
 
     def largest(self, message: jax.Array, row: Any) -> jax.Array:
-        """As `Codec.largest`."""
+        """Bound the magnitudes in an encoded message. The bound is infinite if a value is not finite."""
         buckets = zip(self.codecs, self.split(message), strict=True)
         return functools.reduce(jnp.maximum, [_by_window(codec.largest, x, row).max() for codec, x in buckets])
 
     def split(self, messages: jax.Array) -> list[jax.Array]:
-        """`[..., windows, bytes]` of each bucket."""
+        """Split messages into an array `[..., windows, bytes]` for each bucket of leaves."""
         pieces = jnp.split(messages, list(itertools.accumulate(self._sizes[:-1])), axis=-1)
         return [x.reshape(*x.shape[:-1], count, -1) for x, count in zip(pieces, self._num_windows, strict=True)]
 
 
 def joined(buckets: Sequence[jax.Array]) -> jax.Array:
-    """The message that `PartCodec.split` would cut into these."""
+    """Concatenate the buckets' encoded windows into one message, as the inverse of `PartCodec.split`."""
     return jnp.concatenate([windows.reshape(-1) for windows in buckets])
 
 

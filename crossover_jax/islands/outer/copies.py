@@ -18,7 +18,10 @@ class Copy(NamedTuple):
 
 
 class Copies:
-    """The network's thread owns the orders. The loop reads `wanted`, and has `deliver` run in that thread."""
+    """The queue of parts that peers have requested, and that the training loop must copy from the devices.
+
+    The network's thread owns the orders. The loop reads `wanted`, and has `deliver` run in that thread.
+    """
 
     def __init__(self) -> None:
         self.wanted: list[Part] = []  # replaced, not changed
@@ -27,7 +30,7 @@ class Copies:
 
     @contextlib.contextmanager
     def ordered(self, parts: Sequence[Part]) -> Iterator[dict[Part, asyncio.Future[Copy | None]]]:
-        """A future for each part. Its result is None if the devices do not hold that part of φ."""
+        """Ask the training loop for copies of parts, and yield their futures. One that the devices lack gives None."""
         futures = {part: asyncio.get_running_loop().create_future() for part in parts}
         self._orders += futures.items()
         self._sort_out()
@@ -39,6 +42,7 @@ class Copies:
             self._sort_out()
 
     def deliver(self, copies: Mapping[Part, Copy | None], now: float) -> None:
+        """Resolve the waiting futures with the parts that the training loop has copied."""
         self.offered_at = now
         for part, future in self._orders:
             if part in copies and not future.done():

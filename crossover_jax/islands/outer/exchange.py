@@ -1,4 +1,4 @@
-"""The training loop's side of outer steps: θ follows the parts of φ that have moved, and due segments leave."""
+"""DiLoCo in the training loop's thread: it applies the outer steps that have arrived, and sends due segments."""
 
 import functools
 import json
@@ -87,6 +87,7 @@ class OuterSteps:
         self._leaving: list[int] = []  # their segments, on all hosts
 
     def compilations(self) -> list[Callable[[], Any]]:
+        """Return functions that compile DiLoCo's programs for the devices and the host."""
         on_devices = [self._store.compilation(donate=self._donate)] if self._hosts.count == 1 else []
         # On all hosts: the others would wait for the first in a collective, which times out on CPUs.
         return [*on_devices, self._averaging.compile]
@@ -94,12 +95,13 @@ class OuterSteps:
     # Beginning and resuming
 
     def prepare(self, state: PyTree, outer_state: OuterState | None) -> None:
+        """Validate a saved outer state, and detect whether the optimizer accumulates gradients."""
         self._local.keeps_all_steps = holds(state, lambda node: isinstance(node, ACCUMULATING))
         if outer_state is not None:
             saved.check(outer_state, self._parameters)
 
     def begin(self, leaves: Sequence[Any] | None, is_taken: bool, outer_state: OuterState | None) -> None:
-        """φ is the saved one, or begins as the parameters. In a run that is under way, peers tell what it lacks."""
+        """Initialize the global parameters after a join: from a checkpoint, from `leaves`, or later from peers."""
         if self._has_begun and not is_taken:
             return
         self._has_begun, self._has_bases = True, False
@@ -123,6 +125,7 @@ class OuterSteps:
             )
 
     def _restore(self, outer_state: OuterState, *, has_its_steps: bool) -> None:
+        """Restore global parameters, momentum, peers' weights, norms and schedule from a checkpoint."""
         record, background = outer_state.record, self._background
         background.updates.note_size(self._store.restore(*map(jax.tree.leaves, outer_state[:2])))
         pending = Progress(*record["pending"]) if has_its_steps else Progress()
@@ -133,7 +136,7 @@ class OuterSteps:
         self._schedule.resume(record["due_tick"], served_tick=record["tick"])
 
     def _begin_from(self, leaves: list[Any]) -> None:
-        """Let φ begin as these parameters."""
+        """Initialize the global parameters as a copy of these local ones."""
         self._has_bases = True
         node, ledger = self._node, Ledger({}, {})
         if node.clock.total:
@@ -147,7 +150,7 @@ class OuterSteps:
         self._begin_with(states, Progress())
 
     def _begin_with(self, segments: Sequence[Sequence[State]], pending: Progress) -> None:
-        """The devices hold these states."""
+        """Record the version of each part that the devices hold, and the local steps that these lack."""
         bases = [
             [part.begin(state.stamp, state.ledger) for part, state in zip(parts, states, strict=True)]
             for parts, states in zip(self.replica.segments, segments, strict=True)
@@ -155,7 +158,7 @@ class OuterSteps:
         self._local.begin(bases, pending, is_provisional=False)
 
     def _begin_provisionally(self, leaves: list[Any]) -> None:
-        """Let θ train from these parameters until φ has come."""
+        """Let training start from these parameters while the global ones are still being fetched."""
         self._has_bases = True
         self._background.updates.note_size(self._store.begin_provisionally(leaves))
         nothing = State(Stamp(-1, 0, 0.0, ""), Ledger({}, {}))
@@ -163,7 +166,7 @@ class OuterSteps:
         self._local.begin(bases, Progress(), is_provisional=True)
 
     def outer_state(self) -> OuterState | None:
-        """The φ from which θ has trained."""
+        """Return the devices' global parameters and momentum for a checkpoint; None until all are fetched."""
         local, store, hosts = self._local, self._store, self._hosts
         if not hosts.tell({"has": self._has_bases and not local.provisional})[0]["has"]:
             return None
@@ -185,15 +188,18 @@ class OuterSteps:
         return OuterState(tree_of("slow"), tree_of("momentum"), record)
 
     async def run(self) -> None:
+        """Run the network side of the outer steps, on the first host only."""
         if self._hosts.is_first:
             await self._background.run()
 
     # Each step
 
     def count(self, delivered: float) -> float:
+        """Count a step of `delivered` samples, and return what it adds to the run's sample count."""
         return self._local.count(delivered)
 
     def receive(self, params: PyTree, delivered: float) -> PyTree:
+        """Advance the schedule, and return the parameters with the completed outer steps applied."""
         schedule = self._schedule
         self._background.called_at = self._now()
         if not self._has_bases:  # `join` has not seen the parameters
@@ -208,9 +214,11 @@ class OuterSteps:
         return self._carry_out(params, updates, leaving)
 
     def offer(self, params: PyTree) -> None:
+        """Encode the pseudo-gradients of the segments that are due, and send them in the background."""
         leaves = self._parameters.leaves_of(params)
-        for segment in self._leaving if not self._hosts.is_first else ():
-            self._store.encode(leaves, segment, {})
+        if not self._hosts.is_first:  # it launches the same programs as the first host, and sends nothing
+            for segment in self._leaving:
+                self._store.encode(leaves, segment, {})
         for departure in self._departures:
             outgoing = self._local.depart(departure)
             scales = {row: change.scale for row, change in enumerate(outgoing) if change is not None}
@@ -219,16 +227,21 @@ class OuterSteps:
         self._start(self._note_publication(self._node.training.steps))
 
     async def _note_publication(self, number: int) -> None:
+        """Record the time of a training step, in the network thread."""
         self._node.stats.note_publication(number, self._now())
 
     def _follow(self, segments: Iterable[int]) -> Updates:
+        """Decide, on the first host, how these segments catch up with the newest global parameters."""
         if not self._hosts.is_first:
             return {}
         known, self._num_faults = self._num_faults, self._background.num_faults
         return self._local.follow(list(segments), is_spoiled=self._num_faults > known)
 
     def _carry_out(self, params: PyTree, updates: Updates, leaving: Sequence[int] = ()) -> PyTree:
-        """Run the first host's updates on all hosts, and copy what peers have ordered. All hear what leaves next."""
+        """Apply the first host's updates on all hosts, and copy the parts that peers have requested.
+
+        It also tells all hosts which segments are sent next.
+        """
         store, local = self._store, self._local
         leaves = self._parameters.leaves_of(params)
         store.enter(leaves)
@@ -260,6 +273,7 @@ class OuterSteps:
         return self._parameters.with_leaves(params, leaves) if told["plans"] else params
 
     async def _note_call(self, bases: Mapping[Part, State | None], copies: Mapping[Part, Copy | None]) -> None:
+        """Tell the network thread which outer steps the devices have applied, and pass it the copies for peers."""
         for part, base in bases.items():
             if base is not None:
                 part.note_applied(base.serial)
@@ -268,17 +282,22 @@ class OuterSteps:
     # The end
 
     async def settle(self, within: float) -> None:
+        """Finish the outer steps in flight, and wait up to `within` seconds for peers that train on."""
         if self._hosts.is_first:
             await self._background.settle(within)
 
     def catch_up(self, params: PyTree) -> PyTree:
+        """Apply the completed outer steps to the parameters, without sending anything new."""
         if not self._has_bases:  # neither `join` nor `exchange` has seen the parameters
             self._begin_provisionally(self._parameters.leaves_of(params))
         under_way = self._schedule.under_way
         return self._carry_out(params, self._follow(x for x in range(self._schedule.every) if x not in under_way))
 
     def last(self, params: PyTree) -> PyTree:
-        """φ plus this island's last change, if that is no outlier. Absent sites keep their share of the last mean."""
+        """Return this island's input to the final average: the global parameters plus its last local progress.
+
+        That progress is left out if it is an outlier. Absent sites keep their share of the average.
+        """
         node, background, every = self._node, self._background, self._schedule.every
         params = self._carry_out(params, self._follow(range(every)))
         leaves = self._parameters.leaves_of(params)
@@ -299,13 +318,17 @@ class OuterSteps:
         return self._carry_out(params, self._local.shrunk(keep))
 
     def references(self) -> References:
-        """The last changes are rounded no more than all before them."""
+        """Return the global parameters, against which the final average sends deltas.
+
+        These are quantized no more coarsely than the pseudo-gradients before them.
+        """
         slow = self._hosts.copied(self._store.leaves("slow"), is_for_all=False)
         return References([*slow], np.int8 if self._store.arithmetic.is_coarse else np.int16)
 
     # What the operator sees
 
     def _status(self) -> Head:
+        """Return DiLoCo's fields of the island's status."""
         ledgers = [state.ledger for parts in self.replica.segments if (state := parts[0].state) is not None]
         return {
             "tick": self._schedule.tick,

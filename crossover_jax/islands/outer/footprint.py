@@ -15,7 +15,7 @@ from crossover_jax.islands.outer.sizes import sizes_of
 
 
 class OuterFootprint:
-    """For the leaves that travel. No layout changes it: parts lie evenly on all devices of the island."""
+    """DiLoCo's memory and message sizes for these leaves. Their shardings do not matter: parts are spread evenly."""
 
     def __init__(self, leaves: Sequence[jax.ShapeDtypeStruct], settings: Diloco, num_devices: int, num_hosts: int):
         self.settings = settings
@@ -37,17 +37,18 @@ class OuterFootprint:
 
     @property
     def working_bytes_per_device(self) -> int:
-        """What is never offloaded: the state of the segment whose turn it is, and what was sent of others."""
+        """The bytes that are never offloaded: the state of the current segment, and the copies of those in flight."""
         return self._working_bytes(self.most_under_way + self.settings.delay)
 
     def is_offloaded(self, peak_bytes: float, pool_bytes: int) -> bool:
-        """What an island decides whose training alone takes `peak_bytes` of each device."""
+        """Predict whether the outer state is offloaded to the host, if training alone takes `peak_bytes` per device."""
         if self.settings.offload is not None:
             return self.settings.offload
         free_bytes = offload.FULLEST * pool_bytes - peak_bytes - self._working_bytes(offload.OBSERVED_STEPS)
         return offload.HEADROOM * self.state_bytes_per_device > free_bytes
 
     def _working_bytes(self, num_sent: int) -> int:
+        """Return the bytes per device of one segment's outer state plus `num_sent` segments in flight."""
         every = self.settings.every
         return self.state_bytes_per_device // every + min(num_sent, every) * self._sent_bytes_per_device
 

@@ -1,4 +1,4 @@
-"""What has become of an island's samples: φ holds them, θ still does, a mean has overwritten them, or they are lost."""
+"""Measures goodput: the share of an island's samples that reach the global parameters."""
 
 TOLERANCE = 0.02  # of all samples: weights that change make the ledger that inexact
 WINDOW = 3  # periods; a gap lasts if it is in two in a row, since one may only have ended in a long round
@@ -7,7 +7,7 @@ LEAST_COUNT = 0.05  # of a step in the clock, or a run in which all islands are 
 
 
 class Goodput:
-    """The account of one life, in samples and as a mean over all rows. The training loop's thread owns it.
+    """Counts used, overwritten and lost samples since this start, as a mean over all parts. The loop's thread owns it.
 
     >>> account = Goodput(every=2)
     >>> [account.count(10.0) for _ in range(5)]
@@ -29,12 +29,15 @@ class Goodput:
 
     @property
     def share(self) -> float | None:
-        """Of the samples, without those that wait for their next regular turn; None before there are any."""
+        """The share of samples that have reached the global parameters, among those that were due; None before any."""
         due = max(self._settled, self.samples - self.period_samples)
         return min(max(self._held / due, 0.0), 1.0) if due > 0 else None
 
     def count(self, samples: float) -> float:
-        """Count a step; returns what it adds to the run's clock. That cannot go back, so it pauses for losses."""
+        """Count a step, and return what it adds to the run's sample count.
+
+        That count cannot fall, so it pauses to make up for lost samples.
+        """
         self.samples += samples
         if samples:
             self.period_samples = self._every * samples
@@ -44,12 +47,13 @@ class Goodput:
         return samples - repaid
 
     def book(self, *, held: float, overwritten: float, lost: float) -> None:
+        """Record how many samples have reached the global parameters, were overwritten by a mean, or were lost."""
         self._held += held
         self._settled += held + overwritten + lost
         self._debt += lost
 
     def lasting_gap(self, tick: int, expected: float) -> float | None:
-        """The goodput of the last window, once it has been far below the `expected` one in two."""
+        """Return the recent goodput once it has been far below `expected` for two windows in a row; otherwise None."""
         began, samples, held = self._window
         if not samples:  # the first window begins after the first step
             self._window = tick, self.samples, self._held

@@ -1,4 +1,4 @@
-"""Whose work a part of φ holds. The ledger is in the part's state, so it stays true through repairs and restarts."""
+"""Tracks whose samples each part of φ holds. This is in the part's state, so it survives repairs and restarts."""
 
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
@@ -12,7 +12,7 @@ Work = Mapping[str, float]
 
 
 class Receipt(NamedTuple):
-    """What an owner has done with an island's latest change."""
+    """The record that an island's latest pseudo-gradient was averaged or refused."""
 
     tick: int  # at which it was sent
     weight: float
@@ -20,7 +20,7 @@ class Receipt(NamedTuple):
 
 
 class Ledger(NamedTuple):
-    """Of a state, or what one outer step adds to it. Its mappings are never changed.
+    """The samples and receipts, by island, of a part's state or of one outer step. Its mappings are never changed.
 
     >>> ledger = Ledger({"a": 64.0}, {"a": Receipt(3, 1.0, False)}).plus(Ledger({"a": 32.0, "b": 8.0}, {}), 0.5)
     >>> ledger.work, ledger.applied, ledger.tick_of("a"), ledger.tick_of("b")
@@ -34,10 +34,11 @@ class Ledger(NamedTuple):
 
     @property
     def applied(self) -> Work:
+        """The samples, by island, that the global parameters hold, without what is still in the momentum."""
         return weighted_sum([(1.0, self.work), (-1.0, self.in_momentum)])
 
     def plus(self, step: "Ledger", momentum: float) -> "Ledger":
-        """After one of Nesterov's steps, or after a round without any change."""
+        """Return the sample counts and receipts after one more outer step, which may have had no pseudo-gradient."""
         work = weighted_sum([(1.0, self.work), (1.0, step.work)])
         in_momentum = weighted_sum([(momentum if step.work else 1.0, self.in_momentum), (momentum**2, step.work)])
         receipts = {**self.receipts, **step.receipts}
@@ -48,7 +49,7 @@ class Ledger(NamedTuple):
         return Ledger(work, receipts, in_momentum)
 
     def tick_of(self, name: str) -> int:
-        """When an island sent the last change that this state has counted or refused."""
+        """Return when an island sent the last pseudo-gradient that this state has averaged or refused."""
         return self.receipts[name].tick if name in self.receipts else NEVER
 
 
@@ -61,5 +62,5 @@ def weighted_sum(terms: Iterable[tuple[float, Work]]) -> dict[str, float]:
 
 
 def rounded(number: float) -> float:
-    """To four digits: with a small model, headers are a good part of all bytes."""
+    """Round to four significant digits: with a small model, headers are a good part of all bytes."""
     return float(f"{number:.4g}")

@@ -1,4 +1,4 @@
-"""The account of an island's own model θ: which φ each row has trained from, and what has become of its steps."""
+"""Bookkeeping of the local parameters θ: which version of φ each part has trained from, and which steps count."""
 
 import collections
 import logging
@@ -39,35 +39,36 @@ class LocalModel:
 
     @property
     def period(self) -> int:
+        """The median number of local steps between two outer steps of a segment."""
         return statistics.median_low(self._periods)
 
     @property
     def bases(self) -> list[list[State]]:
-        """What each row has trained from. It is at most a delay older than φ."""
+        """The state of the global parameters that each part has trained from. It is at most a delay old."""
         return [[row.base for row in rows] for rows in self._rows]
 
     @property
     def provisional(self) -> list[int]:
-        """The segments in which some row has yet to get φ."""
+        """The segments whose global parameters have not all been fetched since the join."""
         return [segment for segment, rows in enumerate(self._rows) if any(row.is_provisional for row in rows)]
 
     @property
     def sent(self) -> list[int]:
-        """The segments of which a change may yet be counted."""
+        """The segments whose last pseudo-gradient may still be averaged."""
         return [segment for segment, rows in enumerate(self._rows) if any(row.sent_tick is not None for row in rows)]
 
     def base_of(self, part: Part) -> State | None:
-        """The state of φ that the devices hold, if θ has followed it."""
+        """Return the state of a part's global parameters on the devices; None if they have not been fetched yet."""
         row = self._rows[part.segment][part.row]
         return None if row.is_provisional else row.base
 
     @property
     def pending(self) -> Progress:
-        """The own work that θ holds and φ lacks, as a mean over the rows."""
+        """The local steps and samples that the global parameters still lack, as a mean over the parts."""
         return Progress(*np.mean([row.pending(self._progress) for _, row in self._pairs()], 0).tolist())
 
     def begin(self, bases: Sequence[Sequence[State]], pending: Progress, *, is_provisional: bool) -> None:
-        """θ is now these states plus some `pending` work. What it held before is lost."""
+        """Restart the bookkeeping from these global states plus `pending` local work. Earlier local work is lost."""
         for _, row in self._pairs():
             self._book(row.pending(self._progress).samples)
         self.goodput.samples += pending.samples
@@ -75,7 +76,7 @@ class LocalModel:
         self._rows = [[Row(self._name, x, origin, is_provisional=is_provisional) for x in states] for states in bases]
 
     def count(self, samples: float) -> float:
-        """Count a step; returns what it adds to the run's clock."""
+        """Count a training step, and return what it adds to the run's sample count."""
         steps, earlier_samples, work = self._progress
         self._progress = Progress(
             steps + bool(samples), earlier_samples + samples, work + samples / self._shares.planned
@@ -83,14 +84,17 @@ class LocalModel:
         return self.goodput.count(samples)
 
     def depart(self, departure: Departure) -> list[Outgoing | None]:
-        """How the change of each row of a segment is made."""
+        """Mark a due segment as sent, and return the scale and the samples of each part's pseudo-gradient."""
         segment, pace = departure.tick % self._settings.every, self._pace()
         if departure.steps and departure.steps < self._progress.steps:  # a first departure ends no whole period
             self._periods[segment] = departure.steps
         return [row.depart(departure.tick, pace) for row in self._rows[segment]]
 
     def follow(self, segments: Sequence[int], *, is_spoiled: bool) -> Updates:
-        """What lets these segments go on from the newest φ. If a change was refused, all of θ is reset."""
+        """Plan the updates that bring these segments to the newest global parameters.
+
+        If a pseudo-gradient was refused, all local parameters are reset.
+        """
         pace, updates = self._pace(), collections.defaultdict(dict)
         for part, row in self._pairs(segments):
             state = part.state
@@ -115,31 +119,33 @@ class LocalModel:
         return updates
 
     def _forget_oldest_changes(self, segments: Sequence[int]) -> None:
-        """A change that has come back without a receipt seldom gets one later, and its θ takes room on the devices."""
+        """Give up on the oldest unacknowledged pseudo-gradients: they seldom count later, and take device memory."""
         ticks = {part.segment: row.sent_tick for part, row in self._pairs(segments) if row.sent_tick is not None}
         oldest = sorted(ticks, key=ticks.__getitem__)[: -max(self._settings.every // DELAYS_IN_A_PERIOD, 2)]
         for _, row in self._pairs(oldest):
             row.forget_sent()
 
     def square(self, segment: int, changes: Sequence[Encoded]) -> float:
-        """The squared norm of a segment's change, as if it had taken `every` steps."""
+        """Return the squared norm of a segment's pseudo-gradient, scaled as if it had taken `every` steps."""
         pace, pairs = self._pace(), zip(self._rows[segment], changes, strict=True)
         return sum((change.norm * row.to_period(pace) * (not row.is_provisional)) ** 2 for row, change in pairs)
 
     def shrunk(self, keep: float) -> Updates:
-        """What leaves only this share of θ's difference to φ."""
+        """Plan the updates that keep only the share `keep` of the local parameters' difference to the global ones."""
         updates: Updates = collections.defaultdict(dict)
-        for part, row in self._pairs() if keep < 1 - 1e-6 else ():
-            updates[part.segment][part.row] = Update(row.towards_base(keep))
+        if keep < 1 - 1e-6:
+            for part, row in self._pairs():
+                updates[part.segment][part.row] = Update(row.towards_base(keep))
         return updates
 
     def work(self, keep: float) -> dict[str, float]:
-        """Whose samples θ holds once it has `shrunk`."""
+        """Return the samples, by island, that the local parameters hold if the share `keep` of local progress stays."""
         pace, num_rows = self._pace(), len(list(self._replica))
         terms = [term for _, row in self._pairs() for term in row.work_in(keep, pace)]
         return weighted_sum((factor / num_rows, work) for factor, work in terms)
 
     def warn_of_gap(self, tick: int) -> None:
+        """Log a warning, with the likely cause, if most of this island's steps keep missing the global parameters."""
         goodput = self.goodput.lasting_gap(tick, expected=1 - self._settings.delay / self._settings.every)
         if goodput is None:
             return
@@ -155,10 +161,16 @@ class LocalModel:
         log.warning(sentence, self._name, 100 * goodput, WINDOW, cause)
 
     def _pairs(self, segments: Iterable[int] | None = None) -> Iterator[tuple[Part, Row]]:
-        for segment in (range(len(self._rows)) if segments is None else segments) if self._rows else ():
+        """Yield each part of these segments, or of all, together with its local bookkeeping."""
+        if not self._rows:
+            return
+        if segments is None:
+            segments = range(len(self._rows))
+        for segment in segments:
             yield from zip(self._replica.segments[segment], self._rows[segment], strict=True)
 
     def _pace(self) -> Pace:
+        """Collect the island's current step counts, period and averaging share, which all parts need."""
         settings = self._settings
         delay = 0 if self.keeps_all_steps else settings.delay
         unknown = [min(self.period, settings.every)] * (3 * settings.every - len(self._counted_steps))
@@ -174,7 +186,7 @@ class LocalModel:
         )
 
     def _book(self, samples: float, outcome: Outcome | None = None) -> None:
-        """Account for so many samples that have left a row of θ."""
+        """Record whether so many pending samples of one part were used, overwritten or lost."""
         num_rows = len(self._rows) * len(self._rows[0])
         held, overwritten = (outcome.held / num_rows, outcome.overwritten / num_rows) if outcome else (0.0, 0.0)
         self.goodput.book(held=held, overwritten=overwritten, lost=samples / num_rows - held - overwritten)

@@ -13,7 +13,7 @@ from crossover_jax.islands.protocol.heads import is_count, is_incarnation, is_is
 
 
 class News(NamedTuple):
-    """What an island that takes part says in each of its requests and answers."""
+    """The DiLoCo status that a participating island puts into each request and answer."""
 
     tick: int
     report: Report
@@ -25,7 +25,7 @@ class News(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """What a sender says of one row."""
+    """The description of one part's pseudo-gradient in a request."""
 
     row: int
     stamp: Stamp | None
@@ -51,19 +51,22 @@ class Reply(NamedTuple):
 
     @property
     def messages(self) -> list[np.ndarray]:
+        """The encoded mean pseudo-gradients that make up the reply's body."""
         return [mean.message for mean in self.means if mean.message is not None]
 
 
 def reply_to(part: Part, theirs: Stamp | None) -> Reply:
+    """Build the reply with the outer steps that lead from a peer's version of a part to ours."""
     return Reply(part.stamp, part.means_since(version_of(theirs)))
 
 
 def is_tick(said: Any) -> TypeGuard[int]:
+    """Return whether a value from a peer is a valid position in the outer steps' schedule."""
     return isinstance(said, int) and is_incarnation(said + 1)
 
 
 def news_in(head: Head) -> News | None:
-    """None if the sender does not take part."""
+    """Parse a peer's DiLoCo status from a header; None if the peer does not take part."""
     match head.get("outer"):
         case [tick, [weight, norm, is_unusual], peak, list() as lacking, list() as fetching, num_peers, digest]:
             if is_tick(tick) and is_weight(weight) and all(map(is_count, (norm, peak, num_peers))):
@@ -84,6 +87,7 @@ def request_in(head: Head, num_rows: int) -> Request:
 
 
 def _offer_in(said: Any, num_rows: int) -> Offer:
+    """Parse the description of one part's pseudo-gradient."""
     match said:
         case [int() as row, stamp, samples, work] if 0 <= row < num_rows and is_count(samples):
             return Offer(row, stamp_in(stamp), samples, None if work is None else _work_in(work))
@@ -91,6 +95,7 @@ def _offer_in(said: Any, num_rows: int) -> Offer:
 
 
 def stamp_in(said: Any) -> Stamp | None:
+    """Parse a peer's version stamp of a part; None if the peer lacks the part."""
     match said:
         case None:
             return None
@@ -101,6 +106,7 @@ def stamp_in(said: Any) -> Stamp | None:
 
 
 def ledger_in(said: Any) -> Ledger:
+    """Parse a part's sample counts and receipts, by island."""
     match said:
         case [work, dict() as receipts, *rest] if len(receipts) <= MOST_NAMES and all(map(is_island, receipts)):
             receipts = {name: _receipt_in(receipt) for name, receipt in receipts.items()}
@@ -116,6 +122,7 @@ def _work_in(said: Any) -> Work:
 
 
 def _receipt_in(said: Any) -> Receipt:
+    """Parse the record that an island's pseudo-gradient was averaged or refused."""
     match said:
         case [tick, weight, bool() as is_refused] if is_tick(tick) and is_weight(weight):
             return Receipt(tick, weight, is_refused)
@@ -123,7 +130,7 @@ def _receipt_in(said: Any) -> Receipt:
 
 
 def replies_in(said: Any, asked: Sequence[Stamp | None], body: bytearray, message_bytes: int) -> list[Reply]:
-    """The replies to an asker that has told these stamps."""
+    """Parse the outer steps that a peer has sent for each part, which begin at the versions in `asked`."""
     if not isinstance(said, list) or len(said) != len(asked):
         raise LinkError(f"an answer must have {len(asked)} replies, got {short(said)}")
     messages = [np.frombuffer(body, np.uint8, message_bytes, at).copy() for at in _starts(body, message_bytes)]
@@ -134,7 +141,7 @@ def replies_in(said: Any, asked: Sequence[Stamp | None], body: bytearray, messag
 
 
 def changes_in(request: Request, body: bytearray, message_bytes: int) -> dict[int, np.ndarray]:
-    """The messages of a request, by row."""
+    """Split a request's body into the encoded pseudo-gradient of each part."""
     rows = [offer.row for offer in request.offers if offer.work is not None]
     if len(body) != len(rows) * message_bytes:
         raise LinkError(f"{len(rows)} changes must have {len(rows) * message_bytes} bytes, got {len(body)}")
@@ -148,7 +155,7 @@ def _starts(body: bytearray, message_bytes: int) -> range:
 
 
 def _reply_in(said: Any, parent: Version | None, messages: list[np.ndarray]) -> Reply:
-    """Takes its own from the front of `messages`."""
+    """Parse one part's chain of outer steps, and pop their encoded means from the front of `messages`."""
     match said:
         case [stamp, list() as steps]:
             stamp, means = stamp_in(stamp), []

@@ -16,7 +16,7 @@ HISTORY = 5  # periods. A shorter one would take the small changes of a warm-up 
 
 
 class Report(NamedTuple):
-    """What an island tells owners of itself."""
+    """An island's averaging weight and pseudo-gradient norm, by which its peers detect outliers."""
 
     weight: float
     norm: float  # as if each change had taken `every` steps
@@ -29,7 +29,9 @@ class _Accepted(NamedTuple):
 
 
 class Norms:
-    """Of a model of `every` segments. One segment's norm would not do: it may have rows that one site alone trains.
+    """Tracks the norm of this island's pseudo-gradient over all `every` segments.
+
+    One segment's norm would not do: it may have rows that one site alone trains.
 
     The network's thread owns it, with three exceptions. The training loop restores it in `join`, and measures the last
     change in `finish`. And the first gradient scale that either thread reports becomes the usual one.
@@ -47,6 +49,7 @@ class Norms:
         self._accepted: collections.deque[_Accepted] = collections.deque(maxlen=HISTORY * every)
 
     def measure(self, segment: int, change_square: float, slow_square: float | None = None) -> None:
+        """Update the whole model's norms with one segment's squared pseudo-gradient and parameter norms."""
         self._change_squares[segment] = change_square
         self.norm = min(math.sqrt(self._change_squares.sum()), 1e18)
         if slow_square is not None:
@@ -54,7 +57,10 @@ class Norms:
             self._slow_norm = math.sqrt(self._slow_squares.sum())
 
     def accept(self, median: float, scale: float | None) -> None:
-        """An owner has counted a change with the present norm. One just below the bound must not become the usual."""
+        """Add the norm of an accepted pseudo-gradient to the history.
+
+        One just below the outlier bound must not become the usual.
+        """
         norm = self.norm
         if self.usual is not None and self._has_history() and norm > GROWTH * max(self.usual, median):
             norm = self.usual
@@ -65,7 +71,9 @@ class Norms:
             self.usual = max(accepted.norm for accepted in older)
 
     def report(self, weight: float, scale: float | None, *, has_peers: bool) -> Report:
-        """Beside its own earlier changes. Those of peers say little: they may have converged on their own data.
+        """Return this island's weight and pseudo-gradient norm, and whether that is far above its earlier ones.
+
+        The norms of peers say little: they may have converged on their own data.
 
         If the gradients' `scale` leaps, that counts as part of the norm and not of the weight: a broken island must not
         become the majority.
@@ -88,9 +96,10 @@ class Norms:
         return len(self._accepted) == self._accepted.maxlen
 
     def record(self) -> list[float | None]:
-        """For a checkpoint: a restart must not make a fault the usual."""
+        """Return the norms for a checkpoint, so that a restart does not make a fault the usual."""
         return [self.norm, self.peak, self._usual_scale]
 
     def restore(self, record: Sequence[Any]) -> None:
+        """Restore the norms from a checkpoint."""
         self.norm, self.peak, self._usual_scale = record
         self._change_squares[:] = self.norm**2 / len(self._change_squares)

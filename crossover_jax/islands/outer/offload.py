@@ -1,4 +1,4 @@
-"""Where the outer state rests between its turns: on the devices or, if these are full, in their own host's memory."""
+"""Keeps the outer state on the devices or, if these are full, offloads it to host memory between its uses."""
 
 import logging
 from collections.abc import Callable, Collection, Iterator
@@ -26,6 +26,7 @@ class _HostShards:
         self.bytes_per_device = next(iter(self._shards.values())).nbytes
 
     def on_devices(self) -> jax.Array:
+        """Put the offloaded shards back on their devices, as one array."""
         if self._sharding is None:
             return jax.device_put(*self._shards.values())
         shards = [jax.device_put(values, device) for device, values in self._shards.items()]
@@ -33,7 +34,7 @@ class _HostShards:
 
 
 class Shelf(Generic[Tree]):
-    """A tree of arrays for each segment. No program takes part in moving them, so each host decides for itself.
+    """An offloadable tree of arrays for each segment. Moving runs no program, so each host decides for itself.
 
     If `is_offloaded` is None, they rest in the host's memory until the first steps have shown that they fit.
     """
@@ -61,19 +62,21 @@ class Shelf(Generic[Tree]):
             jax.copy_to_host_async(tree)  # all shards at once, beside the next step
 
     def get(self, segment: int) -> Tree | None:
+        """Return a segment's arrays on the devices, or None if there are none."""
         return self[segment] if segment in self._trees else None
 
     def part_of(self, segment: int, select: Callable[[Tree], Any]) -> Any:
-        """Some arrays of a segment, on the devices."""
+        """Return the arrays that `select` picks from a segment's tree, on the devices."""
         tree = select(self._trees[segment])
         return jax.tree.map(_on_devices, tree) if self._is_offloaded else tree
 
     def share(self, segment: int, other: "Shelf", select: Callable[[Any], Tree]) -> None:
-        """Hold some arrays of another shelf, without a copy."""
+        """Store the arrays that `select` picks from another shelf's segment, without copying them."""
         self._is_offloaded |= other._is_offloaded
         self[segment] = select(other._trees[segment])
 
     def keep_only(self, segments: Collection[int]) -> None:
+        """Free the arrays of all other segments."""
         self._trees = {segment: tree for segment, tree in self._trees.items() if segment in segments}
         self._on_devices.intersection_update(segments)
 
@@ -81,7 +84,7 @@ class Shelf(Generic[Tree]):
         self.keep_only(())
 
     def rest(self, *, may_return: bool = False) -> None:
-        """Take what was set since the last call off the devices. With `may_return`, count a step of the loop."""
+        """Offload the arrays that were set since the last call. With `may_return`, count a training step."""
         while self._on_devices:
             segment = self._on_devices.pop()
             self._trees[segment] = jax.tree.map(_on_host, self._trees[segment])
@@ -90,6 +93,7 @@ class Shelf(Generic[Tree]):
             self._decide()
 
     def _decide(self) -> None:
+        """Move the state to the devices for good if they have room, or else warn that it stays offloaded."""
         self._is_undecided = False
         needed = sum(shards.bytes_per_device for shards in jax.tree.leaves(self._trees))
         if HEADROOM * needed <= min(_free_bytes()):
@@ -103,7 +107,7 @@ class Shelf(Generic[Tree]):
 
 
 def _to_numpy(shard: jax.Shard) -> np.ndarray:
-    """On a CPU, a view would keep the device's array alive."""
+    """Copy a shard to the host. On a CPU, a view would keep the device's array alive."""
     return np.array(shard.data) if shard.device.platform == "cpu" else np.asarray(shard.data)
 
 
@@ -112,10 +116,11 @@ def _on_host(array: Any) -> Any:
 
 
 def _on_devices(array: Any) -> jax.Array:
+    """Return an array on the devices, whether or not it was offloaded."""
     return array.on_devices() if isinstance(array, _HostShards) else array
 
 
 def _free_bytes() -> list[float]:
-    """Of each of this host's accelerators, at its fullest so far."""
+    """Return the free memory of each local accelerator at its peak usage so far."""
     statistics = [device.memory_stats() or {} for device in jax.local_devices()]
     return [FULLEST * x["bytes_limit"] - peak_bytes(x) for x in statistics if "bytes_limit" in x]

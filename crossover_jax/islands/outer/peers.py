@@ -12,7 +12,7 @@ from crossover_jax.islands.outer.messages import News
 from crossover_jax.islands.outer.replica import Part
 
 MOST_PEERS = 256
-TIMED = 16  # changes of a peer, whose usual lateness it is allowed
+TIMED = 16  # the number of a peer's last pseudo-gradients whose median lateness sets its deadline
 MARGIN = 3  # times that lateness, and times the pause of the background
 
 
@@ -30,17 +30,19 @@ class Peers:
 
     @property
     def present(self) -> dict[str, News]:
-        """The latest news of each peer that takes part. Any thread may ask."""
+        """The latest DiLoCo status of each peer that takes part. Any thread may ask."""
         return self._present.copy()
 
     def awaited(self, segment: int) -> set[str]:
-        """The peers that have a segment, and whose changes of it an owner waits for."""
+        """Return the peers whose pseudo-gradients an outer step of this segment waits for."""
         return {peer for peer, news in self._present.items() if segment not in news.lacking} - self._overdue
 
     def fetching(self, segment: int) -> set[str]:
+        """Return the peers that are downloading this segment's global parameters."""
         return {peer for peer, news in self._present.items() if segment in news.fetching}
 
     def hear(self, peer: str, news: News) -> None:
+        """Record a peer's DiLoCo status, and wake the waiting tasks if its segments have changed."""
         known = self._present.get(peer)
         if known is None and len(self._present) >= MOST_PEERS:
             return
@@ -61,6 +63,7 @@ class Peers:
             self.notify()
 
     def notify(self) -> None:
+        """Wake all tasks that wait for a change among the peers."""
         self._news.set()
         self._news = asyncio.Event()
 
@@ -74,7 +77,7 @@ class Peers:
 
     @contextlib.contextmanager
     def sending(self, peer: str, segment: int, lateness: float) -> Iterator[None]:
-        """Around the arrival of a peer's change, which has begun so many seconds after this island's own was ready."""
+        """Mark a peer's pseudo-gradient as arriving during the `with` block, `lateness` seconds after our own."""
         self._lateness.setdefault(peer, collections.deque(maxlen=TIMED)).append(lateness)
         self._node.links.forget_the_oldest(self._lateness)
         self._sending[peer, segment] += 1
@@ -84,17 +87,18 @@ class Peers:
             self._sending -= collections.Counter([(peer, segment)])
 
     def is_sending(self, peer: str, segment: int) -> bool:
+        """Return whether a peer's pseudo-gradient of this segment is arriving now."""
         return (peer, segment) in self._sending
 
     def allowance(self, peer: str) -> float:
-        """Seconds for which an owner waits until a peer's change begins to arrive."""
+        """Return the seconds to wait for a peer's pseudo-gradient to begin arriving."""
         lateness = statistics.median(self._lateness.get(peer, [0.0]))
         return MARGIN * (self._pause + min(lateness, self._node.longest_pause))
 
     # Owners
 
     def next_owner(self, part: Part, round_number: int, num_rows: int) -> str:
-        """Whom this owner names for a part's next outer step.
+        """Choose the island that averages a part's next outer step.
 
         Parts are dealt in turn, so all links carry the same. Only those that reach the most islands get any: a change
         that cannot come to an owner must wait for the next.
@@ -106,7 +110,10 @@ class Peers:
         return owners[(round_number + part.segment * num_rows + part.row) % len(owners)] if owners else ""
 
     def succession(self, part: Part, tick: int) -> list[str]:
-        """Whom to ask for a part, in turn. The order does not depend on who is there, so none waits for the next."""
+        """Return the islands to ask, in turn, to average a part: its named owner, and then the fallbacks.
+
+        The order does not depend on who is there, so none waits for the next.
+        """
         node = self._node
         named = part.stamp and part.stamp.owner
         present = self._present.keys() & node.links.members.keys()
@@ -121,6 +128,7 @@ class Peers:
         return sorted(present, key=place) + ([node.name] if is_last_resort else [])
 
     def _self_if_dialled(self) -> set[str]:
+        """Return a set with this island's name if peers can connect to it, and else an empty one."""
         links = self._node.links
         is_shut_out = links.members and links.one_way.issuperset(links.members)
         return {self._node.name} if self._node.listens and not is_shut_out else set()

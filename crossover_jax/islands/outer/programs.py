@@ -27,7 +27,7 @@ Shardings = tuple[jax.sharding.Sharding | None, ...]
 
 
 class Programs:
-    """For parameters that lie as `shardings` say. A `stripe` is one index along the depth: a part on each device."""
+    """DiLoCo's jitted programs for parameters of these `shardings`. A `stripe` is one part on each device."""
 
     def __init__(self, segmentation: Segmentation, settings: Diloco, shardings: Shardings):
         self.arithmetic = Arithmetic(segmentation, settings)
@@ -55,13 +55,13 @@ class Programs:
         self._compiling = threading.Lock()
 
     def compile(self, leaves: Sequence[jax.ShapeDtypeStruct], *, donate: bool) -> None:
-        """Fill JAX's caches. A second thread waits for the first, and then finds its programs there."""
+        """Compile all programs into JAX's caches. A second thread waits for the first, and then finds them there."""
         with self._compiling:
             for program in self.traced(leaves, donate=donate).values():
                 program.lower().compile()
 
     def traced(self, leaves: Sequence[jax.ShapeDtypeStruct], *, donate: bool) -> dict[str, jax.stages.Traced]:
-        """All programs by name, in the order in which an island first needs them."""
+        """Trace all programs, and return them by name in the order in which an island first needs them."""
 
         def like(shapes: PyTree) -> PyTree:
             return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=self.sharding), shapes)
@@ -90,6 +90,7 @@ class Programs:
         }
 
     def _on_devices(self, function: Callable, in_specs: Any, out_specs: Any) -> Callable:
+        """Wrap a function in `shard_map` over the island's mesh, if there is one."""
         mesh = self._mesh
         if mesh is None:
             return function
@@ -104,7 +105,7 @@ class Programs:
         return on_devices
 
     def _by_part(self, function: Callable) -> jax.stages.Wrapped:
-        """`function(row, *args)` for each part of a segment."""
+        """Build a jitted program that maps `function(row, *args)` over the parts of a segment."""
         segmentation, parts = self._segmentation, P(self._names or None)
         at_a_time = max(LONGEST_ROW // sum(row.size for row in segmentation.codec.vectors), 1)
 
@@ -126,10 +127,12 @@ class Programs:
         return lax.axis_index(self._names) if self._names else 0
 
     def _axes_of(self, leaf: int, rank: int) -> Axes:
+        """Return the mesh axes over which each dimension of a leaf is sharded."""
         entries = (*self._specs[leaf], *[None] * rank)[:rank]
         return tuple(tuple(name for name in jax.tree.leaves(entry) if name in self._names) for entry in entries)
 
     def _read(self, leaves: list[jax.Array], segment: jax.Array) -> Rows:
+        """Extract a segment from the parameters, resharded so that each device holds whole parts."""
         rows = []
         for bucket in self._segmentation.buckets:
             read = functools.partial(self._read_window, bucket, [leaves[i] for i in bucket.leaves])
@@ -139,9 +142,11 @@ class Programs:
         return rows
 
     def _window_numbers(self, bucket: Bucket, segment: jax.Array) -> jax.Array:
+        """Return the indices of the windows, the equal chunks of a bucket's leaves, that belong to a segment."""
         return segment + self._segmentation.every * jnp.arange(bucket.num_windows, dtype=jnp.int32)
 
     def _read_window(self, bucket: Bucket, shards: list[jax.Array], number: jax.Array) -> jax.Array:
+        """Read one chunk of each leaf in a bucket, and reduce-scatter them to the devices that hold their parts."""
         axes = [self._axes_of(i, shard.ndim) for i, shard in zip(bucket.leaves, shards, strict=True)]
         is_sharded, vectors = any(map(any, axes)), []
         for windows, shard, its_axes in zip(bucket.windows, shards, axes, strict=True):
@@ -161,7 +166,10 @@ class Programs:
         is_damaged: jax.Array,
         writes: jax.Array,
     ) -> list[jax.Array]:
-        """`terms` are the arguments of `offset_of`. A damaged part writes nothing."""
+        """Update a segment of the local parameters by each part's `Write`. A corrupt part writes nothing.
+
+        `terms` are the arguments of `offset_of`.
+        """
         writes = jnp.where(is_damaged[0, :, None], jnp.array(Write(), writes.dtype), writes[0])
         write, leaves = Write(*writes.T[:, :, None]), list(leaves)
         keep = self._of_all_parts(jnp.asarray(write.keep))
@@ -186,6 +194,7 @@ class Programs:
         k: Any,
         shards: list[jax.Array],
     ) -> list[jax.Array]:
+        """All-gather the update of a bucket's `k`-th chunk, and apply it to this device's shards of the leaves."""
         length = bucket.layout.row[0].size
         offset = offset_of(write, *(lax.dynamic_slice_in_dim(x[0], k * length, length, axis=1) for x in terms))
         offset = self._of_all_parts(offset)
@@ -199,15 +208,17 @@ class Programs:
         ]
 
     def _of_all_parts(self, rows: jax.Array) -> jax.Array:
-        """`[parts, length]` from each device's `[depth, length]`."""
+        """All-gather each device's `[depth, length]` into `[parts, length]`."""
         if self._names:
             rows = lax.all_gather(rows, self._names).swapaxes(0, 1).reshape(-1, rows.shape[-1])
         return rows[: self._segmentation.num_parts]
 
     def _copy(self, values: Values, stripe: jax.Array) -> Rows:
+        """Extract the outer state of one part on each device, for sending to a peer."""
         return [x[None] for x in self.arithmetic.copy(jax.tree.map(lambda x: x[0, stripe], values))]
 
     def _with_copy(self, values: Values, stripe: jax.Array, copy: Rows, is_taken: jax.Array) -> Values:
+        """Overwrite the outer state of one part on each device with a peer's copy, where `is_taken`."""
         part = self.arithmetic.with_copy(
             jax.tree.map(lambda x: x[0, stripe], values), [x[0] for x in copy], is_taken[0]
         )
@@ -216,7 +227,10 @@ class Programs:
 
 
 def _mesh_of(shardings: Shardings) -> Mesh | None:
-    """Also for one chosen device: JAX would compile anew for each mix of committed and uncommitted arguments."""
+    """Return the parameters' mesh, or None if they are all uncommitted.
+
+    A single chosen device gets one too: JAX would compile anew for each mix of committed and uncommitted arguments.
+    """
     for sharding in shardings:
         if isinstance(sharding, NamedSharding):
             assert isinstance(sharding.mesh, Mesh)

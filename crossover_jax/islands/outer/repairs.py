@@ -27,7 +27,7 @@ ROOM = 0.5  # of the backlog's capacity, which fetched parts leave to means
 
 
 class Repairs:
-    """Serves newcomers, laggards, damaged memory, and the losers of a partition alike.
+    """Fetches and serves outdated parts of the global parameters, after a join, a lag, corruption or a partition.
 
     Segments are fetched a few at a time, and their owners wait meanwhile. Otherwise, on a slow link, a part would
     arrive older than the means that are kept. `announce` tells the peers what is being fetched. A donor whose loop is
@@ -61,10 +61,11 @@ class Repairs:
 
     @property
     def fetching(self) -> list[int]:
+        """The segments that are being downloaded from peers."""
         return sorted({segment for segments in self._asking.copy().values() for segment in segments})
 
     def new_donors(self) -> list[str]:
-        """The peers to `fetch` from, which are not being asked yet."""
+        """Assign outdated segments to peers that have newer ones and are not being asked; return these peers."""
         donors = sorted({part.donor for part in self._replica if part.donor} - self._asking.keys())
         if not donors or self._replica.fullness > ROOM:
             return []
@@ -74,7 +75,7 @@ class Repairs:
         return donors
 
     async def fetch(self, donor: str) -> None:
-        """Ask a peer for the parts of some segments, of which it is known to have a better state."""
+        """Download the outdated parts that were assigned to a peer, over several connections if they are large."""
         parts = [part for part in self._replica if part.donor == donor and part.segment in self._asking[donor]]
         parts = parts[: self._sizes.parts_per_step]
         count = min(len(parts) * self._sizes.values_bytes // CONNECTION_BYTES, len(parts), CONNECTIONS)
@@ -107,11 +108,12 @@ class Repairs:
             del self._asking[donor]
 
     async def compare(self, peer: str, parts: list[Part]) -> dict[Part, int]:
-        """Swap the stamps of parts with a peer, and take its means; returns its `served_tick`s, if it has answered."""
+        """Swap versions of parts with a peer and take missed outer steps. Return its `served_tick`s, if it answers."""
         heads = await self._ask(peer, parts, whole=False)
         return {part: head["served"] for part, head in heads.items() if messages.is_tick(head.get("served"))}
 
     async def _ask(self, peer: str, parts: list[Part], *, whole: bool) -> dict[Part, Head]:
+        """Request the missed outer steps of parts, or with `whole` also full copies. Return each part's header."""
         stamps, heads = {part: part.stamp for part in parts}, {}
         wanted = [[part.segment, part.row, stamp] for part, stamp in stamps.items()]
         try:
@@ -128,6 +130,7 @@ class Repairs:
         return heads
 
     async def _take(self, conversation: Conversation, donor: str, part: Part, stamp: Stamp | None) -> Head:
+        """Receive and store one part's missed outer steps or its full copy, and return the header."""
         message_bytes, values_bytes = self._sizes.message_bytes, self._sizes.values_bytes
         now = asyncio.get_running_loop().time
         longest, until = values_bytes + self._sizes.num_means * message_bytes, now() + WORKING * self._node.patience
@@ -149,6 +152,7 @@ class Repairs:
     # Answering
 
     async def answer(self, conversation: Conversation, head: Head) -> None:
+        """Send a peer the outer steps that it has missed, or full copies of parts where these do not suffice."""
         node = self._node
         try:
             wanted = self._wanted_in(head.get("parts"))
@@ -172,6 +176,7 @@ class Repairs:
             await asyncio.sleep(0)  # a short message never waits, and other conversations need their turn
 
     async def _await_loop(self, conversation: Conversation, futures: Collection[asyncio.Future]) -> None:
+        """Wait briefly for the training loop to copy the requested parts, and send keep-alives meanwhile."""
         now = asyncio.get_running_loop().time
         while pending := [future for future in futures if not future.done()]:
             seconds = self._copies.offered_at + max(HELD_STEPS * self._node.stats.interval, self._pause) - now()
@@ -181,6 +186,7 @@ class Repairs:
                 await conversation.send({"wait": True})
 
     async def _send_whole(self, conversation: Conversation, part: Part, copy: Copy | None) -> bool:
+        """Send a full copy of a part with the outer steps since. Return False if there is no usable copy."""
         if copy is None:
             return False
         body = await self._node.blocking(copy.body)
@@ -207,6 +213,6 @@ class Repairs:
 
 
 def _needs_whole(part: Part, theirs: Stamp | None) -> bool:
-    """Whether this island's state is the better one, and no means lead to it from a peer's."""
+    """Return whether a peer needs a full copy of a part: ours is better, and no kept outer steps lead to it."""
     ours = part.stamp
     return ours is not None and (theirs is None or (ours.rank > theirs.rank and not part.means_since(theirs.version)))

@@ -1,4 +1,4 @@
-"""What an island knows of φ, part by part, and the order that decides between two states. No input or output.
+"""The versions of an island's global parameters φ, part by part, and their order. No input or output.
 
 The network's thread keeps versions and encoded means, and no values. Those are on the devices, which the training loop
 brings up to date from each part's backlog. So outer steps go on while the loop is busy.
@@ -28,11 +28,12 @@ class Stamp(NamedTuple):
 
     @property
     def version(self) -> Version:
+        """The time of the part's last outer step and a hash of its history, which together identify its values."""
         return self.tick, self.digest
 
     @property
     def rank(self) -> tuple[float, Version]:
-        """Of two states, neither of which came from the other, all go on from the higher, and merge the other in."""
+        """The sort key between diverged states: all islands go on from the higher one, and merge the other in."""
         return self.work, self.version
 
 
@@ -41,6 +42,7 @@ def version_of(stamp: Stamp | None) -> Version | None:
 
 
 def digest_after(digest: int, message: np.ndarray | None) -> int:
+    """Extend the running hash of a part's history by one encoded mean."""
     return digest if message is None else zlib.crc32(message.data, digest % 2**32)
 
 
@@ -56,24 +58,27 @@ class Mean(NamedTuple):
 
 
 class Restart(NamedTuple):
-    """Values that do not follow from the earlier ones."""
+    """A backlog entry that replaces a part's values, instead of stepping from the earlier ones."""
 
     body: np.ndarray | None  # a peer's; None if φ begins anew as θ
     follows_damage: bool
 
 
 class State(NamedTuple):
+    """One version of a part of the global parameters, with the updates that the devices need to reach it."""
+
     stamp: Stamp
     ledger: Ledger
     serial: int = 0  # counts the entries that the backlog has had
     backlog: tuple[Mean | Restart, ...] = ()  # what the devices have yet to apply
 
     def backlog_since(self, serial: int) -> tuple[Mean | Restart, ...]:
+        """Return the queued updates that come after number `serial`."""
         return self.backlog[max(len(self.backlog) - (self.serial - serial), 0) :]
 
 
 class Part:
-    """One row of one segment. `state` is replaced, not changed: the training loop reads it."""
+    """The unit of the global parameters that one island averages. `state` is replaced whole, as the loop reads it."""
 
     def __init__(self, segment: int, row: int, num_means: int, momentum: float):
         self.segment, self.row = segment, row
@@ -81,7 +86,7 @@ class Part:
         self.donor = ""  # a peer that has a better one
         self.is_confirmed = True  # False: this island was away, and no peer has said yet how old its state is
         self.means: collections.deque[Mean] = collections.deque(maxlen=num_means)  # that led to it
-        self.served_tick = -1  # up to which nobody is to wait for this island
+        self.served_tick = -1  # peers need not wait for this island in the rounds up to this tick
         self.checksums: dict[Version, int] = {}  # of the values that the devices have last encoded a change from
         self.backlog_bytes = 0
         self._momentum = momentum
@@ -90,6 +95,7 @@ class Part:
 
     @property
     def stamp(self) -> Stamp | None:
+        """The part's version and next owner, as peers are told them; None if this island lacks the part."""
         state = self.state
         return None if state is None else state.stamp
 
@@ -99,27 +105,29 @@ class Part:
 
     @property
     def is_current(self) -> bool:
+        """Whether this island has the part, and knows of no better version at a peer."""
         return self.state is not None and not self.donor
 
     def begin(self, stamp: Stamp, ledger: Ledger) -> State:
-        """Take the state that the devices hold already."""
+        """Initialize the part's version for values that the devices hold already."""
         self.drop(is_damaged=False)
         self._is_damaged = False
         return self._take(stamp, ledger, ())
 
     def drop(self, *, is_damaged: bool) -> None:
+        """Forget the part's state and history, so that it must be fetched or initialized again."""
         self.state, self.donor, self.is_confirmed, self.backlog_bytes = None, "", True, 0
         self._is_damaged |= is_damaged
         self.checksums = {}
         self.means.clear()
 
     def restart(self, stamp: Stamp, ledger: Ledger, body: np.ndarray | None) -> None:
-        """Take a state that does not follow from this one."""
+        """Queue a replacement of the part's values by a peer's `body`, or by the local parameters if that is None."""
         self.drop(is_damaged=False)
         self._take(stamp, ledger, [Restart(body, self._is_damaged)])
 
     def advance(self, means: Sequence[Mean], stamp: Stamp) -> None:
-        """Take the state to which these means lead."""
+        """Queue these outer steps for the devices, and move on to the version that they lead to."""
         assert self.state is not None
         assert means[0].parent == self.version
         ledger = self.state.ledger
@@ -129,13 +137,14 @@ class Part:
         self._take(stamp, ledger, means)
 
     def note_applied(self, serial: int) -> None:
-        """The devices have applied the backlog up to this entry."""
+        """Drop the queued updates up to number `serial`, which the devices have applied."""
         if self.state is not None:
             backlog = self.state.backlog_since(serial)
             self._is_damaged &= any(isinstance(entry, Restart) for entry in backlog)
             self.state, self.backlog_bytes = self.state._replace(backlog=backlog), sum(map(_bytes_in, backlog))
 
     def _take(self, stamp: Stamp, ledger: Ledger, entries: Sequence[Mean | Restart]) -> State:
+        """Set the part's version, and queue the updates that bring the devices to it."""
         self._serial += len(entries)
         self.backlog_bytes += sum(map(_bytes_in, entries))
         backlog = (*(self.state.backlog if self.state else ()), *entries)
@@ -143,12 +152,12 @@ class Part:
         return self.state
 
     def means_since(self, version: Version | None) -> list[Mean]:
-        """What leads from an earlier version to this one; nothing if it is unknown."""
+        """Return the outer steps from an earlier version to the current one; none if that version is unknown."""
         means = list(self.means)
         return next((means[i:] for i, mean in enumerate(means) if mean.parent == version), [])
 
     def compare(self, theirs: Stamp | None, peer: str) -> None:
-        """Draw the conclusion from a peer's stamp. The peer draws the matching one from ours."""
+        """Compare versions with a peer, and note it as the `donor` if its own is better. The peer does likewise."""
         state = self.state
         if theirs is None:
             return
@@ -177,16 +186,17 @@ class Replica:
 
     @property
     def lacking(self) -> list[int]:
-        """The segments of which some part is not current."""
+        """The segments that have a missing or outdated part."""
         return [s for s, parts in enumerate(self.segments) if any(x.donor or x.state is None for x in parts)]
 
     @property
     def digest(self) -> int:
+        """A hash of all parts' versions, which is equal on islands with the same global parameters."""
         return zlib.crc32(repr([part.version for part in self]).encode())
 
     @property
     def fullness(self) -> float:
-        """From 1 on, the loop has been away for so long that this island falls behind, and catches up afterwards."""
+        """The used share of the memory for queued updates. From 1 on, this island falls behind and catches up later."""
         return sum(part.backlog_bytes for parts in self.segments for part in parts) / self._capacity
 
 

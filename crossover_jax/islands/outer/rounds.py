@@ -38,7 +38,7 @@ class Change(NamedTuple):
 
 @dataclasses.dataclass
 class _Round:
-    """It holds one change of each sender, and only while that sender waits."""
+    """The pseudo-gradients collected for one outer step of a part: one of each sender, while that sender waits."""
 
     version: Version
     tick: int
@@ -47,7 +47,9 @@ class _Round:
 
 
 class Rounds:
-    """Any island answers a change with the mean, once it has that. Only one that has asked itself closes the round.
+    """Collects the islands' pseudo-gradients of each part, averages them, and answers with the mean.
+
+    Any island answers a change with the mean, once it has that. Only one that has asked itself closes the round.
 
     So an island that is asked in the place of an owner that still lives passes that owner's mean on.
     `remind` compares a part with a peer's, and `keep_alive` are the seconds between two words to a sender that waits.
@@ -79,7 +81,7 @@ class Rounds:
 
     @contextlib.contextmanager
     def delivering(self, tick: int) -> Iterator[None]:
-        """From when this island's own change is ready until it has the mean, or nobody is left to ask."""
+        """Mark this island's pseudo-gradient as in flight during the `with` block, and note when it was ready."""
         every = len(self._replica.segments)
         self._began[tick] = asyncio.get_running_loop().time()
         if len(self._began) > TIMED_PERIODS * every:
@@ -91,20 +93,22 @@ class Rounds:
             self._delivering.discard(tick % every)
 
     def serve(self, part: Part, tick: int) -> None:
-        """Answer all who ask for this tick of a part: this island has its mean, or will not get it."""
+        """Release the peers that wait for a part's outer step at `tick`: this island has its mean, or will get none."""
         part.served_tick = max(part.served_tick, tick)
         if part in self._rounds and (self._rounds[part].tick <= tick or self._rounds[part].version != part.version):
             self._end(part)
 
     def is_gathering(self, part: Part) -> bool:
+        """Return whether pseudo-gradients are being collected for this part."""
         return part in self._rounds
 
     def excuse(self, peer: str, part: Part, served_tick: int) -> None:
-        """Do not wait for a peer that has done what it could in this round."""
+        """Stop waiting for the pseudo-gradient of a peer that is already past this round."""
         if part in self._rounds and served_tick >= self._rounds[part].tick:
             self._rounds[part].changes.setdefault(peer, None)
 
     def _end(self, part: Part) -> None:
+        """Discard a part's open round, and wake the senders that wait for it."""
         if (round := self._rounds.pop(part, None)) is not None:
             round.changes.clear()
             round.has_ended.set()
@@ -112,7 +116,7 @@ class Rounds:
     # Closing
 
     async def close(self, part: Part, tick: int, change: Change | None) -> None:
-        """Wait for the peers' changes of a current part, and take the outer step on those that have come."""
+        """Wait for the peers' pseudo-gradients of a current part, and take the outer step on those that have come."""
         node, state = self._node, part.state
         assert state is not None
         round = self._enter(part, state.stamp.version, tick, node.name, change)
@@ -123,6 +127,7 @@ class Rounds:
             self._end(part)
 
     def _enter(self, part: Part, version: Version, tick: int, sender: str, change: Change | None) -> _Round:
+        """Add a sender's pseudo-gradient to the round for this version of a part, which is opened if necessary."""
         if part in self._rounds and self._rounds[part].version != version:
             self._end(part)
         round = self._rounds.setdefault(part, _Round(version, tick))
@@ -132,10 +137,14 @@ class Rounds:
         return round
 
     def _is_open(self, part: Part, round: _Round) -> bool:
+        """Return whether a round has not ended, and still applies to the part's current version."""
         return part.is_current and part.version == round.version and not round.has_ended.is_set()
 
     async def _gather(self, part: Part, round: _Round) -> None:
-        """Wait for the peers that have the part, and for those that are fetching it. Moving bytes have no deadline."""
+        """Wait until each peer has sent its pseudo-gradient or missed its deadline, and none still fetches the part.
+
+        Moving bytes have no deadline.
+        """
         now, peers, segment = asyncio.get_running_loop().time, self._peers, part.segment
         began, awaited, fetching = now(), peers.awaited(segment), peers.fetching(segment)
         # A silent peer may not know that the segment is due, have a state that names another owner, or be dead.
@@ -160,6 +169,7 @@ class Rounds:
                 await peers.news(min([self._keep_alive, remind_at - now(), *left.values()]))
 
     async def _average(self, part: Part, state: State, round: _Round) -> None:
+        """Average a round's accepted pseudo-gradients, queue the outer step, and name the part's next owner."""
         node = self._node
         sent = {sender: change for sender, change in sorted(round.changes.items()) if change is not None}
         counted = {sender: change for sender, change in sent.items() if not self._refuses(sender, change)}
@@ -187,7 +197,10 @@ class Rounds:
     def _averaged(
         self, row: int, digest: int, changes: dict[str, Change], shares: dict[str, float]
     ) -> tuple[Average, int]:
-        """The owner makes up for the mean's rounding in its own next change."""
+        """Return the encoded weighted mean of the pseudo-gradients, and the part's new hash.
+
+        The owner makes up for the mean's rounding in its own next change.
+        """
         # A light owner would need a large factor, which its weight may no longer undo by the next round.
         factor = min(1 / shares.get(self._node.name, 1.0), len(changes))
         messages = [change.message for change in changes.values()]
@@ -195,6 +208,7 @@ class Rounds:
         return average, digest_after(digest, average.message)
 
     def _refuses(self, sender: str, change: Change) -> bool:
+        """Return whether a pseudo-gradient is left out of the mean as invalid or as an outlier, which is logged."""
         if change.is_absurd:  # it was named when it came
             return True
         is_outlier = self._shares.is_outlier(sender)
@@ -206,7 +220,7 @@ class Rounds:
     # Answering
 
     async def answer(self, conversation: Conversation, head: Head) -> None:
-        """Answer a sender's rows of a segment with the means that it lacks."""
+        """Receive a peer's pseudo-gradients of a segment, and answer with the means that it lacks."""
         node, sender = self._node, head["from"]
         try:
             request = messages.request_in(head, len(self._replica.segments[0]))
@@ -222,7 +236,7 @@ class Rounds:
 
     @contextlib.asynccontextmanager
     async def _kept_alive(self, conversation: Conversation) -> AsyncIterator[None]:
-        """Say every now and then that the answer will come."""
+        """Tell the peer regularly, during the `with` block, that the answer will come."""
 
         async def keep_alive() -> None:
             with contextlib.suppress(LinkError):
@@ -237,6 +251,7 @@ class Rounds:
             task.cancel()
 
     async def _replies(self, request: Request, sender: str, changes: dict[int, Change]) -> list[Reply]:
+        """Add a sender's pseudo-gradients to their rounds, wait for these to end, and return the replies."""
         segment = request.tick % len(self._replica.segments)
         parts = self._replica.segments[segment]
         rounds = [self._offered(parts[x.row], x, request.tick, sender, changes.get(x.row)) for x in request.offers]
@@ -251,6 +266,7 @@ class Rounds:
         return [messages.reply_to(parts[offer.row], offer.stamp) for offer in request.offers]
 
     async def _have_ended(self, rounds: list[_Round]) -> bool:
+        """Wait for these rounds to end, and return False after a timeout."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(2 * self._node.longest_pause):
                 for round in rounds:
@@ -259,6 +275,7 @@ class Rounds:
         return False
 
     async def _receive(self, conversation: Conversation, head: Head, request: Request) -> dict[int, Change]:
+        """Receive a request's pseudo-gradients, and flag them if they are not finite or far too large."""
         sender, size, now = head["from"], self._averaging.message_bytes, asyncio.get_running_loop().time()
         offers = [offer for offer in request.offers if offer.work is not None]
         lateness = now - self._began.get(request.tick, now)
@@ -271,7 +288,7 @@ class Rounds:
         return {x.row: Change(sent[x.row], request.tick, x.samples, x.work or {}, bool(why)) for x in offers}
 
     def _offered(self, part: Part, offer: Offer, tick: int, sender: str, change: Change | None) -> _Round | None:
-        """The round that a row enters. There is none if it is late, or its sender has another state of the part."""
+        """Add a peer's pseudo-gradient to its round and return that; None if it is late or for another version."""
         part.compare(offer.stamp, sender)
         if not part.is_current:  # the sender goes to a successor, and so must all others
             self.serve(part, tick)

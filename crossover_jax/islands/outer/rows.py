@@ -1,4 +1,4 @@
-"""What each row of θ holds that φ lacks, and what becomes of it when φ moves. The training loop's thread owns these.
+"""Tracks the local progress in each part that the global parameters φ lack. The training loop's thread owns it.
 
 There is one rule: work stays in θ until a change with it has been counted or refused. So a change that was late counts
 in the next round, and a side that loses its φ after a partition sends the difference as a change.
@@ -13,7 +13,7 @@ from crossover_jax.islands.outer.replica import Mean, Restart, State
 from crossover_jax.islands.outer.store import Update
 from crossover_jax.islands.protocol.lineage import lead
 
-LONG = 2  # usual changes; the outer momentum extrapolates no more steps than so many have
+LONG = 2  # the outer momentum extrapolates at most so many times the usual steps of a pseudo-gradient
 
 
 class Progress(NamedTuple):
@@ -28,7 +28,7 @@ class Progress(NamedTuple):
 
 
 class Pace(NamedTuple):
-    """What all rows need to know of their island."""
+    """The island's step counts, period and averaging share, which all its parts need."""
 
     progress: Progress  # of this life
     every: int
@@ -40,11 +40,11 @@ class Pace(NamedTuple):
 
 
 class Outgoing(NamedTuple):
-    """How a row's change is made: `scale` × (`base` − θ)."""
+    """The description of a pseudo-gradient that is about to be sent: `scale` × (`base` − θ)."""
 
     base: State
     scale: float
-    to_period: float  # times its norm is that of `every` steps; 0 for a merge, which says nothing of this island's
+    to_period: float  # scales its norm to that of `every` steps; 0 for a merge after a partition
     samples: float
     work: Work  # that it adds to the ledger, times its share of the mean
 
@@ -66,7 +66,7 @@ class _Sent(NamedTuple):
 
 
 class Row:
-    """A row of the island `name`, which has trained since `origin` from `base`, the state that the devices hold.
+    """One part of the local parameters of the island `name`, trained since `origin` from the global state `base`.
 
     A row that `is_provisional` does not have φ yet, and has trained from the θ with which its island has joined.
     """
@@ -82,7 +82,7 @@ class Row:
         self._departed_at = base.stamp.tick, origin.steps
 
     def pending(self, progress: Progress) -> Progress:
-        """The own work that θ has, and `base` lacks."""
+        """Return the local steps and samples that the global parameters do not hold yet."""
         pending = progress.minus(self._origin)
         if self._forked_work is None:
             return pending
@@ -90,25 +90,28 @@ class Row:
         return pending._replace(samples=pending.samples + forked)
 
     def work_in(self, keep: float, pace: Pace) -> list[tuple[float, Work]]:
-        """The terms of the work that `base` + `keep` × (θ − `base`) holds."""
+        """Return weighted terms of the samples, by island, that `base` + `keep` × (local − `base`) holds."""
         base, own = self.base.ledger.applied, {self._name: pace.progress.minus(self._origin).work}
         return [(1 - keep, base), (keep, self._forked_work or base), (keep / pace.gain, own)]
 
     def has_followed(self, state: State) -> bool:
+        """Return whether the local parameters have been updated to this state of the global ones."""
         return state.serial == self.base.serial and not self.is_provisional
 
     @property
     def sent_tick(self) -> int | None:
-        """Of the change that may yet be counted."""
+        """When the pseudo-gradient was sent that may still be averaged; None if there is none."""
         return None if self._sent is None else self._sent.tick
 
     def forget_sent(self) -> None:
+        """Stop expecting that the last pseudo-gradient will be averaged."""
         self._sent = None
 
     def depart(self, tick: int, pace: Pace) -> Outgoing | None:
-        """The change to send, if there is one."""
+        """Mark this part as sent, and return its pseudo-gradient's scale and samples; None if it has no progress."""
         steps, samples, own_work = pace.progress.minus(self._origin)
-        (last_tick, last_steps), self._departed_at = self._departed_at, (tick, pace.progress.steps)
+        last_tick, last_steps = self._departed_at
+        self._departed_at = tick, pace.progress.steps
         period_steps = min(steps, (pace.progress.steps - last_steps) / max((tick - last_tick) / pace.every, 1))
         if self.is_provisional or not (steps > 0 or own_work or self._forked_work is not None):
             return None
@@ -127,7 +130,7 @@ class Row:
         return Outgoing(self.base, scale, self.to_period(pace), rounded(samples), work)
 
     def follow(self, state: State, pace: Pace) -> Outcome:
-        """Go on from a newer φ."""
+        """Plan the device update that brings this part to a newer state of the global parameters."""
         backlog = state.backlog_since(self.base.serial)
         restart = backlog[0] if backlog and isinstance(backlog[0], Restart) else None
         means = [entry for entry in backlog if isinstance(entry, Mean) and entry.message is not None]
@@ -135,6 +138,7 @@ class Row:
         return outcome._replace(update=outcome.update._replace(restart=restart, means=means))
 
     def _follow(self, state: State, restart: Restart | None, pace: Pace) -> Outcome:
+        """Move to a new global state, and keep the local progress that it has neither averaged nor refused."""
         before, receipt = self.base.ledger.tick_of(self._name), state.ledger.tick_of(self._name)
         held = 0.0
         if not self.is_provisional:
@@ -158,28 +162,37 @@ class Row:
         return Outcome(Update(write), held)
 
     def reset(self, pace: Pace, *, is_refused: bool = False) -> Write:
-        """θ ← what it has trained from."""
+        """Discard the local progress, and return the update that sets the parameters back to where they began."""
         self._was_refused = is_refused
         self._origin = pace.progress
         self._forked_work = self._sent = None
         return self.towards_base(0.0)
 
     def towards_base(self, keep: float) -> Write:
-        """What leaves θ only this share of its difference to what it has trained from."""
+        """Return the update that keeps only the share `keep` of the local parameters' progress."""
         return Write(keep, 1 - keep, shift=(keep - 1) * self.is_provisional, is_from_origin=self.is_provisional)
 
     def _overwrite(self, state: State, pace: Pace) -> Write:
+        """Adopt a new global state, and return the update that overwrites the local parameters with it."""
         self.base = state
         self.is_provisional = False
         return self.reset(pace)
 
     def to_period(self, pace: Pace) -> float:
-        """Noise grows with the root of the steps, and a fault in proportion. A reset must not hide one."""
+        """Return the factor that scales the pseudo-gradient's norm to a full period of `every` steps.
+
+        Noise grows with the root of the steps, and a fault in proportion. A reset must not hide one.
+        """
+        if self._forked_work is not None:  # a merge after a partition says nothing of this island's gradients
+            return 0.0
         ratio = pace.every / max(pace.progress.steps - self._origin.steps, 1)
-        return (ratio if self._was_refused and ratio > 1 else math.sqrt(ratio)) * (self._forked_work is None)
+        return ratio if self._was_refused and ratio > 1 else math.sqrt(ratio)
 
     def _after_mean(self, state: State, sent: _Sent, pace: Pace) -> Outcome:
-        """θ ← φ, plus what was learnt after the regular delay, minus what is retracted."""
+        """Plan the local update after an outer step that has averaged this island's pseudo-gradient.
+
+        θ ← φ, plus what was learnt after the regular delay, minus what is retracted.
+        """
         counted_steps, _, counted_work = sent.progress.minus(self._origin)
         since = pace.progress.minus(sent.progress)
         write = self._overwrite(state, pace)
@@ -194,7 +207,7 @@ class Row:
         return Outcome(update, overwritten=(1 - write.keep) * since.samples, counted_steps=counted_steps)
 
     def _pull(self, state: State, pace: Pace) -> float:
-        """How much of its distance to the φ of another side θ keeps, and so sends as a change.
+        """Decide how much of its distance to the other side's global parameters this part keeps, and sends next.
 
         With all of it, the two sides are averaged by their planned weights. An island that has hardly trained while
         they were apart keeps little: it would undo the work of the others.

@@ -1,4 +1,4 @@
-"""φ and its momentum for a checkpoint. They are kept in the parameters' shapes, and nothing depends on the cut."""
+"""Checkpoints of the global parameters and their momentum. They have the parameters' shapes, whatever the cut."""
 
 import zlib
 from collections.abc import Sequence
@@ -14,7 +14,7 @@ from crossover_jax.islands.outer.segments import SegmentedParameters
 
 
 def record_of(states: Sequence[State], checksums: Sequence[Sequence[int]]) -> dict[str, Any]:
-    """The mean or the latest over all parts; and each one's version, which holds for values with these checksums."""
+    """Summarize all parts' bookkeeping as JSON, with their versions, which hold for values of these checksums."""
     receipts: dict[str, Receipt] = {}
     for state in states:
         receipts = {**state.ledger.receipts, **receipts}
@@ -31,12 +31,16 @@ def record_of(states: Sequence[State], checksums: Sequence[Sequence[int]]) -> di
 
 
 def states_of(record: dict[str, Any], checksums: Sequence[Sequence[int]]) -> list[list[State]]:
-    """By segment and row. Under another cut, islands that have saved the same φ still get the same versions."""
+    """Rebuild each part's state from a checkpoint's record, by segment and row.
+
+    Under another cut, islands that have saved the same φ still get the same versions.
+    """
     every, segments = len(checksums), []
     versions = iter(record["versions"].split() if record.get("checksum") == _checksum_of(checksums) else ())
     for segment, its_checksums in enumerate(checksums):
 
         def last_turn(tick: int, segment: int = segment) -> int:
+            """Return the last tick, up to `tick`, at which this segment was due."""
             return max(tick - (tick - segment) % every, -1) if tick > NEVER else tick
 
         receipts = {name: Receipt(last_turn(tick), *rest) for name, (tick, *rest) in record["receipts"].items()}

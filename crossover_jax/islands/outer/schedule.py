@@ -1,4 +1,4 @@
-"""When an island's segments leave: by ticks, which the fastest island advances. No input or output."""
+"""Decides when each segment is sent, by a tick counter that the fastest island advances. No input or output."""
 
 import threading
 from typing import NamedTuple
@@ -39,20 +39,22 @@ class Schedule:
 
     @property
     def is_due(self) -> bool:
+        """Whether a segment is due for its outer step, and has not been sent yet."""
         return self.tick > self._served_tick
 
     def hear(self, tick: int) -> None:
+        """Advance to a peer's position in the schedule, if that is further."""
         with self._lock:
             self.tick = max(self.tick, tick)
 
     def resume(self, tick: int, served_tick: int) -> None:
-        """Go on from a checkpoint. The segments that were under way then leave again."""
+        """Restore the schedule from a checkpoint. The segments that were in flight then are sent again."""
         with self._lock:
             self.tick = max(self.tick, tick)
             self._stepped_tick, self._served_tick = tick, served_tick
 
     def step(self, *, has_trained: bool) -> list[Departure]:
-        """Count a call of the training loop."""
+        """Count a call of the training loop, and return the segments to send now."""
         with self._lock:
             if has_trained:
                 self.steps += 1
@@ -62,7 +64,7 @@ class Schedule:
         return self.departures()
 
     def departures(self) -> list[Departure]:
-        """The segments that are due. They are under way until `arrive`, and meanwhile miss their ticks."""
+        """Return the due segments, and mark them as in flight. Until `arrive`, they miss their further turns."""
         with self._lock:
             departures = []
             for tick in range(max(self._served_tick, self.tick - self.every) + 1, self.tick + 1):
@@ -75,10 +77,11 @@ class Schedule:
             return departures
 
     def arrive(self, segment: int) -> None:
+        """Mark a segment's outer step as no longer in flight."""
         with self._lock:
             self.under_way -= {segment}
 
     def may_overwrite(self, segment: int, delay: int) -> bool:
-        """Whether a segment has come back, and left at least `delay` steps or ticks before the next step's end."""
+        """Return whether a segment's outer step is complete, and `delay` steps or ticks old by the next step's end."""
         left = self._left[segment]
         return segment not in self.under_way and max(self.steps + 1 - left.steps, self.tick - left.tick) >= delay

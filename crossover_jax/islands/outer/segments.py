@@ -73,12 +73,13 @@ class SegmentedParameters(Parameters):
 
 
 def _windows_of(shape: tuple[int, ...], every: int) -> Windows:
+    """Split a leaf into equal chunks: one for each segment, or several if they would be too large."""
     per_segment = max(math.ceil(math.prod(shape) / every / LARGEST_WINDOW), 1)
     return Windows(shape, every * per_segment, Segments(every, axis="").has_rows(shape))
 
 
 def _num_parts(segment_size: int) -> int:
-    """A power of two, as most numbers of devices are."""
+    """Choose into how many parts a segment is split: a power of two, as most numbers of devices are."""
     fitting = max(segment_size // SHORTEST_ROW, 1)
     needed = max(math.ceil(segment_size / LONGEST_ROW), 1)
     return max(min(1 << fitting.bit_length() - 1, MOST_ROWS), 1 << (needed - 1).bit_length())

@@ -23,7 +23,7 @@ from crossover_jax.islands.outer.store import Encoded
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.transfer.handover import WORKING
 
-CHECKSUMS = 1 << 16  # values that travel; a deviation lasts, so a later round would find it
+CHECKSUMS = 1 << 16  # checksums are sent modulo this; a deviation lasts, so a later round would find it
 
 
 class Snapshot(NamedTuple):
@@ -45,18 +45,19 @@ class _Row:
 
     @property
     def question(self) -> tuple[Version, str] | None:
-        """An island is asked again once the part's version or its named owner is another."""
+        """The part's version and named owner. An island is asked again only once these have changed."""
         stamp = self.part.stamp
         return None if stamp is None else (stamp.version, stamp.owner)
 
     @property
     def valid_change(self) -> Change | None:
-        """φ may have moved meanwhile, but not by this island's work: that would count twice."""
+        """The pseudo-gradient, or None if the global parameters have since got our work, which would count twice."""
         state = self.part.state
         return self.change if state is not None and state.ledger.tick_of(self.name) == self.receipt_tick else None
 
     @property
     def is_counted(self) -> bool:
+        """Whether an outer step has averaged this pseudo-gradient."""
         state = self.part.state
         receipt = None if state is None else state.ledger.receipts.get(self.name)
         return bool(receipt and self.change and receipt.tick == self.change.tick and not receipt.is_refused)
@@ -89,6 +90,7 @@ class Sender:
         node.handlers.add_to_status(lambda: {"distance": self._distance})
 
     async def send(self, tick: int, snapshot: Snapshot | None) -> None:
+        """Send a due segment's pseudo-gradients to the islands that average them, and store the means."""
         node = self._node
         parts = self._replica.segments[tick % len(self._replica.segments)]
         rows = [_Row(part, node.name) for part in parts]
@@ -108,6 +110,7 @@ class Sender:
                 self._begin_anew(part, tick)
 
     async def _take_changes(self, rows: list[_Row], tick: int, snapshot: Snapshot) -> None:
+        """Copy a segment's encoded pseudo-gradients from the devices, check them, and record their norms."""
         node, every = self._node, len(self._replica.segments)
         changes: list[tuple[_Row, Outgoing, Encoded]] = []
         for row, outgoing, encoded in zip(rows, snapshot.outgoing, await node.blocking(snapshot.encoded), strict=True):
@@ -130,7 +133,10 @@ class Sender:
             row.receipt_tick = outgoing.base.ledger.tick_of(node.name)
 
     def _begin_anew(self, part: Part, tick: int) -> None:
-        """Let φ begin as θ, if nobody has it. No other island has those values, so none may have their digest."""
+        """Initialize a part of the global parameters from the local ones, if no island has it.
+
+        No other island has those values, so none may have their digest.
+        """
         if part.state is None and not part.donor:
             digest = zlib.crc32(f"{self._node.name} {self._node.life.incarnation} {tick}".encode())
             part.restart(Stamp(-1, digest, 0.0, ""), Ledger({}, {}), body=None)
@@ -138,7 +144,7 @@ class Sender:
     # Finding the owner
 
     async def _deliver(self, rows: Sequence[_Row], tick: int) -> None:
-        """Ask for each row until it has taken the outer step of `tick`, must be fetched, or nobody is left to ask."""
+        """Send each part to one owner after another, until it has its outer step, must be fetched, or none is left."""
         by_owner = collections.defaultdict(list)
         for row in rows:
             if owner := self._next_owner(row, tick):
@@ -154,12 +160,14 @@ class Sender:
                 group.create_task(self._ask(owner, its_rows, tick))
 
     def _next_owner(self, row: _Row, tick: int) -> str:
+        """Return the next island to ask to average a part; empty if there is no need or nobody is left."""
         part = row.part
         if part.donor or self._node.life.is_joining or (part.stamp is not None and part.stamp.tick >= tick):
             return ""
         return next((name for name in self._peers.succession(part, tick) if (name, row.question) not in row.asked), "")
 
     async def _close(self, row: _Row, tick: int, *, has_room: bool) -> None:
+        """Average a part on this island, and turn to the next owner if that gives no outer step."""
         if not has_room:  # those who have sent their changes here turn to a successor
             self._rounds.serve(row.part, tick)
         elif row.part.is_current:
@@ -167,6 +175,7 @@ class Sender:
         await self._deliver([row], tick)
 
     async def _ask(self, owner: str, rows: list[_Row], tick: int) -> None:
+        """Have a peer average these parts, and turn to the next owner for those that get no outer step."""
         try:
             await self._converse(owner, rows, tick)
         except LinkError as error:
@@ -175,6 +184,7 @@ class Sender:
         await self._deliver(rows, tick)
 
     async def _converse(self, owner: str, rows: list[_Row], tick: int) -> None:
+        """Send pseudo-gradients to one peer, and store the means that it answers with. Raises `LinkError`."""
         node, size, now = self._node, self._message_bytes, asyncio.get_running_loop().time
         changes = [row.valid_change for row in rows]
         offers = [

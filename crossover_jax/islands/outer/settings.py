@@ -64,12 +64,12 @@ class Diloco:
 
     @property
     def gain(self) -> float:
-        """How far a mean moves φ over all later outer steps, in units of itself."""
+        """The effective outer learning rate: how far a mean of 1 moves the parameters in all, through the momentum."""
         return self.learning_rate / max(1 - self.momentum, 0.01)
 
     @property
     def terms(self) -> dict[str, str]:
-        """What must be equal on all islands. The others are each island's own affair."""
+        """The settings that must be equal on all islands, as texts by name. The others may differ."""
         return {
             "algorithm": "diloco",
             "diloco.protocol": "2 (upgrade all islands to crossover-jax 0.8 or later)",  # 0.7 shows this to its user

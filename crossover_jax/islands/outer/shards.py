@@ -27,10 +27,11 @@ class Windows(NamedTuple):
 
     @property
     def size(self) -> int:
+        """The number of values in each of the leaf's chunks."""
         return -(-math.prod(self._leading) // self.count) * self._width
 
     def read(self, shard: jax.Array, axes: Axes, number: jax.Array) -> jax.Array:
-        """A window, with zeros in the place of what other devices hold."""
+        """Read chunk `number` of the leaf from this device's shard, with zeros for what other devices hold."""
         if not shard.size:
             return shard.reshape(0)
         if not any(axes):
@@ -43,7 +44,7 @@ class Windows(NamedTuple):
         return values.reshape(-1)
 
     def write(self, shard: jax.Array, axes: Axes, number: jax.Array, keep: jax.Array, offset: jax.Array) -> jax.Array:
-        """The shard, in which its values of a window have become `keep` × themselves + `offset`."""
+        """Return the shard with its values of chunk `number` set to `keep` × themselves + `offset`."""
         if not shard.size:
             return shard
         if not any(axes):
@@ -63,6 +64,7 @@ class Windows(NamedTuple):
 
     @property
     def _leading(self) -> tuple[int, ...]:
+        """The dimensions along which the leaf is cut into chunks."""
         return self.shape[:-1] if self.has_rows else self.shape
 
     @property
@@ -70,15 +72,16 @@ class Windows(NamedTuple):
         return self.shape[-1] if self.has_rows else 1
 
     def _rows(self, number: jax.Array) -> tuple[jax.Array, jax.Array]:
+        """Return the first row of the slice that holds chunk `number`, and a mask of the chunk's rows in it."""
         return Segments(self.count, axis="").window(math.prod(self._leading), number)
 
     def _slice(self, leaf: jax.Array, number: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
-        """Where a slice of a whole leaf begins, which of its rows are the window's, and the slice."""
+        """Slice a chunk out of an unsharded leaf. Return its start, a mask of the chunk's rows, and the slice."""
         start, is_inside = self._rows(number)
         return start, is_inside[:, None], lax.dynamic_slice_in_dim(leaf.reshape(-1, self._width), start, len(is_inside))
 
     def _index(self, shard: jax.Array, axes: Axes, number: jax.Array) -> tuple[jax.Array, ...]:
-        """Where the rows of a window lie along the shard's leading axes; past their ends for those that it lacks."""
+        """Return the indices of a chunk's rows in this device's shard; out of bounds for rows that it lacks."""
         start, is_inside = self._rows(number)
         places = jnp.unravel_index(start + jnp.arange(len(is_inside), dtype=jnp.int32), self._leading)
         places = [x - _offset(names, size) for x, names, size in zip(places, axes, shard.shape, strict=False)]
@@ -88,9 +91,10 @@ class Windows(NamedTuple):
 
 
 def _mixed(old: jax.Array, keep: jax.Array, offset: jax.Array) -> jax.Array:
-    """What is not kept may be NaN."""
+    """Return `keep` × `old` + `offset`. Where `keep` is 0, a NaN in `old` does not spread."""
     return jnp.where(keep == 0, offset, keep * old.astype(offset.dtype) + offset).astype(old.dtype)
 
 
 def _offset(axes: tuple[str, ...], size: int) -> jax.Array | int:
+    """Return where this device's shard begins along a dimension that is sharded over `axes`."""
     return lax.axis_index(axes) * size if axes else 0

@@ -42,6 +42,7 @@ class Shares:
         self._peers: dict[str, Member] = {}  # replaced, not changed: the training loop reads it
 
     def hear(self, name: str, member: Member) -> None:
+        """Record a peer's latest averaging weight and pseudo-gradient norm."""
         peers = dict(self._peers)
         if name not in peers:  # a newcomer takes the place of an island of its site that is gone
             gone = [peer for peer in peers.keys() - self._members().keys() if peers[peer].label == member.label]
@@ -50,21 +51,21 @@ class Shares:
         self._peers = peers | {name: member._replace(heard_at=self._now())}
 
     def hear_of(self, name: str, weight: float) -> None:
-        """A mean has had a change of this island, which may be unable to reach this one."""
+        """Record the weight of an island that has contributed to a mean, and may be unable to reach this one."""
         if name != self._name:
             self.hear(name, self._peers.get(name, Member("", weight))._replace(weight=weight))
 
     def record(self) -> dict[str, tuple[str, float, float]]:
-        """For a checkpoint: label, weight and norm of each peer that is not gone."""
+        """Return label, weight and norm of each peer that is not gone, for a checkpoint."""
         return {name: peer[:3] for name, peer in self._members().items() if name != self._name}
 
     def restore(self, record: Mapping[str, tuple[str, float, float]]) -> None:
-        """The peers of a checkpoint keep their weight while they start again too."""
+        """Restore the peers of a checkpoint, so that they keep their weight while they restart too."""
         for name in sorted(record.keys() - self._peers.keys()):
             self.hear(name, Member(*record[name]))
 
     def silence(self, peer: str) -> float:
-        """Seconds since the last news of a peer."""
+        """Return the seconds since a peer was last heard of."""
         return self._now() - self._peers[peer].heard_at if peer in self._peers else math.inf
 
     @property
@@ -77,7 +78,7 @@ class Shares:
         return self._members(math.inf).get(name, Member("", LIGHTEST)).weight
 
     def in_mean(self, senders: Collection[str]) -> dict[str, float]:
-        """The share of each of these islands' changes. A site without any counts as a change of zero."""
+        """Return each sender's coefficient in the mean pseudo-gradient. A site without a sender counts as zeros."""
         known = self._members(math.inf)
         members = self._members() | {name: known.get(name, Member("", LIGHTEST)) for name in senders}
         sites = {name: member.label or (name,) for name, member in members.items()}
@@ -91,7 +92,7 @@ class Shares:
 
     @property
     def median_norm(self) -> float:
-        """At least half of the weight has a norm up to this one. Islands without any change do not lower it."""
+        """The weighted median of the islands' pseudo-gradient norms. Islands without any do not lower it."""
         members = sorted((x.norm, x.weight) for x in self._members(REMEMBERED).values() if x.norm > 0)
         rest = sum(weight for _, weight in members) / 2
         for norm, weight in members:
@@ -101,7 +102,7 @@ class Shares:
         return 0.0
 
     def is_outlier(self, name: str) -> bool:
-        """Whether an island's change is unusual for it, far above the median, and pulls harder than all others.
+        """Return whether an island's pseudo-gradient is unusual for it, far above the median, and outweighs the rest.
 
         A healthy site may have any two of these. One that has just joined a run that has converged is far above the
         median. So is a small site whose gradient balances that of a large one, but weight × norm is the same for both.
@@ -114,5 +115,6 @@ class Shares:
         return member.weight * member.norm > 2 * sum(x.weight * x.norm for x in members.values() if x.norm <= bound)
 
     def _members(self, patiences: float = 1.0) -> dict[str, Member]:
+        """Return this island and the peers that were heard within `patiences` × `patience` seconds."""
         since = self._now() - patiences * self._patience
         return {name: peer for name, peer in self._peers.items() if peer.heard_at >= since} | {self._name: self._own()}

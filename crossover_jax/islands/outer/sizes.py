@@ -19,7 +19,7 @@ class Sizes(NamedTuple):
 
 
 def sizes_of(segmentation: Segmentation, arithmetic: Arithmetic, num_hosts: int) -> Sizes:
-    """Kept means, and the backlog, may each take half of one host's share of a model."""
+    """Compute the host's buffer limits. Kept means and the backlog may each take half of a host's share of a model."""
     num_parts = segmentation.every * segmentation.num_parts
     spare_bytes = segmentation.row_bytes // (2 * num_hosts)
     return Sizes(

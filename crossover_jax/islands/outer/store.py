@@ -1,4 +1,4 @@
-"""φ, its momentum and the error feedback, sharded over an island's devices.
+"""The global parameters φ, their momentum and the error feedback, sharded over an island's devices.
 
 Only the training loop's thread calls this, on all hosts at the same steps, so all launch their programs in one order.
 The first host decides, and the others pass nothing but the `Plan` that it has told them.
@@ -44,7 +44,7 @@ class Plan(NamedTuple):
 
 
 class Encoded(NamedTuple):
-    """The change of a part."""
+    """A part's encoded pseudo-gradient, with its statistics."""
 
     message: np.ndarray
     norm: float  # of φ − θ
@@ -62,6 +62,7 @@ class Upload(NamedTuple):
     arrays: list[jax.Array]
 
     def is_of(self, means: Mapping[int, Mean], relay: Relay) -> bool:
+        """Return whether this upload holds exactly these means, in the current device layout."""
         is_alike = relay is self.relay and means.keys() == self.means.keys()
         return is_alike and all(mean is self.means[row] for row, mean in means.items())
 
@@ -72,7 +73,10 @@ class _Sent(NamedTuple):
 
 
 class Store:
-    """Functions that it returns wait for the devices, and may be called by any thread of the first host."""
+    """Holds the outer state on the devices, and launches the programs that read and update it.
+
+    Functions that it returns wait for the devices, and may be called by any thread of the first host.
+    """
 
     def __init__(self, parameters: SegmentedParameters):
         self._parameters = parameters
@@ -87,14 +91,14 @@ class Store:
         self.arithmetic = self._programs.arithmetic
 
     def compilation(self, *, donate: bool) -> Callable[[], None]:
-        """Of all programs, for leaves that lie as the last ones did."""
+        """Return a function that compiles all programs, for the parameters' latest shardings."""
         leaves = [x.update(sharding=y) for x, y in zip(self._parameters.shapes, self._shardings, strict=True)]
         return functools.partial(self._programs.compile, leaves, donate=donate)
 
     # Beginning
 
     def begin(self, leaves: Leaves, momentum: Leaves | None = None) -> float:
-        """φ is these leaves. Returns their largest magnitude."""
+        """Initialize the global parameters from these leaves, and return their largest magnitude."""
         self._follow_layout(leaves)
         self._values.clear()
         self.release(sent=(), origins=())
@@ -107,11 +111,14 @@ class Store:
         return largest
 
     def restore(self, slow: Leaves, momentum: Leaves) -> float:
-        """Begin with arrays that lie anywhere."""
+        """Load saved global parameters and momentum onto the devices, and return the parameters' largest magnitude."""
         return self.begin(*([*map(_placed, leaves, self._shardings)] for leaves in (slow, momentum)))
 
     def begin_provisionally(self, leaves: Leaves) -> float:
-        """θ trains from these leaves until φ has come. An older φ is kept: a few means may bring it up to date."""
+        """Keep these leaves as the starting point of local training until the global parameters have been fetched.
+
+        Older global parameters are kept: a few means may bring them up to date.
+        """
         if not self._values:
             largest = self.begin(leaves)
             for segment in range(self._segmentation.every):
@@ -130,22 +137,27 @@ class Store:
     # Each step
 
     def plan(self, segment: int, updates: Mapping[int, Update]) -> Plan:
+        """Summarize which programs a segment's updates need, so that all hosts launch the same ones."""
         restarts = {row: update.restart for row, update in updates.items() if update.restart is not None}
         fetched = {self.stripe_of(row) for row, restart in restarts.items() if restart.body is not None}
         begun = {self.stripe_of(row) for row, restart in restarts.items() if restart.body is None}
         return Plan(segment, sorted(fetched), sorted(begun), max(len(update.means) for update in updates.values()))
 
     def stripe_of(self, row: int) -> int:
+        """Return a part's index among the parts of its segment that lie on the same device."""
         return row // self._programs.num_devices
 
     def enter(self, leaves: Leaves) -> None:
-        """At the start of a call, when the devices have run the programs of the last."""
+        """Adapt to the parameters' shardings, and offload what the last step's programs have finished with."""
         self._follow_layout(leaves)
         self._values.rest(may_return=True)
         self._origins.rest()
 
     def upload(self, means: Mapping[int, Mean]) -> Upload:
-        """One mean of each row. Another thread may do this ahead: at 70B it would cost the loop a third of a step."""
+        """Put one encoded mean of each part on the devices.
+
+        Another thread may do this ahead: at 70B it would cost the loop a third of a step.
+        """
         sizes, relay = self._segmentation, self._relay
         messages = self._by_part({row: x.message for row, x in means.items()}, np.uint8, sizes.message_bytes)
         residuals = self._by_part({row: x.residual for row, x in means.items()}, np.uint8, sizes.residual_bytes)
@@ -154,7 +166,7 @@ class Store:
     def update(
         self, leaves: Leaves, plan: Plan, updates: Mapping[int, Update], upload: Upload | None = None, *, donate: bool
     ) -> Leaves:
-        """Bring a segment of φ up to date, and write into θ. An `upload` is used if it has the right means."""
+        """Apply a segment's outer steps, and return the updated local parameters. A matching `upload` is reused."""
         segment, programs = plan.segment, self._programs
         earlier = self._values[segment]
         values = self._restarted(earlier, leaves, plan, updates)
@@ -174,6 +186,7 @@ class Store:
         return self._in_order(programs.write[donate](leaves, np.int32(segment), terms, is_damaged, writes))
 
     def _restarted(self, values: Values, leaves: Leaves, plan: Plan, updates: Mapping[int, Update]) -> Values:
+        """Overwrite the parts of a segment's outer state that were fetched from peers or are initialized anew."""
         if not plan.fetched and not plan.begun:
             return values
         programs, count = self._programs, self._programs.num_devices
@@ -196,7 +209,7 @@ class Store:
         return values
 
     def encode(self, leaves: Leaves, segment: int, scales: Mapping[int, float]) -> Callable[[], list[Encoded]]:
-        """The changes of a segment. The leaves may be donated to the next step."""
+        """Start encoding a segment's pseudo-gradients; return a function that waits for them. Leaves may be donated."""
         fast, on_devices = self._read(leaves, segment), self._relay.scatter(self._by_part(scales, np.float32))
         messages, error = self._programs.encode(self._values[segment], fast, on_devices)
         self._sent[segment] = _Sent(fast, error)
@@ -204,25 +217,25 @@ class Store:
         return lambda: [Encoded(x[:size], *x[size:].view(STATISTICS).item()) for x in messages()]
 
     def copy(self, segment: int, stripe: int) -> Callable[[int], np.ndarray]:
-        """By row, the bytes of a stripe for a peer."""
+        """Start copying one part from each device for a peer, and return a function from a part's row to its bytes."""
         gathered = list(map(self._relay.gather, self._programs.copy(self._values[segment], np.int32(stripe))))
         arrays = functools.cache(lambda: list(map(self._relay.rows, gathered)))
         return lambda row: np.concatenate([rows[row % len(rows)].view(np.uint8) for rows in arrays()])
 
     def release(self, *, sent: Collection[int], origins: Collection[int]) -> None:
-        """Free what is kept for other segments than these."""
+        """Free the snapshots of local parameters, as sent and as at the join, of all other segments than these."""
         self._sent = {segment: kept for segment, kept in self._sent.items() if segment in sent}
         self._origins.keep_only(origins)
 
     # For checkpoints and the end
 
     def checksums(self) -> list[list[int]]:
-        """By segment and row."""
+        """Return the checksum of each part's outer state, by segment and row."""
         checksums = [self._values.part_of(segment, lambda values: values.checksum) for segment in self._values]
         return [list(map(int, self._on_first_host(each)())) for each in checksums]
 
     def leaves(self, field: str) -> Leaves:
-        """`"slow"` or `"momentum"` in the parameters' shapes and shardings, and in float32 or wider."""
+        """Return the global parameters (`"slow"`) or the `"momentum"`, laid out as the model, in float32 or wider."""
         shapes = zip(self._parameters.shapes, self._shardings, strict=True)
         leaves = [jnp.zeros(leaf.shape, widened(leaf.dtype), device=sharding) for leaf, sharding in shapes]
         writes = self._writes({}, others=Write(keep=0.0, slow=1.0))
@@ -237,10 +250,11 @@ class Store:
     # Layouts
 
     def _read(self, leaves: Leaves, segment: int) -> Rows:
+        """Extract a segment from the leaves, with whole parts on each device."""
         return self._in_order(self._programs.read(leaves, np.int32(segment)))
 
     def _by_part(self, by_row: Mapping[int, Any], dtype: Any, *shape: int) -> np.ndarray:
-        """A segment's array in the host's memory, with zeros for what is missing or None."""
+        """Stack the parts' values into a host array `[devices, depth, ...]`, with zeros for missing ones and None."""
         count = self._programs.num_devices
         array = np.zeros((count, self._programs.depth, *shape), dtype)
         for row, value in by_row.items():
@@ -249,11 +263,12 @@ class Store:
         return array
 
     def _writes(self, by_row: Mapping[int, Write], *, others: Write) -> Any:
+        """Put each part's update coefficients on its device, with `others` as the default."""
         writes = {row: by_row.get(row, others) for row in range(self._segmentation.num_parts)}
         return self._relay.scatter(self._by_part(writes, np.float32, len(Write._fields)))
 
     def _on_first_host(self, array: jax.Array) -> Callable[[], list[np.ndarray]]:
-        """A segment's array, by row."""
+        """Start gathering a segment's array to the first host, and return a function that waits for its parts."""
         relay, gathered, num_parts = self._relay, self._relay.gather(array), self._segmentation.num_parts
 
         def by_row() -> list[np.ndarray]:
@@ -263,7 +278,7 @@ class Store:
         return by_row
 
     def _follow_layout(self, leaves: Leaves) -> None:
-        """The parameters may come to lie otherwise than in `like`, as after a first step that shards them."""
+        """Reshard the outer state if the parameters' shardings have changed, as a first step may do."""
         shardings, before = tuple(map(committed_sharding, leaves)), self._programs
         if shardings == self._shardings:
             return

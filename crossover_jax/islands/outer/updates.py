@@ -21,6 +21,8 @@ FETCHED = "parts of φ that were fetched"
 
 
 class Updates:
+    """Validates the outer steps and the full parts that peers send, and stores them in the replica."""
+
     def __init__(self, node: Node, replica: Replica, averaging: Averaging, shares: Shares):
         self._node = node
         self._replica = replica
@@ -29,17 +31,17 @@ class Updates:
         self._largest = 0.0
 
     def note_size(self, largest: float) -> None:
-        """A magnitude that this island's parameters have had."""
+        """Track the largest magnitude of this island's parameters, by which implausible messages are refused."""
         self._largest = max(self._largest, largest)
 
     def drop_damaged(self, part: Part) -> None:
-        """Bits of a part have changed on the devices."""
+        """Discard a part that is corrupt in device memory, so that it is fetched from a peer."""
         if part.state is not None:
             part.drop(is_damaged=True)
             self._count(DAMAGED, "bits of φ have changed in its memory: it takes those parts from its peers")
 
     async def absurdity(self, what: str, sent: Sequence[tuple[int, np.ndarray]]) -> str:
-        """Why the messages of these rows cannot be used: they are not finite, or far too large. Empty if they can."""
+        """Return an error text if these encoded messages are not finite or far too large; empty if they are usable."""
         if not sent:
             return ""
         largest = await self._node.blocking(lambda: max(self._averaging.largest(x, row) for row, x in sent))
@@ -52,7 +54,7 @@ class Updates:
         )
 
     async def take_replies(self, replies: Mapping[Part, Reply], peer: str) -> None:
-        """Take the means that parts lack, and compare them with the peer's. Raises `LinkError`."""
+        """Validate and queue the outer steps in a peer's replies, and compare versions. Raises `LinkError`."""
         await self._check(replies)
         has_room = self._replica.fullness < 1
         for part, reply in replies.items():
@@ -63,7 +65,7 @@ class Updates:
     async def take_whole(
         self, part: Part, stamp: Stamp, ledger: Ledger, body: np.ndarray, crc: object, reply: Reply, peer: str
     ) -> None:
-        """Take a peer's values of a part and the means since, if they lead to a better state. Raises `LinkError`."""
+        """Replace a part by a peer's full copy and the outer steps since, if that is better. Raises `LinkError`."""
         await self._check({part: reply})
         if await self._node.blocking(zlib.crc32, body.data) != crc:
             raise LinkError("a part must have the checksum in its head, and has not")
@@ -75,6 +77,7 @@ class Updates:
             self._node.links.counts[FETCHED] += 1
 
     async def _check(self, replies: Mapping[Part, Reply]) -> None:
+        """Raise `LinkError` if a received mean has implausible values or the wrong hash."""
         sent = [(part.row, message) for part, reply in replies.items() for message in reply.messages]
         if why := await self.absurdity("a mean", sent):
             raise LinkError(why)
@@ -87,6 +90,7 @@ class Updates:
             raise LinkError("a mean must have the digest of its version, and has not")
 
     def _take_means(self, part: Part, reply: Reply, peer: str) -> None:
+        """Queue the outer steps that continue our version of a part, or drop it if its bits differ from the owner's."""
         version = part.version
         means = [mean for mean in reply.means if version is not None and mean.parent[0] >= version[0]]
         if reply.stamp is None or not means or means[0].parent != version:
@@ -97,10 +101,12 @@ class Updates:
             self._count(DEVIATING, f"an outer step gave other bits than on {peer}: it takes that part from there")
             return
         part.advance(means, reply.stamp)
-        for name, receipt in means[-1].ledger.receipts.items() if part.row == 0 else ():
-            self._shares.hear_of(name, receipt.weight)
+        if part.row == 0:  # once for each segment
+            for name, receipt in means[-1].ledger.receipts.items():
+                self._shares.hear_of(name, receipt.weight)
 
     def _count(self, fault: str, sentence: str) -> None:
+        """Count a fault, and log it each time its count doubles."""
         counts = self._node.links.counts
         counts[fault] += 1
         if counts[fault].bit_count() == 1:  # ever more seldom

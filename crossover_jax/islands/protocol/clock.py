@@ -36,13 +36,13 @@ class Clock:
 
     @property
     def latest(self) -> dict[str, float]:
-        """The counts that grew last, which are news to most islands; and the others in turns, for who was cut off."""
+        """The sample counts for the next message: those that grew last, and older ones in turns for who missed them."""
         half, known = LATEST // 2, [*self.counts.items()]
         self._turn = (self._turn + half) % max(len(known) - half, 1)
         return dict(known[:-half][self._turn : self._turn + half] + known[-half:])
 
     def add(self, life: str, delivered: float | int) -> None:
-        """Count what this life has delivered since the last call."""
+        """Add `delivered` samples to the count of this island's current start, `life`."""
         delivered = float(delivered)  # may be an array's element
         with self._lock:
             self._own = {life: self.counts.get(life, 0.0) + delivered}
@@ -67,7 +67,7 @@ class Clock:
             self._grow(grown)
 
     def _grow(self, grown: dict[str, float]) -> None:
-        """Move what has grown to the end, and this island's own count behind it: it must always be told."""
+        """Store the counts that have grown as the most recent. The own count comes last, so it is always sent."""
         grown |= self._own
         counts = {life: count for life, count in self.counts.items() if life not in grown} | grown
         if len(counts) >= LIVES:  # one place is for the own life, also before its first count

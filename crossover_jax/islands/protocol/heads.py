@@ -21,49 +21,49 @@ OTHERS = 64  # how many names outside the roster have their last error kept
 
 
 def is_name(said: Any) -> TypeGuard[str]:
-    """Whether this can be an island's name."""
+    """Return whether this can be an island's name."""
     return isinstance(said, str) and len(said) < 64
 
 
 def is_island(said: Any) -> TypeGuard[str]:
-    """Whether this is a name that `Island` accepts."""
+    """Return whether this is a name that `Island` accepts."""
     return isinstance(said, str) and said != OBSERVER and NAME.fullmatch(said) is not None
 
 
 def is_address(said: Any) -> TypeGuard[str]:
-    """Whether this can be a "host:port"."""
+    """Return whether this can be a "host:port"."""
     return isinstance(said, str) and re.fullmatch(r"[][A-Za-z0-9_.:%-]{1,255}:[0-9]{1,5}", said) is not None
 
 
 def is_label(said: Any) -> TypeGuard[str]:
-    """Whether this can be an island's label."""
+    """Return whether this can be an island's label."""
     return isinstance(said, str) and len(said) <= LONGEST_LABEL and said.isascii()
 
 
 def is_incarnation(said: Any) -> TypeGuard[int]:
-    """Whether this can be the number of a life."""
+    """Return whether this can be an incarnation, the number that tells the starts of an island apart."""
     return isinstance(said, int) and 0 <= said < 1 << 62
 
 
 def is_count(said: Any) -> TypeGuard[float]:
-    """Whether this can be an amount of examples, tokens or seconds."""
+    """Return whether this can be an amount of examples, tokens or seconds."""
     return isinstance(said, int | float) and 0 <= said <= 1e18
 
 
 def is_weight(said: Any) -> TypeGuard[float]:
-    """Whether this can be an island's weight."""
+    """Return whether this can be an island's weight."""
     return is_count(said) and LIGHTEST <= said <= HEAVIEST
 
 
 def weight_problem(head: Head) -> str:
-    """What is wrong with the weight in a message; empty if nothing is."""
+    """Return why the averaging coefficient in a header is invalid; empty if it is valid."""
     if is_weight(head.get("weight", 1)):
         return ""
     return f"a weight must be a number from {LIGHTEST:g} to {HEAVIEST:g}, got {short(head['weight'])}"
 
 
 def short(said: Any) -> str:
-    """What another island has said, of any type and length, shortened for a message of ours.
+    """Turn any value from a peer into short, printable text for an error message.
 
     >>> short("a\\x1b[2J" + 1000 * "b")[:6]
     'a?[2Jb'
@@ -73,18 +73,18 @@ def short(said: Any) -> str:
 
 
 def as_dict(said: Any) -> dict[str, Any]:
-    """What another island has said, if it is a dict; else an empty one."""
+    """Return a value from a peer if it is a dict, and else an empty dict."""
     return said if isinstance(said, dict) else {}
 
 
 def hosts_in(head: Head) -> list[str]:
-    """The addresses of an island's hosts, if it has named any."""
+    """Return the addresses of an island's hosts, if it has named any."""
     said = head.get("hosts")
     return said if isinstance(said, list) and all(isinstance(address, str) for address in said) else []
 
 
 def other_version(head: Head) -> str:
-    """The sentence for a message of another version of the protocol; empty for one of ours.
+    """Return the error message for a header of another protocol version; empty for one of ours.
 
     >>> print(other_version({}))
     islands of crossover-jax 0.2 (protocol 1) and 0.4 (protocol 3) cannot work together: install the same version on all
@@ -100,7 +100,7 @@ def other_version(head: Head) -> str:
 
 
 def other_run(head: Head, layout: Layout) -> str:
-    """What the sender of a message trains, if it is not what we train; else empty."""
+    """Describe how the model of a message's sender differs from ours; empty if it does not."""
     if head.get("model") != layout.model:
         return "another model: names, shapes or dtypes of its parameters differ"
     if head.get("base", "") != layout.base:
@@ -109,7 +109,7 @@ def other_run(head: Head, layout: Layout) -> str:
 
 
 def refusal(head: Head, certified: str | None, layout: Layout, incarnations: Mapping[str, int]) -> Head | None:
-    """Why a request is refused, if it is. `certified` is the name in the asker's certificate."""
+    """Validate a request, and return the reply that refuses it, or None. `certified` is the asker's name by TLS."""
     name, incarnation, do = head.get("from"), head.get("incarnation"), head.get("do")
     if not is_name(name) or not is_incarnation(incarnation) or not isinstance(head.get("clock"), dict):
         return {"refused": "a message that is not in this protocol"}
@@ -137,6 +137,7 @@ def refusal(head: Head, certified: str | None, layout: Layout, incarnations: Map
 
 
 def _refusal_of_exchange(head: Head, layout: Layout, newest: int) -> Head | None:
+    """Return the reply that refuses an exchange of another layout, an old process or a bad segment; or None."""
     if head.get("fingerprint") != layout.fingerprint:
         return {"refused": "another cut, wire or version of the protocol: fingerprints differ"}
     if head["incarnation"] < newest:

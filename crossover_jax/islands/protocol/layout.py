@@ -25,11 +25,11 @@ class Layout(NamedTuple):
     base: str = ""  # digest of what never travels and must be equal: a frozen model, the reference of differences
 
     def size(self, segment: int) -> int:
-        """Bytes of a segment."""
+        """Return the bytes of an encoded segment."""
         return sum(dtype.itemsize * length for dtype, length in self.segments[segment])
 
     def split(self, segment: int, body: bytearray) -> Segment:
-        """The vectors of a segment, which follow each other in a message."""
+        """Split the body of a message into a segment's vectors, one for each dtype."""
         parts, start = [], 0
         for dtype, length in self.segments[segment]:
             parts.append(np.frombuffer(body, dtype, length, start))
@@ -37,11 +37,11 @@ class Layout(NamedTuple):
         return tuple(parts)
 
     def scale(self, segments: Sequence[Segment]) -> float:
-        """The largest magnitude in all segments."""
+        """Return the largest magnitude in all segments."""
         return max(self.largest(k, bits) for k, bits in enumerate(segments))
 
     def problem(self, segment: int, theirs: Segment, scale: float, limit: float) -> str:
-        """What is wrong with a received segment, as the end of a sentence; empty if nothing is."""
+        """Return why a received segment is refused, as the end of a sentence; empty if its values are plausible."""
         largest = self.largest(segment, theirs)
         # Compared with our whole model, not with this segment: one that is still zero may change completely.
         if np.isfinite(largest) and largest <= magnitude_limit(scale, limit):
@@ -60,5 +60,5 @@ def magnitude_limit(scale: float, factor: float) -> float:
 
 
 def digest(said: Any) -> str:
-    """A short hash of something that must be the same on both sides."""
+    """Return a short hash of something that must be the same on both sides."""
     return hashlib.sha256(json.dumps(said).encode()).hexdigest()[:16]

@@ -1,4 +1,4 @@
-"""Whether two states of a run may be averaged, or one of them is stale and must be replaced by the other."""
+"""Decides whether two states of a run may be averaged, or one is stale and must be replaced by the other."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeGuard
@@ -15,7 +15,7 @@ BRANCHES = 64  # that are remembered
 
 
 def is_stale(counts: Counts, other: Counts) -> bool:
-    """Whether a state that holds the training of `counts` must give way to one that holds `other`.
+    """Return whether a state with the sample `counts` is so far behind one with `other` that it must be replaced.
 
     >>> evening, night = {"a@1": 10, "b@1": 10}, {"a@1": 9, "b@1": 70}
     >>> is_stale(evening, night), is_stale(night, evening), is_stale(evening | {"a@2": 40}, night)
@@ -25,18 +25,19 @@ def is_stale(counts: Counts, other: Counts) -> bool:
 
 
 def lead(counts: Counts, other: Counts) -> float:
-    """How much training `counts` has that `other` lacks."""
+    """Return how many samples `counts` has that `other` lacks."""
     return sum(max(count - other.get(life, 0.0), 0.0) for life, count in counts.items())
 
 
 def counts_in(head: Head) -> Counts:
-    """The training that the state of a peer holds, by its `Lineage.summary`."""
+    """Return the sample counts that a peer's state has trained on, from its `Lineage.summary`."""
     clock = Clock()
     clock.merge(as_dict(head.get("clock")) | as_dict(head.get("held")))
     return clock.counts
 
 
 def branches_in(head: Head) -> list[int]:
+    """Return the ids of the training histories that a peer's state may be averaged with."""
     said = head.get("branches")
     return list(filter(_is_branch, said[-BRANCHES:])) if isinstance(said, list) else []
 
@@ -64,49 +65,52 @@ class Lineage:
         self._grace = 0
 
     def fork(self, life: str, counts: Counts, *, is_restored: bool) -> None:
-        """Begin a branch, with a state that holds `counts`."""
+        """Begin a new training history, a branch, from a seed or a checkpoint with these sample counts."""
         self.branch = int(digest([life, self.branch, sum(counts.values())])[:12], 16)
         self.branches = [self.branch]
         self.counts = counts
         self._grace = GRACE if is_restored else 0
 
     def adopt(self, branches: list[int], counts: Counts) -> None:
-        """The state has been replaced by one of these branches."""
+        """Take over the branches and sample counts of a peer whose state has replaced this island's."""
         self.branches = branches or [self.branch]
         self.branch = min(self.branches)
         self.counts = counts
         self._grace = 0
 
     def relate(self, branches: Iterable[int]) -> None:
-        """The state may be averaged with those of these branches."""
+        """Record that this island's state may be averaged with the states of these branches."""
         related = list(dict.fromkeys([*self.branches, *branches]))
         self.branch = min(related, default=0)
         related.sort(key=lambda branch: branch == self.branch)
         self.branches = related[-BRANCHES:]
 
     def forget_overtaking(self) -> None:
-        """The island has joined, with the best state that it could get."""
+        """Forget that a peer was far ahead, once the island has joined with the best state that it could get."""
         self.overtaken_by = ""
 
     def advance(self, counts: Counts) -> None:
-        """The state has made a step, and the clock has these counts."""
+        """Update the state's sample counts after a step, except in the first steps after a checkpoint."""
         if self._grace:
             self._grace -= 1
         else:
             self.counts = counts
 
     def is_related(self, head: Head) -> bool:
-        """Whether the sender's state is known to go with this one."""
+        """Return whether the state of a message's sender is known to be safe to average with this island's."""
         return not self.branch or not head.get("branch") or head["branch"] in self.branches
 
     def summary(self, clock: Counts) -> Head:
-        """What a peer needs for a comparison: the whole clock, and the counts of which the state holds less."""
+        """Describe the state's progress for a peer: all known sample counts, and those of which it holds less."""
         counts = self.counts
         held = {life: counts.get(life, 0) for life, count in clock.items() if counts.get(life) != count}
         return {"clock": clock, "held": held, "branches": self.branches}
 
     def compare(self, ours: Head, theirs: Head) -> None:
-        """Draw the conclusion from two summaries. The peer has the same two, so it draws the matching one."""
+        """Mark this state as stale, or relate it to the peer's if neither is stale.
+
+        The peer has the same two summaries, so it draws the matching conclusion.
+        """
         if set(branches_in(ours)).isdisjoint(branches_in(theirs)):
             if is_stale(counts_in(ours), counts_in(theirs)):
                 if not theirs.get("idle"):  # or it would hand nothing over

@@ -28,7 +28,7 @@ NUMBER = re.compile(r"\d[\d.e+-]*")
 
 
 class _Record(NamedTuple):
-    """Sums over the exchanges of a link, in which older ones count for less, and how it was last judged."""
+    """Exponentially decaying sums over a link's exchanges, and whether the link was last judged slow or lossy."""
 
     exchanges: float = 0.0
     num_bytes: float = 0.0
@@ -40,9 +40,11 @@ class _Record(NamedTuple):
 
     @property
     def pace(self) -> float:
+        """The link's throughput, in bytes per second."""
         return self.num_bytes / self.seconds
 
     def with_exchange(self, num_bytes: int, seconds: float, packets: int, resent: int) -> "_Record":
+        """Return the decayed sums plus one more exchange."""
         keep = 1 - 1 / TRIED
         return self._replace(
             exchanges=keep * self.exchanges + 1,
@@ -54,7 +56,7 @@ class _Record(NamedTuple):
 
 
 class Meter:
-    """Bytes per second each way, while anything is under way. Exchanges that overlap share their seconds."""
+    """Measures throughput each way while any transfer is under way. Transfers that overlap share their seconds."""
 
     def __init__(self) -> None:
         self._num_bytes = 0.0
@@ -64,7 +66,7 @@ class Meter:
         self._transfers: list[tuple[float, int]] = []  # the last ones: when each ended, and its bytes
 
     def achieved(self, now: float) -> float:
-        """Bytes per second over the last transfers and all pauses, up to now. Any thread may ask."""
+        """Return bytes per second over the last transfers and all pauses, up to now. Any thread may ask."""
         transfers = self._transfers
         if not transfers:
             return 0.0
@@ -72,11 +74,12 @@ class Meter:
 
     @property
     def rate(self) -> float:
+        """The recent throughput during transfers, in bytes per second."""
         return self._num_bytes / max(self._seconds, 1e-9)
 
     @contextlib.contextmanager
     def carrying(self, num_bytes: int, now: Callable[[], float]) -> Iterator[None]:
-        """Around a transfer. The bytes of one that fails do not count."""
+        """Time the transfer inside the `with` block. The bytes of one that fails do not count."""
         if not self._open:
             self._since = now()
         self._open += 1
@@ -124,7 +127,7 @@ class Links:
 
     @property
     def peers(self) -> list[str]:
-        """Members and callers. Any thread may ask."""
+        """The names of all peers, also of those that only dial out. Any thread may ask."""
         return sorted({*self.members, *self.callers})
 
     def has_called(self, peer: str, now: float) -> None:
@@ -133,7 +136,7 @@ class Links:
             self.callers = self.callers | {peer: now}
 
     def keep_callers(self, since: float) -> None:
-        """Forget the callers that have been silent, and those that have become members."""
+        """Forget the peers that only dial out if they have been silent, or can now be dialled."""
         self.callers = {peer: at for peer, at in self.callers.items() if at >= since and peer not in self.members}
         self.one_way &= self.members.keys()
 
@@ -153,12 +156,12 @@ class Links:
             yield
 
     def rates(self) -> dict[str, float]:
-        """The measured rate to each peer, in Mbit/s each way. Any thread may ask."""
+        """Return the measured rate to each peer, in Mbit/s each way. Any thread may ask."""
         meters = self._meters.copy()
         return {peer: 8e-6 * meters[peer].rate for peer in self.peers if peer in meters and meters[peer].rate}
 
     def achieved_rates(self, now: float) -> dict[str, float]:
-        """As `rates`, but over all of the time, not only that of transfers."""
+        """Return the Mbit/s to each peer, averaged over transfers and the pauses between them."""
         meters = self._meters.copy()
         return {peer: 8e-6 * meters[peer].achieved(now) for peer in self.peers if peer in meters}
 
@@ -168,24 +171,24 @@ class Links:
         self.forget_the_oldest(self._trips)
 
     def round_trip(self, peer: str) -> float:
-        """The seconds to a peer and back; 0 until they are known. Any thread may ask."""
+        """Return the seconds to a peer and back; 0 until they are known. Any thread may ask."""
         return min(self._trips.get(peer, [0.0]))
 
     def bytes_in_flight(self, peer: str) -> float:
-        """The bandwidth-delay product of a link."""
+        """Return the bandwidth-delay product of a link."""
         return self._meters[peer].rate * self.round_trip(peer) if peer in self._meters else 0.0
 
     def living(self, now: float) -> list[str]:
-        """The peers that are not known to be away."""
+        """Return the peers that can be dialled, without those that have failed recently."""
         return [peer for peer in self.members if self._not_before.get(peer, (0.0, 0.0))[0] <= now]
 
     def works(self, peer: str) -> None:
-        """Note that an exchange with this peer took place."""
+        """Clear a peer's last error and its backoff, after a successful exchange."""
         self._not_before.pop(peer, None)
         self.errors.pop(peer, None)
 
     def has_restarted(self, peer: str) -> None:
-        """Ask this peer again at once: the failures were those of its last life."""
+        """End the backoff of a peer that has restarted: the failures were those of its last process."""
         self._not_before.pop(peer, None)
 
     def leave_alone(self, peer: str, now: float) -> None:
@@ -203,7 +206,7 @@ class Links:
         self.forget_the_oldest(self.errors)
 
     def count(self, peer: str, num_bytes: int, seconds: float, packets: tuple[int, int]) -> None:
-        """Judge a link by one more exchange: bytes each way, packets sent, and packets sent again."""
+        """Record an exchange's bytes, seconds and packets (sent, resent), and log if the link turns slow or lossy."""
         record = self._records.pop(peer, _Record()).with_exchange(num_bytes, seconds, *packets)
         median = self._median_pace(without=peer)
         is_judged = record.exchanges > KNOWN and peer in self.members
@@ -221,21 +224,22 @@ class Links:
             log.warning("%s, link to %s: %s", self.name, peer, why or "it is as good as others again")
 
     def count_packets(self, peer: str, packets: tuple[int, int]) -> None:
-        """As `count`, for an exchange that has waited for others, and so says nothing of its link's pace."""
+        """Record only the packet loss of an exchange that has waited for others, and so says nothing about speed."""
         self.count(peer, 1, 1.0, packets)
 
     def forget_the_oldest(self, of_peers: dict[str, Any]) -> None:
-        """Remove the first entry if there are many more than peers: anybody can invent names."""
+        """Drop the oldest entry of a table that has many more names than there are peers: anybody can invent names."""
         if len(of_peers) > OTHERS + len(self.members) + len(self.callers):
             del of_peers[next(iter(of_peers))]
 
     def _median_pace(self, without: str) -> float:
-        """Of the other members' links that can be judged; 0 if there is none."""
+        """Return the median throughput of the other links that have enough measurements, or 0."""
         others = [self._records[peer] for peer in self.members if peer != without and peer in self._records]
         return statistics.median([record.pace for record in others if record.exchanges > KNOWN] or [0.0])
 
 
 def _is_slow(record: _Record, median: float) -> bool:
+    """Return whether a link's throughput is far below the `median` of the others, with hysteresis."""
     if not median:
         return False
     extra_seconds = (record.seconds - record.num_bytes / median) / record.exchanges
@@ -245,12 +249,13 @@ def _is_slow(record: _Record, median: float) -> bool:
 
 
 def _is_lossy(record: _Record) -> bool:
+    """Return whether a link retransmits too many packets, with hysteresis."""
     limit = CLEAN if record.is_lossy else LOSSY
     return record.packets > 0 and record.resent / record.packets > limit
 
 
 def _impairment(record: _Record, median: float) -> str:
-    """What is wrong with a link, in words; empty if nothing is."""
+    """Describe how slow or lossy a link is; empty if it is neither."""
     found = []
     if record.is_slow:
         found.append(f"{8e-6 * record.pace:.3g} Mbit/s, {record.pace / median:.0%} of the other links")

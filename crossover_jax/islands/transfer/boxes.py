@@ -1,4 +1,4 @@
-"""Which elements of which leaves travel in one message: boxes in the leaves' own shapes, of a bounded size in all."""
+"""Cuts leaves into boxes, which are rectangular slices, and groups these into messages of a bounded size."""
 
 import functools
 import math
@@ -17,7 +17,7 @@ Slice = tuple[jax.ShapeDtypeStruct, Shape]  # a leaf, and the shape of a box in 
 
 
 class Box(NamedTuple):
-    """A part of a leaf. It has the leaf's dimensions, because XLA writes in place only what it need not reshape."""
+    """A rectangular slice of a leaf. It keeps the leaf's rank: XLA writes in place only what it need not reshape."""
 
     leaf: int
     start: Shape
@@ -33,7 +33,7 @@ class Box(NamedTuple):
 
 
 def of_cut(packings: Sequence[Packing], shapes: Sequence[Shape]) -> list[list[Box]]:
-    """The boxes of each segment of a cut."""
+    """Return the rectangular leaf slices that make up each segment of a cut."""
     segments: list[list[Box]] = [[] for _ in packings[0].bounds[1:]]
     for packing in packings:
         for k, boxes in enumerate(segments):
@@ -51,7 +51,7 @@ def of_cut(packings: Sequence[Packing], shapes: Sequence[Shape]) -> list[list[Bo
 
 
 def _between(shape: Shape, begin: int, end: int) -> Iterator[tuple[Shape, Shape]]:
-    """Starts and shapes of the boxes that hold the elements from `begin` to `end` of a flattened leaf.
+    """Yield starts and shapes of the boxes that cover the elements from `begin` to `end` of a flattened leaf.
 
     >>> list(_between((4, 10), 7, 32))
     [((0, 7), (1, 3)), ((1, 0), (2, 10)), ((3, 0), (1, 2))]
@@ -74,7 +74,7 @@ def _between(shape: Shape, begin: int, end: int) -> Iterator[tuple[Shape, Shape]
 
 
 def bounded(families: Sequence[Sequence[int]], shapes: Sequence[Shape]) -> list[list[Box]]:
-    """Messages of at most `LARGEST_MESSAGE` elements: a large leaf is cut by rows, and small ones travel together.
+    """Split leaves into messages of at most `LARGEST_MESSAGE` elements: large ones by rows, small ones together.
 
     The leaves of a family have one shape, and the same box of each of them is in the same message.
     """
@@ -97,7 +97,7 @@ def bounded(families: Sequence[Sequence[int]], shapes: Sequence[Shape]) -> list[
 
 
 def _rows(shape: Shape, most: int) -> Iterator[tuple[Shape, Shape]]:
-    """Starts and shapes of boxes of at most `most` elements that cover a leaf. They have at most two shapes.
+    """Yield starts and shapes of boxes of at most `most` elements that cover a leaf. They have at most two shapes.
 
     >>> list(_rows((5, 2), 6))
     [((0, 0), (3, 2)), ((3, 0), (2, 2))]
@@ -115,7 +115,7 @@ def _rows(shape: Shape, most: int) -> Iterator[tuple[Shape, Shape]]:
 
 
 def sliced(leaf: Any, box: Box) -> Any:
-    """A box of an array, on the devices or on the host; the array itself if the box covers it."""
+    """Slice a box out of a device or host array. Return the array itself if the box covers it."""
     if box.shape == leaf.shape:
         return leaf
     if not isinstance(leaf, jax.Array):
@@ -127,23 +127,23 @@ reader = jax.jit(shards.read, static_argnums=(2, 3))  # one program for all boxe
 
 
 def compile_slice(leaf: jax.ShapeDtypeStruct, shape: Shape) -> None:
-    """Compile what `sliced` needs for the boxes of this shape."""
+    """Compile the program that reads slices of this shape from a leaf."""
     reader.lower(leaf, (0,) * len(shape), shape, leaf.sharding).compile()
 
 
 def committed_sharding(leaf: Any) -> Any:
-    """None for an uncommitted array. It must stay so, because `jit` moves it to the devices of the others."""
+    """Return a leaf's sharding; None if it is uncommitted, so that `jit` may still move it to the others' devices."""
     if isinstance(leaf, jax.Array) and not leaf.committed:
         return None
     return getattr(leaf, "sharding", None)
 
 
 def written(leaf: jax.Array, box: Box, values: np.ndarray) -> jax.Array:
-    """The array with other values in a box. It is donated, and the result lies where it lay."""
+    """Overwrite a slice of a donated array, and return it with the same sharding."""
     return writer(committed_sharding(leaf))(leaf, box.start, np.asarray(values, leaf.dtype))
 
 
 @functools.lru_cache(256)
 def writer(sharding: Any) -> jax.stages.Wrapped:
-    """`write(leaf, start, values)`, in place."""
+    """Build the jitted `write(leaf, start, values)`, which overwrites a slice in place."""
     return jax.jit(functools.partial(shards.update, sharding=sharding), donate_argnums=0, out_shardings=sharding)

@@ -30,7 +30,7 @@ Connect = Callable[[int], contextlib.AbstractAsyncContextManager[Receive]]  # on
 
 
 class Order(NamedTuple):
-    """Pieces that somebody waits for. The future's result is a `Batch`, or the reason why there is none."""
+    """A request to the training loop to copy pieces of a tree. Its result is a `Batch`, or why there is none."""
 
     first: int
     num_bytes: int
@@ -38,7 +38,7 @@ class Order(NamedTuple):
 
 
 class Donor:
-    """The side that gives. Only the training loop can read its state, so each batch is ordered from the loop.
+    """Sends this island's state to peers. Only the training loop can read it, so each batch is ordered from there.
 
     The next batch is ordered while one is sent, and they grow until the link need not wait for the loop. A tree
     that is kept needs no loop, because it does not change. Nobody is served after `close`.
@@ -56,24 +56,24 @@ class Donor:
         self._closed = ""
 
     def next_order(self, what: str) -> tuple[int, int]:
-        """First piece and bytes of the oldest order; no bytes if there is none. The training loop calls this."""
+        """Return the first piece and the bytes that the training loop should copy next for a peer; zeros if none."""
         orders = self.orders[what]
         return (orders[0].first, orders[0].num_bytes) if orders else (0, 0)
 
     def deliver(self, what: str, first: int, batch: Batch | str) -> None:
-        """Give a batch to all who wait for its first piece."""
+        """Pass a batch that the training loop has copied to all transfers that wait for its first piece."""
         for order in self.orders[what]:
             if order.first == first and not order.future.done():
                 order.future.set_result(batch)
         self.orders[what] = [order for order in self.orders[what] if not order.future.done()]
 
     def keep(self, what: str, batch: Batch) -> None:
-        """Offer this tree, in the place of the one that was kept."""
+        """Offer peers a tree that no longer changes, such as the final mean, in the place of the previous one."""
         self._kept = {what: batch}
 
     @contextlib.contextmanager
     def serving(self) -> Iterator[None]:
-        """Around a conversation that counts as `active`."""
+        """Count a transfer as `active` for the duration of the `with` block."""
         self.active += 1
         try:
             yield
@@ -81,13 +81,14 @@ class Donor:
             self.active -= 1
 
     def close(self, why: str) -> None:
-        """Refuse what is ordered, now and later."""
+        """Refuse all pending and future requests for the training loop's state."""
         self._closed = why
         for what, orders in self.orders.items():
             for order in orders:
                 self.deliver(what, order.first, why)
 
     def _order(self, what: str, first: int, num_bytes: float) -> asyncio.Future:
+        """Ask the training loop to copy about `num_bytes` of a tree from piece `first` on, and return the future."""
         future = asyncio.get_running_loop().create_future()
         if what in self._kept:
             future.set_result(self._kept[what])
@@ -101,7 +102,7 @@ class Donor:
     async def give(
         self, conversation: Conversation, request: Head, waiting: Callable[[], Head], last: Callable[[], Head]
     ) -> None:
-        """Hand over the tree of a `request`, or help with the handover that it names.
+        """Send a peer the tree that it requests, or add this connection to a transfer that is under way.
 
         `waiting` is said every second without a batch, and may be a refusal. `last` goes with the last piece.
         """
@@ -116,6 +117,7 @@ class Donor:
     async def _lead(
         self, conversation: Conversation, request: Head, waiting: Callable[[], Head], last: Callable[[], Head]
     ) -> None:
+        """Register a new transfer of a tree, and send it on the connection that has requested it."""
         what, first, checksums = request["do"], request.get("first"), request.get("checksums")
         if what in self._kept or not _is_number(first):
             first = 0
@@ -133,6 +135,7 @@ class Donor:
                 self.orders[what] = [order for order in self.orders[what] if not order.future.done()]
 
     async def _help(self, conversation: Conversation, request: Head, waiting: Callable[[], Head]) -> None:
+        """Send pieces of a running transfer on one more connection."""
         await conversation.receive()  # no piece may be lost on a connection that the receiver has given up
         number = request["handover"]
         if _is_number(number) and (handover := self._handovers.get((request["from"], number))):
@@ -141,7 +144,7 @@ class Donor:
 
 
 class _Handover:
-    """The pieces from number `first` on, for one receiver. A piece is left out if it has the receiver's `checksums`.
+    """One transfer of a tree, from piece `first` on. Pieces that match the receiver's `checksums` are left out.
 
     `order(first, num_bytes)` orders a batch.
     """
@@ -160,7 +163,7 @@ class _Handover:
     async def lead(
         self, conversation: Conversation, waiting: Callable[[], Head], ready: Head, last: Callable[[], Head]
     ) -> None:
-        """The first connection's part."""
+        """Send the tree's description, then pieces, and finally the last piece, on the first connection."""
         await self._await_pieces(conversation, waiting)
         if self._description is not None:
             await conversation.send({"ready": True} | ready | self._description)
@@ -183,6 +186,7 @@ class _Handover:
         self._future.cancel()
 
     async def _await_pieces(self, conversation: Conversation, waiting: Callable[[], Head]) -> None:
+        """Wait until the training loop has copied more pieces, and send keep-alives meanwhile."""
         while not self._pieces and self._values is None and not self._refusal:
             if self._future.done():
                 self._open(self._future.result())
@@ -196,7 +200,7 @@ class _Handover:
                     await conversation.send(head)  # so that the other side sees that we are still here
 
     def _open(self, batch: Batch | str) -> None:
-        """Begin with a batch that has come, and order the next one."""
+        """Queue the pieces of a copied batch for sending, and order the next batch."""
         if isinstance(batch, str):
             self._refusal = batch
         elif self._description not in (None, batch.description):
@@ -215,6 +219,7 @@ class _Handover:
                 self._has_run_dry = False
 
     async def _send_next(self, conversation: Conversation, head: Head) -> None:
+        """Send the next piece, or only a note if the receiver has the same bytes."""
         number, arrays = self._number, self._pieces.popleft()
         self._number += 1
         if number < len(self._checksums) and self._checksums[number] == checksum(arrays):
@@ -236,7 +241,7 @@ async def take(
     first: int,
     num_checksums: int,
 ) -> Head:
-    """The side that takes, after the answer `head` to a request for the pieces from `first` on.
+    """Download a peer's tree into `receiver` from piece `first` on, after the peer has answered with `head`.
 
     Returns the head of the last piece. Raises `LinkError`, `Spoiled`, and `ValueError` if the tree has other names,
     shapes or dtypes.
@@ -278,6 +283,7 @@ async def take(
 async def _after_waits(
     receive: Callable[[], Awaitable[tuple[Head, bytearray]]], what: str, patience: float
 ) -> tuple[Head, bytearray]:
+    """Return the next message that is no keep-alive. Raises `LinkError` if it takes too long."""
     now = asyncio.get_running_loop().time
     began = now()
     seconds = patience
@@ -303,11 +309,11 @@ class _Inbox:
         self._num_ended = 0
 
     def read(self, receive: Receive, first: int) -> None:
-        """Begin with the first connection."""
+        """Start a task that reads pieces from the first connection."""
         self._tasks.append(asyncio.create_task(self._reported(self._read_first, receive, first)))
 
     async def get(self) -> tuple[Head, bytearray]:
-        """A wait, or a piece with its number. Raises what has broken a connection."""
+        """Return the next piece or keep-alive from any connection. Raises the error of a broken one."""
         while self._num_ended < len(self._tasks):
             message = await self._queue.get()
             if isinstance(message, Exception):
@@ -323,6 +329,7 @@ class _Inbox:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def _reported(self, read: Callable[..., Awaitable[None]], *args: Any) -> None:
+        """Run a connection's reader, and queue its error or its end."""
         try:
             await read(*args)
         except Exception as error:
@@ -331,6 +338,7 @@ class _Inbox:
             await self._queue.put(None)
 
     async def _read_first(self, receive: Receive, number: int) -> None:
+        """Queue the first connection's messages, and open more connections if the link is fast."""
         now = asyncio.get_running_loop().time
         began, num_bytes = now(), 0
         while True:
@@ -348,6 +356,7 @@ class _Inbox:
                     self._tasks.append(asyncio.create_task(self._reported(self._read_further, self._connect)))
 
     async def _read_further(self, connect: Connect) -> None:
+        """Open one more connection, and queue its messages until it ends."""
         async with contextlib.AsyncExitStack() as stack:
             try:
                 receive = await stack.enter_async_context(connect(self._handover))

@@ -62,20 +62,20 @@ class Hosts:
 
     @property
     def is_first(self) -> bool:
-        """Whether this host speaks for the island."""
+        """Whether this is the island's first host, which decides for all and represents them to peers."""
         return self.index == 0
 
     # Rows
 
     def own_rows(self, array: Array) -> np.ndarray:
-        """This host's rows, concatenated, in its memory."""
+        """Return this host's shards of an array `[devices, ...]` as one flat numpy array."""
         if self.count == 1:
             return np.asarray(array)
         shards = sorted(array.addressable_shards, key=lambda shard: shard.index[0].start or 0)
         return np.concatenate([np.asarray(shard.data) for shard in shards]).reshape(-1)
 
     def with_rows(self, own: np.ndarray) -> Any:
-        """The array `[rows, ...]` that the `own` rows of all hosts make up; with a single host, `own` itself."""
+        """Assemble a global array `[rows, ...]` from each host's `own` rows. With one host, return `own` itself."""
         if self.count == 1:
             return own
         parts = own.reshape(len(self.own), -1)
@@ -86,12 +86,12 @@ class Hosts:
         return jax.make_array_from_callback((self.rows, parts.shape[1]), self.along, part, dtype=parts.dtype)
 
     def copied(self, arrays: Iterable[Any], *, is_for_all: bool = True) -> list[np.ndarray]:
-        """Copies in each host's memory, or only in the first's while the others get zeros. All hosts must call this."""
+        """Copy arrays into every host's memory, or only the first's while the others get zeros. All must call this."""
         is_kept = is_for_all or self.is_first
         return [self._assembled(x, is_kept) if _is_spread(x) else np.array(self.in_order(x), order="C") for x in arrays]
 
     def _assembled(self, array: jax.Array, is_kept: bool) -> np.ndarray:
-        """Box by box, because a device may lack the room for a whole leaf."""
+        """Gather a multi-host array into host memory slice by slice: a device may lack the room for a whole leaf."""
         whole = np.zeros(array.shape, array.dtype)  # it takes memory only when it is written
         for (box,) in boxes.bounded([[0]], [array.shape]):
             part = self.in_order(boxes.sliced(array, box))
@@ -101,7 +101,7 @@ class Hosts:
         return whole
 
     def in_order(self, tree: PyTree) -> PyTree:
-        """`tree` itself. Several hosts with CPU devices first wait until it is computed.
+        """Return `tree`, after waiting until it is computed if the island has several CPU hosts.
 
         CPU devices run independent programs at the same time, and their collectives would get mixed up.
         """
@@ -110,13 +110,15 @@ class Hosts:
     # What the first host says
 
     def agree(self, word: Word) -> Word:
-        """The first host's word at the previous call, or at this one if it is the first; `word` with a single host."""
+        """Broadcast the first host's decision without blocking: return that of the previous call, if there was one.
+
+        With a single host, return the given one.
+        """
         if self.count == 1:
             return word
         said = self._said
-        own = np.array([word.total, word.is_away, *word.of_state, *word.of_params, word.branch], np.float64).view(
-            np.uint32
-        )
+        fields = [word.total, word.is_away, *word.of_state, *word.of_params, word.branch]
+        own = np.array(fields, np.float64).view(np.uint32)  # JAX would round float64
         self._said = self.in_order(self._told(self.with_rows(np.tile(own, len(self.own)))))
         found = np.asarray(self._said if said is None else said)  # the first call after `tell` has no previous one
         total, *rest = found.view(np.float64).tolist()
@@ -124,7 +126,7 @@ class Hosts:
         return Word(total, bool(is_away), (orders[0], orders[1]), (orders[2], orders[3]), branch)
 
     def united(self, numbers: Collection[int], count: int) -> set[int]:
-        """The numbers below `count` that any host gave at the previous call; `numbers` with a single host."""
+        """Return the union of all hosts' `numbers` below `count` from the previous call; with one host, `numbers`."""
         if self.count == 1:
             return set(numbers)
         marked = self._marked
@@ -133,7 +135,7 @@ class Hosts:
         return set() if marked is None else set(np.flatnonzero(np.asarray(marked)).tolist())
 
     def tell(self, head: dict[str, Any], body: bytes | bytearray | memoryview = b"") -> tuple[dict, np.ndarray]:
-        """The first host's `head`, and its `body` of `head["body"]` bytes. All hosts wait for it."""
+        """Broadcast the first host's JSON `head`, and its `body` of `head["body"]` bytes. All hosts wait for it."""
         if self.count == 1:
             return head, np.frombuffer(body, np.uint8)
         self._said = None  # of a life that has ended
@@ -147,7 +149,7 @@ class Hosts:
         return head, found
 
     def gather(self, said: str) -> list[str]:
-        """What each host has said, in the order of the hosts. All hosts wait for it."""
+        """All-gather one string from each host, in the order of the hosts. All hosts wait for it."""
         if self.count == 1:
             return [said]
         own = _padded(json.dumps(said).encode() + b"\0", HEAD_BYTES)

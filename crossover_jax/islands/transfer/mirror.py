@@ -15,7 +15,10 @@ HEARTBEAT = 5.0  # seconds between two words to the other hosts, whose collectiv
 
 
 class MirroredReceiver(Receiver):
-    """Each host has one. The network calls the first host's, and `serve` repeats those calls on all in one order."""
+    """Receives a peer's state on all hosts of an island.
+
+    Each host has one. The network calls the first host's, and `serve` repeats those calls on all in one order.
+    """
 
     def __init__(self, like: Pieces, hosts: Hosts, progress: Callable[[int, int], Any] | None, *, replace: bool):
         super().__init__(like, replace=replace, progress=progress if hosts.is_first else None)
@@ -25,16 +28,19 @@ class MirroredReceiver(Receiver):
         self._has_stopped: concurrent.futures.Future[None] = concurrent.futures.Future()
 
     def begin(self, description: Head, first: int = 0) -> list[int]:
+        """Prepare all hosts for a download, and return the bytes of each piece."""
         return self._call({"do": "begin", "first": first}, json.dumps(description).encode())
 
     def take(self, number: int, body: bytearray) -> None:
+        """Store a received piece on all hosts."""
         self._call({"do": "take", "number": number}, body)
 
     def end(self, said: Any) -> None:
+        """Store the tree's scalars on all hosts, which completes the download."""
         self._call({"do": "end"}, json.dumps(said).encode())
 
     def serve(self, transfer: concurrent.futures.Future | None) -> None:
-        """In the training loop's thread of every host, until the first host's `transfer` is done."""
+        """Replay the first host's calls in every host's training thread, until its `transfer` is done."""
         if transfer is not None:
             transfer.add_done_callback(lambda _: self._calls.put(None))
         try:
@@ -43,6 +49,7 @@ class MirroredReceiver(Receiver):
             self._has_stopped.set_result(None)
 
     def _serve(self) -> None:
+        """Broadcast each queued call from the first host and run it, until told to stop."""
         while True:
             call = {"do": "wait"}, b"", concurrent.futures.Future()
             with contextlib.suppress(queue.Empty):
@@ -59,6 +66,7 @@ class MirroredReceiver(Receiver):
                 result.set_exception(error)
 
     def _call(self, head: Head, body: bytes | bytearray) -> Any:
+        """Queue a call for all hosts to run, and wait for its result."""
         result = concurrent.futures.Future()
         self._calls.put((head, body, result))
         concurrent.futures.wait([result, self._has_stopped], return_when=concurrent.futures.FIRST_COMPLETED)
@@ -67,6 +75,7 @@ class MirroredReceiver(Receiver):
         return result.result()
 
     def _carry_out(self, head: Head, body: bytearray) -> Any:
+        """Run the method of `Receiver` that a broadcast call names."""
         match head["do"]:
             case "begin":
                 return super().begin(json.loads(body), head["first"])

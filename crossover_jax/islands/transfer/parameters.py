@@ -34,21 +34,21 @@ class Parameters:
         self.model = digest([[names[i], list(x.shape), str(x.dtype)] for i, x in shapes.items()])
 
     def leaves_of(self, params: PyTree) -> list[Any]:
-        """The leaves that travel. Raises `ValueError` for another tree than `like`."""
+        """Return the floating-point leaves, which are exchanged. Raises `ValueError` for a tree unlike `like`."""
         leaves = jax.tree.leaves(params)
         if len(leaves) != self._tree.num_leaves:
             raise ValueError(f"`params` must have the {self._tree.num_leaves} leaves of `like`, got {len(leaves)}.")
         return [leaves[i] for i in self._moving]
 
     def with_leaves(self, params: PyTree, moved: Sequence[Any]) -> PyTree:
-        """The parameters with other leaves in the place of those that travel."""
+        """Return the parameters with their floating-point leaves replaced."""
         leaves = jax.tree.leaves(params)
         for i, leaf in zip(self._moving, moved, strict=True):
             leaves[i] = leaf
         return self._tree.unflatten(leaves)
 
     def tree_of(self, moving: Sequence[Any]) -> PyTree:
-        """A tree like the parameters, with None in the place of leaves that do not travel."""
+        """Build a tree like the parameters from floating-point leaves, with None for all other leaves."""
         leaves = dict(zip(self._moving, moving, strict=True))
         return self._tree.unflatten(leaves.get(i) for i in range(self._tree.num_leaves))
 

@@ -1,4 +1,4 @@
-"""Rows, one for each device of an island, on their way from its first host's memory and back."""
+"""Scatters arrays from the first host's memory to all devices of an island, and gathers them back."""
 
 import functools
 from typing import Any
@@ -15,7 +15,7 @@ from crossover_jax.islands.transfer.hosts import Hosts
 
 
 class Relay:
-    """For arrays `[devices, ...]` that lie as `sharding` says; None stands for a single device.
+    """Scatters and gathers arrays `[devices, ...]` of this `sharding`. None stands for a single device.
 
     With several hosts, the first host's n-th device passes on the rows of every host's n-th device. All hosts must then
     call `scatter`, `pass_on` and `gather` in the same order.
@@ -36,17 +36,17 @@ class Relay:
             }
 
     def scatter(self, tree: PyTree) -> PyTree:
-        """The first host's numpy arrays, on the devices. Other hosts pass any of the same shapes and dtypes."""
+        """Scatter the first host's numpy arrays over all devices. Other hosts pass any of equal shapes and dtypes."""
         return self.pass_on(self.upload(tree)) if self._sharding else tree
 
     def upload(self, tree: PyTree) -> PyTree:
-        """The first half of `scatter`. On the first host it starts no program, so any thread may call it."""
+        """Put arrays on this host's devices, for `pass_on`. On the first host any thread may, as no program runs."""
         if self._hosts.count == 1:
             return jax.device_put(tree, self._sharding)
         return jax.tree.map(self._on_own_devices, tree)
 
     def pass_on(self, uploaded: PyTree) -> PyTree:
-        """The second half."""
+        """Send each uploaded row from the first host's devices to the device that it belongs to."""
         if self._hosts.count == 1:
             return uploaded
         with jax.set_mesh(self._mesh):
@@ -61,7 +61,7 @@ class Relay:
         return array
 
     def rows(self, gathered: jax.Array) -> list[np.ndarray]:
-        """Waits for the devices, but starts no program on them. So any thread may call it."""
+        """Copy a gathered array to the host, a row for each device. No program runs, so any thread may call this."""
         if self._sharding is None:
             return list(np.asarray(gathered))
         shards = {shard.device: shard.data for shard in gathered.addressable_shards}
@@ -75,6 +75,7 @@ class Relay:
         return [rows[number] for number in range(len(rows))]
 
     def _on_own_devices(self, array: np.ndarray) -> jax.Array:
+        """Build a global array with all rows on the first host's devices, and zeros on the others."""
         shards = []
         for device, numbers in self._passing.items():
             if self._hosts.is_first:
@@ -88,12 +89,14 @@ class Relay:
 
 
 def _relabelled(array: jax.Array, sharding: Any) -> jax.Array:
-    """Each device keeps its row, under the number that this sharding gives it."""
+    """Give an array another sharding without moving data: each device keeps its row, under a new index."""
     return jax.make_array_from_single_device_arrays(array.shape, sharding, [x.data for x in array.addressable_shards])
 
 
 @functools.lru_cache(16)
 def _scatterer(mesh: Mesh) -> jax.stages.Wrapped:
+    """Build the jitted all-to-all that sends each host its rows from the first host."""
+
     def scatter(tree: PyTree) -> PyTree:
         return jax.tree.map(lambda rows: lax.all_to_all(rows, "host", 0, 0, tiled=True)[:1], tree)
 
@@ -102,5 +105,6 @@ def _scatterer(mesh: Mesh) -> jax.stages.Wrapped:
 
 @functools.lru_cache(16)
 def _gatherer(mesh: Mesh) -> jax.stages.Wrapped:
+    """Build the jitted all-gather of rows across hosts."""
     gather = functools.partial(lax.all_gather, axis_name="host", tiled=True)
     return jax.jit(jax.shard_map(gather, mesh=mesh, in_specs=P(mesh.axis_names), out_specs=P("local"), check_vma=False))

@@ -19,7 +19,7 @@ Axes = dict[int, tuple[str, ...]]  # the mesh axes of each sharded dimension
 
 
 def read(leaf: jax.Array, start: Start, shape: tuple[int, ...], sharding: Any) -> jax.Array:
-    """A box of a leaf that lies as `sharding` says, whole on every device."""
+    """Return a dynamic slice of a sharded leaf, replicated on all devices, without gathering the leaf."""
     if not isinstance(sharding, NamedSharding):
         return lax.dynamic_slice(leaf, start, shape)
     axes = _axes(sharding)
@@ -38,7 +38,10 @@ def update(
     sharding: Any,
     combine: Callable[[jax.Array, jax.Array], jax.Array] = lambda old, new: new,
 ) -> jax.Array:
-    """The leaf with the elementwise `combine(box, values)` in a box. Every device needs all `values`, and no more."""
+    """Replace a dynamic slice of a sharded leaf by the elementwise `combine(slice, values)`.
+
+    Every device needs all `values`, and no more.
+    """
     if not isinstance(sharding, NamedSharding):
         return lax.dynamic_update_slice(leaf, combine(lax.dynamic_slice(leaf, start, values.shape), values), start)
 
@@ -52,12 +55,14 @@ def update(
 
 
 def _axes(sharding: NamedSharding) -> Axes:
+    """Return the mesh axes over which each sharded dimension is split."""
     sizes = sharding.mesh.shape
     named = [tuple(name for name in jax.tree.leaves(entry) if sizes[name] > 1) for entry in sharding.spec]
     return {dimension: names for dimension, names in enumerate(named) if names}
 
 
 def _on_shards(function: Callable, sharding: NamedSharding, out_spec: P, leaf: jax.Array, *whole: Any) -> jax.Array:
+    """Run `function` under `shard_map`, on a leaf's shards and replicated further arguments."""
     mesh = sharding.mesh
     with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):  # the caller may have set another one
         if mesh.explicit_axes:
@@ -69,7 +74,10 @@ def _on_shards(function: Callable, sharding: NamedSharding, out_spec: P, leaf: j
 def _window(
     shard: jax.Array, start: Start, shape: tuple[int, ...], axes: Axes
 ) -> tuple[Start, jax.Array, dict[int, jax.Array]]:
-    """Where the window begins in the shard; the window; and where it begins in the box, by sharded dimension."""
+    """Slice the window of this device's shard that covers its overlap with a box.
+
+    Returns the window's start in the shard, the window, and its start in the box by sharded dimension.
+    """
     lengths = tuple(map(min, shape, shard.shape))
     corner = [jnp.asarray(first, jnp.int32) for first in start]
     places = {}
@@ -82,7 +90,7 @@ def _window(
 
 
 def _moved(x: jax.Array, places: dict[int, jax.Array], shape: tuple[int, ...]) -> jax.Array:
-    """Zeros of this shape with `x` at these places, as far as it lies inside. Slices are faster than a gather."""
+    """Place `x` at these offsets in zeros of `shape`, and cut off what sticks out. Slices are faster than a gather."""
     for dimension, place in places.items():
         length = shape[dimension]
         padded = jnp.pad(x, [(length, length) if d == dimension else (0, 0) for d in range(x.ndim)])
@@ -91,7 +99,7 @@ def _moved(x: jax.Array, places: dict[int, jax.Array], shape: tuple[int, ...]) -
 
 
 def _united(window: jax.Array, into_box: Callable[[jax.Array], jax.Array], names: tuple[str, ...]) -> jax.Array:
-    """The sum of all devices' windows, each in its place. It adds bits: floats would lose −0 and subnormal numbers."""
+    """Assemble a slice by summing all devices' windows. It adds bits: floats would lose −0 and subnormal numbers."""
     united = functools.partial(_united, into_box=into_box, names=names)
     if jnp.issubdtype(window.dtype, jnp.complexfloating):
         return lax.complex(united(window.real), united(window.imag))

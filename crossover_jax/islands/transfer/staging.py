@@ -23,6 +23,7 @@ class StagedShards:
                 shard[tuple(map(slice, begin, end))] = values[tuple(map(slice, begin - offset, end - offset))]
 
     def on_devices(self) -> jax.Array:
+        """Put the collected shards on their devices, as one global array."""
         return jax.make_array_from_callback(self._shape, self._sharding, self._shard, dtype=self._dtype)
 
     def _shard(self, index: Index | None) -> np.ndarray:

@@ -26,7 +26,7 @@ MOST_CHECKSUMS = 1 << 15  # so many fit into the head of a request
 
 
 class Spoiled(Exception):
-    """What has come has a NaN in it. Infinite numbers are allowed: some optimizers use them."""
+    """A received tree has a NaN in it. Infinite numbers are allowed: some optimizers use them."""
 
 
 class Batch(NamedTuple):
@@ -59,13 +59,13 @@ class Pieces:
         self.boxes = boxes.bounded(list(families.values()), self.shapes) or [[]]
 
     def describe(self) -> Head:
-        """What a receiver must know first: the digest, and which arrays of the host have 64 bits."""
+        """Return the header of a transfer: a hash of the tree's structure, and which host arrays have 64 bits."""
         arrays = {i: leaf for i, leaf in enumerate(self.leaves) if isinstance(leaf, np.ndarray) and leaf.ndim}
         wide = {str(i): leaf.dtype.name for i, leaf in arrays.items() if leaf.dtype.name != self.dtypes[i]}
         return {"digest": self.digest, "wide": wide}
 
     def batch(self, first: int, num_bytes: int, copied: Callable[[Sequence[Any]], list[np.ndarray]]) -> Batch:
-        """The pieces from number `first` on, until they have `num_bytes`."""
+        """Copy pieces of the tree to the host, from number `first` on, until they have `num_bytes`."""
         pieces = []
         for piece in self.boxes[first:]:
             if pieces and num_bytes <= 0:
@@ -78,18 +78,18 @@ class Pieces:
         return Batch(self.describe(), pieces, values)
 
     def body(self, number: int) -> bytearray:
-        """One piece as it would arrive from a peer. This host must hold all of it."""
+        """Serialize one piece as a peer would send it. This host must hold all of it."""
         arrays = [np.array(boxes.sliced(_words(self.leaves[box.leaf]), box), order="C") for box in self.boxes[number]]
         return bytearray().join(map(bytes_of, arrays))
 
     def checksums(self) -> list[str]:
-        """Of the first pieces, for a peer that may have the same. An island of several hosts has none to tell."""
+        """Hash the first pieces, so that a peer can skip those that are equal. Empty if leaves span several hosts."""
         if not all(leaf.is_fully_addressable for leaf in self.leaves if isinstance(leaf, jax.Array)):
             return []
         return [checksum([self.body(number)]) for number in range(min(len(self.boxes), MOST_CHECKSUMS))]
 
     def slices(self) -> list[boxes.Slice]:
-        """A leaf and the shape of a box, for each program that `batch` runs on the devices, in its order."""
+        """List the distinct pairs of leaf and slice shape for which `batch` needs a compiled program, in its order."""
         found = []
         for box in itertools.chain.from_iterable(self.boxes):
             leaf = self.leaves[box.leaf]
@@ -99,7 +99,7 @@ class Pieces:
         return list(dict.fromkeys(found))
 
     def placed(self, values: Sequence[Any]) -> PyTree:
-        """A tree of these values, laid out as this one."""
+        """Build a tree from these leaf values, with this tree's structure and shardings."""
         return unseal(self._tree.unflatten(itertools.starmap(_placed, zip(values, self.leaves, strict=True))))
 
 
@@ -127,11 +127,11 @@ class Receiver:
 
     @property
     def num_taken(self) -> int:
-        """Of the pieces before the first that is missing; 0 if none is, because the scalars come with the last."""
+        """The number of pieces before the first missing one; 0 if none is, as the scalars come with the last."""
         return min(self.missing, default=0)
 
     def begin(self, description: Head, first: int = 0) -> list[int]:
-        """Begin, or begin again with piece number `first`; returns the bytes of each piece. Raises `LinkError`."""
+        """Start a download, or resume it at piece `first`, and return the bytes of each piece. Raises `LinkError`."""
         like = self.like
         wide = description.get("wide", {})
         dtypes = {}
@@ -156,7 +156,7 @@ class Receiver:
         return self._sizes
 
     def take(self, number: int, body: bytearray) -> None:
-        """Take a piece that has the right length. Raises `Spoiled`."""
+        """Store a received piece of the right length. Raises `Spoiled` if it has a NaN."""
         offset = 0
         for box in self.like.boxes[number]:
             i = box.leaf
@@ -170,6 +170,7 @@ class Receiver:
             self._progress(self._done, self.num_bytes)
 
     def _write(self, box: boxes.Box, part: np.ndarray) -> None:
+        """Write a received slice into its leaf, in place on the devices or into a buffer on the host."""
         i = box.leaf
         leaf = self.like.leaves[i]
         # JAX cannot write from a device into a leaf that a trainer has offloaded.
@@ -187,7 +188,7 @@ class Receiver:
         self.values[i][box.slices] = part
 
     def end(self, said: Any) -> None:
-        """Take the scalars. Raises `Spoiled`, and `LinkError` for values that the leaves cannot hold."""
+        """Complete a download with the tree's scalars. Raises `Spoiled`, and `LinkError` if they do not fit."""
         try:
             for i, value in zip(self.like.scalars, said or (), strict=True):
                 self.values[i] = _from_json(value, self.like.leaves[i])
@@ -195,11 +196,11 @@ class Receiver:
             raise LinkError(f"its scalars do not fit ours: {str(error)[:200]}") from error
 
     def serve(self, transfer: concurrent.futures.Future | None) -> None:
-        """What the training loop's thread does for the first host's `transfer`: here, nothing."""
+        """Do nothing: with a single host, a download needs no help from the training loop's thread."""
 
 
 def checksum(parts: Sequence[Any]) -> str:
-    """Of the bytes of a piece."""
+    """Hash the bytes of a piece."""
     sha = hashlib.sha256()
     for part in parts:
         sha.update(bytes_of(part))
@@ -207,7 +208,7 @@ def checksum(parts: Sequence[Any]) -> str:
 
 
 def told(hosts: Hosts, like: Pieces, values: Sequence[Any] | None) -> list[Any]:
-    """The `values` that the first host has received, on all hosts, for `like.placed`. All of them must call this.
+    """Broadcast the first host's leaf `values` to all hosts, for `like.placed`. All of them must call this.
 
     Each leaf goes to the devices before the next one is told, so that no other host holds the whole tree.
     """
@@ -231,7 +232,7 @@ def told(hosts: Hosts, like: Pieces, values: Sequence[Any] | None) -> list[Any]:
 
 
 def _kind(name: str, leaf: Any) -> tuple[tuple[int, ...], str]:
-    """Shape and dtype as JAX sees them: a counter may be a Python integer before the first step, and an array after."""
+    """Return shape and dtype as JAX sees them: a counter may be a Python integer at first, and an array later."""
     if isinstance(leaf, str):
         return (), "str"
     if _is_typed(leaf):
@@ -245,7 +246,7 @@ def _kind(name: str, leaf: Any) -> tuple[tuple[int, ...], str]:
 
 
 def _ending(name: str, parameters: Collection[str]) -> str:
-    """The longest name of a parameter in which `name` ends; else `name` itself.
+    """Return the longest name of a parameter in which `name` ends; else `name` itself.
 
     >>> _ending("1/mu/head/kernel", {"kernel", "head/kernel"})
     'head/kernel'
@@ -278,6 +279,7 @@ def _check(array: np.ndarray) -> None:
 
 
 def _placed(value: Any, like: Any) -> Any:
+    """Give a received value the dtype and the sharding of `like`, if that is a JAX array."""
     if isinstance(value, StagedShards):
         return value.on_devices()
     if isinstance(value, jax.Array) or not isinstance(like, jax.Array):
