@@ -20,6 +20,7 @@ import tempfile
 import time
 import zipfile
 
+from tests.cards import read_card_code
 from tests.pages import ROOT, blocks, commands, commands_of_the_readme_s_table, config_files
 
 README = ROOT / "README.md"
@@ -51,6 +52,7 @@ class User:
         inherited = {name: x for name, x in os.environ.items() if not name.startswith(("PYTHON", "JAX_", "XLA_"))}
         self._environment = inherited | {
             "CROSSOVER_JAX_CACHE": str(home / "cache"),
+            "TFDS_DATA_DIR": str(home / "tensorflow_datasets"),
             "JAX_DISABLE_MOST_OPTIMIZATIONS": "1",  # compiling takes longer than these runs
         }
         subprocess.run([sys.executable, "-m", "venv", home / "venv"], check=True)
@@ -153,7 +155,22 @@ def check_train_resume_report_and_export(user):
     user.run(folder, *readme_command("report runs/first"))
     assert "<svg" in (run / "report.html").read_text()
     user.run(folder, *readme_command("export runs/first"))
-    assert "| accuracy" in (folder / "model" / "README.md").read_text()
+    check_eval_and_the_card(user, run, folder / "model")
+
+
+def check_eval_and_the_card(user, run, model):
+    accuracy = json.loads((run / "metrics.jsonl").read_text().splitlines()[-1])["eval/mean/accuracy"]
+    assert re.search(rf"accuracy +{accuracy:.4f}", user.run(model.parent, "crossover-jax", "eval", run))
+    program = [
+        read_card_code(model),
+        "from crossover_jax.trainer import data",
+        "held_out = data.load('fashion_mnist', 'test[:64]', data_dir='../data').source",
+        read_card_code(model, "held_out.image"),
+        "print(f'| accuracy | {(predictions == held_out.label).mean():.4f} |')",
+    ]
+    (model / "card.py").write_text("\n".join(program))
+    # The card's accuracy is the run's, unless the export has recomputed BatchNorm's statistics.
+    assert re.search(r"\| accuracy .*", user.run(model, "python", "card.py"))[0] in (model / "README.md").read_text()
 
 
 def check_the_sweep(user):

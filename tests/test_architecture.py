@@ -173,8 +173,23 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
     {"hooks", "run"},
     {"loop"},
     {"islands"},
-    {"planning", "sweep"},
-    {"train", "island", "export", "generate", "preflight", "launch", "cli", "resume_check"},
+    {
+        "planning",
+        "sweep",
+        *(f"settings.{name}" for name in ("layout", "fitting", "resolve", "loading", "flags", "dry_run")),
+    },
+    {
+        "train",
+        "island",
+        "evaluation",
+        "export",
+        "exported_model",
+        "generate",
+        "preflight",
+        "launch",
+        "cli",
+        "resume_check",
+    },
 ]
 OUTER_LAYERS = ["crossover_jax", "benchmarks", "experiments"]
 
@@ -202,8 +217,8 @@ GRAPH = {name: set(own_imports(path)) - {name} for name, path in PATHS.items()}
 
 
 def trainer_layer(module):
-    part = [*module.split("."), "__init__"][2]
-    return next(i for i, layer in enumerate(TRAINER_LAYERS) if part in layer)
+    parts = [*module.split("."), "__init__"][2:4]
+    return max(i for i, layer in enumerate(TRAINER_LAYERS) if layer & {parts[0], ".".join(parts)})
 
 
 @pytest.mark.parametrize("module", [name for name in GRAPH if name.startswith("crossover_jax.trainer")])
@@ -211,6 +226,25 @@ def test_the_trainer_imports_what_lies_below_it_only(module):
     for other in GRAPH[module]:
         if other.startswith("crossover_jax.trainer"):
             assert trainer_layer(other) <= trainer_layer(module), f"{module} imports {other}"
+
+
+def test_settings_are_chosen_in_one_folder():
+    writers = {f"crossover_jax.trainer.configs.config.{name}" for name in ("choose", "put", "undo", "with_values")}
+    writing = {module for module, path in PATHS.items() if writers.intersection(imports(path))}
+    assert {module for module in writing if not module.startswith("crossover_jax.trainer.settings.")} == {
+        "crossover_jax.trainer.configs.default",
+        "crossover_jax.trainer.planning.advice",  # estimates other configs, for a run that is refused
+    }
+
+
+def test_no_later_function_writes_to_the_config_that_it_is_given():
+    write = re.compile(r"^ *(\w+\.)?(?<!jax\.)config((\.\w+|\[.*?\])+ \S?= |[.\w]*\.update\w*\()", re.MULTILINE)
+    for module, path in PATHS.items():
+        # `stored_run` builds a config from a record, and Hugging Face's configs are not ours.
+        if re.match(r"crossover_jax\.trainer\.(?!settings|configs|huggingface|checkpoints\.stored_run)", module):
+            for function in path.read_text().split("def ")[1:]:
+                if match := write.search(function):
+                    assert " config = " in function[: match.start()], f"{module}: {match[0]} needs a copy"
 
 
 def test_the_package_imports_no_benchmark_and_benchmarks_no_experiment():

@@ -28,7 +28,7 @@ LAUNCH = Command(
         Flag("train_flags", "-- TRAIN_FLAGS", "flags of `train`; with --islands of `island`, or a command", nargs="*"),
     ),
     (
-        "--processes 4 --devices-per-process 1 -- --config.num_workers=4",
+        "--processes 4 --devices-per-process 1 -- --num_workers=4",
         "--islands 2 --restarts 3 -- --workdir=runs/islands",
         "--islands 2 --restarts 3 --roster=runs/roster -- python train.py",
     ),
@@ -36,7 +36,7 @@ LAUNCH = Command(
 
 
 def has_command(words: Sequence[str]) -> bool:
-    """Whether a command follows `--` in the words of `launch`, and not the trainer's flags.
+    """Return whether a command follows `--` in the words of `launch`, and not the trainer's flags.
 
     >>> has_command(["--islands=2", "--", "python", "train.py"]), has_command(["--", "--config", "lm"])
     (True, False)
@@ -60,6 +60,29 @@ BATCH_NORM = ("recalibrate", "average")
 EVALUATE = ("auto", "yes", "no")
 EXPORT_DTYPES = ("float32", "bfloat16", "float16")
 NO_USER_CODE = switch("--no_user_code", "import no Python code that a run names, such as its task")
+RUN_INPUTS = (
+    Flag("--data_dir", "DIR", "where the data are (default: as in the run)", path),
+    Flag("--base", "MODEL", "where the model that the run began from is (default: as in the run)", path),
+    Flag("--task", "FILE:FUNCTION", "where a task of your own is (default: as in the run)"),
+    Flag("--algorithm", "FILE:FUNCTION", "the same for an algorithm of your own"),
+    NO_USER_CODE,
+)
+EVAL = Command(
+    "eval",
+    "score a run's checkpoint or an export on held-out data",
+    """Print the metrics of a checkpoint or an export, on the run's held-out data or on other data. Nothing in RUN
+    changes. A checkpoint is scored with the BatchNorm statistics of training, which `export` may recompute. A run's own
+    --task or --algorithm is Python code, which is named and then imported, unless --no_user_code.""",
+    (
+        Flag("run", "RUN", "the folder or gs:// URL of a run or an export", path),
+        Flag("--split", "SPLIT", "another split of the data set, such as validation or train[:1000]"),
+        Flag("--eval_data", "PATH", "other files, for a run on --data", path),
+        Flag("--step", "N|best|last", "which checkpoint of a run", default="last"),
+        Flag("--workers", "mean|I", "a run's averaged model, or that of worker I", default="mean"),
+        *RUN_INPUTS,
+    ),
+    ("runs/first", "runs/first --step=best --split=train", "models/first"),
+)
 EXPORT = Command(
     "export",
     "write one model of a run, for transformers and peft, or for flax and orbax",
@@ -85,11 +108,7 @@ EXPORT = Command(
             choices=BATCH_NORM,
         ),
         Flag("--examples", "N", "training examples for recalibration", int, 8192),
-        Flag("--data_dir", "DIR", "where the data are (default: as in the run)", path),
-        Flag("--base", "MODEL", "where the model that the run began from is (default: as in the run)", path),
-        Flag("--task", "FILE:FUNCTION", "where a task of your own is (default: as in the run)"),
-        Flag("--algorithm", "FILE:FUNCTION", "the same for an algorithm of your own"),
-        NO_USER_CODE,
+        *RUN_INPUTS,
         Flag("--roster", "ROSTER", "export the mean of these running islands; WORKDIR is that of one", path),
         Flag("--keys", "DIR", "with --roster: the keys that `crossover-jax islands keys` made", path),
         switch("--plain_text", "with --roster: the islands use no TLS"),
@@ -153,7 +172,7 @@ PREPARE = Command(
     "prepare",
     "prepare a data set or a corpus for training",
     """Prepare a data set as TFDS would, without TensorFlow. The corpus gcide becomes DIR/gcide.txt, for
-    --config.dataset.name=text --config.dataset.data_dir=DIR/gcide.txt.
+    --dataset=text --data_dir=DIR/gcide.txt.
 
     Raw files that are not in --manual_dir may be fetched, with `apt-get download` or from the web, unless
     CROSSOVER_JAX_OFFLINE=1 is set.""",

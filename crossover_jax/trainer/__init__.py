@@ -23,6 +23,7 @@ _HOMES = {
     "train_island": "island",
     "ray_trainer": "launch.ray_train",
     "export": "export",
+    "load_model": "exported_model",
     "inspect_data": "planning.inspection",
     "Task": "task",
     "Loss": "task",

@@ -3,6 +3,7 @@
 from crossover_jax.trainer.checkpoints.resume import Resume as Resume
 from crossover_jax.trainer.core.step import Diverged as Diverged
 from crossover_jax.trainer.export import export as export
+from crossover_jax.trainer.exported_model import load_model as load_model
 from crossover_jax.trainer.island import train_island as train_island
 from crossover_jax.trainer.launch.ray_train import ray_trainer as ray_trainer
 from crossover_jax.trainer.planning.inspection import inspect_data as inspect_data

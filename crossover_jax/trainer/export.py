@@ -6,6 +6,7 @@
     OUT/model         orbax: nested dicts "params" and "model_state" of numpy arrays
     OUT/README.md     the model card: what it is, how good it is, and the lines that load it
     OUT/config.json   the config of the run, by dotted names
+    OUT/training.json what `eval` needs to rebuild the task; every kind of export has it
 
 A task with an `export` of its own, such as a language model, writes other files. The host holds one model at a time.
 
@@ -16,11 +17,12 @@ ones are kept if they score no worse on the held-out data.
 import contextlib
 import dataclasses
 import itertools
+import json
 import math
 import os
 import pathlib
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -53,6 +55,8 @@ from crossover_jax.trainer.core.worker_sample import sample_of
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.outputs import check_vacant, publish
 from crossover_jax.trainer.files.paths import RunPath, run_path
+from crossover_jax.trainer.files.variables import WEIGHTS
+from crossover_jax.trainer.files.variables import to_plain_dicts as plain
 from crossover_jax.trainer.files.workdir import Row
 from crossover_jax.trainer.hardware.memory import enlarge_pool
 from crossover_jax.trainer.loop import goodness
@@ -71,9 +75,7 @@ Record = dict[str, Any]
 BATCH = 256  # examples per forward pass: a single device may export what many devices trained
 # Numbers of weights up to which a model is evaluated by default.
 ALWAYS_EVALUATED = 10**7
-EVALUATED = (
-    5 * 10**8
-)  # if the run lacks its figures; not a full fine-tuning, whose export promises to need little memory
+EVALUATED = 5 * 10**8  # if the run lacks its metrics; not a full fine-tuning, whose export must need little memory
 
 
 class _Request(NamedTuple):
@@ -150,27 +152,35 @@ def export(
         _require_choice("dtype", dtype, EXPORT_DTYPES)
     if examples < 1:
         raise ValueError(f"`--examples` must be at least 1, got {examples}.")
-    if workers != "mean" and not str(workers).isdecimal():
-        raise ValueError(f"`--workers` must be 'mean' or the number of a worker, got {workers!r}.")
-    worker = None if workers == "mean" else int(workers)
-    request = _Request(worker, _gatherer(roster, keys, plain_text), batch_norm, examples, merge, dtype, evaluate)
+    request = _Request(None, _gatherer(roster, keys, plain_text), batch_norm, examples, merge, dtype, evaluate)
     check_vacant(target)
 
     def export_step(number: int) -> Figures:
         record = checkpoints.read_record(root, number)
         config = stored_run.config_from(record, base=base, data_dir=data_dir, no_user_code=no_user_code)
-        if worker is not None and record.get(single_replica.KEY):
-            raise ValueError(
-                f"`--workers` must be 'mean' for step {number}, which was stored as a single replica, got {workers}: "
-                "leave it out."
-            )
-        if worker is not None and worker >= record["num_workers"]:
-            raise ValueError(f"`--workers` must be 'mean' or from 0 to {record['num_workers'] - 1}, got {workers}.")
+        worker = parse_worker(workers, record)
         if merge and config.lora.rank is None:
             raise ValueError(f"`--merge` must be left out for a run without --lora, got {root}: it has no adapter.")
-        return _export(root, target, record, with_objects(config, task=task, algorithm=algorithm), request)
+        config = with_objects(config, task=task, algorithm=algorithm)
+        return _export(root, target, record, config, request._replace(worker=worker))
 
     return at_step(root, str(step), export_step)
+
+
+def parse_worker(workers: str | int, record: Record) -> int | None:
+    """Return the worker that `--workers` selects from a checkpoint, or None for the mean."""
+    if workers == "mean":
+        return None
+    if not str(workers).isdecimal():
+        raise ValueError(f"`--workers` must be 'mean' or the number of a worker, got {workers!r}.")
+    if record.get(single_replica.KEY):
+        raise ValueError(
+            f"`--workers` must be 'mean' for step {record['step']}, which was stored as a single replica, got "
+            f"{workers}: leave it out."
+        )
+    if int(workers) >= record["num_workers"]:
+        raise ValueError(f"`--workers` must be 'mean' or from 0 to {record['num_workers'] - 1}, got {workers}.")
+    return int(workers)
 
 
 def _require_choice(flag: str, value: str, choices: Sequence[str]) -> None:
@@ -201,7 +211,7 @@ def _export(
     evaluates = _evaluates(config, task, stored, request.evaluate, has_figures=bool(metrics))
     if evaluates or recalibrates:
         try:
-            task = _with_data(record, config, task)
+            task = add_run_data(record, config, task)
         except (ValueError, OSError, data.DataMissing) as error:
             if request.evaluate == "yes" or language_model_of(task) is None:
                 raise
@@ -288,7 +298,7 @@ def _evaluates(
     return num_weights <= (ALWAYS_EVALUATED if has_figures or is_whole_language_model else EVALUATED)
 
 
-def _with_data(record: Record, config: ml_collections.ConfigDict, task: Task | None) -> Task:
+def add_run_data(record: Record, config: ml_collections.ConfigDict, task: Task | None) -> Task:
     if task is None or task.eval_data is None or tasks.kind_of(config).has_named_data:
         return stored_run.task_with_data(record, config)
     stored_run.require_same_data(record, config, task)
@@ -420,42 +430,34 @@ def _publish(
     if task is not None and task.export is not None:
         variables = Variables(model.params, model.state, task.frozen)
         export_files = task.export
-        publish(out, lambda folder: export_files(Trained(variables, folder, summary, request.merge, request.dtype)))
+
+        def fill(folder: pathlib.Path) -> None:
+            export_files(Trained(variables, folder, summary, request.merge, request.dtype))
+            card.write_training(folder, record)
+
+        publish(out, fill)
         return
     if task is None and record.get("model", {}).get("has_own_export"):
         processes.say("WARNING: only the variables are written. For the task's own files, pass `task=` to `export`.")
     tree = plain({"params": model.params, "model_state": model.state})
-    leaves = card.leaf_table(tree)
-    if task is not None and isinstance(task.eval_data, data.Dataset) and request.evaluate != "no":
-        epochs = record["examples"] / len(task.train_data)
-        readme = card.fill(
-            record, task.eval_data, what=what, epochs=epochs, figures=figures, statistics=remarks, leaves=leaves
-        )
+    if task is not None and record["config"].get("task") is None:
+        readme = card.builtin_card(record, task.eval_data, summary)
     else:
-        readme = task_card(record, summary, leaves, is_partial=record["config"]["data"].startswith("frozen"))
-    write(out, tree, readme, card.config_text(record))
+        is_partial = record["config"]["data"].startswith("frozen")
+        readme = task_card(record, summary, card.leaf_table(tree), is_partial=is_partial)
+    write(out, tree, readme, json.dumps(card.given_config(record), indent=2) + "\n", record)
 
 
-def plain(tree: PyTree) -> PyTree:
-    """Dicts with string keys and numpy arrays, which orbax restores on any device.
-
-    >>> plain({"layers": [np.float32(1)], "state": {}})
-    {'layers': {'0': array(1., dtype=float32)}, 'state': {}}
-    """
-    if jax.tree_util.all_leaves([tree]):
-        return np.asarray(jax.device_get(tree))
-    children, _ = jax.tree.flatten_with_path(tree, is_leaf=lambda node: node is not tree)
-    return {jax.tree_util.keystr(path, simple=True): plain(child) for path, child in children if child is not None}
-
-
-def write(out: RunPath, tree: PyTree, readme: str, config: str) -> None:
+def write(out: RunPath, tree: PyTree, readme: str, config: str, record: Record | None = None) -> None:
     """Write the model, its card and its config. Raises `ValueError` or `BucketError`."""
 
     def fill(folder: pathlib.Path) -> None:
         with ocp.StandardCheckpointer() as checkpointer:
-            checkpointer.save(folder / "model", tree, save_args=in_chunks(tree))
+            checkpointer.save(folder / WEIGHTS, tree, save_args=in_chunks(tree))
         (folder / "README.md").write_text(readme)
         (folder / "config.json").write_text(config)
+        if record is not None:
+            card.write_training(folder, record)
 
     publish(out, fill)
 
@@ -474,22 +476,29 @@ def _needs_accelerator(workdir: RunPath, evaluate: str, batch_norm: str) -> bool
     return False
 
 
-@changes.scope(undo=False)
-def main(argv: Sequence[str]) -> None:
-    """Reports a user's mistake in one sentence, and anything else as a traceback."""
-    args = parse(EXPORT, argv, fail=sys.exit)
+@contextlib.contextmanager
+def exit_on_user_error() -> Iterator[None]:
+    """End the process with one sentence for a user's mistake in the block. Anything else gives a traceback."""
     logging.set_verbosity(logging.WARNING)  # TFDS logs each file that it reads
     try:
+        yield
+    except (ValueError, OSError, data.DataMissing, Damaged, Diverged, BucketError, islands.LinkError) as error:
+        sys.exit(for_terminal(f"error: {error}"))
+    except MemoryError as error:
+        sys.exit(f"error: this machine's memory must hold one model ({error}): export's --dtype=bfloat16 halves it.")
+
+
+@changes.scope(undo=False)
+def main(argv: Sequence[str]) -> None:
+    """Run the command `export`, and print the model's metrics as a table."""
+    args = parse(EXPORT, argv, fail=sys.exit)
+    with exit_on_user_error():
         if _needs_accelerator(run_path("WORKDIR", args.workdir), args.evaluate, args.batch_norm):
             enlarge_pool()
             processes.share_accelerator()
         else:
             processes.take_cpu()
         figures = export(**vars(args))
-    except (ValueError, OSError, data.DataMissing, Damaged, Diverged, BucketError, islands.LinkError) as error:
-        sys.exit(for_terminal(f"error: {error}"))
-    except MemoryError as error:
-        sys.exit(f"error: this machine's memory must hold one model ({error}): --dtype=bfloat16 halves it.")
     row = figures.workers
     lines = {"exported": f"step {figures.step} to {args.out}"}
     lines |= {name: f"{value:.4f}" for name, value in figures.metrics.items()}

@@ -17,7 +17,7 @@ import orbax.checkpoint as ocp
 import pytest
 
 import crossover_jax as cj
-from crossover_jax import topology
+from crossover_jax import topology, trainer
 from crossover_jax.trainer import checkpoints, data, export, models, train
 from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.core import algorithms
@@ -25,6 +25,7 @@ from crossover_jax.trainer.core.program import make_program
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.settings.checks import as_json, versions
+from tests.trainer.test_evaluation import run_card, run_eval
 
 N, TRAINED, EVALUATED = 4, 600, 500
 
@@ -270,9 +271,9 @@ def test_the_card_has_the_figures_that_numpy_finds(mlp, test_set):
     ]
     accuracies = [accuracy for accuracy, _ in workers]
     card = on_card(mlp.out)
-    assert [float(x) for x in card["**this model**"]] == pytest.approx(mean, abs=5.1e-5)
-    for name, found in {"mean": np.mean(accuracies), "min": min(accuracies), "max": max(accuracies)}.items():
-        assert float(card[f"the workers, {name}"][0]) == pytest.approx(found, abs=5.1e-5)
+    assert [float(card[name][0]) for name in ("accuracy", "loss")] == pytest.approx(mean, abs=5.1e-5)
+    found = [float(x) for x in re.findall(r"\d\.\d+", card["accuracy"][1])]
+    assert found == pytest.approx([np.mean(accuracies), min(accuracies), max(accuracies)], abs=5.1e-5)
     distances = [
         sum(((x - m) ** 2).sum() for x, m in zip(*map(jax.tree.leaves, trees), strict=True))
         for trees in ((of_worker(mlp.state.params, i), averaged(mlp.state.params)) for i in range(N))
@@ -281,9 +282,9 @@ def test_the_card_has_the_figures_that_numpy_finds(mlp, test_set):
     text = (mlp.out / "README.md").read_text()
     assert f"is {np.sqrt(np.mean(distances)):.4g}." in text
     assert "# mlp on fashion_mnist, trained by crossover" in text
-    assert f"after step 2 (128 examples, {128 / TRAINED:.2f} epochs)" in text
+    assert "after step 2 (128 examples)" in text
     config = json.loads((mlp.out / "config.json").read_text())
-    assert json.loads(re.search(r"```json\n(.*?)```", text, re.DOTALL)[1]) == config
+    assert json.loads(re.search(r"```json\n(.*?)```", text, re.DOTALL)[1])["batch_size"] == 64
     assert (config["model.options.hidden"], config["num_workers"]) == ([32], N)
     assert card["jax"] == [jax.__version__] * 2
 
@@ -297,7 +298,63 @@ def test_workers_are_evaluated_anew_where_the_run_did_not(mlp, tmp_path):
     assert ("from the run's" in mlp.figures.source, "from the checkpoint" in without.source) == (True, True)
 
 
+# ---- eval ----
+
+
+@pytest.mark.parametrize(
+    ("what", "split", "worker"),
+    [("workdir", None, "mean"), ("workdir", "test[:70]", 1), ("out", "train[-90:]", "mean")],
+)
+def test_eval_finds_what_numpy_finds_and_changes_nothing(mlp, data_dir, capsys, what, split, worker):
+    folder = getattr(mlp, what)
+    times = lambda: {path: path.stat().st_mtime_ns for path in [folder, *folder.rglob("*")]}
+    before = times()
+    table = run_eval(capsys, folder, f"--workers={worker}", *([f"--split={split}"] if split else []))
+    image, label = data.load("fashion_mnist", split or f"test[:{EVALUATED}]", data_dir=data_dir).source
+    params = averaged(mlp.state.params) if worker == "mean" else of_worker(mlp.state.params, worker)
+    assert (table["accuracy"], table["loss"]) == pytest.approx(
+        accuracy_and_loss(logits(params, image), label), abs=1e-4
+    )
+    assert times() == before
+
+
+def test_eval_refuses_what_it_cannot_do(mlp, tmp_path, capsys):
+    for words, message in {
+        (tmp_path,): "`RUN` must hold",
+        (mlp.out, "--step=best"): "must be left out",
+        (mlp.workdir, "--split=dev"): "dev",
+        (mlp.workdir, "--split=test[:x]"): "test",
+        (mlp.workdir, "--eval_data=photos"): "pass --split",
+    }.items():
+        with pytest.raises(SystemExit, match=message):
+            run_eval(capsys, *words)
+
+
 # ---- who can load it ----
+
+
+def test_the_predictions_of_the_card_s_code_give_the_accuracy(mlp, resnet, test_set):
+    for run in (mlp, resnet):
+        names = run_card(run.out, test_set.image)
+        assert np.mean(np.asarray(names["predictions"]) == test_set.label) == pytest.approx(run.figures.accuracy)
+        _, loss = accuracy_and_loss(np.asarray(names["model"](test_set.image), np.float64), test_set.label)
+        assert loss == pytest.approx(run.figures.loss, rel=1e-4)
+    with pytest.raises(ValueError, match="pass pixels from 0 to 255"):
+        names["model"](test_set.image / 255)
+    with pytest.raises(ValueError, match="run `crossover-jax export`"):
+        trainer.load_model(mlp.workdir)
+
+
+def test_so_do_those_of_a_decoder_in_bfloat16(tmp_path):
+    config = config_for(__file__, dataset__name="text", dataset__train_split="train", dataset__eval_split="test")
+    config.model.name, config.model.options = "decoder", {"num_layers": 1, "width": 8, "num_heads": 1, "mlp_width": 8}
+    config.dataset.sequence = 256
+    leave(tmp_path / "run", config)
+    figures = export.export(tmp_path / "run", tmp_path / "out", dtype="bfloat16")
+    tokens, labels = data.load("text", "test", data_dir=__file__).source
+    found = np.asarray(run_card(tmp_path / "out", tokens)["model"](tokens), np.float64).reshape(-1, 256)
+    assert accuracy_and_loss(found, labels.ravel()) == pytest.approx((figures.accuracy, figures.loss), rel=1e-4)
+
 
 PLAIN_FLAX = """
     import importlib, os, re, sys
@@ -317,6 +374,7 @@ PLAIN_FLAX = """
 
     import jax
     import numpy as np
+    import orbax.checkpoint as ocp
     from flax import nnx
 
     class Perceptron(nnx.Module):
@@ -369,9 +427,12 @@ PLAIN_FLAX = """
 
     def load(folder, model):
         os.chdir(folder)
-        lines = re.search(r"```python\\n(.*?)```", open("README.md").read(), re.DOTALL)[1]
-        names = {"model": model, "images": np.load(test)["image"]}
-        exec(lines, names)
+        graphdef, params, statistics, rest = nnx.split(model, nnx.Param, nnx.BatchStat, ...)
+        like = {"params": nnx.to_pure_dict(params), "model_state": nnx.to_pure_dict(statistics)}
+        saved = ocp.StandardCheckpointer().restore(os.path.abspath("model"), like)
+        model = nnx.merge(graphdef, saved["params"], saved["model_state"], rest)
+        names = {"model": model, "images": np.load(test)["image"], "np": np}
+        exec(re.search(r"`(logits = .*?)`", open("README.md").read())[1], names)
         return names["logits"]
 
     mlp, resnet, test, out = sys.argv[1:]
@@ -408,7 +469,7 @@ def test_plain_flax_loads_it_where_nothing_of_ours_can_be_imported(mlp, resnet, 
     for run in (mlp, resnet):
         of_reader = accuracy_and_loss(found[run.out.name].astype(np.float64), test_set.label)
         assert of_reader == pytest.approx((run.figures.accuracy, run.figures.loss), rel=1e-4)
-        assert on_card(run.out)["**this model**"] == [f"{run.figures.accuracy:.4f}", f"{run.figures.loss:.4f}"]
+        assert on_card(run.out)["loss"][0] == f"{run.figures.loss:.4f}"
 
 
 def test_the_command_exports_and_ends_with_a_table(mlp, tmp_path, capsys):
@@ -425,13 +486,14 @@ def upload(folder, bucket):
             (bucket / path.relative_to(folder).as_posix()).write_bytes(path.read_bytes())
 
 
-def test_a_run_in_a_bucket_is_exported_into_a_bucket_as_on_a_disk(mlp, bucket, tmp_path):
+def test_a_run_in_a_bucket_is_exported_into_a_bucket_as_on_a_disk(mlp, bucket, tmp_path, capsys):
     for name in ("metrics.jsonl", "config.json"):
         (bucket / "run" / name).write_bytes((mlp.workdir / name).read_bytes())
     upload(mlp.workdir / "checkpoints" / "2", bucket / "run" / "checkpoints" / "2")
     (bucket / "run" / "checkpoints" / "2" / "commit_success.txt").write_text("whole")
     export.main([f"{bucket}/run", f"{bucket}/out"])
     close(saved(bucket / "out"), saved(mlp.out), rtol=0, atol=0)
+    assert run_eval(capsys, f"{bucket}/out")["loss"] == pytest.approx(mlp.figures.loss, abs=1e-4)
     for name in ("README.md", "config.json"):
         assert (bucket / "out" / name).read_text() == (mlp.out / name).read_text()
     with pytest.raises(SystemExit, match=f"`OUT` must be a new or an empty folder, got {bucket}/out, which is not"):
@@ -516,7 +578,7 @@ def test_a_folder_that_is_not_empty_is_left_as_it_is(mlp, tmp_path):
         export.export(mlp.workdir, tmp_path / "full" / "mine")
     (tmp_path / "empty").mkdir()
     export.export(mlp.workdir, tmp_path / "empty")
-    assert {p.name for p in (tmp_path / "empty").iterdir()} == {"model", "README.md", "config.json"}
+    assert {p.name for p in (tmp_path / "empty").iterdir()} == {"model", "README.md", "config.json", "training.json"}
 
 
 def test_what_fails_on_the_way_leaves_nothing(mlp, tmp_path, monkeypatch):

@@ -432,7 +432,7 @@ def test_an_earlier_run_is_not_written_over(config, tmp_path):
         (dict(model__name="resnet8"), "`config.model.options` must be among width, .* for resnet8, got hidden; "),
         (dict(dataset__name="text"), "`config.model.name` must be 'decoder' for the data set 'text', got 'mlp'"),
         (dict(model__name="decoder"), "must be another than 'decoder' for the data set 'fashion_mnist', got 'decoder'"),
-        (dict(dataset__name="fashionmnist"), "`config.dataset.name` must .* did you mean 'fashion_mnist'"),
+        (dict(dataset__name="fashionmnist"), "`--dataset` must .* did you mean 'fashion_mnist'"),
         (dict(simulate="no", num_workers=128), "`config.num_workers` must divide the number of devices, 64, got 128. "),
         (dict(simulate="no"), "`config.eval_batch_size` must be a multiple of the 64 devices that share it, got 200"),
         (dict(simulate="no", inner__fsdp=3), "must divide the 8 devices of a worker, got 3 and 1"),

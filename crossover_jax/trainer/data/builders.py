@@ -85,20 +85,27 @@ def _prepare_on_disk(
     return find(name, data_dir)
 
 
-def find(name: str, data_dir: str | pathlib.Path) -> tfds.core.DatasetBuilder | None:
-    """The builder of `name` as prepared in `data_dir`; None if it is missing.
-
-    Raises `DataMissing` if it exists only as TFRecord, which does not allow random access. In a bucket, only its
-    description is read.
-    """
+def open_builder(name: str, data_dir: str | pathlib.Path) -> tfds.core.DatasetBuilder | None:
+    """Read the metadata of data set NAME[/CONFIG][:VERSION] in `data_dir`, or return None if it is not prepared."""
     folder = run_path("data_dir", data_dir)
-    if is_bucket(folder) and not cache.objects(folder / name):  # TFDS would take a refusal for a missing folder
-        return None
+    if is_bucket(folder) and not cache.objects(folder / name.partition(":")[0]):
+        return None  # asked here, because TFDS would take a refusal for a missing folder
     try:
-        builder = builder_from_files(name, data_dir=str(folder))
+        return builder_from_files(name, data_dir=str(folder))
     except tfds.core.DatasetNotFoundError:
         return None
-    if builder.info.file_format.value != "array_record":
+
+
+def find(name: str, data_dir: str | pathlib.Path, *, may_convert: bool = False) -> tfds.core.DatasetBuilder | None:
+    """Return the builder of a prepared data set, or None.
+
+    TFRecord, which `tfds.load` writes, has no random access. It is converted into the cache, or raises `DataMissing`.
+    """
+    builder = open_builder(name, data_dir)
+    if builder is not None and builder.info.file_format.value != "array_record":
+        if may_convert:
+            source = processes.digest(os.fsencode(os.path.abspath(builder.data_dir)))
+            return prepare(name, data_dir=cache.folder() / "converted" / source, from_tfrecord=data_dir)
         raise DataMissing(
             f"{name} in {data_dir} is prepared as {builder.info.file_format.value}; training reads array_record.\n"
             "Convert it into another folder and pass that as data_dir:\n"
@@ -126,7 +133,7 @@ def require_own_folder(name: str, data_dir: str | pathlib.Path) -> None:
         return
     if others:
         raise ValueError(
-            f"`config.dataset.data_dir` must be a new folder or one of prepared data sets, for {name} to be written "
+            f"`--data_dir` must be a new folder or one of prepared data sets, for {name} to be written "
             f"there, got {data_dir}, which holds {others[0]}: name another or, to train on these files, pass "
             f"--data={for_shell(data_dir)} in its place."
         )
@@ -144,7 +151,7 @@ def warn_of_own_images(name: str, data_dir: str | pathlib.Path) -> None:
     if len(classes) > 1:
         processes.say(
             f"WARNING: this run trains on {name}, not on the images in {data_dir}, such as those of {classes[0]}: to "
-            f"train on them, pass --data={for_shell(data_dir)} in place of `config.dataset.data_dir`."
+            f"train on them, pass --data={for_shell(data_dir)} in place of `--data_dir`."
         )
 
 

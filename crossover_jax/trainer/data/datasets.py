@@ -214,7 +214,8 @@ def _windows(data_dir: str | pathlib.Path, sequence: int, split: str) -> tuple[A
 
 
 def _prepared(name: str, split: str, data_dir: str | pathlib.Path) -> tuple[Any, dict[str, range]]:
-    builder = builders.find(name, data_dir)
+    is_small = DATASETS[name].pad is not None
+    builder = builders.find(name, data_dir, may_convert=is_small)
     if builder is None and name == "fashion_mnist" and not is_bucket(data_dir):  # hosts have no common lock there
         builders.require_own_folder(name, data_dir)
         builder = builders.prepare(name, data_dir=data_dir)
@@ -223,7 +224,7 @@ def _prepared(name: str, split: str, data_dir: str | pathlib.Path) -> tuple[Any,
     builders.warn_of_own_images(name, data_dir)
     version_dir = builders.folder_on_disk(builder)
     on_disk = tfds.builder_from_directory(version_dir)
-    if DATASETS[name].pad is None:
+    if not is_small:
         return _encoded(on_disk, split), overlap.numbered(on_disk)
 
     def read(whole_split: str) -> Arrays:

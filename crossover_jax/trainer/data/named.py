@@ -5,13 +5,11 @@ import math
 from collections.abc import Sequence
 
 import numpy as np
-import tensorflow_datasets as tfds
 from ml_collections import ConfigDict
 from PIL import Image
-from tensorflow_datasets.core.read_only_builder import builder_from_files
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.data import column_roles, overlap
+from crossover_jax.trainer.data import builders, column_roles, overlap, search
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.datasets import DATASETS, Arrays, Dataset
 from crossover_jax.trainer.data.images.decoding import Unreadable
@@ -19,21 +17,19 @@ from crossover_jax.trainer.data.images.locations import open_location
 from crossover_jax.trainer.data.images.prepared import Prepared, Records
 from crossover_jax.trainer.data.rules import LATEST_RULES
 from crossover_jax.trainer.data.sources import DataMissing
-from crossover_jax.trainer.files.paths import run_path
 
 MEMORY_BYTES = 8 * 2**30  # of all splits, decoded; a larger data set is decoded during the run
 
 
 def find(keys: ConfigDict) -> Prepared:
     """The data set that `config.dataset` names, as NAME[/CONFIG][:VERSION]. Raises `DataMissing` and `ValueError`."""
-    try:
-        builder = builder_from_files(keys.name, data_dir=str(run_path("data_dir", keys.data_dir)))
-    except tfds.core.DatasetNotFoundError:
+    builder = builders.open_builder(keys.name, keys.data_dir)
+    if builder is None:
         raise DataMissing(
-            f"{keys.name} is not prepared in {keys.data_dir}. Name its config too, as NAME/CONFIG, or prepare it:\n"
-            f"  tfds build {keys.name} --data_dir={keys.data_dir} --file_format=array_record"
-        ) from None
-    folder = open_location("config.dataset.data_dir", str(builder.data_dir), None, Account(), LATEST_RULES)
+            f"{keys.name} is not prepared in {keys.data_dir}. Name its config too, as NAME/CONFIG, or prepare it.\n"
+            + search.explain_preparation(keys.name, keys.data_dir)
+        )
+    folder = open_location("--data_dir", str(builder.data_dir), None, Account(), LATEST_RULES)
     return Prepared(folder, column_roles.parse(keys.columns, ("image", "label")))
 
 

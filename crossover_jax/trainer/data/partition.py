@@ -30,7 +30,7 @@ class Partition:
         """With `alpha`, each worker's classes follow a Dirichlet distribution. With None, examples are cut by label."""
         if len(labels) < num_workers:
             raise ValueError(
-                f"`config.num_workers` must be at most the {len(labels)} examples to partition, got {num_workers}."
+                f"`--num_workers` must be at most the {len(labels)} examples to partition, got {num_workers}."
             )
         rng = np.random.default_rng((seed, SHARES))
         self.classes, labels, class_sizes = np.unique(labels, return_inverse=True, return_counts=True)

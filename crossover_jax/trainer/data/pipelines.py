@@ -38,12 +38,11 @@ def training_split(source: Any, preprocess: Preprocess | None, *, batch_size: in
         epoch_size = STEPS_PER_EPOCH * batch_size
         processes.say(f"note: `{name}` is read in its own order, and {STEPS_PER_EPOCH:,} steps count as an epoch")
     elif passes is not None and isinstance(source, grain.MapDataset) and not is_endless(source):
-        processes.say(f"note: `{name}` is read in its own order, and first counted; --config.steps saves that pass")
+        processes.say(f"note: `{name}` is read in its own order, and first counted; --steps saves that pass")
         epoch_size = sum(1 for _ in passes.open(0))
     else:
         raise ValueError(
-            f"`config.steps` must be given where `{name}` is endless or of unknown length, got None: pass "
-            "--config.steps=N."
+            f"`--steps` must be given where `{name}` is endless or of unknown length, got None: pass --steps=N."
         )
     split = Ordered(source, preprocess, epoch_size) if passes is None else Stream(passes, preprocess, epoch_size)
     return _with_randomness_check(split, name)

@@ -6,7 +6,7 @@
     crossover-jax prepare gcide --data_dir D
 
 The result has the standard name, version, features and files, as ArrayRecord, so `tfds.data_source` finds it. A corpus
-becomes D/gcide.txt, for --config.dataset.name=text --config.dataset.data_dir=D/gcide.txt.
+becomes D/gcide.txt, for --dataset=text --data_dir=D/gcide.txt.
 """
 
 import argparse

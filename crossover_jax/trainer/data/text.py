@@ -120,7 +120,7 @@ def open_text(data_dir: str | pathlib.Path) -> Files:
     paths = files(data_dir)
     if not paths:
         raise DataMissing(
-            f"No text in {data_dir}: `config.dataset.data_dir` must be a file, a folder, or a pattern such as "
+            f"No text in {data_dir}: `--data_dir` must be a file, a folder, or a pattern such as "
             "'texts/**/*.txt'. English comes by `crossover-jax prepare gcide --data_dir data`."
         )
     return _checked_files(tuple(paths), tuple((path.absolute(), _version(path.stat())) for path in paths))
@@ -211,13 +211,13 @@ def _require_text(path: pathlib.Path) -> None:
         while block := file.read(BLOCK):
             if b"\0" in block:
                 raise ValueError(
-                    f"`config.dataset.data_dir` must name files of text, got {path} among them, which has zero bytes: "
+                    f"`--data_dir` must name files of text, got {path} among them, which has zero bytes: "
                     "name a single file, or a pattern such as 'texts/**/*.txt'; --data reads compressed files, "
                     "Parquet and UTF-16."
                 )
 
 
-def files(data_dir: str | pathlib.Path, argument: str = "config.dataset.data_dir") -> list[pathlib.Path]:
+def files(data_dir: str | pathlib.Path, argument: str = "--data_dir") -> list[pathlib.Path]:
     """The files that `data_dir` names, sorted by path: one file, all files of a folder, or the matches of a pattern.
 
     For a bucket, they are the copies on this host.

@@ -22,16 +22,16 @@ from crossover_jax.trainer.quoting import for_markdown
 LOAD_MODEL = """import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-model = AutoModelForCausalLM.from_pretrained(FOLDER, dtype=torch.{dtype})
-tokenizer = AutoTokenizer.from_pretrained(FOLDER)"""
+model = AutoModelForCausalLM.from_pretrained(".", dtype=torch.{dtype})
+tokenizer = AutoTokenizer.from_pretrained(".")"""
 LOAD_ADAPTER = """import torch
 from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig
 
 base = AutoModelForCausalLM.from_pretrained({base}, dtype=torch.float32)
-base.generation_config = GenerationConfig.from_pretrained(FOLDER)  # where answers end; peft does not read it
-model = PeftModel.from_pretrained(base, FOLDER)
-tokenizer = AutoTokenizer.from_pretrained(FOLDER)"""
+base.generation_config = GenerationConfig.from_pretrained(".")  # where answers end; peft does not read it
+model = PeftModel.from_pretrained(base, ".")
+tokenizer = AutoTokenizer.from_pretrained(".")"""
 CHAT_PROMPT = """messages = [{"role": "user", "content": "What is gossip?"}]
 prompt = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=True, return_tensors="pt")"""
 TEXT_PROMPT = """prompt = tokenizer("Gossip is", return_tensors="pt")"""
@@ -109,7 +109,7 @@ def write_adapter(
     tensors.write_file(folder / hub.ADAPTER_WEIGHTS, named, record.as_metadata())
     hub.write_json(folder / hub.ADAPTER_CONFIG, lora.config_fields(settings, source.name, source.revision))
     _write_companions(folder, source, has_chats)
-    base = "BASE" if is_bucket(source.name) else json.dumps(source.name, ensure_ascii=False)
+    base = json.dumps("./base" if is_bucket(source.name) else source.name, ensure_ascii=False)
     if source.revision is not None:
         base += f', revision="{source.revision}"'
     _write_card(folder, source, "peft", LOAD_ADAPTER.format(base=base), summary, has_chats)
@@ -139,18 +139,15 @@ def _write_card(
             metadata.insert(0, f"base_model: {source.name}")
     flags = "" if has_chats else " --raw"
     prompt = CHAT_PROMPT if has_chats and source.tokenizer.has_template else TEXT_PROMPT
-    copy = (
-        f" `BASE` is that of a copy of {for_markdown(source.name)}."
-        if library == "peft" and is_bucket(source.name)
-        else ""
-    )
+    needs_copy = library == "peft" and is_bucket(source.name)
+    copy = f", with a copy of {for_markdown(source.name)} in ./base" if needs_copy else ""
     parts = [
         "\n".join(["---", *metadata, "---"]),
         f"# {title}",
         f"Trained with crossover_jax.{origin}",
         "## Use",
-        f"`FOLDER` is the path of this folder.{copy}",
-        f'```bash\ncrossover-jax generate FOLDER{flags} --prompt="..."\n```',
+        f"In this folder{copy}:",
+        f'```bash\ncrossover-jax generate .{flags} --prompt="..."\n```',
         f"```python\n{loading}\n\n{prompt}\n{GENERATE}\n```",
         summary.strip(),
     ]

@@ -1,88 +1,70 @@
 """The model card of an exported model: what it is, how good it is, and the lines that load it."""
 
 import json
+import pathlib
+import re
 from typing import Any
 
 from crossover_jax._base.leaves import flatten
 from crossover_jax.trainer import data
+from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.quoting import for_markdown
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.settings.checks import versions
 
 PyTree = Any
 Record = dict[str, Any]
+TRAINING = "training.json"  # in every export: the run's whole config, the digests of its data, and versions
+MAIN_SETTINGS = ("algorithm", "num_workers", "batch_size", "optimizer", "schedule.learning_rate", "seed")
+MAX_LEAVES = 20  # listed on a card
 CARD = """\
 # {config[model.name]} on {config[dataset.name]}, trained by {algorithm}
 
-{what} after step {record[step]} ({record[examples]} examples, {epochs:.2f} epochs), taken from a run of
-crossover_jax by `crossover-jax export`.
+{summary}
+## Use
 
-| on the {evaluated} examples of `{dataset.split}` | accuracy | loss |
-|---|---|---|
-| **this model** | {figures.accuracy:.4f} | {figures.loss:.4f} |
-{of_workers}{statistics}
+{usage}
 
-## Load
+`crossover-jax eval FOLDER` scores it on the held-out data, `{config[dataset.eval_split]}`.
 
-With flax and orbax alone. `model` is your `flax.nnx` module whose attributes have the names and shapes below; what it
-starts from does not matter, and one that lacks an array or has others is refused. In this folder:
-
-```python
-import os
-import numpy as np
-import orbax.checkpoint as ocp
-from flax import nnx
-
-graphdef, params, statistics, rest = nnx.split(model, nnx.Param, nnx.BatchStat, ...)
-like = {{"params": nnx.to_pure_dict(params), "model_state": nnx.to_pure_dict(statistics)}}
-saved = ocp.StandardCheckpointer().restore(os.path.abspath("model"), like)
-model = nnx.merge(graphdef, saved["params"], saved["model_state"], rest)
-{call}
-```
-
-{inputs} Call the model as its class says, here for evaluation. Restored without `like`, `saved` is
-nested dicts of numpy arrays for anything else: of a linen module with these names, `params` and `batch_stats`.
-
-```
-{leaves}
-```
-
-## Config
-
-```json
-{settings}```
-
-The data were {record[config][data]}.
-
-| version of | trained with | exported with |
-|---|---|---|
-{versions}
+{with_orbax}
+Call a module of your own with them as `{call}`.
+{inputs}
 """
-OF_WORKERS = """\
-| the workers, mean | {figures.workers[eval/workers/accuracy]:.4f} | |
-| the workers, min | {figures.workers[eval/workers/accuracy_min]:.4f} | |
-| the workers, max | {figures.workers[eval/workers/accuracy_max]:.4f} | |
-
-The workers' accuracies are {figures.source}. Their consensus distance, the root mean square of their distances to
-their average, is {figures.workers[consensus_distance]:.4g}. """
 
 
-def fill(record: Record, dataset: data.Dataset, **fields: Any) -> str:
-    """The text of OUT/README.md. `fields` are those of `CARD` that the record and the data set do not provide."""
+def builtin_card(record: Record, dataset: data.Dataset, summary: str) -> str:
+    """Return the README.md of a built-in model on a built-in data set."""
+    from crossover_jax.trainer.tasks.images.card import USAGE, WITH_ORBAX  # slow to import
+
     call, inputs = how_to_call(dataset)
     return CARD.format(
-        record=record,
         config=given_config(record),
         algorithm=for_markdown(given_config(record)["algorithm"]),
-        settings=config_text(record),
-        dataset=dataset,
-        evaluated=len(dataset),
-        of_workers=OF_WORKERS.format(figures=fields["figures"]) if record["num_workers"] > 1 else "\n",
+        summary=summary,
+        usage=USAGE.format(inputs="images" if dataset.mean else "tokens", shape=(1, *dataset.image_shape)),
+        with_orbax=WITH_ORBAX,
         call=call,
         inputs=inputs,
-        versions=versions_table(record["provenance"]),
-        **fields,
     )
+
+
+def write_training(folder: pathlib.Path, record: Record) -> None:
+    """Store in an export how its model was trained, from which `eval` rebuilds the task."""
+    kept = {key: record[key] for key in ("config", "step", "provenance", "fingerprint") if key in record}
+    if not (folder / TRAINING).exists():  # a user's task may have written a file of this name
+        hub.write_json(folder / TRAINING, kept)
+
+
+def read_training(folder: pathlib.Path) -> Record | None:
+    """Read how an exported model was trained, or return None if the folder is no export."""
+    if (folder / TRAINING).is_file():
+        record = hub.read_json(folder / TRAINING)
+        return record if isinstance(record.get("config"), dict) and "data" in record["config"] else None
+    # Up to version 0.9, the card had the whole config.
+    text = (folder / "README.md").read_text("utf-8") if (folder / "README.md").is_file() else ""
+    found = re.search(r'```json\n(.*"model.name".*?)```\s+The data were ([^\n]*)\.\n', text, re.DOTALL)
+    return None if found is None else {"config": json.loads(found[1]) | {"data": found[2]}}
 
 
 def how_to_call(dataset: data.Dataset) -> tuple[str, str]:
@@ -97,8 +79,7 @@ def how_to_call(dataset: data.Dataset) -> tuple[str, str]:
     mean, std = list(dataset.mean), list(dataset.std)
     return (
         f"logits = model((images / 255 - np.float32({mean})) / np.float32({std}))",
-        f"`images` are uint8 `[batch, {shape}]`; the model takes them in float32, normalised: divided by 255, minus "
-        f"the mean {mean} and over the standard deviation {std} of each channel.",
+        f"`images` are uint8 `[batch, {shape}]`.",
     )
 
 
@@ -110,18 +91,20 @@ def leaf_table(tree: PyTree) -> str:
     params/fc/bias  float32[10]
     """
     names, leaves, _ = flatten(tree)
-    return report.table({name: f"{x.dtype}{list(x.shape)}" for name, x in zip(names, leaves, strict=True)})
+    lines = {name: f"{x.dtype}{list(x.shape)}" for name, x in zip(names[:MAX_LEAVES], leaves, strict=False)}
+    return report.table(lines) + (f"\nand {len(names) - MAX_LEAVES} more" if len(names) > MAX_LEAVES else "")
 
 
 def config_text(record: dict[str, Any]) -> str:
-    """OUT/config.json."""
-    return json.dumps(given_config(record), indent=2) + "\n"
+    """Format the run's main settings as JSON, with the name of the file that has the others."""
+    main = {key: value for key, value in given_config(record).items() if key in MAIN_SETTINGS}
+    return json.dumps(main | {"all settings": TRAINING}, indent=2) + "\n"
 
 
 def versions_table(provenance: dict[str, Any]) -> str:
     """Table rows with the versions that made the run and those of this process."""
     here = versions()
-    names = [name for name in {**provenance, **here} if name != "data"]
+    names = ("code", "jax", "flax", "orbax-checkpoint")
     return "\n".join(f"| {name} | {provenance.get(name, '')} | {here.get(name, '')} |" for name in names)
 
 

@@ -745,7 +745,8 @@ def tfrecord(tmp_path, monkeypatch):
 def test_tfrecord_is_converted_record_for_record(tfrecord, tmp_path):
     old, _, (x, y, x_test, y_test) = tfrecord
     with pytest.raises(data.DataMissing, match=f"prepared as tfrecord.*\n.*\n.*--data_dir NEW --from_tfrecord {old}"):
-        data.load("mnist", "train", data_dir=old)
+        builders.find("mnist", old)
+    assert as_set(*data.load("mnist", "train", data_dir=old).source) == as_set(x, y)  # from a copy in the cache
     new = tmp_path / "new"
     assert prepare.main(["mnist", "--data_dir", str(new), "--from_tfrecord", str(old)]) == 0
     assert as_set(*data.load("mnist", "train", data_dir=new).source) == as_set(x, y)

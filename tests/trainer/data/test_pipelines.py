@@ -297,8 +297,8 @@ def test_data_of_torch():
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"train_data": MIX, "steps": None}, "pass --config.steps=N"),
-        ({"train_data": reusing_its_array, "steps": None}, "pass --config.steps=N"),
+        ({"train_data": MIX, "steps": None}, "pass --steps=N"),
+        ({"train_data": reusing_its_array, "steps": None}, "pass --steps=N"),
         ({"train_data": MIX, "on_nan": "rollback"}, "needs data that can be reshuffled"),
         ({"train_data": Y, "eval_data": MIX}, "`eval_data` must end"),
         ({"train_data": Y, "eval_data": reusing_its_array}, "`eval_data` must end within 100 examples"),

@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import shutil
 
 import numpy as np
 import pytest
@@ -9,14 +10,15 @@ import tensorflow_datasets as tfds
 
 from crossover_jax import trainer
 from crossover_jax.trainer import data, tasks
-from crossover_jax.trainer.data import augment
+from crossover_jax.trainer.data import augment, search
 from crossover_jax.trainer.data.split import Draw
 from crossover_jax.trainer.settings.checks import flat_settings
 from crossover_jax.trainer.settings.resolve import with_plain_rules
 from crossover_jax.trainer.settings.stored import Recorded
 from crossover_jax.trainer.tasks.builtin import load_data
-from crossover_jax.trainer.tasks.images import exports, training
+from crossover_jax.trainer.tasks.images import training
 from tests.trainer.images.test_prepared import CLASSES, prepare
+from tests.trainer.test_evaluation import run_card
 
 DRAW = Draw(seed=3, step=5, rows=np.arange(4), batch_size=4)
 
@@ -67,18 +69,30 @@ def test_a_run_learns_the_classes_and_its_export_names_them(pets, tmp_path):
     rows = map(json.loads, (tmp_path / "run" / "metrics.jsonl").read_text().splitlines())
     assert [row["eval/mean/accuracy"] for row in rows if "eval/mean/accuracy" in row][-1] == 1
     trainer.export(tmp_path / "run", tmp_path / "out")
-    classifier = exports.read(tmp_path / "out", json.loads((tmp_path / "out" / "config.json").read_text()))
-    graphdef, *shapes = classifier.shapes(3)
-    pictures = np.array(read_by_tfds(pets, "validation", "picture"))
-    logits, _ = classifier.apply(graphdef, *classifier.weights.read(shapes), pictures, train=False)
-    assert logits.argmax(-1).tolist() == read_by_tfds(pets, "validation", "species")
-    assert classifier.weights.classes == CLASSES
+    names = run_card(tmp_path / "out", np.array(read_by_tfds(pets, "validation", "picture")))
+    assert names["predictions"].tolist() == read_by_tfds(pets, "validation", "species")
+    assert names["model"].classes == CLASSES
+
+
+@pytest.mark.parametrize("variable", ["TFDS_DATA_DIR", "HOME"])
+def test_it_is_found_where_tfds_looks_and_validation_replaces_a_missing_test(variable, tmp_path, monkeypatch):
+    folder = tmp_path / "tensorflow_datasets"
+    prepare(folder, {"train": 4, "validation": 3}, shape=(8, 8, 3))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("TFDS_DATA_DIR", raising=False)
+    monkeypatch.setenv(variable, str(tmp_path if variable == "HOME" else folder))
+    _, evaluation = load_data(trainer.load_config(**{"dataset.name": "pets"}))
+    assert (evaluation.split, len(evaluation)) == ("validation", 3)
+    (folder / "mnist").mkdir()  # as after a failed download
+    assert search.find_data_dir("mnist", "data") == "data"
+    shutil.copytree(folder, "data")
+    assert search.find_data_dir("pets", "data") == "data"
 
 
 @pytest.mark.parametrize(
     ("keys", "message"),
     [
-        ({"name": "cifar100"}, "got 'cifar100': run `tfds build cifar100 .* with --data"),
+        ({"name": "cifar100"}, "got 'cifar100': (?s:.*) with --data(?s:.*)pip install tensorflow"),
         ({"eval_split": "test"}, "eval_split` must select examples with labels, got 'test'"),
         ({"eval_split": "dev"}, "eval_split` must select examples from the splits of"),
         ({"columns": "breed=label"}, "must have one feature of type ClassLabel"),

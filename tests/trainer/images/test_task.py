@@ -3,7 +3,6 @@
 import json
 import os
 import pathlib
-import re
 import shutil
 import subprocess
 import sys
@@ -21,6 +20,7 @@ from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.tasks.images import classify, pretrained
 from tests.released.archives import unpack_archive
 from tests.trainer.images import photos, resnets
+from tests.trainer.test_evaluation import run_card, run_eval
 
 ROOT = pathlib.Path(__file__).parents[3]
 
@@ -77,10 +77,6 @@ def by_name(tree):
     return {jax.tree_util.keystr(path, simple=True, separator="/"): np.asarray(leaf) for path, leaf in leaves}
 
 
-def blocks_of_card(folder):
-    return re.findall(r"```python\n(.*?)```", (folder / "README.md").read_text(), re.DOTALL)
-
-
 def held_out_loss(model, data):
     files = sorted(data.glob("val/*/*"))
     return np.mean([-np.log(row[file.parent.name]) for file, row in zip(files, classify(model, files), strict=True)])
@@ -107,14 +103,16 @@ def test_the_export_has_learned_the_classes_by_their_names(mlp):
     assert held_out_loss(mlp.out, mlp.data) == pytest.approx(mlp.figures.loss, abs=1e-4)
 
 
-def test_the_lines_of_the_card_run(mlp, tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(shutil.copytree(mlp.out, tmp_path / "moved"))
-    photos.photo(1234, colour=photos.COLOURS["dog"]).save("photo.jpg")
-    ours, with_orbax = blocks_of_card(mlp.out)
-    exec(ours, {})
-    assert capsys.readouterr().out == "dog\n"
-    exec(with_orbax, names := {})
-    assert names["params"]["layers"]["0"]["kernel"].shape == (6 * 6 * 3, 8)
+def test_the_lines_of_the_card_run(mlp, tmp_path):
+    dog = np.array(photos.photo(1234, colour=photos.COLOURS["dog"]).resize((6, 6)))
+    names = run_card(shutil.copytree(mlp.out, tmp_path / "moved"), dog[None])
+    assert [names["model"].classes[label] for label in names["predictions"].tolist()] == ["dog"]
+
+
+def test_eval_scores_other_photos_of_fewer_classes(mlp, tmp_path, capsys):
+    other = photos.write(tmp_path / "other", {"val/dog": 3, "val/eel": 2})
+    table = run_eval(capsys, mlp.out, f"--eval_data={other / 'val'}")
+    assert (table["data"], table["loss"]) == ("5 images", pytest.approx(held_out_loss(mlp.out, other), abs=1e-4))
 
 
 def test_an_export_keeps_its_head_for_its_classes_and_gets_a_new_one_for_others(mlp, data):
@@ -136,7 +134,10 @@ def test_a_head_that_is_kept_keeps_its_order_of_classes(data, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_resnet_of_the_hub_is_trained_from_its_weights_and_leaves_in_its_format(of_hub):
+def test_a_resnet_of_the_hub_is_trained_from_its_weights_and_leaves_in_its_format(of_hub, capsys):
+    assert run_eval(capsys, of_hub.out)["loss"] == pytest.approx(of_hub.figures.loss, abs=1e-4)
+    shape = pretrained.find(str(of_hub.out), {}).preprocessing.shape
+    assert run_card(of_hub.out, np.zeros((2, *shape), np.uint8))["predictions"].shape == (2,)
     config = json.loads((of_hub.out / "config.json").read_text())
     assert config["id2label"] == {"0": "cat", "1": "dog", "2": "eel"}
     assert held_out_loss(of_hub.out, of_hub.data) == pytest.approx(of_hub.figures.loss, abs=1e-4)

@@ -221,10 +221,11 @@ CHATML = (
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
 RUN_CARDS = """
-import json, sys
+import json, os, sys
 
 answers = []
-for FOLDER, code in json.load(sys.stdin):
+for folder, code in json.load(sys.stdin):
+    os.chdir(folder)
     exec(code)
     answers.append(tokenizer.decode(ids[0, prompt["input_ids"].shape[1] :]))
 print(json.dumps(answers))

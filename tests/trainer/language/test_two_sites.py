@@ -98,7 +98,7 @@ def last_row(folder, name):
 
 def model_files(export):
     """All but the card, which tells of the island's own steps."""
-    return {path.name: path.read_bytes() for path in export.iterdir() if path.name != "README.md"}
+    return {path.name: path.read_bytes() for path in export.iterdir() if path.stem not in ("README", "training")}
 
 
 def test_both_have_trained_and_exchanged(folder):

@@ -354,7 +354,7 @@ def test_a_file_a_pattern_and_a_slice_are_parts_of_the_folder(texts):
 
 def test_text_that_is_not_there_or_too_short_is_named(texts, tmp_path):
     root, _ = texts
-    with pytest.raises(data.DataMissing, match=rf"No text in {tmp_path}/\*\.rst: `config.dataset.data_dir` must be a"):
+    with pytest.raises(data.DataMissing, match=rf"No text in {tmp_path}/\*\.rst: `--data_dir` must be a"):
         data.load("text", "train", data_dir=f"{tmp_path}/*.rst")
     with pytest.raises(ValueError, match=r"has [\d,]+ bytes of text, and needs 1,290 to train and evaluate"):
         data.load("text", "test", data_dir=root, sequence=128)
@@ -373,7 +373,7 @@ def test_what_is_no_text_is_named_and_a_name_may_have_brackets(tmp_path):
     pixels = tmp_path / "fashion_mnist" / "train.array_record"
     pixels.parent.mkdir()
     pixels.write_bytes(b"ab\0")
-    with pytest.raises(ValueError, match=r"^`config\.dataset\.data_dir` must name files of text, got ") as error:
+    with pytest.raises(ValueError, match=r"^`--data_dir` must name files of text, got ") as error:
         data.load("text", "train", data_dir=tmp_path, sequence=8)
     assert f"got {pixels} among them, which has zero bytes: name a single file, or" in str(error.value)
 

@@ -5,7 +5,7 @@ import shutil
 import numpy as np
 import pytest
 
-from crossover_jax.trainer import export, generate, processes
+from crossover_jax.trainer import evaluation, export, generate, processes
 from crossover_jax.trainer.reporting import curves
 from tests.released.make import by_plain_orbax
 from tests.trainer.run import small
@@ -43,6 +43,15 @@ def test_a_task_is_imported_only_if_needed_named_and_allowed(tmp_path, monkeypat
     said = capsys.readouterr().out
     assert said.index("importing model/task.py") < said.index("TASK RUNS")
     np.testing.assert_equal(*(by_plain_orbax(tmp_path / name / "model") for name in ("with", "without")))
+    for folder in ("model", "with"):
+        with pytest.raises(SystemExit, match=r"`--no_user_code` must be left out.* model/task\.py"):
+            evaluation.main([folder, "--no_user_code"])
+        assert "RUNS" not in "".join(capsys.readouterr())
+        evaluation.main([folder])
+        said = capsys.readouterr().out
+        assert said.index("importing model/task.py") < said.index("TASK RUNS")
+    evaluation.main(["model", "--split=train"])
+    assert "the run's own held-out data" in capsys.readouterr().out
 
 
 @pytest.mark.slow

@@ -124,6 +124,6 @@ def test_imagenet_is_prepared_trained_preempted_resumed_and_exported(model, tmp_
     # One process, which decodes all validation images, finds what two found that each decoded half of them.
     out = tmp_path / "model"
     run(*COMMAND, "export", os.fspath(workdir), os.fspath(out), "--batch_norm=average")
-    loss = re.search(r"\*\*this model\*\* \| \S+ \| (\S+)", (out / "README.md").read_text())[1]
+    loss = re.search(r"\| loss \| (\S+)", (out / "README.md").read_text())[1]
     assert float(loss) == pytest.approx(rows[-1]["eval/mean/loss"], rel=1e-4)
     assert json.loads((out / "config.json").read_text())["model.name"] == model

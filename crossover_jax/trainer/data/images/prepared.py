@@ -11,7 +11,7 @@ import tensorflow_datasets as tfds
 from tensorflow_datasets.proto import tf_example_pb2
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.data import cache, convert
+from crossover_jax.trainer.data import cache, convert, search
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.builders import FEATURES
 from crossover_jax.trainer.data.column_roles import normalized
@@ -19,8 +19,6 @@ from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.images.decoding import ENDINGS, Unreadable
 from crossover_jax.trainer.data.images.examples import locked, some
 from crossover_jax.trainer.data.images.listing import Folder
-
-EVALUATION = ("validation", "valid", "val", "dev", "test")  # the first of these splits that has labels is taken
 
 
 class Prepared:
@@ -40,8 +38,8 @@ class Prepared:
             self.builder = _builder(folder.name, _converted(folder, self.builder, self.stamp))
         elif file_format != tfds.core.FileFormat.ARRAY_RECORD:
             raise ValueError(
-                f"{self.name} must be prepared as array_record or tfrecord, got {file_format.value}: prepare it again, "
-                "with `tfds build --file_format=array_record`."
+                f"{self.name} must be prepared as array_record or tfrecord, got {file_format.value}: prepare it anew.\n"
+                + search.explain_preparation(self.builder.name, "NEW_FOLDER")
             )
         shards = sum(info.num_shards for info in self.builder.info.splits.values())
         allow_open_files(shards, f"the {shards} shards of {self.name}")
@@ -59,7 +57,7 @@ class Prepared:
 
     def evaluation(self, train_split: str = "", *, prefer_test: bool) -> "Records | None":
         """The split for evaluation, if there is one that `train_split` does not name."""
-        for split in ("test", *EVALUATION) if prefer_test else EVALUATION:
+        for split in ("test", *search.EVAL_SPLITS) if prefer_test else search.EVAL_SPLITS:
             if split in self.builder.info.splits and split not in re.findall(r"\w+", train_split):
                 records = self.split("eval_split", split)
                 if records.has_labels():

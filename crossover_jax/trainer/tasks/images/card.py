@@ -12,14 +12,9 @@ CARD = """\
 
 ## Use
 
-In this folder, with an image photo.jpg:
+{usage}
 
-```python
-from crossover_jax.trainer.tasks.images import classify
-
-(probabilities,) = classify(".", ["photo.jpg"])
-print(max(probabilities, key=probabilities.get))
-```
+For image files, `crossover_jax.trainer.tasks.images.classify(".", ["photo.jpg"])` gives each class's probability.
 
 {without_us}
 
@@ -34,7 +29,7 @@ The model takes pixels divided by 255, minus the mean {mean} and over the standa
 
 ## Classes
 
-In the order of the logits:
+`model.classes` and config.json have all names, in the order of the logits. They begin with:
 
 ```text
 {classes}
@@ -48,7 +43,7 @@ pipeline_tag: image-classification
 
 """
 WITH_TRANSFORMERS = """\
-Or with transformers:
+Or with transformers, and your image photo.jpg:
 
 ```python
 from PIL import Image, ImageOps
@@ -64,16 +59,22 @@ SCALING = """\
 if image.mode.startswith(("I", "F")):  # deep grey; Pillow cannot read deep colours, which need `classify`
     image = image.convert("F").point(lambda value: (value - {black!r}) * {factor!r} + 0.5).convert("L")
 """
-WITH_ORBAX = """\
-The weights are nested dicts of numpy arrays, which need orbax alone. config.json describes the model.
+USAGE = """\
+In this folder:
 
 ```python
-import os
-import orbax.checkpoint as ocp
+import numpy as np
+from crossover_jax import trainer
 
-saved = ocp.StandardCheckpointer().restore(os.path.abspath("model"))
-params, statistics = saved["params"], saved["model_state"]
+model = trainer.load_model(".")
+{inputs} = np.zeros({shape}, np.uint8)  # replace with yours
+predictions = model({inputs}).argmax(-1)
+print(predictions)
 ```"""
+WITH_ORBAX = """\
+With orbax alone, `orbax.checkpoint.StandardCheckpointer().restore(os.path.abspath("model"))` reads the weights as
+nested dicts of numpy arrays, `params` and `model_state`. config.json describes the model."""
+MAX_CLASSES = 20  # listed on a card
 
 
 def text(name: str, classifier: Classifier, classes: Sequence[str], summary: str) -> str:
@@ -94,9 +95,10 @@ def text(name: str, classifier: Classifier, classes: Sequence[str], summary: str
         name=for_markdown(name),
         num_classes=len(classes),
         summary=summary.strip(),
+        usage=USAGE.format(inputs="images", shape=(1, *preprocessing.shape)),
         without_us=without_us,
         geometry=preprocessing.describe(),
         mean=list(preprocessing.mean),
         std=list(preprocessing.std),
-        classes="\n".join(f"{label} {one_line(each)}" for label, each in enumerate(classes)),
+        classes="\n".join(f"{label} {one_line(each)}" for label, each in enumerate(classes[:MAX_CLASSES])),
     )

@@ -12,11 +12,10 @@ import pathlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import jax
-import numpy as np
 import orbax.checkpoint as ocp
 
 from crossover_jax.trainer import data
+from crossover_jax.trainer.files.variables import WEIGHTS, read_variables, to_plain_dicts
 from crossover_jax.trainer.huggingface import hub, resnet, resnet_processor
 from crossover_jax.trainer.models.preprocessing import Preprocessing
 from crossover_jax.trainer.task import Trained
@@ -24,8 +23,7 @@ from crossover_jax.trainer.tasks.images import card
 from crossover_jax.trainer.tasks.images.classifier import HEAD, NAMES, Classifier, Weights, options_of
 
 PyTree = Any
-WEIGHTS = "model"
-OF_THE_RUN = ("dtype", "bn_groups")  # options that suit one run's devices, and are not passed on
+DEVICE_OPTIONS = ("dtype", "bn_groups")  # options that suit one run's devices, and are not passed on
 BUILT_IN_CLASSES = {
     "fashion_mnist": "T-shirt/top,Trouser,Pullover,Dress,Coat,Sandal,Shirt,Sneaker,Bag,Ankle boot",
     "mnist": "0,1,2,3,4,5,6,7,8,9",
@@ -42,7 +40,9 @@ def write(trained: Trained, *, name: str, classifier: Classifier, classes: Seque
         resnet_processor.write(folder, classifier.preprocessing)
     else:
         with ocp.StandardCheckpointer() as checkpointer:
-            checkpointer.save(folder.resolve() / WEIGHTS, _plain({"params": params, "model_state": state or {}}))
+            checkpointer.save(
+                folder.resolve() / WEIGHTS, to_plain_dicts({"params": params, "model_state": state or {}})
+            )
         description = {
             "architecture": classifier.architecture,
             "options": dict(classifier.options),
@@ -64,7 +64,7 @@ def read(folder: pathlib.Path, config: Mapping[str, Any]) -> Classifier:
     try:
         name = description["architecture"]
         classes = [str(each) for each in description["classes"]]
-        options = {option: value for option, value in description["options"].items() if option not in OF_THE_RUN}
+        options = {option: value for option, value in description["options"].items() if option not in DEVICE_OPTIONS}
         if options.get("norm") == "frozen":  # which suited that run
             del options["norm"]
         fields = description["preprocessing"]
@@ -78,7 +78,7 @@ def read(folder: pathlib.Path, config: Mapping[str, Any]) -> Classifier:
     classifier = Classifier(name, options, preprocessing)
 
     def read_weights(like: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
-        params, state = _restored(folder, classifier, len(classes))
+        params, state = read_variables(folder, name, *classifier.shapes(len(classes))[1:])
         if HEAD not in like[0]:
             del params[HEAD]
         return params, state
@@ -95,23 +95,6 @@ def preprocessing_of(dataset: data.Dataset) -> Preprocessing:
     return Preprocessing(height=height, width=width, shorter_side=shorter_side, mean=dataset.mean, std=dataset.std)
 
 
-def _restored(folder: pathlib.Path, classifier: Classifier, num_classes: int) -> tuple[PyTree, PyTree]:
-    _, params, state = classifier.shapes(num_classes)
-    like = jax.tree.map(lambda x: np.empty(x.shape, x.dtype), {"params": params, "model_state": state})
-    try:
-        with ocp.StandardCheckpointer() as checkpointer:
-            saved = checkpointer.restore(folder.resolve() / WEIGHTS, like)
-        if jax.tree.map(np.shape, saved) != jax.tree.map(np.shape, like):
-            raise ValueError("their shapes differ")
-    except Exception as error:  # orbax and tensorstore raise errors of many types, with pages of text
-        cause = str(error).strip().partition("\n")[0][:200]
-        raise ValueError(
-            f"{folder / WEIGHTS} must hold the weights of its {classifier.architecture} ({cause}): copy the whole "
-            "export, or export the run again."
-        ) from error
-    return saved["params"], saved["model_state"]
-
-
 def _description_of_built_in(folder: pathlib.Path, config: Mapping[str, Any]) -> dict[str, Any]:
     name = str(config.get("dataset.name"))
     if config.get("task") or name not in (*BUILT_IN_CLASSES, "imagenet2012"):
@@ -125,17 +108,15 @@ def _description_of_built_in(folder: pathlib.Path, config: Mapping[str, Any]) ->
         classes = tfds.core.tfds_path("datasets/imagenet2012/labels.txt").read_text().split()
     else:
         classes = BUILT_IN_CLASSES[name].split(",")
-    prefix = "model.options."
     return {
         "architecture": config.get("model.name"),
-        "options": {key.removeprefix(prefix): value for key, value in config.items() if key.startswith(prefix)},
+        "options": read_options(config),
         "classes": classes,
         "preprocessing": dataclasses.asdict(preprocessing_of(data.describe(name))),
     }
 
 
-def _plain(tree: PyTree) -> PyTree:
-    """Dicts with string keys and numpy arrays, which orbax restores on any device."""
-    if isinstance(tree, dict):
-        return {str(name): _plain(below) for name, below in tree.items()}
-    return np.asarray(tree)
+def read_options(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the model's options in a run's config, which has dotted keys."""
+    prefix = "model.options."
+    return {key.removeprefix(prefix): value for key, value in config.items() if key.startswith(prefix)}

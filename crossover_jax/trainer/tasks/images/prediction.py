@@ -3,17 +3,43 @@
 import os
 import pathlib
 from collections.abc import Sequence
-from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from crossover_jax.trainer.data.images import crops, decoding
 from crossover_jax.trainer.models.preprocessing import Preprocessing
 from crossover_jax.trainer.tasks.images import pretrained
 
-PyTree = Any
 BATCH = 32
+
+
+class Predictor:
+    """A trained classifier as a compiled function. `model` is an export, or a ResNet of the Hub."""
+
+    def __init__(self, model: str):
+        classifier = pretrained.find(model, {})
+        weights = classifier.weights
+        if weights is None or not weights.classes:
+            raise ValueError(
+                f"`model` must have the names of its classes, got {model} without: train it on yours first."
+            )
+        self.classes = list(weights.classes)
+        self.preprocessing = classifier.preprocessing
+        graphdef, params, state = classifier.shapes(len(self.classes))
+        self._variables = jax.device_put(jax.tree.map(np.asarray, weights.read((params, state))))
+        self._apply = jax.jit(lambda *arguments: classifier.apply(graphdef, *arguments, train=False)[0])
+
+    def __call__(self, images: jax.typing.ArrayLike) -> jax.Array:
+        """Compute the logits of uint8 images `[batch, height, width, channels]`."""
+        images = jnp.asarray(images)
+        if images.dtype != np.uint8 or images.shape[1:] != self.preprocessing.shape:
+            raise ValueError(
+                f"`images` must be a batch of uint8{list(self.preprocessing.shape)}, got {images.dtype}"
+                f"{list(images.shape)}: pass pixels from 0 to 255, which the model normalizes itself."
+            )
+        return self._apply(*self._variables, images)
 
 
 def classify(model: str | os.PathLike, files: Sequence[str | os.PathLike]) -> list[dict[str, float]]:
@@ -23,26 +49,15 @@ def classify(model: str | os.PathLike, files: Sequence[str | os.PathLike]) -> li
     """
     if isinstance(files, str | os.PathLike):
         raise ValueError(f"`files` must be a list of files, got {files!r}: put it into one.")
-    classifier = pretrained.find(os.fspath(model), {})
-    weights = classifier.weights
-    if weights is None or not weights.classes:
-        raise ValueError(f"`model` must have the names of its classes, got {model} without: train it on yours first.")
-    preprocessing = classifier.preprocessing
-    graphdef, params, state = classifier.shapes(len(weights.classes))
-    params, state = jax.device_put(jax.tree.map(np.asarray, weights.read((params, state))))
-
-    @jax.jit
-    def predict(params: PyTree, state: PyTree, images: jax.Array) -> jax.Array:
-        logits, _ = classifier.apply(graphdef, params, state, images, train=False)
-        return jax.nn.softmax(logits)
-
+    predictor = Predictor(os.fspath(model))
+    preprocessing = predictor.preprocessing
     decoding.configure_pillow()
     found = []
     for start in range(0, len(files), BATCH):
         images = np.stack([_pixels(pathlib.Path(file), preprocessing) for file in files[start : start + BATCH]])
-        for row in jax.device_get(predict(params, state, jax.device_put(images))).tolist():
-            probabilities = dict.fromkeys(weights.classes, 0.0)
-            for name, probability in zip(weights.classes, row, strict=True):
+        for row in jax.device_get(jax.nn.softmax(predictor(jax.device_put(images)))).tolist():
+            probabilities = dict.fromkeys(predictor.classes, 0.0)
+            for name, probability in zip(predictor.classes, row, strict=True):
                 probabilities[name] += probability  # ImageNet has two classes called "crane"
             found.append(probabilities)
     return found

@@ -1,0 +1,127 @@
+"""`crossover-jax eval`: scores a checkpoint or an export on held-out data, and writes nothing into either."""
+
+import argparse
+import dataclasses
+import os
+import sys
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import jax
+from ml_collections import ConfigDict
+
+from crossover_jax.commands.parser import parse
+from crossover_jax.commands.tools import EVAL
+from crossover_jax.trainer import checkpoints, processes, tasks
+from crossover_jax.trainer.checkpoints import stored_run
+from crossover_jax.trainer.checkpoints.averaging import Model
+from crossover_jax.trainer.checkpoints.model import at_step, stored_models
+from crossover_jax.trainer.export import add_run_data, exit_on_user_error, parse_worker
+from crossover_jax.trainer.files import cache
+from crossover_jax.trainer.files.paths import RunPath, run_path
+from crossover_jax.trainer.files.variables import WEIGHTS, read_variables
+from crossover_jax.trainer.hardware.memory import enlarge_pool
+from crossover_jax.trainer.huggingface import hub
+from crossover_jax.trainer.processes import changes
+from crossover_jax.trainer.reporting import card, report
+from crossover_jax.trainer.reporting.figures import HeldOut
+from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.tasks.variables import first_variables, on_host
+from crossover_jax.trainer.user_code import with_objects
+
+Record = dict[str, Any]
+
+
+@changes.scope(undo=False)
+def main(argv: Sequence[str]) -> None:
+    """Run the command `eval`, and print the metrics as a table."""
+    args = parse(EVAL, argv, fail=sys.exit)
+    with exit_on_user_error():
+        enlarge_pool()
+        processes.share_accelerator()
+        root = run_path("RUN", args.run)
+        if checkpoints.steps(root):
+            lines = at_step(root, args.step, partial(_score_checkpoint, root, args))
+        else:
+            lines = _score_export(args)
+    processes.say(report.table(lines))
+
+
+def _score_checkpoint(root: RunPath, args: argparse.Namespace, step: int) -> dict[str, str]:
+    record = checkpoints.read_record(root, step)
+    worker = parse_worker(args.workers, record)
+    config, task = _load_task(record, args, args.base)
+    stored = stored_models(root, record, config, task)
+    scores = _score(config, task, stored.read(worker), stored.shapes.params)
+    return {"model": f"step {step} of {args.run}" + ("" if worker is None else f", worker {worker}"), **scores}
+
+
+def _score_export(args: argparse.Namespace) -> dict[str, str]:
+    record = card.read_training(cache.on_disk("RUN", args.run, [card.TRAINING, "README.md"]))
+    if record is None:
+        raise ValueError(f"`RUN` must hold a run's checkpoints or an export, got {args.run}: name such a folder.")
+    if (args.step, args.workers) != ("last", "mean"):
+        raise ValueError(f"`--step` and `--workers` must be left out for {args.run}, an export of one model.")
+    folder = hub.model_folder(args.run, weights=False)
+    is_orbax = (folder / WEIGHTS).is_dir()
+    is_user_format = record["config"].get("task") and not (folder / hub.GENERATION_CONFIG).is_file()
+    if is_user_format and not is_orbax:
+        raise ValueError(f"`RUN` must be in a format of the trainer, got {args.run} in its task's own: name the run.")
+    if is_orbax:
+        config, task = _load_task(record, args, args.base)
+    else:  # a format of the Hub, which the task reads as its pretrained model
+        config, task = _load_task(_start_from_export(record, args.run, args.base), args, None)
+    shapes = jax.eval_shape(partial(first_variables, task, 0))
+    if is_orbax:
+        params, state = read_variables(folder, "model", shapes.params, shapes.state)
+    else:
+        params, state, _ = jax.tree.map(on_host, task.pretrained)
+    return {"model": args.run, **_score(config, task, Model(params, state or shapes.state, 0.0), shapes.params)}
+
+
+def _start_from_export(record: Record, export: str, base: str | None) -> Record:
+    """Return the record of a run like this one whose pretrained model is the export."""
+    kept = ("model.options.dtype", "model.options.ignore")  # the export's own files say the rest
+    values = {key: x for key, x in record["config"].items() if key in kept or not key.startswith("model.options.")}
+    values |= {"model.name": export if "://" in export else os.path.abspath(export), "model.revision": None}
+    values |= {"model.base": base, "model.base_revision": None}
+    if hub.model_file(export, hub.ADAPTER_CONFIG) is None and values.get("lora.rank") is not None:  # it was merged
+        values = {key: x for key, x in values.items() if not key.startswith("lora.")}
+        values["data"] = values["data"].partition(", ")[2]  # without the digest of the frozen base
+    return {"config": values}
+
+
+def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tuple[ConfigDict, Task]:
+    """Rebuild the run's config and task, with the evaluation data that the flags ask for."""
+
+    def load_config(values: dict[str, Any]) -> ConfigDict:
+        changed = record | {"config": record["config"] | values}
+        config = stored_run.config_from(changed, base=base, data_dir=args.data_dir, no_user_code=args.no_user_code)
+        return with_objects(config, task=args.task, algorithm=args.algorithm)
+
+    config = load_config({})
+    task = add_run_data(record, config, stored_run.task_without_data(record, config, with_frozen=False))
+    if args.split is None and args.eval_data is None:
+        return config, task
+    kind = tasks.kind_of(config)
+    if args.eval_data is not None and kind.has_named_data:
+        raise ValueError(f"`--eval_data` needs a run on --data, got one on {config.dataset.name}: pass --split.")
+    if args.split is not None and kind.is_language_model:
+        raise ValueError(f"`--split` must be left out for text in --data, got {args.split}: pass --eval_data=FILE.")
+    values = {"dataset.eval_split": args.split or "test", "dataset.prefer_test": args.split == "test"}
+    if args.eval_data is not None:  # a relative path would be looked for where the run was started
+        values["dataset.eval_data"] = args.eval_data if "://" in args.eval_data else os.path.abspath(args.eval_data)
+    eval_data = tasks.make_task(load_config(values | kind.data_settings(task))).eval_data
+    if not kind.has_named_data and eval_data.digest == task.eval_data.digest:
+        processes.say(f"WARNING: for {args.split or args.eval_data}, the task has given the run's own held-out data.")
+    return config, dataclasses.replace(task, eval_data=eval_data)
+
+
+def _score(config: ConfigDict, task: Task, model: Model, shapes: Any) -> dict[str, str]:
+    """Evaluate the model, and return the table's lines for its data and metrics."""
+    metrics = HeldOut(config, task, shapes).metrics(model)
+    metrics |= task.scores(metrics) if task.scores else {}
+    kind = tasks.kind_of(config)
+    origin = f" of {config.dataset.name}, {task.eval_data.split}" if kind.has_named_data else ""
+    return {"data": f"{len(task.eval_data)} {kind.example_unit}{origin}"} | {k: f"{x:.4f}" for k, x in metrics.items()}

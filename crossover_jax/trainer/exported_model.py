@@ -1,0 +1,44 @@
+"""Loads an exported built-in model as a function."""
+
+import os
+import pathlib
+from collections.abc import Callable
+from functools import partial
+
+import jax
+
+from crossover_jax.trainer import models
+from crossover_jax.trainer.files.paths import is_bucket
+from crossover_jax.trainer.files.variables import WEIGHTS, read_variables
+from crossover_jax.trainer.huggingface import hub
+from crossover_jax.trainer.tasks.images import exports, prediction
+
+
+def load_model(folder: str | os.PathLike) -> Callable[[jax.typing.ArrayLike], jax.Array]:
+    """Load an exported classifier or byte-level decoder as a compiled function from a batch to its logits.
+
+    Args:
+      folder: what `export` has written, on a disk or as gs://BUCKET/FOLDER.
+
+    Returns:
+      A function of uint8 images `[batch, height, width, channels]`, which it normalizes as in training, or of bytes
+      `[batch, sequence]`. That of a classifier has the names of its classes as `classes`.
+
+    Raises:
+      ValueError: for a run, a damaged export, and the export of a user's task or of a language model for transformers.
+    """
+    name = os.fspath(folder)
+    local = hub.model_folder(name, weights=False) if is_bucket(name) else pathlib.Path(name).expanduser()
+    config = hub.read_json(local / hub.CONFIG) if (local / hub.CONFIG).is_file() else {}
+    if config.get("task") or not ((local / WEIGHTS).is_dir() or config.get("model_type") == "resnet"):
+        raise ValueError(
+            f"`folder` must be the export of a built-in model, got {name}: run `crossover-jax export` on a run first, "
+            "and load any other export by the code in its README.md."
+        )
+    if config.get("dataset.name") != "text":
+        return prediction.Predictor(name)
+    options = {key: value for key, value in exports.read_options(config).items() if key not in exports.DEVICE_OPTIONS}
+    build = partial(models.build, "decoder", num_classes=256, image_shape=(), seed=0, **options)
+    graphdef, *shapes = jax.eval_shape(build)
+    variables = jax.device_put(read_variables(local, "decoder", *shapes))
+    return partial(jax.jit(lambda *arguments: models.apply(graphdef, *arguments, train=False, key=None)[0]), *variables)
