@@ -18,6 +18,8 @@ class Flag(NamedTuple):
     required: bool = False
     is_rare: bool = False  # --help only names it, --helpfull explains it
     is_repeated: bool = False  # its value is the list of all that were given, or None
+    keys: tuple[str, ...] = ()  # of a plain flag: the config key that it sets, or its names in a `group`
+    group: str = ""  # "optimizer" or "algorithm": the key is an option of the one that the run uses
 
     @property
     def is_positional(self) -> bool:

@@ -1,7 +1,8 @@
 """The command `inspect`. The trainer makes absl's flags of this."""
 
 from crossover_jax.commands.declaration import Command, Flag, path
-from crossover_jax.commands.training import CONFIG, CONFIG_KEY, DATA, EVAL_DATA, LORA, MODEL, VERBOSITY
+from crossover_jax.commands.plain_flags import list_plain_flags
+from crossover_jax.commands.training import CONFIG, CONFIG_KEY, VERBOSITY
 
 EXAMPLES = Flag("--examples", "N", "documents of text to show with their masks", int, 3)
 SHEET = Flag("--sheet", "FILE", "where to draw images as the model sees them", path, "examples.png")
@@ -12,14 +13,11 @@ COMMAND = Command(
     """Read --data as `train` would, and print what is used and what is not, lengths or classes, the number of steps,
     and examples. No weights are downloaded. What it prepares stays in the cache, for the run.""",
     (
-        MODEL,
-        DATA,
-        EVAL_DATA._replace(is_rare=False),
+        *list_plain_flags("--model", "--data", "--eval_data"),
         CONFIG,
         CONFIG_KEY,
         EXAMPLES,
         SHEET,
-        LORA._replace(is_rare=True),
         VERBOSITY,
     ),
     ("--model=Qwen/Qwen3-8B --data=chat.jsonl", "--model=resnet18 --data=photos/"),

@@ -1,6 +1,24 @@
-"""Files that commands write."""
+"""Prepares the output files and the standard output of commands."""
 
+import contextlib
+import os
 import pathlib
+import sys
+from collections.abc import Iterator
+
+
+@contextlib.contextmanager
+def stdout_to_stderr() -> Iterator[None]:
+    """Redirect the standard output to the standard error, also that of native code such as Gloo."""
+    sys.stdout.flush()
+    original = os.dup(1)
+    os.dup2(2, 1)
+    try:
+        yield
+    finally:
+        sys.stdout.flush()
+        os.dup2(original, 1)
+        os.close(original)
 
 
 def writable(flag: str, name: str) -> pathlib.Path:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn
 
 from crossover_jax.commands.declaration import Command, Flag
+from crossover_jax.commands.foreign_flags import advise_on_foreign_name
 from crossover_jax.commands.screens import PROGRAM, screen
 
 
@@ -22,7 +23,20 @@ def parse(command: Command, words: Sequence[str], fail: Callable[[str], NoReturn
     parser = _Parser(command, fail)
     for flag in command.flags:
         parser.add_argument(flag.name, **_options(flag))
-    return parser.parse_args(respelled(words, [flag.name for flag in command.flags]))
+    args, unknown = parser.parse_known_args(respelled(words, [flag.name for flag in command.flags]))
+    if unknown:
+        parser.error(f"unrecognized arguments: {' '.join(unknown)}{_advise_on_flag(command, unknown[0])}")
+    return args
+
+
+def _advise_on_flag(command: Command, word: str) -> str:
+    """Return what to write instead of an unknown flag, if the command takes the flags of `train`."""
+    name = word.partition("=")[0].lstrip("-").replace("-", "_")
+    if any(flag.keys for flag in command.flags):
+        return advise_on_foreign_name(name)
+    if any(flag.name == "train_flags" for flag in command.flags):
+        return "; flags of `train` go behind --"
+    return ""
 
 
 def exit_after_help(command: Command, words: Sequence[str]) -> None:
@@ -39,7 +53,7 @@ def respelled(words: Sequence[str], names: Iterable[str]) -> list[str]:
     >>> respelled(["--plain-text", "--pool_size=a_b", "--config.num-workers=2"], ["--plain_text", "--pool-size"])
     ['--plain_text', '--pool-size=a_b', '--config.num-workers=2']
     """
-    declared = {_with_hyphens(name): name for name in names if "." not in name}  # config keys have one spelling
+    declared = {_with_hyphens(name): name for name in names if "." not in name}  # the trainer respells config keys
     own = _before_separator(words)
     found = []
     for word in own:

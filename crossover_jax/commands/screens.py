@@ -23,6 +23,7 @@ Flags take hyphens or underscores alike: --plain-text is --plain_text.
 
 examples:
   {PROGRAM} train --workdir=runs/first
+  {PROGRAM} eval runs/first
   {PROGRAM} report runs/first
   {PROGRAM} export runs/first models/first"""
 

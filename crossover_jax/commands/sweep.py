@@ -2,8 +2,7 @@
 
 from crossover_jax.commands import training
 from crossover_jax.commands.declaration import Command, Flag, path, switch
-
-OF_TRAIN = (*training.OF_TASKS, training.LINK, training.ALGORITHM, training.OPTIMIZER, training.CONFIG)
+from crossover_jax.commands.plain_flags import list_plain_flags
 
 COMMAND = Command(
     "sweep",
@@ -13,10 +12,15 @@ COMMAND = Command(
     --workdir without a grid takes the arms stored there. It ends with a page of means, differences and curves.""",
     (
         Flag("file", "FILE", "the sweep as YAML, TOML or JSON, which may also name its arms", path, nargs="?"),
-        Flag("--grid", "KEY=A,B", "the values of a config key; repeat it for more keys", is_repeated=True),
+        Flag(
+            "--grid",
+            "KEY=A,B",
+            "the values of a flag or config key, as lr=0.1,0.2; repeat it for more",
+            is_repeated=True,
+        ),
         Flag("--seeds", "N|A,B", "how many seeds each combination gets, or which (default: 3)"),
         Flag("--tune", "RATE,RATE", "first choose each one's learning rate from these, on validation data"),
-        training.CONFIG_KEY._replace(help="set one key for all cells, as in --config.num_workers=4"),
+        training.CONFIG_KEY._replace(help="set one key for all cells, as in --config.crossover.wire=int8"),
         Flag("--workdir", "DIR", "folder for the cells and the page (default: one in runs/)", path),
         Flag("--jobs", "N", "cells at a time (default: one for each GPU or TPU chip, or else each core)", int),
         switch("--commands", "train nothing, and print the command of each missing cell, as for a Slurm array"),
@@ -28,7 +32,8 @@ COMMAND = Command(
             is_repeated=True,
             is_rare=True,
         ),
-        *(flag._replace(is_rare=True) for flag in OF_TRAIN),
+        *list_plain_flags(),
+        training.CONFIG._replace(is_rare=True),
     ),
     (
         "--grid algorithm=allreduce,sgp,crossover --grid num_workers=8,32",

@@ -2,24 +2,11 @@
 
 from crossover_jax.commands import sites
 from crossover_jax.commands.declaration import Command, Flag, path, switch
+from crossover_jax.commands.plain_flags import PLAIN_FLAGS, list_plain_flags
 
 # The parser of configs and absl define these; they stand here for the help.
-TASK = Flag("--task", "FILE:FUNCTION", "a function that returns your own model, loss and data as a Task")
-MODEL = Flag("--model", "NAME|DIR", "one of ours (resnet18, ...), a model of the Hugging Face Hub, or a folder")
-DATA = Flag("--data", "PATH", "a folder of images, files of text, or hf://datasets/OWNER/NAME")
-EVAL_DATA = Flag("--eval_data", "PATH", "held-out data (default: a part of --data)", is_rare=True)
-LORA = Flag("--lora", "RANK", "train LoRA adapters of this rank, not all weights")
-LINK = Flag("--link", "RATE", "a worker's bandwidth, as 100mbit or auto: chooses exchange and optimizer")
-ALGORITHM = Flag(
-    "--algorithm",
-    "NAME",
-    "crossover (default), crossover_overlap (cloud links), allreduce (fast links), diloco (slow links), multi_gossip "
-    "(32 workers or more), or your own as FILE:FUNCTION. Baselines: sgp, gossip (any graph), ...",
-)
-OPTIMIZER = Flag("--optimizer", "NAME", "sgd, adamw, muon, lars, another of optax, or your own as FILE:FUNCTION")
-OF_TASKS = (TASK, MODEL, DATA, EVAL_DATA, LORA)
 CONFIG = Flag("--config", "NAME|FILE", "a shipped config (lm, imagenet, ...) or a .py, .yaml, .toml or .json")
-CONFIG_KEY = Flag("--config.KEY", "VALUE", "set one key of the config, as in --config.num_workers=4")
+CONFIG_KEY = Flag("--config.KEY", "VALUE", "set any key of the config, as in --config.crossover.wire=int8")
 VERBOSITY = Flag("--verbosity", "N", "1 adds the traceback to an error, and what libraries log", is_rare=True)
 
 # train
@@ -27,7 +14,7 @@ VERBOSITY = Flag("--verbosity", "N", "1 adds the traceback to an error, and what
 WORKDIR = Flag(
     "--workdir",
     "DIR",
-    "folder or gs:// URL for metrics, curves and checkpoints; a run in it is resumed (default: a new one in runs/)",
+    "output folder or gs:// URL; a run in it is resumed (default: new, in runs/)",
     path,
 )
 RESUME_WORKERS = Flag(
@@ -39,6 +26,7 @@ RESUME_WORKERS = Flag(
 ALLOW_CONFIG_CHANGE = Flag(
     "--allow_config_change", "KEY,KEY", "config keys that may differ from those of the run in --workdir", list, ()
 )
+DRY_RUN = switch("--dry_run", "train nothing: print the settings and their origins, as YAML for --config")
 PROFILE = switch("--profile", "record steps 10 to 15 in WORKDIR/profile, for TensorBoard or Perfetto")
 WANDB = Flag("--wandb", "PROJECT", "also send metrics to Weights & Biases; needs `pip install wandb`")
 
@@ -65,28 +53,28 @@ HEARTBEAT_TIMEOUT = Flag(
     100,
     is_rare=True,
 )
-OF_PROCESSES = (COORDINATOR, NUM_PROCESSES, PROCESS_ID, DISTRIBUTED, INITIALIZATION_TIMEOUT, HEARTBEAT_TIMEOUT)
+PROCESS_FLAGS = (COORDINATOR, NUM_PROCESSES, PROCESS_ID, DISTRIBUTED, INITIALIZATION_TIMEOUT, HEARTBEAT_TIMEOUT)
 
 TRAIN = Command(
     "train",
     "train a model, on a mesh of devices or with workers simulated on one",
-    """Train by Crossover-SGD, DiLoCo or AllReduce. Without flags, eight workers train on Fashion-MNIST.
-
-    The first run fetches its data into data/, with `apt-get download` or from the web. To refuse that, set
-    CROSSOVER_JAX_OFFLINE=1 and bring the files yourself (`crossover-jax prepare --help`).""",
+    """Train by Crossover-SGD, DiLoCo or AllReduce. --dataset, --data, --task and --config bring defaults of their own,
+    which --dry_run shows. The first run fetches Fashion-MNIST, with `apt-get download` or from the web, unless
+    CROSSOVER_JAX_OFFLINE=1 (see `crossover-jax prepare --help`).""",
     (
-        *OF_TASKS,
-        LINK,
-        ALGORITHM,
-        OPTIMIZER,
+        *PLAIN_FLAGS.values(),
         CONFIG,
-        CONFIG_KEY._replace(help=f"{CONFIG_KEY.help}; also batch_size, epochs, steps, seed, schedule.learning_rate"),
+        CONFIG_KEY,
         WORKDIR,
+        DRY_RUN,
         *(flag._replace(is_rare=True) for flag in (RESUME_WORKERS, ALLOW_CONFIG_CHANGE, PROFILE, WANDB)),
-        *OF_PROCESSES,
+        *PROCESS_FLAGS,
         VERBOSITY,
     ),
-    ("", "--model=microsoft/resnet-50 --data=photos/", "--config=lm --config.steps=200 --workdir=runs/lm"),
+    (
+        "--model resnet18 --dataset cifar10 --num_workers 8 --lr 0.1 --epochs 90",
+        "--model microsoft/resnet-50 --data photos/",
+    ),
 )
 
 # island
@@ -116,7 +104,7 @@ STEP_LOG = Flag("--step_log", "FILE", "write one line per step: time, clock, sec
 ISLAND = Command(
     "island",
     "train one island: a process that exchanges with its peers and waits for none",
-    """Train one of the `config.num_workers` islands of a run. Islands exchange in the background, and may join, leave
+    """Train one of the --num_workers islands of a run. Islands exchange in the background, and may join, leave
     or fail at any time. The same command resumes an island. It needs --name, one of --roster, --join and --found, and
     --keys or --plain_text. Data are fetched as by `train`.""",
     (
@@ -125,7 +113,7 @@ ISLAND = Command(
         NAME._replace(required=True),
         KEYS,
         PLAIN_TEXT,
-        *(flag._replace(is_rare=True) for flag in (*OF_TASKS, OPTIMIZER)),
+        *list_plain_flags(),
         CONFIG,
         CONFIG_KEY,
         WORKDIR._replace(help="folder or gs:// URL of this island alone (default: runs/island-NAME)"),
@@ -138,12 +126,12 @@ ISLAND = Command(
         PACE_MS,
         STEP_LOG,
         *(flag._replace(is_rare=True) for flag in (ALLOW_CONFIG_CHANGE, PROFILE, WANDB)),
-        *OF_PROCESSES,
+        *PROCESS_FLAGS,
         VERBOSITY,
     ),
     (
-        "--roster=runs/roster --name=a --plain_text --config.num_workers=2 &",
-        "--roster=runs/roster --name=b --plain_text --config.num_workers=2",
+        "--roster=runs/roster --name=a --plain_text --num_workers=2 &",
+        "--roster=runs/roster --name=b --plain_text --num_workers=2",
     ),
 )
 
@@ -167,7 +155,7 @@ EXCHANGE_ONLY = switch("--exchange_only", "compile one round of the exchange, wi
 STEP_TIME = Flag(
     "--step_time", "S", "seconds of a step: say how many cores read the data, and an island's period in steps", float
 )
-ISLAND_LINK = LINK._replace(help="of an island, as 1gbit: say its period and the time to join")
+ISLAND_LINK = PLAIN_FLAGS["--link"]._replace(help="of an island, as 1gbit: say its period and the time to join")
 ROUND_TRIP_MS = Flag("--round_trip_ms", "MS", "of an island's link (default: 100)", float)
 HOST_MEMORY_GIB = Flag("--host_memory_gib", "GIB", "of each host: the run must fit into that too", float)
 STORAGE_MB_PER_S = Flag("--storage_mb_per_s", "MB", "how fast checkpoints are written, in all", float, 1000.0)
@@ -181,8 +169,7 @@ PREFLIGHT = Command(
 
     Exit code 0: it compiles and fits; 2: it does not fit; 1: anything else.""",
     (
-        *(flag._replace(is_rare=True) for flag in OF_TASKS),
-        *(flag._replace(is_rare=True) for flag in (ALGORITHM, OPTIMIZER)),
+        *(flag for flag in list_plain_flags() if flag.name != ISLAND_LINK.name),
         CONFIG,
         CONFIG_KEY,
         PLATFORM,

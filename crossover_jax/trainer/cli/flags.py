@@ -41,6 +41,7 @@ def define(flag: Flag) -> flags.FlagHolder[Any]:
 WORKDIR = define(training.WORKDIR)
 RESUME_WORKERS = define(training.RESUME_WORKERS)
 ALLOW_CONFIG_CHANGE = define(training.ALLOW_CONFIG_CHANGE)
+DRY_RUN = define(training.DRY_RUN)
 PROFILE = define(training.PROFILE)
 WANDB = define(training.WANDB)
 COORDINATOR = define(training.COORDINATOR)
@@ -60,6 +61,8 @@ def parse_flags(argv: Sequence[str], command: Command | None = None) -> list[str
             exit_after_help(command, words)
     names = [f"--{negation}{name}" for name in flags.FLAGS for negation in ("", "no")]
     rest = parsing.parse_flags([program, *respelled(words, names)])
+    if DRY_RUN.value and command not in (None, training.TRAIN):  # after a mere warning, an island would train
+        sys.exit("error: --dry_run must be given to `train`; `preflight --island` checks the settings of an island.")
     for flag, reason in _without_effect(command):
         print(f"WARNING: {flag} has no effect: {reason}.", file=sys.stderr)
     return rest

@@ -15,6 +15,7 @@ from crossover_jax.trainer.cli.folders import missing_folders, removed_if_refuse
 from crossover_jax.trainer.hooks import StepHook
 from crossover_jax.trainer.island import train
 from crossover_jax.trainer.islands.settings import Settings, settings_from
+from crossover_jax.trainer.reporting.closing import show_next_commands
 from crossover_jax.trainer.run import as_command
 
 
@@ -74,6 +75,7 @@ def main(
                 wandb=flags.WANDB.value,
                 on_step=on_step,
             )
+        show_next_commands(flags.CONFIG.value, workdir)
 
 
 if __name__ == "__main__":

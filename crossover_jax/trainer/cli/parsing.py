@@ -1,20 +1,24 @@
 """Turns a command line into a config: `--config`, the keys that follow it, and the flags that stand for keys."""
 
+import contextlib
 import pathlib
 import re
 import sys
 from collections.abc import Sequence
+from typing import Any
 
 from absl import flags, logging
 from ml_collections import config_flags
 
+from crossover_jax.commands.foreign_flags import advise_on_foreign_name, suggest_similar_flag
+from crossover_jax.commands.plain_flags import PLAIN_FLAGS
 from crossover_jax.deprecated import config_flags as old_flags
 from crossover_jax.deprecated import config_keys as old_keys
 from crossover_jax.trainer.configs.hints import key_advice
-from crossover_jax.trainer.configs.keys import DEFAULTS, SHORT
-from crossover_jax.trainer.configs.values import Word, spelled_out
+from crossover_jax.trainer.configs.keys import DEFAULTS, SHORT  # noqa: F401  # for callers
+from crossover_jax.trainer.configs.values import Word
 from crossover_jax.trainer.quoting import for_terminal
-from crossover_jax.trainer.settings import loading
+from crossover_jax.trainer.settings.flags import find_key, list_config_keys, load_flags, normalize_key
 from crossover_jax.trainer.settings.loading import DEFAULT_CONFIG, SHIPPED, Overrides
 
 CONFIG = config_flags.DEFINE_config_file(
@@ -32,20 +36,29 @@ def parse_flags(argv: Sequence[str]) -> list[str]:
         argv = flags.FLAGS([argv[0], *others])
         if argv[1:]:  # absl takes `--switch False` for `--switch=True` and a word of its own
             sys.exit(f"error: {argv[1]!r} belongs to no flag: write --flag=value, without spaces.")
-        config, is_old, name = loading.load(source, overrides)
-    except flags.Error as error:
-        advice = key_advice(getattr(error, "flagname", ""))
-        sys.exit(f"error: {str(error).partition('. Did')[0] + advice if advice else error}")
-    except ValueError as error:
+        with contextlib.redirect_stdout(sys.stderr if getattr(flags.FLAGS, "dry_run", False) else sys.stdout):
+            config, is_old, name = load_flags(source, overrides, getattr(flags.FLAGS, "workdir", None))
+    except flags.UnrecognizedFlagError as error:
+        name = error.flagname.replace("-", "_")
+        advice = advise_on_foreign_name(name) or key_advice(name) or suggest_similar_flag(name, flags.FLAGS)
+        sys.exit(for_terminal(f"error: Unknown command line flag {error.flagname!r}{advice}"))
+    except (ValueError, flags.Error) as error:
         logging.debug("", exc_info=True)
         sys.exit(for_terminal(f"error: {error}"))
     flags.FLAGS.config = config.lock()
     _chosen = pathlib.Path(name.partition(":")[0]).stem
     if "allow_config_change" in flags.FLAGS:
         resizes = is_old and flags.FLAGS.resume_workers is not None
-        allowed = flags.FLAGS.allow_config_change
+        allowed = [_find_allowed_key(name, source, config) for name in flags.FLAGS.allow_config_change]
         flags.FLAGS.allow_config_change = old_flags.todays_changes(allowed, resizes_old_config=resizes)
     return argv
+
+
+def _find_allowed_key(name: str, source: str | None, config: Any) -> str:
+    """Return the key that a name in --allow_config_change means. There, `data` means the content of the data."""
+    name = normalize_key(name, source)
+    is_flag = f"--{name}" in PLAIN_FLAGS and name != "data" and name not in list_config_keys(source)
+    return (find_key(f"--{name}", config) or name) if is_flag else name
 
 
 def config_name() -> str:
@@ -56,8 +69,8 @@ def config_name() -> str:
 def split_flags(words: Sequence[str]) -> tuple[str | None, Overrides, list[str]]:
     """The value of `--config`, its overrides, and all other words.
 
-    >>> split_flags(["--config", "lm", "--config.seed", "1", "--noconfig.sgd.nesterov", "--profile"])
-    ('lm', [('seed', '1'), ('sgd.nesterov', 'false')], ['--profile'])
+    >>> split_flags(["--config", "lm", "--seed", "1", "--noconfig.sgd.nesterov", "--profile"])
+    ('lm', [('--seed', '1'), ('sgd.nesterov', 'false')], ['--profile'])
     """
     defaults = {**DEFAULTS, **old_keys.DEFAULTS}
     source = None
@@ -67,13 +80,13 @@ def split_flags(words: Sequence[str]) -> tuple[str | None, Overrides, list[str]]
     while left:
         word = left.pop(0)
         short = re.fullmatch(r"--?([\w-]+)(?:=(.*))?", word, re.DOTALL)
-        if short is not None and (name := short[1].replace("-", "_")) in SHORT:
+        if short is not None and (name := "--" + short[1].replace("-", "_")) in PLAIN_FLAGS:
             value = short[2]
             if value is None and left and not left[0].startswith("--"):
                 value = left.pop(0)
             if not value:
-                raise flags.Error(f"--{name} must have a value, as in --{name}=VALUE.")
-            overrides += spelled_out(name, value)
+                raise flags.Error(f"{name} must have a value, as in {name}=VALUE.")
+            overrides.append((name, Word(value)))
             continue
         found = re.fullmatch(r"--?(no)?config(?:\.([^=]+))?(?:=(.*))?", word, re.DOTALL)
         if found is None or (found[1] and (found[2] is None or found[3] is not None)):
@@ -84,9 +97,10 @@ def split_flags(words: Sequence[str]) -> tuple[str | None, Overrides, list[str]]
             value = "false"
         elif value is None:
             has_value = bool(left) and not re.match(r"--|-[a-z]", left[0])
-            if has_value and not isinstance(defaults.get(key), bool):
+            name = (key or "").replace("-", "_")
+            if has_value and not isinstance(defaults.get(name), bool):
                 value = left.pop(0)
-            elif key is not None and isinstance(defaults.get(key, False), bool):
+            elif key is not None and isinstance(defaults.get(name, False), bool):
                 value = "true"
             else:
                 raise flags.Error(f"{word} must have a value, as in {word}=VALUE.")
@@ -94,4 +108,8 @@ def split_flags(words: Sequence[str]) -> tuple[str | None, Overrides, list[str]]
             source = value
         else:
             overrides.append((key, Word(value)))
-    return source, overrides, others
+    return (
+        source,
+        [(key if key in PLAIN_FLAGS else normalize_key(key, source), value) for key, value in overrides],
+        others,
+    )

@@ -57,7 +57,7 @@ def _grid(args: argparse.Namespace, base: str | None, overrides: Overrides, work
     """A command that says nothing of the arms has those of the sweep in its --workdir."""
     has_arms = args.file is not None or args.grid or base is not None or overrides
     if has_arms or workdir is None or not (workdir / PLAN).exists():
-        grid = Grid() if args.file is None else read_grid(local_path("FILE", args.file))
+        grid = Grid() if args.file is None else read_grid(local_path("FILE", args.file), base)
         add_flags(grid, args, base, overrides)
         return grid
     plan = (read_pending(workdir) or read_sweep(workdir)).plan

@@ -8,6 +8,7 @@ from functools import partial
 import numpy as np
 from absl import app
 
+from crossover_jax.commands.outputs import stdout_to_stderr
 from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.checkpoints import NotSaved
 from crossover_jax.trainer.checkpoints.resume import Resume
@@ -16,8 +17,10 @@ from crossover_jax.trainer.cli.folders import missing_folders, removed_if_refuse
 from crossover_jax.trainer.hooks import StepHook
 from crossover_jax.trainer.planning.cores import prepare_simulation
 from crossover_jax.trainer.quoting import for_shell
+from crossover_jax.trainer.reporting.closing import show_next_commands
 from crossover_jax.trainer.run import as_command
 from crossover_jax.trainer.settings.checks import check_values
+from crossover_jax.trainer.settings.dry_run import describe_settings
 from crossover_jax.trainer.sweep.watch import watching_inputs
 from crossover_jax.trainer.train import train
 
@@ -47,8 +50,14 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
     config = flags.CONFIG.value
     can_resume = config.checkpoint.every is not None  # otherwise no launcher may start it again
     with as_command(passing_code=processes.PREEMPTED if can_resume else 128 + signal.SIGTERM):
-        flags.join_processes(before_start=partial(prepare_simulation, config))
         workdir = flags.WORKDIR.value
+        resume = Resume(flags.RESUME_WORKERS.value, flags.ALLOW_CONFIG_CHANGE.value)
+        flags.join_processes(before_start=partial(prepare_simulation, config))
+        if flags.DRY_RUN.value:
+            with stdout_to_stderr():
+                text = describe_settings(config, workdir, may_change=resume.allow, resizes=resume.matrix is not None)
+            print(text if processes.is_first() else "", end="")
+            return
         new_folders = missing_folders(pathlib.Path("runs") if workdir is None else workdir)
         if workdir is None or new_folders:  # a stored run may keep a value that is refused today
             check_values(config)
@@ -61,7 +70,7 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
                 train(
                     config,
                     workdir,
-                    resume=Resume(flags.RESUME_WORKERS.value, flags.ALLOW_CONFIG_CHANGE.value),
+                    resume=resume,
                     profile=flags.PROFILE.value,
                     wandb=flags.WANDB.value,
                     on_step=on_step,
@@ -71,6 +80,7 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
                 command = f"the same command with --workdir={for_shell(workdir)}"
                 error.args = (str(error).replace("the same command", command),)
             raise
+        show_next_commands(config, workdir)
 
 
 if __name__ == "__main__":

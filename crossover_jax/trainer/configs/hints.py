@@ -5,24 +5,12 @@ from collections.abc import Iterable
 
 import optax
 
+from crossover_jax.commands.foreign_flags import FOREIGN_KEYS
+from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.trainer.configs.keys import DEFAULTS
 
-# What other trainers call our keys and algorithms.
+# What other trainers call our algorithms.
 _SPELLINGS = {
-    "schedule.learning_rate": "lr learning_rate base_lr max_lr peak_lr",
-    "schedule.warmup": "warmup_steps warmup_ratio warmup_epochs",
-    "schedule.decay": "scheduler lr_scheduler lr_scheduler_type lr_schedule",
-    "num_workers": "workers n_workers nodes num_nodes world_size",
-    "batch_size": "bs batch global_batch_size train_batch_size",
-    "micro_batches": "gradient_accumulation_steps accumulate_grad_batches",
-    "epochs": "epoch num_epochs max_epochs num_train_epochs",
-    "steps": "num_steps max_steps max_iters train_steps",
-    "clip_norm": "clip grad_clip max_grad_norm",
-    "seed": "random_seed",
-    "optimizer": "opt optim",
-    "algorithm": "algo",
-    "dataset.name": "dataset",
-    "dataset.sequence": "seq_len max_length max_seq_length block_size",
     "d_psgd": "ring dpsgd",
     "gossip": "torus star hypercube complete",
     "sgp": "exponential push_sum",
@@ -44,8 +32,8 @@ def require_known(key: str, name: str, names: Iterable[str]) -> None:
 def key_advice(word: str, keys: Iterable[str] = ()) -> str:
     """The end of an error about the unknown flag or key `word`. `keys` are those of which it may be a misspelling.
 
-    >>> key_advice("lr"), key_advice("seed")
-    ('; write --config.schedule.learning_rate', '; write --config.seed')
+    >>> key_advice("lr"), key_advice("clip_norm")
+    ('; write schedule.learning_rate, or the flag --lr', '; write --config.clip_norm')
     >>> key_advice("data-dir"), key_advice("lion.b1")
     ('; write --config.dataset.data_dir', '; write --config.optimizer_options.b1 for an optimizer without a group')
     >>> key_advice("sead", ["seed"]), key_advice("nonsense")
@@ -53,8 +41,9 @@ def key_advice(word: str, keys: Iterable[str] = ()) -> str:
     """
     group, _, name = word.replace("-", "_").rpartition(".")
     in_group = [key.removeprefix(f"{group}.") for key in DEFAULTS if group and key.startswith(f"{group}.")]
-    if GUESSES.get(name, name) in DEFAULTS:
-        return f"; write --config.{GUESSES.get(name, name)}"
+    if (meant := FOREIGN_KEYS.get(name, name)) in DEFAULTS:
+        flag = format_flag(meant)
+        return f"; write {flag}" if flag.startswith("--config.") else f"; write {meant}, or the flag {flag}"
     in_other_groups = [f"--config.{key}" for key in DEFAULTS if key.endswith(f".{name}")]
     if in_other_groups and not group:
         return f"; write {' or '.join(in_other_groups)}"

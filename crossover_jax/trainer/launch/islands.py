@@ -35,7 +35,7 @@ def island_flags(flags: Sequence[str], name: str, islands: int) -> list[str]:
     own = {"workdir": os.path.join(workdir, name), "name": name}  # pathlib would take a slash from "gs://"
     if value_of(flags, "roster") is None:
         own["roster"] = default_roster(workdir)
-    if value_of(flags, "config.num_workers") is None:
+    if value_of(flags, "num_workers") is None and value_of(flags, "config.num_workers") is None:
         own["config.num_workers"] = str(islands)
     if value_of(flags, "keys") is None:
         return [*replaced(flags, own), "--plain_text"]

@@ -1,6 +1,6 @@
 """`crossover-jax launch`: a training job of several processes, or several islands, on this machine's CPUs.
 
-    crossover-jax launch --processes 4 --devices-per-process 1 -- --config.num_workers=4
+    crossover-jax launch --processes 4 --devices-per-process 1 -- --num_workers=4
     crossover-jax launch --processes 4 --restarts 3 --shrink -- --workdir=runs/local
     crossover-jax launch --islands 4 --restarts 3 -- --workdir=runs/islands
     crossover-jax launch --islands 2 --restarts 3 --roster=runs/roster -- python train.py
@@ -22,7 +22,7 @@ from crossover_jax.commands import parser, tools
 from crossover_jax.islands.hook.environment import PREFIX
 from crossover_jax.trainer.launch.announcement import announcement
 from crossover_jax.trainer.launch.failures import PREEMPTED, say  # noqa: F401  # for callers
-from crossover_jax.trainer.launch.flags import is_island, value_of
+from crossover_jax.trainer.launch.flags import is_island, name_of, value_of
 from crossover_jax.trainer.launch.job import PROGRAM, Job, command, free_port  # noqa: F401  # for callers
 from crossover_jax.trainer.launch.members import check_command, run_members
 from crossover_jax.trainer.launch.restarts import run_with_restarts
@@ -39,6 +39,8 @@ def main(argv: Sequence[str], *, program: Sequence[str] = PROGRAM) -> int:
             roster = args.roster or os.environ.get(f"{PREFIX}ROSTER") or _new_roster()
             options = {"devices": args.devices_per_process, "restarts": args.restarts, "grace": args.grace}
             return run_members(args.train_flags, args.islands, roster, **options)
+        if not args.islands and any(name_of(word) == "dry_run" and "=" not in word for word in job.flags):
+            return run_with_restarts(job, restarts=0, grace=args.grace)  # without a folder or an announcement
         shape = read_shape(job) if args.shrink else None
         with _with_workdir(job, args.islands) as job:
             for line in announcement(job, args.islands):

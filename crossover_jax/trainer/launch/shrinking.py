@@ -52,6 +52,8 @@ def with_batch_of_run(shape: Shape, job: Job) -> Shape:
 def resized(job: Job, shape: Shape) -> Job:
     """The job that resumes the run of `job` in another shape."""
     new = {"config.num_workers": str(shape.workers), "resume_workers": "overlap"}
+    if value_of(job.flags, "num_workers") is not None:  # two spellings must agree
+        new["num_workers"] = str(shape.workers)
     return job._replace(processes=shape.processes, flags=replaced(job.flags, new))
 
 

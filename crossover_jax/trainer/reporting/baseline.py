@@ -76,7 +76,7 @@ def _exchange_flag(config: ml_collections.ConfigDict) -> str:
     group = config.to_dict().get(config.algorithm, {})
     for key in ("local_steps", "every", "stream"):
         if (group.get(key) or 1) > 1:
-            return f"a lower --config.{config.algorithm}.{key}"
+            return f"a lower --config.{config.algorithm}.stream" if key == "stream" else "a lower --local_steps"
     return f"a higher --config.{config.algorithm}.rounds" if "rounds" in group else "--algorithm=crossover"
 
 

@@ -1,10 +1,13 @@
 """The table and the warnings with which a run ends."""
 
+import os
+
 import ml_collections
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.core.sent_bytes import described
 from crossover_jax.trainer.files.workdir import Row
+from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.reporting.verdict import History, figures_in
 
@@ -61,3 +64,12 @@ def say_verdict(lines: dict[str, str], history: History, step: int) -> None:
         processes.say(f"note: {note}")
     for warning in history.warnings_for(step):
         processes.say(f"WARNING: {warning}")
+
+
+def show_next_commands(config: ml_collections.ConfigDict, workdir: str | os.PathLike) -> None:
+    """Print the commands that evaluate, report and export a finished run."""
+    run, model = for_shell(workdir), for_shell(f"models/{os.path.basename(os.path.abspath(workdir))}")
+    commands = [f"report {run}"]
+    if config.checkpoint.every is not None:
+        commands = [f"eval {run}", *commands, f"export {run} {model}"]
+    processes.show("next:" + "".join(f"\n  crossover-jax {command}" for command in commands))

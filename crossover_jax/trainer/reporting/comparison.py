@@ -23,12 +23,13 @@ from matplotlib.lines import Line2D
 from crossover_jax.trainer.files.workdir import Row
 from crossover_jax.trainer.quoting import one_line
 from crossover_jax.trainer.reporting import svg
+from crossover_jax.trainer.reporting.colours import COLOURS, assign_colours
 from crossover_jax.trainer.reporting.evaluations import EXCHANGED, label, scale
 from crossover_jax.trainer.reporting.intervals import interval
 
-# Okabe and Ito's colours for colour-blind readers, as in report_page.css. Markers and dashes tell lines apart in grey.
-COLOURS = ("#0072b2", "#e69f00", "#000000", "#cc79a7", "#56b4e9", "#d55e00", "#009e73", "#777777")
+# Markers and dashes tell lines apart in grey.
 MARKERS = "os^DvPX*"
+MAX_SERIES = len(MARKERS)
 DASHES = ((), (4, 1.5), (1, 1.3), (5, 1.3, 1, 1.3), (8, 2), (2, 2), (4, 1.2, 1, 1.2, 1, 1.2), (1, 3))
 UNITS = {"step": "step", EXCHANGED: "MB sent by a worker"}
 NUM_MARKERS = 5  # on a line, about
@@ -57,6 +58,7 @@ class Series(NamedTuple):
     name: str
     curves: Sequence[Sequence[Row]]  # the `evaluations` of each seed
     kept: Sequence[Row] = ()  # of each seed, the evaluation of the model that it keeps; by default the last
+    algorithm: str | None = None  # which decides the colour
 
     @property
     def results(self) -> Sequence[Row]:
@@ -64,7 +66,7 @@ class Series(NamedTuple):
 
 
 def draw(group: Sequence[Series], metrics: Sequence[str]) -> Figure:
-    """The figure of at most as many series as there are `COLOURS`."""
+    """The figure of at most `MAX_SERIES` series."""
     has_sent = any(row[EXCHANGED] for series in group for curve in series.curves for row in curve)
     units = list(UNITS) if has_sent else ["step"]
     with _style():
@@ -82,7 +84,7 @@ def draw(group: Sequence[Series], metrics: Sequence[str]) -> Figure:
             axes.set_xlabel(UNITS[unit])
         last_panel.set_xlabel(_kept_step(group))
         names = [textwrap.fill(one_line(series.name), LEGEND_CHARACTERS - HANDLE_CHARACTERS) for series in group]
-        handles = [Line2D([], [], **_line_style(index)) for index in range(len(group))]
+        handles = [Line2D([], [], **_line_style(group, index)) for index in range(len(group))]
         lengths = [HANDLE_CHARACTERS + len(name) for name in names]
         num_columns = len(names) if sum(lengths) <= LEGEND_CHARACTERS else max(1, LEGEND_CHARACTERS // max(lengths))
         figure.legend(handles, names, loc="outside upper center", ncols=num_columns, frameon=False, handlelength=3.5)
@@ -122,10 +124,10 @@ def _style() -> Iterator[None]:
         yield
 
 
-def _line_style(index: int) -> dict[str, Any]:
+def _line_style(group: Sequence[Series], index: int) -> dict[str, Any]:
     """Open markers, so that one does not hide another."""
     return {
-        "color": COLOURS[index],
+        "color": COLOURS[assign_colours([series.algorithm for series in group])[index]],
         "linestyle": (0, DASHES[index]) if DASHES[index] else "-",
         "linewidth": 1.1,
         "marker": MARKERS[index],
@@ -159,11 +161,12 @@ def _draw_curves(axes: Axes, group: Sequence[Series], metric: str, unit: str) ->
         places, values = _columns(series, metric, unit)
         if not places.size:
             continue
+        style = _line_style(group, index)
         stride = max(1, len(places) // NUM_MARKERS)
         first_marker = index * stride // len(group)  # lines that coincide get their markers at different places
-        axes.plot(places, values.mean(0), markevery=(first_marker, stride), **_line_style(index))
+        axes.plot(places, values.mean(0), markevery=(first_marker, stride), **style)
         if len(values) > 1:
-            axes.fill_between(places, values.min(0), values.max(0), color=COLOURS[index], alpha=0.14, linewidth=0)
+            axes.fill_between(places, values.min(0), values.max(0), color=style["color"], alpha=0.14, linewidth=0)
         all_means += list(values.mean(0))
     _fit_axis(axes, all_means, metric)
 
@@ -185,11 +188,12 @@ def _draw_last_step(axes: Axes, group: Sequence[Series], metric: str) -> None:
         values = [scale(metric) * row[metric] for row in series.results if metric in row]
         if not values:
             continue
+        style = _line_style(group, index)
         mean, half = interval(values)
         if len(values) > 1:
-            axes.vlines(index, mean - half, mean + half, color=COLOURS[index], linewidth=0.9)
-            axes.plot([index + 0.28] * len(values), values, ".", color=COLOURS[index], markersize=2.5)
-        axes.plot(index, mean, **_line_style(index) | {"markerfacecolor": "white", "markersize": 5})
+            axes.vlines(index, mean - half, mean + half, color=style["color"], linewidth=0.9)
+            axes.plot([index + 0.28] * len(values), values, ".", color=style["color"], markersize=2.5)
+        axes.plot(index, mean, **style | {"markerfacecolor": "white", "markersize": 5})
         all_values += values
     axes.set(xticks=[], xlim=(-0.6, len(group) - 0.3))
     _fit_axis(axes, all_values, metric, margin=0.2)

@@ -43,6 +43,7 @@ from crossover_jax.trainer.files.workdir import (
     readable,
 )
 from crossover_jax.trainer.reporting import comparison, formats, report, svg
+from crossover_jax.trainer.reporting.colours import COLOURS, assign_colours
 from crossover_jax.trainer.reporting.evaluations import evaluations, megabytes
 from crossover_jax.trainer.reporting.mixing_pattern import STEPS, exchanges
 from crossover_jax.trainer.reporting.svg import Line
@@ -50,7 +51,6 @@ from crossover_jax.trainer.reporting.verdict import History
 from crossover_jax.trainer.settings.checks import as_json, config_of
 
 ACCURACY = "accuracy, %"
-COLOURS = 8  # defined in report_page.css
 MOST_WORKERS = 64  # more would make the matrices unreadable
 EXCHANGES = 6
 OF_ISLANDS = {  # key of a row: title and caption of its chart
@@ -164,10 +164,13 @@ def page(runs: Sequence[Run]) -> str:
 
 
 def document(title: str, body: Iterable[str]) -> str:
+    palette = "".join(
+        f":root {{ --c{i}: {colour}; }} .c{i} {{ --c: var(--c{i}); }}" for i, colour in enumerate(COLOURS)
+    )
     head = '<meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">'
     return (
         f'<!doctype html><html lang="en"><head>{head}<title>{html.escape(title)}</title>'
-        f"<style>{STYLE.read_text()}</style></head>"
+        f"<style>{palette}{STYLE.read_text()}</style></head>"
         f"<body><h1>crossover_jax: {html.escape(title)}</h1>{''.join(body)}</body></html>\n"
     )
 
@@ -185,16 +188,21 @@ def is_of_bytes(run: Run) -> bool:
     return run.config.get("dataset.name") == "text" or any("bits_per_byte" in row for row in run.rows)
 
 
+def with_colours(runs: Sequence[Run]) -> Iterable[tuple[int, Run]]:
+    """Pair each run with the index of its colour."""
+    return zip(assign_colours([run.config.get("algorithm") for run in runs]), runs, strict=True)
+
+
 def legend(runs: Sequence[Run]) -> str:
     items = []
-    for i, run in enumerate(runs):
+    for colour, run in with_colours(runs):
         c, step = run.config, run.rows[-1]["step"]
         what = f"{c['algorithm']}, {c['num_workers']} workers, {tasks.subject(c)}" if c else ""
         if not run.has_peers:
             what = tasks.subject(c)
         far = f"step {step}" if run.num_steps in (None, step) else f"step {step} of {run.num_steps}, not at its end"
         told = html.escape(f"{what}: {far}" if what else far)
-        items.append(f'<li class="c{i % COLOURS}"><span><b>{html.escape(run.name)}</b> {told}</span></li>')
+        items.append(f'<li class="c{colour}"><span><b>{html.escape(run.name)}</b> {told}</span></li>')
     return f'<ul class="runs">{"".join(items)}</ul>'
 
 
@@ -268,7 +276,7 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
     x, rate = ("step", "tokens_per_second") if of_text else ("epoch", "examples_per_second")
 
     def lines(key: str, x: str = x, scale: float = 1.0, **style: bool) -> list[Line]:
-        return [line(i, run, key, x, scale, **style) for i, run in enumerate(runs)]
+        return [line(colour, run, key, x, scale, **style) for colour, run in with_colours(runs)]
 
     keys = {key: 0.0 for run in runs for row in run.rows for key in row}
     if all(map(is_of_bytes, runs)):
@@ -342,21 +350,23 @@ def segments(runs: Sequence[Run]) -> str:
     """Where in the model the workers disagree: one chart per segment."""
     drawn = []
     for key in dict.fromkeys(key for run in runs for row in run.rows for key in row if key.startswith(OF_SEGMENT)):
-        lines = [line(i, run, key, "step") for i, run in enumerate(runs)]
+        lines = [line(colour, run, key, "step") for colour, run in with_colours(runs)]
         drawn.append(figure(key.removeprefix(OF_SEGMENT), "", lines, "step", from_zero=True))
     about = "One plot per block of the model. The blocks' squared distances add up to that of the whole model."
     head = f'<h2>Consensus distance by segment</h2><p class="quiet">{about}</p>'
     return f'{head}<div class="charts">{"".join(drawn)}</div>' if drawn else ""
 
 
-def line(i: int, run: Run, name: str, x: str, scale: float = 1.0, *, band: bool = False, is_thin: bool = False) -> Line:
+def line(
+    colour: int, run: Run, name: str, x: str, scale: float = 1.0, *, band: bool = False, is_thin: bool = False
+) -> Line:
     """The values of `name` in the rows, against `x`; "sent" means the megabytes that a worker has sent by then."""
     rows = [row | {"sent": sent} for row, sent in zip(run.rows, megabytes(run.rows), strict=True) if name in row]
     xs = [row[x] for row in rows]
     of_workers = name.replace("eval/mean/", "eval/workers/")
     edges = [[scale * row.get(f"{of_workers}{end}", math.nan) for row in rows] for end in ("_min", "_max")]
     low, high = edges if band and np.isfinite(edges).all() else (None, None)
-    return Line(i % COLOURS, xs, [scale * row[name] for row in rows], low, high, is_thin)
+    return Line(colour, xs, [scale * row[name] for row in rows], low, high, is_thin)
 
 
 # Islands
@@ -392,11 +402,11 @@ def island_charts(runs: Sequence[Run]) -> str:
 
     def lines(key: str) -> list[Line]:
         found = []
-        for i, run in enumerate(runs):
+        for colour, run in with_colours(runs):
             for life in lives(run):
                 rows = [row for row in life if key in row]
                 xs = [row[x] - first for row in rows]
-                found.append(Line(i % COLOURS, xs, [row[key] for row in rows], is_thin=len(rows) > 50))
+                found.append(Line(colour, xs, [row[key] for row in rows], is_thin=len(rows) > 50))
         return found
 
     present = {key for run in runs for row in run.rows for key in row}
@@ -507,11 +517,11 @@ def files_of(runs: Sequence[Run], name: str) -> dict[str, bytes]:
     if suffix in (formats.CSV, formats.LATEX):
         write = formats.as_csv if suffix == formats.CSV else formats.as_latex
         return {name: write(results_table(runs)).encode()}
-    curves = {run.name: evaluations(run.rows, "loss") for run in runs}
-    series = [comparison.Series(run_name, [curve]) for run_name, curve in curves.items() if curve]
+    curves = [(run, evaluations(run.rows, "loss")) for run in runs]
+    series = [comparison.Series(run.name, [curve], (), run.config.get("algorithm")) for run, curve in curves if curve]
     keys = {key: 0.0 for run in runs for row in run.rows for key in row}
     first = ["bits_per_byte"] if "bits_per_byte" in keys else report.evaluated(keys)[:1]
-    groups = [series[start : start + COLOURS] for start in range(0, len(series), COLOURS)]
+    groups = [series[start : start + comparison.MAX_SERIES] for start in range(0, len(series), comparison.MAX_SERIES)]
     return formats.figure_files(
         name, [comparison.draw(group, list(dict.fromkeys([*first, "loss"]))) for group in groups]
     )

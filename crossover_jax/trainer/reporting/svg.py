@@ -15,11 +15,13 @@ from matplotlib import ticker
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from crossover_jax.trainer.reporting.colours import COLOURS
+
 POINTS = 1000  # per line: more would not be visible
 MOST_PARTS = 30  # of a stacked bar: more colours could not be told apart
 NAMESPACES = ' xmlns="http://www.w3.org/2000/svg" xmlns:xlink="http://www.w3.org/1999/xlink"'
 # matplotlib knows no CSS variables. It draws in these stand-ins, which `chart` replaces, so that dark pages work too.
-VARIABLES = ("quiet", "rule", *(f"c{i}" for i in range(8)))  # defined in report_page.css
+VARIABLES = ("quiet", "rule", *(f"c{i}" for i in range(len(COLOURS))))  # defined by the page
 STAND_INS = {name: f"#fe01{i:02x}" for i, name in enumerate(VARIABLES)}
 
 

@@ -13,7 +13,6 @@ NEGLIGIBLE = 0.02  # of what training has gained: a loss near zero may double wi
 SETTLING_STEPS = 300  # after which a running average with flax's momentum of 0.99 has forgotten its start
 LARGE_GAP = 0.2  # standard deviations; the noise of a running mean over batches of eight is below 0.1
 STILL_GAINING = 0.1  # of all gain, in a run's second half. A cosine schedule has 0.18 of its area there.
-LEARNING_RATE = "--config.schedule.learning_rate"
 
 
 class Evaluation(NamedTuple):
@@ -128,7 +127,7 @@ class History:
             return None
         return (
             f"the model was still improving fast: its held-out loss fell from {middle_loss:.4g} at step {middle} to "
-            f"{last_loss:.4g} at step {last}. For a new run, raise --config.epochs, --config.steps or {LEARNING_RATE}."
+            f"{last_loss:.4g} at step {last}. For a new run, raise --epochs, --steps or --lr."
         )
 
     def warnings_for(self, step: int, loss: float = math.nan) -> list[str]:
@@ -172,7 +171,7 @@ def _of_average(before: Figures | None, last: Evaluation, criteria: Criteria) ->
         f"{last.workers_loss:.4g}."
     ]
     if not criteria.averages_gradients:
-        sentences.append(f"{criteria.exchange_advice}, or lower {LEARNING_RATE}.")
+        sentences.append(f"{criteria.exchange_advice}, or lower --lr.")
     if criteria.has_state or criteria.averages_gradients:
         sentences.append(
             "Each worker keeps what its own loss writes, such as state, and the mean of that may fit none: combine it "
@@ -201,10 +200,10 @@ def _of_overfitting(
     if before is not None and criteria.goodness(before) >= criteria.goodness(best.figures):
         facts += " Even that one did not improve on the starting model."
     if last.train_loss < best.train_loss:
-        return f"the model has overfitted: {facts} For a new run, lower --config.epochs or --config.steps, or add data."
+        return f"the model has overfitted: {facts} For a new run, lower --epochs or --steps, or add data."
     if criteria.ends_with_mean:  # a site's own model suits its own data best, before it has come close to the others
         return None
-    return f"the model has become worse, on its training data too: {facts} For a new run, lower {LEARNING_RATE}."
+    return f"the model has become worse, on its training data too: {facts} For a new run, lower --lr."
 
 
 def _of_statistics(last: Evaluation, criteria: Criteria) -> str | None:
@@ -232,9 +231,9 @@ def _of_no_gain(before: Figures | None, last: Evaluation, criteria: Criteria) ->
             "another kind: add data, or lower --config.eval_every and `export --step=best`."
         )
     elif _is_higher(loss, before["loss"], WORSE, None) or _is_higher(before["loss"], loss, WORSE, None):
-        advice = f"Lower {LEARNING_RATE}, and check the labels."
+        advice = "Lower --lr, and check the labels."
     else:
-        advice = f"Raise {LEARNING_RATE}, or take more steps by --config.epochs or a smaller --config.batch_size."
+        advice = "Raise --lr, or take more steps by --epochs or a smaller --batch_size."
     guessing = f" Guessing gives {reference:.4g}." if reference < before["loss"] else ""
     return (
         f"the model did not improve: its held-out loss was {before['loss']:.4g} before training, and is {loss:.4g} at "

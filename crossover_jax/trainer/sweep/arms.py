@@ -9,6 +9,7 @@ from typing import Any
 
 from ml_collections import ConfigDict
 
+from crossover_jax.commands.plain_flags import PLAIN_FLAGS
 from crossover_jax.trainer import processes, tasks, user_code
 from crossover_jax.trainer.configs.config import basis, given_values
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, key_in_effect
@@ -17,8 +18,9 @@ from crossover_jax.trainer.core.optimizers import OPTIMIZERS
 from crossover_jax.trainer.limits import MAX_ARMS, MAX_CELLS
 from crossover_jax.trainer.settings import loading
 from crossover_jax.trainer.settings.checks import as_json, check_values
+from crossover_jax.trainer.settings.flags import GROUP_FLAGS, choose_preset, find_key, translate_flags
 from crossover_jax.trainer.sweep.admission import check_arm
-from crossover_jax.trainer.sweep.grid import LEARNING_RATE, Grid, Settings, settings_of
+from crossover_jax.trainer.sweep.grid import LEARNING_RATE, Grid, Settings, make_settings, settings_of
 from crossover_jax.trainer.sweep.plan import Arm, Plan, folder_of
 
 NUM_SEEDS = 3
@@ -41,13 +43,15 @@ def make_plan(grid: Grid) -> Plan:
             "vary fewer keys at a time."
         )
     varied_keys = {key for settings in [*grid.arms.values(), *itertools.chain(*axes.values())] for key in settings}
+    varied_keys |= {"dataset.name"} if "--dataset" in varied_keys else set()
     unread_keys = set(axes) | set(grid.shared)
     arms: dict[str, Arm] = {}
     baselines: dict[str, str] = {}
     combinations = itertools.product(*axes.values())
     for (arm_name, arm_settings), choices in itertools.product((grid.arms or {"": {}}).items(), combinations):
         settings = grid.shared | {key: text for choice in choices for key, text in choice.items()} | arm_settings
-        values = as_json(load_settings(grid.base, settings))
+        base = grid.bases.get(arm_name, grid.base) or choose_preset(settings)
+        values = as_json(load_settings(base, settings))
         settings = {
             key: text for key, text in settings.items() if key in arm_settings or _is_read(key, values, varied_keys)
         }
@@ -57,9 +61,11 @@ def make_plan(grid: Grid) -> Plan:
         # Arms that differ only in the first thing that varies are compared with the first of them.
         baseline = baselines.setdefault(repr(choices if grid.arms else choices[1:]), name)
         if name not in arms:  # else it differs from an earlier one only in keys that it does not read
-            arms[name] = _make_arm(grid, name, settings, grid.baselines.get(name, baseline))
+            settings = make_settings(((key, Word(text)) for key, text in settings.items()), values)
+            arms[name] = _make_arm(grid, base, name, settings, grid.baselines.get(name, baseline))
     if unread_keys:
-        raise ValueError(f"`config.{min(unread_keys)}` must be read by some arm of the sweep, but none reads it.")
+        key = min(key if key in PLAIN_FLAGS else f"config.{key}" for key in unread_keys)
+        raise ValueError(f"`{key}` must be read by some arm of the sweep, but none reads it.")
     if grid.rates and not any(arm.is_tuned for arm in arms.values()):
         raise ValueError(f"`{LEARNING_RATE}` must be left out where `tune` chooses it, but every arm sets it.")
     if "seed" in grid.axes:
@@ -76,6 +82,7 @@ def grid_of(plan: Plan) -> Grid:
     grid = Grid(rates=plan.rates, num_tuning_seeds=len(plan.tuning_seeds))
     for arm in plan.arms:
         grid.base, grid.arms[arm.name] = settings_of(arm.flags)
+        grid.bases[arm.name] = grid.base
         grid.baselines[arm.name] = arm.baseline
     grid.axes["seed"] = [{"seed": str(seed)} for seed in plan.seeds]
     validations = {tuple(arm.validation_flags) for arm in plan.arms if arm.is_tuned}
@@ -116,21 +123,22 @@ def _require_distinct_keys(grid: Grid) -> None:
         raise ValueError("`validation` and `tuning_seeds` need learning rates to choose from, as in --tune=0.05,0.1.")
 
 
-def _make_arm(grid: Grid, name: str, settings: Settings, baseline: str) -> Arm:
-    config = load_settings(grid.base, settings)
+def _make_arm(grid: Grid, base: str | None, name: str, settings: Settings, baseline: str) -> Arm:
+    config = load_settings(base, settings)
     is_whole = config.inner.fsdp == config.inner.tensor == 1
     if config.simulate == "auto" and "simulate" not in settings and is_whole:  # the other devices are for other cells
         settings = settings | {"simulate": "yes"}
-        config = load_settings(grid.base, settings)
+        config = load_settings(base, settings)
     is_tuned = bool(grid.rates) and LEARNING_RATE not in settings
     validation = (grid.validation or validation_settings(config)) if is_tuned else {}
     if validation:
-        load_settings(grid.base, settings | validation)
+        validation = dict(translate_flags(list(validation.items()), as_json(config)))
+        load_settings(base, settings | validation)
     try:
         check_arm(config)
     except (ValueError, OSError) as error:
         raise ValueError(f"the arm `{name}` cannot run: {error}") from error
-    flags = [] if grid.base is None else [f"--config={grid.base}"]
+    flags = [] if base is None else [f"--config={base}"]
     flags += _flags({key: text for key, text in settings.items() if key != "seed"})
     # Early stopping counts its patience in evaluations, so more of them would change the result.
     if config.early_stopping is None and not given_values(config).keys() & {"eval_every", CURVE_KEY}:
@@ -149,14 +157,17 @@ def _make_arm(grid: Grid, name: str, settings: Settings, baseline: str) -> Arm:
 
 
 def load_settings(base: str | None, settings: Settings) -> ConfigDict:
-    """The config that `train` makes of them."""
-    config = loading.load(base, [(key, Word(text)) for key, text in settings.items()]).config
+    """Load and check the config of these settings, without the flags whose key depends on the arm."""
+    overrides = [(key, Word(text)) for key, text in settings.items() if key not in GROUP_FLAGS]
+    config = loading.load(base, translate_flags(overrides, {})).config
     check_values(config)
     return config
 
 
 def _is_read(key: str, values: Mapping[str, Any], varied_keys: Collection[str]) -> bool:
     """False for the option of a choice, such as an algorithm, that only other arms make."""
+    if key in GROUP_FLAGS:
+        return PLAIN_FLAGS[key].group not in varied_keys or find_key(key, values) is not None
     if key.startswith("algorithm_options.") and "algorithm" in varied_keys:
         return user_code.is_user_code(values["algorithm"])
     if key.startswith("optimizer_options.") and "optimizer" in varied_keys:
@@ -170,7 +181,7 @@ def _label(key: str, text: str, axes: Collection[str]) -> str:
         return text
     endings = [other.rpartition(".")[2] for other in axes]
     ending = key.rpartition(".")[2]
-    return f"{ending if endings.count(ending) == 1 and ending != 'name' else key}={text}"
+    return f"{ending if endings.count(ending) == 1 and ending != 'name' else key}={text}".removeprefix("--")
 
 
 def _flags(settings: Settings) -> list[str]:

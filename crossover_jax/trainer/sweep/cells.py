@@ -31,10 +31,11 @@ class Cell(NamedTuple):
 
     def status(self) -> dict[str, Any]:
         """The run's status.json; empty before its first step."""
-        try:
-            return json.loads((self.workdir / STATUS).read_text())
-        except (FileNotFoundError, ValueError):  # the latter after a power cut; the next start writes it again
-            return {}
+        return read_json(self.workdir / STATUS)
+
+    def config(self) -> dict[str, Any]:
+        """Read the run's config.json, which is empty before the run starts."""
+        return read_json(self.workdir / CONFIG)
 
     def has_ended(self) -> bool:
         """Whether it has a result. To diverge is one, since the same command would diverge again."""
@@ -55,10 +56,7 @@ class Cell(NamedTuple):
         return next((row for row in rows if row["step"] == best[0]), rows[-1])
 
     def has_early_stopping(self) -> bool:
-        try:
-            return json.loads((self.workdir / CONFIG).read_text()).get("early_stopping") is not None
-        except (FileNotFoundError, ValueError):
-            return False
+        return self.config().get("early_stopping") is not None
 
     def printed_lines(self) -> list[str]:
         return self.log.read_text(errors="replace").splitlines() if self.log.exists() else []
@@ -67,6 +65,14 @@ class Cell(NamedTuple):
         """Why its last start has failed; empty if it has not."""
         errors = [line for line in self.printed_lines() if re.match(r"error: |[\w.]+(Error|Exception)\b", line)]
         return errors[-1].removeprefix("error: ")[:SHOWN_CHARACTERS] if errors else ""
+
+
+def read_json(path: pathlib.Path) -> dict[str, Any]:
+    """Read a JSON file of a run, or return {} if it is missing or damaged."""
+    try:
+        return json.loads(path.read_text())
+    except (FileNotFoundError, ValueError):  # the latter after a power cut; the next start writes it again
+        return {}
 
 
 def folder_name(name: str) -> str:

@@ -8,12 +8,14 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from crossover_jax.commands.plain_flags import PLAIN_FLAGS
 from crossover_jax.trainer.configs.keys import DEFAULTS, SHORT
-from crossover_jax.trainer.configs.values import Word, spelled_out, typed
+from crossover_jax.trainer.configs.values import Word, typed
 from crossover_jax.trainer.settings import files
+from crossover_jax.trainer.settings.flags import LATE_FLAGS, list_config_keys, normalize_key, translate_flags
 from crossover_jax.trainer.settings.loading import Overrides
 
-Settings = dict[str, str]  # by dotted keys
+Settings = dict[str, str]  # by dotted keys, or by the names of `LATE_FLAGS`
 LEARNING_RATE = "schedule.learning_rate"
 
 
@@ -22,6 +24,7 @@ class Grid:
     """Each of `arms` is combined with each combination of `axes`."""
 
     base: str | None = None  # the value of --config
+    bases: dict[str, str | None] = dataclasses.field(default_factory=dict)  # by arm, of a stored plan
     shared: Settings = dataclasses.field(default_factory=dict)
     arms: dict[str, Settings] = dataclasses.field(default_factory=dict)
     baselines: dict[str, str] = dataclasses.field(default_factory=dict)  # by arm, where they are not the first arm
@@ -32,18 +35,18 @@ class Grid:
     validation: Settings = dataclasses.field(default_factory=dict)  # of tuning runs only
 
 
-def read_grid(path: pathlib.Path) -> Grid:
+def read_grid(path: pathlib.Path, base: str | None = None) -> Grid:
     """The grid of a YAML, TOML or JSON file. Raises `ValueError` and `OSError`."""
     if not files.is_config_file(path.name):
         raise ValueError(
             f"FILE must end with one of {', '.join(files.ENDINGS)}, got {path}: a config is --config=FILE."
         )
     content = dict(files.read_nested(path))
-    grid = Grid()
-    if (base := content.pop("base", None)) is not None:
-        grid.base = str(base)
+    grid = Grid(base)
+    if (own_base := content.pop("base", None)) is not None:
+        grid.base = base or str(own_base)
     for name, keys in _mapping(content.pop("arms", {}), f"`arms` of {path}").items():
-        grid.arms[str(name)] = _settings_in(keys, f"the arm `{name}` of {path}")
+        grid.arms[str(name)] = _settings_in(grid, keys, f"the arm `{name}` of {path}")
     origin = f"`grid` of {path}"
     for key, values in files.by_dotted_keys(_mapping(content.pop("grid", {}), origin), origin).items():
         _add_axis(grid, key, values)
@@ -53,15 +56,15 @@ def read_grid(path: pathlib.Path) -> Grid:
         grid.num_tuning_seeds = _count(f"`tuning_seeds` of {path}", content.pop("tuning_seeds"))
     if "tune" in content:
         grid.rates = _rates(f"`tune` of {path}", content.pop("tune"))
-    grid.validation = _settings_in(content.pop("validation", {}), f"`validation` of {path}")
-    grid.shared = _settings_in(content, str(path))
+    grid.validation = _settings_in(grid, content.pop("validation", {}), f"`validation` of {path}")
+    grid.shared = _settings_in(grid, content, str(path))
     return grid
 
 
 def add_flags(grid: Grid, args: argparse.Namespace, base: str | None, overrides: Overrides) -> None:
     """The flags of `sweep`, and those of `train` as `base` and `overrides`. They replace what the file has."""
     grid.base = base or grid.base
-    flag_settings = _settings(overrides)
+    flag_settings = make_settings(overrides)
     for name, settings in grid.arms.items():
         if twice := settings.keys() & flag_settings.keys():
             raise ValueError(f"`{min(twice)}` must be set by a flag or by the arm `{name}`, got both.")
@@ -75,7 +78,7 @@ def add_flags(grid: Grid, args: argparse.Namespace, base: str | None, overrides:
         flag_axes.add(key)
         grid.shared.pop(key, None)
     pairs = (_key_and_text("--validation", word) for word in args.validation or ())
-    grid.validation |= _settings((key, Word(text)) for key, text in pairs)
+    grid.validation |= make_settings((_resolve_name(key, grid.base), Word(text)) for key, text in pairs)
     if args.seeds is not None:
         if "seed" not in flag_axes:
             grid.axes.pop("seed", None)
@@ -98,7 +101,7 @@ def settings_of(flags: Sequence[str]) -> tuple[str | None, Settings]:
     """
     texts = {name: text for name, _, text in (flag.partition("=") for flag in flags)}
     base = texts.pop("--config", None)
-    return base, {_without_prefix(name): text for name, text in texts.items()}
+    return base, {name.removeprefix("--config."): text for name, text in texts.items()}
 
 
 def split_values(text: str) -> list[str]:
@@ -118,9 +121,9 @@ def split_values(text: str) -> list[str]:
 
 
 def _add_axis(grid: Grid, name: str, values: Any) -> str:
-    name = _without_prefix(name)
-    key = SHORT.get(name, name)
-    choices = [_settings([(name, value)]) for value in _listed(f"the grid's `{key}`", values, key in DEFAULTS)]
+    name = _resolve_name(name, grid.base)
+    key = PLAIN_FLAGS[name].keys[0] if name in PLAIN_FLAGS and name not in LATE_FLAGS else name
+    choices = [make_settings([(name, value)]) for value in _listed(f"the grid's `{key}`", values, key in DEFAULTS)]
     texts = [choice[key] for choice in choices]
     if len(set(texts)) < len(texts):
         raise ValueError(f"the grid's `{key}` must list each value once, got {', '.join(texts)}.")
@@ -147,13 +150,14 @@ def _listed(origin: str, values: Any, unquotes: bool = False) -> Sequence[Any]:
     return values
 
 
-def _settings_in(content: Any, origin: str) -> Settings:
-    return _settings(files.by_dotted_keys(_mapping(content, origin), origin).items())
+def _settings_in(grid: Grid, content: Any, origin: str) -> Settings:
+    values = files.by_dotted_keys(_mapping(content, origin), origin)
+    return make_settings((_resolve_name(name, grid.base), value) for name, value in values.items())
 
 
-def _settings(pairs: Iterable[tuple[str, Any]]) -> Settings:
-    spelled = (pair for name, value in pairs for pair in spelled_out(_without_prefix(name), value))
-    return {key: _flag_text(key, value) for key, value in spelled}
+def make_settings(pairs: Iterable[tuple[str, Any]], values: Mapping[str, Any] | None = None) -> Settings:
+    """Convert flags and keys to settings in one canonical spelling. `values` are as for `translate_flags`."""
+    return {key: _flag_text(key, value) for key, value in translate_flags(list(pairs), values)}
 
 
 def _flag_text(key: str, value: Any) -> str:
@@ -174,8 +178,11 @@ def _flag_text(key: str, value: Any) -> str:
     return str(value) if key in DEFAULTS or typed(key, Word(value)) == value else repr(value)
 
 
-def _without_prefix(name: str) -> str:
-    return name.lstrip("-").removeprefix("config.")
+def _resolve_name(name: str, base: str | None) -> str:
+    """Return the plain flag, such as "--lr", or else the config key that a name in a grid means."""
+    name = normalize_key(name.lstrip("-").removeprefix("config."), base)
+    is_flag = name in SHORT or (f"--{name}" in PLAIN_FLAGS and name not in list_config_keys(base))
+    return f"--{name}" if is_flag else name
 
 
 def _key_and_text(flag: str, word: str) -> tuple[str, str]:

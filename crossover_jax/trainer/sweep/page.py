@@ -84,15 +84,20 @@ def _page(
 def _figures(results: Mapping[str, Result], metrics: Sequence[str]) -> list[Figure]:
     """One for each baseline, with as many of the arms that are paired with it as there are colours."""
     series = {
-        name: Series(name, [*result.curves.values()], [*result.kept.values()]) for name, result in results.items()
+        name: Series(name, [*result.curves.values()], [*result.kept.values()], _read_algorithm(result))
+        for name, result in results.items()
     }
-    size = len(comparison.COLOURS) - 1
+    size = comparison.MAX_SERIES - 1
     groups = []
     for baseline in dict.fromkeys(result.arm.baseline for result in results.values()):
         others = [series[name] for name, result in results.items() if result.arm.baseline == baseline != name]
         groups += [[series[baseline], *others[start : start + size]] for start in range(0, max(len(others), 1), size)]
     distinct_metrics = list(dict.fromkeys(metrics))
     return [comparison.draw(group, distinct_metrics) for group in groups if any(each.curves for each in group)]
+
+
+def _read_algorithm(result: Result) -> str | None:
+    return next((result.cells[seed].config().get("algorithm") for seed in result.curves), None)
 
 
 def _as_html(figures: Sequence[Figure], name: str) -> str:

@@ -1,7 +1,6 @@
 """Names the cells whose results may not be those of the commands beside them. It runs none of the user's code."""
 
 import collections
-import json
 import os
 import pathlib
 from collections.abc import Iterator, Sequence
@@ -12,11 +11,11 @@ from crossover_jax.trainer import user_code
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
 from crossover_jax.trainer.configs.values import Word, typed
-from crossover_jax.trainer.files.workdir import CONFIG, ORIGINS
+from crossover_jax.trainer.files.workdir import ORIGINS
 from crossover_jax.trainer.quoting import some_of
 from crossover_jax.trainer.settings.checks import completed
 from crossover_jax.trainer.settings.loading import SHIPPED
-from crossover_jax.trainer.sweep.cells import Cell
+from crossover_jax.trainer.sweep.cells import Cell, read_json
 from crossover_jax.trainer.sweep.grid import settings_of
 from crossover_jax.trainer.sweep.inputs import CODE_KEYS, LIBRARY_FOLDERS, InputRecord, named_inputs
 from crossover_jax.trainer.sweep.plan import Sweep
@@ -49,7 +48,7 @@ def stale_notes(sweep: Sweep) -> list[str]:
                 causes[f"Trained with an earlier {', '.join(keys)} than its command takes today"].append(cell.name)
             if is_unwatched and _reads_users_files(cell):
                 causes[UNWATCHED].append(cell.name)
-        configs = [_stored(cell.workdir / CONFIG) for cell in sweep.final_cells(arm).values() if cell.has_ended()]
+        configs = [cell.config() for cell in sweep.final_cells(arm).values() if cell.has_ended()]
         if keys := [key for key in _varying_keys(configs) if key != "seed"]:
             causes[f"The trainer chose different values of {', '.join(keys)} for the seeds of"].append(arm.name)
     notes = [f"{cause}: {'; '.join(names)}." for cause, names in causes.items()]
@@ -61,7 +60,7 @@ def stale_notes(sweep: Sweep) -> list[str]:
 def differing_keys(workdir: pathlib.Path, flags: Sequence[str]) -> list[str]:
     """The keys that either these flags or those of the stored run set, but not both alike."""
     _, settings = settings_of(flags)
-    origins = _stored(workdir / ORIGINS).get("keys")
+    origins = read_json(workdir / ORIGINS).get("keys")
     if origins is None or any(map(is_old_key, settings)):  # an old key is recorded under other names
         return []
     originals = {key: entry.get("replaced", entry) for key, entry in origins.items() if key in DEFAULTS}
@@ -77,9 +76,9 @@ def differing_keys(workdir: pathlib.Path, flags: Sequence[str]) -> list[str]:
 
 def _outdated_keys(cell: Cell) -> list[str]:
     """Those that the cell has read, and for which a release has given new runs another value since."""
-    stored = _stored(cell.workdir / CONFIG)
+    stored = cell.config()
     values = completed(stored)
-    origins = _stored(cell.workdir / ORIGINS).get("keys", {})
+    origins = read_json(cell.workdir / ORIGINS).get("keys", {})
     keys = [key for key in KEYS.values() if stored and key.for_new_runs is not ABSENT and not key.unmet_readers(values)]
     names = [key.name for key in keys if values[key.name] < key.for_new_runs]
     # The roles of our own models' weights decide the same decay as their names did.
@@ -90,7 +89,7 @@ def _outdated_keys(cell: Cell) -> list[str]:
 
 def _reads_users_files(cell: Cell) -> bool:
     base, _ = settings_of(cell.flags)
-    values = completed(_stored(cell.workdir / CONFIG))
+    values = completed(cell.config())
     has_own_config = base is not None and base.partition(":")[0] not in SHIPPED
     has_code = any(user_code.needs_import(values[key]) for key in CODE_KEYS)
     paths = [source.path for source in named_inputs(None, values)]
@@ -101,10 +100,3 @@ def _varying_keys(records: Sequence[dict[str, Any]]) -> Iterator[str]:
     for key in sorted({key for record in records for key in record}):
         if len({repr(record[key]) for record in records if key in record}) > 1:
             yield key
-
-
-def _stored(path: pathlib.Path) -> dict[str, Any]:
-    try:
-        return json.loads(path.read_text())
-    except (FileNotFoundError, ValueError):
-        return {}

@@ -195,10 +195,10 @@ def test_a_choice_on_the_command_line_leaves_the_keys_of_the_old_choice_behind(g
             "`config.crossover.in_flight` must stay None where `config.algorithm` is 'outer'",
         ),
         (["--config.epochs=3", "--config.steps=None"], ""),
-        (["--num_workers=4"], "error: Unknown command line flag 'num_workers'; write --config.num_workers\n"),
+        (["--clip_norm=4"], "error: Unknown command line flag 'clip_norm'; write --config.clip_norm\n"),
         (
             ["--config.learning_rate=0.1"],
-            "error: unknown key in --config: learning_rate; write --config.schedule.learning_rate\n",
+            "error: unknown key in --config: learning_rate; write schedule.learning_rate, or the flag --lr\n",
         ),
         (
             ["--config.crossover.during", "False"],

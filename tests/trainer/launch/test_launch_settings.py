@@ -12,8 +12,10 @@ from jax._src import compiler
 from jax._src import config as jax_config
 
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.cli.parsing import split_flags
 from crossover_jax.trainer.launch import announcement, files, local
 from crossover_jax.trainer.launch.flags import value_of
+from crossover_jax.trainer.settings.flags import load_flags
 from tests.trainer.launchers import (
     ROOT,
     SUBMITTED,
@@ -84,6 +86,14 @@ def test_config_and_batch_of_a_users_own_run_are_left_to_the_trainer(name, stub)
     assert chosen("--data", "notes", CONFIG="lm", BATCH_SIZE="48") == ["lm", "48", None]
     config, batch_size, _ = chosen("--config.dataset.data_dir=elsewhere")
     assert (config, int(batch_size) % 256) == ("fashion_mnist", 0)
+    words, _ = started(name, stub, "--dataset", "cifar10", "--num-workers=3", "--batch_size", "6", "--data_dir=mine")
+    config = load_flags(*split_flags(words)[:2]).config
+    assert (config.num_workers, config.batch_size, config.dataset.data_dir, config.dataset.augment) == (
+        3,
+        6,
+        "mine",
+        True,
+    )
 
 
 @pytest.mark.parametrize("name", [*ON_GPUS, "jobset.yaml", "indexed_job.yaml"])

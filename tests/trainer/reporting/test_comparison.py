@@ -12,7 +12,9 @@ import pytest
 from scipy import stats
 
 from crossover_jax.__main__ import main
+from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.reporting import comparison, report_page
+from crossover_jax.trainer.reporting.colours import ALGORITHM_COLOURS, COLOURS
 from crossover_jax.trainer.sweep.plan import read_sweep
 
 STEPS = np.arange(1, 21)
@@ -51,7 +53,17 @@ def test_equal_curves_differ_in_marker_and_dashes_and_runs_have_the_same_colours
     group = [series(str(index), [np.linspace(0.5, 0.9, 20)]) for index in range(8)]
     lines = comparison.draw(group, ["accuracy"]).axes[0].lines
     assert len({line.get_marker() for line in lines}) == len({repr(line._unscaled_dash_pattern) for line in lines}) == 8
-    assert re.findall(r"--c\d: (#\w+)", report_page.STYLE.read_text())[:8] == [line.get_color() for line in lines]
+    assert re.findall(r"--c\d: (#\w+)", report_page.document("", []))[:8] == [line.get_color() for line in lines]
+
+
+@pytest.mark.parametrize("names", [["allreduce", "diloco"], ["diloco", "sgp", "allreduce"]], ids=str)
+def test_an_algorithm_has_its_colour_in_any_company(names):
+    group = [series(name, [np.linspace(0.5, 0.9, 20)])._replace(algorithm=name) for name in names]
+    runs = [report_page.Run(name, [], {"algorithm": name}, None) for name in names]
+    expected = [ALGORITHM_COLOURS[name] for name in names]
+    assert [line.get_color() for line in comparison.draw(group, ["accuracy"]).axes[0].lines] == expected
+    assert [COLOURS[index] for index, _ in report_page.with_colours(runs)] == expected
+    assert ALGORITHM_COLOURS.keys() == ALGORITHMS.keys()
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf])

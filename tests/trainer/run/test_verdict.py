@@ -106,7 +106,7 @@ def test_an_average_between_two_valleys_is_named(tmp_path, capsys):
 
     task = trainer.Task(init=lambda _: jnp.zeros(64), loss=loss, train_data=np.ones(1280), eval_data=np.ones(8))
     train(tmp_path, task, num_workers=4, crossover__local_steps=1000)
-    assert re.search("much worse than the workers' own .*--config.crossover.local_steps", warnings_in(capsys)[-1])
+    assert re.search("much worse than the workers' own .*--local_steps", warnings_in(capsys)[-1])
 
 
 @pytest.mark.parametrize("missing", [math.nan, math.inf])
@@ -176,8 +176,8 @@ ACCURACY = LOSS._replace(best="accuracy", chance_loss=math.log(10))
         (LOSS, [-1.0, -3.0, -2.95], None, [-3.0, -3.1], None),
         (ACCURACY, [2.3, 0.3, 0.4], [0.1, 0.92, 0.90], [0.3, 0.1], None),
         (ACCURACY, [0.5, 0.6], [0.8, 0.9], [0.9], None),
-        (LOSS, [2.0, 1.999], None, [2.0], "did not improve.*Raise --config.schedule.learning_rate"),
-        (LOSS, [2.0, 9.0], None, [8.0], "did not improve.*Lower --config.schedule.learning_rate"),
+        (LOSS, [2.0, 1.999], None, [2.0], "did not improve.*Raise --lr"),
+        (LOSS, [2.0, 9.0], None, [8.0], "did not improve.*Lower --lr"),
         (LOSS, [2.0, 2.5], None, [0.1], "did not improve.*another kind"),
         (ACCURACY, [3.5, 2.302], [0.09, 0.11], [2.3], "did not improve.*Guessing gives 2.303. Lower"),
         (ACCURACY, [2.3, 0.3, 0.9], [0.1, 0.9, 0.8], [0.3, 0.01], "overfitted: its held-out accuracy"),

@@ -91,6 +91,28 @@ def test_seeds_are_counted_or_listed(content, flag, seeds, configs, tmp_path):
     assert [c.seed for c in configs(f"a.yaml {flag}")] == seeds
 
 
+def test_plain_flags_are_names_of_a_grid_and_make_the_same_cells_as_keys(configs, tmp_path):
+    configs("--seeds=1 --grid schedule.learning_rate=1,2 --grid batch_size=64 --config.sgd.weight_decay=0")
+    plan = read_sweep(tmp_path / "sweep").plan
+    configs("--seeds=1 --grid lr=1,2 --grid batch-size=64 --weight-decay 0")
+    assert read_sweep(tmp_path / "sweep").plan == plan
+
+
+def test_each_arm_gets_the_options_of_its_algorithm_and_the_recipe_of_its_data(configs):
+    line = "--seeds=1 --grid algorithm=sgp,diloco --grid local_steps=8,9 --grid dataset=cifar10,mnist"
+    arms = [("sgp", 20), ("diloco", 8), ("diloco", 9)]
+    expected = [(*arm, *data) for arm in arms for data in [("cifar10", True), ("mnist", False)]]
+    for cells in (configs(line), configs("")):  # the second from the stored plan
+        assert [(c.algorithm, c.diloco.every, c.dataset.name, c.dataset.augment) for c in cells] == expected
+
+
+def test_a_key_of_the_user_s_own_config_comes_before_the_flag_of_its_name(configs, tmp_path):
+    code = "from crossover_jax.trainer.configs import lm\ndef get_config(): c = lm.get_config(); c.lr = 1.0; return c"
+    (tmp_path / "mine.py").write_text(code)
+    [cell] = configs("--config=mine.py --seeds=1 --grid lr=2")
+    assert (cell.lr, cell.schedule.learning_rate) == (2, 0.016)
+
+
 def test_values_keep_their_commas_and_types(configs):
     cells = configs("--seeds=1 --model=mlp --grid 'model.options.hidden=(8,), (8,8)' --grid clip_norm=None,1e0")
     assert [(c.model.options.hidden, c.clip_norm) for c in cells] == [(h, x) for h in ((8,), (8, 8)) for x in (None, 1)]
@@ -155,6 +177,9 @@ def test_cells_of_edited_code_or_configs_are_not_taken_for_the_new_ones(tmp_path
         ("--grid algorithm", "", "--grid must be a key, ="),
         ("--grid algoritm=sgp", "", "unknown key in --config: algoritm"),
         ("--grid algorithm=sgp,crosover", "", "'crosover'"),
+        ("--grid lr=1,2 --grid schedule.learning_rate=3", "", "set by one flag"),
+        ("--grid segments=2,4 --config.crossover.segments=2", "", "disagree"),
+        ("--grid algorithm=sgp,allreduce --segments=2", "", "`--segments` must be read by some arm"),
         ("--grid steps=1,,2", "", "without empty values"),
         ("--grid steps=10,1e1", "", "each value once"),
         ("--grid steps=1 --grid steps=2", "", "set by one flag"),

@@ -234,6 +234,12 @@ def test_with_early_stopping_the_best_models_are_tuned_and_compared(tmp_path, mo
     assert min(fast) < 1e-6 < min(slow) < slow[-1] < fast[-1]
     row = table(tmp_path / "a")["all"]
     assert (row["tuned_learning_rate"], float(row["loss"])) == ("0.3", min(fast))
+    (cell,) = stored.final_cells(arm).values()
+    assert [line.split()[1] for line in cell.printed_lines() if line.startswith("  crossover-jax")] == [
+        "eval",
+        "report",
+        "export",
+    ]
     assert "seed 0: loss 0.0000" in capsys.readouterr().out
     text = (tmp_path / "a/report.html").read_text()
     assert "kept step" in text

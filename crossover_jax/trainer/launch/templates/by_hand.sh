@@ -41,7 +41,7 @@ settings=(--initialization_timeout=600)
 if ! grep -Eqs "$own_keys" "${config%%:*}"; then  # else a config file names them
   settings+=(--config.dataset.data_dir="$SHARED/data")
   if ! [[ "--config=$config $*" =~ $own_flags ]]; then  # a built-in data set
-    CONFIG="${CONFIG:-fashion_mnist}"
+    [[ " $*" == *" --dataset"* ]] || CONFIG="${CONFIG:-fashion_mnist}"
     WORKERS="${WORKERS:-${#hosts[@]}}"
     BATCH_SIZE="${BATCH_SIZE:-$((32 * ${#hosts[@]} * GPUS))}"
     settings+=(--config.eval_batch_size="$BATCH_SIZE")
@@ -50,6 +50,9 @@ fi
 if [ -n "$CONFIG" ]; then settings+=(--config="$CONFIG"); fi
 if [ -n "$WORKERS" ]; then settings+=(--config.num_workers="$WORKERS"); fi
 if [ -n "$BATCH_SIZE" ]; then settings+=(--config.batch_size="$BATCH_SIZE"); fi
+for key in num_workers batch_size data_dir; do  # your flag overrides only one that is spelt alike
+  [[ " ${*//-/_}" != *" __$key"* ]] || settings=("${settings[@]/#--config*.$key=/--$key=}")
+done
 
 # Overlaps messages with compute: off by default in jaxlib 0.10; 0.12 decides by the kind of GPU.
 export XLA_FLAGS="--xla_gpu_enable_latency_hiding_scheduler=true${XLA_FLAGS:+ $XLA_FLAGS}"  # the last one counts

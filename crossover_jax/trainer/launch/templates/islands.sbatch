@@ -58,12 +58,15 @@ settings=(--config.num_workers="$ISLANDS")
 if ! grep -Eqs "$own_keys" "${config%%:*}"; then  # else a config file names them
   settings+=(--config.dataset.data_dir="$SHARED/data")
   if ! [[ "--config=$config $*" =~ $own_flags ]]; then  # a built-in data set
-    CONFIG="${CONFIG:-fashion_mnist}"
+    [[ " $*" == *" --dataset"* ]] || CONFIG="${CONFIG:-fashion_mnist}"
     BATCH_SIZE="${BATCH_SIZE:-$((256 * ISLANDS))}"
   fi
 fi
 if [ -n "$CONFIG" ]; then settings+=(--config="$CONFIG"); fi
 if [ -n "$BATCH_SIZE" ]; then settings+=(--config.batch_size="$BATCH_SIZE"); fi
+for key in num_workers batch_size data_dir; do  # your flag overrides only one that is spelt alike
+  [[ " ${*//-/_}" != *" __$key"* ]] || settings=("${settings[@]/#--config*.$key=/--$key=}")
+done
 
 # By default the cache keeps only what took a second to compile. With 0, a restarted island compiles nothing.
 export JAX_COMPILATION_CACHE_DIR="${JAX_COMPILATION_CACHE_DIR:-$SHARED/jax-cache}"

@@ -88,7 +88,7 @@ spec:
                       if ! grep -Eqs "$own_keys" "${config%%:*}"; then  # else a config file names them
                         settings+=(--config.dataset.data_dir="$SHARED/data")
                         if ! [[ "--config=$config $*" =~ $own_flags ]]; then  # a built-in data set
-                          CONFIG="${CONFIG:-fashion_mnist}"
+                          [[ " $*" == *" --dataset"* ]] || CONFIG="${CONFIG:-fashion_mnist}"
                           WORKERS="${WORKERS:-$NUM_PROCESSES}"
                           BATCH_SIZE="${BATCH_SIZE:-$((256 * NUM_PROCESSES))}"
                           settings+=(--config.eval_batch_size="$BATCH_SIZE")
@@ -97,6 +97,9 @@ spec:
                       if [ -n "$CONFIG" ]; then settings+=(--config="$CONFIG"); fi
                       if [ -n "$WORKERS" ]; then settings+=(--config.num_workers="$WORKERS"); fi
                       if [ -n "$BATCH_SIZE" ]; then settings+=(--config.batch_size="$BATCH_SIZE"); fi
+                      for key in num_workers batch_size data_dir; do  # your flag overrides only one that is spelt alike
+                        [[ " ${*//-/_}" != *" __$key"* ]] || settings=("${settings[@]/#--config*.$key=/--$key=}")
+                      done
                       exec python -m crossover_jax train \
                         --coordinator=crossover-host-0-0.crossover:8476 \
                         --num_processes="$NUM_PROCESSES" \

@@ -303,12 +303,15 @@ run() {
   if ! grep -Eqs "$own_keys" "${config%%:*}"; then  # else a config file names them
     settings+=(--config.dataset.data_dir="$SHARED/data")
     if ! [[ "--config=$config $*" =~ $own_flags ]]; then  # a built-in data set
-      CONFIG="${CONFIG:-fashion_mnist}"
+      [[ " $*" == *" --dataset"* ]] || CONFIG="${CONFIG:-fashion_mnist}"
       BATCH_SIZE="${BATCH_SIZE:-$((32 * SLICES * HOSTS * 4))}"
       settings+=(--config.eval_batch_size="$BATCH_SIZE")
     fi
   fi
   if [ -n "$BATCH_SIZE" ]; then settings+=(--config.batch_size="$BATCH_SIZE"); fi
+  for key in num_workers batch_size data_dir; do  # your flag overrides only one that is spelt alike
+    [[ " ${*//-/_}" != *" __$key"* ]] || settings=("${settings[@]/#--config*.$key=/--$key=}")
+  done
   local command=(env)
   if [ -n "${REPO:-}" ]; then
     command+=(-C "$REPO")
