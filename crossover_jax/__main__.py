@@ -56,7 +56,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run() -> NoReturn:
-    """`main` as a process. After a failure, no thread that is left, of a library or of a user's task, can hold it."""
+    """Run `main` and exit the process. After a failure, force the exit even if other threads are still running."""
     gc.set_threshold(50_000, 10, 10)  # imports and traces make a million objects, of which few are garbage
     try:
         sys.exit(main())
@@ -70,6 +70,7 @@ def run() -> NoReturn:
 
 
 def _command_named(name: str) -> Command:
+    """Look up a command by its name, or exit with a suggestion."""
     by_name = {command.name: command for command in COMMANDS}
     found = by_name.get(name.replace("_", "-"))
     if found is None:
@@ -80,21 +81,23 @@ def _command_named(name: str) -> Command:
 
 
 def _refused(error: Exception) -> int:
+    """Print an error to stderr and return the exit code 2."""
     print(error, file=sys.stderr)
     return 2
 
 
 def _commands(module: str) -> ModuleType:
-    """A command that imports islands, which `train` does not need."""
+    """Import a command's module on demand, so that `train` does not import the islands."""
     return importlib.import_module(f"crossover_jax.commands.{module}")
 
 
 def _trainer(module: str) -> ModuleType:
+    """Import a module of the trainer on demand."""
     return importlib.import_module(f"crossover_jax.trainer.{module}")
 
 
 def _print_answer(answer: Callable[[argparse.Namespace], str], command: Command, words: list[str]) -> int:
-    """Run a command that returns its text."""
+    """Parse a command's flags, call `answer` with them, and print the text that it returns."""
     args = parse(command, words)
     try:
         print(answer(args))
@@ -118,6 +121,7 @@ def _run_under_absl(module: str, command: Command, words: list[str]) -> int:
 
 
 def _generate(command: Command, words: list[str]) -> int:
+    """Run the command `generate`, if the packages for Hugging Face models are installed."""
     try:
         _trainer("huggingface.hub").require_extra()
     except ValueError as error:
@@ -126,6 +130,7 @@ def _generate(command: Command, words: list[str]) -> int:
 
 
 def _doctor(command: Command, words: list[str]) -> int:
+    """Run the command `doctor`, and return its exit code."""
     try:
         return _commands("doctor").run(parse(command, words), lambda folder: _trainer("resume_check").check(folder))
     except (ValueError, OSError) as error:
@@ -133,6 +138,7 @@ def _doctor(command: Command, words: list[str]) -> int:
 
 
 def _report(args: argparse.Namespace) -> str:
+    """Run the command `report`, and return its output."""
     return _trainer("cli.report").run(args)
 
 

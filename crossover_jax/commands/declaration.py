@@ -37,12 +37,12 @@ class Command(NamedTuple):
 
 
 def switch(name: str, help: str, *, default: bool | None = False, is_rare: bool = False) -> Flag:
-    """A flag without a value."""
+    """Declare a boolean flag that takes no value."""
     return Flag(name, "", help, bool, default, is_rare=is_rare)
 
 
 def path(word: str) -> str:
-    """The type of arguments that name files. Shells leave the `~` of `--out=~/x` as it is; URLs stay whole.
+    """Expand a leading `~` in an argument that names a file, which shells do not do in `--out=~/x`.
 
     >>> path("~/x") == os.path.join(os.path.expanduser("~"), "x"), path("gs://bucket/run")
     (True, 'gs://bucket/run')

@@ -12,6 +12,7 @@ from crossover_jax.islands.network.transport import Tls
 
 
 def run_view(args: argparse.Namespace) -> str:
+    """Ask all islands of a run for their status, and return it as a table or as JSON."""
     if bool(args.keys) == args.plain_text:
         got = "both" if args.keys else "neither"
         raise ValueError(
@@ -29,6 +30,7 @@ def run_view(args: argparse.Namespace) -> str:
 
 
 def run_keys(args: argparse.Namespace) -> str:
+    """Create TLS keys for the named islands, and return a table of the files that each needs."""
     made = keys.make_keys(args.directory, args.names, days=args.days)
     rows = [(name, f"ca.crt, {name}.crt, {name}.key", f"{ends:%Y-%m-%d}") for name, ends in made.items()]
     return as_table(("name", f"needs from {args.directory}", "until"), rows)

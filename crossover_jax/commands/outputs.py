@@ -22,7 +22,7 @@ def stdout_to_stderr() -> Iterator[None]:
 
 
 def writable(flag: str, name: str) -> pathlib.Path:
-    """The path of a file to write, with its folder made. Raises `ValueError` if there can be no such file."""
+    """Create the folder of an output file and return the file's path. Raises `ValueError` if it cannot be made."""
     file = pathlib.Path(name)
     if "://" in name:
         raise ValueError(f"`{flag}` must be a path of this machine, got {name}: write the file here and copy it.")

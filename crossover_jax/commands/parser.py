@@ -12,13 +12,13 @@ from crossover_jax.commands.screens import PROGRAM, screen
 
 
 def refuse(message: str) -> NoReturn:
-    """End the process for a mistake in its command line, with argparse's exit code."""
+    """Print an error about the command line, and exit with argparse's code 2."""
     print(message, file=sys.stderr)
     sys.exit(2)
 
 
 def parse(command: Command, words: Sequence[str], fail: Callable[[str], NoReturn] = refuse) -> argparse.Namespace:
-    """The values of the command's flags. Ends the process after `--help`, and gives a mistake to `fail` as one line."""
+    """Parse a command's arguments. Exits after `--help`, and passes any error to `fail` as one line."""
     exit_after_help(command, words)
     parser = _Parser(command, fail)
     for flag in command.flags:
@@ -48,7 +48,7 @@ def exit_after_help(command: Command, words: Sequence[str]) -> None:
 
 
 def respelled(words: Sequence[str], names: Iterable[str]) -> list[str]:
-    """The words, with each flag spelt as in `names`, whether it was written with hyphens or with underscores.
+    """Rewrite each flag to its spelling in `names`, whether it was typed with hyphens or with underscores.
 
     >>> respelled(["--plain-text", "--pool_size=a_b", "--config.num-workers=2"], ["--plain_text", "--pool-size"])
     ['--plain_text', '--pool-size=a_b', '--config.num-workers=2']
@@ -72,7 +72,7 @@ def require(flag: str, value: float | None, holds: bool, requirement: str) -> No
 
 
 class _Parser(argparse.ArgumentParser):
-    """Reports a mistake in one line."""
+    """An argument parser that reports an error in one line, without the usage."""
 
     def __init__(self, command: Command, fail: Callable[[str], NoReturn]) -> None:
         super().__init__(prog=f"{PROGRAM} {command.name}", add_help=False)
@@ -83,6 +83,7 @@ class _Parser(argparse.ArgumentParser):
 
 
 def _options(flag: Flag) -> dict[str, Any]:
+    """Return the keyword arguments of argparse's `add_argument` for a flag."""
     if flag.type is bool:
         return {"action": "store_true"}
     options = {"metavar": flag.metavar, "type": flag.type, "choices": flag.choices, "nargs": flag.nargs}
@@ -95,6 +96,7 @@ def _options(flag: Flag) -> dict[str, Any]:
 
 
 def _before_separator(words: Sequence[str]) -> list[str]:
+    """Return the arguments before `--`."""
     return list(itertools.takewhile(lambda word: word != "--", words))
 
 

@@ -10,7 +10,7 @@ WIDTH = 100
 
 
 def overview(commands: Iterable[Command]) -> str:
-    """The help of the whole program."""
+    """Format the help of the whole program, which lists its commands."""
     return f"""\
 usage: {PROGRAM} COMMAND [FLAGS]
 
@@ -29,7 +29,7 @@ examples:
 
 
 def screen(command: Command, *, is_full: bool = False) -> str:
-    """The help of one command. Rare flags are only named, unless it `is_full`."""
+    """Format the help of one command. Rare flags are only named, unless it `is_full`."""
     explained = [flag for flag in command.flags if is_full or not flag.is_rare]
     named = [flag.name for flag in command.flags if flag not in explained]
     parts = [_usage(command), *map(_filled, command.about.split("\n\n"))]
@@ -43,6 +43,7 @@ def screen(command: Command, *, is_full: bool = False) -> str:
 
 
 def _usage(command: Command) -> str:
+    """Format the usage line of a command."""
     words = [PROGRAM, command.name]
     words += [_with_value(flag) for flag in command.flags if flag.is_positional or flag.required]
     if any(not flag.is_positional and not flag.required for flag in command.flags):
@@ -53,6 +54,7 @@ def _usage(command: Command) -> str:
 
 
 def _with_value(flag: Flag) -> str:
+    """Format a flag with the placeholder of its value, as in `--lr RATE`."""
     value = flag.metavar
     if flag.nargs in ("*", "+"):
         value += " ..."
@@ -64,6 +66,7 @@ def _with_value(flag: Flag) -> str:
 
 
 def _explanation(flag: Flag) -> str:
+    """Return a flag's help text, followed by its default."""
     if flag.type is bool or flag.default is None or flag.default == ():
         return flag.help
     if isinstance(flag.default, float):
@@ -72,11 +75,13 @@ def _explanation(flag: Flag) -> str:
 
 
 def _columns(rows: Sequence[tuple[str, str]]) -> str:
+    """Format pairs of strings as two aligned columns."""
     width = max(len(left) for left, _ in rows)
     return "\n".join(_filled(right, f"  {left:<{width}}  ") for left, right in rows)
 
 
 def _filled(text: str, beginning: str = "") -> str:
+    """Wrap text to the screen's width, with a hanging indent below `beginning`."""
     indent = " " * len(beginning)
     text = " ".join(text.split())
     return textwrap.fill(text, WIDTH, initial_indent=beginning, subsequent_indent=indent, break_on_hyphens=False)

@@ -35,14 +35,14 @@ def set_old_keys(config: configs.WithOldKeys, words: Mapping[str, str]) -> None:
 
 
 def tell_todays_flags(before: Mapping[str, object], config: ml_collections.ConfigDict) -> None:
-    """Say which of today's flags do what the old ones did, which turned the values `before` into `config`."""
+    """Warn about config keys of version 0.1, and print the current flags that have the same effect."""
     changed = [f"--config.{key}={value}" for key, value in configs.flat(config).items() if before.get(key) != value]
     advice = f"write {' '.join(changed)}" if changed else "they change nothing here"
     print(f"WARNING: the command line has config keys of version 0.1: {advice}", file=sys.stderr)
 
 
 def todays_changes(allowed: Sequence[str], *, resizes_old_config: bool) -> list[str]:
-    """`--allow_config_change` in today's keys."""
+    """Translate the keys of `--allow_config_change` from version 0.1 to their current names."""
     keys = config_keys.todays_keys(allowed)
     if resizes_old_config:  # it followed the number of workers, and translation wrote it down
         keys.append("crossover.pool_size")

@@ -21,7 +21,7 @@ class _PathParser(flags.ArgumentParser):
 
 
 def define(flag: Flag) -> flags.FlagHolder[Any]:
-    """The absl flag of a declaration."""
+    """Register a declared flag with absl, and return its holder."""
     name = flag.name.removeprefix("--")
     if flag.choices is not None:
         return flags.DEFINE_enum(name, flag.default, flag.choices, flag.help)
@@ -53,7 +53,7 @@ HEARTBEAT_TIMEOUT = define(training.HEARTBEAT_TIMEOUT)
 
 
 def parse_flags(argv: Sequence[str], command: Command | None = None) -> list[str]:
-    """The parser for `absl.app.run`: takes hyphens for underscores, and reports a mistake in one line."""
+    """Parse the command line for `absl.app.run`, taking hyphens for underscores. Exits with one line on errors."""
     program, *words = argv
     for candidate in (training.TRAIN, training.ISLAND, training.PREFLIGHT):
         if pathlib.Path(program).stem == candidate.name:  # started as a module or by its path
@@ -69,7 +69,10 @@ def parse_flags(argv: Sequence[str], command: Command | None = None) -> list[str
 
 
 def _without_effect(command: Command | None) -> Iterator[tuple[str, str]]:
-    """All commands that take a config accept the flags of `train`, so that one list of flags serves them all."""
+    """Yield each given flag that this command ignores, with the reason.
+
+    All commands that take a config accept the flags of `train`, so that one list of flags serves them all.
+    """
     for flag in training.TRAIN.flags:
         name = flag.name.removeprefix("--")
         is_present = name in flags.FLAGS and flags.FLAGS[name].present and name != "verbosity"

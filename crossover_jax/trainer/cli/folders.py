@@ -16,7 +16,7 @@ from crossover_jax.trainer.run import MISTAKES
 
 
 def missing_folders(workdir: str | os.PathLike) -> list[pathlib.Path]:
-    """The folder and those above it that a run would create, from the inside out. Empty for a bucket."""
+    """List the workdir and its parents that do not exist yet, innermost first. Empty for a bucket."""
     if is_bucket(run_path("workdir", workdir)):
         return []
     path = pathlib.Path(workdir)
@@ -25,7 +25,10 @@ def missing_folders(workdir: str | os.PathLike) -> list[pathlib.Path]:
 
 @contextlib.contextmanager
 def removed_if_refused(new_folders: list[pathlib.Path]) -> Iterator[None]:
-    """After a mistake, remove the `missing_folders` of a run. Several processes keep it: their logs tell who failed."""
+    """Remove a run's newly created folders if the block raises a user error.
+
+    A run of several processes keeps them, because its logs tell which process failed.
+    """
     try:
         yield
     except MISTAKES:
@@ -36,6 +39,7 @@ def removed_if_refused(new_folders: list[pathlib.Path]) -> Iterator[None]:
 
 
 def _remove(workdir: pathlib.Path, *parents: pathlib.Path) -> None:
+    """Delete a workdir and its empty parents, unless a run has begun in it."""
     with open(workdir / LOCK, "a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         if (workdir / CONFIG).exists():  # the run has begun

@@ -11,7 +11,7 @@ SHEET = flags.define(inspection.SHEET)
 
 
 def main(argv: list[str]) -> None:
-    """`crossover-jax inspect`, once the flags are parsed."""
+    """Run `crossover-jax inspect` with the parsed flags."""
     del argv
     with as_command():
         processes.share_accelerator()

@@ -20,7 +20,7 @@ from crossover_jax.trainer.run import as_command
 
 
 def settings_of_flags() -> Settings:
-    """Raises `ValueError` for flags that are missing or do not fit together."""
+    """Build an island's settings from the flags. Raises `ValueError` for missing or conflicting flags."""
     if flags.RESUME_WORKERS.present:
         raise ValueError(
             "`--resume_workers` must be left out for an island, which is one worker: for another number of islands, "
@@ -50,7 +50,7 @@ def settings_of_flags() -> Settings:
 def main(
     argv: list[str], *, on_step: StepHook | None = None, transport: Callable[[Settings], Transport] | None = None
 ) -> None:
-    """`crossover-jax island`, once the flags are parsed. `transport` makes what replaces TCP."""
+    """Run `crossover-jax island` with the parsed flags. `transport` makes a replacement for TCP."""
     del argv
     # The training loop and the network thread share one interpreter. By default, a thread that waits for it asks every
     # 5 ms, which would be a twelfth of a step of 60 ms.

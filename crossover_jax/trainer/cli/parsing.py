@@ -28,7 +28,7 @@ _chosen = DEFAULT_CONFIG.stem
 
 
 def parse_flags(argv: Sequence[str]) -> list[str]:
-    """absl's parser, except that a mistake is reported in one line. A misspelt key gets a suggestion."""
+    """Parse absl's flags and load the config. Exits with a one-line error, and a suggestion, on a mistake."""
     global _chosen
     try:
         words = flags.FLAGS.read_flags_from_files(argv[1:])
@@ -62,12 +62,12 @@ def _find_allowed_key(name: str, source: str | None, config: Any) -> str:
 
 
 def config_name() -> str:
-    """The name of the config that `parse_flags` read: a shipped one's, or its file's without folder and ending."""
+    """Return the name of the config that `parse_flags` loaded, without folder and file extension."""
     return _chosen
 
 
 def split_flags(words: Sequence[str]) -> tuple[str | None, Overrides, list[str]]:
-    """The value of `--config`, its overrides, and all other words.
+    """Split a command line into the value of `--config`, the overrides of config keys, and all other words.
 
     >>> split_flags(["--config", "lm", "--seed", "1", "--noconfig.sgd.nesterov", "--profile"])
     ('lm', [('--seed', '1'), ('sgd.nesterov', 'false')], ['--profile'])

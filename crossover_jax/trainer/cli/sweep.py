@@ -33,7 +33,10 @@ SLURM_ARRAY_TASKS = 1000
 
 
 def main(words: Sequence[str]) -> int:
-    """Returns 0 if all cells have a result, 1 if some have failed, and 2 for a mistake in the command."""
+    """Run `crossover-jax sweep`.
+
+    Returns 0 if all cells have a result, 1 if some have failed, and 2 for a mistake in the command.
+    """
     processes.take_cpu()  # the accelerators are for the cells
     try:
         base, overrides, others = split_flags(words)
@@ -54,7 +57,7 @@ def main(words: Sequence[str]) -> int:
 
 
 def _grid(args: argparse.Namespace, base: str | None, overrides: Overrides, workdir: pathlib.Path | None) -> Grid:
-    """A command that says nothing of the arms has those of the sweep in its --workdir."""
+    """Build the sweep's grid from its file and flags, or from the plan in --workdir if they name no arms."""
     has_arms = args.file is not None or args.grid or base is not None or overrides
     if has_arms or workdir is None or not (workdir / PLAN).exists():
         grid = Grid() if args.file is None else read_grid(local_path("FILE", args.file), base)
@@ -73,13 +76,17 @@ def _grid(args: argparse.Namespace, base: str | None, overrides: Overrides, work
 
 
 def _stored_sweep(workdir: pathlib.Path) -> Sweep | None:
+    """Read the sweep in a folder, or return None if its plan is missing or damaged."""
     with contextlib.suppress(ValueError, FileNotFoundError):  # a damaged plan is written again
         return read_sweep(workdir)
     return None
 
 
 def _print_commands(sweep: Sweep) -> int:
-    """Results that the report shows stay there until the printed cells can replace them."""
+    """Store the plan, and print the `train` command of each run that has no result yet.
+
+    Results that the report shows stay there until the printed cells can replace them.
+    """
     cells = sweep.missing_cells()
     stored = _stored_sweep(sweep.workdir)
     if stored is None or stored.result_folders() <= sweep.result_folders():
@@ -96,6 +103,7 @@ def _print_commands(sweep: Sweep) -> int:
 
 
 def _warn_of_replaced_arms(stored: Sweep, sweep: Sweep) -> None:
+    """Warn if the folder has trained arms that the new plan leaves out of the report."""
     folders = {arm.folder for arm in sweep.plan.arms}
     arms = [arm for arm in stored.plan.arms if arm.folder not in folders and any(map(Cell.status, stored.cells(arm)))]
     if arms:
@@ -112,6 +120,7 @@ def _warn(message: str) -> None:
 
 
 def _train(sweep: Sweep, num_jobs: int | None) -> int:
+    """Train the sweep's missing runs, write its report, and return the exit code."""
     is_simulated = all(arm.is_simulated for arm in sweep.plan.arms)
     slots = slots_of_machine(num_jobs, is_simulated=is_simulated) if sweep.missing_cells() else []
     if (stored := _stored_sweep(sweep.workdir)) is not None:

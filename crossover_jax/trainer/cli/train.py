@@ -26,7 +26,7 @@ from crossover_jax.trainer.train import train
 
 
 def new_workdir(name: str) -> pathlib.Path:
-    """A new folder under runs/, by the name of the config and the time. All processes get that of the first."""
+    """Create a folder under runs/, named after the config and the time. All processes get the same one."""
     stamp = int(time.strftime("%Y%m%d")), int(time.strftime("%H%M%S"))
     number = 1
     while processes.is_first():
@@ -40,12 +40,13 @@ def new_workdir(name: str) -> pathlib.Path:
 
 
 def _numbered(name: str, day: int, second: int, number: int) -> pathlib.Path:
+    """Return the path runs/NAME-DATE-TIME, with a suffix for any `number` above 1."""
     suffix = f"-{number}" if number > 1 else ""
     return pathlib.Path("runs") / f"{name}-{day}-{second:06d}{suffix}"
 
 
 def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
-    """`crossover-jax train`, once the flags are parsed."""
+    """Run `crossover-jax train` with the parsed flags."""
     del argv
     config = flags.CONFIG.value
     can_resume = config.checkpoint.every is not None  # otherwise no launcher may start it again

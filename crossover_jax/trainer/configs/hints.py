@@ -30,7 +30,9 @@ def require_known(key: str, name: str, names: Iterable[str]) -> None:
 
 
 def key_advice(word: str, keys: Iterable[str] = ()) -> str:
-    """The end of an error about the unknown flag or key `word`. `keys` are those of which it may be a misspelling.
+    """Suggest what to write instead of the unknown flag or key `word`, as the end of an error message.
+
+    `keys` are those of which it may be a misspelling.
 
     >>> key_advice("lr"), key_advice("clip_norm")
     ('; write schedule.learning_rate, or the flag --lr', '; write --config.clip_norm')

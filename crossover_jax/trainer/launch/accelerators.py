@@ -13,7 +13,7 @@ JAX_FRACTION = 0.75
 
 
 def divide(islands: int, environment: Mapping[str, str]) -> list[dict[str, str]]:
-    """The variables that give each island its part. Raises `ValueError` if there are too few TPU chips."""
+    """Return the environment variables that give each island its GPUs or TPU chip. Raises `ValueError`."""
     if islands == 1 or environment.get("JAX_PLATFORMS") == "cpu":
         return [{}] * islands
     if gpus := _visible(environment.get("CUDA_VISIBLE_DEVICES"), GPUS):
@@ -36,11 +36,13 @@ def divide(islands: int, environment: Mapping[str, str]) -> list[dict[str, str]]
 
 
 def _warn_of_idle(num_used: int, num_devices: int, kind: str, remedy: str) -> None:
+    """Warn if the islands leave some of the host's accelerators unused."""
     if num_used < num_devices:
         say(f"WARNING: the islands use only {num_used} of this host's {num_devices} {kind}: {remedy}")
 
 
 def _visible(listed: str | None, device_files: Sequence[str]) -> list[str]:
+    """List the device IDs in a value such as CUDA_VISIBLE_DEVICES's, or all of the host's if it is unset."""
     if listed is None:
         return [str(index) for index in range(max(len(glob.glob(pattern)) for pattern in device_files))]
     return [name for name in map(str.strip, listed.split(",")) if name not in ("", "-1")]

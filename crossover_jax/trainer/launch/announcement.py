@@ -11,7 +11,7 @@ ACCELERATORS = ("/dev/accel*", "/dev/vfio/[0-9]*", "/dev/nvidia[0-9]*", "/dev/kf
 
 
 def announcement(job: Job, islands: int) -> list[str]:
-    """The lines about `job`, or about so many `islands` like it."""
+    """Return the lines that tell how many processes and CPU devices the launcher is about to start."""
     started = f"{counted(job.processes, 'process')} with {counted(job.devices, 'virtual CPU device')} each"
     if islands:
         started = f"{counted(islands, 'island')} of {started}"

@@ -10,7 +10,7 @@ PREEMPTED = 75  # as in trainer/processes/preemption.py, which the launcher need
 
 
 def to_blame(failed: Mapping[int, int]) -> dict[int, int]:
-    """Of processes that failed at once, those whose failure was not caused by the others.
+    """Select, of processes that failed together, those whose failure was not caused by the others.
 
     A process that loses a peer ends with an error or aborts; JAX aborts when its coordinator is gone.
 
@@ -26,7 +26,7 @@ def to_blame(failed: Mapping[int, int]) -> dict[int, int]:
 
 
 def code_of(blamed: Mapping[int, int]) -> int:
-    """The return code of a job: that of the first process to blame, else 0."""
+    """Return a job's return code: that of the first process that caused its failure, else 0."""
     return next(iter(blamed.values()), 0)
 
 
@@ -52,7 +52,7 @@ def is_transient(code: int) -> bool:
 
 
 def how_it_ended(code: int) -> str:
-    """The end of a sentence about one process or island.
+    """Describe a return code in words, such as "was killed by SIGKILL".
 
     >>> how_it_ended(-9), how_it_ended(75), how_it_ended(1)
     ('was killed by SIGKILL', 'was preempted', 'ended with 1')
@@ -65,7 +65,7 @@ def how_it_ended(code: int) -> str:
 
 
 def described(blamed: Mapping[int, int]) -> str:
-    """Which processes of a job failed, and how.
+    """Describe in a sentence which processes of a job failed, and how.
 
     >>> described({1: -9, 2: -9})
     'processes 1, 2 were killed by SIGKILL'

@@ -8,7 +8,7 @@ TEMPLATES = pathlib.Path(__file__).parent / "templates"
 
 
 def available() -> list[str]:
-    """The names of all launch files."""
+    """List the names of all shipped launch files."""
     return sorted(path.name for path in TEMPLATES.iterdir() if path.is_file())
 
 
@@ -46,12 +46,13 @@ def write(directory: str | os.PathLike[str], names: Iterable[str] | None = None)
 
 
 def _holds_something_else(path: pathlib.Path, content: bytes) -> bool:
+    """Return whether a path exists and is not a file with this content."""
     if not os.path.lexists(path):
         return False
     return not path.is_file() or path.read_bytes() != content
 
 
 def _make_executable(path: pathlib.Path) -> None:
-    """Whoever may read the file may run it."""
+    """Give the permission to execute a file to all who may read it."""
     mode = path.stat().st_mode
     path.chmod(mode | (mode & 0o444) >> 2)

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 
 def name_of(word: str) -> str | None:
-    """The name of the flag that a word of a command line sets; None for a value.
+    """Return the name of the flag in a command-line argument, or None if the argument is a value.
 
     >>> name_of("--resume-workers=average"), name_of("-config.seed"), name_of("runs/a")
     ('resume_workers', 'config.seed', None)
@@ -16,7 +16,7 @@ def name_of(word: str) -> str | None:
 
 
 def value_of(flags: Sequence[str], name: str) -> str | None:
-    """The last value of a flag, also from a `--flagfile`; None if it is not set.
+    """Return the last value of a flag, also from a `--flagfile`, or None if it is not set.
 
     >>> value_of(["--workdir=runs/a", "--keys", "runs/keys"], "keys")
     'runs/keys'
@@ -30,7 +30,7 @@ def value_of(flags: Sequence[str], name: str) -> str | None:
 
 
 def is_island(flags: Sequence[str]) -> bool:
-    """Whether the flags say who an island's peers are.
+    """Return whether the flags are those of the command `island`: --roster, --join or --found.
 
     >>> is_island(["--found", "--name=a"]), is_island(["--config=lm"])
     (True, False)
@@ -39,7 +39,7 @@ def is_island(flags: Sequence[str]) -> bool:
 
 
 def replaced(flags: Sequence[str], new: Mapping[str, str]) -> list[str]:
-    """The flags, with the values in `new` replacing those of the same name.
+    """Return the flags with the values in `new` replacing those of the same name.
 
     >>> replaced(["--workdir=runs/a", "--config.num_workers", "8"], {"config.num_workers": "6"})
     ['--workdir=runs/a', '--config.num_workers=6']
@@ -55,13 +55,13 @@ def replaced(flags: Sequence[str], new: Mapping[str, str]) -> list[str]:
 
 
 def _value(word: str, rest: Iterator[str]) -> str | None:
-    """What stands behind "=" in a flag's word, or else the next word, which is taken from `rest`."""
+    """Return a flag's value: the text after "=", or else the next argument, which is consumed from `rest`."""
     _, equals, value = word.partition("=")
     return value if equals else next(rest, None)
 
 
 def _with_flagfiles(flags: Sequence[str], opened: Sequence[pathlib.Path] = ()) -> Iterator[str]:
-    """The words, with the lines of each of absl's flag files in its place."""
+    """Yield the arguments, with each of absl's `--flagfile`s replaced by its lines."""
     words = iter(flags)
     for word in words:
         if name_of(word) != "flagfile":

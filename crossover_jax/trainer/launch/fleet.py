@@ -22,7 +22,10 @@ def keep_running(
     grace: float,
     group_type: type[ProcessGroup] = ProcessGroup,
 ) -> int:
-    """`start(index, name, group)` each island; returns the exit code of the first that stayed away, else 0."""
+    """Start islands, restart those that are killed, and return the exit code of the first lasting failure.
+
+    `start(index, name, group)` starts the processes of one island.
+    """
     names = list(itertools.islice(island_names(), islands))
     alive: dict[str, ProcessGroup] = {}
     restarted: collections.Counter[str] = collections.Counter()
@@ -31,6 +34,7 @@ def keep_running(
     with Terminations() as terminations, contextlib.ExitStack() as groups:
 
         def begin(name: str) -> None:
+            """Start an island in a new process group."""
             alive[name] = groups.enter_context(group_type())
             start(names.index(name), name, alive[name])
 
@@ -61,7 +65,7 @@ def keep_running(
 
 
 def island_names() -> Iterator[str]:
-    """Names that are valid in a certificate: a, b, ..., z, aa, ...
+    """Yield the names a, b, ..., z, aa, ..., which are valid in a certificate.
 
     >>> list(itertools.islice(island_names(), 28))[-3:]
     ['z', 'aa', 'ab']

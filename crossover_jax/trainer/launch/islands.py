@@ -13,7 +13,7 @@ from crossover_jax.trainer.launch.supervisor import ProcessGroup
 
 
 def run_islands(job: Job, islands: int, *, restarts: int, grace: float) -> int:
-    """Run islands like `job` until all have ended; returns the exit code of the first that stayed away, else 0."""
+    """Run copies of `job` as islands until all end, and return the exit code of the first lasting failure."""
     workdir = _workdir(job.flags)
     if URL.match(workdir) and value_of(job.flags, "roster") is None:
         say(f"the islands find each other in {default_roster(workdir)}")
@@ -26,7 +26,7 @@ def run_islands(job: Job, islands: int, *, restarts: int, grace: float) -> int:
 
 
 def island_flags(flags: Sequence[str], name: str, islands: int) -> list[str]:
-    """The flags of one island, with its own folder below `--workdir`. Keeps a roster, keys and a number of workers.
+    """Return the flags of one island, with its name, its folder, and defaults for roster, keys and workers.
 
     >>> island_flags(["--workdir=gs://bucket/run", "--roster=here"], "b", islands=2)
     ['--roster=here', '--workdir=gs://bucket/run/b', '--name=b', '--config.num_workers=2', '--plain_text']
@@ -43,7 +43,7 @@ def island_flags(flags: Sequence[str], name: str, islands: int) -> list[str]:
 
 
 def default_roster(workdir: str) -> str:
-    """The roster's folder: beside the islands' own or, if those are in a bucket, on this machine.
+    """Return the folder in which islands find each other: in the workdir, or locally if that is a bucket.
 
     In a bucket no island could found the run. The roster knows whether the run has begun or ended, so the same URL
     gives the same folder at every launch.
@@ -60,6 +60,7 @@ def default_roster(workdir: str) -> str:
 
 
 def _workdir(flags: Sequence[str]) -> str:
+    """Return the value of --workdir, with `~` expanded."""
     workdir = value_of(flags, "workdir")
     assert workdir is not None
     return os.path.expanduser(workdir)

@@ -14,7 +14,7 @@ PROGRAM = (sys.executable, "-P", "-m", "crossover_jax")
 
 
 class Job(NamedTuple):
-    """What is started. `program` is followed by `train`, or by `island` if the flags are an island's, and the flags."""
+    """The flags and size of a training job. `program` is followed by `train` or `island`, and the flags."""
 
     flags: Sequence[str]
     processes: int
@@ -34,7 +34,7 @@ class Job(NamedTuple):
 def command(
     flags: Sequence[str], port: int, num_processes: int, process_id: int, *, program: Sequence[str] = PROGRAM
 ) -> list[str]:
-    """The command line of one process. A single one joins nobody, not even the other tasks of Slurm."""
+    """Build the command line of one process of a job. A single one joins nobody, not even other Slurm tasks."""
     loop = "island" if is_island(flags) else "train"
     if num_processes == 1:
         return [*program, loop, *flags, "--distributed=no"]
@@ -43,7 +43,7 @@ def command(
 
 
 def environment(devices: int) -> dict[str, str]:
-    """The variables of a process with so many CPU devices, which finds modules where this process finds them."""
+    """Return the environment of a child process with so many CPU devices and this process's import path."""
     # Of all places, only the first depends on how Python was started: it is the clone, if that is not installed.
     places = [os.path.abspath(sys.path[0])]
     if os.environ.get("PYTHONPATH"):

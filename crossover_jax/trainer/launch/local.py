@@ -85,7 +85,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 
 @contextlib.contextmanager
 def _with_workdir(job: Job, islands: int) -> Iterator[Job]:
-    """The job with a folder that stays the same at each start. Left to itself, `train` would take a new one."""
+    """Give the job a --workdir if it has none, so that a restart resumes it and does not begin a new run."""
     is_one_island = not islands and is_island(job.flags)  # which takes a folder by its name
     if is_one_island or value_of(job.flags, "workdir") is not None:
         yield job
@@ -103,6 +103,7 @@ def _with_workdir(job: Job, islands: int) -> Iterator[Job]:
 
 
 def _new_roster() -> str:
+    """Create and announce a folder in which the islands find each other."""
     try:
         roster = _new_folder()
     except OSError as error:
@@ -112,6 +113,7 @@ def _new_roster() -> str:
 
 
 def _new_folder() -> pathlib.Path:
+    """Create a folder runs/launch-DATE-TIME that no other launch uses."""
     pathlib.Path("runs").mkdir(exist_ok=True)
     name = time.strftime("launch-%Y%m%d-%H%M%S")
     folder = pathlib.Path("runs", name)

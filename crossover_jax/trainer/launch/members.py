@@ -16,7 +16,10 @@ from crossover_jax.trainer.launch.supervisor import ProcessGroup
 def run_members(
     command: Sequence[str], islands: int, roster: str, *, devices: int | None, restarts: int, grace: float
 ) -> int:
-    """Returns the exit code. With a number of `devices`, each island has so many on the CPU; else its accelerators."""
+    """Run a user's command once for each island, with restarts, and return the exit code.
+
+    With a number of `devices`, each island has so many on the CPU. Otherwise it gets a share of the accelerators.
+    """
     shared = {**os.environ, f"{PREFIX}ROSTER": roster, f"{PREFIX}COUNT": str(islands)}
     if not os.environ.get(f"{PREFIX}KEYS"):
         shared[f"{PREFIX}PLAIN_TEXT"] = "1"
@@ -36,7 +39,7 @@ def run_members(
 
 
 def check_command(command: Sequence[str], islands: int, processes: int | None) -> None:
-    """End the process for a command that cannot be run so."""
+    """Exit with an error if the user's command behind `--` cannot be launched as islands."""
     if not islands:
         refuse(f"error: a command behind -- needs --islands, got {command[0]!r}; flags of `train` begin with --.")
     if (processes or 1) > 1:

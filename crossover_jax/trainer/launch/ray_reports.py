@@ -21,7 +21,7 @@ DELIVERY_SECONDS = 30  # for which a worker that fails waits for Ray to take its
 
 
 class Reporter:
-    """The hooks of `train`, which calls them on all workers alike. `folder` is the workdir's name in Ray's run."""
+    """Hooks of `train` that report metrics and checkpoints to Ray. `folder` is the workdir's name in Ray's run."""
 
     def __init__(self, folder: str, on_step: StepHook | None):
         import ray.train
@@ -39,6 +39,7 @@ class Reporter:
         self._looked_at = self._reported_at = time.monotonic()
 
     def on_step(self, step: Step) -> object:
+        """Call the user's hook, report to Ray now and then, and ask for a checkpoint before a preemption."""
         if self._users_hook is not None:
             self._users_hook(step)
         self._steps_since_look += 1
@@ -52,12 +53,14 @@ class Reporter:
         return SAVE
 
     def on_metrics(self, record: Row) -> None:
+        """Keep a record of metrics, and report it to Ray at once if it has an evaluation."""
         self.records.append(record)
         self._unreported = record
         if "eval/mean/loss" in record:
             self.flush()
 
     def on_checkpoint(self, step: int, _: RunPath) -> None:
+        """Report a saved checkpoint to Ray, with the latest metrics up to its step."""
         self.has_saved = True
         record = next((record for record in reversed(self.records) if record["step"] <= step), {})
         self._report(record | {"checkpoint_step": step}, self._checkpoint)
@@ -69,20 +72,20 @@ class Reporter:
             self._unreported = None
 
     def wait_for_delivery(self) -> None:
-        """Call this before raising an error, at which Ray drops the reports that it has not yet taken."""
+        """Wait until Ray has received all reports, since it drops the rest when a worker raises."""
         import ray.train
 
         ray.train.get_all_reported_checkpoints(timeout_s=DELIVERY_SECONDS)
 
     def look_for_notice(self) -> bool:
-        """Whether a node of this run is about to be taken away."""
+        """Ask Ray whether a node of this run is about to be preempted."""
         import ray.train
 
         self.has_notice = ray.train.get_preemption_info() is not None
         return self.has_notice
 
     def _plan_next_look(self) -> bool:
-        """Take from process 0 the number of steps until then. Returns whether a report is due by its clock."""
+        """Agree on the steps until the next check for preemption, and return whether a report is due."""
         import ray.train.collective
 
         now = time.monotonic()
@@ -96,6 +99,7 @@ class Reporter:
         return is_report_due
 
     def _report(self, metrics: Row, checkpoint: "Checkpoint | None" = None) -> None:
+        """Send metrics and an optional checkpoint to Ray, without blocking."""
         import ray.train
 
         # Only in this mode does a report wait for Ray in another thread. Nothing is to be uploaded, or deleted.

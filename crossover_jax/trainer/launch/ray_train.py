@@ -39,7 +39,7 @@ def ray_trainer(
     on_step: StepHook | None = None,
     should_stop: Callable[[], bool] | None = None,
 ) -> "JaxTrainer":
-    """A `JaxTrainer` whose `fit()` calls `train` on each of Ray's workers. It needs the extra `ray`.
+    """Build a `JaxTrainer` whose `fit()` calls `train` on each of Ray's workers. It needs the extra `ray`.
 
     Ray gets each evaluation, the newest record of metrics every few seconds, and after each save a checkpoint with its
     `checkpoint_step`. That checkpoint is the whole workdir, STORAGE_PATH/NAME/workdir, which `export` takes and whose
@@ -92,6 +92,7 @@ def ray_trainer(
 
 
 def _workdir_of(run_config: "RunConfig") -> RunPath:
+    """Return the workdir inside the storage of Ray's run. Raises `ValueError` for unsupported settings."""
     retention = run_config.checkpoint_config
     if retention.num_to_keep is not None or retention.checkpoint_score_attribute is not None:
         raise ValueError(
@@ -108,7 +109,10 @@ def _workdir_of(run_config: "RunConfig") -> RunPath:
 
 
 def _join_on_cpus() -> None:
-    """Ray joins JAX's processes only on GPUs and TPUs. A single one joins too, so that JAX tells it of SIGTERM."""
+    """Initialize distributed JAX among Ray's CPU workers.
+
+    Ray joins JAX's processes only on GPUs and TPUs. A single one joins too, so that JAX tells it of SIGTERM.
+    """
     import ray.train.collective
 
     with socket.socket() as probe:
@@ -121,14 +125,17 @@ def _join_on_cpus() -> None:
 
 
 def _take_reserved_gpus() -> None:
-    """Ray shows each worker the node's first GPUs, whichever it has reserved for it. Call this before JAX starts."""
+    """Restrict this process to the GPUs that Ray has reserved for it.
+
+    Ray shows each worker the node's first GPUs, whichever it has reserved for it. Call this before JAX starts.
+    """
     import ray
 
     os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, ray.get_gpu_ids()))
 
 
 def _train_and_report(config: ml_collections.ConfigDict, workdir: RunPath, options: dict[str, Any]) -> Row:
-    """Returns the last record."""
+    """Train on one of Ray's workers, report to Ray, and return the last record of metrics."""
     reporter = Reporter(WORKDIR, options["on_step"])
     options = options | {"on_step": reporter.on_step}
     try:

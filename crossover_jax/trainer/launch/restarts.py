@@ -9,7 +9,10 @@ from crossover_jax.trainer.launch.supervisor import POLL, ProcessGroup, Terminat
 
 
 def run_with_restarts(job: Job, *, restarts: int, grace: float, shape: shrinking.Shape | None = None) -> int:
-    """Returns the exit code of the last start. Given its `shape`, the job restarts without the killed processes."""
+    """Run a job, restart it after kills and preemptions, and return its last exit code.
+
+    Given its `shape`, the job restarts without the killed processes.
+    """
     restart = 0
     with Terminations() as terminations:
         while True:

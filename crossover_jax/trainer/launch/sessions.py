@@ -24,6 +24,7 @@ class Sessions(ProcessGroup):
         self._is_stopping = False
 
     def start(self, command: Sequence[str], **options: Any) -> subprocess.Popen:
+        """Start a command in a new session, with a watchdog that kills it if the launcher dies."""
         process = super().start(command, start_new_session=True, **options)
         self._watchdogs[process.pid] = subprocess.Popen(
             ["/bin/sh", "-c", WATCHDOG, str(process.pid)],
@@ -34,6 +35,7 @@ class Sessions(ProcessGroup):
         return process
 
     def poll(self, *, grace: float = math.inf) -> bool:
+        """Return whether all commands have ended, and if so kill the processes that they left behind."""
         has_ended = super().poll(grace=grace)
         # A script dies of a signal at once, while its program may still save.
         if not has_ended or (self._is_stopping and any(_signal_group(group, 0) for group in self._watchdogs)):
@@ -55,7 +57,7 @@ class Sessions(ProcessGroup):
 
 
 def _signal_group(group: int, number: int) -> bool:
-    """False if it has no process left."""
+    """Send a signal to a process group, and return False if it has no process left."""
     try:
         os.killpg(group, number)
     except (ProcessLookupError, PermissionError):  # macOS refuses to signal zombies

@@ -20,7 +20,7 @@ class Shape(NamedTuple):
 
 
 def read_shape(job: Job) -> Shape:
-    """The job's shape from the flags of `train`. Ends this process with one line if the config cannot be loaded."""
+    """Read a job's numbers of workers and batch sizes from its flags. Exits if the config cannot be loaded."""
     from crossover_jax.trainer.cli import flags  # takes seconds to import, and only shrinking needs it
     from crossover_jax.trainer.settings.sizes import sized
 
@@ -38,7 +38,7 @@ def read_shape(job: Job) -> Shape:
 
 
 def with_batch_of_run(shape: Shape, job: Job) -> Shape:
-    """The shape with the batch that the run has fitted to its data, if it has come so far."""
+    """Return the shape with the batch size in the run's config.json, which may have been fitted to the data."""
     from crossover_jax.trainer.files.paths import run_path
     from crossover_jax.trainer.files.workdir import CONFIG
 
@@ -50,7 +50,7 @@ def with_batch_of_run(shape: Shape, job: Job) -> Shape:
 
 
 def resized(job: Job, shape: Shape) -> Job:
-    """The job that resumes the run of `job` in another shape."""
+    """Return the job that resumes the same run with the processes and workers of `shape`."""
     new = {"config.num_workers": str(shape.workers), "resume_workers": "overlap"}
     if value_of(job.flags, "num_workers") is not None:  # two spellings must agree
         new["num_workers"] = str(shape.workers)
@@ -58,7 +58,9 @@ def resized(job: Job, shape: Shape) -> Job:
 
 
 def shrunk(shape: Shape, dead: int) -> Shape | None:
-    """The shape with the most of the remaining processes that can train, each with as many workers as before, or None.
+    """Return the largest job size that can train after `dead` processes were lost, or None.
+
+    Each process keeps its number of workers.
 
     >>> shrunk(Shape(4, 8, devices=2, batch_size=256, eval_batch_size=1024), dead=1)[:2]
     (2, 4)
@@ -70,7 +72,7 @@ def shrunk(shape: Shape, dead: int) -> Shape | None:
 
 
 def misfit(shape: Shape, processes: int) -> str:
-    """The reason why `processes`, with as many workers each as in `shape`, cannot train; empty if they can.
+    """Explain why the job cannot train with this number of processes, or return "" if it can.
 
     >>> misfit(Shape(4, 8, devices=2, batch_size=256, eval_batch_size=1024), 3)
     '3 processes would be 6 workers, which do not divide the batch of 256'
@@ -92,7 +94,7 @@ def misfit(shape: Shape, processes: int) -> str:
 
 
 def difference(before: Shape, after: Shape, dead: int) -> str:
-    """Describes briefly how a job has shrunk."""
+    """Describe how many processes and workers a job has left after shrinking."""
     reason = misfit(before, before.processes - dead)
     return (
         f"{after.processes} of {counted(before.processes, 'process')} and {after.workers} of "
@@ -101,7 +103,7 @@ def difference(before: Shape, after: Shape, dead: int) -> str:
 
 
 def counted(number: int, noun: str) -> str:
-    """A number with its noun, in the plural if needed.
+    """Format a number with its noun, in the plural if needed.
 
     >>> counted(1, "process"), counted(2, "process"), counted(2, "worker")
     ('1 process', '2 processes', '2 workers')

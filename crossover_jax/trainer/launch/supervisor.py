@@ -93,7 +93,7 @@ class ProcessGroup:
 
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
-        """All processes stand still inside the block."""
+        """Suspend all processes with SIGSTOP for the duration of the block."""
         self.send_signal(signal.SIGSTOP)
         try:
             for process in self.processes:
@@ -129,7 +129,7 @@ class Terminations:
             raise KeyboardInterrupt
 
     def pass_on(self, groups: Iterable[ProcessGroup]) -> None:
-        """Pass on one signal, if one is new: the first as SIGTERM or a group's `interrupt`, any other as SIGKILL."""
+        """Forward a newly received signal to the child processes; any after the first as SIGKILL."""
         if self._passed_on == self.received:
             return
         for group in groups:
@@ -138,12 +138,13 @@ class Terminations:
         self._passed_on += 1
 
     def _count(self, number: int, _: object) -> None:
+        """Count a received SIGTERM or SIGINT."""
         self._is_interrupted |= number == signal.SIGINT
         self.received += 1
 
 
 def exit_code(code: int) -> int:
-    """The exit code that a shell reports for a return code.
+    """Convert a subprocess's return code to the exit code that a shell would report.
 
     >>> exit_code(75), exit_code(-9)
     (75, 137)

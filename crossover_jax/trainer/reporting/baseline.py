@@ -1,4 +1,4 @@
-"""What a verdict compares a run with: the starting model's figures, and the criteria of its task."""
+"""Evaluates the model before training, and collects what the warnings at a run's end must know of its task."""
 
 import math
 from typing import Any
@@ -20,7 +20,7 @@ PyTree = Any
 
 
 def with_baseline(start: Start, evaluator: Evaluator, task: Task) -> Start:
-    """A new run's start, with the held-out figures of its model. All processes must call this.
+    """Evaluate a new run's initial model, and add its metrics to `start`. All processes must call this.
 
     An untrained model may have no finite loss or no score, which is no reason to stop.
     """
@@ -50,7 +50,7 @@ def with_baseline(start: Start, evaluator: Evaluator, task: Task) -> Start:
 def criteria_of(
     config: ml_collections.ConfigDict, task: Task, model_state: PyTree, *, is_island: bool = False
 ) -> Criteria:
-    """`model_state` need only have shapes."""
+    """Collect the facts about a run on which warnings about its quality depend. `model_state` may be shapes."""
     has_batch_norm = bool(batch_norm.find_layers(model_state))
     return Criteria(
         best=task.best,
@@ -65,12 +65,14 @@ def criteria_of(
 
 
 def _norm_advice(config: ml_collections.ConfigDict, task: Task) -> str:
+    """Return advice on how to replace or freeze this model's BatchNorm."""
     if tasks.kind_of(config).is_user_code:
         return "use GroupNorm or LayerNorm, or freeze pretrained statistics (in flax: use_running_average=True)"
     return f"pass --config.model.options.norm={'group' if task.pretrained is None else 'frozen'}"
 
 
 def _exchange_flag(config: ml_collections.ConfigDict) -> str:
+    """Name the change of a flag that makes this run's workers communicate more."""
     if config.link is not None:
         return "a higher --link"
     group = config.to_dict().get(config.algorithm, {})
@@ -81,6 +83,7 @@ def _exchange_flag(config: ml_collections.ConfigDict) -> str:
 
 
 def _chance_loss(task: Task) -> float:
+    """Return the cross-entropy of uniform guessing, or infinity for a task that is no built-in classifier."""
     if not isinstance(task.loss, builtin.Classification):
         return math.inf
     num_classes = task.eval_data.num_classes if isinstance(task.eval_data, data.Dataset) else len(task.classes)

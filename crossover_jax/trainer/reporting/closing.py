@@ -19,7 +19,10 @@ def results(
     history: History | None = None,
     row_length: int | None = None,
 ) -> dict[str, str]:
-    """The table of a run on a mesh. `row_length` is the tokens of an example, if only some of them are trained."""
+    """Build the table of final results of a run on a mesh.
+
+    `row_length` is the tokens of an example, if only some of them are trained.
+    """
     has_peers = config.num_workers > 1
     lines = {"algorithm": f"{config.algorithm}, {config.num_workers} workers"} if has_peers else {}
     lines["steps"] = f"{row['step']} at batch size {config.batch_size}, {row['epoch']:.2f} epochs"
@@ -41,7 +44,7 @@ def results(
 
 
 def held_out_lines(row: Row, history: History, *, has_peers: bool) -> dict[str, str]:
-    """Each figure of an evaluation's row, after that of the starting model."""
+    """Format each held-out metric before and after training, as lines of the final table."""
     figures = figures_in(row, "bits_per_byte")
     if history.last is not None and history.last.step == row["step"]:
         figures |= history.last.figures
@@ -57,7 +60,7 @@ def held_out_lines(row: Row, history: History, *, has_peers: bool) -> dict[str, 
 
 
 def say_verdict(lines: dict[str, str], history: History, step: int) -> None:
-    """Print the table and, last so that they are seen, the warnings about the model after `step`."""
+    """Print the table of final results, and then the warnings about the model after `step`."""
     if lines:
         processes.say(report.table(lines))
     if note := history.note_of_progress():

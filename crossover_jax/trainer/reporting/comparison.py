@@ -62,11 +62,12 @@ class Series(NamedTuple):
 
     @property
     def results(self) -> Sequence[Row]:
+        """The evaluation that counts as the result of each seed."""
         return self.kept or [curve[-1] for curve in self.curves]
 
 
 def draw(group: Sequence[Series], metrics: Sequence[str]) -> Figure:
-    """The figure of at most `MAX_SERIES` series."""
+    """Draw the figure that compares the metrics of up to `MAX_SERIES` arms or runs."""
     has_sent = any(row[EXCHANGED] for series in group for curve in series.curves for row in curve)
     units = list(UNITS) if has_sent else ["step"]
     with _style():
@@ -93,7 +94,7 @@ def draw(group: Sequence[Series], metrics: Sequence[str]) -> Figure:
 
 
 def as_pdf(figures: Sequence[Figure]) -> bytes:
-    """A page for each."""
+    """Render figures as a PDF with a page for each."""
     file = io.BytesIO()
     with _style(), PdfPages(file, metadata={"CreationDate": None}) as pages:
         for figure in figures:
@@ -102,7 +103,7 @@ def as_pdf(figures: Sequence[Figure]) -> bytes:
 
 
 def as_image(figure: Figure, suffix: str) -> bytes:
-    """As .svg or .png."""
+    """Render a figure as SVG or PNG."""
     file = io.BytesIO()
     with _style():
         metadata = {"Date": None} if suffix == ".svg" else None
@@ -111,21 +112,21 @@ def as_image(figure: Figure, suffix: str) -> bytes:
 
 
 def as_html(figure: Figure, name: str) -> str:
-    """`name` must be unique in the page."""
+    """Render a figure as inline SVG for an HTML page, in which `name` must be unique."""
     with _style(), matplotlib.rc_context({"svg.fonttype": "none"}):
         return f'<figure class="paper">{svg.as_svg(figure, name, clips=True).replace(svg.NAMESPACES, "")}</figure>'
 
 
 @contextlib.contextmanager
 def _style() -> Iterator[None]:
-    """A metric that is not finite leaves a gap, without a warning."""
+    """Apply the figure's matplotlib style, and silence warnings about missing glyphs and non-finite values."""
     with matplotlib.style.context(["default", STYLE]), np.errstate(invalid="ignore"), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing from")
         yield
 
 
 def _line_style(group: Sequence[Series], index: int) -> dict[str, Any]:
-    """Open markers, so that one does not hide another."""
+    """Return the colour, dashes and marker of a series. Markers are open, so that none hides another."""
     return {
         "color": COLOURS[assign_colours([series.algorithm for series in group])[index]],
         "linestyle": (0, DASHES[index]) if DASHES[index] else "-",
@@ -138,6 +139,7 @@ def _line_style(group: Sequence[Series], index: int) -> dict[str, Any]:
 
 
 def _caption(group: Sequence[Series]) -> str:
+    """Write the caption that explains the figure's lines, bands and intervals."""
     counts = sorted({len(series.curves) for series in group if series.curves})
     data = "Held-out data; the MB leave out evaluations."
     if counts[-1] == 1:
@@ -151,6 +153,7 @@ def _caption(group: Sequence[Series]) -> str:
 
 
 def _kept_step(group: Sequence[Series]) -> str:
+    """Return the label "last step", or "kept step" if early stopping has kept an earlier model."""
     pairs = [pair for series in group for pair in zip(series.results, series.curves, strict=True)]
     return "last step" if all(row["step"] == curve[-1]["step"] for row, curve in pairs) else "kept step"
 
@@ -182,7 +185,7 @@ def _fit_x_axis(axes: Axes, group: Sequence[Series], unit: str) -> None:
 
 
 def _draw_last_step(axes: Axes, group: Sequence[Series], metric: str) -> None:
-    """On an axis of its own, which shows differences that the curves' whole range hides."""
+    """Plot the final scores in a panel of their own, which shows differences that the curves hide."""
     all_values = []
     for index, series in enumerate(group):
         values = [scale(metric) * row[metric] for row in series.results if metric in row]
@@ -202,7 +205,7 @@ def _draw_last_step(axes: Axes, group: Sequence[Series], metric: str) -> None:
 def _columns(
     series: Series, metric: str, unit: str
 ) -> tuple[Float[np.ndarray, " steps"], Float[np.ndarray, "seeds steps"]]:
-    """Places and values, at the steps at which all seeds were evaluated."""
+    """Return the x values and each seed's metric, at the steps at which all seeds were evaluated."""
     seeds = [{row["step"]: row for row in curve if metric in row} for curve in series.curves]
     steps = sorted(set.intersection(*map(set, seeds))) if seeds else []
     places = [np.mean([rows[step][unit] for rows in seeds]) for step in steps]
@@ -210,7 +213,7 @@ def _columns(
 
 
 def _fit_axis(axes: Axes, values: Sequence[float], metric: str, margin: float = 0.06) -> None:
-    """The y axis follows these values, and not the bands or intervals around them."""
+    """Set the y axis's scale and limits to fit these values, ignoring the bands around them."""
     finite = [value for value in values if np.isfinite(value)]
     if not finite:
         return
@@ -229,6 +232,6 @@ def _fit_axis(axes: Axes, values: Sequence[float], metric: str, margin: float = 
 
 
 def _label_plainly(axis: Axis) -> None:
-    """The labels of a logarithmic axis would be formulas, which names must not be taken for."""
+    """Label a logarithmic axis with plain numbers, since math text is turned off for the sake of names."""
     axis.set_major_formatter("{x:g}")
     axis.set_minor_formatter(ticker.NullFormatter())

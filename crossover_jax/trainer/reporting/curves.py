@@ -19,7 +19,7 @@ MOST_METRICS = 2  # `crossover-jax report` draws all
 
 
 def draw_curves(rows: list[Row], path: str | pathlib.Path, title: str, has_peers: bool = True) -> None:
-    """The task's metrics, loss and consensus distance against epochs, as a PNG. For bytes, draws `text_curves`."""
+    """Plot a run's metrics, loss and consensus distance, and save them as a PNG."""
     of_bytes = any("bits_per_byte" in row for row in rows)
     # A user's matplotlibrc may ask for TeX, to which an underscore in a name is an error.
     with matplotlib.rc_context({"text.usetex": False}), warnings.catch_warnings():
@@ -28,7 +28,7 @@ def draw_curves(rows: list[Row], path: str | pathlib.Path, title: str, has_peers
 
 
 def image_curves(rows: list[Row], title: str, has_peers: bool = True) -> Figure:
-    """The first metrics, the loss and, of several workers, the consensus distance against epochs."""
+    """Plot the first metrics, the loss and, with several workers, the consensus distance against epochs."""
     names = [name for name in evaluated({key: 0.0 for row in rows for key in row}) if name != "loss"][:MOST_METRICS]
     figure = Figure(figsize=(13 * max(3, len(names) + 2) / 3, 3.8), layout="constrained")
     (panels,) = figure.subplots(1, len(names) + 1 + has_peers, squeeze=False)
@@ -51,6 +51,7 @@ def image_curves(rows: list[Row], title: str, has_peers: bool = True) -> Figure:
 
 
 def _labels(has_peers: bool) -> tuple[str, str]:
+    """Return the legend's labels for the training and the held-out curve."""
     return ("training, workers' batches", "held out, averaged model") if has_peers else ("training", "held out")
 
 
@@ -71,7 +72,7 @@ def _plot_metric(axes: Any, rows: list[Row], name: str, has_peers: bool) -> None
 
 
 def text_curves(rows: list[Row], title: str, has_peers: bool = True) -> Figure:
-    """Bits per byte and consensus distance against steps; the title gives the bytes sent per token.
+    """Plot bits per byte and consensus distance against steps; the title gives the bytes sent per token.
 
     If workers send anything, an axis above the first panel shows how much each has sent by then.
     """
@@ -105,11 +106,12 @@ def text_curves(rows: list[Row], title: str, has_peers: bool = True) -> Figure:
 def _plot(
     axes: Any, rows: list[Row], name: str, label: str, *, x: str = "epoch", scale: float = 1.0, **style: Any
 ) -> None:
+    """Plot one logged metric against epochs or steps."""
     places, value = _column(rows, name, x)
     axes.plot(places, scale * value, label=label, **style)
 
 
 def _column(rows: list[Row], name: str, x: str = "epoch") -> tuple[np.ndarray, np.ndarray]:
-    """Epochs, or another `x`, and the values of `name`, from the rows that have it."""
+    """Return the x values and the values of a metric, from the records that have it."""
     rows = [row for row in rows if name in row]
     return np.array([row[x] for row in rows]), np.array([row[name] for row in rows])

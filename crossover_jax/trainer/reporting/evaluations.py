@@ -13,7 +13,10 @@ OF_TRAFFIC = ("wire_bytes_per_step", "busiest_wire_bytes_per_step")
 
 
 def evaluations(rows: Sequence[Row], best: str) -> list[Row]:
-    """The step and the metrics of each evaluation. Plain names are the averaged model's; `best` is the task's."""
+    """Extract the step and metrics of each evaluation from a run's records.
+
+    Plain names are the averaged model's. `best` is `Task.best`.
+    """
     scores = ("bits_per_byte", best.removeprefix("-"))  # `Task.scores` have no prefix in a row
     evaluated_rows = []
     for row, sent, exchanged in zip(rows, megabytes(rows), megabytes(rows, "exchange"), strict=True):
@@ -28,15 +31,20 @@ def evaluations(rows: Sequence[Row], best: str) -> list[Row]:
 
 
 def megabytes(rows: Sequence[Row], purpose: str = "total") -> list[float]:
-    """What each worker has sent by each row. Rows without a total tell only the bytes of the exchange."""
+    """Return the cumulative megabytes that a worker has sent at each logged step.
+
+    Records without a total tell only the bytes of the exchange.
+    """
     steps = np.diff([row["step"] for row in rows], prepend=0)
     exchanged = np.cumsum(steps * [row["wire_bytes_per_step"] for row in rows]).tolist()
     return [row.get(f"sent_bytes/{purpose}", size) / 1e6 for row, size in zip(rows, exchanged, strict=True)]
 
 
 def scale(metric: str) -> float:
+    """Return the factor with which a metric is displayed: 100 for accuracies, else 1."""
     return 100.0 if metric in ("accuracy", "workers_accuracy") else 1.0
 
 
 def label(metric: str) -> str:
+    """Format a metric's name for an axis or a table."""
     return metric.replace("workers_", "workers' ").replace("_", " ") + (", %" if scale(metric) == 100 else "")

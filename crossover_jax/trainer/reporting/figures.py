@@ -1,4 +1,4 @@
-"""The held-out figures of an exported model: computed with one model on a device at a time, or those of the run."""
+"""Computes the held-out metrics of a stored model, one model on a device at a time, or reads those of its run."""
 
 import contextlib
 import math
@@ -46,7 +46,7 @@ class HeldOut:
         self._totals = jax.jit(batch_totals)
 
     def metrics(self, model: Model) -> Row:
-        """The task's metrics by name, and last the loss. Raises `Diverged`."""
+        """Evaluate a model, and return the task's metrics by name with the loss last. Raises `Diverged`."""
         placed = Variables(jax.device_put(model.params), jax.device_put(model.state), self._frozen)
         num_batches = math.ceil(len(self._task.eval_data) / self._batch_size)
         with contextlib.closing(self._batches()) as batches:
@@ -60,10 +60,11 @@ class HeldOut:
         return means
 
     def workers_row(self, models: StoredModels) -> Row:
-        """Mean and range of the workers' own metrics, with the keys of metrics.jsonl."""
+        """Evaluate each worker's own model, and return the mean and range of each metric."""
         return workers_row([self.metrics(models.read(i, with_distance=False)) for i in range(models.num_workers)])
 
     def _batches(self) -> Generator[PyTree, None, None]:
+        """Yield the batches of the held-out data."""
         examples = self._task.eval_data
         is_whole = self._task.couples_examples
         for span, size in spans_of(len(examples), self._batch_size) if is_whole else [(None, self._batch_size)]:
@@ -74,11 +75,12 @@ class HeldOut:
 
 
 def in_dtypes(params: PyTree, shapes: PyTree) -> PyTree:
-    """Narrowed parameters in the dtypes that the task computes with."""
+    """Cast parameters to the dtypes of `shapes`, in which the task computes."""
     return jax.tree.map(lambda leaf, like: leaf.astype(like.dtype), params, shapes)
 
 
 def workers_row(metrics: list[Row]) -> Row:
+    """Reduce the workers' metrics to their mean, minimum and maximum, under the keys of metrics.jsonl."""
     row = {}
     for name in metrics[0]:
         values = [worker[name] for worker in metrics]
@@ -89,19 +91,22 @@ def workers_row(metrics: list[Row]) -> Row:
 
 
 def row_at(workdir: RunPath, step: int) -> Row:
-    """The run's metrics after `step`; empty if it has none."""
+    """Read the metrics that a run logged at `step`, or return {} if there are none."""
     with readable(workdir) as folder:
         rows = read_rows(folder, step) if (folder / METRICS).is_file() else []
     return rows[-1] if rows and rows[-1]["step"] == step else {}
 
 
 def mean_metrics(row: Row) -> Row:
-    """Those of the averaged model in a row, by name."""
+    """Extract the averaged model's held-out metrics from a logged record."""
     return {name: row[f"eval/mean/{name}"] for name in report.evaluated(row)}
 
 
 def make_figures(step: int, metrics: Row, row: Row, computed: Row, consensus_distance: float) -> Figures:
-    """`metrics` may be empty. The workers' are those in the run's `row`, or else the `computed` ones, if any."""
+    """Combine the metrics of an exported model with those of its workers, for the model card.
+
+    `metrics` may be empty. The workers' are those in the run's `row`, or else the `computed` ones, if any.
+    """
     if "eval/workers/loss" in row:
         workers, source = row, f"from the run's `{METRICS}`"
         if SAMPLE_SIZE in row:

@@ -25,7 +25,7 @@ LATEX_CHARACTERS = {
 
 
 def format_of(out: str) -> str:
-    """One of `SUFFIXES`. Raises `ValueError`.
+    """Return the report format that a file name's suffix selects. Raises `ValueError`.
 
     >>> format_of("fig.PDF"), format_of("page.htm"), format_of("page")
     ('.pdf', '.html', '.html')
@@ -37,7 +37,7 @@ def format_of(out: str) -> str:
 
 
 def figure_files(name: str, figures: Sequence[Figure]) -> dict[str, bytes]:
-    """Their contents by their names. A PDF has a page for each figure, and further images are numbered from 2."""
+    """Render figures to bytes by file name: one PDF with a page for each, or numbered images."""
     if not figures:
         raise ValueError(
             f"{name} needs an evaluation to draw, but there is none yet: --out=report.html shows the state."
@@ -56,7 +56,7 @@ def as_csv(rows: Sequence[Sequence[object]]) -> str:
 
 
 def as_latex(rows: Sequence[Sequence[str]], comments: Sequence[str] = ()) -> str:
-    """A `tabular` for the package booktabs, whose head is the first row."""
+    """Format rows as a LaTeX `tabular` for booktabs, with the first row as its header."""
     head, *body = (" & ".join(map(_escaped, row)) + r" \\" for row in rows)
     columns = "l" + "r" * (len(rows[0]) - 1)
     lines = [f"% {one_line(comment)}" for comment in (r"Needs \usepackage{booktabs}.", *comments)]
@@ -65,7 +65,7 @@ def as_latex(rows: Sequence[Sequence[str]], comments: Sequence[str] = ()) -> str
 
 
 def _escaped(text: str) -> str:
-    r"""The text for LaTeX, in which a number's sign is no hyphen.
+    r"""Escape text for LaTeX, and write a number's sign as a minus.
 
     >>> print(_escaped("-0.5 ± 0.1"), _escaped("d_psgd, 5 %"))
     $-$0.5 $\pm$ 0.1 d\_psgd, 5 \%

@@ -21,7 +21,7 @@ class Interval(NamedTuple):
 
 
 def interval(values: Sequence[float] | np.ndarray) -> Interval:
-    """Mean and half the width of Student's 95 % interval, which is infinite for one value.
+    """Compute the mean and half the width of Student's 95 % interval, which is infinite for one value.
 
     >>> print(interval([1.0, 2.0, 3.0]))
     +2.00 ± 2.48
@@ -32,7 +32,7 @@ def interval(values: Sequence[float] | np.ndarray) -> Interval:
 
 
 def paired(of: Mapping[int, float], to: Mapping[int, float]) -> Interval:
-    """How much higher `of` is than `to`, over the seeds that both have.
+    """Compute the mean difference `of - to` with its 95 % interval, paired over the seeds that both have.
 
     >>> print(paired({0: 2.0, 1: 4.0}, {0: 1.0, 1: 2.0, 2: 0.0}))
     +1.50 ± 6.35

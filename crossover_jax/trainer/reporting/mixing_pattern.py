@@ -27,7 +27,7 @@ class Exchange(NamedTuple):
 
 
 def exchanges(config: ml_collections.ConfigDict, count: int) -> list[Exchange]:
-    """The first `count` exchanges of a model of twelve equal layers; empty if parameters are never exchanged.
+    """Measure the mixing matrices of an algorithm's first `count` exchanges, on a model of twelve equal layers.
 
     Every worker starts with a different vector, and the algorithm mixes them at learning rate zero. Raises `ValueError`
     for config keys that do not fit together.
@@ -43,6 +43,7 @@ def exchanges(config: ml_collections.ConfigDict, count: int) -> list[Exchange]:
     algorithm = make_algorithm(config, optax.adam(0.0), one)  # with all momenta that may travel
 
     def exchange(params: PyTree, step: jax.Array) -> PyTree:
+        """Apply one update with zero gradients, which only mixes the parameters."""
         zeros = jax.tree.map(jnp.zeros_like, params)
         # A shared reference must start equal on all workers, as must DiLoCo's φ; `outer` starts from a worker's own.
         is_relative = config.algorithm == "crossover" and config.crossover.renew_every is not None

@@ -20,14 +20,14 @@ class Profile:
         self._waits, self._is_on = is_wanted and processes.is_first(), False
 
     def named(self, step: int) -> contextlib.AbstractContextManager[Any]:
-        """Wraps the call of the program whose last step is `step`."""
+        """Return the profiler's annotation for a training step, and start the trace if it is due."""
         if self._waits and step >= self._first:
             self._waits, self._is_on = False, True
             jax.profiler.start_trace(self._folder)
         return jax.profiler.StepTraceAnnotation("train", step_num=step)
 
     def end(self, step: int, results: Any) -> None:
-        """Stop if `step` is the last, once its `results` are ready."""
+        """Stop the trace after the last step to be profiled, once its `results` are ready."""
         if self._is_on and step >= self._last:
             jax.block_until_ready(results)
             self.close()

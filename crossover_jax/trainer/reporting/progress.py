@@ -14,7 +14,7 @@ INTERVAL = 60.0  # seconds between two lines
 
 
 class Progress:
-    """Batch jobs get lines instead of thousands of updates of a bar, and so does this process's own log file."""
+    """Shows a progress bar on a terminal, and writes a line per minute to batch jobs' output and the log."""
 
     def __init__(self, first_step: int, num_steps: int, *, shown: bool):
         self._shown, self._is_terminal = shown, sys.stderr.isatty()
@@ -65,7 +65,7 @@ class Progress:
 
 
 def _size() -> dict[str, Any]:
-    """tqdm's arguments for the width of the bar. It would draw nothing on a terminal of no size, as `script` makes."""
+    """Return tqdm's arguments for the bar's width. It would draw nothing on a terminal of no size, as in `script`."""
     with contextlib.suppress(OSError):
         if os.get_terminal_size(sys.stderr.fileno()).lines:
             return {"dynamic_ncols": True}

@@ -64,6 +64,7 @@ class Events:
         self._write(step=first_step + 1, session_log={"status": "START"})
 
     def add(self, row: Row) -> None:
+        """Write a record of metrics to the TensorBoard file, and flush it."""
         values = [{"tag": name, "simple_value": row[name]} for name in row.keys() - {"step"}]
         self._write(step=row["step"], summary={"value": values})
         self._writer.flush()
@@ -72,6 +73,7 @@ class Events:
         self._writer.close()
 
     def _write(self, **fields: object) -> None:
+        """Write one TensorBoard event with the current time."""
         event = event_pb2.Event(**fields)  # pyrefly: ignore  # generated code without types
         event.wall_time = time.time()
         self._writer.write_event(event)
@@ -116,15 +118,15 @@ class Log:
         self._progress = Progress(progress, num_steps, shown=workdir is not None)
 
     def tick(self, steps: int = 1) -> None:
-        """Count steps."""
+        """Advance the progress bar by a number of steps."""
         self._progress.tick(steps)
 
     def set_history(self, history: Row | None) -> None:
-        """Set the evaluations and warnings of the verdict, which the next row writes to the status."""
+        """Set the history of evaluations and warnings that the next record writes to status.json."""
         self._status["history"] = history
 
     def write(self, row: Row) -> None:
-        """Add a row everywhere."""
+        """Log a record of metrics to the terminal, TensorBoard, Weights & Biases and metrics.jsonl."""
         self.rows.append(row)
         if self._workdir is None:
             return
@@ -144,13 +146,13 @@ class Log:
             rewrite(self._workdir / STATUS, json.dumps(self._status))
 
     def retry(self) -> None:
-        """Write the rows that a full disk refused. Raises `OSError` if it does so again."""
+        """Append the records that are not yet in metrics.jsonl. Raises `OSError`, as on a full disk."""
         if self._workdir is not None and self._unwritten:
             append(self._workdir / METRICS, self._unwritten)
             self._unwritten = ""
 
     def end(self) -> None:
-        """Write rows that a full disk refused, because no later row will retry them. Raises `Unwritten`."""
+        """Write any remaining records of metrics at the end of the run. Raises `Unwritten`."""
         try:
             self.retry()
         except OSError as error:
@@ -168,6 +170,7 @@ class Log:
 
 
 def _beside_the_bar(row: Row) -> dict[str, str]:
+    """Format the metrics that are shown next to the progress bar."""
     shown = {name: f"{row[f'train/{name}']:.3f}" for name in ("loss", "accuracy") if f"train/{name}" in row}
     if "tokens_per_second" in row:
         shown["tokens/s"] = f"{row['tokens_per_second']:.0f}"
@@ -179,7 +182,7 @@ def _beside_the_bar(row: Row) -> dict[str, str]:
 
 
 def _summary(row: Row, has_peers: bool) -> str:
-    """One line about an evaluation."""
+    """Format an evaluation as one line for the terminal."""
     parts = [f"epoch {row['epoch']:5.2f}", f"step {row['step']:6d}", f"loss {row['train/loss']:.3f}"]
     if "bits_per_byte" in row:
         parts.append(f"bits per byte {row['bits_per_byte']:.3f}")
@@ -202,7 +205,7 @@ def _summary(row: Row, has_peers: bool) -> str:
 
 
 def evaluated(row: Row) -> list[str]:
-    """The names of the task's metrics in a row, and last the loss.
+    """List the names of the held-out metrics in a logged record, with the loss last.
 
     >>> evaluated({"step": 1, "eval/mean/loss": 2.0, "eval/mean/recall": 0.5})
     ['recall', 'loss']
@@ -212,12 +215,12 @@ def evaluated(row: Row) -> list[str]:
 
 
 def headline(row: Row) -> str:
-    """What stands for an evaluation where there is room for one figure: its accuracy, or else its loss."""
+    """Return the name of an evaluation's main metric: "accuracy" if it has one, else "loss"."""
     return "accuracy" if "eval/mean/accuracy" in row else "loss"
 
 
 def of_workers(row: Row, name: str) -> str:
-    """The mean and range of the workers' own models."""
+    """Format the mean and range of a metric over the workers' own models."""
     mean, low, high = (row[f"eval/workers/{name}{end}"] for end in ("", "_min", "_max"))
     source = f", estimated from {row[SAMPLE_SIZE]} examples" if SAMPLE_SIZE in row else ""
     return f"{mean:.4f}, from {low:.4f} to {high:.4f}{source}"

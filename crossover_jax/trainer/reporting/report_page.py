@@ -82,16 +82,17 @@ class Run(NamedTuple):
 
     @property
     def has_peers(self) -> bool:
+        """Whether the run has more than one worker."""
         return self.config.get("num_workers") != 1
 
     @property
     def before(self) -> dict[str, float]:
-        """The held-out figures of the starting model."""
+        """The held-out metrics of the model before training."""
         return dict(self.history.before or {}) if self.history else {}
 
 
 def read_runs(folders: Sequence[RunPath]) -> list[Run]:
-    """The runs in these folders, or one level below them. Raises `ValueError` and `BucketError`."""
+    """Read the runs in these folders, or one level below them. Raises `ValueError` and `BucketError`."""
     with contextlib.ExitStack() as stack:
         workdirs = []
         copies = []
@@ -104,7 +105,10 @@ def read_runs(folders: Sequence[RunPath]) -> list[Run]:
 
 
 def read_run(workdir: RunPath, name: str, copy: pathlib.Path | None = None) -> Run:
-    """A run in a bucket is read from a `copy` of its small files. Raises `ValueError` without rows of metrics."""
+    """Read a run's metrics, config and status.
+
+    A run in a bucket is read from a `copy` of its small files. Raises `ValueError` without rows of metrics.
+    """
     files = copy or pathlib.Path(workdir)
     if not (files / METRICS).is_file() or not (rows := read_rows(files, sys.maxsize)):
         raise ValueError(f"`WORKDIR` must hold the {METRICS} of a run with at least one row, got {workdir}.")
@@ -117,12 +121,12 @@ def read_run(workdir: RunPath, name: str, copy: pathlib.Path | None = None) -> R
 
 
 def read_partition(workdir: pathlib.Path) -> dict[str, Any] | None:
-    """None for a run whose workers all draw from the same data."""
+    """Read how many examples of each class each worker has, or return None for a run on IID data."""
     return json.loads((workdir / PARTITION).read_text()) if (workdir / PARTITION).is_file() else None
 
 
 def recorded_config(workdir: RunPath, files: pathlib.Path) -> dict[str, Any]:
-    """The config from the run's own file, or for older runs from the record of a checkpoint."""
+    """Read a run's config from its config.json, or for older runs from a checkpoint."""
     if (files / CONFIG).is_file():
         return json.loads((files / CONFIG).read_text())
     record, _ = checkpoints.newest_whole(workdir, functools.partial(checkpoints.read_record, workdir))
@@ -130,13 +134,13 @@ def recorded_config(workdir: RunPath, files: pathlib.Path) -> dict[str, Any]:
 
 
 def workdirs_in(folder: pathlib.Path) -> list[pathlib.Path]:
-    """The folder itself or, if it only holds the folders of runs or islands, those that have rows."""
+    """List the subfolders that have metrics, or the folder itself if it is a run or has no such subfolders."""
     below = sorted(path.parent for path in folder.glob(f"*/{METRICS}") if any(all_rows(path.parent)))
     return below if below and not (folder / METRICS).is_file() else [folder]
 
 
 def names_of(workdirs: Sequence[RunPath]) -> list[str]:
-    """The folders' names, or their paths if two names are equal.
+    """Return a display name for each run: its folder's name, or its path if two names are equal.
 
     >>> names_of([pathlib.Path("runs/a"), pathlib.Path("runs/b")])
     ['a', 'b']
@@ -146,7 +150,7 @@ def names_of(workdirs: Sequence[RunPath]) -> list[str]:
 
 
 def page(runs: Sequence[Run]) -> str:
-    """The HTML page. Raises `ValueError` for a mixture of text and image runs, which share no axis."""
+    """Render the HTML report of runs. Raises `ValueError` for a mixture of text and image runs."""
     islands, meshes = ([run for run in runs if ("clock" in run.rows[-1]) == wanted] for wanted in (True, False))
     of_text = {is_of_text(run) for run in meshes}
     if len(of_text) > 1:
@@ -164,6 +168,7 @@ def page(runs: Sequence[Run]) -> str:
 
 
 def document(title: str, body: Iterable[str]) -> str:
+    """Wrap HTML sections in a complete page with its style sheet."""
     palette = "".join(
         f":root {{ --c{i}: {colour}; }} .c{i} {{ --c: var(--c{i}); }}" for i, colour in enumerate(COLOURS)
     )
@@ -176,15 +181,18 @@ def document(title: str, body: Iterable[str]) -> str:
 
 
 def warnings_of(run: Run) -> str:
+    """Render a run's warnings as HTML paragraphs."""
     warnings = run.history.warnings_for(run.rows[-1]["step"]) if run.history else []
     return "".join(f"<p><b>Warning about {html.escape(run.name)}:</b> {html.escape(text)}</p>" for text in warnings)
 
 
 def is_of_text(run: Run) -> bool:
+    """Return whether the run trains on text."""
     return "wire_bytes_per_token" in run.rows[-1]
 
 
 def is_of_bytes(run: Run) -> bool:
+    """Return whether the run trains a byte-level language model."""
     return run.config.get("dataset.name") == "text" or any("bits_per_byte" in row for row in run.rows)
 
 
@@ -194,6 +202,7 @@ def with_colours(runs: Sequence[Run]) -> Iterable[tuple[int, Run]]:
 
 
 def legend(runs: Sequence[Run]) -> str:
+    """Render the HTML list of the runs, each with its colour, algorithm and progress."""
     items = []
     for colour, run in with_colours(runs):
         c, step = run.config, run.rows[-1]["step"]
@@ -210,12 +219,13 @@ def legend(runs: Sequence[Run]) -> str:
 
 
 def results(runs: Sequence[Run]) -> str:
-    """The last row that has an evaluation, with one column per run."""
+    """Render the HTML section with the final results, one column per run."""
     head, *rows = results_table(runs)
     return f"<h2>Results</h2>{table(head, rows)}"
 
 
 def results_table(runs: Sequence[Run]) -> list[Sequence[str]]:
+    """Build the table of final results as rows of text, one column per run."""
     has_peers = any(run.has_peers for run in runs)
     columns = [results_of(run, has_peers) for run in runs]
     names = list(dict.fromkeys(name for column in columns for name in column))
@@ -224,6 +234,7 @@ def results_table(runs: Sequence[Run]) -> list[Sequence[str]]:
 
 
 def results_of(run: Run, has_peers: bool = True) -> dict[str, str]:
+    """Format a run's final metrics, throughput and traffic, by their labels."""
     model = "averaged model" if has_peers else "after training"
     last, ends = run.rows[-1], [row for row in run.rows if "eval/mean/loss" in row]
     found = {"step": f"{last['step']}", "epoch": f"{last['epoch']:.2f}"}
@@ -262,7 +273,10 @@ def results_of(run: Run, has_peers: bool = True) -> dict[str, str]:
 
 
 def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
+    """Render an HTML table."""
+
     def line(tag: str, cells: Iterable[str]) -> str:
+        """Render one row of an HTML table."""
         return f"<tr>{''.join(f'<{tag}>{html.escape(cell)}</{tag}>' for cell in cells)}</tr>"
 
     body = "".join(line("td", row) for row in rows)
@@ -273,9 +287,11 @@ def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
 
 
 def charts(runs: Sequence[Run], of_text: bool) -> str:
+    """Render the HTML section with the curves of metrics, loss, consensus distance and throughput."""
     x, rate = ("step", "tokens_per_second") if of_text else ("epoch", "examples_per_second")
 
     def lines(key: str, x: str = x, scale: float = 1.0, **style: bool) -> list[Line]:
+        """Return each run's curve of one metric."""
         return [line(colour, run, key, x, scale, **style) for colour, run in with_colours(runs)]
 
     keys = {key: 0.0 for run in runs for row in run.rows for key in row}
@@ -327,12 +343,13 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
 
 
 def figure(name: str, caption: str, lines: Sequence[Line], unit: str, **scales: bool) -> str:
+    """Render a chart with its title and caption as HTML."""
     chart = svg.chart(lines, name, unit, **scales)
     return f"<figure><h3>{html.escape(name)}</h3>{chart}<figcaption>{html.escape(caption)}</figcaption></figure>"
 
 
 def classes(partitions: Mapping[str, dict[str, Any] | None]) -> str:
-    """One picture for each distinct partition, under the names of all runs that have it."""
+    """Render bar charts of each worker's class distribution, one for each distinct partition of the data."""
     names: dict[str, list[str]] = {}
     for name, partition in partitions.items():
         if partition is not None:
@@ -347,7 +364,7 @@ def classes(partitions: Mapping[str, dict[str, Any] | None]) -> str:
 
 
 def segments(runs: Sequence[Run]) -> str:
-    """Where in the model the workers disagree: one chart per segment."""
+    """Render a chart of the consensus distance for each segment of the model."""
     drawn = []
     for key in dict.fromkeys(key for run in runs for row in run.rows for key in row if key.startswith(OF_SEGMENT)):
         lines = [line(colour, run, key, "step") for colour, run in with_colours(runs)]
@@ -360,7 +377,7 @@ def segments(runs: Sequence[Run]) -> str:
 def line(
     colour: int, run: Run, name: str, x: str, scale: float = 1.0, *, band: bool = False, is_thin: bool = False
 ) -> Line:
-    """The values of `name` in the rows, against `x`; "sent" means the megabytes that a worker has sent by then."""
+    """Extract a run's curve of the metric `name` against `x`, where "sent" means a worker's megabytes so far."""
     rows = [row | {"sent": sent} for row, sent in zip(run.rows, megabytes(run.rows), strict=True) if name in row]
     xs = [row[x] for row in rows]
     of_workers = name.replace("eval/mean/", "eval/workers/")
@@ -373,12 +390,12 @@ def line(
 
 
 def lives(run: Run) -> list[list[Row]]:
-    """The rows of each start of an island."""
+    """Split an island's records of metrics at its restarts."""
     return [list(rows) for _, rows in itertools.groupby(run.rows, lambda row: row.get("life"))]
 
 
 def island_results(runs: Sequence[Run]) -> str:
-    """Each island's latest values. An island evaluates its own model."""
+    """Render the HTML table of each island's latest metrics, which are those of its own model."""
     known = {"clock": "global sample count", "train/loss": "training loss", "participation": "participation"}
     known |= {"eval/mean/accuracy": "accuracy", "eval/mean/loss": "held-out loss", "bits_per_byte": "bits per byte"}
     known |= {"share": "share of the objective", "actual_share": "actual share", "goodput": "goodput"}
@@ -396,11 +413,12 @@ def island_results(runs: Sequence[Run]) -> str:
 
 
 def island_charts(runs: Sequence[Run]) -> str:
-    """The islands over time. Each start has a line of its own, so a gap shows when an island was away."""
+    """Render the islands' metrics over time. Each start has its own line, so a gap shows an absence."""
     times = [row.get("time") for run in runs for row in run.rows]
     x, unit, first = ("clock", "examples", 0) if None in times else ("time", "seconds", min(filter(None, times)))
 
     def lines(key: str) -> list[Line]:
+        """Return a curve of one metric for each start of each island."""
         found = []
         for colour, run in with_colours(runs):
             for life in lives(run):
@@ -419,7 +437,7 @@ def island_charts(runs: Sequence[Run]) -> str:
 
 
 def errors(runs: Sequence[Run]) -> str:
-    """The last error that each island has reported of each link."""
+    """Render the last error that each island has reported about each of its peers."""
     last = {
         (run.name, peer): f"{run.name} about {peer}, at its step {row['step']}: {why}"
         for run in runs
@@ -434,6 +452,7 @@ def errors(runs: Sequence[Run]) -> str:
 
 
 def patterns(runs: Sequence[Run]) -> Iterable[str]:
+    """Yield the HTML section with the mixing matrices of all runs."""
     yield "<h2>Who receives from whom</h2>"
     yield (
         '<p class="quiet">A row is a receiver, a column a sender; the darker, the more of its parameters comes from '
@@ -445,6 +464,7 @@ def patterns(runs: Sequence[Run]) -> Iterable[str]:
 
 
 def pattern(run: Run) -> str:
+    """Render the mixing matrices of a run's first exchanges, or the reason why they cannot be shown."""
     if not run.config:
         return '<p class="none">Nothing recorded the config of this run.</p>'
     if user_code.is_user_code(run.config["algorithm"]):
@@ -472,7 +492,7 @@ def pattern(run: Run) -> str:
 
 
 def settings(runs: Sequence[Run]) -> str:
-    """The settings in which several runs differ, or in which a single run differs from the defaults."""
+    """Render the table of the settings in which runs differ from each other, or a single run from the defaults."""
     known = [run for run in runs if run.config]
     if not known:
         return ""
@@ -495,7 +515,7 @@ def told_number(value: float | None) -> str:
 
 
 def details(run: Run) -> str:
-    """All settings and all evaluations, in a section that can be unfolded."""
+    """Render all settings and evaluations of a run as collapsible HTML sections."""
     rows = [row for row in run.rows if "eval/mean/loss" in row] or run.rows[-1:]
     names = list(dict.fromkeys(name for row in rows for name in row if name not in ("time", "life", "errors")))
     told = [[told_number(row.get(name)) for name in names] for row in rows]
@@ -508,7 +528,7 @@ def details(run: Run) -> str:
 
 
 def files_of(runs: Sequence[Run], name: str) -> dict[str, bytes]:
-    """The contents of the report by their names: the page, its table or its figure, as the suffix of `name` asks."""
+    """Render the report to bytes by file name: a page, a table or figures, as the suffix of `name` asks."""
     suffix = formats.format_of(name)
     if suffix == formats.HTML:
         return {name: page(runs).encode()}
@@ -545,7 +565,7 @@ def run(args: argparse.Namespace) -> str:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Write the page; reports a problem with a folder in one sentence."""
+    """Run `crossover-jax report` as a script, and return its exit code."""
     try:
         print(run(parse(REPORT, argv)))
     except (ValueError, OSError) as error:

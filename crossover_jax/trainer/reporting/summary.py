@@ -57,7 +57,7 @@ A linen module takes them as `params` and `batch_stats`. For a module of flax.nn
 
 
 class Figures(NamedTuple):
-    """How good the exported model is, and how good its workers are."""
+    """The held-out metrics of an exported model and of its workers."""
 
     step: int
     accuracy: float | None  # None for a task without this metric
@@ -68,7 +68,10 @@ class Figures(NamedTuple):
 
 
 def summary_of(record: Record, what: str, figures: Figures, statistics: str) -> str:
-    """Markdown for `Trained.summary`. `what` says whose model it is, `statistics` where its state comes from."""
+    """Write the Markdown section of a model card about the training and the metrics.
+
+    `what` says whose model it is, and `statistics` where its state comes from.
+    """
     config = card.given_config(record)
     has_peers = record["num_workers"] > 1
     cells = [["on held-out data", "this model", "its workers"], ["---"] * 3]
@@ -93,7 +96,7 @@ def summary_of(record: Record, what: str, figures: Figures, statistics: str) -> 
 
 
 def verdict_text(before: Mapping[str, float] | None, metrics: Row, warnings: Sequence[str]) -> str:
-    """Paragraphs to append to a card's remarks: what training has changed, and the run's warnings."""
+    """Write the paragraphs of a model card that compare metrics before and after training, and give warnings."""
     changes = [
         f"{for_markdown(name)} from {before[name]:.4f} to {x:.4f}"
         for name, x in metrics.items()
@@ -105,7 +108,7 @@ def verdict_text(before: Mapping[str, float] | None, metrics: Row, warnings: Seq
 
 
 def task_card(record: Record, summary: str, leaves: str, *, is_partial: bool) -> str:
-    """The card of a task without an `export` of its own. `is_partial`: it has frozen variables."""
+    """Write the model card for a task without its own `export`. `is_partial`: it has frozen variables."""
     return TASK_CARD.format(
         subject=for_markdown(tasks.subject(card.given_config(record))),
         summary=summary,

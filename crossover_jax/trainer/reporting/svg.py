@@ -45,7 +45,7 @@ def chart(
     is_log: bool = False,
     is_percent: bool = False,
 ) -> str:
-    """A chart of `lines` against `unit`. Leaves out values that are not finite, or on log scales not positive."""
+    """Render a line chart as SVG, without values that are not finite or, on log scales, not positive."""
     lines = [clean(line, is_log) for line in lines]
     if not any(line.x for line in lines):
         return f'<p class="none">No row has {html.escape(label)}.</p>'
@@ -73,7 +73,7 @@ def clean(line: Line, is_log: bool) -> Line:
 
 
 def _draw_band(axes: Axes, line: Line, colour: str) -> None:
-    """If the line has one. At a single point it is a bar."""
+    """Shade a line's range from `low` to `high`, if it has one. At a single point it is a bar."""
     if line.low is None or line.high is None:
         return
     if len(line.x) == 1:
@@ -121,7 +121,7 @@ def limit_to_percent(axes: Axes) -> None:
 
 @contextlib.contextmanager
 def plain_style(font_size: float) -> Iterator[None]:
-    """matplotlib's settings for charts without frame and ticks, whatever the user's own settings are."""
+    """Apply a matplotlib style without frame and ticks, whatever the user's own settings are."""
     settings = {
         "font.size": font_size,
         "font.sans-serif": ["DejaVu Sans"],  # which comes with matplotlib, so the layout is the same everywhere
@@ -137,12 +137,12 @@ def plain_style(font_size: float) -> Iterator[None]:
 
 
 def figure_of_size(width: float, height: float, ground: str = "none") -> Figure:
-    """A figure whose size is given in the units of its SVG."""
+    """Create a figure whose size is given in the units of its SVG."""
     return Figure(figsize=(width / 72, height / 72), facecolor=ground)
 
 
 def as_svg(figure: Figure, label: str, *, clips: bool = False) -> str:
-    """A small SVG that is as wide as its container. The same figure always gives the same text."""
+    """Render a figure as compact, reproducible SVG that is as wide as its container."""
     for artist in [] if clips else figure.findobj():
         artist.set_clip_on(False)  # points on an axis stay whole
     file = io.StringIO()
@@ -159,7 +159,7 @@ def as_svg(figure: Figure, label: str, *, clips: bool = False) -> str:
 
 
 def matrix(shares: Float[np.ndarray, "workers workers"], label: str) -> str:
-    """A grid of squares: row i shows how much worker i receives from each worker. Darker means more."""
+    """Render a mixing matrix as an SVG heat map: row i shows how much worker i receives from each worker."""
     n = len(shares)
     cell = 120 / n
     parts = [f'<svg class="matrix" viewBox="-9 -9 130 130" role="img" aria-label="{html.escape(label)}">']
@@ -175,7 +175,7 @@ def matrix(shares: Float[np.ndarray, "workers workers"], label: str) -> str:
 
 
 def stacked_bars(counts: Sequence[Sequence[int]], classes: Sequence[str]) -> str:
-    """A bar for each worker, with a part for each class. Of very many classes, neighbours share a part."""
+    """Render each worker's class counts as a stacked bar in SVG. Very many classes are merged into groups."""
     starts = range(0, len(classes), math.ceil(len(classes) / MOST_PARTS))
     sizes = np.add.reduceat(np.asarray(counts), starts, axis=1)
     tops = sizes.cumsum(axis=1)

@@ -10,7 +10,7 @@ from crossover_jax.trainer.files.workdir import WANDB_ID, Row
 
 
 def library() -> Any:
-    """The module `wandb`. Raises `ValueError` if it is not installed."""
+    """Import and return `wandb`. Raises `ValueError` if it is not installed."""
     try:
         return importlib.import_module("wandb")
     except ImportError as error:
@@ -33,6 +33,7 @@ class Wandb:
             self._try(self._run.define_metric, "*", step_metric="step")
 
     def add(self, row: Row) -> None:
+        """Send a record of metrics to Weights & Biases."""
         if self._run is not None:
             self._try(self._run.log, row)
 
@@ -41,6 +42,7 @@ class Wandb:
             self._try(self._run.finish)
 
     def _try(self, call: Any, *args: Any, **keys: Any) -> Any:
+        """Call a function of `wandb`, and turn any exception into a warning."""
         try:
             return call(*args, **keys)
         except Exception as error:  # from a service and its library, on which no run may depend

@@ -28,7 +28,7 @@ PEAK_TERAFLOPS = {gpu.device_kind: gpu.teraflops for gpu in GPUS.values()} | {
 
 
 class Utilization:
-    """The figures for the rows of a run whose workers each train on `examples_per_worker` in a step."""
+    """Measures peak memory and model FLOPs utilization, for workers with `examples_per_worker` in a step."""
 
     def __init__(self, task: Task, examples_per_worker: int, micro_batches: int):
         self._task = task
@@ -37,7 +37,10 @@ class Utilization:
         self._flops: float | None = None
 
     def row(self, steps_per_second: float, params: PyTree) -> dict[str, float]:
-        """`peak_memory_bytes` and `mfu`, each only where it is known for the devices of `params`, `[workers, ...]`."""
+        """Return the metrics `peak_memory_bytes` and `mfu`, as far as they are known for the devices.
+
+        The leaves of `params` are `[workers, ...]`.
+        """
         leaf = jax.tree.leaves(params)[0]
         row: dict[str, float] = {}
         peaks = [peak_bytes(memory.memory_stats(device)) for device in leaf.sharding.addressable_devices]
@@ -54,7 +57,7 @@ class Utilization:
 
 
 def model_flops(task: Task, examples: int) -> float:
-    """The matrix operations that the gradient of so many examples needs without recomputation; 0 if unknown."""
+    """Count the matmul FLOPs of a forward and backward pass without rematerialization; 0 if unknown."""
     batch = task.train_data.shapes(examples)
     if model := language_model_of(task):  # its loops skip what is masked, which no trace shows
         if task.unit != "token" or "tokens" not in batch:  # a user's loss may call the model any number of times

@@ -1,4 +1,4 @@
-"""Whether a run has given a good model: its evaluations compared with each other, and with the starting model's."""
+"""Compares a run's evaluations, to track its best model and to warn of overfitting, lack of progress and the like."""
 
 import dataclasses
 import math
@@ -23,7 +23,7 @@ class Evaluation(NamedTuple):
 
 
 class Criteria(NamedTuple):
-    """What a verdict must know of a run."""
+    """The facts about a run on which the warnings about its quality depend."""
 
     best: str  # `Task.best`
     num_held_out: int  # examples
@@ -38,16 +38,17 @@ class Criteria(NamedTuple):
 
     @property
     def metric(self) -> str:
+        """The name of the metric that selects the best model."""
         return self.best.removeprefix("-")
 
     def goodness(self, figures: Figures) -> float:
-        """Higher is better. A score that was not finite is missing, and worse than any."""
+        """Return the selection metric, signed so that higher is better; minus infinity if it is missing."""
         if self.metric not in figures:
             return -math.inf
         return figures[self.metric] if self.metric == self.best else -figures[self.metric]
 
     def is_clearly_better(self, figures: Figures, other: Figures) -> bool:
-        """By a metric that is no loss, and by more than two standard errors of an accuracy on so many examples."""
+        """Return whether one model beats another by more than two standard errors of an accuracy."""
         scale = abs(other.get(self.metric, 0.0))
         if self.metric == self.best:
             scale = max(scale, 1.0)
@@ -56,7 +57,7 @@ class Criteria(NamedTuple):
 
 @dataclasses.dataclass
 class History:
-    """The evaluations that a verdict compares. Checkpoints keep it, so a resumed run comes to the same verdict."""
+    """The initial, best and last evaluations of a run. Checkpoints keep it, so a resumed run warns alike."""
 
     before: Figures | None = None  # of the starting model
     best: Evaluation | None = None
@@ -77,6 +78,7 @@ class History:
         return dataclasses.asdict(self)
 
     def add(self, evaluation: Evaluation, criteria: Criteria) -> None:
+        """Record an evaluation, and update the best one, the counter for early stopping and the warnings."""
         comparable = evaluation  # with the best one
         if criteria.ends_with_mean and self.last is not None:  # until now, an island has evaluated its own model
             comparable = self.last
@@ -109,6 +111,7 @@ class History:
         return self.best is not None and self.best.step == step
 
     def note_unsaved(self, step: int) -> None:
+        """Record that the model after `step` has no checkpoint, if it is the best one."""
         if self.is_best(step):
             self.is_best_saved = False
 
@@ -117,7 +120,7 @@ class History:
         return patience is not None and self.num_stale >= patience
 
     def note_of_progress(self) -> str | None:
-        """A sentence if the loss has fallen in the second half of the run as it does far from a minimum."""
+        """Return advice to train longer if the loss still fell fast in the run's second half."""
         if self.before is None or self.warnings or not self.recent_losses:
             return None
         (middle, middle_loss), (last, last_loss) = self.recent_losses[0], self.recent_losses[-1]
@@ -131,14 +134,14 @@ class History:
         )
 
     def warnings_for(self, step: int, loss: float = math.nan) -> list[str]:
-        """Those about the model after `step`. Empty if recalibration has since given it a much lower `loss`."""
+        """Return the warnings about the model after `step`, unless recalibration has much lowered its `loss`."""
         if self.last is None or self.last.step != step or _is_higher(self.last.figures["loss"], loss, MUCH_WORSE, None):
             return []
         return self.warnings
 
 
 def figures_in(row: Mapping[str, Any], metric: str) -> dict[str, float]:
-    """The finite figures of the averaged model in a row, with the score `metric` if that is no mean.
+    """Extract the averaged model's finite held-out metrics, and the score `metric`, from a logged record.
 
     >>> figures_in({"eval/mean/loss": 2.0, "eval/workers/loss": 3.0, "f1": 0.5}, "f1")
     {'loss': 2.0, 'f1': 0.5}
@@ -148,11 +151,13 @@ def figures_in(row: Mapping[str, Any], metric: str) -> dict[str, float]:
 
 
 def _is_higher(loss: float, reference: float, fraction: float, before: Figures | None) -> bool:
+    """Return whether a loss exceeds a reference by `fraction`, and by a notable part of what training gained."""
     gain = 0.0 if before is None else before["loss"] - reference
     return loss - reference > max(fraction * abs(reference), NEGLIGIBLE * gain)
 
 
 def _of_sites(criteria: Criteria) -> str | None:
+    """Return a warning if BatchNorm's statistics differ much between islands."""
     if criteria.statistics_gap <= LARGE_GAP:
         return None
     return (
@@ -163,6 +168,7 @@ def _of_sites(criteria: Criteria) -> str | None:
 
 
 def _of_average(before: Figures | None, last: Evaluation, criteria: Criteria) -> str | None:
+    """Return a warning if the averaged model is much worse than the workers' own models."""
     loss = last.figures["loss"]
     if last.workers_loss is None or not _is_higher(loss, last.workers_loss, MUCH_WORSE, before):
         return None
@@ -183,6 +189,7 @@ def _of_average(before: Figures | None, last: Evaluation, criteria: Criteria) ->
 def _of_overfitting(
     before: Figures | None, best: Evaluation | None, last: Evaluation, criteria: Criteria, is_best_saved: bool
 ) -> str | None:
+    """Return a warning if the last model is clearly worse than an earlier one."""
     if best is None or best.step >= last.step:
         return None
     if criteria.metric == "loss":
@@ -207,6 +214,7 @@ def _of_overfitting(
 
 
 def _of_statistics(last: Evaluation, criteria: Criteria) -> str | None:
+    """Return a warning if the run seems too short for BatchNorm's running statistics to settle."""
     loss = last.figures["loss"]
     if not criteria.has_batch_norm or last.step >= SETTLING_STEPS or not _is_higher(loss, last.train_loss, 1.0, None):
         return None
@@ -217,6 +225,7 @@ def _of_statistics(last: Evaluation, criteria: Criteria) -> str | None:
 
 
 def _of_no_gain(before: Figures | None, last: Evaluation, criteria: Criteria) -> str | None:
+    """Return a warning if training has not improved on the initial model or on guessing."""
     if before is None:
         return None
     loss = last.figures["loss"]

@@ -17,13 +17,13 @@ FOR_ERRORS = ("bad_leaves", "first_bad", "update")  # metrics that no row shows
 
 
 class Summary(NamedTuple):
-    """The steps of one row."""
+    """The metrics and the speed of the steps between two logged records."""
 
     means: dict[str, list[float]]  # the metrics of each step, as means over the workers
     steps_per_second: float
 
     def row(self, dtype: DTypeLike = np.float64) -> dict[str, float]:
-        """The task's loss and metrics as weighted means over all workers and steps, and the mean gradient norm.
+        """Average the training loss, metrics and gradient norm over all workers and steps, the former by weight.
 
         >>> Summary({"loss": [1.0, 5.0], "weight": [0.5, 2.5], "grad_norm": [1.0, 2.0]}, 1.0).row()
         {'train/grad_norm': 1.5, 'train/loss': 2.0}
@@ -51,13 +51,13 @@ class Window:
         self._since = time.perf_counter()
 
     def add(self, metrics: Metrics) -> None:
-        """Add what a step, or a period of steps, has returned."""
+        """Queue the metrics that a training step has returned, without copying them to the host."""
         # Wait one call late: the device always has the next one queued, and at most two calls' batches wait.
         jax.block_until_ready(self._unread[-1:])
         self._unread.append(metrics)
 
     def read(self) -> None:
-        """Fetch what was added. All processes must call this. Raises `Diverged`."""
+        """Copy the queued metrics to the host. All processes must call this. Raises `Diverged`."""
         if not self._unread:
             return
         unread: list[Metrics] = list(self._unread)
@@ -73,7 +73,7 @@ class Window:
                 self._means.setdefault(name, []).extend(values.mean(1, dtype=np.float64).tolist())
 
     def close(self) -> Summary:
-        """The steps since the last call. Raises `Diverged`."""
+        """Summarize the steps since the last call, and begin a new logging interval. Raises `Diverged`."""
         self.read()
         summary = Summary(self._means, self._timed_steps / self._timed_seconds)
         self._means = {name: [] for name in self._means}
@@ -90,7 +90,7 @@ class Window:
         return seconds
 
     def state(self) -> dict[str, Any]:
-        """The part of the next row that is already known, as JSON values. Raises `Diverged`."""
+        """Return the metrics and times of the unfinished logging interval as JSON values. Raises `Diverged`."""
         self.read()
         return {
             "means": {name: list(means) for name, means in self._means.items()},
@@ -102,5 +102,5 @@ class Window:
 
 @jax.jit
 def _stacked(metrics: list[Metrics]) -> Metrics:
-    """`[workers, calls, ...]` for each metric."""
+    """Stack the metrics of several calls into arrays `[workers, calls, ...]`."""
     return jax.tree.map(lambda *x: jnp.stack(x, axis=1), *metrics)

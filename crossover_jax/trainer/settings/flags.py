@@ -74,6 +74,7 @@ def translate_flags(overrides: Overrides, values: Mapping[str, Any] | None = Non
 
 
 def _translate_flag(name: str, value: Any, values: Mapping[str, Any] | None) -> Overrides:
+    """Return the config keys and values that one flag sets."""
     if name not in PLAIN_FLAGS or (values is None and name in LATE_FLAGS):
         return [(name, value)]
     if name[2:] in SHORT:

@@ -32,7 +32,7 @@ MOCK_MODEL = {f"layer{index}": jax.ShapeDtypeStruct((4096, 4096), "float32") for
 
 
 def check_arm(config: ConfigDict) -> None:
-    """Raise `ValueError` with the message that its cells would end with."""
+    """Check a sweep's config without training, and raise the `ValueError` with which its runs would fail."""
     # The cells give the warnings, and the standard output may be a list of commands.
     with silence(), warnings.catch_warnings(action="ignore"), contextlib.redirect_stdout(sys.stderr):
         config = sized(with_plain_rules(config), num_hosts=1, devices_per_host=1)
@@ -49,6 +49,7 @@ def check_arm(config: ConfigDict) -> None:
 
 
 def _check_algorithm(config: ConfigDict) -> None:
+    """Check that the algorithm can be built, by tracing its `init` on a mock model."""
     config.differences = None  # which depend on the task
     needs_real_model = config.optimizer == "muon" or config.relative_steps or user_code.is_user_code(config.optimizer)
     optimizer = optax.adam(0.0) if needs_real_model else make_optimizer(config, num_steps=1)
@@ -56,6 +57,7 @@ def _check_algorithm(config: ConfigDict) -> None:
 
 
 def _check_sizes(config: ConfigDict) -> None:
+    """Check that the period divides the steps, and that workers and micro-batches divide the batch."""
     steps_of(config, range(1))  # refuses steps that are no multiple of the period
     are_workers_fixed = config.simulate == "yes" or is_given(config, "num_workers")
     parts = config.num_workers * config.micro_batches
@@ -67,14 +69,17 @@ def _check_sizes(config: ConfigDict) -> None:
 
 
 def _check_data(config: ConfigDict) -> None:
-    """An absolute path may be on the disks of the machines that a scheduler picks. A task may mean anything by one."""
+    """Check that the relative paths of the data exist.
+
+    An absolute path may be on the disks of the machines that a scheduler picks. A task may mean anything by one.
+    """
     for path in map(os.path.expanduser, data_paths(as_json(config)) if config.task is None else []):
         if not (os.path.isabs(path) or os.path.exists(path) or glob.glob(path, recursive=True)):
             raise ValueError(f"the data must be a file, a folder or a pattern of files, got {path}, which is none.")
 
 
 def _check_task(name: str) -> None:
-    """Without running its code, which may read data or take a GPU."""
+    """Check that the task's file and function exist, without running code that may read data or take a GPU."""
     source, function = user_code.split(name)
     path = pathlib.Path(source).expanduser()
     package = source.partition(".")[0]

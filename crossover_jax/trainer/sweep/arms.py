@@ -31,7 +31,7 @@ NAMING_KEYS = ("algorithm", "optimizer")  # whose values name an arm by themselv
 
 
 def make_plan(grid: Grid) -> Plan:
-    """Raises `ValueError`."""
+    """Expand a grid to its checked arms and their seeds. Raises `ValueError`."""
     axes = {key: choices for key, choices in grid.axes.items() if key != "seed"}
     _require_distinct_keys(grid)
     num_arms = math.prod(map(len, axes.values())) * max(len(grid.arms), 1)
@@ -78,7 +78,7 @@ def make_plan(grid: Grid) -> Plan:
 
 
 def grid_of(plan: Plan) -> Grid:
-    """The grid from which `make_plan` makes these arms again."""
+    """Reconstruct a grid from which `make_plan` gives this plan again."""
     grid = Grid(rates=plan.rates, num_tuning_seeds=len(plan.tuning_seeds))
     for arm in plan.arms:
         grid.base, grid.arms[arm.name] = settings_of(arm.flags)
@@ -92,7 +92,7 @@ def grid_of(plan: Plan) -> Grid:
 
 
 def validation_settings(config: ConfigDict) -> Settings:
-    """The keys that give a run validation data in place of its held-out data. Empty if only the user can name any.
+    """Return the splits with which tuning runs evaluate on validation data, or {} if none are known.
 
     >>> validation_settings(loading.load_config(**{"dataset.train_split": "train[:500]"}))
     {'dataset.train_split': 'train[:450]', 'dataset.eval_split': 'train[450:500]'}
@@ -112,6 +112,7 @@ def validation_settings(config: ConfigDict) -> Settings:
 
 
 def _require_distinct_keys(grid: Grid) -> None:
+    """Raise `ValueError` if more than one of the arms, axes, shared settings and tuning set a key."""
     for name, settings in grid.arms.items():
         if twice := settings.keys() & {*grid.axes, "seed"}:
             raise ValueError(f"the arm `{name}` must not set `{min(twice)}`, which the sweep varies.")
@@ -124,6 +125,7 @@ def _require_distinct_keys(grid: Grid) -> None:
 
 
 def _make_arm(grid: Grid, base: str | None, name: str, settings: Settings, baseline: str) -> Arm:
+    """Check one combination of settings, and return it as an arm with its flags and folder."""
     config = load_settings(base, settings)
     is_whole = config.inner.fsdp == config.inner.tensor == 1
     if config.simulate == "auto" and "simulate" not in settings and is_whole:  # the other devices are for other cells
@@ -165,7 +167,7 @@ def load_settings(base: str | None, settings: Settings) -> ConfigDict:
 
 
 def _is_read(key: str, values: Mapping[str, Any], varied_keys: Collection[str]) -> bool:
-    """False for the option of a choice, such as an algorithm, that only other arms make."""
+    """Return whether a setting applies to this arm, and is not an option of another arm's algorithm or the like."""
     if key in GROUP_FLAGS:
         return PLAIN_FLAGS[key].group not in varied_keys or find_key(key, values) is not None
     if key.startswith("algorithm_options.") and "algorithm" in varied_keys:
@@ -177,6 +179,7 @@ def _is_read(key: str, values: Mapping[str, Any], varied_keys: Collection[str]) 
 
 
 def _label(key: str, text: str, axes: Collection[str]) -> str:
+    """Format one value of the grid for an arm's name, such as `sgp` or `num_workers=8`."""
     if key in NAMING_KEYS:
         return text
     endings = [other.rpartition(".")[2] for other in axes]
@@ -185,11 +188,12 @@ def _label(key: str, text: str, axes: Collection[str]) -> str:
 
 
 def _flags(settings: Settings) -> list[str]:
+    """Format settings as `--config.KEY=VALUE` flags."""
     return [f"--config.{key}={text}" for key, text in settings.items()]
 
 
 def _digest(config: ConfigDict) -> str:
-    """Of the values, and of what the trainer's rules ask besides: which keys the user has set, and the preset.
+    """Hash an arm's values, the keys that the user has set, and the preset, all of which decide how it trains.
 
     Keys that a release adds leave it alone.
     """

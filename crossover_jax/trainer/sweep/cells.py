@@ -22,15 +22,15 @@ class Cell(NamedTuple):
 
     @property
     def log(self) -> pathlib.Path:
-        """What the run printed when a sweep last started it."""
+        """The path of the file with the output of the run's latest start."""
         return self.workdir.with_name(f"{self.workdir.name}.log")
 
     def command(self, *more_flags: str) -> str:
-        """For a shell."""
+        """Return the shell command that trains this run."""
         return " ".join(map(for_shell, (PROGRAM, "train", *self.flags, *more_flags)))
 
     def status(self) -> dict[str, Any]:
-        """The run's status.json; empty before its first step."""
+        """Read the run's status.json, which is empty before its first step."""
         return read_json(self.workdir / STATUS)
 
     def config(self) -> dict[str, Any]:
@@ -38,17 +38,18 @@ class Cell(NamedTuple):
         return read_json(self.workdir / CONFIG)
 
     def has_ended(self) -> bool:
-        """Whether it has a result. To diverge is one, since the same command would diverge again."""
+        """Return whether the run has finished or diverged. Either is final: a rerun would end alike."""
         return self.status().get("outcome") in (FINISHED, DIVERGED)
 
     def is_finished(self) -> bool:
         return self.status().get("outcome") == FINISHED
 
     def rows(self) -> list[Row]:
+        """Read all records of the run's metrics.jsonl."""
         return read_rows(self.workdir, sys.maxsize) if (self.workdir / METRICS).exists() else []
 
     def kept_row(self) -> Row:
-        """The evaluation of a finished run's result: its best model with early stopping, and else its last."""
+        """Return the metrics of a finished run's best model with early stopping, and else of its last."""
         rows = self.rows()
         best = (self.status().get("history") or {}).get("best")
         if not best or not self.has_early_stopping():
@@ -62,7 +63,7 @@ class Cell(NamedTuple):
         return self.log.read_text(errors="replace").splitlines() if self.log.exists() else []
 
     def error(self) -> str:
-        """Why its last start has failed; empty if it has not."""
+        """Return the last error message in the run's log, or "" if there is none."""
         errors = [line for line in self.printed_lines() if re.match(r"error: |[\w.]+(Error|Exception)\b", line)]
         return errors[-1].removeprefix("error: ")[:SHOWN_CHARACTERS] if errors else ""
 
@@ -76,7 +77,7 @@ def read_json(path: pathlib.Path) -> dict[str, Any]:
 
 
 def folder_name(name: str) -> str:
-    """A name that any file system and shell take.
+    """Convert a name to one that is safe in any file system and shell.
 
     >>> folder_name("my/rule.py:make alpha=0.1")
     'my-rule.py-make-alpha-0.1'

@@ -18,7 +18,7 @@ RUNS = pathlib.Path("runs")
 
 
 def default_workdir(plan: Plan) -> pathlib.Path:
-    """The unnamed sweep in runs/ that has most of these arms, or else a new one."""
+    """Return the folder in runs/ of the unnamed sweep that has most of these arms, or else a new one."""
     digests = [digest for arm in plan.arms for digest in (arm.digest, _digest_of_format_1(arm))]
     counts = {path: sum(bool(_folders(path, digest)) for digest in digests) for path in sorted(RUNS.glob("sweep-*"))}
     unnamed = [path for path, count in counts.items() if count and len(path.name) == len(f"sweep-{digests[0]}")]
@@ -27,11 +27,12 @@ def default_workdir(plan: Plan) -> pathlib.Path:
 
 
 def placed(plan: Plan, workdir: pathlib.Path) -> Sweep:
-    """The plan with a folder for each arm, whose record of inputs is begun."""
+    """Assign a folder to each arm of a plan, and record the arm's input files there."""
     return Sweep(plan._replace(arms=[_placed(arm, workdir) for arm in plan.arms]), workdir)
 
 
 def _placed(arm: Arm, workdir: pathlib.Path) -> Arm:
+    """Find or create the folder of one arm, and record its input files there."""
     arm = _in_stored_folder(arm, workdir) or _in_new_folder(arm, workdir)
     folder = workdir / arm.folder
     record = InputRecord(folder)
@@ -44,6 +45,7 @@ def _placed(arm: Arm, workdir: pathlib.Path) -> Arm:
 
 
 def _in_stored_folder(arm: Arm, workdir: pathlib.Path) -> Arm | None:
+    """Return the arm with an existing folder of the same settings and unchanged inputs, or None."""
     for folder in _folders(workdir, arm.digest):
         if not InputRecord(folder).changed_paths():
             return arm._replace(folder=folder.name)
@@ -58,6 +60,7 @@ def _in_stored_folder(arm: Arm, workdir: pathlib.Path) -> Arm | None:
 
 
 def _in_new_folder(arm: Arm, workdir: pathlib.Path) -> Arm:
+    """Return the arm with a folder name that is not taken yet."""
     name, number = arm.folder, 1
     while (workdir / name).exists():
         number += 1
@@ -66,16 +69,17 @@ def _in_new_folder(arm: Arm, workdir: pathlib.Path) -> Arm:
 
 
 def _folders(workdir: pathlib.Path, digest: str) -> list[pathlib.Path]:
-    """Under any name of the arm. The one with most cells comes first."""
+    """List the folders whose names contain a digest of settings, the one with most runs first."""
     return sorted(workdir.glob(f"*-{digest}*"), key=lambda folder: (-len(_cells_in(folder)), folder))
 
 
 def _cells_in(folder: pathlib.Path) -> list[pathlib.Path]:
+    """List the workdirs of the runs that have started in an arm's folder."""
     return sorted(status.parent for status in folder.glob(f"*/{STATUS}"))
 
 
 def _digest_of_format_1(arm: Arm) -> str:
-    """By which version 0.6 named an arm's folder: of its values, and of the files that they name."""
+    """Compute the hash by which version 0.6 named an arm's folder, from its values and their files."""
     values = as_json(load_settings(*settings_of([flag for flag in arm.flags if flag != CURVE_FLAG])))
     settings = {key: value for key, value in values.items() if key != "seed" and value != DEFAULTS.get(key, ...)}
     names = [value for key, value in sorted(settings.items()) if isinstance(value, str) and "dataset." not in key]

@@ -37,7 +37,7 @@ class ForkServer:
         self._launch()
 
     def start(self, arguments: Sequence[str], output: IO[str]) -> None:
-        """Begin an instance with further arguments. It inherits `output`, with any lock on it."""
+        """Start the program in a fork, with further arguments. It inherits `output`, with any lock on it."""
         if self._server.poll() is not None:  # killed, perhaps for memory
             self._connection.close()
             self._launch()
@@ -50,7 +50,7 @@ class ForkServer:
         self._pid = self._connection.recv()
 
     def wait(self, timeout: float | None = None) -> int | None:
-        """The instance's exit code, once. None if none is running, or if it has not ended within the timeout."""
+        """Wait for the running program and return its exit code, or None on a timeout or if none is running."""
         if self._pid is None or not self._connection.poll(timeout):
             return None
         self._pid = None
@@ -71,6 +71,7 @@ class ForkServer:
         self._server.wait()
 
     def _launch(self) -> None:
+        """Start the server process, and tell it which modules to import."""
         self._connection, other_end = connection.Pipe()
         with other_end:
             self._server = subprocess.Popen(
@@ -87,7 +88,10 @@ class ForkServer:
 
 
 def _serve(client: connection.Connection) -> None:
-    """Returns only in an instance, when its program has ended."""
+    """Import the program's libraries, then fork and run it for each request of the client.
+
+    Returns only in an instance, when its program has ended.
+    """
     module, preloaded, is_fresh = client.recv()
     os.set_inheritable(client.fileno(), False)
     gc.disable()
@@ -110,6 +114,7 @@ def _serve(client: connection.Connection) -> None:
 
 
 def _run(module: str, arguments: Sequence[str], output: int, is_fresh: bool) -> None:
+    """Run a module as `__main__` in this fork, with stdout and stderr redirected to `output`."""
     for stream in (sys.stdout, sys.stderr):
         stream.flush()
         os.dup2(output, stream.fileno())

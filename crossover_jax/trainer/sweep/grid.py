@@ -1,4 +1,4 @@
-"""What a user asks of a sweep, in a file and by flags. Every value is held as the text of a flag of `train`."""
+"""Parses a sweep's file and flags into a `Grid`. Every value is held as the text of a flag of `train`."""
 
 import argparse
 import dataclasses
@@ -21,7 +21,7 @@ LEARNING_RATE = "schedule.learning_rate"
 
 @dataclasses.dataclass
 class Grid:
-    """Each of `arms` is combined with each combination of `axes`."""
+    """The settings that a sweep compares: each of `arms` with each combination of `axes`."""
 
     base: str | None = None  # the value of --config
     bases: dict[str, str | None] = dataclasses.field(default_factory=dict)  # by arm, of a stored plan
@@ -36,7 +36,7 @@ class Grid:
 
 
 def read_grid(path: pathlib.Path, base: str | None = None) -> Grid:
-    """The grid of a YAML, TOML or JSON file. Raises `ValueError` and `OSError`."""
+    """Read a grid from a YAML, TOML or JSON file; `base` overrides its own. Raises `ValueError` and `OSError`."""
     if not files.is_config_file(path.name):
         raise ValueError(
             f"FILE must end with one of {', '.join(files.ENDINGS)}, got {path}: a config is --config=FILE."
@@ -62,7 +62,7 @@ def read_grid(path: pathlib.Path, base: str | None = None) -> Grid:
 
 
 def add_flags(grid: Grid, args: argparse.Namespace, base: str | None, overrides: Overrides) -> None:
-    """The flags of `sweep`, and those of `train` as `base` and `overrides`. They replace what the file has."""
+    """Apply the command line to a grid, overriding its file. `base` and `overrides` are the flags of `train`."""
     grid.base = base or grid.base
     flag_settings = make_settings(overrides)
     for name, settings in grid.arms.items():
@@ -94,7 +94,7 @@ def add_flags(grid: Grid, args: argparse.Namespace, base: str | None, overrides:
 
 
 def settings_of(flags: Sequence[str]) -> tuple[str | None, Settings]:
-    """The --config and the keys in the flags of an arm or a cell.
+    """Parse the flags of a sweep's run into the value of --config and a dict of config keys.
 
     >>> settings_of(["--config=lm", "--config.steps=4"])
     ('lm', {'steps': '4'})
@@ -105,7 +105,7 @@ def settings_of(flags: Sequence[str]) -> tuple[str | None, Settings]:
 
 
 def split_values(text: str) -> list[str]:
-    """Cut at the commas that are in no brackets or quotes.
+    """Split text at the commas that are outside of brackets and quotes.
 
     >>> split_values("(64,), (128,128),'a,b',train[:10%]")
     ['(64,)', '(128,128)', "'a,b'", 'train[:10%]']
@@ -121,6 +121,7 @@ def split_values(text: str) -> list[str]:
 
 
 def _add_axis(grid: Grid, name: str, values: Any) -> str:
+    """Add a setting with the values to try to the grid, and return its key."""
     name = _resolve_name(name, grid.base)
     key = PLAIN_FLAGS[name].keys[0] if name in PLAIN_FLAGS and name not in LATE_FLAGS else name
     choices = [make_settings([(name, value)]) for value in _listed(f"the grid's `{key}`", values, key in DEFAULTS)]
@@ -132,7 +133,7 @@ def _add_axis(grid: Grid, name: str, values: Any) -> str:
 
 
 def _set_seeds(grid: Grid, origin: str, seeds: Any) -> None:
-    """By their number, or as a list."""
+    """Set the grid's seeds from a count or a list."""
     if "seed" in grid.axes:
         raise ValueError(f"seeds must be given by {origin} or as the grid's `seed`, got both.")
     if isinstance(seeds, list) or "," in str(seeds):
@@ -142,6 +143,7 @@ def _set_seeds(grid: Grid, origin: str, seeds: Any) -> None:
 
 
 def _listed(origin: str, values: Any, unquotes: bool = False) -> Sequence[Any]:
+    """Return a non-empty list of values, given as a list or as text with commas."""
     if isinstance(values, Word):
         words = split_values(values)
         values = [Word(re.sub(r"""^(['"])(.*)\1$""", r"\2", word) if unquotes else word) for word in words]
@@ -151,6 +153,7 @@ def _listed(origin: str, values: Any, unquotes: bool = False) -> Sequence[Any]:
 
 
 def _settings_in(grid: Grid, content: Any, origin: str) -> Settings:
+    """Convert a nested section of a sweep's file to settings by dotted keys."""
     values = files.by_dotted_keys(_mapping(content, origin), origin)
     return make_settings((_resolve_name(name, grid.base), value) for name, value in values.items())
 
@@ -161,7 +164,7 @@ def make_settings(pairs: Iterable[tuple[str, Any]], values: Mapping[str, Any] | 
 
 
 def _flag_text(key: str, value: Any) -> str:
-    """The text from which `train` makes this value.
+    """Format a value as the text that `train` parses back to it.
 
     >>> _flag_text("steps", Word("1e3")), _flag_text("model.options.mode", "no"), _flag_text("model.options.x", [1])
     ('1000', "'no'", '(1,)')
@@ -186,6 +189,7 @@ def _resolve_name(name: str, base: str | None) -> str:
 
 
 def _key_and_text(flag: str, word: str) -> tuple[str, str]:
+    """Split KEY=VALUE, or raise `ValueError`."""
     key, _, text = word.partition("=")
     if not key or not text:
         raise ValueError(f"{flag} must be a key, = and what it takes, as in batch_size=64, got {word!r}.")
@@ -193,12 +197,14 @@ def _key_and_text(flag: str, word: str) -> tuple[str, str]:
 
 
 def _mapping(content: Any, origin: str) -> Mapping[str, Any]:
+    """Return a section of a sweep's file as a dict, or raise `ValueError` if it is none."""
     if content is not None and not isinstance(content, dict):
         raise ValueError(f"{origin} must map names to values, as in `batch_size: 64`, got {type(content).__name__}.")
     return content or {}
 
 
 def _count(origin: str, value: Any) -> int:
+    """Parse a positive number of seeds."""
     number = re.fullmatch(r"([1-9]\d{0,8})(\.0)?", str(value))
     if number is None:
         raise ValueError(f"{origin} must be a number of seeds, at least 1, got {value!r}.")
@@ -206,6 +212,7 @@ def _count(origin: str, value: Any) -> int:
 
 
 def _rates(origin: str, values: Any) -> list[float]:
+    """Parse and sort the learning rates to tune over."""
     rates = sorted({typed(LEARNING_RATE, value) or 0.0 for value in _listed(origin, values)})
     if len(rates) < 2 or not all(0 < rate < math.inf for rate in rates):
         raise ValueError(f"{origin} must list at least two positive learning rates, as 0.05,0.1 does, got {values}.")

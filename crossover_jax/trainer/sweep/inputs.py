@@ -39,7 +39,7 @@ class Input(NamedTuple):
 
 
 class InputRecord:
-    """The sweep-inputs.jsonl in an arm's folder."""
+    """The log of the files that an arm's runs read, with their digests: its sweep-inputs.jsonl."""
 
     def __init__(self, folder: pathlib.Path):
         self.file = folder.absolute() / INPUTS
@@ -51,22 +51,24 @@ class InputRecord:
         self._read_new_lines()
 
     def append(self, **fields: Any) -> None:
+        """Append one JSON line to the record."""
         self.file.parent.mkdir(parents=True, exist_ok=True)
         with open(self.file, "a") as file:
             file.write(json.dumps(fields) + "\n")
         self._read_new_lines()
 
     def add(self, source: Input, directory: str = "") -> None:
-        """Record an input as it is now, unless it has been recorded or does not exist."""
+        """Record the current digest of an input file, unless it has been recorded or does not exist."""
         self._read_new_lines()
         if source not in self.entries and (paths := self._files(source, directory)):
             self.append(**source._asdict(), stamp=_stamp(paths), digest=_digest(source, paths, directory))
 
     def changed_paths(self, directory: str = "") -> list[str]:
-        """Those of all inputs that have changed. Relative ones are looked for in `directory`."""
+        """List the inputs that have changed since they were recorded, relative to `directory`."""
         return [source.path for source in list(self.entries) if self.has_changed(source, directory)]
 
     def has_changed(self, source: Input, directory: str = "") -> bool:
+        """Return whether an input file differs from its recorded digest."""
         entry = self.entries.get(source)
         if entry is None or source.path in self.outputs:
             return False
@@ -78,6 +80,7 @@ class InputRecord:
         return entry["digest"] != _digest(source, paths, directory)
 
     def _files(self, source: Input, directory: str) -> list[str]:
+        """List the files that an input covers, without those that the runs write themselves."""
         path = os.path.join(directory, source.path)
         outputs = {os.path.abspath(os.path.join(directory, output)) for output in list(self.outputs)}
         if source.kind == "listing":
@@ -98,6 +101,7 @@ class InputRecord:
             self._num_read_bytes = start + len(text + newline)
 
     def _take(self, fields: dict[str, Any]) -> None:
+        """Store one parsed line of the record in the attribute for its kind."""
         if "path" in fields:
             self.entries.setdefault(Input(fields["path"], fields["kind"]), fields)
         elif "output" in fields:
@@ -109,7 +113,7 @@ class InputRecord:
 
 
 def named_inputs(base: str | None, values: Mapping[str, Any]) -> list[Input]:
-    """The inputs that a run's --config and its values name, whether or not they exist here."""
+    """List the files of code, data and models that a run's config names, whether or not they exist here."""
     names = [_source_of(values[key], key) for key in CODE_KEYS if user_code.needs_import(values[key])]
     if values["algorithm"] == "gossip" and values["gossip.topology"] not in TOPOLOGIES:
         names.append(values["gossip.topology"])
@@ -128,7 +132,7 @@ def named_inputs(base: str | None, values: Mapping[str, Any]) -> list[Input]:
 
 
 def data_paths(values: Mapping[str, Any]) -> list[str]:
-    """The user's own data on this machine. The data sets that we prepare never change."""
+    """List the local paths of the user's own data. Built-in data sets never change, and are left out."""
     name, data_dir = values["dataset.name"], values["dataset.data_dir"]
     if name in RECIPES:
         return []
@@ -138,13 +142,16 @@ def data_paths(values: Mapping[str, Any]) -> list[str]:
 
 
 def portable(path: str) -> str:
-    """Relative if it is in the current folder, so that a project can move with its sweeps."""
+    """Make a path relative if it is in the current folder, so that a project can move with its sweeps."""
     absolute = os.path.abspath(os.path.expanduser(path))
     return absolute.removeprefix(os.path.join(os.getcwd(), ""))
 
 
 def _source_of(name: str, key: str) -> str | None:
-    """The file of user code, or the folder of an installed package. A cell records other modules as it imports them."""
+    """Return the file or installed package that holds a user's FILE:FUNCTION, or None.
+
+    A run records other modules as it imports them.
+    """
     source, _ = user_code.split(name, key)
     if source.endswith(".py"):
         return source
@@ -157,7 +164,7 @@ def _source_of(name: str, key: str) -> str | None:
 
 
 def _files_below(path: str, parents: Collection[str]) -> Iterator[str]:
-    """Without hidden files and bytecode. Links are followed, but not in circles."""
+    """Yield all files below a path, except hidden ones and bytecode. Follows links, but not in circles."""
     if os.path.isfile(path):
         yield path
     elif os.path.isdir(path) and (real_path := os.path.realpath(path)) not in parents:
@@ -167,7 +174,10 @@ def _files_below(path: str, parents: Collection[str]) -> Iterator[str]:
 
 
 def _stamp(paths: Sequence[str]) -> str | None:
-    """Equal stamps spare reading the files. None while a further edit could leave their times as they are."""
+    """Hash the sizes and modification times of files.
+
+    Equal stamps spare reading the files. None while a further edit could leave their times as they are.
+    """
     statuses = [os.stat(path) if os.path.exists(path) else os.lstat(path) for path in paths]
     if any(time.time() - status.st_ctime < CLOCK_SECONDS for status in statuses):
         return None
@@ -176,6 +186,7 @@ def _stamp(paths: Sequence[str]) -> str | None:
 
 
 def _digest(source: Input, paths: Sequence[str], directory: str) -> str:
+    """Hash an input by its listing, its config values or its content; a very large one by sizes and times."""
     names = [os.path.relpath(path, os.path.join(directory, source.path)) for path in paths]
     if source.kind == "listing":
         return processes.digest(repr(names).encode())
@@ -196,5 +207,5 @@ def _content_digests(paths: Sequence[str]) -> list[str]:
 
 @functools.lru_cache(maxsize=16)
 def _cached_content_digests(paths: tuple[str, ...], _stamp: str) -> list[str]:
-    """All arms of a sweep may name the same data."""
+    """Hash the content of files once for each stamp, since all arms may name the same data."""
     return _content_digests(paths)

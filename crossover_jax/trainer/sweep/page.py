@@ -31,7 +31,7 @@ REPEATING = (
 
 
 def write_report(sweep: Sweep, out: pathlib.Path) -> str:
-    """Write `out` in the format of its suffix, and return the first table and the notes as text."""
+    """Write a sweep's report in the format of `out`'s suffix, and return its main table and notes as text."""
     suffix = formats.format_of(out.name)
     results = numbers.results_of(sweep)
     notes = numbers.notes(sweep, results)
@@ -63,6 +63,7 @@ def _page(
     figures: Sequence[Figure],
     file_names: Sequence[str],
 ) -> str:
+    """Render the HTML page of a sweep."""
     metrics = [metric for metric in numbers.metrics_of(results) if metric not in (MEGABYTES, EXCHANGED)]
     first, *others = metrics or ["loss"]
     links = ", ".join(f'<a href="./{html.escape(name)}">{html.escape(name)}</a>' for name in file_names)
@@ -82,7 +83,7 @@ def _page(
 
 
 def _figures(results: Mapping[str, Result], metrics: Sequence[str]) -> list[Figure]:
-    """One for each baseline, with as many of the arms that are paired with it as there are colours."""
+    """Draw figures that compare each baseline with the arms that are paired with it."""
     series = {
         name: Series(name, [*result.curves.values()], [*result.kept.values()], _read_algorithm(result))
         for name, result in results.items()
@@ -101,11 +102,15 @@ def _read_algorithm(result: Result) -> str | None:
 
 
 def _as_html(figures: Sequence[Figure], name: str) -> str:
+    """Render figures as inline SVG."""
     return "".join(comparison.as_html(figure, f"{name} {number}") for number, figure in enumerate(figures, 1))
 
 
 def _tuning(sweep: Sweep, results: Mapping[str, Result]) -> str:
+    """Render the HTML table of each arm's score at each learning rate."""
+
     def score(cells: Sequence[Cell]) -> str:
+        """Format the mean score of the tuning runs at one learning rate."""
         if unfinished := [cell for cell in cells if not cell.is_finished()]:
             return numbers.state_of(unfinished[0])
         name = cells[0].status()["best"].removeprefix("-")
@@ -125,6 +130,7 @@ def _tuning(sweep: Sweep, results: Mapping[str, Result]) -> str:
 
 
 def _cells(sweep: Sweep, results: Mapping[str, Result]) -> str:
+    """Render the HTML list of all runs, each with its state and command."""
     parts = [f'<h2>Cells</h2><p class="quiet">{REPEATING}</p>']
     for name, result in results.items():
         items = []
@@ -139,8 +145,10 @@ def _cells(sweep: Sweep, results: Mapping[str, Result]) -> str:
 
 
 def _table(rows: Sequence[Sequence[str]]) -> str:
+    """Render an HTML table whose header is the first row."""
     return report_page.table(rows[0], rows[1:])
 
 
 def _details(summary: str, content: str) -> str:
+    """Render a collapsible HTML section."""
     return f"<details><summary>{html.escape(summary)}</summary>{content}</details>"

@@ -38,7 +38,7 @@ class Arm(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """All that is needed to find the cells, so a report runs none of the user's code."""
+    """The arms, seeds and learning rates of a sweep: enough to find its runs without executing the user's code."""
 
     arms: list[Arm]
     seeds: list[int]
@@ -54,6 +54,7 @@ class Sweep(NamedTuple):
     workdir: pathlib.Path
 
     def write(self, name: str = PLAN) -> None:
+        """Write the plan as JSON into the sweep's folder."""
         self.workdir.mkdir(parents=True, exist_ok=True)
         content = {"format": FORMAT, **self.plan._asdict(), "arms": [arm._asdict() for arm in self.plan.arms]}
         rewrite(self.workdir / name, json.dumps(content, indent=1))
@@ -61,36 +62,39 @@ class Sweep(NamedTuple):
             (self.workdir / PENDING).unlink(missing_ok=True)
 
     def cells(self, arm: Arm) -> list[Cell]:
-        """The final ones, and those that tune."""
+        """List all runs of an arm: the final ones, and those that tune its learning rate."""
         return [*self.final_cells(arm).values(), *itertools.chain(*self.tuning_cells(arm).values())]
 
     def result_folders(self) -> set[pathlib.Path]:
-        """Of the final cells that have ended."""
+        """Return the workdirs of the final runs that have ended."""
         return {cell.workdir for arm in self.plan.arms for cell in self.final_cells(arm).values() if cell.has_ended()}
 
     def missing_cells(self) -> list[Cell]:
-        """Those that can be trained now. All arms get a seed before any gets the next, so early results are paired."""
+        """List the runs that have no result and can be trained now.
+
+        All arms get a seed before any gets the next, so early results are paired.
+        """
         tuning = [cell for arm in self.plan.arms for cells in self.tuning_cells(arm).values() for cell in cells]
         final = [self.final_cells(arm) for arm in self.plan.arms]
         by_seed = [cells[seed] for seed in self.plan.seeds for cells in final if cells]
         return [cell for cell in tuning + by_seed if not cell.has_ended()]
 
     def tuning_cells(self, arm: Arm) -> dict[float, list[Cell]]:
-        """By learning rate."""
+        """Return the runs that tune an arm, grouped by learning rate."""
         rates = self.plan.rates if arm.is_tuned else []
         return {
             rate: [self._cell(arm, seed, rate, is_tuning=True) for seed in self.plan.tuning_seeds] for rate in rates
         }
 
     def final_cells(self, arm: Arm) -> dict[int, Cell]:
-        """By seed. Empty until the arm has a learning rate."""
+        """Return an arm's final runs by seed, or {} until tuning has chosen its learning rate."""
         rate = self.chosen_rate(arm)
         if arm.is_tuned and rate is None:
             return {}
         return {seed: self._cell(arm, seed, rate) for seed in self.plan.seeds}
 
     def chosen_rate(self, arm: Arm) -> float | None:
-        """The best one at which no seed has diverged. None if there is none, or while a tuning cell has no result."""
+        """Return the best learning rate at which no seed has diverged; None without one or during tuning."""
         by_rate = self.tuning_cells(arm)
         if not all(cell.has_ended() for cells in by_rate.values() for cell in cells):
             return None
@@ -98,13 +102,15 @@ class Sweep(NamedTuple):
         return max((rate for rate in scores if math.isfinite(scores[rate])), key=scores.__getitem__, default=None)
 
     def tuning_row(self, cell: Cell) -> Row:
-        """The evaluation by which a finished cell is compared with those of other learning rates."""
+        """Return the evaluation by which a finished run is compared with those of other learning rates."""
         return cell.rows()[-1] if self.plan.tunes_by_last_score else cell.kept_row()
 
     def _score(self, cell: Cell) -> float:
+        """Return a tuning run's score, where higher is better and a diverged run has minus infinity."""
         return goodness(self.tuning_row(cell), cell.status()["best"]) if cell.is_finished() else -math.inf
 
     def _cell(self, arm: Arm, seed: int, rate: float | None, *, is_tuning: bool = False) -> Cell:
+        """Build the name, flags and workdir of an arm's run with one seed and learning rate."""
         name, folder, flags = f"seed {seed}", f"seed{seed}", [f"--config.seed={seed}"]
         if rate is not None:
             name, folder = f"rate {rate:g}, {name}", f"rate{rate}-{folder}"
@@ -116,21 +122,23 @@ class Sweep(NamedTuple):
 
 
 def folder_of(name: str, digest: str) -> str:
-    """The first folder of an arm."""
+    """Return the folder name for an arm with this name and digest."""
     return f"{folder_name(name) or 'arm'}-{folder_name(digest)}"
 
 
 def read_sweep(workdir: pathlib.Path) -> Sweep:
-    """The one to report: the pending one once it lacks no cell. Raises `ValueError` and `OSError`."""
+    """Read a folder's plan, or its pending one once that has all results. Raises `ValueError` and `OSError`."""
     pending = read_pending(workdir)
     return pending if pending is not None and not pending.missing_cells() else _read(workdir / PLAN)
 
 
 def read_pending(workdir: pathlib.Path) -> Sweep | None:
+    """Read the plan that `sweep --commands` has stored to replace the current one, if there is one."""
     return _read(workdir / PENDING) if (workdir / PENDING).exists() else None
 
 
 def _read(path: pathlib.Path) -> Sweep:
+    """Read a plan's JSON file. Raises `ValueError` if it is damaged or of a later version."""
     try:
         content = json.loads(path.read_text())
         if content["format"] in (1, FORMAT):

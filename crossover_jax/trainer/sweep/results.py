@@ -15,7 +15,7 @@ from crossover_jax.trainer.sweep.staleness import stale_notes
 
 
 class Result(NamedTuple):
-    """What an arm has so far."""
+    """The runs and metrics that one arm has so far."""
 
     arm: Arm
     rate: float | None  # that tuning has chosen
@@ -25,12 +25,12 @@ class Result(NamedTuple):
     kept: dict[int, Row]  # likewise, of the model that each seed keeps
 
     def final(self, metric: str) -> dict[int, float]:
-        """By seed."""
+        """Return the final value of a metric for each finished seed."""
         return {seed: row[metric] for seed, row in self.kept.items() if metric in row}
 
 
 def results_of(sweep: Sweep) -> dict[str, Result]:
-    """By the arms' names."""
+    """Collect the results of all arms of a sweep, by their names."""
     results = {}
     for arm in sweep.plan.arms:
         cells = sweep.final_cells(arm)
@@ -42,23 +42,23 @@ def results_of(sweep: Sweep) -> dict[str, Result]:
 
 
 def state_of(cell: Cell) -> str:
-    """One of finished, diverged, failed and missing."""
+    """Return whether a run is "finished", "diverged", "failed" or "missing"."""
     return cell.status().get("outcome") or ("failed" if cell.error() else "missing")
 
 
 def figures(cell: Cell) -> list[Row]:
-    """The step and the metrics of each evaluation of a finished cell. Plain names are the averaged model's."""
+    """Read the step and metrics of each evaluation of a finished run. Plain names are the averaged model's."""
     return evaluations(cell.rows(), cell.status()["best"])
 
 
 def figures_at(curve: Sequence[Row], step: int) -> Row:
-    """The scores of the model after `step`, with the bytes of the whole run: later steps were needed to choose it."""
+    """Return the metrics at `step`, with the bytes sent in the whole run, which were needed to choose it."""
     row = next((row for row in curve if row["step"] == step), curve[-1])
     return row | {name: curve[-1][name] for name in (MEGABYTES, EXCHANGED)}
 
 
 def metrics_of(results: Mapping[str, Result]) -> list[str]:
-    """All that some finished cell has. The first is the one by which the task chooses its best model."""
+    """List the metrics of the finished runs, first the one by which the task chooses its best model."""
     finished = [(result.cells[seed], curve) for result in results.values() for seed, curve in result.curves.items()]
     names = dict.fromkeys(name for _, curve in finished for name in curve[-1] if name != "step")
     best = finished[0][0].status()["best"].removeprefix("-") if finished else None
@@ -66,19 +66,20 @@ def metrics_of(results: Mapping[str, Result]) -> list[str]:
 
 
 def mean(result: Result, metric: str) -> Interval | None:
+    """Return a metric's mean over an arm's seeds with its confidence interval, or None without results."""
     values = list(result.final(metric).values())
     return interval(values) if values else None
 
 
 def difference(results: Mapping[str, Result], result: Result, metric: str) -> Interval | None:
-    """To the arm's baseline, over the seeds that both have finished."""
+    """Return a metric's paired difference to the arm's baseline, over the seeds that both have finished."""
     baseline = results[result.arm.baseline]
     scores, baseline_scores = result.final(metric), baseline.final(metric)
     return paired(scores, baseline_scores) if baseline is not result and scores.keys() & baseline_scores else None
 
 
 def table(results: Mapping[str, Result], metric: str) -> list[list[str]]:
-    """A head, and a row of text for each arm."""
+    """Build the table of one metric: a header, and a row of text for each arm."""
     rows = [["arm", "learning rate", "seeds", label(metric), "paired difference", "to", "MB sent by a worker"]]
     for name, result in results.items():
         counts = collections.Counter(result.states.values())
@@ -92,7 +93,7 @@ def table(results: Mapping[str, Result], metric: str) -> list[list[str]]:
 
 
 def shown(value: Interval | None, metric: str, sign: str = "") -> str:
-    """A single seed has no interval.
+    """Format a metric as "mean ± interval". A single seed has no interval.
 
     >>> shown(Interval(0.9123, 0.004), "accuracy"), shown(Interval(0.25, math.inf), "loss", sign="+")
     ('91.23 ± 0.40', '+0.2500')
@@ -114,7 +115,7 @@ def shown(value: Interval | None, metric: str, sign: str = "") -> str:
 
 
 def notes(sweep: Sweep, results: Mapping[str, Result]) -> list[str]:
-    """What a reader must know before trusting the table."""
+    """List the caveats of a sweep's results, such as stale runs or a best learning rate at the grid's edge."""
     rates = sweep.plan.rates
     causes: dict[str, list[str]] = collections.defaultdict(list)
     for name, result in results.items():
@@ -142,7 +143,7 @@ def notes(sweep: Sweep, results: Mapping[str, Result]) -> list[str]:
 
 
 def arms_csv(results: Mapping[str, Result]) -> str:
-    """A row for each arm. A column that ends with `_ci95` has half the width of the 95 % interval."""
+    """Format a CSV with a row for each arm. Columns `*_ci95` hold half the width of the 95 % interval."""
     rows = []
     metrics = metrics_of(results)
     for name, result in results.items():
@@ -159,7 +160,7 @@ def arms_csv(results: Mapping[str, Result]) -> str:
 
 
 def cells_csv(results: Mapping[str, Result]) -> str:
-    """A row for each evaluation of each finished final cell."""
+    """Format a CSV with a row for each evaluation of each finished final run."""
     return _csv(
         [
             {"arm": name, "seed": seed, **row}
@@ -171,5 +172,6 @@ def cells_csv(results: Mapping[str, Result]) -> str:
 
 
 def _csv(rows: Sequence[Row]) -> str:
+    """Format dicts as a CSV with a column for each key."""
     head = list(dict.fromkeys(name for row in rows for name in row))
     return as_csv([head, *([row.get(name) for name in head] for row in rows)])

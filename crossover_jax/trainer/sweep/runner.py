@@ -42,7 +42,9 @@ class Ending(NamedTuple):
 
 
 def train_cells(missing_cells: Callable[[], Sequence[Cell]], slots: Sequence[Slot]) -> Generator[Ending, None, None]:
-    """Start each missing cell once, and yield it when it ends. If this is closed early, running cells save and end.
+    """Train a sweep's missing runs in parallel, and yield each as it ends.
+
+    If the generator is closed early, the running ones save and end.
 
     `missing_cells` is asked again after each ending, so later cells may depend on earlier results.
     """
@@ -94,7 +96,7 @@ class _Job:
         self._log = open(cell.log, "a")  # noqa: SIM115  # until `close`
 
     def poll(self) -> bool:
-        """Whether it has ended. Starts it once no other process trains it."""
+        """Start the run once no other process trains it, and return whether it has ended."""
         if self._has_started:
             code = self._server.wait(timeout=0)
             if code is not None and not self._cell.has_ended() and not self._cell.error():  # killed, or out of memory
@@ -113,16 +115,19 @@ class _Job:
         return False
 
     def fraction(self) -> float:
+        """Return the fraction of its steps that the run has made."""
         status = self._cell.status()
         return status.get("step", 0) / (status.get("num_steps") or 1)
 
     def close(self) -> Ending:
+        """Wait for the run's process, and return its duration and any failure."""
         self._server.wait()
         self._log.close()
         failure = "" if self._cell.has_ended() else self._cell.error()
         return Ending(self._cell, time.perf_counter() - self._began, failure)
 
     def _start(self) -> None:
+        """Clear the run's log and start its training process."""
         workdir = self._cell.workdir
         if not checkpoints.steps(workdir):  # it begins again, and `train` would not write over its rows
             (workdir / METRICS).unlink(missing_ok=True)
@@ -141,7 +146,10 @@ def _try_lock(file: IO[str]) -> bool:
 
 @contextlib.contextmanager
 def _signals_as_interrupt() -> Iterator[None]:
-    """Cells have sessions of their own, so they must hear of these from us. One that is ignored, as by nohup, stays."""
+    """Turn SIGTERM and SIGHUP into `KeyboardInterrupt`, unless they are ignored, as under nohup.
+
+    The runs have sessions of their own, so this process must pass the signals on.
+    """
     signals = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) == signal.SIG_DFL]
     for number in signals:
         signal.signal(number, signal.default_int_handler)
@@ -153,6 +161,7 @@ def _signals_as_interrupt() -> Iterator[None]:
 
 
 def _line(ending: Ending) -> str:
+    """Format the line that reports how a run has ended."""
     cell = ending.cell
     if ending.failure:
         return f"{cell.name} FAILED: {ending.failure} ({cell.log})"
@@ -164,7 +173,7 @@ def _line(ending: Ending) -> str:
 
 
 def _new_warnings(cell: Cell, said: set[str]) -> Iterator[str]:
-    """The cell's warnings, but for those that another cell has given with other numbers."""
+    """Yield the warnings in a run's log, except those that another run has given with other numbers."""
     for line in cell.printed_lines():
         if line.startswith("WARNING") and (pattern := re.sub(r"\d+", "", line)) not in said:
             said.add(pattern)

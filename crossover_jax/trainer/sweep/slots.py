@@ -23,7 +23,9 @@ Slot = Mapping[str, str]  # the environment variables that give a cell its part 
 
 
 def slots_of_machine(num_jobs: int | None = None, *, is_simulated: bool = True) -> Sequence[Slot]:
-    """One for each GPU, TPU chip or core, or `num_jobs`; never more than there are accelerators. Raises `ValueError`.
+    """Return the environment variables for each parallel run: one per GPU, TPU chip or core.
+
+    `num_jobs` sets their number, up to that of the accelerators. Raises `ValueError`.
 
     Unless it `is_simulated`, a cell takes all devices. No cell is bound to its core: XLA splits sums by the cores that
     it sees, so the cell would round unlike `train`.
@@ -47,12 +49,15 @@ def slots_of_machine(num_jobs: int | None = None, *, is_simulated: bool = True) 
 
 
 def child_environment() -> dict[str, str]:
-    """In which a child imports what this process does."""
+    """Return an environment in which a child process has this process's import path."""
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
 
 
 def _visible(variable: str, num_devices: int) -> list[str]:
-    """The devices that the variable lists, or else all. Of several MIG instances, a process sees only the first."""
+    """List the devices that an environment variable such as CUDA_VISIBLE_DEVICES names, or else all.
+
+    Of several MIG instances, a process sees only the first.
+    """
     if not os.environ.get(variable):
         return [str(index) for index in range(num_devices)]
     names = [name.strip() for name in os.environ[variable].split(",")]
@@ -60,7 +65,7 @@ def _visible(variable: str, num_devices: int) -> list[str]:
 
 
 def _find_devices() -> tuple[str, int]:
-    """In another process, since this one must hold no accelerator."""
+    """Return JAX's backend and number of chips, asking a subprocess so that this one holds no accelerator."""
     if os.environ.get("JAX_PLATFORMS") == "cpu" or has_only_cpus():
         return "cpu", 1
     environment = child_environment() | {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}

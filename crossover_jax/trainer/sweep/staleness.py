@@ -24,7 +24,7 @@ UNWATCHED = "May be stale, since version 0.6 did not record the files that it re
 
 
 def stale_notes(sweep: Sweep) -> list[str]:
-    """A sentence for each cause, with its arms or cells."""
+    """List the reasons why results may be out of date, each as a sentence that names the affected runs."""
     causes: dict[str, list[str]] = collections.defaultdict(list)
     versions = []
     for arm in sweep.plan.arms:
@@ -58,7 +58,7 @@ def stale_notes(sweep: Sweep) -> list[str]:
 
 
 def differing_keys(workdir: pathlib.Path, flags: Sequence[str]) -> list[str]:
-    """The keys that either these flags or those of the stored run set, but not both alike."""
+    """List the config keys in which these flags differ from those with which a stored run began."""
     _, settings = settings_of(flags)
     origins = read_json(workdir / ORIGINS).get("keys")
     if origins is None or any(map(is_old_key, settings)):  # an old key is recorded under other names
@@ -75,7 +75,7 @@ def differing_keys(workdir: pathlib.Path, flags: Sequence[str]) -> list[str]:
 
 
 def _outdated_keys(cell: Cell) -> list[str]:
-    """Those that the cell has read, and for which a release has given new runs another value since."""
+    """List the config keys of a run whose default has changed in a later release."""
     stored = cell.config()
     values = completed(stored)
     origins = read_json(cell.workdir / ORIGINS).get("keys", {})
@@ -88,6 +88,7 @@ def _outdated_keys(cell: Cell) -> list[str]:
 
 
 def _reads_users_files(cell: Cell) -> bool:
+    """Return whether a run depends on the user's own config file, code or data."""
     base, _ = settings_of(cell.flags)
     values = completed(cell.config())
     has_own_config = base is not None and base.partition(":")[0] not in SHIPPED
@@ -97,6 +98,7 @@ def _reads_users_files(cell: Cell) -> bool:
 
 
 def _varying_keys(records: Sequence[dict[str, Any]]) -> Iterator[str]:
+    """Yield the keys whose values differ between the dicts."""
     for key in sorted({key for record in records for key in record}):
         if len({repr(record[key]) for record in records if key in record}) > 1:
             yield key

@@ -31,7 +31,7 @@ SYSTEM_PREFIXES = ("~/.", "~/Library/", "/dev/", "/etc/", "/proc/", "/sys/")
 
 @contextlib.contextmanager
 def watching_inputs(workdir: str | os.PathLike, config: ConfigDict) -> Iterator[None]:
-    """For the block that trains a run. Does nothing unless it is a cell of a sweep.
+    """Record the files that the block reads, if it trains a run of a sweep.
 
     Raises `ValueError` for an input that has changed: at once, or when the block opens it.
     """
@@ -50,10 +50,11 @@ def watching_inputs(workdir: str | os.PathLike, config: ConfigDict) -> Iterator[
 
 @functools.cache
 def _watchers() -> list["_Watcher"]:
-    """Those that get the audit events. A hook cannot be removed, so there is one for the process."""
+    """Install the audit hook once, since none can be removed, and return the list of watchers that it calls."""
     watchers: list[_Watcher] = []
 
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
+        """Pass an audit event about a file to all watchers."""
         if event in EVENTS:
             for watcher in watchers:
                 watcher.notice(event, arguments)
@@ -63,6 +64,8 @@ def _watchers() -> list["_Watcher"]:
 
 
 class _Watcher:
+    """Records the files that a run reads and writes, and refuses inputs that have changed."""
+
     def __init__(self, record: InputRecord, config: ConfigDict):
         self._record = record
         self._began = time.time()
@@ -89,6 +92,7 @@ class _Watcher:
             record.append(versions=own_versions)
 
     def notice(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Handle an audit event in which a file is opened or renamed, or a folder is listed."""
         name = arguments[1 if event == "os.rename" else 0]
         if not isinstance(name, str | bytes | os.PathLike) or getattr(self._thread, "is_busy", False):
             return
@@ -107,11 +111,13 @@ class _Watcher:
             self._thread.is_busy = False
 
     def _notice_writing(self, path: str) -> None:
+        """Record a file that the user's code writes as an output, so that it is no input."""
         is_code = path.endswith(".py") or "__pycache__" in path
         if not is_code and self._portable(path) not in self._record.outputs and _is_called_by_user():
             self._record.append(output=self._portable(path))
 
     def _notice_reading(self, path: str) -> None:
+        """Record and verify a file that is being read, if it is the user's code or data."""
         if path.endswith(".pyc"):
             with contextlib.suppress(ValueError):
                 path = importlib.util.source_from_cache(path)
@@ -128,7 +134,10 @@ class _Watcher:
             self._check(source, status.st_mtime_ns)
 
     def _notice_listing(self, path: str) -> None:
-        """Not of the folders that imports search, nor of those above the sweep, which gain results and logs."""
+        """Record and verify the listing of a folder that the user's code scans.
+
+        This skips the folders that imports search, and those above the sweep, which gain results and logs.
+        """
         is_busy_folder = self._sweep_folder.startswith(os.path.join(path, "")) or path == self._directory
         if is_busy_folder or "__pycache__" in path or path in sys.path or not os.path.isdir(path):
             return
@@ -136,14 +145,16 @@ class _Watcher:
             self._check(Input(self._portable(path), "listing"), 0)
 
     def _named_folder_of(self, path: str) -> Input | None:
+        """Return the folder named in the config that contains a path, or None."""
         folders = self._named_folders.items()
         return next((source for folder, source in folders if os.path.commonpath([folder, path]) == folder), None)
 
     def _portable(self, path: str) -> str:
-        """The user's code may have changed the current folder."""
+        """Make a path relative to the initial working directory, which the user's code may have left."""
         return path.removeprefix(os.path.join(self._directory, ""))
 
     def _check(self, source: Input, modified: int) -> None:
+        """Record an input file and verify that it is unchanged, once for each modification time."""
         if (source, modified) not in self._checked:
             self._record.add(source, self._directory)
             self._require_unchanged(source)
