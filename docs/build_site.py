@@ -37,6 +37,7 @@ OTHERS = {
 }
 CONTENTS = {
     "Use it": [
+        "switch",
         "trainer",
         "sweeps",
         "gpus",
@@ -47,10 +48,11 @@ CONTENTS = {
         "text",
         "export",
         "start",
+        "sharding",
         "algorithms",
+        "overlap",
         "diloco",
         "topologies",
-        "scaling",
         "cluster",
         "islands",
         "other_trainers",
@@ -58,33 +60,29 @@ CONTENTS = {
         "troubleshooting",
         "results",
     ],
-    "Reference": [
-        "concepts",
-        "commands",
-        "config",
-        "api",
-        "trainer_reference",
-        "text_reference",
-        "image_reference",
-        "limits",
-        "model_reference",
-        "checkpoint_reference",
-        "loop_reference",
-        "exchange_reference",
-        "device_reference",
-        "cluster_reference",
-        "island_reference",
-        "examples",
-        "changes",
-    ],
+    "Reference": ["concepts", "commands", "config", "api", "spellings", "limits", "examples", "security", "changes"],
     "Studies": [name for name in MEASUREMENTS.values() if name.startswith("experiments")],
     "Benchmarks": [name for name in MEASUREMENTS.values() if name.startswith("benchmarks")],
-    "Development": ["design", "protocol", "security", "contributing"],
+    "For contributors": ["contributing", "design", "protocol"],
 }
 DEFAULTS = "crossover_jax/trainer/configs/keys.py"
 PARTS = {
     name: f"{name.replace('.', '/')}/__init__.py"
     for name in ("crossover_jax", "crossover_jax.topology", "crossover_jax.islands")
+}
+COMMON_NAMES = {
+    "crossover_sgd": "add gossip to an optimizer",
+    "allreduce_sgd": "average gradients exactly, on fast links",
+    "diloco": "exchange only every few steps, on slow links",
+    "gossip_adamw": "keep AdamW's learning rate under gossip",
+    "as_optax": "use an algorithm as an optax optimizer",
+    "make_mesh": "assign devices to workers",
+    "copies": "give each worker a copy of the state",
+    "per_worker": "compile one worker's step for all workers",
+    "in_place": "adapt a step of Flax NNX",
+    "consensus_distance": "see how far the workers disagree",
+    "final_model": "get the model to evaluate and to keep",
+    "load_weights": "give all workers pretrained weights",
 }
 OF_TASKS = {
     "crossover_jax.trainer.settings.loading": ("load_config",),
@@ -192,7 +190,12 @@ def public_names(part: str) -> Iterator[tuple[str, str]]:
 
 def reference() -> str:
     """Every public name with its signature and docstring."""
-    parts = ["# API\n\nEvery public name. Every example here is run by the tests."]
+    rows = [f"| [`{name}`](api.md#{name}) | {purpose} |" for name, purpose in COMMON_NAMES.items()]
+    parts = [
+        "# API\n\nMost training loops need only these names of `crossover_jax`:",
+        "\n".join(["| use | to |", "|---|---|", *rows]),
+        "All public names follow. The tests run every example.",
+    ]
     for part in PARTS:
         about = ast.get_docstring(ast.parse((ROOT / PARTS[part]).read_text()))
         parts.append(f"## {part}\n\n{as_markdown(about)}")

@@ -439,6 +439,14 @@ def test_rows_of_network_benchmarks_are_those_of_their_files(table_of, file, fol
     assert [row for row in shown if row not in measured] == []
 
 
+def test_the_ratios_to_torchft_follow_from_stored_runs():
+    folder = ROOT / "benchmarks" / "spot"
+    seconds = {(row["arm"], row["weather"]): row["seconds"] for row in csv_rows.read(folder / "results.csv")}
+    for rival, weather in (("torchft", "calm"), ("torchft_streamed", "storm")):
+        ratio = seconds["diloco_0.7", weather] / seconds[rival, weather]
+        assert f"take {ratio:.2f} of" in (folder / "README.md").read_text()
+
+
 def test_rows_of_fine_tuning_are_those_of_its_study():
     measured = [cells(line) for line in report.as_text(results("finetuning")).splitlines()]
     shown = list(rows_below("experiments/finetuning", "MB sent"))
@@ -587,8 +595,7 @@ def test_the_costs_in_loss_are_those_of_their_sweep():
 
 
 def test_the_decoder_with_explicit_sharding_learns_its_tokens():
-    programs = list(blocks(ROOT / "docs/start.md", "python"))
     namespace = {}
-    for program in [programs[0], "from flax import nnx", *(block for block in programs if "Decoder" in block)]:
+    for program in (block for block in blocks(ROOT / "docs/sharding.md", "python") if "Decoder" in block):
         exec(program, namespace)
     np.testing.assert_array_equal(namespace["predictions"], np.asarray(namespace["tokens"])[:, 1:])

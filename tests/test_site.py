@@ -17,6 +17,7 @@ from crossover_jax import islands, topology
 from crossover_jax.__main__ import COMMANDS
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.settings.checks import flat_settings
+from tests.pages import blocks
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 BUILD = ROOT / "docs" / "build_site.py"
@@ -53,6 +54,13 @@ def test_the_reference_has_every_public_name_with_its_docstring(sources):
                 assert inspect.getdoc(value).split("\n")[0].replace("<-", "←") in text, name
     assert "* `pool`: who receives from whom; it must be row-stochastic" in reference
     assert "\n".join(("```pycon", ">>> import crossover_jax as cj")) in reference
+
+
+def test_the_reference_begins_with_the_names_of_the_first_program(sources):
+    opening = (sources / "api.md").read_text().partition("\n## ")[0]
+    listed = set(re.findall(r"\(api\.md#(\w+)\)", opening))
+    first_program = "".join(list(blocks(ROOT / "docs" / "start.md", "python"))[:2])
+    assert set(re.findall(r"\bcj\.(\w+)", first_program)) <= listed <= set(vars(cj))
 
 
 def test_the_reference_has_constructors_and_methods(sources):
