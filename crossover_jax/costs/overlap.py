@@ -10,12 +10,12 @@ from jax.sharding import Mesh
 from crossover_jax.costs import compiled
 
 _INSTRUCTION = re.compile(r"\s*(?:ROOT )?%([\w.\-]+) = (?:\(.*?\)|\S+) ([a-z][a-z\-]*)\(")
-_LIBRARY_PRODUCT = re.compile(r'custom_call_target="(?:__cublas|__cudnn\$(?:conv|fmha)|__onednn\$(?:matmul|conv))')
+_LIBRARY_MATMUL = re.compile(r'custom_call_target="(?:__cublas|__cudnn\$(?:conv|fmha)|__onednn\$(?:matmul|conv))')
 _CALLERS = ("while", "conditional", "call")
 
 
 class Overlap(NamedTuple):
-    """Matrix operations are products, convolutions and fused attentions. Each counts as often as it runs."""
+    """Matrix operations are matmuls, convolutions and fused attentions. Each counts as often as it runs."""
 
     share: float  # of the matrix operations, during which some message is in flight
     messages: int  # collectives between workers
@@ -26,7 +26,7 @@ class Overlap(NamedTuple):
     own_permutes: int = 0  # that the model launches while a message is in flight
 
 
-class _Instruction(NamedTuple):
+class Instruction(NamedTuple):
     name: str
     operation: str
     references: list[str]  # operands, control predecessors and called computations
@@ -45,11 +45,10 @@ def overlap(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> Ov
       mesh: the mesh that it was compiled for.
       axis: the workers' axis, or a tuple of them.
     """
-    program = _Program(text)
-    entry = re.findall(r"^ENTRY %([\w.\-]+)", text, re.MULTILINE)[0]
-    total = program.products_in(entry)
-    replay = _Replay(program, mesh, axis)
-    replay.run(entry)
+    program = Program(text)
+    total = program.count_matmuls_in(program.entry)
+    replay = Replay(program, mesh, axis)
+    replay.run(program.entry)
     spans, sizes = replay.spans, replay.sizes
     if not total or not spans:
         return None
@@ -59,100 +58,105 @@ def overlap(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> Ov
         dependent=replay.dependent,
         least_share=min(spans.values()) / total,
         byte_share=sum(size * (spans[name] / total) for name, size in sizes.items()) / sum(sizes.values()),
-        queued=sum(products < total for products in replay.products_before_waits),
+        queued=sum(matmuls < total for matmuls in replay.matmuls_before_waits),
         own_permutes=replay.own_permutes,
     )
 
 
-class _Replay:
+class Replay:
     """Follows a schedule, and counts the matrix operations that run while each message is in flight."""
 
-    def __init__(self, program: "_Program", mesh: Mesh, axis: str | tuple[str, ...]):
+    def __init__(self, program: "Program", mesh: Mesh, axis: str | tuple[str, ...]):
         self._program, self._mesh, self._axis = program, mesh, axis
         self._has_launch_order = mesh.devices.flat[0].platform == "gpu"
-        self._in_flight: dict[str, bool] = {}  # in the order of their launches: whether each is a permute
-        self.spans: dict[str, int] = {}
-        self.sizes: dict[str, float] = {}
-        self.products_before_waits: list[int] = []
-        self.products = self.covered = self.dependent = self.own_permutes = 0
+        self.in_flight: dict[str, bool] = {}  # in the order of their launches: whether each is a permute
+        self.spans: dict[str, int] = {}  # by message: the matmuls during which it is in flight
+        self.sizes: dict[str, float] = {}  # by message: the bytes that leave a worker
+        self.matmuls_before_waits: list[int] = []
+        self.matmuls = self.covered = self.dependent = self.own_permutes = 0
 
     def run(self, computation: str, runs: int = 1, has_dependent_arguments: bool = False) -> None:
         program = self._program
-        for instruction, is_dependent in program.with_dependence(computation, has_dependent_arguments):
+        for instruction, is_dependent in program.trace_dependence(computation, has_dependent_arguments):
             if instruction.operation.endswith("-done"):
-                self._in_flight.pop(instruction.references[0], None)
+                self.in_flight.pop(instruction.references[0], None)
             elif instruction.operation in _CALLERS:
                 for callee in program.callees(instruction):
-                    self.run(callee, runs * program.repeats(instruction), is_dependent)
+                    self.run(callee, runs * program.trip_count(instruction), is_dependent)
             elif traffic := program.traffic(instruction, self._mesh, self._axis):
                 self._launch(instruction, traffic, runs, is_dependent)
             else:
-                products = runs * program.products_of(instruction)
-                self.products += products
-                self.covered += products if self._in_flight else 0
-                for name in self._in_flight:
-                    self.spans[name] += products
+                self.run_kernel(instruction, runs)
 
-    def _launch(self, start: _Instruction, traffic: list[compiled.Traffic], runs: int, is_dependent: bool) -> None:
+    def run_kernel(self, instruction: Instruction, runs: int) -> None:
+        """Credit an instruction's matmuls to the messages that are in flight."""
+        matmuls = runs * self._program.count_matmuls(instruction)
+        self.matmuls += matmuls
+        self.covered += matmuls if self.in_flight else 0
+        for name in self.in_flight:
+            self.spans[name] += matmuls
+
+    def _launch(self, start: Instruction, traffic: list[compiled.Traffic], runs: int, is_dependent: bool) -> None:
         is_permute = traffic[0].operation == "collective-permute"
         if num_bytes := sum(kind.bytes_per_worker for kind in traffic):
             self.dependent += is_dependent
             self.spans[start.name] = 0
             self.sizes[start.name] = runs * num_bytes
             if start.operation.endswith(("-start", "send")):
-                self._in_flight[start.name] = is_permute
-        elif self._has_launch_order and self._in_flight:
+                self.in_flight[start.name] = is_permute
+        elif self._has_launch_order and self.in_flight:
             self.own_permutes += is_permute
-            *awaited, last = self._in_flight
-            if is_permute and self._in_flight[last]:  # all permutes share a communicator, which runs one at a time
+            *awaited, last = self.in_flight
+            if is_permute and self.in_flight[last]:  # all permutes share a communicator, which runs one at a time
                 awaited.append(last)
             for name in awaited:
-                del self._in_flight[name]
-                self.products_before_waits.append(self.products)
+                del self.in_flight[name]
+                self.matmuls_before_waits.append(self.matmuls)
 
 
-class _Program:
+class Program:
     """The computations of a program by their names, each with its instructions in the order of the schedule."""
 
     def __init__(self, text: str):
         self._lines: dict[str, list[str]] = {}
-        self._instructions: dict[str, list[_Instruction]] = {}
+        self.entry: str = re.findall(r"^ENTRY %([\w.\-]+)", text, re.MULTILINE)[0]
+        self.instructions: dict[str, list[Instruction]] = {}
         for name, body in re.findall(r"^(?:ENTRY )?%([\w.\-]+) \([^\n]*\{\n(.*?)^\}", text, re.MULTILINE | re.DOTALL):
             self._lines[name] = body.splitlines()
-            self._instructions[name] = [
-                _Instruction(match[1], match[2], re.findall(r"%([\w.\-]+)", line[match.end() :]), line)
+            self.instructions[name] = [
+                Instruction(match[1], match[2], re.findall(r"%([\w.\-]+)", line[match.end() :]), line)
                 for line in self._lines[name]
                 if (match := _INSTRUCTION.match(line))
             ]
-        self.products_in = functools.cache(self._products_in)
+        self.count_matmuls_in = functools.cache(self._count_matmuls_in)
 
-    def products_of(self, instruction: _Instruction) -> int:
-        if instruction.operation in ("dot", "convolution") or _LIBRARY_PRODUCT.search(instruction.line):
+    def count_matmuls(self, instruction: Instruction) -> int:
+        if instruction.operation in ("dot", "convolution") or _LIBRARY_MATMUL.search(instruction.line):
             return 1
-        return self.repeats(instruction) * sum(map(self.products_in, self.callees(instruction)))
+        return self.trip_count(instruction) * sum(map(self.count_matmuls_in, self.callees(instruction)))
 
-    def with_dependence(self, computation: str, has_dependent_arguments: bool) -> Iterator[tuple[_Instruction, bool]]:
+    def trace_dependence(self, computation: str, has_dependent_arguments: bool) -> Iterator[tuple[Instruction, bool]]:
         """Each instruction, and whether it needs the result of a matrix operation."""
         results: set[str] = set()
-        for instruction in self._instructions[computation]:
+        for instruction in self.instructions[computation]:
             is_dependent = has_dependent_arguments or not results.isdisjoint(instruction.references)
-            if is_dependent or self.products_of(instruction):
+            if is_dependent or self.count_matmuls(instruction):
                 results.add(instruction.name)
             yield instruction, is_dependent
 
-    def traffic(self, instruction: _Instruction, mesh: Mesh, axis: str | tuple[str, ...]) -> list[compiled.Traffic]:
+    def traffic(self, instruction: Instruction, mesh: Mesh, axis: str | tuple[str, ...]) -> list[compiled.Traffic]:
         lines = [instruction.line]
         if instruction.operation.endswith("-start"):  # it may wrap its collective
             lines += [line for callee in self.callees(instruction) for line in self._lines[callee]]
         text = "\n".join(lines)
         return compiled.traffic(text, mesh, axis) if compiled.collectives(text) else []
 
-    def _products_in(self, computation: str) -> int:
-        return sum(map(self.products_of, self._instructions[computation]))
+    def _count_matmuls_in(self, computation: str) -> int:
+        return sum(map(self.count_matmuls, self.instructions[computation]))
 
-    def callees(self, instruction: _Instruction) -> list[str]:
+    def callees(self, instruction: Instruction) -> list[str]:
         names = " ".join(re.findall(r"(?:calls|body|to_apply|_computations?)=(\{.*?\}|\S+)", instruction.line))
         return re.findall(r"%([\w.\-]+)", names)
 
-    def repeats(self, instruction: _Instruction) -> int:
+    def trip_count(self, instruction: Instruction) -> int:
         return compiled.trip_count(instruction.line, self._lines) if instruction.operation == "while" else 1
