@@ -8,8 +8,11 @@ from typing import Any
 
 import jax
 
-MESSAGE = re.compile(r"%?(ppermute|collective-permute|send|recv|nccl)")  # how the names of such operations begin
-OTHER = re.compile(r"%?(all[-_]|psum|reduce[-_]scatter)")  # other collectives, such as a barrier, are no compute
+# Events are named after their operations, but on GPUs after their kernels. NCCL permutes and all-to-alls by SendRecv.
+MESSAGE = re.compile(r"%?(ppermute|collective-permute|all[-_]to[-_]all|send|recv|nccl\w*SendRecv)")
+# Other collectives, such as FSDP's gathers or a barrier, count neither as gossip nor as compute.
+COLLECTIVE = re.compile(r"%?(all[-_]|psum|reduce[-_]scatter|nccl)")
+CONTROL_FLOW = re.compile(r"%?(while|conditional)\b")  # its event spans its whole body, with all waits in it
 Span = tuple[float, float]  # start and end
 
 
@@ -27,10 +30,14 @@ def waiting_share(profile: Any) -> float | None:
         # On CPUs an operation may go on in other threads. Its end is then an event of its own, linked by a number.
         ends = {stats.get("_c"): event.end_ns for _, event, stats in events if event.name.startswith("end: ")}
         for line, event, stats in events:
-            if ("hlo_op" in stats or line == "XLA Ops") and not OTHER.match(event.name):
-                span = event.start_ns, max(event.end_ns, ends.get(stats.get("_p", ""), 0))
-                spans = messages if MESSAGE.match(event.name) else compute
-                spans[plane.name, stats.get("device_ordinal")].append(span)
+            if "hlo_op" not in stats and line != "XLA Ops":
+                continue
+            device = plane.name, stats.get("device_ordinal")
+            span = event.start_ns, max(event.end_ns, ends.get(stats.get("_p", ""), 0))
+            if MESSAGE.match(event.name):
+                messages[device].append(span)
+            elif not (COLLECTIVE.match(event.name) or CONTROL_FLOW.match(event.name)):
+                compute[device].append(span)
     busy = sum(_covered(own + compute[device]) for device, own in messages.items())
     return 1 - sum(_covered(compute[device]) for device in messages) / busy if busy else None
 

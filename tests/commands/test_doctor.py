@@ -121,6 +121,21 @@ def test_waiting_is_the_time_with_a_permute_and_no_compute_on_the_same_device():
     assert profiles.waiting_share(profile_of(("fusion", 0, 9, {"hlo_op": ""}))) is None
 
 
+@pytest.mark.parametrize(
+    ("message", "other"),
+    [
+        ("ncclDevKernel_SendRecv(ncclDevComm*)", "ncclDevKernel_AllGather_RING_LL(ncclDevComm*)"),
+        ("ncclDevKernel_SendRecv(ncclDevComm*)", "ncclDevKernel_ReduceScatter_Sum_bf16_RING_LL(ncclDevComm*)"),
+        ("ncclKernel_SendRecv_RING_SIMPLE_Sum_int8_t", "ncclKernel_AllReduce_RING_LL_Sum_float"),
+        ("%all-to-all.1", "%all-gather.2"),
+        ("all_to_all.1", "while.2"),
+    ],
+)
+def test_the_collectives_and_loops_of_fsdp_are_neither_messages_nor_compute(message, other):
+    events = [("fusion", 0, 30), (message, 0, 40), (other, 30, 100)]
+    assert profiles.waiting_share(profile_of(*[(*event, {"hlo_op": ""}) for event in events])) == 0.25
+
+
 def test_a_real_profile_shows_a_worker_that_waits_for_a_late_peer(tmp_path):
     """One of two devices works for 0.5 s while the other waits. A process of its own has not loaded libtpu."""
     code = f"""if True:

@@ -11,7 +11,7 @@ import crossover_jax as cj
 from crossover_jax.algorithms import sending_ahead
 from crossover_jax.commands import doctor
 from crossover_jax.commands.checks import overlapped_step, sharded_model, step_times, summary, verdict
-from crossover_jax.costs.plan import Link
+from crossover_jax.costs.plan import Link, recommend
 
 OVERLAP, BLOCK = "--algorithm=crossover_overlap", "--link=auto --config.crossover.during=False"
 
@@ -29,7 +29,7 @@ def make_times(alone, allreduce, blocking, overlapped, noise=0.0, seed=0):
 # The result
 
 
-@pytest.mark.parametrize("shape", [(6, 2), pytest.param((2, 3), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("shape", [(6, 2), (9, 1), pytest.param((2, 3), marks=pytest.mark.slow)])
 def test_sharded_workers_agree_with_numpy(shape):
     errors = overlapped_step.measure_errors(overlapped_step.make_model(make_mesh(*shape)))
     assert 1e-3 < errors.max() < overlapped_step.ALLOWED / 2
@@ -100,9 +100,17 @@ def test_the_report_ends_with_the_flags_unless_a_check_has_failed():
     report = {"versions": {}, "checks": [], "hosts": ["a", "b"], "workers": [[], []]}
     report |= step_times.summarize(make_times(4, 12, 8, 5), has_link=True)
     assert report["beside"] == {"compute": 4, "exchange": 4, "both": 5, "hidden": 0.75}
-    assert summary.as_text(report).endswith(f"\nTrain with: {OVERLAP} --config.num_workers=2")
+    assert summary.as_text(report).endswith(f"\nTrain with: {OVERLAP} --num_workers=2")
     report["checks"] = [{"name": "exchanges", "result": "FAILED", "found": "", "cause": "", "seconds": 1}]
     assert "Train with" not in summary.as_text(report)
+
+
+def test_the_verdict_names_the_compute_from_which_plan_prefers_the_overlapped_allreduce():
+    link = Link(50e9, 5e-5)
+    report = {"hosts": ["a", "b"], "workers": [[]] * 8, "link": link._asdict()}
+    text = summary._format_verdict(report | step_times.summarize(make_times(4, 12, 8, 5), has_link=True))
+    seconds = float(re.search(r"over (\S+) s per billion.*allreduce.overlap=True", text)[1])
+    assert [recommend(1e9, 8, factor * seconds, link, micro_batches=1).gossiping for factor in (0.99, 1.01)] == [8, 1]
 
 
 # Sizes
@@ -115,7 +123,7 @@ def test_the_timed_step_computes_for_longer_than_its_messages_travel(monkeypatch
     monkeypatch.setattr(step_times, "Program", make_program)
     link = Link(1e7, 0.0)
     model = step_times.make_model(make_mesh(4), step_times.limit_megabytes(64, 4, link), "cpu")
-    transfer = 3 * np.prod(model.shape) / link.rate  # a byte for each weight and peer
+    transfer = np.prod(model.shape) / link.rate  # a byte for each weight, to one peer
     assert transfer == pytest.approx(step_times.LONGEST_TRANSFER, rel=0.1)
     assert transfer < step_times.measure(model, link, None, print)["beside"]["compute"] < 3 * transfer
 

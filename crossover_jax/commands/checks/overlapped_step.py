@@ -1,6 +1,7 @@
 """Compares steps of overlapped Crossover between sharded workers with numpy's: x + u + (W y − y), for y = x + a u'."""
 
 import math
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -8,14 +9,14 @@ import numpy as np
 import optax
 from jax.sharding import Mesh
 
-from crossover_jax.algorithms.algorithm import Algorithm
+from crossover_jax.algorithms.algorithm import Algorithm, mix_after
 from crossover_jax.algorithms.presets import crossover, crossover_sgd
 from crossover_jax.algorithms.sending_ahead import LEAD
+from crossover_jax.backends.gpus import beside_gradient
 from crossover_jax.commands.checks import hosts
 from crossover_jax.commands.checks.outcome import REPORT_IT, Outcome
 from crossover_jax.commands.checks.sharded_model import Model, compute_gradient_in_numpy, count_shards
-from crossover_jax.costs.plan import OVERLAP_PEERS
-from crossover_jax.exchange.mixing import Mix
+from crossover_jax.costs.plan import default_peers
 from crossover_jax.exchange.rounds import Rounds
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS
 from crossover_jax.workers.state import copies
@@ -27,17 +28,29 @@ ALLOWED = 0.05  # as a share of the largest weight, for messages in int8 and mat
 
 def make_algorithm(optimizer: optax.GradientTransformation, model: Model) -> Algorithm:
     """Make the algorithm of `--algorithm=crossover_overlap`."""
-    n, specs = model.num_workers, model.weight_spec
-    return crossover_sgd(optimizer, n, peers=OVERLAP_PEERS, wire="int8", overlap=True, specs=specs)
+    return crossover_sgd(optimizer, overlap=True, **_exchange_arguments(model))
 
 
-def make_exchange(model: Model) -> Mix:
-    """Make the exchange of that algorithm. It keeps its collective without overlap, so that their times compare."""
-    n, specs = model.num_workers, model.weight_spec
-    all_pairs = n <= MAX_ALL_PAIRS_WORKERS
-    is_on_gpus = isinstance(model.workers, Mesh) and model.workers.devices.flat[0].platform == "gpu"
-    collective = "all_to_all" if all_pairs and is_on_gpus and model.num_shards > 1 and n > 2 else None
-    return crossover(n, peers=OVERLAP_PEERS, wire="int8", all_pairs=all_pairs, collective=collective, specs=specs)
+def make_blocking_algorithm(optimizer: optax.GradientTransformation, model: Model) -> Algorithm:
+    """Make an algorithm that sends the same messages as overlapped Crossover, but after the update."""
+    mix = crossover(**_exchange_arguments(model))
+
+    def exchange(weights: jax.Array, step: jax.Array) -> jax.Array:
+        # In this context it chooses the overlapped form's collective, so that their times compare.
+        return beside_gradient(lambda weights: mix(weights, step), weights, updates=weights)
+
+    return mix_after(optimizer, exchange)
+
+
+def _exchange_arguments(model: Model) -> dict[str, Any]:
+    """Return the arguments with which `crossover_sgd` and `crossover` make the same exchange."""
+    return {
+        "num_workers": model.num_workers,
+        "peers": default_peers(model.num_workers),
+        "wire": "int8",
+        "all_pairs": model.num_workers <= MAX_ALL_PAIRS_WORKERS,
+        "specs": model.weight_spec,
+    }
 
 
 def make_model(workers: Mesh | int) -> Model:
@@ -61,7 +74,8 @@ def measure_errors(model: Model) -> np.ndarray:
 
     Each step starts from new random weights, because workers that have come to agree would hide a wrong peer.
     """
-    algorithm, exchange = make_algorithm(optax.sgd(LEARNING_RATE), model), make_exchange(model).function
+    algorithm = make_algorithm(optax.sgd(LEARNING_RATE), model)
+    exchange = crossover(**_exchange_arguments(model)).function
     assert isinstance(exchange, Rounds)
     step, (_, state) = model.make_step(algorithm), model.make_state(algorithm)
     rng, largest, n = np.random.default_rng(0), math.sqrt(3 / model.width), model.num_workers

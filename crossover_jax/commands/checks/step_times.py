@@ -60,7 +60,7 @@ def make_algorithms(model: Model) -> dict[str, Algorithm]:
     return {
         ALONE: mix_after(OPTIMIZER, lambda weights, step: weights),
         ALLREDUCE: allreduce_sgd(OPTIMIZER, specs=model.weight_spec),
-        BLOCKING: mix_after(OPTIMIZER, overlapped_step.make_exchange(model)),
+        BLOCKING: overlapped_step.make_blocking_algorithm(OPTIMIZER, model),
         OVERLAPPED: overlapped_step.make_algorithm(OPTIMIZER, model),
         DILOCO: diloco(OPTIMIZER, every=PERIOD, stream=True, specs=model.weight_spec),
     }
@@ -104,7 +104,7 @@ def summarize(seconds: Mapping[str, list[float]], *, has_link: bool) -> Report:
 
 
 def _count_sent_bytes(megabytes: float, num_workers: int) -> float:
-    return megabytes * 1e6 / 4 * plan.BYTES["int8"] * min(plan.OVERLAP_PEERS, num_workers - 1)
+    return megabytes * 1e6 / 4 * plan.BYTES["int8"] * plan.default_peers(num_workers)
 
 
 def _lengthen_step(model: Model, algorithm: Algorithm, batch: jax.Array, transfer: float) -> tuple[Model, Program]:

@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from crossover_jax.commands import device_checks
 from crossover_jax.commands.checks.verdict import ALONE, OVERLAPPED
 from crossover_jax.commands.device_checks import Report
+from crossover_jax.costs import step_times
+from crossover_jax.costs.transfers import Link
 
 HEADLINES = {
     "hidden": "most of the exchange is hidden behind compute",
@@ -65,8 +67,21 @@ def _format_verdict(report: Report) -> str:
         lines.append("All workers are on one host, so this says nothing about a network.")
     if verdict["overlap"] == "hidden":
         lines.append("Your own step must compute for as long as its exchange takes: `plan` tells whether it does.")
-    lines.append(f"Train with: {verdict['flags']} --config.num_workers={len(report['workers'])}")
+        if report.get("link") and verdict["flags"] != "--algorithm=allreduce":
+            lines.append(_suggest_overlapped_allreduce(Link(**report["link"]), len(report["workers"])))
+    lines.append(f"Train with: {verdict['flags']} --num_workers={len(report['workers'])}")
     return "\n".join(lines)
+
+
+def _suggest_overlapped_allreduce(link: Link, num_workers: int) -> str:
+    """Say how long a step must compute for the trainer's overlapped AllReduce to be the better choice on this link."""
+    transfers = {(way.name, way.wire): way.transfer for way in step_times.ways(1e9, num_workers, 0.0, link)}
+    exposed = (1 - step_times.OVERLAPPING_SHARE) * transfers[step_times.OVERLAPPED_ALLREDUCE, "bfloat16"]
+    return (
+        f"If it has one micro-batch and computes for over {exposed / (step_times.HIDDEN - 1):.3g} s per billion "
+        "parameters, an exact mean adds at most 5 % (computed). Then prefer --algorithm=allreduce "
+        "--config.allreduce.wire=bfloat16 --config.allreduce.overlap=True."
+    )
 
 
 def _table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
