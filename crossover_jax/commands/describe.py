@@ -1,4 +1,4 @@
-"""`describe`: what a topology promises."""
+"""`describe`: prints how fast a gossip topology mixes, and how many messages it sends."""
 
 import argparse
 import json
@@ -32,6 +32,7 @@ COMMAND = Command(
 
 
 def run(args: argparse.Namespace) -> str:
+    """Return the report on a topology as text or JSON, and draw it if `--plot` is given."""
     pool = _pool(args)
     report = describe(pool, hosts=args.hosts, slices=args.slices)
     if summary := summary_of_file(args.name, args.workers):
@@ -42,6 +43,7 @@ def run(args: argparse.Namespace) -> str:
 
 
 def _pool(args: argparse.Namespace) -> topology.Pool:
+    """Build the topology that the flags name, after checking its options and its size."""
     taken = options_of(args.name)
     given = {name: getattr(args, name) for name in ("peers", "seed", "pool_size") if getattr(args, name) is not None}
     for name, value in given.items():

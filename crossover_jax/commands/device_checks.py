@@ -34,7 +34,7 @@ LONGEST_MESSAGE = 0.1  # seconds; `examine` sends over a hundred
 
 
 class Kind(NamedTuple):
-    """An exchange; without a pool it is an all-reduce."""
+    """One kind of exchange to check: gossip over a topology, or an all-reduce if `pool` is None."""
 
     name: str
     pool: Pool | None = None
@@ -43,10 +43,11 @@ class Kind(NamedTuple):
     wire: str = "float32"
 
     def mix(self) -> Mix:
+        """Build the function that performs this exchange."""
         return gossip(self.pool, self.cut, self.table, wire=self.wire) if self.pool else average()
 
     def permutes(self) -> int | None:
-        """The number of permutes in its program, if all rounds are channels of permutes."""
+        """Return how many permutes this exchange should compile to; None if it needs other operations."""
         if self.pool and any(is_sent_as_sums(row.tolist()) for rows in self.pool.receive_from for row in rows):
             return None
         if self.pool and is_channels(make_table(self.table, self.pool, self.cut), self.cut):
@@ -54,16 +55,20 @@ class Kind(NamedTuple):
         return None
 
     def planned(self, elements: int, link: plan.Link, n: int) -> float:
+        """Predict the seconds of this exchange for a model of so many elements."""
         size = elements * plan.BYTES[self.wire] * (self.pool.num_peers if self.pool else 1)
         return plan.gossip_seconds(size, link) if self.pool else plan.allreduce_seconds(size, n, link)
 
     @property
     def allowed(self) -> float:
-        """The largest error in values from 0 to 1."""
+        """The numerical tolerance of this exchange, for values from 0 to 1."""
         return 2e-2 if self.wire == "int8" else 1e-5
 
     def expected(self, x: np.ndarray, step: int, devices: int) -> np.ndarray:
-        """`x`, `[workers, elements]`, as the matrices mix it; each device of a worker cuts its own part."""
+        """Compute in numpy what this exchange should make of `x`, `[workers, elements]`.
+
+        Each device of a worker cuts its own part.
+        """
         if not self.pool:
             return np.broadcast_to(x.mean(0), x.shape)
         table, matrix = make_table(self.table, self.pool, self.cut), self.pool.matrix
@@ -73,7 +78,7 @@ class Kind(NamedTuple):
 
 
 def kinds(n: int) -> list[Kind]:
-    """One exchange of each kind that algorithms are made of, for n workers."""
+    """List the exchanges to check among n workers, one of each kind that the algorithms use."""
     pool = topology.latin(n, topology.advised_pool_size(n))
     crossover = Kind("crossover", pool, by_size(pool.num_rounds), topology.shuffle)
     return [
@@ -87,7 +92,10 @@ def kinds(n: int) -> list[Kind]:
 
 
 def seconds_per_call(run: Callable[[Any], Any], state: Any, turns: int) -> float:
-    """For four calls of `state = run(state)` in a row. The fastest turn counts: other load only makes a turn slower."""
+    """Time `state = run(state)`, and return the seconds per call of the fastest repetition.
+
+    Each repetition makes four calls in a row. Other load on the machine can only make one slower.
+    """
     times = []
     for _ in range(turns + 1):
         began = time.perf_counter()
@@ -99,7 +107,7 @@ def seconds_per_call(run: Callable[[Any], Any], state: Any, turns: int) -> float
 
 
 class Trial(NamedTuple):
-    """Exchanges on a mesh; all its processes run the same ones in the same order."""
+    """Compiles, checks and times exchanges on a mesh. All processes must run the same ones in the same order."""
 
     mesh: Mesh
     turns: int
@@ -109,26 +117,29 @@ class Trial(NamedTuple):
         return self.mesh.shape["worker"]
 
     def size(self, kind: Kind, megabytes: float) -> int:
-        """The number of elements in a model of about `megabytes`, such that all devices and segments divide it."""
+        """Return the number of elements in a model of about `megabytes`, divisible by all devices and segments."""
         unit = 1024 * self.mesh.size // self.n * kind.cut.num_segments
         return unit * max(1, round(megabytes * 1e6 / 4 / unit))
 
     def placed(self, x: Any) -> jax.Array:
+        """Put an array on the mesh, split over the workers, or replicated if it is a scalar."""
         sharding = NamedSharding(self.mesh, P("worker") if np.ndim(x) else P())
         return jax.make_array_from_callback(np.shape(x), sharding, lambda at: np.asarray(x)[at])
 
     def compiled(self, step: Callable, *shapes: tuple[int, ...]) -> tuple[jax.stages.Compiled, list[jax.Array]]:
-        """The program of all workers, and values for it."""
+        """Compile a step for all workers, and return it with inputs of these shapes."""
         at = NamedSharding(self.mesh, P("worker"))
         state = jax.jit(lambda: [jnp.ones((self.n, *shape)) for shape in shapes], out_shardings=at)()
         run = per_worker(step, self.mesh, replicated=(1,))
         return run.lower(state, self.placed(np.int32(0))).compile(), state
 
     def seconds(self, run: jax.stages.Compiled, state: Any) -> float:
+        """Measure the seconds of one call of a compiled exchange."""
         t = self.placed(np.int32(0))
         return seconds_per_call(lambda state: run(state, t), state, self.turns)
 
     def link(self, megabytes: float, num_hosts: int) -> plan.Link:
+        """Measure the bandwidth and latency between workers by timing a small and a large message."""
         shift = max(1, self.n // num_hosts) % self.n or 1  # a host away, where there are several
         kind = Kind("permute", Pool.from_peers((np.arange(self.n)[None, None] - shift) % self.n, 0.5))
         sizes = np.cumsum([self.size(kind, size) for size in (megabytes / 64, megabytes)]).tolist()  # never equal
@@ -137,6 +148,7 @@ class Trial(NamedTuple):
         return plan.Link(rate, max(0.0, small - 4 * sizes[0] / rate))
 
     def examine(self, kind: Kind, megabytes: float, link: plan.Link) -> Report:
+        """Check one exchange against numpy, time it, and count the collectives in its compiled program."""
         small, large = self.size(kind, 0.0), self.size(kind, megabytes)
         x, off = np.random.default_rng(0).random((self.n, small), np.float32), np.zeros(self.n)
         distance = jax.jit(_largest_errors, out_shardings=NamedSharding(self.mesh, P()))
@@ -172,7 +184,7 @@ def examine(
     turns: int = 3,
     begin_stage: Callable[[str], None] = lambda stage: None,
 ) -> Report:
-    """Report where the workers lie, their link, and for each kind of exchange its error, seconds and program.
+    """Check and time each kind of exchange on a mesh, and report the results with its layout and link.
 
     The larger messages have `megabytes` MB.
     `begin_stage` is told what comes next. All processes must call it alike. Raises `ValueError` for only one worker.
@@ -195,7 +207,10 @@ def examine(
 
 
 def examine_simulated(device: jax.Device, num_workers: int) -> Report:
-    """The same keys for workers that one device simulates. They have no link, so all times and programs are None."""
+    """Check each kind of exchange among workers that one device simulates.
+
+    The report has the keys of `examine`. These workers have no link, so all times and programs are None.
+    """
     exchanges = []
     for kind in kinds(num_workers):
         x = np.random.default_rng(0).random((num_workers, 1024 * kind.cut.num_segments), np.float32)
@@ -208,7 +223,7 @@ def examine_simulated(device: jax.Device, num_workers: int) -> Report:
 
 
 def _layout(rows: list[list[jax.Device]]) -> Report:
-    """Of the devices of each worker."""
+    """Describe the platform, the hosts and each worker's devices for the report."""
     device = rows[0][0]
     return {
         "title": f"{len(rows)} workers of {len(rows[0])} device(s), {device.device_kind}, JAX {jax.__version__}",
@@ -219,13 +234,13 @@ def _layout(rows: list[list[jax.Device]]) -> Report:
 
 
 def findings(report: Report) -> Iterator[str]:
-    """The problems found, each as a sentence that says what to do."""
+    """Yield each problem in a report, as a sentence that says what to do."""
     yield from (f"{fault}: {REPORT_IT}" for fault in faults(report))
     yield from advice(report)
 
 
 def faults(report: Report) -> Iterator[str]:
-    """The exchanges whose results are wrong."""
+    """Yield a sentence for each exchange whose result differs from numpy's."""
     for x in report["exchanges"]:
         if not x["error"] <= x["allowed"]:  # NaN is wrong too
             _, process, _ = report["workers"][x["worker"]][0]
@@ -234,7 +249,7 @@ def faults(report: Report) -> Iterator[str]:
 
 
 def advice(report: Report) -> Iterator[str]:
-    """What makes training slower than it need be."""
+    """Yield a hint for each finding that would slow training down."""
     hosts, workers, exchanges = report["hosts"], report["workers"], report["exchanges"]
     if len(hosts) > len(set(hosts)) == 1:
         yield f"all {len(hosts)} processes are on {hosts[0]}, and no link is between them: start some on another host"
@@ -256,16 +271,18 @@ def advice(report: Report) -> Iterator[str]:
 
 
 def _permutes(x: Report) -> int:
+    """Count the permutes and sends in an exchange's compiled program."""
     return sum(x["compiled"][name] for name in COUNTED[:3])
 
 
 def as_text(report: Report) -> str:
-    """The report as text."""
+    """Format the report's measurements, problems and next command as text."""
     said = "\n".join(f"* {text}." for text in findings(report)) or "All is well."
     return f"{measurements(report)}\n\n{said}\n\n{what_to_take(report)}"
 
 
 def measurements(report: Report) -> str:
+    """Format the measured link, and a table of each exchange's error and time."""
     rows = [
         (x["name"], f"{x['error']:.1g}", f"{1e3 * x['seconds']:.3g} ms", f"{1e3 * x['planned']:.3g} ms", _permutes(x))
         for x in report["exchanges"]
@@ -279,6 +296,7 @@ link of a worker: {gbps} Gbit/s, {us} µs
 
 
 def what_to_take(report: Report) -> str:
+    """Format the `plan` command that recommends an algorithm for the measured link."""
     gbps, us = _link(report)
     flags = f"--workers {len(report['workers'])} --dcn-gbps {gbps} --dcn-us {us}"
     if report.get("verdict") and report["verdict"]["overlap"] == "not hidden":
@@ -287,10 +305,13 @@ def what_to_take(report: Report) -> str:
 
 
 def _link(report: Report) -> list[str]:
-    """In Gbit/s and µs."""
+    """Format the measured bandwidth in Gbit/s and the latency in µs."""
     return [f"{scale * report['link'][key]:.4g}" for scale, key in ((8e-9, "rate"), (1e6, "latency"))]
 
 
 def _largest_errors(actual: jax.Array, expected: jax.Array) -> jax.Array:
-    """Of each worker. XLA:CPU's maximum of a large array may skip a NaN."""
+    """Return each worker's largest absolute error, or NaN if it has one.
+
+    XLA:CPU's maximum of a large array may skip a NaN.
+    """
     return jnp.where(jnp.isnan(actual).any(1), jnp.nan, jnp.abs(actual - expected).max(1))

@@ -1,4 +1,4 @@
-"""`doctor`: whether training works on these devices, and whether its exchanges overlap with compute."""
+"""`doctor`: checks that training works on these devices, and whether communication overlaps with compute."""
 
 import argparse
 import collections
@@ -43,7 +43,10 @@ ResumeCheck = Callable[[str], Outcome]  # the trainer's, which gets an empty fol
 
 
 def run(args: argparse.Namespace, check_resume: ResumeCheck) -> int:
-    """Returns the exit code. Raises `ValueError` for flags that cannot be followed."""
+    """Start JAX, run all checks, print the report, and return the exit code.
+
+    Raises `ValueError` for invalid flags.
+    """
     _check_flags(args)
     for folder in filter(None, (args.profile, args.workdir)):
         pathlib.Path(folder).mkdir(parents=True, exist_ok=True)  # fail now, not after minutes
@@ -56,7 +59,10 @@ def run(args: argparse.Namespace, check_resume: ResumeCheck) -> int:
 
 
 def examine(mesh: Mesh, args: argparse.Namespace, checkup: Checkup, check_resume: ResumeCheck) -> None:
-    """Run all checks after the start. The decoder trains with a worker on each device, which the CPU can simulate."""
+    """Run the checks of communication, step times, training and checkpoints on a mesh.
+
+    The decoder trains with a worker on each device, which the CPU can simulate.
+    """
     jax.config.update("jax_enable_compilation_cache", False)  # with several CPU devices or hosts, a hit can hang
     report, devices = checkup.report, list(mesh.devices.flat)
     workers = make_mesh(len(devices), devices=devices) if len(devices) > 1 else NUM_SIMULATED
@@ -66,6 +72,7 @@ def examine(mesh: Mesh, args: argparse.Namespace, checkup: Checkup, check_resume
     megabytes = args.megabytes or (MEGABYTES if has_link else MEGABYTES_WITHOUT_LINK)
 
     def exchanges() -> Outcome:
+        """Check each kind of exchange against numpy, and measure the link."""
         if len(devices) == 1:
             report.update(device_checks.examine_simulated(devices[0], NUM_SIMULATED))
         else:
@@ -80,6 +87,7 @@ def examine(mesh: Mesh, args: argparse.Namespace, checkup: Checkup, check_resume
         return Outcome("ok", f"{len(report['exchanges'])} kinds as in numpy, among {len(report['workers'])} workers")
 
     def times() -> Outcome:
+        """Time each algorithm's step on a model whose size suits the link."""
         link = Link(**report["link"]) if report.get("link") else None
         default = step_times.limit_megabytes(megabytes * count_shards(mesh), mesh.shape["worker"], link)
         model = step_times.make_model(sharded_workers, args.megabytes or default, report["platform"])
@@ -98,6 +106,7 @@ def examine(mesh: Mesh, args: argparse.Namespace, checkup: Checkup, check_resume
 
 
 def _describe_times(report: device_checks.Report, megabytes: float) -> Outcome:
+    """Turn the measured step times into a check's outcome, which warns if communication does not overlap."""
     found = f"with a model of {megabytes:.3g} MB"
     if report["verdict"] is None:
         return Outcome("ok", found)
@@ -111,6 +120,7 @@ def _describe_times(report: device_checks.Report, megabytes: float) -> Outcome:
 
 
 def _is_joined(args: argparse.Namespace) -> bool:
+    """Return whether the flags ask for a run with several processes."""
     return bool(args.coordinator or args.distributed)
 
 
@@ -183,6 +193,7 @@ def choose_num_workers(devices: Sequence[jax.Device], host_names: Sequence[str])
 
 
 def _mesh(num_workers: int | None, host_names: Sequence[str]) -> Mesh:
+    """Make the mesh of all devices, with the given or a suitable number of workers."""
     found = jax.device_count()
     workers = choose_num_workers(jax.devices(), host_names) if num_workers is None else num_workers
     fits = workers > 0 and found % workers == 0
@@ -192,6 +203,7 @@ def _mesh(num_workers: int | None, host_names: Sequence[str]) -> Mesh:
 
 
 def _resume(check_resume: ResumeCheck, workdir: str | None, is_one_machine: bool) -> Outcome:
+    """Run the check of saving and resuming in a temporary folder, or skip it if it cannot run here."""
     if missing_trainer("doctor"):
         return Outcome("skipped", "needs the extra `trainer`")
     if jax.process_count() > 1 and not jax.distributed.is_initialized():

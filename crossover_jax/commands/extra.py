@@ -1,4 +1,4 @@
-"""Whether the extra `trainer` is installed."""
+"""Checks that the optional dependencies of the extra `trainer` are installed."""
 
 import contextlib
 import importlib.metadata
@@ -23,7 +23,7 @@ LAST_FLAX_WITH_BOUND = (0, 12, 12)
 
 
 def missing_trainer(feature: str) -> str | None:
-    """What to tell the user if a package of the extra is absent, or the trainer cannot use this system or JAX.
+    """Return an error message if the trainer lacks a package or cannot run on this system or JAX, else None.
 
     Packages are looked for, not imported: one that is there but broken shows its own traceback later.
     """
@@ -39,13 +39,13 @@ def missing_trainer(feature: str) -> str | None:
 
 
 def require_trainer(command: str) -> None:
-    """Raise `ValueError` with what `missing_trainer` says."""
+    """Raise `ValueError` if the trainer's dependencies are missing or unusable."""
     if problem := missing_trainer(command):
         raise ValueError(problem)
 
 
 def release(version: str) -> tuple[int, ...]:
-    """The numbers by which versions compare.
+    """Parse a version string into a tuple of up to three numbers, for comparisons.
 
     >>> release("2.26.2.post1")
     (2, 26, 2)
@@ -54,7 +54,10 @@ def release(version: str) -> tuple[int, ...]:
 
 
 def _jax_too_new(feature: str) -> str | None:
-    """pip upgrades JAX past the extra's bound, with only a warning."""
+    """Return an error message if the installed JAX is too new for the installed Flax, else None.
+
+    pip upgrades JAX past the extra's bound, with only a warning.
+    """
     with contextlib.suppress(importlib.metadata.PackageNotFoundError):
         jax, flax = map(importlib.metadata.version, ("jax", "flax"))
         if release(jax) >= JAX_BOUND and release(flax) <= LAST_FLAX_WITH_BOUND:

@@ -1,4 +1,4 @@
-"""Prepares the output files and the standard output of commands."""
+"""Checks the paths of the files that commands write."""
 
 import contextlib
 import os
@@ -22,7 +22,10 @@ def stdout_to_stderr() -> Iterator[None]:
 
 
 def writable(flag: str, name: str) -> pathlib.Path:
-    """Create the folder of an output file and return the file's path. Raises `ValueError` if it cannot be made."""
+    """Check that a flag names a local output file, create its folder, and return its path.
+
+    Raises `ValueError` if there can be no such file.
+    """
     file = pathlib.Path(name)
     if "://" in name:
         raise ValueError(f"`{flag}` must be a path of this machine, got {name}: write the file here and copy it.")

@@ -1,4 +1,4 @@
-"""The flags of `island` for sites that differ in data, hardware and hours."""
+"""Declares the flags of `island` for sites that differ in their data, hardware and availability."""
 
 from crossover_jax.commands.declaration import Flag
 

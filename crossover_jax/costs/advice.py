@@ -18,7 +18,10 @@ class _AdviceFields(NamedTuple):
 
 
 class Advice(_AdviceFields):
-    """What to take, and why. Programs unpack it into its six fields, so the settings of the exchange are attributes."""
+    """A recommended algorithm, with its predicted step time and the reason.
+
+    Programs unpack it into its six fields, so the settings of the exchange are attributes.
+    """
 
     rounds: int  # exchanges per step
     stream: int  # each step sends one of so many parts of the model
@@ -45,7 +48,7 @@ class Advice(_AdviceFields):
         peers: int = 1,
         ahead: bool = False,
     ) -> "Advice":
-        """The advice to take these settings, with the code that spells them.
+        """Build an `Advice` from an algorithm's settings, and generate the Python code that makes that algorithm.
 
         >>> Advice.of(8, "int4", step=1.0, reason="", stream=4).take
         'mix_after(opt, crossover(8, wire="int4", stream=4))'
@@ -71,6 +74,7 @@ class Advice(_AdviceFields):
 
 
 def _mix_code(workers: int, wire: str, rounds: int, parts: int, *, all_pairs: bool) -> str:
+    """Return the Python expression that builds a gossip exchange with these settings."""
     if rounds > 1:
         return f"multi_gossip({workers})"
     arguments = [str(workers)]
@@ -84,7 +88,7 @@ def _mix_code(workers: int, wire: str, rounds: int, parts: int, *, all_pairs: bo
 
 
 def sent_in_a_run(params: float, workers: int, advice: Advice, steps: int, evaluations: int) -> dict[str, float]:
-    """The bytes that a gossiping worker, or one of an AllReduce, sends in a run of the trainer, by purpose.
+    """Predict the bytes that a worker sends in a whole training run, by purpose.
 
     The last of the `evaluations` takes an exact mean. On a narrow wire the others take it from differences in int8.
     AllReduce needs none, and `diloco` only the last, if it streams or the run ends between two outer steps.

@@ -1,4 +1,4 @@
-"""Fit links to measured steps: how long a message waits, and how much longer than nominal a transfer takes."""
+"""Fits the latency and the effective bandwidth of a network to measured step times."""
 
 import csv
 import os
@@ -15,19 +15,21 @@ Row = Mapping[str, Any]
 
 
 class Fit(NamedTuple):
-    """The links of all hosts."""
+    """The fitted latency and slowdown, which all hosts' links share."""
 
     latency: float  # seconds that a message waits
     slowdown: float  # of a transfer at the nominal rate
 
     def predict(self, rows: Sequence[Row]) -> np.ndarray:
-        """Seconds of the steps that rows describe."""
+        """Predict the step time of each measurement, in seconds."""
         exchange = _cost(rows) @ (self.latency, self.slowdown)
         compute = _column(rows, "compute_s")
         return np.where(_is_during(rows), np.maximum(compute, exchange), compute + exchange)
 
     def errors(self, rows: Sequence[Row]) -> tuple[float, float]:
-        """Medians of |predicted / measured − 1|, for all steps that exchange anything, and for the exchanges alone.
+        """Return the median relative errors of the predicted step times and exchange times.
+
+        Steps that send nothing are left out.
 
         An exchange that comes after the gradient takes the step's time minus its given compute.
         """
@@ -39,7 +41,7 @@ class Fit(NamedTuple):
 
 
 def fit(rows: Sequence[Row]) -> Fit:
-    """Latency and slowdown from measured steps.
+    """Fit the links' latency and slowdown to measured step times.
 
     Least squares of relative errors, over the steps whose exchange comes after the gradient: beside the gradient, its
     time does not show. Neither value is below 0. Raises `ValueError` if the measurements do not tell the two apart:
@@ -59,7 +61,7 @@ def fit(rows: Sequence[Row]) -> Fit:
 
 
 def as_text(found: Fit, rows: Sequence[Row]) -> str:
-    """A table of measured and predicted steps, and below it the fit with its errors."""
+    """Format measured and predicted step times as a table, followed by the fit and its errors."""
     of_steps, of_exchanges = found.errors(rows)
     lines = [
         (row["algorithm"], row["hosts"], row["rate"], row["compute_s"], row["step_s"], f"{predicted:.4g}")
@@ -73,7 +75,10 @@ def as_text(found: Fit, rows: Sequence[Row]) -> str:
 
 
 def read(path: str | os.PathLike[str]) -> list[dict[str, str]]:
-    """The rows of a CSV file of measurements. Raises `ValueError` if the file cannot be read or lacks a column."""
+    """Read measured step times from a CSV file.
+
+    Raises `ValueError` if the file cannot be read or lacks a column.
+    """
     try:
         with open(path, newline="") as file:
             rows = list(csv.DictReader(file))
@@ -85,7 +90,7 @@ def read(path: str | os.PathLike[str]) -> list[dict[str, str]]:
 
 
 def bits_per_second(rate: str) -> float:
-    """Bits per second of a link rate as `tc` writes it.
+    """Parse a bandwidth in the notation of `tc` into bits per second.
 
     >>> bits_per_second("200mbit")
     200000000.0
@@ -97,7 +102,7 @@ def bits_per_second(rate: str) -> float:
 
 
 def _cost(rows: Sequence[Row]) -> np.ndarray:
-    """For each row, how many messages wait for another, and the seconds to send everything at the nominal rate."""
+    """Return each measurement's number of latencies, and its transfer time at the nominal bandwidth."""
     payload = _column(rows, "payload_bytes")
     waits = np.array([_waits(row["algorithm"], int(row["hosts"])) for row in rows])
     rates = np.array([bits_per_second(row["rate"]) for row in rows])
@@ -105,15 +110,20 @@ def _cost(rows: Sequence[Row]) -> np.ndarray:
 
 
 def _waits(algorithm: str, hosts: int) -> int:
-    """Messages of a step that wait for another. Gloo averages along a ring, not in log2 n turns as `plan` assumes."""
+    """Count the messages that an algorithm sends one after the other in a step.
+
+    Gloo averages along a ring, not in log2 n turns as `plan` assumes.
+    """
     return 2 * (hosts - 1) if algorithm.startswith("allreduce") else 1
 
 
 def _is_during(rows: Sequence[Row]) -> np.ndarray:
+    """Return for each measurement whether its exchange overlaps with compute."""
     return np.array(["during" in row["algorithm"] for row in rows])
 
 
 def _column(rows: Sequence[Row], name: str) -> np.ndarray:
+    """Return one column of the measurements as an array of floats."""
     return np.array([float(row[name]) for row in rows])
 
 
@@ -122,7 +132,7 @@ def _median_error(predicted: np.ndarray, measured: np.ndarray) -> float:
 
 
 def _solve_not_negative(a: np.ndarray, b: np.ndarray) -> np.ndarray:
-    """The least squares solution of a x = b in two unknowns, neither below 0."""
+    """Solve a x = b for two non-negative unknowns by least squares."""
     both, *_ = np.linalg.lstsq(a, b, rcond=None)
     # With two unknowns the constraint leaves three cases: neither is 0, or one of them.
     alone = [np.where(np.arange(2) == i, max(0.0, a[:, i] @ b / (a[:, i] @ a[:, i])), 0.0) for i in (0, 1)]

@@ -1,4 +1,4 @@
-"""What a compiled program sends, read from its text (`compiled.as_text()`).
+"""Reads a program's collectives and their bytes from its compiled HLO (`compiled.as_text()`).
 
 Only this text shows the collectives that the partitioner inserts for sharding inside a worker, the order in which
 everything runs, and what became of messages between slices. `traced` reads what a program asks for.
@@ -59,7 +59,7 @@ _SENT = {  # the same between slices, in units of the operand, which their text 
 
 
 def collectives(text: str) -> collections.Counter:
-    """Number of collectives of each kind, and of conditionals, in a compiled program (`compiled.as_text()`).
+    """Count the collectives of each kind, and the conditionals, in a compiled program (`compiled.as_text()`).
 
     An asynchronous start/done pair counts once. Between slices of a pod, a permute appears as a "send".
 
@@ -76,7 +76,7 @@ def collectives(text: str) -> collections.Counter:
 
 
 def schedule(text: str) -> list[str]:
-    """Operations of a compiled program's entry, in the order in which they run.
+    """List the operations of a compiled program's entry computation, in the order in which they run.
 
     A fusion around a matrix product and a library call for one (cuDNN, cuBLAS) are called "matmul". An operation that
     only reads such a fusion's result is not, although its line names the fusion.
@@ -98,7 +98,9 @@ def schedule(text: str) -> list[str]:
 
 
 def in_flight(text: str) -> int | None:
-    """Bytes per chip of the messages in flight across a loop of a compiled program's entry; None without a loop.
+    """Count the bytes per chip of message buffers that stay alive during a loop of a compiled program.
+
+    Returns None if its entry computation has no loop.
 
     Counts the buffers of collectives, sends and receives that start before the loop and finish after it. Outgoing data
     count once however many permutes or sends carry them, even if they are a leaf of the state itself. Of several loops,
@@ -147,7 +149,7 @@ class Traffic(NamedTuple):
 
 
 def traffic(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> list[Traffic]:
-    """The bytes that a compiled program (`compiled.as_text()`) sends over the links of `mesh`.
+    """Count the bytes that a compiled program (`compiled.as_text()`) sends over the links of `mesh`.
 
     `axis` is the workers' axis, or a tuple of them if there are several. The counting rules:
 
@@ -201,6 +203,7 @@ class _Places(NamedTuple):
 
 
 def _places(mesh: Mesh, axes: tuple[str, ...]) -> _Places:
+    """Find the mesh coordinates, the worker and the slice or host of each device."""
     coordinates = np.stack(np.unravel_index(np.arange(mesh.size), mesh.devices.shape), axis=-1)
     of_workers = coordinates[:, [mesh.axis_names.index(name) for name in axes]]
     worker = np.unique(of_workers, axis=0, return_inverse=True)[1].reshape(-1)
@@ -208,12 +211,15 @@ def _places(mesh: Mesh, axes: tuple[str, ...]) -> _Places:
 
 
 def _slice_or_host(device: jax.Device) -> int:
-    """Devices with the same number reach each other over ICI: those of a TPU slice, or of a host for other devices."""
+    """Return the index of a TPU's slice, or of any other device's host.
+
+    Devices with the same index reach each other over ICI.
+    """
     return (getattr(device, "slice_index", 0) or 0) if device.platform == "tpu" else device.process_index
 
 
 def _messages(text: str, devices: list[jax.Device]) -> Iterator[tuple[str, list[Edge], int]]:
-    """Each collective's name, its messages (source, target, bytes), and how often it runs.
+    """Yield each collective of an HLO text: its name, its messages (source, target, bytes), and how often it runs.
 
     Devices are named by their positions in the mesh. The text of permutes and groups uses these too, but sends between
     slices name devices by `id`.
@@ -239,7 +245,10 @@ def _messages(text: str, devices: list[jax.Device]) -> Iterator[tuple[str, list[
 
 
 def _permuted_bytes(match: re.Match, sizes: list[int]) -> int:
-    """The bytes of a permute's message. The GPU compiler combines permutes, so it may be a tuple of arrays."""
+    """Return the bytes of a permute's message.
+
+    The GPU compiler combines permutes, so it may be a tuple of arrays.
+    """
     if not match["start"]:
         return sum(sizes)
     if not match["result"].startswith("(("):
@@ -250,7 +259,7 @@ def _permuted_bytes(match: re.Match, sizes: list[int]) -> int:
 
 
 def _rings(groups: list[list[int]], num_bytes: Callable[[int], float]) -> list[Edge]:
-    """Every member of a group sends `num_bytes(size of the group)` bytes to the next one."""
+    """List the messages of a ring in each group: every member sends `num_bytes(group size)` to the next."""
     return [
         (source, target, num_bytes(len(group)))
         for group in groups
@@ -259,7 +268,7 @@ def _rings(groups: list[list[int]], num_bytes: Callable[[int], float]) -> list[E
 
 
 def _ring_bytes(found: re.Match, sizes: list[int], group_size: int) -> float:
-    """Bytes that each member of a group sends, from the sizes in the result of a collective's line."""
+    """Compute the bytes that each member of a collective's group sends, from the sizes of its results."""
     result = float(sum(sizes))
     if found["operation"] == "all-gather" and found["start"]:
         result *= group_size / (group_size + 1)  # the result lists the operands too, 1/g of the gathered bytes
@@ -273,7 +282,7 @@ def _ring_bytes(found: re.Match, sizes: list[int], group_size: int) -> float:
 
 
 def _collective_by_sends(line: str, size: int, devices: list[jax.Device]) -> tuple[str, list[Edge]]:
-    """On TPUs a collective between slices appears as sends, which name its kind and its members."""
+    """Parse the name and the messages of a collective between TPU slices, which HLO shows as a send."""
     kind, target = (
         found[1] if (found := re.search(rf'_xla_megascale_{name}="(.*?)"', line)) else ""
         for name in ("transfer_type", "target")
@@ -285,7 +294,10 @@ def _collective_by_sends(line: str, size: int, devices: list[jax.Device]) -> tup
 
 
 def _groups_of_slices(target: str, devices: list[jax.Device]) -> list[list[int]]:
-    """The groups in "{1,2,3}x{0:7}": slices, counted from 1, and the first and last device that take part in each."""
+    """Parse the device groups of a collective between TPU slices.
+
+    "{1,2,3}x{0:7}" lists slices, counted from 1, and the first and last device that take part in each.
+    """
     slices, first, last = re.findall(r"^\{([\d,]+)\}x\{(\d+):(\d+)\}$", target)[0]
     of_slice = collections.defaultdict(list)
     for i, device in enumerate(devices):
@@ -295,7 +307,7 @@ def _groups_of_slices(target: str, devices: list[jax.Device]) -> list[list[int]]
 
 
 def _lines(text: str) -> Iterator[tuple[str, int]]:
-    """The lines of a program, each with how often it runs."""
+    """Yield each line of an HLO text, with how often it runs."""
     bodies: dict[str, list[str]] = {"": []}  # by computation; "" holds the lines outside of any
     name = ""
     for line in text.splitlines():
@@ -316,6 +328,7 @@ def _lines(text: str) -> Iterator[tuple[str, int]]:
 
     @functools.cache
     def runs(name: str) -> int:
+        """Count how often an HLO computation runs, through all loops around it."""
         return sum(times * runs(caller) for caller, times in callers[name]) if callers[name] else 1
 
     for name, lines in bodies.items():
@@ -324,7 +337,10 @@ def _lines(text: str) -> Iterator[tuple[str, int]]:
 
 
 def trip_count(line: str, bodies: dict[str, list[str]]) -> int:
-    """Number of iterations: what XLA notes, or the bound with which the loop's condition compares a counter; else 1."""
+    """Return the number of iterations of an HLO loop, or 1 if it is unknown.
+
+    It is what XLA notes, or else the bound with which the loop's condition compares a counter.
+    """
     if found := re.search(r'"known_trip_count":\{"n":"(\d+)"\}', line):
         return int(found[1])
     # The counters of `scan` and `fori_loop` start at 0 and grow by one, so the bound is the number of iterations.
@@ -336,7 +352,9 @@ def trip_count(line: str, bodies: dict[str, list[str]]) -> int:
 
 
 def replica_groups(line: str, num_devices: int) -> list[list[int]]:
-    """The groups of a collective, written as lists, as axes of a mesh, or as a reshaped, transposed and reshaped iota.
+    """Parse the groups of devices that take part in a collective, from its line of HLO.
+
+    They may be written as lists, as axes of a mesh, or as a reshaped, transposed and reshaped iota.
 
     Raises `ValueError` for any other notation: putting all devices in one group would be a guess.
 
@@ -363,7 +381,10 @@ def replica_groups(line: str, num_devices: int) -> list[list[int]]:
 
 
 def _groups_along_axes(match: re.Match) -> list[list[int]]:
-    """The groups of `_MESH_GROUPS`. "'x':(2)4" is a part of the axis x: the factor 4 that follows a factor 2."""
+    """Expand replica groups that are written as axes of a mesh into lists of devices.
+
+    "'x':(2)4" is a part of the axis x: the factor 4 that follows a factor 2.
+    """
     sizes = {name: int(size) for name, size in re.findall(r"'([^']+)'=(\d+)", match["sizes"])}
     shape, order, ids = ([int(x) for x in re.findall(r"\d+", match[name] or "")] for name in ("shape", "order", "ids"))
     places = np.arange(math.prod(sizes.values()))
@@ -379,5 +400,6 @@ def _groups_along_axes(match: re.Match) -> list[list[int]]:
 
 
 def _bytes(dtype: str, shape: str) -> int:
+    """Return the size in bytes of an array with this HLO dtype and shape."""
     bits = 8 if dtype == "pred" else int(re.findall(r"\d+", dtype)[0])
     return math.prod(int(x) for x in shape.split(",") if x) * bits // 8

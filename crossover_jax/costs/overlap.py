@@ -1,4 +1,4 @@
-"""How much of a compiled step runs while its messages between workers are in flight, read from its text."""
+"""Measures from a step's compiled HLO how much compute overlaps with its messages between workers."""
 
 import functools
 import re
@@ -15,7 +15,10 @@ _CALLERS = ("while", "conditional", "call")
 
 
 class Overlap(NamedTuple):
-    """Matrix operations are matmuls, convolutions and fused attentions. Each counts as often as it runs."""
+    """How much of a step's compute overlaps with communication.
+
+    Compute is counted in matrix operations: matmuls, convolutions and fused attentions, each as often as it runs.
+    """
 
     share: float  # of the matrix operations, during which some message is in flight
     messages: int  # collectives between workers
@@ -27,6 +30,8 @@ class Overlap(NamedTuple):
 
 
 class Instruction(NamedTuple):
+    """One parsed line of HLO."""
+
     name: str
     operation: str
     references: list[str]  # operands, control predecessors and called computations
@@ -34,7 +39,9 @@ class Instruction(NamedTuple):
 
 
 def overlap(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> Overlap | None:
-    """The overlap in a scheduled program; None if it has no matrix operation, or sends nothing between workers.
+    """Measure how much of a compiled step's compute runs while messages between workers are in flight.
+
+    Returns None if it has no matrix operation, or sends nothing between workers.
 
     A schedule tells what may run at once, not how long it takes. XLA:CPU decides at run time, so its share is 0.
     On GPUs, a collective starts only when all earlier ones have started, and messages run one after the other. So from
@@ -76,6 +83,7 @@ class Replay:
         self.matmuls = self.covered = self.dependent = self.own_permutes = 0
 
     def run(self, computation: str, runs: int = 1, has_dependent_arguments: bool = False) -> None:
+        """Step through an HLO computation that runs `runs` times, and through all that it calls."""
         program = self._program
         for instruction, is_dependent in program.trace_dependence(computation, has_dependent_arguments):
             if instruction.operation.endswith("-done"):
@@ -97,6 +105,7 @@ class Replay:
             self.spans[name] += matmuls
 
     def _launch(self, start: Instruction, traffic: list[compiled.Traffic], runs: int, is_dependent: bool) -> None:
+        """Record the start of a collective, which is a message between workers or may wait behind such messages."""
         is_permute = traffic[0].operation == "collective-permute"
         if num_bytes := sum(kind.bytes_per_worker for kind in traffic):
             self.dependent += is_dependent
@@ -115,7 +124,7 @@ class Replay:
 
 
 class Program:
-    """The computations of a program by their names, each with its instructions in the order of the schedule."""
+    """A parsed HLO module: its computations by name, each with its instructions in the order of the schedule."""
 
     def __init__(self, text: str):
         self._lines: dict[str, list[str]] = {}
@@ -131,12 +140,13 @@ class Program:
         self.count_matmuls_in = functools.cache(self._count_matmuls_in)
 
     def count_matmuls(self, instruction: Instruction) -> int:
+        """Count the matrix operations that an instruction runs, with those of the computations that it calls."""
         if instruction.operation in ("dot", "convolution") or _LIBRARY_MATMUL.search(instruction.line):
             return 1
         return self.trip_count(instruction) * sum(map(self.count_matmuls_in, self.callees(instruction)))
 
     def trace_dependence(self, computation: str, has_dependent_arguments: bool) -> Iterator[tuple[Instruction, bool]]:
-        """Each instruction, and whether it needs the result of a matrix operation."""
+        """Yield each instruction of a computation, and whether it needs the result of a matrix operation."""
         results: set[str] = set()
         for instruction in self.instructions[computation]:
             is_dependent = has_dependent_arguments or not results.isdisjoint(instruction.references)
@@ -145,6 +155,7 @@ class Program:
             yield instruction, is_dependent
 
     def traffic(self, instruction: Instruction, mesh: Mesh, axis: str | tuple[str, ...]) -> list[compiled.Traffic]:
+        """Return the bytes that an instruction sends, by link; an empty list unless it is a collective."""
         lines = [instruction.line]
         if instruction.operation.endswith("-start"):  # it may wrap its collective
             lines += [line for callee in self.callees(instruction) for line in self._lines[callee]]
@@ -155,8 +166,10 @@ class Program:
         return sum(map(self.count_matmuls, self.instructions[computation]))
 
     def callees(self, instruction: Instruction) -> list[str]:
+        """Return the names of the computations that an instruction calls."""
         names = " ".join(re.findall(r"(?:calls|body|to_apply|_computations?)=(\{.*?\}|\S+)", instruction.line))
         return re.findall(r"%([\w.\-]+)", names)
 
     def trip_count(self, instruction: Instruction) -> int:
+        """Return the number of iterations of a loop, and 1 for any other instruction."""
         return compiled.trip_count(instruction.line, self._lines) if instruction.operation == "while" else 1

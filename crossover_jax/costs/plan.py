@@ -97,7 +97,7 @@ def default_peers(num_workers: int) -> int:
 
 
 class _Gossip(NamedTuple):
-    """A way to gossip at every step."""
+    """The settings of a candidate algorithm that gossips at every step."""
 
     wire: str
     rounds: int = 1
@@ -111,7 +111,10 @@ _LEAST_GOSSIP = _Gossip(STREAMS[-1][0], stream=STREAMS[-1][1], max_slowdown=DOUB
 
 
 def _gossip_choices(workers: int, *, overlap: bool, from_scratch: bool) -> list[_Gossip]:
-    """What comes between AllReduce and outer steps, the most accurate first. docs/algorithms.md has the thresholds."""
+    """List the gossip settings to consider where AllReduce is too slow, the most accurate first.
+
+    docs/algorithms.md has the thresholds.
+    """
     if overlap:  # of several rounds, only the first would hide
         most_accurate = _Gossip("int8", peers=default_peers(workers), ahead=True)
     else:
@@ -138,7 +141,7 @@ def recommend(
     from_scratch: bool = False,
     micro_batches: int | None = None,
 ) -> Advice:
-    """The algorithm that changes least among those whose step is at most 5 % longer than one without an exchange.
+    """Recommend the most accurate algorithm whose communication adds at most 5 % to a step.
 
     AllReduce comes first, in float32 and then in bfloat16. Else workers gossip, on as wide a wire as possible; from 32
     workers on, with three peers in int8 before all others. If none of these fits, each step sends a part of the model
@@ -213,7 +216,7 @@ def _describe_allreduce(way: Way) -> str:
 
 
 def _prefer_accuracy(advice: Advice, candidates: Sequence[Advice], work: float, link: Link, overlap: bool) -> Advice:
-    """Return the first of the candidates before `advice` that latency makes nearly as fast, or else `advice`."""
+    """Replace `advice` by a more accurate candidate if latency makes that nearly as fast."""
     waiting = gossip_seconds(0.0, link)
     with_empty_message = max(work, waiting) if overlap else work + waiting
     # Within 5 % of the advice alone, a choice could add 10 % to a step by its bytes.
@@ -222,7 +225,9 @@ def _prefer_accuracy(advice: Advice, candidates: Sequence[Advice], work: float, 
 
 
 def for_least_gossip(params: float, workers: int, compute: float, link: Link, *, overlap: bool = False) -> Advice:
-    """The exchange at every step that sends least, however long it takes: the alternative to outer steps.
+    """Recommend the gossip that sends the fewest bytes while still communicating at every step.
+
+    This is the alternative to outer steps, however long it takes.
 
     Where latency dominates, it is the most accurate one that is within 5 % of a step with an empty message.
 
@@ -247,7 +252,10 @@ def for_diloco(
     every: int | None = None,
     stream: bool | None = None,
 ) -> Advice:
-    """`diloco` in int2, after 20 steps (10 from 32 workers on), or so many more that a mean takes no longer than they.
+    """Recommend how often DiLoCo should synchronize on this link, and whether it should stream.
+
+    It averages in int2 after 20 steps (10 from 32 workers on), or after so many more that a mean takes no longer than
+    they do.
 
     It streams unless that is slower: with `overlap`, as on GPUs and TPUs, if the latencies outlast a step, and without
     it if they add 1 %. `every` and `stream` overrule these choices.
@@ -276,6 +284,7 @@ def for_diloco(
 def _for_gossip(
     choice: _Gossip, params: float, workers: int, work: float, link: Link, overlap: bool, reason: str
 ) -> Advice:
+    """Predict the step time of one gossip setting, and return it as an `Advice`."""
     wire, rounds, stream, _, peers, ahead = choice
     seconds = gossip_seconds(peers * ALL_BYTES[wire] * params / stream, link, rounds)
     step = max(work, seconds) if overlap else work + seconds

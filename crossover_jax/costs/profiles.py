@@ -1,4 +1,4 @@
-"""What a profile of JAX says about overlap: how long devices do nothing but wait for messages."""
+"""Reads from a JAX profile how long devices only wait for gossip messages."""
 
 import collections
 import pathlib
@@ -17,13 +17,16 @@ Span = tuple[float, float]  # start and end
 
 
 def read_newest(folder: str) -> Any:
-    """The profile that `jax.profiler.trace(folder)` wrote last."""
+    """Read the profile that `jax.profiler.trace(folder)` wrote last."""
     newest = max(pathlib.Path(folder).rglob("*.xplane.pb"), key=lambda path: path.stat().st_mtime)
     return jax.profiler.ProfileData.from_file(str(newest))
 
 
 def waiting_share(profile: Any) -> float | None:
-    """The share of the devices' busy time with a permute and no compute beside it; None if there is no permute."""
+    """Return the share of the devices' busy time in which a gossip message travels and nothing computes.
+
+    Returns None if the profile has no permute or all-to-all.
+    """
     messages, compute = collections.defaultdict(list), collections.defaultdict(list)  # spans, by device
     for plane in profile.planes:
         events = [(line.name, event, dict(event.stats)) for line in plane.lines for event in line.events]
@@ -43,7 +46,7 @@ def waiting_share(profile: Any) -> float | None:
 
 
 def _covered(spans: Iterable[Span]) -> float:
-    """The length of the spans' union."""
+    """Return the length of the union of time intervals."""
     total = reached = 0.0
     for start, end in sorted(spans):
         total, reached = total + max(0.0, end - max(start, reached)), max(reached, end)

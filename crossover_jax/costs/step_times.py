@@ -31,7 +31,7 @@ RATES = np.geomspace(1e3, 1e14, 2201)  # bytes per second
 
 
 class Way(NamedTuple):
-    """An algorithm with its order and wire format, and what it costs per step."""
+    """The predicted bytes and seconds per step of one algorithm with one wire format."""
 
     name: str
     wire: str
@@ -60,7 +60,9 @@ def overlapped_allreduce_step(compute: float, transfer: float, micro_batches: in
 
 
 def diloco_step(params: float, workers: int, work: float, link: Link, every: int, stream: bool, overlap: bool) -> float:
-    """The mean seconds of a step of `diloco`, of which `work` are compute. Only a streamed exchange can overlap.
+    """Predict the average seconds of a DiLoCo step that computes for `work` seconds.
+
+    Only a streamed exchange can overlap.
 
     Both forms send the same bytes, but the streamed one has its latencies in every step.
     """
@@ -80,7 +82,7 @@ def ways(
     can_queue: bool = True,
     micro_batches: int = 1,
 ) -> list[Way]:
-    """All ways to train with `workers` workers and an exchange at every step, the fastest first. Times are in seconds.
+    """Predict the bytes and seconds of each algorithm that communicates at every step, the fastest first.
 
     `inside` is the time to average gradients inside a worker. AllReduce is listed three times: blocking, as in
     `allreduce_sgd`; "overlapped" with the last of the `micro_batches`, as the trainer can; and "beside the backward
@@ -132,7 +134,7 @@ def ways(
 def outer_ways(
     params: float, workers: int, compute: float, link: Link, inside: float = 0.0, every: Sequence[int] = (16, 64)
 ) -> list[Way]:
-    """Ways to train that exchange only after every `every` steps, the fastest first; seconds and bytes are per step.
+    """Predict the bytes and seconds per step of algorithms that communicate every `every` steps, the fastest first.
 
     An "overlapped" exchange overlaps with all these steps (`outer(..., overlap=True)` in a `period`). `ways` has none
     of these: they exchange less, which costs accuracy (docs/results.md). Raises `ValueError` for `every` < 1.
@@ -158,7 +160,7 @@ def outer_ways(
 def where_it_pays(
     params: float, workers: int, compute: float, link: Link, inside: float = 0.0, *, micro_batches: int = 1
 ) -> tuple[float, float] | None:
-    """The bandwidths, in bytes per second, between which float32 gossip saves 5 % of AllReduce's step; None: at none.
+    """Find the range of bandwidths in which overlapped gossip saves at least 5 % of AllReduce's step time.
 
     Bandwidths are in bytes per second, and None means at none. An end of `RATES` stands for all bandwidths beyond it.
     Both send float32, and AllReduce takes the faster of its blocking and overlapped forms. With two workers both
@@ -166,6 +168,7 @@ def where_it_pays(
     """
 
     def saves(rate: float) -> bool:
+        """Return whether gossip saves 5 % of AllReduce's step time at this bandwidth."""
         found = ways(params, workers, compute, link._replace(rate=rate), inside, micro_batches=micro_batches)
         by_name = {way.name: way.step for way in found if way.wire == "float32"}
         return by_name["crossover, during"] < 0.95 * min(by_name["allreduce"], by_name[OVERLAPPED_ALLREDUCE])
@@ -178,7 +181,9 @@ def where_it_pays(
 def slowest_link_for_diloco(
     params: float, workers: int, compute: float, link: Link, inside: float = 0.0, *, every: int, stream: bool
 ) -> float | None:
-    """The least bytes per second at which `diloco` lengthens a step by at most 5 %; None: its latency alone does more.
+    """Find the lowest bandwidth, in bytes per second, at which DiLoCo adds at most 5 % to a step.
+
+    Returns None if its latency alone adds more.
 
     The streamed form overlaps with compute. Of `link`, only the rate is varied.
     """
@@ -190,7 +195,7 @@ def slowest_link_for_diloco(
 
 
 class Groups(NamedTuple):
-    """Some gossiping workers, each of several members that average their gradients."""
+    """The predicted times of groups that average gradients among their members and gossip with other groups."""
 
     gossiping: int
     members: int
@@ -201,7 +206,9 @@ class Groups(NamedTuple):
 def groups(
     params: float, workers: int, compute: float, link: Link, inside: float = 0.0, each: float = 4.0, rounds: int = 1
 ) -> list[Groups]:
-    """Split the workers into groups: members average gradients, and the groups gossip (`during`) over the same links.
+    """Predict step times for groups of workers that average gradients inside and gossip with each other.
+
+    Both use the same links.
 
     One entry for each number of members that divides `workers`. Each member sends its part of the group's model, `each`
     bytes per parameter in each of the `rounds`; then the members gather the whole. Only the first round overlaps

@@ -1,4 +1,4 @@
-"""What a program of one worker does, read from its trace: the bytes that it sends, and its floating-point operations.
+"""Counts the bytes that one worker's program sends, and its floating-point operations, from its jaxpr.
 
 A function is traced on the values or shapes of one worker, not run. The body of a `scan` counts as often as it runs,
 the body of a `while` once, and a conditional as its most expensive branch.
@@ -16,7 +16,7 @@ _FREE = ("axis_index", "pvary")  # primitives that name an axis but send nothing
 
 
 def wire_bytes(function: Callable[..., Any], *args: Any, axis: str = "worker", num_workers: int) -> float:
-    """Bytes that one worker sends over `axis` in one call of `function`, averaged over the workers.
+    """Count the bytes that one worker sends over `axis` in one call of `function`, averaged over the workers.
 
     A permute counts its message for each pair that is not a fixed point, an all-reduce 2 (n − 1)/n times its operand,
     as on a ring. A Python integer as `step` saves `gossip` a conditional. Unknown collectives: `ValueError`.
@@ -31,7 +31,7 @@ def wire_bytes(function: Callable[..., Any], *args: Any, axis: str = "worker", n
 
 
 def operations(function: Callable[..., Any], *args: Any, axes: dict[str, int] | None = None) -> float:
-    """Floating-point operations of the matrix products and convolutions in one call of `function`.
+    """Count the floating-point operations of the matmuls and convolutions in one call of `function`.
 
     `function` is traced on values or shapes, not run; `axes` gives the names and sizes of the axes that it expects. A
     multiply-add counts as 2. The body of a `scan` counts once per iteration (unlike in XLA's own cost analysis), and
@@ -46,6 +46,7 @@ def operations(function: Callable[..., Any], *args: Any, axes: dict[str, int] | 
 
 
 def _multiplications(eqn: Equation) -> float:
+    """Count the floating-point operations of a matmul or convolution; any other equation has 0."""
     params = eqn.params
     if eqn.primitive.name == "dot_general":
         (contracted, _), _ = params["dimension_numbers"]
@@ -58,7 +59,7 @@ def _multiplications(eqn: Equation) -> float:
 
 
 def sent_bytes(axis: str, n: int, eqn: Equation) -> float:
-    """The bytes that one of `n` workers sends over `axis` in this equation, on average."""
+    """Count the bytes that one of `n` workers sends over `axis` in a jaxpr equation, on average."""
     name, params = eqn.primitive.name, eqn.params
     if axis not in axes_of(eqn) or name in _FREE:
         return 0.0

@@ -13,7 +13,7 @@ INT2_BYTES = 17 / 64  # only the mean of `diloco` does in int2
 
 
 class Link(NamedTuple):
-    """A link of every worker, the same in both directions."""
+    """The bandwidth and latency of each worker's network link, the same in both directions."""
 
     rate: float  # bandwidth in bytes per second
     latency: float  # seconds
@@ -24,7 +24,9 @@ class Link(NamedTuple):
 
 
 def allreduce_seconds(num_bytes: float, workers: int, link: Link) -> float:
-    """A lower bound for an all-reduce: the bytes of a ring, 2 (n − 1) / n, and log2 n messages that wait for another.
+    """Return a lower bound for the seconds of an all-reduce of `num_bytes`.
+
+    It counts the bytes of a ring, 2 (n − 1) / n, and log2 n latencies.
 
     >>> allreduce_seconds(100.0, 4, Link(rate=100.0, latency=0.25))
     2.0
@@ -35,7 +37,9 @@ def allreduce_seconds(num_bytes: float, workers: int, link: Link) -> float:
 
 
 def gossip_seconds(num_bytes: float, link: Link, rounds: int = 1, swaps: float = 0.0) -> float:
-    """Rounds run one after the other, each with all segments together: the number of workers does not matter.
+    """Predict the seconds of gossip that sends `num_bytes` in each of its rounds.
+
+    Rounds run one after the other, each with all segments together: the number of workers does not matter.
 
     `swaps` is the share of the bytes that two CPU hosts send each other by a bare permute, which takes twice as long.
 
@@ -46,7 +50,9 @@ def gossip_seconds(num_bytes: float, link: Link, rounds: int = 1, swaps: float =
 
 
 def diloco_seconds(params: float, workers: int, link: Link) -> float:
-    """The mean of so many parameters in int2: an all-to-all, whose messages wait for no other, and an all-gather.
+    """Predict the seconds that DiLoCo takes to average `params` parameters in int2.
+
+    That is an all-to-all, whose messages wait for no other, and an all-gather.
 
     >>> diloco_seconds(64.0, 2, Link(rate=17.0, latency=0.25))
     1.5

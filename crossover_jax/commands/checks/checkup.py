@@ -1,4 +1,4 @@
-"""Runs checks one after another, and tells what they have found even if one raises an error or never returns."""
+"""Runs checks one after another, and reports their results even if one raises an error or hangs."""
 
 import faulthandler
 import json
@@ -19,7 +19,10 @@ GRACE_SECONDS = 10  # for printing, after a time-out
 
 
 class Checkup:
-    """`report` is what `--out` gets. A check, or each stage of one, has `timeout` seconds. Use it as a context."""
+    """A context manager that runs checks with a time-out and collects their results in `report`.
+
+    `report` is what `--out` gets. A check, or each stage of one, has `timeout` seconds.
+    """
 
     def __init__(self, timeout: float, out: pathlib.Path | None, process: int = 0, *, has_peers: bool = False):
         self.report: dict[str, Any] = {"versions": {}, "checks": []}
@@ -40,7 +43,10 @@ class Checkup:
         self._stop_timer()
 
     def run(self, name: str, check: Callable[[], Outcome], *, is_needed: bool = False) -> None:
-        """Note the worst outcome of all processes. An error ends this one if the check `is_needed` by later ones."""
+        """Run one check, and record the worst outcome of all processes.
+
+        An exception ends this process if it has peers, or if the check `is_needed` by later ones.
+        """
         self._name, self._began = name, time.perf_counter()
         if self.process == 0:
             print(f"checking {name} ...", file=sys.stderr, flush=True)
@@ -59,7 +65,7 @@ class Checkup:
         self._note(outcome)
 
     def begin_stage(self, stage: str) -> None:
-        """Start the time anew. A time-out names the `stage` of the check."""
+        """Restart the time-out for the next stage of a check, which a time-out's message will name."""
         self._stop_timer()
         self._timer = threading.Timer(self._timeout, self._time_out, [stage])
         self._timer.daemon = True
@@ -77,6 +83,7 @@ class Checkup:
         return FAILED if summary.failed(self.report) else 0
 
     def _note(self, outcome: Outcome) -> None:
+        """Add the current check's outcome and duration to the report, and print it."""
         seconds = round(time.perf_counter() - self._began, 1)
         with self._lock:
             self.report["checks"].append({"name": self._name, **outcome._asdict(), "seconds": seconds})
@@ -89,6 +96,7 @@ class Checkup:
             faulthandler.cancel_dump_traceback_later()
 
     def _time_out(self, stage: str) -> None:
+        """Fail the current check because it took too long, and end the process."""
         found = f"no answer in {self._timeout:g} s" + (f", at {stage}" if stage else "")
         suspects = "a device or its driver hangs"
         if self.has_peers:
@@ -96,7 +104,10 @@ class Checkup:
         self._abort(Outcome("FAILED", found, f"{found}: {suspects}. If they are only slow, raise `--timeout`"))
 
     def _abort(self, outcome: Outcome) -> None:
-        """Tell, and end this process at once. A regular exit would wait for the devices and the other processes."""
+        """Record a failure, print the report, and end this process at once.
+
+        A regular exit would wait for the devices and the other processes.
+        """
         with self._lock:
             try:
                 self._note(outcome)
@@ -106,12 +117,14 @@ class Checkup:
             os._exit(FAILED)
 
     def _tell(self) -> None:
+        """Print the report, and write it as JSON if `--out` is given."""
         print(f"\n{summary.as_text(self.report)}", file=self._terminal, flush=True)
         if self._out is not None and self.process == 0:
             self._out.write_text(json.dumps(self.report, indent=1))
 
 
 def _worst(outcomes: list[Outcome]) -> Outcome:
+    """Return the most severe of the processes' outcomes, and name the processes unless all share it."""
     for result in ("FAILED", "warning"):
         if processes := [i for i, outcome in enumerate(outcomes) if outcome.result == result]:
             worst = outcomes[processes[0]]

@@ -1,4 +1,7 @@
-"""Sends two-bit codes as `diloco` does. Training must tolerate flipped codes, but this finds a single one."""
+"""Checks that DiLoCo's two-bit messages arrive unchanged.
+
+The check of training must tolerate flipped codes, but this one finds a single one.
+"""
 
 import jax
 import numpy as np
@@ -16,14 +19,17 @@ ALLOWED = 0.05  # in a sum of standard normal values, whose codes are 0.9 apart 
 
 
 def mean_and_error(change: jax.Array) -> tuple[jax.Array, ...]:
-    """Of one worker: the mean that it decodes, and its error feedback."""
+    """Average `change` over the workers in two bits, and return the mean and this worker's quantization error."""
     owners = Owners(("worker",), Wire("int2", keeps_zeros=True))
     error, _, _ = owners.scatter(change, None)
     return owners.gather(error)
 
 
 def check(workers: Workers) -> Outcome:
-    """However a device rounds, the mean and all errors add up to the changes, unless a code changes on its way."""
+    """Check that no two-bit value is corrupted while the workers average random vectors.
+
+    However a device rounds, the mean and all errors add up to the changes, unless a code changes on its way.
+    """
     (n,) = axis_sizes(workers, "worker")
     changes = np.random.default_rng(0).standard_normal((n, SIZE), np.float32)
     means, errors = hosts.on_host(per_worker(mean_and_error, workers, donate=False)(split(changes.ravel(), workers)))

@@ -1,4 +1,7 @@
-"""A decoder of one layer and made-up text, for a library that has no models. Few leaves keep compilation short."""
+"""Defines the one-layer decoder and the synthetic text on which `doctor` checks training.
+
+Few leaves keep compilation short.
+"""
 
 import jax
 import jax.numpy as jnp
@@ -17,7 +20,7 @@ Params = dict[str, jax.Array]
 
 
 def initial_params(width: int) -> Params:
-    """Drawn by numpy, so they have the same bits on any device."""
+    """Draw the decoder's initial weights with numpy, so that they have the same bits on any device."""
     rng = np.random.default_rng(0)
 
     def normal(scale: float, *shape: int) -> jax.Array:
@@ -31,7 +34,10 @@ def initial_params(width: int) -> Params:
 
 
 def tokens(step: int, num_workers: int, rows: int) -> np.ndarray:
-    """`[workers × rows, SEQUENCE + 1]`. Each worker also has a stride of its own, so it matters whom it hears."""
+    """Generate one step's synthetic batch of tokens, `[workers × rows, SEQUENCE + 1]`.
+
+    Each worker's text has a stride of its own, so a message from the wrong peer changes the result.
+    """
     rng = np.random.default_rng(step)
     shape = (num_workers, rows, SEQUENCE + 1)
     own = 2 + np.arange(num_workers)[:, None, None] % 7
@@ -41,6 +47,7 @@ def tokens(step: int, num_workers: int, rows: int) -> np.ndarray:
 
 
 def loss(params: Params, tokens: jax.Array) -> jax.Array:
+    """Compute the decoder's mean cross-entropy of the next token."""
     query, key, value, out, up, down = params["hidden"]
     x = params["embedding"][tokens[:, :-1]]
     heads = [(_normalized(x) @ matrix).reshape(*x.shape[:2], NUM_HEADS, -1) for matrix in (query, key, value)]

@@ -1,4 +1,4 @@
-"""What the processes of `doctor` tell each other. All of them must call these functions in one order."""
+"""Gathers values from the processes of `doctor`. All of them must call these functions in the same order."""
 
 import json
 from typing import Any
@@ -9,7 +9,7 @@ from jax.experimental import multihost_utils
 
 
 def from_each_process(value: Any) -> list[Any]:
-    """The JSON values of all processes."""
+    """Gather a JSON-serializable value from every process."""
     if jax.process_count() == 1:
         return [value]
     encoded = json.dumps(value).encode()
@@ -24,7 +24,7 @@ def find_maximum(value: float) -> float:
 
 
 def on_host(tree: Any) -> Any:
-    """Arrays as those of numpy, also if other processes hold parts of them."""
+    """Convert a tree of arrays to numpy, and gather the shards that other processes hold."""
 
     def whole(x: jax.Array) -> np.ndarray:
         return np.asarray(x if x.is_fully_addressable else multihost_utils.process_allgather(x, tiled=True))
@@ -33,5 +33,5 @@ def on_host(tree: Any) -> Any:
 
 
 def cpu() -> jax.Device:
-    """The device that computes this process's references."""
+    """Return this process's CPU device, which computes the reference results."""
     return jax.local_devices(backend="cpu")[0]

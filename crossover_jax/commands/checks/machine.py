@@ -1,4 +1,4 @@
-"""The software and the devices of this machine, and whether all processes have the same."""
+"""Checks this machine's software and devices, and that all processes have the same."""
 
 import collections
 import glob
@@ -24,7 +24,10 @@ VARIABLES = ("JAX_PLATFORMS", "XLA_FLAGS", "LIBTPU_INIT_ARGS", LAUNCH_ORDER, "CU
 
 
 def versions() -> dict[str, str]:
-    """This starts no backend of JAX, so it is known if one fails to start."""
+    """Collect the versions of packages, Python and the GPU driver, and the environment variables that matter.
+
+    This starts no backend of JAX, so it works even if one fails to start.
+    """
     packages: dict[str, str] = {}
     for distribution in importlib.metadata.distributions():
         name = (distribution.metadata["Name"] or "").lower().replace("_", "-")
@@ -38,6 +41,7 @@ def versions() -> dict[str, str]:
 
 
 def _nvidia_driver() -> str | None:
+    """Return the driver's version from `nvidia-smi`, or None if that is not installed."""
     command = ["nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader"]
     try:
         done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
@@ -47,12 +51,13 @@ def _nvidia_driver() -> str | None:
 
 
 def runtime() -> dict[str, str]:
-    """The version of CUDA or libtpu that JAX has loaded."""
+    """Return the version of CUDA or libtpu that JAX has loaded."""
     device = jax.local_devices()[0]
     return {} if device.platform == "cpu" else {"runtime": " ".join(device.client.platform_version.split())}
 
 
 def check_devices(*, are_virtual: bool) -> Outcome:
+    """List JAX's devices, and warn if an accelerator is unused or NCCL is too old."""
     kinds = collections.Counter(device.device_kind for device in jax.devices())
     found = " and ".join(f"{count} x {kind}" for kind, count in kinds.items())
     if jax.process_count() > 1:
@@ -70,7 +75,10 @@ def check_devices(*, are_virtual: bool) -> Outcome:
 
 
 def differences(fields: Mapping[str, Any]) -> list[str]:
-    """A sentence for each field in which a process differs from the first. They would run other programs, and hang."""
+    """Compare `fields` across processes, and return a sentence for each that differs.
+
+    Processes that differ would run different programs, and hang.
+    """
     first, *others = hosts.from_each_process(dict(fields))
     found = {}
     for process, theirs in enumerate(others, 1):

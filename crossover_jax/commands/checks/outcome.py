@@ -1,4 +1,4 @@
-"""What a check has found."""
+"""Defines the result of one of `doctor`'s checks."""
 
 from typing import Literal, NamedTuple
 

@@ -1,4 +1,7 @@
-"""Runs an island's programs on this host's devices. Islands stay together only if all get the same bits from them."""
+"""Checks that an island's outer optimizer step gives the same bits on this host's devices as on its CPU.
+
+Islands stay together only if all get the same bits.
+"""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -23,13 +26,18 @@ ALLOWED = SMALL_CHANGE / 4  # beside numpy, for a momentum in bfloat16; any wron
 
 
 class Inputs(NamedTuple):
+    """The shared weights, the outer momentum and the pseudo-gradient with which the check starts."""
+
     slow: np.ndarray
     momentum: np.ndarray
     change: np.ndarray
 
 
 def inputs_for(num_devices: int) -> Inputs:
-    """A part for each device. Two bits hold the change exactly, so any device must find the same codes."""
+    """Draw random weights, momentum and a pseudo-gradient, with one shard for each device.
+
+    Two bits hold the pseudo-gradient exactly, so any device must find the same codes.
+    """
     rng = np.random.default_rng(0)
     shape = (num_devices * 2 * SETTINGS.every * SHORTEST_ROW // BLOCK, BLOCK)
     change = SMALL_CHANGE * rng.choice([-4, -1, -1, 1, 1, 4], shape)
@@ -39,23 +47,27 @@ def inputs_for(num_devices: int) -> Inputs:
 
 
 def sharding_over(devices: Sequence[jax.Device]) -> NamedSharding:
+    """Return the sharding that splits an array's first axis over `devices`."""
     return NamedSharding(Mesh(np.array(devices), ("fsdp",)), P("fsdp"))
 
 
 def segmentation_of(inputs: Inputs) -> Segmentation:
+    """Split the test's weights into the segments that an island synchronizes in turn."""
     return Segmentation((jax.ShapeDtypeStruct(inputs.slow.shape, np.float32),), SETTINGS.every, SETTINGS.wire)
 
 
 def run(inputs: Inputs, sharding: NamedSharding | None) -> dict[str, np.ndarray]:
-    """What an island that is alone computes, in the order in which it does so."""
+    """Run the outer steps of a single island on `inputs`, and return the intermediate and final arrays by name."""
     segmentation = segmentation_of(inputs)
     programs = Programs(segmentation, SETTINGS, (sharding,))
 
     def for_each_part(value: Any, dtype: Any) -> jax.Array:
+        """Put a copy of `value` on the devices for each part of a segment."""
         shape = (programs.num_devices, programs.depth, *np.shape(value))
         return jax.device_put(np.broadcast_to(np.array(value, dtype), shape), programs.sharding)
 
     def by_part(x: jax.Array | np.ndarray) -> np.ndarray:
+        """Reorder a result from `[devices, depth, ...]` to `[parts, ...]`, without padding."""
         return np.asarray(x).swapaxes(0, 1).reshape(-1, *x.shape[2:])[: segmentation.num_parts]
 
     leaves = [[jax.device_put(x, sharding)] for x in (inputs.slow, inputs.momentum, inputs.slow - inputs.change)]
@@ -79,7 +91,10 @@ def run(inputs: Inputs, sharding: NamedSharding | None) -> dict[str, np.ndarray]
 
 
 def by_numpy(inputs: Inputs) -> np.ndarray:
-    """The weights after Nesterov's steps. A fault that the CPU shares with the devices shows only here."""
+    """Compute in numpy the weights after the outer Nesterov steps.
+
+    A fault that the CPU shares with the devices shows only here.
+    """
     slow, momentum = inputs.slow, inputs.momentum
     for factor in MEANS:
         momentum = SETTINGS.momentum * momentum + factor * inputs.change
@@ -88,6 +103,7 @@ def by_numpy(inputs: Inputs) -> np.ndarray:
 
 
 def check(devices: Sequence[jax.Device]) -> Outcome:
+    """Check that outer steps on `devices` equal the CPU's bit for bit, and numpy's up to rounding."""
     inputs = inputs_for(len(devices))
     found = run(inputs, sharding_over(devices))
     with jax.default_device(hosts.cpu()):

@@ -54,11 +54,13 @@ def _exchange_arguments(model: Model) -> dict[str, Any]:
 
 
 def make_model(workers: Mesh | int) -> Model:
+    """Make a small MLP whose width the devices of a worker divide."""
     shards = count_shards(workers)
     return Model(workers, shards * math.ceil(WIDTH / shards), ROWS)
 
 
 def check(workers: Mesh | int) -> Outcome:
+    """Check that steps of overlapped Crossover give numpy's weights, up to rounding."""
     model = make_model(workers)
     errors = measure_errors(model)
     error, worker = errors.max(), errors.argmax()  # NaN is the largest
@@ -70,7 +72,9 @@ def check(workers: Mesh | int) -> Outcome:
 
 
 def measure_errors(model: Model) -> np.ndarray:
-    """Return each worker's largest error, as a share of the largest weight.
+    """Run steps of overlapped Crossover, and return each worker's largest deviation from numpy.
+
+    It is a share of the largest weight.
 
     Each step starts from new random weights, because workers that have come to agree would hide a wrong peer.
     """

@@ -41,10 +41,12 @@ class Model(NamedTuple):
 
     @property
     def shape(self) -> tuple[int, int, int]:
+        """The shape of one worker's weights."""
         return NUM_LAYERS, self.width, self.width
 
     @property
     def megabytes(self) -> float:
+        """The size of one worker's float32 weights in MB."""
         return 4e-6 * NUM_LAYERS * self.width**2
 
     @property
@@ -56,7 +58,7 @@ class Model(NamedTuple):
         return P(INNER_AXIS) if self.num_shards > 1 else None
 
     def make_step(self, algorithm: Algorithm) -> jax.stages.Wrapped:
-        """Make the function `(state, batch, t) -> state` of all workers."""
+        """Make the jitted training step `(state, batch, t) -> state` of all workers."""
 
         def step(state: Any, batch: jax.Array, t: jax.Array) -> Any:
             weights, algorithm_state = state
@@ -104,6 +106,7 @@ class Model(NamedTuple):
         return jnp.square(lax.scan(apply_layer, batch, weights)[0]).sum(1).mean() / 2
 
     def _constrain(self, x: jax.Array, spec: P | None) -> jax.Array:
+        """Apply a sharding constraint, if a worker has several devices."""
         return lax.with_sharding_constraint(x, spec) if self.num_shards > 1 else x
 
 

@@ -57,6 +57,7 @@ def make_model(workers: Mesh | int, megabytes: float, platform: str) -> Model:
 
 
 def make_algorithms(model: Model) -> dict[str, Algorithm]:
+    """Make the algorithms to time, by name, and a baseline that does not communicate."""
     return {
         ALONE: mix_after(OPTIMIZER, lambda weights, step: weights),
         ALLREDUCE: allreduce_sgd(OPTIMIZER, specs=model.weight_spec),
@@ -89,7 +90,10 @@ def measure(model: Model, link: plan.Link | None, profile: str | None, begin_sta
 
 
 def summarize(seconds: Mapping[str, list[float]], *, has_link: bool) -> Report:
-    """Turn the seconds of all turns into the report's entries. Simulated workers have no link, and get no verdict."""
+    """Turn the timed steps into the report's median times and its verdict on overlap.
+
+    Simulated workers have no link, and get no verdict.
+    """
     medians = {name: float(np.median(turns)) for name, turns in seconds.items()}
     steps: dict[str, dict[str, Any]] = {
         name: {"both": medians[name], "compute": medians[ALONE], "exchange": None, "hidden": None}
@@ -104,6 +108,7 @@ def summarize(seconds: Mapping[str, list[float]], *, has_link: bool) -> Report:
 
 
 def _count_sent_bytes(megabytes: float, num_workers: int) -> float:
+    """Count the bytes that a worker sends per step of overlapped Crossover, for a model of `megabytes`."""
     return megabytes * 1e6 / 4 * plan.BYTES["int8"] * plan.default_peers(num_workers)
 
 

@@ -1,4 +1,4 @@
-"""The report of `doctor` as text. Its tables are Markdown, and aligned for a terminal."""
+"""Formats the report of `doctor`. Its tables are Markdown, and aligned for a terminal."""
 
 import statistics
 from collections.abc import Sequence
@@ -17,11 +17,12 @@ HEADLINES = {
 
 
 def failed(report: Report) -> list[str]:
+    """Return the names of the checks that have failed."""
     return [check["name"] for check in report["checks"] if check["result"] == "FAILED"]
 
 
 def as_text(report: Report) -> str:
-    """Also of a report that a failure has cut short."""
+    """Format the whole report as text, also if a failure has cut it short."""
     checks = report["checks"]
     parts = [_table(("software", "version"), list(report["versions"].items()))]
     notes = [f"{check['name']}: {check['cause']}" for check in checks if check["cause"]]
@@ -44,6 +45,7 @@ def as_text(report: Report) -> str:
 
 
 def _format_steps(report: Report) -> str:
+    """Format each algorithm's measured step times as a table."""
     rows = []
     for name, turns in report["step_seconds"].items():
         median = statistics.median(turns)
@@ -59,6 +61,7 @@ def _format_steps(report: Report) -> str:
 
 
 def _format_verdict(report: Report) -> str:
+    """Say whether communication overlaps with compute, and which flags to train with."""
     verdict = report["verdict"]
     if verdict is None:
         return "Verdict: a single device sends no messages, so there is nothing to overlap."
@@ -85,6 +88,7 @@ def _suggest_overlapped_allreduce(link: Link, num_workers: int) -> str:
 
 
 def _table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Format rows as a Markdown table with aligned columns."""
     widths = [max(map(len, column)) for column in zip(header, *rows, strict=True)]
     lines = [header, ["-" * width for width in widths], *rows]
     return "\n".join(f"| {' | '.join(map(str.ljust, line, widths))} |" for line in lines)

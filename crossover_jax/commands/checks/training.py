@@ -22,6 +22,8 @@ MOST_LOSS = 0.9  # at the last step, as a share of the first
 
 
 class Method(NamedTuple):
+    """An algorithm and optimizer to check, with the tolerance for its weights."""
+
     name: str
     around: Callable[[optax.GradientTransformation, int], Algorithm]  # of an optimizer, for so many workers
     optimizer: optax.GradientTransformation
@@ -44,6 +46,8 @@ METHODS = (
 
 
 class Trained(NamedTuple):
+    """The weights and losses of a short training run."""
+
     initial: np.ndarray  # `[workers, parameters]`
     weights: np.ndarray  # likewise, at the end
     slow: np.ndarray | None  # φ, likewise
@@ -51,6 +55,8 @@ class Trained(NamedTuple):
 
 
 def _step_of_one(algorithm: Algorithm) -> Callable:
+    """Make the decoder's training step for one worker."""
+
     def step(state: Any, tokens: jax.Array, t: jax.Array) -> tuple[Any, jax.Array]:
         params, of_algorithm = state
         value, grads = jax.value_and_grad(decoder.loss)(params, tokens)
@@ -60,11 +66,13 @@ def _step_of_one(algorithm: Algorithm) -> Callable:
 
 
 def step_of(algorithm: Algorithm, workers: Workers) -> jax.stages.Wrapped:
-    """`(state, tokens, t) -> (state, losses)` of all workers."""
+    """Make the jitted training step `(state, tokens, t) -> (state, losses)` of all workers."""
     return per_worker(_step_of_one(algorithm), workers, replicated=["t"])
 
 
 def initial_state(algorithm: Algorithm, workers: Workers) -> Any:
+    """Make the decoder's initial weights and the algorithm's state, equal on all workers."""
+
     def make() -> tuple[decoder.Params, Any]:
         params = decoder.initial_params(WIDTH)
         return params, algorithm.init(params)
@@ -73,13 +81,17 @@ def initial_state(algorithm: Algorithm, workers: Workers) -> Any:
 
 
 def train(method: Method, workers: Workers) -> Trained:
+    """Train the decoder for a few steps on the devices under test."""
     (n,) = axis_sizes(workers, "worker")
     algorithm = method.around(method.optimizer, n)
     return _run(step_of(algorithm, workers), algorithm, workers)
 
 
 def reference(method: Method, num_workers: int) -> Trained:
-    """By a plain `vmap`, since `per_worker` refuses to simulate workers in one of several processes."""
+    """Train the decoder on workers that the CPU simulates, as the reference for the devices.
+
+    It uses a plain `vmap`, since `per_worker` refuses to simulate workers in one of several processes.
+    """
     algorithm = method.around(method.optimizer, num_workers)
     step = jax.jit(jax.vmap(_step_of_one(algorithm), in_axes=(0, 0, None), axis_name="worker"))
     with jax.default_device(hosts.cpu()), jax.default_matmul_precision("highest"):
@@ -87,6 +99,7 @@ def reference(method: Method, num_workers: int) -> Trained:
 
 
 def _run(step: Callable, algorithm: Algorithm, workers: Workers) -> Trained:
+    """Run the training loop with `step`, and collect its weights and losses on the host."""
     (n,) = axis_sizes(workers, "worker")
     state, losses = initial_state(algorithm, workers), []
     initial = _as_rows(hosts.on_host(state[0]), n)
@@ -99,11 +112,13 @@ def _run(step: Callable, algorithm: Algorithm, workers: Workers) -> Trained:
 
 
 def check(method: Method, workers: Workers) -> Outcome:
+    """Check that a short training run on the devices matches the same run on the CPU."""
     trained = train(method, workers)
     return compare(trained, reference(method, len(trained.weights)), method.allowed)
 
 
 def compare(trained: Trained, expected: Trained, allowed: float) -> Outcome:
+    """Check that a run's weights match the reference's, its workers share DiLoCo's weights, and its loss falls."""
     way = np.linalg.norm(expected.weights - expected.initial, axis=1)
     errors = np.linalg.norm(trained.weights - expected.weights, axis=1) / way
     first, last = trained.losses[[0, -1]].mean(1)
@@ -121,4 +136,5 @@ def compare(trained: Trained, expected: Trained, allowed: float) -> Outcome:
 
 
 def _as_rows(tree: Any, num_workers: int) -> np.ndarray:
+    """Flatten a tree of all workers' arrays into one matrix, `[workers, parameters]`."""
     return np.concatenate([leaf.reshape(num_workers, -1) for leaf in jax.tree.leaves(tree)], axis=1)

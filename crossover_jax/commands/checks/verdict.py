@@ -16,6 +16,8 @@ ALLREDUCE_MARGIN = 1.05  # an exact mean is worth a slightly longer step
 
 
 class Verdict(NamedTuple):
+    """Whether communication overlaps with compute, and which flags to train with."""
+
     overlap: Literal["hidden", "not hidden", "unknown"]
     reason: str
     exchange: float  # seconds
@@ -24,7 +26,7 @@ class Verdict(NamedTuple):
 
 
 def decide(seconds: Mapping[str, Sequence[float]]) -> Verdict:
-    """Judge the seconds that each program took in each of the `TURNS`."""
+    """Decide from repeated step timings whether gossip overlaps with compute, and which algorithm to advise."""
     alone, allreduce, blocking, overlapped = (np.array(seconds[x]) for x in (ALONE, ALLREDUCE, BLOCKING, OVERLAPPED))
     verdict = _judge_overlap(alone, blocking - alone, blocking - overlapped)
     if _is_significant(allreduce < ALLREDUCE_MARGIN * np.minimum(blocking, overlapped)):
@@ -34,6 +36,7 @@ def decide(seconds: Mapping[str, Sequence[float]]) -> Verdict:
 
 
 def _judge_overlap(compute: np.ndarray, exchange: np.ndarray, saved: np.ndarray) -> Verdict:
+    """Decide whether overlap hides most of the exchange's time, or whether the timings cannot tell."""
     seconds = max(0.0, float(np.median(exchange)))
     if not _is_significant(exchange > LEAST_EXCHANGE * compute):
         reason = "The exchange is too short to tell from noise: raise `--megabytes`, or stop other work on these hosts."
@@ -56,5 +59,8 @@ def _judge_overlap(compute: np.ndarray, exchange: np.ndarray, saved: np.ndarray)
 
 
 def _is_significant(holds: np.ndarray) -> bool:
-    """Apply a sign test: what is as likely as not holds in eight of nine turns with a probability of 2 %."""
+    """Return whether a condition held in all timed repetitions but at most one.
+
+    This is a sign test: what is as likely as not holds in eight of nine with a probability of 2 %.
+    """
     return bool(holds.sum() >= TURNS - 1)
