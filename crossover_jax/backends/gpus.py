@@ -120,7 +120,8 @@ class JitWithOverlap:
         return (self._chosen or self._plain)._cache_size()
 
     def _choose(self, *args: Any, **kwargs: Any) -> Any:
-        return self._with_options if _sends_early(self._plain.trace(*args, **kwargs).jaxpr) else self._plain
+        step = self._plain.trace(*args, **kwargs).jaxpr
+        return self._with_options if _sends_early(step) or _sums_on_own_stream(step) else self._plain
 
 
 def needs_single_collective() -> bool:
@@ -217,6 +218,13 @@ def send_early(send: Callable[[jax.Array], jax.Array], message: jax.Array, token
     return after(token, received)
 
 
+def psum_on_own_stream(x: jax.Array, axis: str) -> jax.Array:
+    """Sum `x` over `axis`. On GPUs, the all-reduce runs on the stream of overlapped messages."""
+    total = lax.psum(x, axis)
+    # The result is annotated, because the same annotation as a context around `psum` aborts the compiler of JAX 0.12.1.
+    return set_xla_metadata(total, **{STREAM_ATTRIBUTE: STREAM}) if _are_in_use() else total
+
+
 def after(token: jax.Array | None, x: jax.Array) -> jax.Array:
     """`x`, whose readers wait for the token, if there is one."""
     return x if token is None else lax.select(token, x, jnp.zeros_like(x))
@@ -224,6 +232,11 @@ def after(token: jax.Array | None, x: jax.Array) -> jax.Array:
 
 def _sends_early(program: Program) -> bool:
     return any(map(_is_sent_early, equations(program)))
+
+
+def _sums_on_own_stream(program: Program) -> bool:
+    """Whether the program calls `psum_on_own_stream` on GPUs."""
+    return any(STREAM_ATTRIBUTE in dict(equation.params.get("xla_metadata_kvs", ())) for equation in equations(program))
 
 
 def _is_sent_early(equation: Equation) -> bool:

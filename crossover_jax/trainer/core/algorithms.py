@@ -23,6 +23,7 @@ from crossover_jax.trainer.core import others
 from crossover_jax.trainer.core.definitions import AlgorithmDefinition, Keys, load_function, user_algorithm
 from crossover_jax.trainer.core.graph_gossip import graph_gossip
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
+from crossover_jax.trainer.core.overlapped_allreduce import OverlappedAllReduce
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import count_parameters
 
@@ -53,6 +54,16 @@ def make_algorithm(
         options |= {"relative": True, "reference_dtype": reference_dtype(task)}
     with holding(marks.ARE_NEEDED, False):  # our loops undo nothing, and compare shared weights themselves
         return algorithm_definition(config).build(optimizer, config.num_workers, params, specs, **options)
+
+
+def make_overlapped_allreduce(
+    config: ml_collections.ConfigDict, optimizer: optax.GradientTransformation
+) -> OverlappedAllReduce | None:
+    """Build the overlapped form of AllReduce, if the config asks for it and has several workers."""
+    if config.algorithm != "allreduce" or not own_keys(config).get("overlap") or config.num_workers == 1:
+        return None
+    with holding(marks.ARE_NEEDED, False):
+        return OverlappedAllReduce(cj.mix_after(optimizer, cj.chain()), config.allreduce.wire)
 
 
 def algorithm_definition(config: ml_collections.ConfigDict) -> AlgorithmDefinition:
@@ -132,6 +143,20 @@ def _require_enough_parameters(params: PyTree, key: str, num_segments: int) -> N
             f"`config.{key}` must make at most as many segments as the model has parameters, {num_parameters}, got "
             f"{num_segments}: lower it."
         )
+
+
+def _allreduce(
+    optimizer: optax.GradientTransformation,
+    num_workers: int,
+    params: PyTree,
+    specs: PyTree,
+    *,
+    overlap: bool = False,
+    **keys: Any,
+) -> cj.Algorithm:
+    """Build the blocking AllReduce. It also defines the state and the payload of the overlapped form."""
+    del num_workers, params, overlap
+    return cj.allreduce_sgd(optimizer, specs=specs, **keys)
 
 
 def _crossover(
@@ -392,7 +417,7 @@ ALGORITHMS: dict[str, AlgorithmDefinition] = {
         lambda optimizer, n, params, specs: cj.mix_after(optimizer, cj.chain())
     ),  # nothing is sent
     "allreduce": AlgorithmDefinition(
-        lambda optimizer, n, params, specs, **keys: cj.allreduce_sgd(optimizer, specs=specs, **keys),
+        _allreduce,
         sends_gradients=True,
         agrees_every=lambda keys: 1,
     ),

@@ -16,7 +16,7 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from crossover_jax._base.leaves import flatten, spec_of_each_leaf
 from crossover_jax.trainer import data, processes
-from crossover_jax.trainer.core.algorithms import make_algorithm
+from crossover_jax.trainer.core.algorithms import make_algorithm, make_overlapped_allreduce
 from crossover_jax.trainer.core.evaluate import batch_axes
 from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step  # noqa: F401  # for callers
 from crossover_jax.trainer.core.initialization import drawn_on_host
@@ -108,6 +108,7 @@ def program_of(
         specs=specs,
         period=config.period,
         conjugates=config.task is None or config.task_version > 2,
+        overlap=None if mesh_of(workers) is None else make_overlapped_allreduce(config, optimizer),
     )
     names, _, _ = flatten(params)
 

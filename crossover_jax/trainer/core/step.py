@@ -20,6 +20,11 @@ from crossover_jax.algorithms.algorithm import params_as_they_are
 from crossover_jax.algorithms.optimizers import is_tracker
 from crossover_jax.backends.cpu_forms import concatenate
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.core.overlapped_allreduce import (
+    OverlappedAllReduce,
+    average_during_backward_pass,
+    find_obstacle,
+)
 from crossover_jax.trainer.task import Variables, by_name, replaced
 from crossover_jax.workers.mesh import Workers, mesh_of
 
@@ -27,6 +32,8 @@ PyTree = Any
 # (params, model_state, batch, key) -> (loss, (model_state, metrics)); with frozen variables, also `frozen=`.
 # A loss that also writes parameters returns `Variables` of these and the model state, as `Loss.state` may be.
 LossFn = Callable[..., tuple[jax.Array, tuple[PyTree, PyTree]]]
+# (written variables, micro-batch, its index) -> (gradient, (written variables, metrics))
+GradientFn = Callable[..., tuple[PyTree, tuple[Variables, PyTree]]]
 VITAL = ("loss", "grad_norm", "update")  # a run cannot go on unless these metrics are finite
 
 
@@ -53,6 +60,7 @@ def train_step(
     specs: TrainState | None = None,
     is_cpu: bool = False,
     conjugates: bool = True,
+    overlap: OverlappedAllReduce | None = None,
 ) -> tuple[TrainState, PyTree]:
     """One worker's step: gradients without communication, then the algorithm's update. Returns this worker's metrics.
 
@@ -61,27 +69,32 @@ def train_step(
     micro-batches. `specs.params` gives the sharding of gradients inside the worker. `is_cpu` says that the step is
     compiled for CPUs. JAX's gradient of a complex parameter is the conjugate of the direction of ascent, so the step
     `conjugates` it, except in runs that began before version 0.6. Raises `ValueError` if the batch cannot be divided.
+    With `overlap`, the backward pass averages the gradients in place of `algorithm`, if the model allows it.
     """
     params = algorithm.model(state.params, state.algorithm)
     key = jax.random.fold_in(jax.random.fold_in(jax.random.key(seed), step), lax.axis_index("worker"))
-    gradients = jax.value_and_grad(loss_fn, has_aux=True)
+    param_specs = None if specs is None else specs.params
 
-    def one(written, micro_batch, i):
+    def gradient(written: Variables, micro_batch: PyTree, index: jax.Array | int) -> tuple[PyTree, tuple]:
         current = replaced(params, written.params)
-        (_, (new, metrics)), grads = gradients(current, written.state, micro_batch, jax.random.fold_in(key, i))
-        if specs is not None:  # each device then reduces only its own part
-            grads = jax.tree.map(lax.with_sharding_constraint, grads, specs.params)
+        arguments = (current, written.state, micro_batch, jax.random.fold_in(key, index))
+        (_, (new, metrics)), grads = jax.value_and_grad(loss_fn, has_aux=True)(*arguments)
         new = new if isinstance(new, Variables) else Variables({}, new)
-        return Variables(by_name(new.params), new.state), (grads, metrics)
+        return grads, (Variables(by_name(new.params), new.state), metrics)
 
     written = Variables({}, state.model_state)
-    if micro_batches == 1:
-        written, (grads, metrics) = one(written, batch, 0)
+    if overlap is not None and _can_overlap(gradient, written, batch, micro_batches):
+        algorithm = overlap.local_algorithm
+        written, grads, squares, metrics = _average_over_workers(
+            gradient, params, written, batch, micro_batches, param_specs, is_cpu, overlap.wire
+        )
     else:
-        written, (grads, metrics) = _accumulate(one, params, written, batch, micro_batches, is_cpu)
-    if conjugates:
-        grads = jax.tree.map(lambda leaf: leaf.conj() if jnp.iscomplexobj(leaf) else leaf, grads)
-    squares = concatenate([_squared_norm(leaf) for leaf in jax.tree.leaves(grads)])
+        written, (grads, metrics) = _average_locally(
+            gradient, params, written, batch, micro_batches, param_specs, is_cpu
+        )
+        if conjugates:
+            grads = jax.tree.map(lambda leaf: leaf.conj() if jnp.iscomplexobj(leaf) else leaf, grads)
+        squares = concatenate([_squared_norm(leaf) for leaf in jax.tree.leaves(grads)])
     bad = ~jnp.isfinite(squares)
     metrics = {**metrics, "grad_norm": jnp.sqrt(squares.sum()), "bad_leaves": bad.sum(), "first_bad": bad.argmax()}
     params, own = algorithm.update(grads, state.algorithm, _with_writes(algorithm, state, written.params), step)
@@ -107,30 +120,100 @@ def _squared_norm(leaf: jax.Array) -> jax.Array:
     return optax.tree.norm(leaf, squared=True).astype(jnp.result_type(float))[None]
 
 
-def _accumulate(
-    one: Callable, params: PyTree, written: Variables, batch: PyTree, micro_batches: int, is_cpu: bool
+def _average_locally(
+    gradient: GradientFn,
+    params: PyTree,
+    written: Variables,
+    batch: PyTree,
+    micro_batches: int,
+    specs: PyTree,
+    is_cpu: bool,
 ) -> tuple[Variables, PyTree]:
+    """Return the variables that the loss wrote, and this worker's mean `(gradient, metrics)` over its micro-batches."""
+    if micro_batches == 1:
+        return _run_micro_batch(gradient, specs, written, batch, 0)
+    written, totals = _accumulate(gradient, params, written, _split_batch(batch, micro_batches), specs, is_cpu)
+    return written, jax.tree.map(lambda x: x / micro_batches, totals)
+
+
+def _can_overlap(gradient: GradientFn, written: Variables, batch: PyTree, micro_batches: int) -> bool:
+    """Whether AllReduce can overlap with this gradient. If not, tell the user why."""
+    obstacle = find_obstacle(
+        lambda: gradient(written, jax.tree.map(lambda x: x[0], _split_batch(batch, micro_batches)), 0)
+    )
+    if obstacle is not None:
+        processes.say(f"WARNING: `config.allreduce.overlap` has no effect, and AllReduce blocks: {obstacle}.")
+    return obstacle is None
+
+
+def _average_over_workers(
+    gradient: GradientFn,
+    params: PyTree,
+    written: Variables,
+    batch: PyTree,
+    micro_batches: int,
+    specs: PyTree,
+    is_cpu: bool,
+    wire: str | None,
+) -> tuple[Variables, PyTree, jax.Array, PyTree]:
+    """Compute all micro-batches, and average the workers' gradients during the last backward pass.
+
+    Returns the variables that the loss wrote, that mean, and this worker's squared norms by leaf and its metrics.
+    """
+    earlier_grads = earlier_metrics = None
+    if micro_batches > 1:
+        parts = _split_batch(batch, micro_batches)
+        written, totals = _accumulate(gradient, params, written, jax.tree.map(lambda x: x[:-1], parts), specs, is_cpu)
+        # Otherwise XLA may begin the last micro-batch first, and hold its activations during all others.
+        totals, batch = lax.optimization_barrier((totals, jax.tree.map(lambda x: x[-1], parts)))
+        earlier_grads, earlier_metrics = totals
+    last_gradient = partial(gradient, written, batch, micro_batches - 1)
+    grads, squares, (written, metrics) = average_during_backward_pass(
+        last_gradient, earlier_grads, micro_batches=micro_batches, specs=specs, wire=wire
+    )
+    if micro_batches > 1:
+        metrics = jax.tree.map(lambda total, last: (total + last) / micro_batches, earlier_metrics, metrics)
+    return written, grads, squares, metrics
+
+
+def _run_micro_batch(
+    gradient: GradientFn, specs: PyTree, written: Variables, micro_batch: PyTree, index: jax.Array | int
+) -> tuple[Variables, PyTree]:
+    """Return the variables that the loss wrote, and one micro-batch's `(gradient, metrics)`."""
+    grads, (written, metrics) = gradient(written, micro_batch, index)
+    if specs is not None:  # each device then reduces only its own part
+        grads = jax.tree.map(lax.with_sharding_constraint, grads, specs)
+    return written, (grads, metrics)
+
+
+def _accumulate(
+    gradient: GradientFn, params: PyTree, written: Variables, parts: PyTree, specs: PyTree, is_cpu: bool
+) -> tuple[Variables, PyTree]:
+    """Sum `(gradient, metrics)` over the micro-batches in `parts`, passing on the variables that the loss writes."""
+    # Summing from zeros keeps the model out of the program but for the loop. `jit` lets both uses share one trace.
+    run = jax.jit(partial(_run_micro_batch, gradient, specs), inline=True)
+    indices = jnp.arange(len(jax.tree.leaves(parts)[0]))
+    changed, shapes = jax.eval_shape(run, written, jax.tree.map(lambda x: x[0], parts), indices[0])
+    written = written._replace(params={name: leaf for name, leaf in by_name(params).items() if name in changed.params})
+    total = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
+    if is_cpu:
+        run = with_channels_last(run)
+
+    def add_micro_batch(carry, part):
+        written, total = carry
+        written, more = run(written, *part)
+        return (written, jax.tree.map(jnp.add, total, more)), None
+
+    return lax.scan(add_micro_batch, (written, total), (parts, indices))[0]
+
+
+def _split_batch(batch: PyTree, micro_batches: int) -> PyTree:
+    """Reshape a worker's batch to `[micro-batches, examples, ...]`."""
     size = len(jax.tree.leaves(batch)[0])
     if size % micro_batches:
         raise ValueError(f"`micro_batches` must divide each worker's batch of {size}, got {micro_batches}.")
     parts = jax.tree.map(lambda x: x.reshape(micro_batches, -1, *x.shape[1:]), batch)
-    parts = jax.tree.map(_on_their_devices, parts)  # once, before the loop
-    # Summing from zeros keeps the model out of the program but for the loop. `jit` lets both uses share one trace.
-    one = jax.jit(one, inline=True)
-    numbers = jnp.arange(micro_batches)
-    changed, shapes = jax.eval_shape(one, written, jax.tree.map(lambda x: x[0], parts), numbers[0])
-    written = written._replace(params={name: leaf for name, leaf in by_name(params).items() if name in changed.params})
-    total = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
-    if is_cpu:
-        one = with_channels_last(one)
-
-    def add(carry, part):
-        written, total = carry
-        written, more = one(written, *part)
-        return (written, jax.tree.map(jnp.add, total, more)), None
-
-    (written, total), _ = lax.scan(add, (written, total), (parts, numbers))
-    return written, jax.tree.map(lambda x: x / micro_batches, total)
+    return jax.tree.map(_on_their_devices, parts)  # once, before the loop
 
 
 def _on_their_devices(parts: jax.Array) -> jax.Array:
@@ -153,6 +236,7 @@ def make_train_step(
     specs: TrainState | None = None,
     period: int = 1,
     conjugates: bool = True,
+    overlap: OverlappedAllReduce | None = None,
 ) -> jax.stages.Wrapped:
     """All workers' `(state, batch, step) -> (state, metrics)`, jitted; metrics stay per worker, `[workers]`.
 
@@ -174,6 +258,7 @@ def make_train_step(
             specs=specs,
             is_cpu=platform_of(workers) == "cpu",
             conjugates=conjugates,
+            overlap=overlap,
         )
         whole = one if period == 1 else period_of(one, period)
         return whole(state, batch, step)
