@@ -48,6 +48,7 @@ class _FunctionModule(_PicklableModule):
 
     @property
     def __wrapped__(self) -> Any:  # by which `inspect` and notebooks find the signature
+        """Return the module's function of the same name."""
         return getattr(self, self.__name__.rpartition(".")[2])
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -56,6 +57,7 @@ class _FunctionModule(_PicklableModule):
 
 class _Package(_PicklableModule):
     def __setattr__(self, name: str, value: Any) -> None:
+        """Bind a submodule, and make it callable if a public function has its name."""
         # Importing a module binds its name here, over any function of that name. Programs use both.
         if _HOMES.get(name) == name and isinstance(value, ModuleType):
             value.__class__ = _FunctionModule
@@ -64,6 +66,7 @@ class _Package(_PicklableModule):
 
 
 def __getattr__(name: str) -> Any:
+    """Import a public name when it is first used."""
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:

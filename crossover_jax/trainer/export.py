@@ -189,6 +189,7 @@ def _require_choice(flag: str, value: str, choices: Sequence[str]) -> None:
 
 
 def _gatherer(roster: str | None, keys: str | None, plain_text: bool) -> Callable[..., PyTree] | None:
+    """Return a function that fetches the mean parameters of running islands, or None without a roster."""
     if (roster is not None) != bool(keys) + plain_text:
         raise ValueError(
             "`--roster` must come with one of `--keys` and `--plain_text`, and they with it: what travels between "
@@ -202,6 +203,7 @@ def _gatherer(roster: str | None, keys: str | None, plain_text: bool) -> Callabl
 def _export(
     workdir: RunPath, out: RunPath, record: Record, config: ml_collections.ConfigDict, request: _Request
 ) -> Figures:
+    """Read one model from a checkpoint, recalibrate and evaluate it as requested, and write it to `out`."""
     task = stored_run.task_without_data(record, config, with_frozen=request.merge)
     stored = stored_models(workdir, record, config, task)
     row = row_at(workdir, record["step"])
@@ -269,6 +271,7 @@ def _export(
 def _recalibrates(
     record: Record, config: ml_collections.ConfigDict, task: Task | None, stored: StoredModels, request: _Request
 ) -> bool:
+    """Decide whether the export recomputes the BatchNorm statistics."""
     if request.batch_norm != "recalibrate" or not task_statistics.find_layers(stored.shapes.model_state):
         return False
     if _has_frozen_statistics(config):  # the weights were trained with them
@@ -287,6 +290,7 @@ def _recalibrates(
 def _evaluates(
     config: ml_collections.ConfigDict, task: Task | None, stored: StoredModels, choice: str, *, has_figures: bool
 ) -> bool:
+    """Decide whether the export evaluates the model, by `--evaluate` and the model's size."""
     if choice != "auto":
         return choice == "yes"
     if task is None or not stored_run.is_available(config.task):
@@ -299,6 +303,7 @@ def _evaluates(
 
 
 def add_run_data(record: Record, config: ml_collections.ConfigDict, task: Task | None) -> Task:
+    """Return the task with its data loaded, and raise `ValueError` if they are not the run's."""
     if task is None or task.eval_data is None or tasks.kind_of(config).has_named_data:
         return stored_run.task_with_data(record, config)
     stored_run.require_same_data(record, config, task)
@@ -306,6 +311,7 @@ def add_run_data(record: Record, config: ml_collections.ConfigDict, task: Task |
 
 
 def _read(stored: StoredModels, record: Record, request: _Request) -> Model:
+    """Read the requested model: one worker's, the workers' mean, or the mean of running islands."""
     dtype = None if request.dtype is None or request.merge else jnp.dtype(request.dtype)  # a sum is rounded only once
     if request.gather is None:
         if "clock" in record and not record.get("mean_of"):
@@ -327,7 +333,7 @@ def _is_mean_of_islands(record: Record) -> bool:
 
 
 def _kept_statistics(model: Model, config: ml_collections.ConfigDict, task: Task | None, worker: int | None) -> str:
-    """A sentence about where the model's state comes from."""
+    """Return the card's sentence about a model state that was not recalibrated."""
     if not jax.tree.leaves(model.state):
         return "" if task is None or task.export else "The model has no BatchNorm."
     if _has_frozen_statistics(config):
@@ -341,7 +347,7 @@ def _kept_statistics(model: Model, config: ml_collections.ConfigDict, task: Task
 def _with_new_statistics(
     model: Model, task: Task, shapes: PyTree, config: ml_collections.ConfigDict, examples: int
 ) -> tuple[Model, str] | None:
-    """The model with BatchNorm statistics over `examples` of the training set, and a sentence that says so."""
+    """Recompute BatchNorm's statistics on training examples, and return the model and a sentence for its card."""
     train_set = task.train_data
     examples = min(examples, len(train_set))
     recalibrate, most_rows = models.recalibrate, BATCH
@@ -372,13 +378,13 @@ def _with_new_statistics(
 
 
 def _with_fewer_held_out(task: Task, config: ml_collections.ConfigDict, examples: int) -> Task:
-    """Enough to compare two models, where no evaluation is wanted."""
+    """Reduce a task's held-out data to a sample, which is enough to compare two models."""
     unit = config.eval_batch_size if task.couples_examples else 1
     return dataclasses.replace(task, eval_data=sample_of(task.eval_data, examples, unit))
 
 
 def _objection(task: Task, old: Row, new: Row) -> str | None:
-    """A sentence if the `new` metrics, of the recalibrated model, have a higher loss or are worse by `Task.best`.
+    """Return why the recalibrated model's `new` metrics are worse than the `old`, or None if they are not.
 
     Recalibration runs the model as in training. Dropout below a BatchNorm, for one, then adds to its variance.
     """
@@ -402,7 +408,7 @@ def _metrics_if_finite(held_out: HeldOut, model: Model) -> Row:
 
 
 def _caveat(request: _Request, evaluates: bool, has_figures: bool) -> str:
-    """How the figures differ from an evaluation of the exported files."""
+    """Say how the reported metrics differ from an evaluation of the exported files."""
     if not has_figures:
         return "This model was not evaluated."
     sentences = [] if evaluates else ["This model's metrics are those that the run recorded."]
@@ -412,6 +418,7 @@ def _caveat(request: _Request, evaluates: bool, has_figures: bool) -> str:
 
 
 def _what(record: Record, request: _Request) -> str:
+    """Say whose model is exported, as the beginning of the card's first sentence."""
     if request.gather is not None or _is_mean_of_islands(record):
         return "The average of the models of all islands"
     if record["num_workers"] == 1:
@@ -423,6 +430,7 @@ def _what(record: Record, request: _Request) -> str:
 def _publish(
     out: RunPath, record: Record, task: Task | None, model: Model, figures: Figures, remarks: str, request: _Request
 ) -> None:
+    """Write the model and its card, by the task's own `export` or as an orbax checkpoint."""
     what = _what(record, request)
     if record.get(single_replica.KEY) and "eval/workers/loss" not in figures.workers:
         record = record | {"num_workers": 1}  # the card then leaves out the workers' metrics, which are not known
@@ -463,7 +471,7 @@ def write(out: RunPath, tree: PyTree, readme: str, config: str, record: Record |
 
 
 def _needs_accelerator(workdir: RunPath, evaluate: str, batch_norm: str) -> bool:
-    """Whether the export may run a model that a CPU is too slow for. It must not start JAX, so it reads a record."""
+    """Decide from a checkpoint's record, without starting JAX, whether a CPU may be too slow for the export."""
     if evaluate == "yes":
         return True
     for step in checkpoints.steps(workdir):

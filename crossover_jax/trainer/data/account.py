@@ -1,4 +1,4 @@
-"""The account of a run's input. Every part of it is either used, or named here with a count, for text and images."""
+"""The data report, which counts every part of a run's text or images that was skipped or changed."""
 
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping
@@ -12,7 +12,7 @@ FURTHER = "with further parts that are not used"
 
 @dataclasses.dataclass
 class Entry:
-    """All parts of the input that had one fate."""
+    """One line of the data report: the parts of the input that were skipped or changed for one reason."""
 
     unit: str  # what is counted, such as "row" or "file"
     fate: str  # follows "3 rows", as in "left out as empty"
@@ -23,7 +23,7 @@ class Entry:
 
 
 class Account:
-    """What a reader did not use, or did not take as it was.
+    """Collects the notes and warnings about input that a reader has skipped or changed.
 
     >>> account = Account()
     >>> account.note("file", "not read", "photos/notes.doc")
@@ -40,14 +40,15 @@ class Account:
         return iter(self._entries.values())
 
     def note(self, unit: str, fate: str, place: Any, *, count: int = 1, advice: str = "") -> None:
-        """Count something that is probably harmless. Only the first `place` is kept; it may be None."""
+        """Record skipped or changed input that is probably harmless. Only the first `place`, or None, is kept."""
         self.add(Entry(unit, fate, count, place, advice, is_warning=False))
 
     def warn(self, unit: str, fate: str, place: Any, *, count: int = 1, advice: str = "") -> None:
-        """As `note`, for what probably changes what is learnt. `advice` says what to do."""
+        """Record skipped or changed input that probably affects training. `advice` says what to do."""
         self.add(Entry(unit, fate, count, place, advice, is_warning=True))
 
     def add(self, entry: Entry) -> None:
+        """Add an entry to the report, or its count to an earlier entry with the same reason."""
         if (entry.unit, entry.fate) not in self._entries and len(self._entries) >= MAX_ENTRIES:
             entry = dataclasses.replace(entry, unit="place", fate=FURTHER, advice="")
         earlier = self._entries.get((entry.unit, entry.fate))
@@ -60,16 +61,17 @@ class Account:
             earlier.advice = entry.advice
 
     def merge(self, later: "Account") -> None:
+        """Add all entries of another data report to this one."""
         for entry in later:
             self.add(entry)
 
     def lines(self, totals: Mapping[str, int] | None = None, describe: Callable[[Any], str] = str) -> list[str]:
-        """One line per entry, the warnings last. `totals` are by unit, and `describe` words a place."""
+        """Format one line per entry, the warnings last. `totals` are by unit, and `describe` formats a place."""
         entries = sorted(self, key=lambda entry: entry.is_warning)
         return [one_line(_line(entry, (totals or {}).get(entry.unit), describe)) for entry in entries]
 
     def to_json(self) -> list[dict[str, Any]]:
-        """For a cache, so that every start gives the same account."""
+        """Serialize the report for a cache, so that every start prints the same one."""
         return [dataclasses.asdict(entry) for entry in self]
 
     @classmethod

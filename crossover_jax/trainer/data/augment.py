@@ -60,7 +60,7 @@ def random_crop(encoded: bytes, *, size: tuple[int, int], flip: bool, seed: int,
 def random_crops(
     encoded: Sequence[bytes], *, size: tuple[int, int], flip: bool, seed: int, step: int, rows: Iterable[int]
 ) -> list[np.ndarray]:
-    """`random_crop` of several images. All draws come first, because decoding evicts Python's code from the caches."""
+    """Decode and randomly crop several images. Draws come first, as decoding evicts Python's code from CPU caches."""
     draws = []
     for content, row in zip(encoded, rows, strict=True):
         whole = Image.open(io.BytesIO(content)).size
@@ -103,7 +103,7 @@ def central_crop(encoded: bytes, *, size: tuple[int, int]) -> np.ndarray:
 
 
 def _open_down_to(box: Box, encoded: bytes, whole: tuple[int, int], size: tuple[int, int]) -> Image.Image:
-    """The image of `whole` (width, height) pixels, not yet decoded, without rows that resizing `box` does not read.
+    """Open an image of `whole` (width, height) pixels so that decoding stops below the crop `box`.
 
     A JPEG is decoded from the top, so a smaller height in its header ends decoding early and changes no pixel above.
     An image without such a header stays whole.

@@ -34,7 +34,7 @@ def train_batches(
     num_threads: int | None = None,
     partition: Partition | None = None,
 ) -> grain.DatasetIterator:
-    """Endless training batches of one process, from `start_step` on.
+    """Return an endless iterator over this process's training batches, from `start_step` on.
 
     Their arrays are `[local workers, per worker, ...]`. `batch_size` counts the examples of ALL workers. Epochs are
     permutations in one continuous stream. The batch of step t holds its examples `t * batch_size` to
@@ -72,7 +72,7 @@ def train_batches(
 
 
 def _places(dataset: Split, positions: np.ndarray, seed: int) -> np.ndarray:
-    """Where the data set has the examples for these positions of the run."""
+    """Map positions in the run's stream of examples to indices of the data set."""
     if isinstance(dataset, Ordered):
         return positions
     places = shuffled(positions, len(dataset), seed)
@@ -84,14 +84,14 @@ def _places(dataset: Split, positions: np.ndarray, seed: int) -> np.ndarray:
 def eval_batches(
     dataset: Split, *, batch_size: int, rows: np.ndarray | None = None, num_threads: int | None = None
 ) -> grain.DatasetIterator:
-    """As `masked_batches`, for examples that are dicts: the mask is one more key, "mask"."""
+    """Iterate once over a split of dicts, in batches whose key "mask" is False for padding."""
     return _in_order(dataset, batch_size, rows, num_threads, lambda examples, mask: {**examples, "mask": mask})
 
 
 def masked_batches(
     dataset: Split, *, batch_size: int, rows: np.ndarray | None = None, num_threads: int | None = None
 ) -> grain.DatasetIterator:
-    """All examples of a split, each exactly once, as pairs `(examples, mask)` of equal size.
+    """Iterate once over a split, in equally large batches `(examples, mask)`.
 
     `mask`, bool `[rows]`, is False for examples that fill up the last batch and have already been counted. A process
     reads only `rows` of each batch, what its devices hold (None: all). `num_threads` and `close` are as in
@@ -103,7 +103,7 @@ def masked_batches(
 def whole_batches(
     dataset: Split, span: range, *, batch_size: int, rows: np.ndarray, num_threads: int | None = None
 ) -> grain.DatasetIterator:
-    """As `masked_batches`, for the examples in `span`, as `(examples, mask, places)`.
+    """Iterate over the examples in `span` as batches `(examples, mask, places)`, padded by wrapping around.
 
     The last batch is filled by beginning the span again. So if a batch consists of parts whose size divides the span,
     each part is one that the data have, and counts wholly or not at all.
@@ -118,7 +118,7 @@ def whole_batches(
 
 
 def spans_of(num_examples: int, batch_size: int) -> list[tuple[range, int]]:
-    """The places of all full batches, and those of a shorter last one, each with their size.
+    """Return the index range and batch size of all full batches, and those of a shorter last batch.
 
     >>> spans_of(10, 4), spans_of(3, 4)
     ([(range(0, 8), 4), (range(8, 10), 2)], [(range(0, 3), 3)])
@@ -145,12 +145,12 @@ def _in_order(
 
 
 def batch_shapes(dataset: Split, rows: int) -> Any:
-    """Shapes and dtypes of `rows` examples, one worker's batch; a `Dataset` need not hold its examples."""
+    """Return the shapes and dtypes of a batch of `rows` examples; a `Dataset` need not hold its examples."""
     return dataset.shapes(rows)
 
 
 def eval_arrays(dataset: Dataset) -> Arrays:
-    """Images `[examples, height, width, channels]` and labels of a whole split.
+    """Return the images `[examples, height, width, channels]` and labels of a whole split.
 
     Raises `ValueError` for images that are read from disk.
     """
@@ -174,7 +174,7 @@ def _prefetched(
 
 
 def shuffled(positions: Int[np.ndarray, "rows"], num_examples: int, seed: int) -> Int[np.ndarray, "rows"]:
-    """The examples at `positions` of an endless stream of permutations of `num_examples`, one per epoch.
+    """Return the example indices at `positions` of an endless stream that is reshuffled in each epoch.
 
     >>> sorted(shuffled(np.arange(5, 10), 5, seed=0).tolist())
     [0, 1, 2, 3, 4]
@@ -189,7 +189,7 @@ def shuffled(positions: Int[np.ndarray, "rows"], num_examples: int, seed: int) -
 
 
 def count_unread(positions: range, num_examples: int, seed: int) -> int:
-    """How many examples are at none of these positions of the stream.
+    """Count the examples that occur at none of these positions of the shuffled stream.
 
     >>> count_unread(range(5, 8), 5, seed=0), count_unread(range(3, 10), 5, seed=0)
     (2, 0)
@@ -200,7 +200,7 @@ def count_unread(positions: range, num_examples: int, seed: int) -> int:
 
 
 def end_of_whole_epoch(position: int, num_examples: int) -> int:
-    """Where the first epoch ends that begins at `position` or later."""
+    """Return the stream position at which the first epoch ends that begins at `position` or later."""
     return (math.ceil(position / num_examples) + 1) * num_examples
 
 

@@ -39,7 +39,7 @@ def prepare(
     from_tfrecord: str | pathlib.Path | None = None,
     num_shards: int | None = None,
 ) -> tfds.core.DatasetBuilder:
-    """The builder of data set `name` in `data_dir`. Prepares the data set first if it is missing.
+    """Prepare a built-in data set in `data_dir` unless it is there, and return its TFDS builder.
 
     Raw files come from `manual_dir`; for Fashion-MNIST they are found or fetched automatically. `from_tfrecord` is
     another data directory, where TFDS has prepared `name` as TFRecord; it is converted. `num_shards` is per split; None
@@ -115,7 +115,7 @@ def find(name: str, data_dir: str | pathlib.Path, *, may_convert: bool = False) 
 
 
 def folder_on_disk(builder: tfds.core.DatasetBuilder) -> str:
-    """The folder with the files of a prepared data set. From a bucket, they are copied to this host first."""
+    """Return the local folder of a prepared data set. From a bucket, its files are copied to this host first."""
     folder = run_path("data_dir", str(builder.data_dir))
     if not is_bucket(folder):
         return os.fspath(folder)
@@ -156,7 +156,7 @@ def warn_of_own_images(name: str, data_dir: str | pathlib.Path) -> None:
 
 
 def _belongs_in_data_dir(entry: pathlib.Path) -> bool:
-    """Whether the system, TFDS, `prepare` or a run has put it there, or it is a raw file of a data set."""
+    """Return whether an entry is a data set's raw file, or was made by the system, TFDS, `prepare` or a run."""
     raw_files = [file + suffix for files in sources.RAW_FILES.values() for file in files for suffix in ("", ".gz")]
     known = {*BUILDERS, *(f"{corpus}.txt" for corpus in CORPORA), *raw_files, "downloads", "lost+found"}
     if entry.name.startswith(".") or entry.name in known:
@@ -166,6 +166,7 @@ def _belongs_in_data_dir(entry: pathlib.Path) -> bool:
 
 
 def _build(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | None, num_shards: int | None) -> None:
+    """Write a data set in TFDS' format from its raw files, with a subclass of its stock builder."""
     stock, package, read = BUILDERS[name]
     with tempfile.TemporaryDirectory() as scratch:
         found = sources.raw_files(name, data_dir, cache.raw_folder(name, manual_dir), pathlib.Path(scratch))
@@ -211,7 +212,7 @@ def _build(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | N
 
 @contextlib.contextmanager
 def _shuffling_without_tensorflow() -> Iterator[None]:
-    """TFDS shuffles what exceeds 1 GB through temporary files, and imports TensorFlow only to open and delete them."""
+    """Give TFDS' shuffler a mock of TensorFlow, which it uses only for the temporary files of data above 1 GB."""
     files = types.SimpleNamespace(GFile=open, exists=os.path.exists, remove=os.remove)
     errors = types.SimpleNamespace(ResourceExhaustedError=())  # catches nothing: the limit of open files is raised
     stand_in = types.SimpleNamespace(io=types.SimpleNamespace(gfile=files), errors=errors)

@@ -20,7 +20,7 @@ from crossover_jax.trainer.files.cache import (  # noqa: F401  # for callers
 
 
 def raw_folder(name: str, manual_dir: str | os.PathLike | None) -> pathlib.Path | None:
-    """`manual_dir` as a folder of this host with the raw files of data set `name`."""
+    """Return a local folder with a data set's raw files, copying them if `manual_dir` is in a bucket."""
     if manual_dir is None:
         return None
     return on_disk("manual_dir", manual_dir, [file + suffix for file in RAW_FILES[name] for suffix in ("", ".gz")])

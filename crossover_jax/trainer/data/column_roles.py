@@ -1,4 +1,4 @@
-"""`config.dataset.columns`: what the user says that the columns of a table mean, for text and images."""
+"""Parses `config.dataset.columns`, by which a user gives the columns of a table roles such as text or label."""
 
 import json
 import re
@@ -11,7 +11,7 @@ OTHERS = "*"  # stands for all columns that would be unused
 
 
 def parse(setting: str | None, roles: Collection[str]) -> dict[str, str]:
-    """The role of each `normalized` column, in the order given. Raises `ValueError`.
+    """Parse COLUMN=ROLE pairs or JSON into a dict from normalized column names to roles. Raises `ValueError`.
 
     >>> parse("Body=text, id=ignore", ["text"])
     {'body': 'text', 'id': 'ignore'}
@@ -38,7 +38,7 @@ def parse(setting: str | None, roles: Collection[str]) -> dict[str, str]:
 
 
 def as_flag(mapping: Mapping[str, str]) -> str:
-    """The flag that gives columns these roles, ready for a shell.
+    """Format the flag that gives columns these roles, quoted for a shell.
 
     >>> print(as_flag({"id": "ignore"}), as_flag({"a, b": "text"}))
     --config.dataset.columns=id=ignore --config.dataset.columns='{"a, b": "text"}'
@@ -50,7 +50,7 @@ def as_flag(mapping: Mapping[str, str]) -> str:
 
 
 def normalized(column: str) -> str:
-    """Letter case and the spaces around a name do not matter."""
+    """Lower-case a column's name and strip the spaces around it."""
     return column.strip(" \t\n\xa0\ufeff").lower()
 
 

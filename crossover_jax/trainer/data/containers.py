@@ -14,7 +14,7 @@ PyTree = Any
 
 
 def is_instance(value: Any, package: str, *class_names: str) -> bool:
-    """`isinstance`, by names.
+    """Test `isinstance` by the names of a package and its classes, without importing it.
 
     >>> is_instance(np.ma.zeros(1), "numpy", "ndarray"), is_instance([], "pandas", "Series")
     (True, False)
@@ -25,7 +25,7 @@ def is_instance(value: Any, package: str, *class_names: str) -> bool:
 
 
 def as_columns(source: Any) -> Any:
-    """A table as a dict of columns that are indexed by position. Any other source stays as it is."""
+    """Convert a table to a dict of columns that are indexed by position. Any other source stays as it is."""
     if is_instance(source, "datasets", "DatasetDict", "IterableDatasetDict"):
         raise ValueError(f"a task's data must be one split, got a dict of {list(source)}: choose one by its name.")
     if is_instance(source, "pandas", "DataFrame") or is_instance(source, "polars", "DataFrame"):
@@ -51,7 +51,7 @@ def as_columns(source: Any) -> Any:
 
 
 def is_record(node: Any) -> bool:
-    """Whether a node holds fields, and not rows."""
+    """Return whether a node holds fields, as a dict, tuple or dataclass does, and not rows."""
     if isinstance(node, np.ndarray | list):
         return False
     if isinstance(node, Mapping | tuple):
@@ -61,7 +61,7 @@ def is_record(node: Any) -> bool:
 
 
 def as_pytree(node: Any) -> PyTree:
-    """Nested records as nodes that JAX knows."""
+    """Convert nested mappings, tuples and dataclasses to pytree nodes that JAX knows."""
     if not is_record(node):
         return node
     fields, treedef = _children(node)
@@ -69,7 +69,7 @@ def as_pytree(node: Any) -> PyTree:
 
 
 def _children(record: Any) -> tuple[list[Any], Any]:
-    """The fields of a record, and the structure of a pytree whose fields are accessed in the same way."""
+    """Return a record's fields, and the structure of a pytree whose fields are accessed in the same way."""
     if isinstance(record, Mapping):
         record = dict(record)
     elif isinstance(record, tuple):
@@ -87,7 +87,7 @@ def _named_tuple(names: tuple[str, ...]) -> Any:
 
 
 def from_arrow(column: Any) -> np.ndarray | None:
-    """An Arrow column as one array; None unless it has numbers, in lists of equal lengths, and none is missing."""
+    """Convert an Arrow column to one numpy array, or return None if it is ragged, has nulls or is not numeric."""
     import pyarrow as pa
 
     if isinstance(column, pa.ChunkedArray):
@@ -117,7 +117,7 @@ class ArrowColumns:
 
     @classmethod
     def of(cls, source: Any) -> "ArrowColumns | None":
-        """None for other sources, and where a transform or decoder stands between the table and its examples."""
+        """Wrap a Hugging Face data set; return None for other sources, and for one with a transform or decoder."""
         if type(source).__module__ != "datasets.arrow_dataset" or type(source).__name__ != "Dataset":
             return None
         if source.format["type"] not in (None, "numpy", "torch", "jax") or source.format["format_kwargs"]:
@@ -126,7 +126,7 @@ class ArrowColumns:
         return columns if columns.take(np.array([0])) else None
 
     def take(self, places: np.ndarray) -> list[Any] | None:
-        """These rows of each column; None unless all are arrays."""
+        """Gather these rows of each column, or return None unless all are numeric arrays."""
         table = self._dataset[places.tolist()]
         columns = [from_arrow(table[name]) for name in self._names]
         return None if any(column is None for column in columns) else columns

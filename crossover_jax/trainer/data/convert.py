@@ -1,4 +1,4 @@
-"""TFRecord to ArrayRecord, without TensorFlow. Records are copied byte for byte; only their container changes."""
+"""Converts TFRecord to ArrayRecord without TensorFlow. Records are copied byte for byte."""
 
 import json
 import os
@@ -58,7 +58,7 @@ def _copy(old: pathlib.Path, new: pathlib.Path, num_records: int) -> None:
 
 
 def read_tfrecord(path: pathlib.Path) -> Iterator[bytes]:
-    """Records of a TFRecord file: 8 bytes of length, 4 of checksum, the record, 4 of checksum.
+    """Yield the records of a TFRecord file, each stored as 8 bytes of length, 4 of checksum, data, 4 of checksum.
 
     Raises `ValueError` if the file ends within a record.
     """

@@ -79,7 +79,7 @@ class Dataset:
 
     @property
     def digest(self) -> str:
-        """Identifies this split: its size, and its bytes or, for encoded images, its recorded shards."""
+        """Hash this split's size and bytes or, for encoded images, its recorded shards."""
         found = hashlib.sha256()
         if self.in_memory:
             for array in self.source:
@@ -97,18 +97,20 @@ class Dataset:
         return f"{self.name}[{self.split}]:{len(self)}:{found.hexdigest()[:12]}"
 
     def labels(self) -> np.ndarray:
-        """The class of every image. Encoded ones are all read for it, but not decoded."""
+        """Return the label of every image. Encoded ones are all read for it, but not decoded."""
         if self.in_memory:
             return self.source.label
         return np.concatenate([self._records(place)[1] for place in np.arange(len(self))[:, None]])
 
     def shapes(self, rows: int) -> dict[str, jax.ShapeDtypeStruct]:
+        """Return the shapes and dtypes of a batch of `rows` examples."""
         return {
             "image": jax.ShapeDtypeStruct((rows, *self.image_shape), np.uint8),
             "label": jax.ShapeDtypeStruct((rows, *self.label_shape), np.int32),
         }
 
     def read(self, places: np.ndarray, draw: Draw | None) -> dict[str, Any]:
+        """Read the images and labels at the indices `places`, augmented unless `draw` is None."""
         if draw is not None:
             return self._read_augmented(places, draw)
         if self.in_memory:
@@ -136,7 +138,7 @@ class Dataset:
         return height, width
 
     def _records(self, places: np.ndarray) -> tuple[list[bytes], np.ndarray]:
-        """Encoded images and their labels. TFDS would start a thread per shard, and parse each record in Python."""
+        """Read encoded images and their labels. TFDS would start a thread per shard, and parse records in Python."""
         images = []
         labels = []
         for place in places.tolist():
@@ -172,7 +174,7 @@ DATASETS = {
 
 
 def describe(name: str, *, sequence: int = 256) -> Dataset:
-    """Data set `name` without its examples: shapes and constants. Text comes in windows of `sequence` bytes.
+    """Return a built-in data set's shapes and constants, without examples. Text has windows of `sequence` bytes.
 
     Raises `ValueError` for an unknown name and for windows of zero bytes.
     """
@@ -186,7 +188,7 @@ def describe(name: str, *, sequence: int = 256) -> Dataset:
 
 
 def load(name: str, split: str, *, data_dir: str | pathlib.Path, sequence: int = 256) -> Dataset:
-    """`split` of data set `name`, as prepared in `data_dir`. Fashion-MNIST is prepared there if it is missing.
+    """Load a split of a built-in data set from `data_dir`. Fashion-MNIST is prepared there if it is missing.
 
     `split` uses TFDS' notation: "train", "test", "validation", "train[:90%]", "train[90%:]". Small data sets are
     decoded into memory and cached beside their files. Slices are views. For
@@ -203,6 +205,7 @@ def load(name: str, split: str, *, data_dir: str | pathlib.Path, sequence: int =
 
 
 def _windows(data_dir: str | pathlib.Path, sequence: int, split: str) -> tuple[Arrays | text.OnDisk, dict[str, range]]:
+    """Open a split of a text as windows of bytes, and also return the window offsets of each whole split."""
     text.require_enough(data_dir, sequence, [split])
     files = text.open_text(data_dir)
     starts = text.starts(len(files), sequence)
@@ -214,6 +217,7 @@ def _windows(data_dir: str | pathlib.Path, sequence: int, split: str) -> tuple[A
 
 
 def _prepared(name: str, split: str, data_dir: str | pathlib.Path) -> tuple[Any, dict[str, range]]:
+    """Open a split of a prepared image data set, and also return the index range of each whole split."""
     is_small = DATASETS[name].pad is not None
     builder = builders.find(name, data_dir, may_convert=is_small)
     if builder is None and name == "fashion_mnist" and not is_bucket(data_dir):  # hosts have no common lock there
@@ -234,14 +238,14 @@ def _prepared(name: str, split: str, data_dir: str | pathlib.Path) -> tuple[Any,
 
 
 def _encoded(builder: "tfds.core.DatasetBuilder", split: str):
-    """A TFDS source of examples whose images are still JPEG or PNG bytes. It keeps open every shard it has read."""
+    """Open a TFDS source whose images stay JPEG or PNG bytes. It keeps open every shard that it has read."""
     shards = sum(info.num_shards for info in builder.info.splits.values())
     allow_open_files(shards, f"the {shards} shards of {builder.name}")
     return builder.as_data_source(split=split, decoders={"image": tfds.decode.SkipDecoding()})
 
 
 def _sliced(split: str, infos: dict[str, "tfds.core.SplitInfo"], read: Callable[[str], Arrays]) -> Arrays:
-    """The part that `split`, in TFDS' notation, selects from the whole splits that `read` returns."""
+    """Select `split`, in TFDS' slicing notation, from the whole splits that `read` returns."""
     ranges = tfds.core.ReadInstruction.from_spec(split).to_absolute(infos)
     parts = [[a[r.from_ : r.to] for a in read(r.splitname)] for r in ranges]
     return Arrays(*(x[0] if len(x) == 1 else np.concatenate(x) for x in zip(*parts, strict=True)))
@@ -249,7 +253,7 @@ def _sliced(split: str, infos: dict[str, "tfds.core.SplitInfo"], read: Callable[
 
 @functools.cache
 def _decode_split(name: str, version_dir: str, split: str, stamp: str) -> Arrays:
-    """All of `split`, decoded. Read-only, because every `Dataset` of this process shares it."""
+    """Decode a whole split, or read its cached arrays. They are read-only, because the process shares them."""
     builder = tfds.builder_from_directory(version_dir)
     kept = pathlib.Path(version_dir) / f"decoded-{split}.npz"
     arrays = _kept(kept, stamp)
@@ -265,13 +269,13 @@ def _decode_split(name: str, version_dir: str, split: str, stamp: str) -> Arrays
 
 
 def _stamp(builder: "tfds.core.DatasetBuilder", split: str) -> str:
-    """Identifies a split's files by what is visible from outside; other files have another stamp."""
+    """Identify a split's files by their names, sizes and modification times."""
     files = [pathlib.Path(path) for path in builder.info.splits[split].filepaths]
     return str([(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in files if file.exists()])
 
 
 def _kept(path: pathlib.Path, stamp: str) -> Arrays | None:
-    """The arrays that an earlier process decoded from the same files."""
+    """Read the arrays that an earlier process decoded from the same files, or return None."""
     try:
         with np.load(path) as found:
             return Arrays(found["image"], found["label"]) if str(found["stamp"]) == stamp else None

@@ -20,7 +20,7 @@ DIGESTED = 256  # examples, evenly spaced: reading all of a large source would t
 
 
 def as_split(source: Any, name: str, preprocess: Preprocess | None = None) -> Split:
-    """`source`, the task's field `name`, as a `Split`. Raises `ValueError` for what cannot be one."""
+    """Wrap arrays or an indexable source, the task's field `name`, as a `Split`. Raises `ValueError` for others."""
     if isinstance(source, Split):
         return source
     if is_record(source):
@@ -61,7 +61,7 @@ class Columns:
         return self._columns
 
     def take(self, places: np.ndarray) -> list[np.ndarray] | None:
-        """These rows of each column at once; None unless all are plain arrays."""
+        """Gather these rows of each column at once, or return None unless all are plain arrays."""
         if all(type(column) in (np.ndarray, np.memmap) and column.dtype != object for column in self._columns):
             return [column[places] for column in self._columns]
         return None
@@ -87,6 +87,7 @@ class Examples:
 
     @property
     def is_encoded(self) -> bool:
+        """Whether each example takes work to read, so that threads should share a batch."""
         return self._preprocess is not None or (self._table is None and not isinstance(self._source, np.ndarray | list))
 
     @property
@@ -101,10 +102,11 @@ class Examples:
 
     @property
     def digest(self) -> str:
+        """Identify the data by their name, their length and a hash of sampled examples."""
         return f"{self._name}:{len(self)}:{self._sample_digest}"
 
     def detect_randomness(self) -> bool:
-        """Whether any array differs between two reads of an example. The digest then has only its shape."""
+        """Test whether any array differs between two reads of an example. The digest then has only its shape."""
         places = self._sample_places()
         num_reads = math.ceil(DIGESTED / len(places))  # a few examples could be the same twice by chance
         if all(self._sample_digest == self._digest_of(map(self._example, places), places) for _ in range(num_reads)):
@@ -119,19 +121,21 @@ class Examples:
 
     @property
     def is_random(self) -> bool:
+        """Whether an example was found to differ between two reads."""
         return bool(self._random_names)
 
     def shapes(self, rows: int) -> PyTree:
         return self._treedef.unflatten(jax.ShapeDtypeStruct((rows, *x.shape), x.dtype) for x in self._first)
 
     def read(self, places: np.ndarray, draw: Draw | None) -> PyTree:
+        """Read the examples at the indices `places` as one batch, augmented unless `draw` is None."""
         if self._table is not None and (columns := self._table.take(places)):
             with contextlib.suppress(ValueError):  # `stack` names the example that is wrong
                 return self._treedef.unflatten(map(self._whole_column, columns, self._first))
         return self.stack(self._examples(places.tolist()), places, draw)
 
     def stack(self, examples: Iterable[Any], places: np.ndarray, draw: Draw | None) -> PyTree:
-        """What `read` returns, of the source's examples at these places."""
+        """Preprocess and check raw examples, and stack them into a batch."""
         rows = []
         for i, (place, example) in enumerate(zip(places.tolist(), examples, strict=True)):
             rng = None
@@ -177,6 +181,7 @@ class Examples:
             ) from error
 
     def _checked(self, example: Any, place: int, rng: np.random.Generator | None) -> list[np.ndarray]:
+        """Convert an example to arrays, and require the keys, shapes and dtypes of the first example."""
         names, leaves, _ = self._arrays(example, place, rng)
         if names != self._names:
             raise ValueError(f"example {place} of `{self._name}` must have the keys {self._names}, got {names}.")
@@ -201,7 +206,7 @@ class Examples:
         return names, [self._array(leaf, name, place) for name, leaf in zip(names, leaves, strict=True)], treedef
 
     def _array(self, leaf: Any, name: str, place: int) -> np.ndarray:
-        """A leaf in the dtype that it has on the devices."""
+        """Convert a leaf to a numpy array in the dtype that it has on the devices."""
         try:
             array = np.asarray(leaf)
         except ValueError:  # lists of unequal lengths
@@ -225,7 +230,7 @@ class Examples:
 
 
 def _flatten(tree: Any) -> tuple[list[str], list[Any], Any]:
-    """Names, leaves and structure of nested records. A list is one leaf, as in the rows of Hugging Face's data."""
+    """Flatten nested records into names, leaves and structure. A list is one leaf, as in Hugging Face's rows."""
     leaves, treedef = jax.tree.flatten(as_pytree(tree), is_leaf=lambda node: not is_record(node))
     return _leaf_names(treedef), leaves, treedef
 

@@ -1,4 +1,4 @@
-"""The single examples of a grain pipeline. grain exports no classes of transformations, so they are known by name."""
+"""Reads single examples from a grain pipeline. grain exports no classes of its stages, so they are known by name."""
 
 import itertools
 from collections.abc import Callable, Iterator, Sequence
@@ -45,7 +45,7 @@ def has_random_access(pipeline: Pipeline) -> bool:
 
 
 def without_loading(pipeline: Any) -> Pipeline:
-    """The pipeline without the last stages that only stack and prefetch. The trainer does both itself.
+    """Remove a pipeline's last stages that only batch and prefetch. The trainer does both itself.
 
     Only the last batches are taken apart. Earlier ones make an example, such as a window or a group of views.
     """
@@ -55,7 +55,7 @@ def without_loading(pipeline: Any) -> Pipeline:
 
 
 def as_in_version_2(source: Any, name: str) -> Any:
-    """A task's data as `config.task_version` 2 reads them: it undoes nested batches, but misses interleaved ones."""
+    """Unbatch a pipeline as `config.task_version` 2 did, which undoes nested batches but misses interleaved ones."""
     stage = source
     while is_instance(stage, "grain", *PREFETCHES) or _only_stacks(stage):
         (stage,) = stage.parents
@@ -69,7 +69,7 @@ def as_in_version_2(source: Any, name: str) -> Any:
 
 
 def examples_of(pipeline: Any, epoch: int) -> Iterator[Any]:
-    """One pass, with batches taken apart."""
+    """Yield the single examples of one epoch of a pipeline, taking its batches apart."""
     batch_stage = _last_stage(pipeline, BATCHES)
     if _last_stage(pipeline, ("ProcessPrefetchIterDataset",)) is not None:
         flags.FLAGS.mark_as_parsed()  # beside JAX, grain reads a flag of its own, and fails outside of `app.run`
@@ -96,13 +96,14 @@ def _parents(stage: Any) -> Sequence[Any]:
 
 
 def _sources(stage: Any) -> Sequence[Any]:
-    """Interleaved data sets, as those of `mp_prefetch`, are no parents. They are alike, so one stands for all."""
+    """Return the stages that feed a stage. Interleaved ones are no `parents`, and the first stands for all."""
     if is_instance(stage, "grain", "InterleaveIterDataset"):
         return list(itertools.islice(stage._datasets, 1))
     return _parents(stage)
 
 
 def _last_stage(pipeline: Any, class_names: tuple[str, ...], sources: Callable = _sources) -> Any:
+    """Find the last stage of a pipeline that has one of these classes, or return None."""
     if is_instance(pipeline, "grain", *class_names):
         return pipeline
     stages = (_last_stage(source, class_names, sources) for source in sources(pipeline))
@@ -110,7 +111,7 @@ def _last_stage(pipeline: Any, class_names: tuple[str, ...], sources: Callable =
 
 
 def _only_stacks(pipeline: Any) -> bool:
-    """A `batch_fn` of the user's may also pad or convert."""
+    """Return whether a stage batches with grain's default function. A user's `batch_fn` may also pad or convert."""
     if not is_instance(pipeline, "grain", *BATCHES):
         return False
     batch_fn = getattr(pipeline, "_batch_fn", None)  # without it, the pipeline is read as a stream

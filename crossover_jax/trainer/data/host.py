@@ -15,7 +15,7 @@ OTHER_FILES = 256  # beside the shards: checkpoints, logs, sockets and devices
 
 
 def available_cores() -> int:
-    """This process's share of the cores, by its affinity, its container's quota and the other processes on its host."""
+    """Count this process's cores, by its affinity, its container's quota and the other processes on its host."""
     on_host = os.cpu_count() or 1
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else on_host  # macOS has no affinity
     processes = _processes_on_host()
@@ -34,7 +34,7 @@ def _processes_on_host() -> int:
 
 
 def memory_limit() -> int:
-    """The bytes that this process may use: the host's memory, or its container's or job's limit."""
+    """Return the bytes that this process may use: the host's memory, or its container's or job's limit."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     for folder in _control_groups():
         texts = (_read(folder / name).strip() for name in ("memory.max", "memory.limit_in_bytes"))
@@ -43,7 +43,7 @@ def memory_limit() -> int:
 
 
 def _quotas() -> Iterator[float]:
-    """The limits, in cores, of this process's control group and of the groups that contain it."""
+    """Yield the CPU limits, in cores, of this process's control group and of the groups that contain it."""
     for folder in _control_groups():
         of_version_1 = _read(folder / "cpu.cfs_quota_us") + " " + _read(folder / "cpu.cfs_period_us")
         if found := re.match(r"(\d+)\s+(\d+)", _read(folder / "cpu.max") or of_version_1):  # not "max" or "-1"

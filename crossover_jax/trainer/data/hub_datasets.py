@@ -26,7 +26,7 @@ WILDCARDS = {"**/": "(.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
 
 
 class Selection(NamedTuple):
-    """What a URL names. Only the card has been downloaded."""
+    """The files of a Hub data set that a URL selects. Only the card has been downloaded."""
 
     source: repository.Snapshot
     part: str  # the folder or file in the repository; empty for a subset or a pattern
@@ -48,11 +48,12 @@ class Snapshot(NamedTuple):
 
 
 def is_hub(location: object) -> bool:
+    """Return whether a location is an hf:// URL."""
     return str(location).startswith("hf:/")
 
 
 def revision_for(eval_data: str, data: str, revision: str | None) -> str | None:
-    """The recorded `revision` is that of --data. It holds for --eval_data in the same repository."""
+    """Return the pinned `revision` of --data if it also applies to --eval_data, in the same repository."""
     evaluation, training = URL.fullmatch(str(eval_data)), URL.fullmatch(str(data))
     if evaluation is None or training is None or evaluation["repository"] != training["repository"]:
         return None
@@ -60,7 +61,7 @@ def revision_for(eval_data: str, data: str, revision: str | None) -> str | None:
 
 
 def parse(location: str) -> tuple[str, str, str]:
-    """The repository, the revision and the part in a URL; the last two may be empty. Raises `ValueError`.
+    """Split a data set's URL into repository, revision and part; the last two may be empty. Raises `ValueError`.
 
     >>> parse("hf://datasets/me/set@refs%2Fpr%2F1/en"), parse("hf://datasets/me/set@refs/convert/parquet/en")
     (('me/set', 'refs/pr/1', 'en'), ('me/set', 'refs/convert/parquet', 'en'))
@@ -72,7 +73,7 @@ def parse(location: str) -> tuple[str, str, str]:
 
 
 def select(location: str, revision: str | None = None, rules: Rules = LATEST_RULES) -> Selection:
-    """`revision` comes before one in the URL. Raises `ValueError`."""
+    """List the files and splits that a URL names. `revision` overrides one in the URL. Raises `ValueError`."""
     repository_name, revision_in_url, part = parse(location)
     hub.require_extra()
     source = repository.snapshot(repository_name, revision or revision_in_url or None, kind="dataset")
@@ -104,6 +105,7 @@ def snapshot(
 
 
 def _subsets(source: repository.Snapshot) -> dict[str, Mapping[str, Any]]:
+    """Read the subsets ("configs") that the YAML header of a data set's card declares."""
     if CARD not in source.files:
         return {}
     (card,) = source.download([CARD])
@@ -130,6 +132,7 @@ def _default_subset(location: str, subsets: Mapping[str, Mapping[str, Any]]) -> 
 
 
 def _declared(subset: Mapping[str, Any], names: Sequence[str]) -> dict[str, list[str]]:
+    """Return the files of each split that a subset declares in `data_files`."""
     declared: dict[str, list[str]] = {}
     for entry in _as_list(subset.get("data_files")):
         entry = entry if isinstance(entry, dict) else {"path": entry}
@@ -151,7 +154,7 @@ def _shards(part: str, names: Sequence[str]) -> dict[str, list[str]]:
 def _by_splits(
     source: repository.Snapshot, declared: Mapping[str, list[str]], names: Sequence[str], vocabulary: Vocabulary
 ) -> Selection:
-    """Of several splits for one purpose, such as `train_sft` and `train_gen`, the first is taken."""
+    """Choose the files for training, validation and test. Of splits such as `train_sft` and `train_gen`, the first."""
     splits = {}
     for purpose in ("train", *HELD_OUT):
         candidates = [files for split, files in declared.items() if vocabulary.splits_in(split)[:1] == [purpose]]
@@ -165,7 +168,7 @@ def _by_splits(
 
 
 def _matches(pattern: str, names: Sequence[str]) -> list[str]:
-    """The file of this name, the files in this folder, or the matches of this pattern."""
+    """Return the names that equal `pattern`, lie in that folder, or match it as a glob."""
     if exact := [name for name in names if not pattern or f"{name}/".startswith(f"{pattern}/")]:
         return exact
     tokens = re.findall(r"\*\*/?|\[[\w.-]+\]|.", pattern)

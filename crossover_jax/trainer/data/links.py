@@ -16,7 +16,7 @@ class Visits:
         self._counts: collections.Counter[pathlib.Path] = collections.Counter()
 
     def enter(self, folder: pathlib.Path) -> None:
-        """Raises `ValueError` past a limit."""
+        """Count a visit to a folder, and raise `ValueError` if it lies too deep or too many links lead to it."""
         real = folder.resolve()
         self._counts[real] += 1
         is_deep = len(folder.parts) - len(self._root.parts) > MAX_DEPTH
@@ -30,7 +30,7 @@ class Visits:
 
 
 def require_bounded(pattern: str) -> None:
-    """Walk where the `**` of a pattern leads, since `glob` follows links without a limit. Raises `ValueError`."""
+    """Raise `ValueError` if a pattern's `**` leads through too many links, which `glob` follows without limit."""
     start, is_recursive, _ = f"/{pattern}/".partition("/**/")
     for root in glob.glob(start[1:] or ".") if is_recursive else ():
         visits = Visits(root)

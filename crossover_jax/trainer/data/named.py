@@ -1,4 +1,4 @@
-"""Any labelled image data set of TFDS by its name, with the preprocessing of a built-in one."""
+"""Loads any labelled image data set of TFDS by its name, with the preprocessing of a built-in one."""
 
 import dataclasses
 import math
@@ -22,7 +22,7 @@ MEMORY_BYTES = 8 * 2**30  # of all splits, decoded; a larger data set is decoded
 
 
 def find(keys: ConfigDict) -> Prepared:
-    """The data set that `config.dataset` names, as NAME[/CONFIG][:VERSION]. Raises `DataMissing` and `ValueError`."""
+    """Open the data set that `config.dataset` names as NAME[/CONFIG][:VERSION]. Raises `DataMissing`, `ValueError`."""
     builder = builders.open_builder(keys.name, keys.data_dir)
     if builder is None:
         raise DataMissing(
@@ -34,7 +34,7 @@ def find(keys: ConfigDict) -> Prepared:
 
 
 def describe(keys: ConfigDict, prepared: Prepared) -> Dataset:
-    """Its shapes and classes, with the augmentation and normalization of `keys.recipe`."""
+    """Return a data set's shapes and classes, with the augmentation and normalization of `keys.recipe`."""
     info = prepared.builder.info
     if (dtype := np.dtype(info.features[prepared.image].np_dtype)) != np.uint8:
         raise ValueError(f"{keys.name} must have pixels of 8 bits, got {dtype}: pass --data={prepared.name} instead.")
@@ -68,7 +68,7 @@ def describe(keys: ConfigDict, prepared: Prepared) -> Dataset:
 
 
 def load(keys: ConfigDict) -> tuple[Dataset, Dataset]:
-    """The splits for training and for evaluation."""
+    """Load the training and evaluation splits that `config.dataset` names."""
     prepared = find(keys)
     description = describe(keys, prepared)
 

@@ -8,7 +8,7 @@ from crossover_jax.trainer import processes
 
 
 def warn_of_overlap(train_split: str, eval_split: str, splits: Mapping[str, range]) -> None:
-    """`splits` numbers the examples of each whole split. Two splits share a number only if they share that example."""
+    """Warn if the evaluation split shares examples with the training split. `splits` numbers all examples."""
     training, evaluation = (
         list(splits.values()) if split == "all" else select(split, splits) for split in (train_split, eval_split)
     )
@@ -27,14 +27,14 @@ def warn_of_overlap(train_split: str, eval_split: str, splits: Mapping[str, rang
 
 
 def select(split: str, splits: Mapping[str, range]) -> list[range]:
-    """What each term of `split`, in TFDS' notation, takes from the whole `splits`."""
+    """Return the index range that each term of `split`, in TFDS' notation, takes from the whole `splits`."""
     infos = {name: tfds.core.SplitInfo(name, [len(numbers)], num_bytes=0) for name, numbers in splits.items()}
     parts = tfds.core.ReadInstruction.from_spec(split).to_absolute(infos)
     return [splits[part.splitname][part.from_ : part.to] for part in parts]
 
 
 def numbered(builder: tfds.core.DatasetBuilder) -> dict[str, range]:
-    """The splits of a prepared data set, one after another."""
+    """Assign consecutive ranges of example indices to the splits of a prepared data set."""
     splits = {}
     start = 0
     for name, info in builder.info.splits.items():

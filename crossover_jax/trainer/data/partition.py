@@ -27,7 +27,7 @@ class Partition:
     """
 
     def __init__(self, labels: Int[np.ndarray, "examples"], *, num_workers: int, alpha: float | None, seed: int):
-        """With `alpha`, each worker's classes follow a Dirichlet distribution. With None, examples are cut by label."""
+        """Divide examples among workers: by Dirichlet(`alpha`) class proportions, or sorted by label for None."""
         if len(labels) < num_workers:
             raise ValueError(
                 f"`--num_workers` must be at most the {len(labels)} examples to partition, got {num_workers}."
@@ -47,13 +47,13 @@ class Partition:
 
     @property
     def digest(self) -> str:
-        """Identifies the shares: another version of numpy may draw others from the same seed."""
+        """Hash the workers' shares, since another version of numpy may draw others from the same seed."""
         return hashlib.sha256(np.concatenate(self.shares).astype("<i8").tobytes()).hexdigest()[:12]
 
     def places(
         self, workers: Int[np.ndarray, "rows"], positions: Int[np.ndarray, "rows"], seed: int
     ) -> tuple[Int[np.ndarray, "rows"], Int[np.ndarray, "rows"]]:
-        """The examples at `positions` of each worker's endless stream of permutations, and the epochs of these."""
+        """Return the example indices and epochs at `positions` of each worker's endless shuffled stream."""
         places, epochs = np.empty_like(positions), np.empty_like(positions)
         for worker in np.unique(workers).tolist():
             rows = np.flatnonzero(workers == worker)
@@ -64,6 +64,7 @@ class Partition:
         return places, epochs
 
     def _shuffle(self, worker: int, epoch: int, seed: int) -> np.ndarray:
+        """Permute a worker's examples for one epoch."""
         return np.random.default_rng((seed, ORDER, worker, epoch)).permutation(self.shares[worker])
 
 
@@ -73,7 +74,7 @@ def _dirichlet_counts(
     class_sizes: Int[np.ndarray, "classes"],
     alpha: float,
 ) -> Int[np.ndarray, "workers classes"]:
-    """Each worker draws proportions from Dir(α K p), for K classes with frequencies p, and then its examples by those.
+    """Draw each worker's number of examples per class from Dir(α K p), for K classes with frequencies p.
 
     With equal classes that is Dir(α, ..., α). A class that runs out is shared among all who asked for it, and they
     draw again among the classes that are left.

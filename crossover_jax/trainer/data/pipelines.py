@@ -25,7 +25,7 @@ MAX_HELD_OUT_BYTES = 2**31
 
 
 def training_split(source: Any, preprocess: Preprocess | None, *, batch_size: int, has_steps: bool) -> Split:
-    """A task's `train_data`. `has_steps` says whether the run's length is given. Raises `ValueError`."""
+    """Wrap a task's `train_data` as a `Split`. `has_steps`: the run's length is given. Raises `ValueError`."""
     name = "train_data"
     if isinstance(source, Split):
         return source
@@ -49,7 +49,7 @@ def training_split(source: Any, preprocess: Preprocess | None, *, batch_size: in
 
 
 def evaluation_split(source: Any, preprocess: Preprocess | None) -> Split:
-    """A task's `eval_data`. Raises `ValueError`."""
+    """Wrap a task's `eval_data` as a `Split`, reading a stream into memory. Raises `ValueError`."""
     name = "eval_data"
     if isinstance(source, Split):
         return source
@@ -62,7 +62,7 @@ def evaluation_split(source: Any, preprocess: Preprocess | None) -> Split:
 
 
 def _unwrapped(source: Any, name: str) -> Any:
-    """The data inside of a loader or table."""
+    """Extract the data set from a data loader or batched pipeline, or the columns from a table."""
     note = f"note: the examples of `{name}` are batched anew, by the config's batch size"
     if isinstance(source, Pipeline):
         if grain_pipelines.is_batched(source):
@@ -91,7 +91,7 @@ def _is_plain_loader(loader: Any) -> bool:
 
 
 def _passes(source: Any, name: str) -> Passes | None:
-    """How a stream is opened; None for other data."""
+    """Return the functions that open a streaming source, or None if the source is no stream."""
 
     def guarded(open_stream: Callable[[int], Iterable]) -> Callable[[int], Iterable]:
         def examples(number: int) -> Iterator[Any]:
@@ -120,6 +120,7 @@ def _passes(source: Any, name: str) -> Passes | None:
 
 
 def _is_indexed(source: Any) -> bool:
+    """Return whether a source gives random access to its examples."""
     if is_instance(source, "torch", "IterableDataset") or is_instance(source, "datasets", "IterableDataset"):
         return False  # their `__getitem__` gives no example
     return (is_record(source) and not callable(source)) or (
@@ -162,6 +163,7 @@ def _num_bytes(leaf: Any) -> int:
 
 
 def _with_randomness_check(split: Split, name: str) -> Split:
+    """Warn if an example differs between two reads, and return the split."""
     if isinstance(split, Examples) and split.is_encoded and split.detect_randomness():
         processes.say(
             f"WARNING: an example of `{name}` differs each time it is read. A resumed run will draw other values, and "

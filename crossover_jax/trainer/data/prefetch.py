@@ -18,7 +18,9 @@ READ_AHEAD = 128  # pieces: 300 MB of ImageNet. With more than 64 threads, two f
 
 
 class Prefetched(grain.DatasetIterator[Batch]):
-    """Batch t is `read(t, rows)`, with `rows.shape` as its leading axes. The state is `{"next_index": t}`.
+    """Iterates over batches that threads read ahead.
+
+    Batch t is `read(t, rows)`, with `rows.shape` as its leading axes. The state is `{"next_index": t}`.
 
     `read` must be a pure function of a batch's number and a vector of rows. It is called for `piece` rows at a time on
     `num_threads` threads, so the batches are the same for any number of threads. `num_batches` None means endless.

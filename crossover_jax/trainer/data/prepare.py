@@ -23,6 +23,7 @@ from crossover_jax.trainer.files.buckets import BucketError
 
 
 def main(argv: list[str] | None = None) -> int:
+    """Run the command `prepare`, and return its exit code."""
     arguments = parse(PREPARE, sys.argv[1:] if argv is None else argv)
     try:
         if arguments.name in CORPORA:

@@ -1,4 +1,4 @@
-"""Raw files as `(key, example)` pairs with the features of TFDS' own builders, without TensorFlow.
+"""Reads raw files as `(key, example)` pairs with the features of TFDS' own builders, without TensorFlow.
 
 Images are yielded as encoded bytes: TFDS would call TensorFlow to encode an array.
 """
@@ -19,7 +19,7 @@ Examples = Iterator[tuple[int | str, dict]]
 
 
 def parse_idx(data: bytes) -> UInt8[np.ndarray, "..."]:
-    """The array in an IDX file of bytes: two zero bytes, type 8, the number of dimensions, their sizes, then the data.
+    """Parse an IDX file of bytes: two zero bytes, type 8, the number of dimensions, their sizes, then the data.
 
     >>> parse_idx(bytes([0, 0, 8, 1, 0, 0, 0, 2, 7, 9]))
     array([7, 9], dtype=uint8)
@@ -31,24 +31,24 @@ def parse_idx(data: bytes) -> UInt8[np.ndarray, "..."]:
 
 
 def idx_examples(images: bytes, labels: bytes) -> Examples:
-    """Examples of one split of MNIST or Fashion-MNIST."""
+    """Yield the examples of one split of MNIST or Fashion-MNIST."""
     for i, (image, label) in enumerate(zip(parse_idx(images), parse_idx(labels), strict=True)):
         yield i, {"image": _png(image), "label": int(label)}
 
 
 def _png(image: UInt8[np.ndarray, "..."]) -> bytes:
-    """Not compressed: that would take longer than all the rest of the preparation."""
+    """Encode an image as an uncompressed PNG: compressing would take longer than the rest of the preparation."""
     return bytes(imagecodecs.png_encode(np.ascontiguousarray(image), level=0, filter=imagecodecs.PNG.FILTER.NONE))
 
 
 def cifar10_files(archive: bytes) -> dict[str, bytes]:
-    """The members of cifar-10-binary.tar.gz (184 MB), by file name."""
+    """Extract the files of cifar-10-binary.tar.gz (184 MB) into a dict by name."""
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         return {pathlib.PurePath(m.name).name: _read(tar, m) for m in tar if m.isfile()}
 
 
 def cifar10_examples(split: str, batches: list[bytes]) -> Examples:
-    """Examples of `split`. A record is the label, then 1024 red, 1024 green and 1024 blue bytes."""
+    """Yield a split's examples from CIFAR-10's records: a label, then 1024 bytes each of red, green and blue."""
     records = np.concatenate([np.frombuffer(batch, np.uint8).reshape(-1, 3073) for batch in batches])
     images = records[:, 1:].reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1)
     for i, (image, label) in enumerate(zip(images, records[:, 0], strict=True)):
@@ -56,7 +56,7 @@ def cifar10_examples(split: str, batches: list[bytes]) -> Examples:
 
 
 def imagenet_train_examples(path: pathlib.Path) -> Examples:
-    """Examples of ILSVRC2012_img_train.tar, a tar that contains one tar per class, named by its WordNet number."""
+    """Yield the examples of ILSVRC2012_img_train.tar, which has one tar per class, named by its WordNet number."""
     with tarfile.open(path) as outer:
         for member in outer:
             # Read through the outer file. Otherwise 150 MB per class would be copied into memory first.
@@ -73,12 +73,12 @@ def _read(tar: tarfile.TarFile, member: tarfile.TarInfo) -> bytes:
 
 
 def imagenet_validation_labels() -> list[str]:
-    """The classes of the 50,000 validation images, in the order of their file names. TFDS ships this list."""
+    """Read TFDS' list of the classes of the 50,000 validation images, in the order of their file names."""
     return tfds.core.tfds_path("datasets/imagenet2012/validation_labels.txt").read_text().split()
 
 
 def imagenet_validation_examples(path: pathlib.Path) -> Examples:
-    """Examples of ILSVRC2012_img_val.tar. Raises `ValueError` if an image is missing."""
+    """Yield the examples of ILSVRC2012_img_val.tar. Raises `ValueError` if an image is missing."""
     labels = imagenet_validation_labels()
     with tarfile.open(path) as tar:
         names = sorted(tar.getnames())

@@ -9,7 +9,7 @@ LATEST = 3
 
 
 class Rules(NamedTuple):
-    """All in which the versions differ. The defaults are those of the latest."""
+    """The behaviours in which versions of the data readers differ. The defaults are those of the latest."""
 
     text_names: Vocabulary = VOCABULARY
     image_names: Vocabulary = VOCABULARY
@@ -27,7 +27,7 @@ class Rules(NamedTuple):
 
 
 def rules_of(version: int) -> Rules:
-    """Raises `ValueError`."""
+    """Return the rules of a version of the data readers. Raises `ValueError` for an unknown one."""
     if version not in RULES:
         raise ValueError(f"`config.dataset.reader_version` must be from 1 to {LATEST}, got {version}: leave it out.")
     return RULES[version]

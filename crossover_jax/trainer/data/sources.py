@@ -73,7 +73,7 @@ On Debian or Ubuntu, without root and without the dictionary server:
 
 
 def missing(name: str, data_dir: str | pathlib.Path, tried: list[str]) -> DataMissing:
-    """The error that says why `name` is missing, with the commands that obtain it."""
+    """Build the error that says why a data set is missing, with the commands that obtain it."""
     reasons = "".join(f"\n  {reason}" for reason in tried)
     return DataMissing(f"{name} is not prepared in {data_dir}.{reasons}\n" + COMMANDS[name].format(data_dir=data_dir))
 
@@ -90,7 +90,7 @@ def writing(name: str, data_dir: pathlib.Path) -> Iterator[None]:
 
 
 def read_checked(name: str, path: pathlib.Path) -> bytes:
-    """Contents of a raw file of data set `name`. IDX files are decompressed.
+    """Read a raw file of data set `name`, and verify its SHA-256. IDX files are decompressed.
 
     Raises `ValueError`, naming the file and both digests, if the contents differ from the published ones.
     """
@@ -107,7 +107,7 @@ def read_checked(name: str, path: pathlib.Path) -> bytes:
 
 
 def manual_files(name: str, folder: pathlib.Path) -> list[pathlib.Path] | None:
-    """The raw files of `name` in `folder`, IDX files plain or gzipped; None if one is missing."""
+    """Find a data set's raw files in `folder`, plain or gzipped, or return None if one is missing."""
     files = [next((p for p in (folder / f, folder / f"{f}.gz") if p.exists()), None) for f in RAW_FILES[name]]
     found = [file for file in files if file is not None]
     return found if len(found) == len(files) else None
@@ -116,7 +116,7 @@ def manual_files(name: str, folder: pathlib.Path) -> list[pathlib.Path] | None:
 def raw_files(
     name: str, data_dir: str | pathlib.Path, manual_dir: str | pathlib.Path | None, scratch: pathlib.Path
 ) -> list[pathlib.Path]:
-    """The raw files of `name` in `manual_dir`. If that is None, they are found or fetched into `scratch`, without root.
+    """Find a data set's raw files in `manual_dir` or, without one, on the system or by a download into `scratch`.
 
     Raises `DataMissing` with the failed attempts and the commands to type.
     """

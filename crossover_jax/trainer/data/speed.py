@@ -1,4 +1,4 @@
-"""How fast a core of this machine decodes ImageNet, measured without having it."""
+"""Measures how fast a core of this machine decodes ImageNet, on synthetic images."""
 
 import io
 import time
@@ -11,7 +11,7 @@ from crossover_jax.trainer.data.prefetch import PIECE
 
 
 def made_up_jpeg(seed: int) -> bytes:
-    """Blurred colours and noise, 500 × 375 pixels in about 110 kB: ImageNet's usual size and its average length."""
+    """Make a synthetic JPEG of 500 × 375 pixels and about 110 kB, as is usual in ImageNet."""
     rng = np.random.default_rng(seed)
     colours = Image.fromarray(rng.integers(0, 256, (46, 62, 3), np.uint8)).resize((500, 375), Image.Resampling.BICUBIC)
     pixels = np.asarray(colours) + rng.normal(0, 10, (375, 500, 1))
@@ -21,7 +21,7 @@ def made_up_jpeg(seed: int) -> bytes:
 
 
 def images_per_core_second(size: tuple[int, int], num_pieces: int = 12) -> float:
-    """Random crops of `size` (height, width) per second of this thread's processor time."""
+    """Measure how many random crops of `size` (height, width) are decoded per second of processor time."""
     encoded = made_up_jpeg(0)
     began = time.thread_time()
     for step in range(num_pieces):

@@ -1,4 +1,4 @@
-"""What batches are made from: examples that can be read at any position."""
+"""`Split`, the interface from which batches are made: examples that can be read at any indices, called places."""
 
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
@@ -9,7 +9,7 @@ PyTree = Any
 
 
 class Draw(NamedTuple):
-    """Where in a run examples are read. Augmentation follows from this alone, whoever reads them."""
+    """The seed, step and batch rows that determine the augmentation of examples, whichever process reads them."""
 
     seed: int
     step: int
@@ -32,10 +32,10 @@ class Split(Protocol):
         """Whether each example takes work to read, so that threads should share a batch."""
 
     def shapes(self, rows: int) -> PyTree:
-        """`jax.ShapeDtypeStruct`s of what `read` returns for so many examples."""
+        """Return the `jax.ShapeDtypeStruct`s of a batch of `rows` examples."""
 
     def read(self, places: np.ndarray, draw: Draw | None) -> PyTree:
-        """The examples at `places` as numpy arrays `[places, ...]`, augmented unless `draw` is None.
+        """Read the examples at the indices `places` as numpy arrays, augmented unless `draw` is None.
 
         Threads call it at the same time. Below a dict, a list of equal arrays may stand for their stack.
         """
@@ -47,5 +47,5 @@ def is_column(node: Any) -> bool:
 
 
 def stacked(piece: PyTree) -> PyTree:
-    """What `Split.read` returns, with arrays for its lists."""
+    """Stack the lists of examples in a result of `Split.read` into arrays."""
     return jax.tree.map(np.asarray, piece, is_leaf=is_column)

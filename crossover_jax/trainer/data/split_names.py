@@ -1,4 +1,4 @@
-"""Which split the name of a file, a folder, a sheet or a cell stands for, in text, in images and on the Hub."""
+"""Infers a split (train, validation or test) from the name of a file, a folder, a sheet or a cell."""
 
 import functools
 import re
@@ -11,20 +11,22 @@ FILLERS = (
 
 
 class Vocabulary:
-    """`spellings` has the words for each split, with spaces between them. `words` cuts a name into words."""
+    """Recognizes splits in names. `spellings` has each split's words, and `words` cuts a name into words."""
 
     def __init__(self, spellings: Mapping[str, str], words: Callable[[str], Sequence[str]]):
         self.splits = {word: split for split, listed in spellings.items() for word in listed.split()}
         self.words = functools.lru_cache(maxsize=4096)(words)  # asked for each image
 
     def splits_in(self, name: str) -> list[str]:
+        """List the splits that the words of a name refer to."""
         return [self.splits[word] for word in self.words(name) if word in self.splits]
 
     def other_words(self, name: str) -> tuple[str, ...]:
+        """Return the words of a name that refer to no split."""
         return tuple(word for word in self.words(name) if word not in self.splits)
 
     def split_of(self, name: str) -> str | None:
-        """A name with two splits, such as train_test_split, stands for neither.
+        """Return the one split that a name refers to, or None, also for two as in train_test_split.
 
         >>> [VOCABULARY.split_of(name) for name in ("ChatTest2", "trainimages", "sft_val-00000-of-00002", "contest")]
         ['test', 'train', 'validation', None]
@@ -33,12 +35,12 @@ class Vocabulary:
         return splits.pop() if len(splits) == 1 else None
 
     def innermost_split(self, path: Iterable[str]) -> str | None:
-        """The split of the last part of a path that names one."""
+        """Return the split named by the last component of a path that names one."""
         return next(filter(None, map(self.split_of, reversed(list(path)))), None)
 
 
 def _words(name: str) -> list[str]:
-    """In lower case, without numbers and without words that say nothing, such as "data"."""
+    """Cut a name into lower-case words, without numbers and fillers such as "data"."""
     name = re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", " ", name).lower()
     name = re.sub(r"(h[eo]ld)[ _-]out", r"\1out", re.sub(r"\d+-of-\d+(-[0-9a-f]+\b)?", "", name))
     stems = (re.sub(f"^{FILLERS}|{FILLERS}$", "", word) for word in re.findall(r"[^\W\d_]+", name))

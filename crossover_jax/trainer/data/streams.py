@@ -16,7 +16,7 @@ NAME = "train_data"
 
 
 class Passes(NamedTuple):
-    """How a stream is opened."""
+    """The functions that open a stream, at the start of an epoch or at a given example."""
 
     open: Callable[[int], Iterable]  # the examples of the pass with this number
     seek: Callable[[int], Iterable] | None = None  # those of a pass from this example on, if all passes are alike
@@ -60,6 +60,7 @@ class Stream(Ordered):
             )
 
     def read(self, places: np.ndarray, draw: Draw | None) -> PyTree:
+        """Read from the stream's cached first examples, for checks. Training uses `reader`."""
         return super().read(places % len(self._source), draw)
 
     def reader(self) -> Callable[[np.ndarray, Draw | None], PyTree]:
@@ -87,6 +88,7 @@ class Stream(Ordered):
         return self._digest_of(examples, places) == expected
 
     def _examples_from(self, position: int) -> Iterator[Any]:
+        """Yield the repeated stream from `position` on, by seeking if possible and else by skipping."""
         if self._passes.seek is not None:
             for example in self._passes.seek(position):  # empty if the position lies in a later pass
                 position = 0

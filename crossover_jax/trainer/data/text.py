@@ -38,7 +38,7 @@ class Files:
         return self._starts[-1]
 
     def read(self, start: int, stop: int) -> bytes:
-        """Raises `ValueError` if a file is not as it was at first."""
+        """Read a range of bytes of the concatenated files. Raises `ValueError` if one has changed."""
         parts = []
         while start < stop:
             index = bisect.bisect_right(self._starts, start) - 1
@@ -66,7 +66,7 @@ def _version(status: os.stat_result) -> tuple[int, int]:
 
 @dataclasses.dataclass(frozen=True)
 class OnDisk:
-    """Windows that are read when they are needed. `parts` holds the places of their first bytes in `files`.
+    """Windows of text that are read on demand. `parts` holds their byte offsets in `files`.
 
     `image` and `label`, which iteration also yields, read all windows into memory, as `datasets.Arrays` has them.
     """
@@ -84,14 +84,16 @@ class OnDisk:
 
     @property
     def image(self) -> UInt8[np.ndarray, "examples sequence"]:
+        """The input bytes of all windows, read into memory."""
         return np.concatenate([inputs for inputs, _ in self.blocks()])
 
     @property
     def label(self) -> Int32[np.ndarray, "examples sequence"]:
+        """The next-byte targets of all windows, read into memory."""
         return np.concatenate([labels for _, labels in self.blocks()])
 
     def read(self, places: Int[np.ndarray, "examples"]) -> Windows:
-        """The windows with these numbers."""
+        """Read the inputs and next-byte targets of the windows with these indices."""
         text = np.empty((len(places), self.sequence + 1), np.uint8)
         for row, place in zip(text, places.tolist(), strict=True):
             start = self._start(place)
@@ -99,7 +101,7 @@ class OnDisk:
         return text[:, :-1], text[:, 1:].astype(np.int32)
 
     def blocks(self) -> Iterator[Windows]:
-        """All windows in order, some at a time."""
+        """Yield all windows of text in order, about a megabyte at a time."""
         per_block = max(1, BLOCK // self.sequence)
         for part in self.parts:
             for first in range(0, len(part), per_block):
@@ -116,7 +118,7 @@ class OnDisk:
 
 
 def open_text(data_dir: str | pathlib.Path) -> Files:
-    """All text in `data_dir`. Raises `DataMissing` if there are no files, and `ValueError` for one that is not text."""
+    """Open the files in `data_dir` as one text. Raises `DataMissing` for none, and `ValueError` for a binary one."""
     paths = files(data_dir)
     if not paths:
         raise DataMissing(
@@ -156,19 +158,20 @@ def require_enough(data_dir: str | pathlib.Path, sequence: int, splits: Sequence
 
 
 def _parts(num_bytes: int, sequence: int, split: str) -> list[range]:
-    """For each term of `split`, the first bytes of its windows."""
+    """Return the byte offsets of the windows that each term of `split` selects."""
     from crossover_jax.trainer.data import overlap  # it imports TFDS, which is slow
 
     return overlap.select(split, starts(num_bytes, sequence))
 
 
 def _looks_structured(path: pathlib.Path) -> bool:
+    """Return whether a file seems to be JSON or a table, or begins with a byte order mark."""
     with open(path, "rb") as file:
         return path.suffix.lower() in STRUCTURED_SUFFIXES or STRUCTURED_BEGINNING.match(file.read(256)) is not None
 
 
 def starts(num_bytes: int, sequence: int) -> dict[str, range]:
-    """For each split, the first bytes of its windows.
+    """Divide a text into splits, and return the byte offsets of each split's windows.
 
     "test" is the last tenth of the bytes, "validation", for tuning, the tenth before it, and "train" the rest.
     "train+validation" cuts the first nine tenths as one piece.
@@ -189,7 +192,7 @@ def starts(num_bytes: int, sequence: int) -> dict[str, range]:
 
 
 def splits(data_dir: str | pathlib.Path, sequence: int) -> dict[str, Windows]:
-    """Windows of `sequence` bytes of all text in `data_dir`, `[examples, sequence]` each, by split name.
+    """Read all text in `data_dir`, and return each split's windows as arrays `[examples, sequence]`.
 
     The text is read once per process and shared, so it is read-only. Raises what `open_text` raises.
     """
@@ -218,7 +221,7 @@ def _require_text(path: pathlib.Path) -> None:
 
 
 def files(data_dir: str | pathlib.Path, argument: str = "--data_dir") -> list[pathlib.Path]:
-    """The files that `data_dir` names, sorted by path: one file, all files of a folder, or the matches of a pattern.
+    """List the files that `data_dir` names, sorted: one file, all files of a folder, or the matches of a pattern.
 
     For a bucket, they are the copies on this host.
     """

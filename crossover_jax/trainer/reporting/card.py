@@ -1,4 +1,4 @@
-"""The model card of an exported model: what it is, how good it is, and the lines that load it."""
+"""Writes what an export says about its model: the model card, and the record of its training."""
 
 import json
 import pathlib
@@ -68,7 +68,7 @@ def read_training(folder: pathlib.Path) -> Record | None:
 
 
 def how_to_call(dataset: data.Dataset) -> tuple[str, str]:
-    """The line that calls the model, and a description of its input.
+    """Return the line of code that normalizes the input and calls a model, and a description of that input.
 
     >>> how_to_call(data.describe("fashion_mnist"))[0]
     'logits = model((images / 255 - np.float32([0.286])) / np.float32([0.353]))'
@@ -84,7 +84,7 @@ def how_to_call(dataset: data.Dataset) -> tuple[str, str]:
 
 
 def leaf_table(tree: PyTree) -> str:
-    """Every array by name.
+    """Format the name, dtype and shape of a tree's first arrays as a table.
 
     >>> import numpy as np
     >>> print(leaf_table({"params": {"fc": {"bias": np.zeros(10, np.float32)}}}))
@@ -102,17 +102,17 @@ def config_text(record: dict[str, Any]) -> str:
 
 
 def versions_table(provenance: dict[str, Any]) -> str:
-    """Table rows with the versions that made the run and those of this process."""
+    """Format Markdown rows that compare the run's package versions with those of this process."""
     here = versions()
     names = ("code", "jax", "flax", "orbax-checkpoint")
     return "\n".join(f"| {name} | {provenance.get(name, '')} | {here.get(name, '')} |" for name in names)
 
 
 def recorded_config(record: Record) -> dict[str, Any]:
-    """The config of the program that wrote the checkpoint, by dotted names."""
+    """Return the config of the program that wrote a checkpoint, with dotted keys."""
     return {name: value for name, value in record["config"].items() if name not in ("data", "given")}
 
 
 def given_config(record: Record) -> dict[str, Any]:
-    """The config of the run, by dotted names. An island's program has another one, of a single worker."""
+    """Return the run's config as its user gave it; an island's program records another, of a single worker."""
     return record["config"].get("given") or recorded_config(record)

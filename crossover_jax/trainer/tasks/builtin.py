@@ -1,4 +1,4 @@
-"""The tasks of our own models on the data sets that have names: classes of images, and the next byte of a text."""
+"""Makes the tasks of built-in models on named data sets: image classification and next-byte prediction."""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -23,7 +23,7 @@ PyTree = Any
 
 
 class Classification(NamedTuple):
-    """The cross-entropy of `batch["label"]`, and the accuracy.
+    """A loss function that computes the cross-entropy and the accuracy for `batch["label"]`.
 
     `apply` is `(params, model_state, image, *, train, key) -> (logits, model_state)`. `label_smoothing` is the
     probability that training spreads evenly over the other classes.
@@ -45,7 +45,7 @@ class Classification(NamedTuple):
 
 
 def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> Task:
-    """The task of `config.model` and `config.dataset`. Without data, its splits have only shapes."""
+    """Build the task of `config.model` on `config.dataset`. Without data, its splits have only shapes."""
     if with_data:
         train_set, eval_set = load_data(config)
         if train_set.whole_splits:
@@ -59,7 +59,7 @@ def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> T
 
 
 def load_data(config: ml_collections.ConfigDict) -> tuple[data.Dataset, data.Dataset]:
-    """The training set and the evaluation set. Raises `data.DataMissing`."""
+    """Load the config's training and evaluation splits. Raises `data.DataMissing`."""
     own = config.dataset
     if own.name not in data.DATASETS:
         return named.load(own)
@@ -70,7 +70,7 @@ def load_data(config: ml_collections.ConfigDict) -> tuple[data.Dataset, data.Dat
 
 
 def task_on(config: ml_collections.ConfigDict, train_set: data.Dataset, eval_set: data.Dataset) -> Task:
-    """The task of `config.model` on these data."""
+    """Build the task that trains `config.model` on the given splits."""
     shape = {"num_classes": train_set.num_classes, "image_shape": train_set.image_shape}
     name, options = config.model.name, dict(config.model.options)
 
@@ -95,12 +95,12 @@ def task_on(config: ml_collections.ConfigDict, train_set: data.Dataset, eval_set
 
 
 def bits_per_byte(means: Mapping[str, float]) -> dict[str, float]:
-    """The score of a model whose tokens are bytes."""
+    """Convert the mean loss of a byte-level model from nats to bits."""
     return {"bits_per_byte": means["loss"] / math.log(2)}
 
 
 def make_apply(graphdef: Any, dataset: data.Dataset) -> Callable:
-    """`(params, model_state, image, *, train, key=None) -> (logits, model_state)` on the data set's uint8 `image`.
+    """Return the model's forward function, which first normalizes the data set's uint8 images.
 
     Text is not normalised: its bytes are the model's tokens.
     """

@@ -78,7 +78,7 @@ MAX_CLASSES = 20  # listed on a card
 
 
 def text(name: str, classifier: Classifier, classes: Sequence[str], summary: str) -> str:
-    """README.md of a classifier that was trained from --model=`name`. `summary` says how, and how good it is."""
+    """Return the README.md of a classifier trained from --model=`name`, with the `summary` of its training."""
     preprocessing = classifier.preprocessing
     if isinstance(classifier.architecture, str):
         metadata = ""

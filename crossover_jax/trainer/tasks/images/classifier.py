@@ -20,7 +20,7 @@ SIZE = "image_size"  # the option that all classifiers have
 
 
 class Weights(NamedTuple):
-    """What a classifier has learned."""
+    """A trained classifier's class names, and a function that reads its weights."""
 
     classes: Sequence[str]  # of its head, in their order; none if they are not known
     read: Callable[[tuple[PyTree, PyTree]], tuple[PyTree, PyTree]]  # the leaves of `(params, state)` of these shapes
@@ -28,7 +28,7 @@ class Weights(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Classifier:
-    """`architecture` is one of `NAMES`, or that of a ResNet of the Hub. `options` go to its constructor."""
+    """An image classifier: an architecture of `NAMES` or of the Hub, its options, preprocessing and any weights."""
 
     architecture: str | resnet.Architecture
     options: Mapping[str, Any]
@@ -40,7 +40,7 @@ class Classifier:
         return self.architecture != "mlp" and self.options.get("norm") != "group"
 
     def build(self, num_classes: int, key: jax.Array) -> tuple[nnx.GraphDef, PyTree, PyTree]:
-        """`(graphdef, params, state)` with random parameters, for `apply`."""
+        """Initialize the model at random, and return `(graphdef, params, state)` for `apply`."""
         arguments: dict[str, Any] = {"num_classes": num_classes, "rngs": nnx.Rngs(key), **self.options}
         if isinstance(self.architecture, str):
             model = models.MODELS[self.architecture](image_shape=self.preprocessing.shape, **arguments)
@@ -50,18 +50,18 @@ class Classifier:
         return graphdef, nnx.to_pure_dict(params), nnx.to_pure_dict(state)
 
     def shapes(self, num_classes: int) -> tuple[nnx.GraphDef, PyTree, PyTree]:
-        """What `build` returns, without computing anything."""
+        """Return the graphdef and the shapes of the parameters and the state, without computing anything."""
         return jax.eval_shape(lambda: self.build(num_classes, jax.random.key(0)))
 
     def apply(
         self, graphdef: nnx.GraphDef, params: PyTree, state: PyTree, image: jax.Array, *, train: bool, key: Any = None
     ) -> tuple[jax.Array, PyTree]:
-        """The logits of uint8 images `[rows, height, width, channels]`, and the new state."""
+        """Compute the logits of uint8 images `[rows, height, width, channels]`, and the new state."""
         inputs = normalised(image, self.preprocessing.mean, self.preprocessing.std)
         return models.apply(graphdef, params, state, inputs, train=train, key=key)
 
     def with_options(self, name: str, options: Mapping[str, Any], allowed: Iterable[str]) -> "Classifier":
-        """With the `options` of a run whose --model is `name`. Raises `ValueError` for those that are not `allowed`."""
+        """Return a copy with a run's model options. Raises `ValueError` for those that are not `allowed`."""
         allowed = list(allowed)
         if refused := [option for option in options if option not in allowed]:
             raise ValueError(
@@ -84,7 +84,7 @@ class Classifier:
 
 
 def untrained(name: str, options: Mapping[str, Any], shape: Sequence[int | None] = (None, None, None)) -> Classifier:
-    """Our model `name`, for images of `shape` where they all have one, or else of the size that it was designed for."""
+    """Describe built-in model `name` without weights, for images of `shape` or else of its usual input size."""
     if name in (f"resnet{depth}" for depth in models.resnet.IMAGENET):
         preprocessing = OF_IMAGENET
     else:
@@ -98,6 +98,6 @@ def untrained(name: str, options: Mapping[str, Any], shape: Sequence[int | None]
 
 
 def options_of(name: str) -> list[str]:
-    """The options of our model `name`."""
+    """List the constructor options that a user may set for built-in model `name`."""
     taken = inspect.signature(models.MODELS[name]).parameters
     return [option for option in taken if option not in ("depth", "num_classes", "image_shape", "rngs")]

@@ -54,12 +54,12 @@ def write(trained: Trained, *, name: str, classifier: Classifier, classes: Seque
 
 
 def is_export(config: Mapping[str, Any]) -> bool:
-    """Whether this is the config.json of an export in our format, of any version and of any model."""
+    """Return whether a config.json belongs to one of our orbax exports, of any version and model."""
     return "preprocessing" in config or "model.name" in config
 
 
 def read(folder: pathlib.Path, config: Mapping[str, Any]) -> Classifier:
-    """The classifier in `folder`, which has this config.json. Raises `ValueError` for other models, and for damage."""
+    """Load the exported classifier that `config` describes. Raises `ValueError` for other models, and for damage."""
     description = config if "preprocessing" in config else _description_of_built_in(folder, config)
     try:
         name = description["architecture"]
@@ -87,7 +87,7 @@ def read(folder: pathlib.Path, config: Mapping[str, Any]) -> Classifier:
 
 
 def preprocessing_of(dataset: data.Dataset) -> Preprocessing:
-    """What evaluation does to the images of a data set that has a name."""
+    """Return the resizing and normalization with which a named data set is evaluated."""
     height, width, _ = dataset.image_shape
     shorter_side = height if height == width else None
     if dataset.pad is None:  # `augment.central_crop`
@@ -96,6 +96,7 @@ def preprocessing_of(dataset: data.Dataset) -> Preprocessing:
 
 
 def _description_of_built_in(folder: pathlib.Path, config: Mapping[str, Any]) -> dict[str, Any]:
+    """Derive a classifier's architecture, classes and preprocessing from a run's config on built-in data."""
     name = str(config.get("dataset.name"))
     if config.get("task") or name not in (*BUILT_IN_CLASSES, "imagenet2012"):
         raise ValueError(

@@ -1,4 +1,4 @@
-"""What `crossover-jax inspect` shows of images: their account, classes and sizes, and a sheet of examples."""
+"""Shows images for `crossover-jax inspect`: the data report, classes and sizes, and a contact sheet of examples."""
 
 import collections
 import os
@@ -51,6 +51,7 @@ def inspect_images(config: ml_collections.ConfigDict, sheet: pathlib.Path) -> in
 
 
 def _is_sheet(path: pathlib.Path) -> bool:
+    """Return whether a file is a contact sheet that `inspect` has written."""
     try:
         with Image.open(path, formats=["PNG"]) as image:
             return image.info.get("Software") == SOFTWARE
@@ -85,7 +86,7 @@ def _sizes(examples: Examples, preprocessing: Preprocessing) -> str:
 def _sheet(
     data: images.Labelled, classes: Sequence[str], preprocessing: Preprocessing, seed: int | None
 ) -> Image.Image:
-    """One row for each class. With a `seed`, the images for training are augmented."""
+    """Draw a contact sheet with one row of examples per class. With a `seed`, training images are augmented."""
     width = sum(COLUMNS.values()) * (TILE + GAP) + 5 * GAP
     sheet = Image.new("RGB", (width, CAPTION + len(classes) * (CAPTION + TILE) + GAP), "whitesmoke")
     pen = ImageDraw.Draw(sheet)
@@ -108,19 +109,19 @@ def _sheet(
 
 
 def _tile(pixels: np.ndarray) -> Image.Image:
-    """Enlarged without smoothing, which would hide how few pixels the model gets."""
+    """Scale an image to a tile of the sheet. Enlarging does not smooth, so it shows how few pixels the model gets."""
     image = Image.fromarray(pixels[..., 0] if pixels.shape[-1] == 1 else pixels)
     method = Image.Resampling.NEAREST if max(image.size) <= TILE else Image.Resampling.LANCZOS
     return ImageOps.contain(image, (TILE, TILE), method)
 
 
 def _font() -> ImageFont.FreeTypeFont:
-    """That of matplotlib, because Pillow's own has no accents."""
+    """Load matplotlib's font, because Pillow's own has no accents."""
     import matplotlib
 
     return ImageFont.truetype(os.path.join(matplotlib.get_data_path(), "fonts", "ttf", "DejaVuSans.ttf"), 14)
 
 
 def _spread(count: int, most: int) -> np.ndarray:
-    """Up to `most` of the numbers below `count`, evenly apart."""
+    """Pick up to `most` evenly spaced indices below `count`."""
     return np.linspace(0, count - 1, min(count, most)).round().astype(int)

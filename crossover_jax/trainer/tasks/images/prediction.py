@@ -1,4 +1,4 @@
-"""The classes of new images, by a trained classifier."""
+"""Predicts the classes of new images with a trained classifier."""
 
 import os
 import pathlib
@@ -43,7 +43,7 @@ class Predictor:
 
 
 def classify(model: str | os.PathLike, files: Sequence[str | os.PathLike]) -> list[dict[str, float]]:
-    """For each image file, the probability of each class. `model` is an export, or a ResNet of the Hub.
+    """Predict the probability of each class for each image file. `model` is an export, or a ResNet of the Hub.
 
     Images are prepared as in the trainer's evaluation. Raises `ValueError` for a model or a file that cannot be read.
     """

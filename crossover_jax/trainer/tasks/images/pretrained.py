@@ -1,4 +1,4 @@
-"""Classifiers that have been trained: ResNets of the Hub or of a folder in its format, and our own exports."""
+"""Finds trained classifiers: ResNets of the Hub or of a folder in its format, and our own exports."""
 
 import pathlib
 from collections.abc import Mapping
@@ -20,7 +20,7 @@ WITHOUT_WEIGHTS = ("dtype", "bn_groups", "norm", "dropout")  # the options that 
 
 
 def find(name: str, options: Mapping[str, Any]) -> Classifier:
-    """The classifier in the folder `name`, or of that name on the Hub. Weights are fetched when they are read.
+    """Open the trained classifier in the folder `name`, or on the Hub. Weights are fetched when they are read.
 
     Raises `ValueError`.
     """

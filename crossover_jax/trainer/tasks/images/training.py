@@ -23,7 +23,7 @@ from crossover_jax.trainer.tasks.images.classifier import HEAD, NAMES, Classifie
 
 
 def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, images.Labelled]:
-    """`config.model` without reading its weights, and the images of `config.dataset`. Raises `ValueError`."""
+    """Find the config's classifier, without reading its weights, and load its images. Raises `ValueError`."""
     name = config.model.name
     options = config.model.options.to_dict()
     unchanged = default.get_config().dataset
@@ -63,7 +63,7 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
 
 
 def make_task(config: ml_collections.ConfigDict) -> Task:
-    """The task of `config.model` on the images of `config.dataset`. Raises `ValueError` for bad input."""
+    """Build the task that trains `config.model` on the images of --data. Raises `ValueError` for bad input."""
     name = config.model.name
     classifier, found = classifier_and_data(config)
     classes = found.classes
@@ -95,7 +95,7 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
 
 
 def with_export(task: Task, config: ml_collections.ConfigDict) -> Task:
-    """The task of a data set of TFDS, with an export that names its classes and its preprocessing."""
+    """Give the task of a TFDS data set an export that records its classes and preprocessing."""
     dataset = task.train_data
     assert isinstance(dataset, Dataset)
     name = config.model.name
@@ -105,7 +105,7 @@ def with_export(task: Task, config: ml_collections.ConfigDict) -> Task:
 
 
 def shared_settings(task: Task) -> dict[str, str | None]:
-    """The keys with which other images get the same labels and brightness as this task's; none for other tasks."""
+    """Return the config values that give other images this task's classes and pixel range; none for other tasks."""
     if not isinstance(task.train_data, images.Images):
         return {}
     ends = task.train_data.preprocessing.pixel_range
@@ -116,7 +116,7 @@ def shared_settings(task: Task) -> dict[str, str | None]:
 
 
 def fixed_norm(config: ml_collections.ConfigDict) -> str | None:
-    """A normalization that computes the same function for every batch, unless the model or the user has decided."""
+    """Choose a `norm` option that needs no batch statistics, or None if the model or the user has decided."""
     name = config.model.name
     if "norm" in config.model.options or "bn_groups" in config.model.options:
         return None
