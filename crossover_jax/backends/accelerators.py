@@ -1,4 +1,4 @@
-"""How a machine shows that it has a GPU or a TPU, and what to do if JAX leaves that idle."""
+"""Lists the device files of GPUs and TPUs, and advises users whose accelerator JAX leaves idle."""
 
 import os
 
@@ -15,7 +15,7 @@ INSTALL = "pip install 'crossover_jax[cuda12]' (or [cuda13], [tpu]); if you have
 
 
 def advice_if_idle() -> str:
-    """For a process that computes on the CPU of a machine with an accelerator."""
+    """Return advice for a process that computes on the CPU although its machine has an accelerator."""
     if jax.default_backend() != "cpu":
         return "leave `devices` out to use it"
     if os.environ.get("JAX_PLATFORMS"):

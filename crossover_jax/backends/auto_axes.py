@@ -15,6 +15,7 @@ REFUSAL = "Going from `Manual` AxisType"
 
 
 def with_inner_auto_axes(step: Callable[..., Any], *args: Any) -> Any:
+    """Call `step`; if `auto_axes` refuses the manual worker axis, retry with the other axes as its default."""
     try:
         return step(*args)
     except NotImplementedError as error:
@@ -29,6 +30,7 @@ def with_inner_auto_axes(step: Callable[..., Any], *args: Any) -> Any:
 
 
 def _auto_axes(function: Any = None, /, *, axes: Any = None, **options: Any) -> Callable[..., Any]:
+    """Act as `jax.sharding.auto_axes`, but leave manual axes out of the default `axes`."""
     if function is None:
         return functools.partial(_auto_axes, axes=axes, **options)
 

@@ -25,7 +25,7 @@ NUM_GROUPS = 12  # in which many operands are concatenated
 
 
 def concatenate(vectors: Sequence[jax.Array]) -> jax.Array:
-    """`jnp.concatenate`.
+    """Concatenate vectors as `jnp.concatenate` does, in a form that XLA:CPU compiles quickly.
 
     >>> concatenate([jnp.zeros(1), jnp.ones(2)]).tolist()
     [0.0, 1.0, 1.0]
@@ -39,6 +39,7 @@ def _concatenate(*vectors: jax.Array) -> list[jax.Array]:
 
 
 def _concatenate_on_cpu(*vectors: jax.Array) -> list[jax.Array]:
+    """Concatenate vectors, with enough filler operands that XLA:CPU copies them instead of fusing."""
     if len(vectors) == 1:
         return [*vectors]
     fillers = [jnp.zeros_like(vectors[0], shape=1)] * (MAX_FUSED_OPERANDS + 1 - len(vectors))
@@ -46,6 +47,7 @@ def _concatenate_on_cpu(*vectors: jax.Array) -> list[jax.Array]:
 
 
 def _concatenate_in_groups(vectors: Sequence[jax.Array]) -> jax.Array:
+    """Concatenate many vectors as a tree of smaller concatenations."""
     if len(vectors) // NUM_GROUPS > MAX_FUSED_OPERANDS:
         bounds = [len(vectors) * group // NUM_GROUPS for group in range(NUM_GROUPS + 1)]
         vectors = [_concatenate_in_groups(vectors[start:end]) for start, end in itertools.pairwise(bounds)]
@@ -54,7 +56,7 @@ def _concatenate_in_groups(vectors: Sequence[jax.Array]) -> jax.Array:
 
 
 def unpack(vector: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[jax.Array]:
-    """Arrays of these shapes from consecutive parts of a vector, which may be longer.
+    """Cut arrays of these shapes from consecutive parts of a vector, which may be longer.
 
     >>> [leaf.tolist() for leaf in unpack(jnp.arange(4), [(), (2, 1)])]
     [0, [[1], [2]]]
@@ -63,7 +65,7 @@ def unpack(vector: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[jax.Arr
 
 
 def split(vector: jax.Array, sizes: Sequence[int]) -> list[jax.Array]:
-    """`lax.split` of a vector.
+    """Split a vector as `lax.split` does, in a form that XLA:CPU compiles quickly.
 
     >>> [part.tolist() for part in split(jnp.arange(3), [1, 2])]
     [[0], [1, 2]]
@@ -72,12 +74,14 @@ def split(vector: jax.Array, sizes: Sequence[int]) -> list[jax.Array]:
 
 
 def _unpack_by_platform(default: Form, vector: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[jax.Array]:
+    """Cut a vector into leaves: by `default`, or on CPUs by shared kernels if there are many leaves."""
     if len(shapes) <= MAX_FUSED_OPERANDS or vector.size >= LARGEST_INDEX:
         return default(vector)
     return by_platform(vector, default=default, cpu=partial(_unpack_on_cpu, shapes))
 
 
 def _unpack(shapes: Sequence[tuple[int, ...]], vector: jax.Array) -> list[jax.Array]:
+    """Cut a vector into arrays of these shapes by static slices."""
     leaves, start = [], 0
     for shape in shapes:
         end = start + math.prod(shape)
@@ -87,6 +91,7 @@ def _unpack(shapes: Sequence[tuple[int, ...]], vector: jax.Array) -> list[jax.Ar
 
 
 def _unpack_on_cpu(shapes: Sequence[tuple[int, ...]], vector: jax.Array) -> list[jax.Array]:
+    """Cut a vector into arrays by dynamic slices, so that those of one shape share a kernel."""
     start = _opaque_zero()
     limit = start + np.uint32(LARGEST_INDEX)
     leaves: list[jax.Array] = []
@@ -97,7 +102,7 @@ def _unpack_on_cpu(shapes: Sequence[tuple[int, ...]], vector: jax.Array) -> list
 
 
 def _opaque_zero() -> jax.Array:
-    """0, in a form that XLA:CPU cannot fold: it sees through a barrier, but not through a loop.
+    """Return a zero that XLA:CPU cannot constant-fold: it sees through a barrier, but not through a loop.
 
     Leaves of one shape share a kernel if their offsets are known only at run time. If XLA learns to fold this loop,
     only compile time suffers.
@@ -109,13 +114,17 @@ def _opaque_zero() -> jax.Array:
 def _next_leaf(
     vector: jax.Array, start: jax.Array, limit: jax.Array, shape: tuple[int, ...]
 ) -> tuple[jax.Array, jax.Array]:
+    """Return the array of this shape at offset `start` of the vector, and the offset after it."""
     size = math.prod(shape)
     # The remainder changes no offset, but XLA:CPU does not copy it into the kernels that read it, as it would a sum.
     return lax.dynamic_slice(vector, (start,), (size,)).reshape(shape), lax.rem(start + size, limit)
 
 
 def add_rows(x: jax.Array) -> jax.Array:
-    """`x.sum(0)`. XLA:CPU takes 8 times as long for that, or for a simulated `pmean`: it adds number by number."""
+    """Compute `x.sum(0)`, on CPUs by a loop over rows.
+
+    XLA:CPU takes 8 times as long for a plain sum, or for a simulated `pmean`: it adds number by number.
+    """
 
     def add_in_turn(x: jax.Array) -> jax.Array:
         return lax.fori_loop(1, len(x), lambda i, total: total + x[i], x[0])
@@ -124,7 +133,7 @@ def add_rows(x: jax.Array) -> jax.Array:
 
 
 def stored(function: Callable[..., Any], *args: Any) -> Any:
-    """`function(*args)` of pytrees of arrays, computed once and stored, where XLA would fuse it into each reader.
+    """Compute `function(*args)` once into memory, where XLA:CPU would fuse it into each reader.
 
     XLA:CPU removes barriers before it fuses. But it fuses nothing across a conditional, even if that is always taken.
 
@@ -145,7 +154,7 @@ def stored(function: Callable[..., Any], *args: Any) -> Any:
 
 
 def largest_magnitudes(rows: jax.Array) -> jax.Array:
-    """`abs(rows).max(1)` of finite values.
+    """Compute `abs(rows).max(1)` of finite values, without a temporary array on CPUs.
 
     >>> largest_magnitudes(jnp.array([[1.0, -2.0], [0.5, 0.0]])).tolist()
     [2.0, 0.5]

@@ -20,21 +20,25 @@ _IS_IN_CONDITIONAL = contextvars.ContextVar("is_in_conditional", default=False)
 
 
 def are_in_use() -> bool:
-    """Whether processes on CPUs send the messages, over Gloo."""
+    """Whether the run has several CPU processes, which communicate over Gloo."""
     return jax.process_count() > 1 and jax.default_backend() == "cpu"
 
 
 def tracing_conditional() -> contextlib.AbstractContextManager[None]:
+    """Return a context that marks the code traced in it as a branch of a conditional."""
     return holding(_IS_IN_CONDITIONAL, True)
 
 
 def may_swap_by_sum() -> bool:
-    """Not in a conditional, where that all-reduce could meet another one of the step, such as the mean of its loss."""
+    """Whether CPU hosts may implement a swap of messages as an all-reduce here.
+
+    They may not in a conditional, where it could meet another all-reduce of the step, such as the mean of its loss.
+    """
     return are_in_use() and not _IS_IN_CONDITIONAL.get() and not are_devices_shared()
 
 
 class InTurn:
-    """`in_turn(function, tree, *args)` calls the function; on CPU hosts it then runs when all earlier ones have ended.
+    """Makes exchanges run one after the other on CPU hosts: call each as `in_turn(function, tree, *args)`.
 
     An optimization barrier is gone before the program runs. So the tree is made to depend on the earlier results, by a
     condition that always holds. Without conditionals, and on other devices, nothing is added to the program.
@@ -45,6 +49,7 @@ class InTurn:
         self._has_ended: jax.Array | None = None
 
     def __call__(self, function: Callable[..., PyTree], tree: PyTree, *args: Any) -> PyTree:
+        """Call `function(tree, *args)`, with a data dependency on the results of all earlier calls."""
         if not self._is_needed:
             return function(tree, *args)
         result = function(jax.tree.map(self._delayed, tree), *args)
@@ -54,10 +59,12 @@ class InTurn:
         return result
 
     def _delayed(self, leaf: Any) -> Any:
+        """Return `leaf` with a data dependency on the results of all earlier calls."""
         if self._has_ended is None or not _is_sent(leaf):
             return leaf
         return jnp.where(self._has_ended, leaf, jnp.zeros_like(leaf))
 
 
 def _is_sent(leaf: Any) -> bool:
+    """Whether an exchange sends this leaf, as it does floating-point arrays."""
     return isinstance(leaf, jax.Array) and travels(leaf)

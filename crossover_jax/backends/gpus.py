@@ -51,6 +51,8 @@ DELAY_KERNELS = 32  # an even number
 
 
 class _Overlap(NamedTuple):
+    """The token that delays the wait for messages until the gradient is complete."""
+
     token: jax.Array
     trace: Any  # that the token belongs to
 
@@ -59,7 +61,7 @@ _OVERLAP: contextvars.ContextVar[_Overlap | None] = contextvars.ContextVar("over
 
 
 def compiler_options(mesh: Mesh) -> dict[str, Any]:
-    """What a step on `mesh` must be compiled with to overlap. Options that XLA_FLAGS names are left to the user."""
+    """Return the XLA options that a step on `mesh` needs to overlap, except those that XLA_FLAGS sets."""
     if mesh.devices.flat[0].platform != "gpu":
         return {}
     options = {name: value for name, value in OPTIONS.items() if name not in os.environ.get("XLA_FLAGS", "")}
@@ -68,7 +70,10 @@ def compiler_options(mesh: Mesh) -> dict[str, Any]:
 
 @functools.cache
 def _is_known(option: str, value: Any) -> bool:
-    """XLA renames its experimental options, and refuses to compile with an unknown one. All backends share them."""
+    """Whether XLA accepts this compiler option. Warns if it does not.
+
+    XLA renames its experimental options, and refuses to compile with an unknown one. All backends share them.
+    """
     try:
         jax.jit(lambda: None).lower().compile({option: value})
     except jax.errors.JaxRuntimeError as error:
@@ -84,7 +89,7 @@ def _is_known(option: str, value: Any) -> bool:
 
 
 class JitWithOverlap:
-    """`jit()`, or `jit(compiler_options=options)` if the function turns out to overlap an exchange.
+    """A jitted function that gets the compiler options for overlap only if its trace overlaps an exchange.
 
     Other programs keep XLA's defaults, because collectives that start early hold their buffers for longer.
     """
@@ -120,12 +125,16 @@ class JitWithOverlap:
         return (self._chosen or self._plain)._cache_size()
 
     def _choose(self, *args: Any, **kwargs: Any) -> Any:
+        """Trace the function, and return its jitted form with or without the options for overlap."""
         step = self._plain.trace(*args, **kwargs).jaxpr
         return self._with_options if _sends_early(step) or _sums_on_own_stream(step) else self._plain
 
 
 def needs_single_collective() -> bool:
-    """Whether workers have several GPUs, whose own collectives wait until every earlier message has started."""
+    """Whether an overlapped exchange must be one collective, because each worker has several GPUs.
+
+    The collectives among those GPUs wait until every earlier message has started.
+    """
     mesh = jax.sharding.get_abstract_mesh()
     return _are_in_use() and any(size > 1 for name, size in mesh.shape.items() if name not in mesh.manual_axes)
 
@@ -143,7 +152,7 @@ def warn_of_queued_messages(step: Program) -> None:
 
 
 def with_late_batch(step: Program, arguments: list[jax.Array], num_own: int) -> list[jax.Array]:
-    """The arguments of a traced step. If it overlaps, the scheduler is made to expect its batch late.
+    """Add a pretended delay to the batch of an overlapping step, so that XLA schedules its messages first.
 
     Of two collectives, the scheduler starts that one first whose operand it expects first, and it takes loops to be
     quick. So the all-reduce after a scanned gradient would come before a message that must be packed.
@@ -165,8 +174,9 @@ def with_late_batch(step: Program, arguments: list[jax.Array], num_own: int) -> 
 
 
 def fenced(tree: PyTree) -> PyTree:
-    """The tree behind a barrier, on GPUs. XLA fuses the readers of an array, and the packing would wait for the others.
+    """Put the arrays of a tree behind an optimization barrier, on GPUs.
 
+    XLA fuses the readers of an array, so without it the packing would wait for the other readers.
     Both the exchange and the optimizer need one: a change of layout may come to stand in front of either.
     """
     if not _are_in_use():
@@ -192,7 +202,7 @@ def pin_layouts(grads: PyTree) -> PyTree:
 
 
 def beside_gradient(exchange: Callable[..., PyTree], *trees: PyTree, updates: PyTree) -> PyTree:
-    """`exchange(*trees)`, whose messages leave at once and are waited for only when `updates` have been computed."""
+    """Run `exchange(*trees)` so that its messages leave at once, and are awaited only after `updates`."""
     if not _are_in_use():
         return exchange(*trees)
     # `apply_if_finite` makes the same check, so it is computed once.
@@ -202,7 +212,7 @@ def beside_gradient(exchange: Callable[..., PyTree], *trees: PyTree, updates: Py
 
 
 def gradient_token() -> jax.Array | None:
-    """Inside `beside_gradient`, a value that is always true but depends on the gradient; else None."""
+    """Return a value that is always true but depends on the gradient; None outside an overlapped exchange."""
     overlap = _OVERLAP.get()
     if overlap is None or overlap.trace != current_trace():  # the cache of an inner `jit` would keep it
         return None
@@ -210,7 +220,7 @@ def gradient_token() -> jax.Array | None:
 
 
 def send_early(send: Callable[[jax.Array], jax.Array], message: jax.Array, token: jax.Array | None) -> jax.Array:
-    """`send(message)`. With a `gradient_token` it starts as early as it can, and ends after the gradient."""
+    """Call `send(message)`; with a `gradient_token`, on its own stream and overlapped with the gradient."""
     if token is None:
         return send(message)
     with set_xla_metadata(**{STREAM_ATTRIBUTE: STREAM}):
@@ -226,11 +236,12 @@ def psum_on_own_stream(x: jax.Array, axis: str) -> jax.Array:
 
 
 def after(token: jax.Array | None, x: jax.Array) -> jax.Array:
-    """`x`, whose readers wait for the token, if there is one."""
+    """Return `x` with a data dependency on `token`, if there is one."""
     return x if token is None else lax.select(token, x, jnp.zeros_like(x))
 
 
 def _sends_early(program: Program) -> bool:
+    """Whether the program has a collective that overlaps with the whole gradient computation."""
     return any(map(_is_sent_early, equations(program)))
 
 
@@ -240,8 +251,10 @@ def _sums_on_own_stream(program: Program) -> bool:
 
 
 def _is_sent_early(equation: Equation) -> bool:
+    """Whether the equation is annotated to run on the stream of overlapped messages."""
     return STREAM_ATTRIBUTE in (equation.ctx.xla_metadata or {})
 
 
 def _are_in_use() -> bool:
+    """Whether the step being traced is for GPUs, none of which holds several workers."""
     return mesh_platform() == "gpu" and not are_devices_shared()

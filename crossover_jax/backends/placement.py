@@ -1,4 +1,4 @@
-"""Computes on the values of all workers, and keeps where they lie."""
+"""Keeps the sharding of all workers' arrays while code outside a step computes on them."""
 
 import contextlib
 import functools
@@ -17,16 +17,19 @@ from crossover_jax._jaxpr.tracing import is_tracing
 
 
 def without_set_mesh() -> contextlib.AbstractContextManager[Any]:
-    """Suspends the caller's `jax.set_mesh`, under which JAX refuses the arrays of `on_automatic_axes`."""
+    """Return a context that suspends the caller's `jax.set_mesh`.
+
+    Under it, JAX refuses arrays that were moved to a mesh of automatic axes.
+    """
     if jax.sharding.get_abstract_mesh().empty or is_tracing():
         return contextlib.nullcontext()
     return jax.set_mesh(None)
 
 
 def on_callers_axes(tree: PyTree, sources: PyTree) -> PyTree:
-    """Under a mesh with Explicit axes, the values of all workers lie as their `sources` do; else as they are.
+    """Reshard `tree` like `sources` if the caller's mesh has Explicit axes; otherwise return it unchanged.
 
-    If the mesh does not divide their number of workers, every device has all of these.
+    If the mesh does not divide the number of workers, that axis is replicated.
     """
     if not jax.sharding.get_abstract_mesh().explicit_axes:
         return tree
@@ -41,7 +44,7 @@ def on_callers_axes(tree: PyTree, sources: PyTree) -> PyTree:
 
 
 def broadcast_like(value: Any, like: Any) -> jax.Array:
-    """A new array with the shape, dtype and sharding of `like`, whose values are not read."""
+    """Broadcast `value` to the shape, dtype and sharding of `like`, whose values are not read."""
     if is_tracing():
         at = jax.typeof(like).sharding
         spread = jnp.broadcast_to(jnp.asarray(value).astype(like.dtype), like.shape)
@@ -58,11 +61,15 @@ def _broadcast(value: jax.Array, shape: tuple[int, ...], dtype: Any) -> jax.Arra
 
 
 def placed_like(leaf: Any, function: Callable[..., jax.Array], static: tuple[int, ...] = ()) -> Callable[..., Any]:
-    """A state that lay otherwise than before would compile the step again."""
+    """Jit `function` so that its result has the sharding of `leaf`.
+
+    A state whose sharding has changed would compile the step again.
+    """
     is_placed = isinstance(leaf, jax.Array) and not is_tracing() and leaf.committed
     return _jitted(function, static, leaf.sharding if is_placed else None)
 
 
 @functools.lru_cache(maxsize=256)
 def _jitted(function: Callable[..., jax.Array], static: tuple[int, ...], sharding: Any) -> Callable[..., Any]:
+    """Jit `function` with this output sharding, and cache the result."""
     return jax.jit(function, static_argnums=static, out_shardings=sharding)

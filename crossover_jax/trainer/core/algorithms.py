@@ -1,4 +1,4 @@
-"""The trainer's algorithms by name, one definition for each. Each is made from its own group of config keys."""
+"""Builds the trainer's algorithms by name, each from its own group of config keys."""
 
 import math
 from collections.abc import Mapping
@@ -40,7 +40,7 @@ def make_algorithm(
     specs: PyTree = None,
     task: Task | None = None,
 ) -> cj.Algorithm:
-    """The algorithm that `config.algorithm` names, for one worker's `params`; `specs` says how these are sharded.
+    """Build the algorithm that `config.algorithm` names, for one worker's `params` sharded by `specs`.
 
     `task` tells whether training begins from given weights. Raises `ValueError` if the keys of the algorithm's group do
     not fit together.
@@ -67,7 +67,7 @@ def make_overlapped_allreduce(
 
 
 def algorithm_definition(config: ml_collections.ConfigDict) -> AlgorithmDefinition:
-    """The record of the chosen algorithm, ours or the user's."""
+    """Return the definition of the config's algorithm, whether it is built in or the user's."""
     name = config["algorithm"]
     if user_code.is_user_code(name):
         return user_algorithm(name)
@@ -76,7 +76,7 @@ def algorithm_definition(config: ml_collections.ConfigDict) -> AlgorithmDefiniti
 
 
 def streams_between_workers(config: ml_collections.ConfigDict) -> bool:
-    """Whether several workers take streamed outer steps, so that the weights which they share stand for their mean."""
+    """Whether several workers run streamed DiLoCo, whose shared outer parameters stand for their mean."""
     return config.num_workers > 1 and algorithm_definition(config).streams(own_keys(config))
 
 
@@ -100,13 +100,13 @@ def check_user_algorithm(config: ml_collections.ConfigDict) -> None:
 
 
 def narrow_wire(config: ml_collections.ConfigDict) -> str | None:
-    """The wire of the chosen algorithm if it rounds float32; else None."""
+    """Return the dtype to which the config's algorithm quantizes messages, or None if they stay float32."""
     wire = own_keys(config).get("wire")
     return None if wire == "float32" else wire
 
 
 def sends_differences(config: ml_collections.ConfigDict, task: Task | None) -> bool:
-    """Whether workers send differences to their first parameters. By default they do to fine-tune on a narrow wire.
+    """Whether workers send deltas from their initial weights, as quantized fine-tuning does by default.
 
     Adapters on frozen weights count too: they begin equal on all workers, and their random half moves little.
     """
@@ -120,7 +120,7 @@ def sends_differences(config: ml_collections.ConfigDict, task: Task | None) -> b
 
 
 def reference_dtype(task: Task | None) -> Any:
-    """The floating-point dtype that all given parameters came in; None if there is no such one."""
+    """Return the floating-point dtype that all pretrained parameters share, or None if there is none."""
     if task is None or task.pretrained is None:
         return None
     dtypes = {jnp.dtype(leaf.dtype) for leaf in jax.tree.leaves(task.pretrained.params)}
@@ -131,13 +131,14 @@ def reference_dtype(task: Task | None) -> Any:
 
 
 def own_keys(config: ml_collections.ConfigDict) -> Mapping[str, Any]:
-    """The config group of the chosen algorithm; empty if it has none."""
+    """Return the config group of the chosen algorithm, which is empty if it has none."""
     if user_code.is_user_code(config.algorithm):
         return {}
     return config.get(config.algorithm) or {}
 
 
 def _require_enough_parameters(params: PyTree, key: str, num_segments: int) -> None:
+    """Raise `ValueError` if a config key asks for more segments than the model has parameters."""
     if 0 < (num_parameters := count_parameters(params)) < num_segments:
         raise ValueError(
             f"`config.{key}` must make at most as many segments as the model has parameters, {num_parameters}, got "
@@ -183,7 +184,7 @@ def _crossover(
     reference_dtype: Any = None,
     **messages: Any,
 ) -> cj.Algorithm:
-    """The recommended form: `latin`, `shuffle`, `by_size`. The number of workers decides whatever is None."""
+    """Build Crossover-SGD from the keys of `config.crossover`. The number of workers decides those that are None."""
     if momentum_rounds and (during or renew_every):
         raise ValueError(
             f"`config.crossover.momentum_rounds` must be None beside `{'during' if during else 'renew_every'}`, got "
@@ -238,6 +239,7 @@ def _crossover_overlap(
     all_pairs: bool = False,
     **keys: Any,
 ) -> cj.Algorithm:
+    """Build the preset of Crossover-SGD whose exchange overlaps with the gradient computation."""
     del params
     all_pairs = all_pairs and num_workers <= MAX_ALL_PAIRS_WORKERS
     return cj.crossover_sgd(optimizer, num_workers, overlap=True, all_pairs=all_pairs, specs=specs, **keys)
@@ -246,7 +248,7 @@ def _crossover_overlap(
 def _crossover_phases(
     optimizer: optax.GradientTransformation, num_workers: int, params: PyTree, specs: PyTree, *, during: bool
 ) -> cj.Algorithm:
-    """`crossover_sgd_phases`; with `during`, its exchange runs while the gradient is computed."""
+    """Build `crossover_sgd_phases`; with `during`, its exchange overlaps with the gradient computation."""
     _require_enough_parameters(params, "num_workers", topology.exponential(num_workers).num_rounds)
     mix = cj.multi_gossip(num_workers, rounds=1, wire=None, specs=specs)
     return (cj.mix_during if during else cj.mix_after)(optimizer, mix)
@@ -262,6 +264,7 @@ def _multi_gossip(
     reference_dtype: Any = None,
     **messages: Any,
 ) -> cj.Algorithm:
+    """Build the algorithm that runs several rounds of gossip after each optimizer step."""
     _require_enough_parameters(params, "num_workers", topology.exponential(num_workers).num_rounds)
     mix = cj.multi_gossip(num_workers, specs=specs, **messages)
     if relative:
@@ -278,6 +281,7 @@ def _crossover_paper(
     segments: int | None,
     **own: Any,
 ) -> cj.Algorithm:
+    """Build Crossover-SGD as published, by default with one segment for each block of the model."""
     if segments is None:
         cut = cj.by_module(params, models.fine)
     else:
@@ -304,6 +308,7 @@ def _outer(
     seed: int,
     **of_reference: Any,
 ) -> cj.Algorithm:
+    """Build local steps with an outer momentum optimizer, whose exchange is an all-reduce or gossip."""
     outer_optimizer = optax.sgd(learning_rate, momentum=momentum or None, nesterov=nesterov)
     if mix == "average":
         if changed := [name for name, on in (("stream", stream), ("wire", wire), ("rounds", rounds > 1)) if on]:
@@ -343,6 +348,7 @@ def _diloco(
     roles: Roles | None = None,
     **keys: Any,
 ) -> cj.Algorithm:
+    """Build DiLoCo with its Nesterov outer optimizer from the keys of `config.diloco`."""
     del num_workers, params
     keys.pop("offload", None)  # only islands read it
     outer_optimizer = optax.sgd(learning_rate, momentum=momentum or None, nesterov=True)
@@ -375,7 +381,7 @@ def _noloco(
     seed: int,
     **own: Any,
 ) -> cj.Algorithm:
-    """Exchanges the whole model with one peer. The rounds of random pairs take turns."""
+    """Build NoLoCo, in which random pairs of workers exchange the whole model."""
     del params
     pool = others.pairs(num_workers, pool_size, seed)
     of_both = None if specs is None else (specs, specs)  # φ and φ − θ travel together
@@ -393,21 +399,24 @@ def _des_loc(
     seed: int,
     **own: Any,
 ) -> cj.Algorithm:
-    """DES-LOC with gossip, where the paper averages over all workers."""
+    """Build DES-LOC with gossip, where the paper averages over all workers."""
     del params
     mix = cj.repeat(rounds, cj.crossover(num_workers, wire=wire, seed=seed, specs=specs))
     return others.des_loc(optimizer, mix, **own)
 
 
 def _always(_keys: Keys) -> bool:
+    """Return True, whatever the algorithm's keys are."""
     return True
 
 
 def _crossover_cycle(keys: Keys) -> tuple[int, int]:
+    """Return the steps between two exchanges of `crossover`, and the period of the bytes that it sends."""
     return keys["local_steps"], math.lcm(keys["local_steps"], keys["renew_every"] or 1)
 
 
 def _outer_cycle(keys: Keys) -> tuple[int, int]:
+    """Return the steps between two outer exchanges, and the period of the bytes that they send."""
     every = 1 if keys["stream"] else keys["every"]
     return every, every
 

@@ -1,4 +1,4 @@
-"""All that the trainer knows of an algorithm or an optimizer, each as one record, also for a function of the user's."""
+"""Defines the records that describe an algorithm or an optimizer, and makes them for users' functions."""
 
 import dataclasses
 import inspect
@@ -67,7 +67,9 @@ class OptimizerDefinition:
 
 
 def user_algorithm(name: str) -> AlgorithmDefinition:
-    """The record of the function that `name` stands for. Nothing is loaded until it is built, and it may send anything.
+    """Return the definition of a user's algorithm, FILE:FUNCTION.
+
+    Nothing is loaded until it is built, and it may send anything.
 
     The function takes the optimizer first. By name, it is given those of `num_workers`, `params` and `specs` that it
     asks for, and `config.algorithm_options`.
@@ -96,7 +98,7 @@ def user_algorithm(name: str) -> AlgorithmDefinition:
 
 
 def load_function(name: str, options: Keys) -> Callable[..., Any]:
-    """The user's function. Raises `ValueError` unless it can be called with what the trainer offers and `options`."""
+    """Load the function that builds a user's algorithm; raise `ValueError` if its signature does not fit."""
     function = user_code.load(name, "algorithm")
     if not callable(function):
         raise ValueError(
@@ -115,6 +117,7 @@ def load_function(name: str, options: Keys) -> Callable[..., Any]:
 
 
 def _asked_for(function: Callable[..., Any]) -> list[str]:
+    """Return those of `num_workers`, `params` and `specs` that a user's function accepts."""
     parameters = inspect.signature(function).parameters
     names = [name for name in ("num_workers", "params") if name in parameters]
     # The library's presets take `specs` among the keywords that they pass on.
@@ -124,7 +127,7 @@ def _asked_for(function: Callable[..., Any]) -> list[str]:
 
 
 def optax_optimizers() -> dict[str, Callable[..., optax.GradientTransformation]]:
-    """The optimizers of `optax` and `optax.contrib`: their functions that take the learning rate first.
+    """Find the optimizers of `optax` and `optax.contrib`: their functions that take the learning rate first.
 
     >>> "lion" in optax_optimizers(), "scale_by_learning_rate" in optax_optimizers()
     (True, False)
@@ -139,7 +142,7 @@ def optax_optimizers() -> dict[str, Callable[..., optax.GradientTransformation]]
 
 
 def foreign_optimizer(name: str) -> OptimizerDefinition:
-    """The record of an optimizer of optax, or of the user's function. Nothing is loaded until it is built."""
+    """Return the definition of an optimizer of optax or of the user's. Nothing is loaded until it is built."""
 
     def build(learning_rate: Any, num_workers: int, /, **options: Any) -> optax.GradientTransformation:
         function, offered = load_optimizer(name, options)
@@ -159,7 +162,10 @@ def foreign_optimizer(name: str) -> OptimizerDefinition:
 
 
 def load_optimizer(name: str, options: Keys) -> tuple[Callable[..., Any], list[str]]:
-    """The function, and what it asks for besides `options`. Raises `ValueError` unless it can be called with these."""
+    """Load an optimizer's constructor, and return it with the names of the trainer's arguments that it takes.
+
+    Raises `ValueError` unless it can be called with these and `options`.
+    """
     function = user_code.load(name, "optimizer") if user_code.is_user_code(name) else optax_optimizers()[name]
     if not callable(function):
         raise ValueError(

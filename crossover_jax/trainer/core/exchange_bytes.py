@@ -1,4 +1,4 @@
-"""The bytes that an algorithm sends per step, read from its trace."""
+"""Counts the bytes that an algorithm sends per step, from its jaxpr."""
 
 import functools
 import math
@@ -23,7 +23,7 @@ NUM_STEPS = 100_800  # over which an unknown schedule is averaged: a multiple of
 
 
 def wire_bytes_per_step(algorithm: cj.Algorithm, params: PyTree, config: ml_collections.ConfigDict) -> float:
-    """Bytes that a worker sends per step, from the traced program, averaged over workers and the first rounds.
+    """Count the bytes that a worker sends per step, averaged over workers and the first rounds.
 
     Averages over at least eight rounds, and until a reference is renewed and every exchange period has ended.
     """
@@ -36,7 +36,10 @@ def wire_bytes_per_step(algorithm: cj.Algorithm, params: PyTree, config: ml_coll
 
 
 def traced_update(algorithm: cj.Algorithm, params: PyTree, num_workers: int) -> Program:
-    """One worker's update on a mesh, with the step as its first argument. Byte counts and digests share this trace."""
+    """Trace one worker's update on a mesh, with the step number as its first argument.
+
+    Byte counts and digests share this trace.
+    """
     leaves, structure = jax.tree.flatten(params)
     shapes = tuple(jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves)
     return _traced_update(algorithm.init, algorithm.update, structure, shapes, num_workers)
@@ -46,6 +49,8 @@ def traced_update(algorithm: cj.Algorithm, params: PyTree, num_workers: int) -> 
 def _traced_update(
     init: Callable, update: Callable, structure: Any, shapes: tuple[jax.ShapeDtypeStruct, ...], num_workers: int
 ) -> Program:
+    """Trace an algorithm's update for parameters of these shapes, and cache the latest jaxpr."""
+
     def step_first(step: jax.Array, params: PyTree, state: PyTree) -> PyTree:
         return update(params, state, params, step)
 
@@ -55,7 +60,7 @@ def _traced_update(
 
 
 def bytes_by_step(algorithm: cj.Algorithm, params: PyTree, num_workers: int, num_steps: int) -> np.ndarray:
-    """The bytes that a worker sends in each of the first steps of any algorithm, from one trace.
+    """Count the bytes that a worker sends in each of the first steps of any algorithm, from one trace.
 
     A conditional that the step decides counts by the branch that it takes, any other by its most expensive one.
 
@@ -76,7 +81,10 @@ def bytes_by_step(algorithm: cj.Algorithm, params: PyTree, num_workers: int, num
 def _cost_and_outputs(
     program: Program, arguments: Sequence[Any], cost: Callable[[Equation], float]
 ) -> tuple[jax.Array | float, list[Any]]:
-    """Evaluates the part of `program` that needs only the known arguments. None stands for a value that is unknown."""
+    """Partially evaluate a jaxpr on its known arguments, and return its cost and its outputs.
+
+    None stands for a value that is unknown.
+    """
     costs: list[Any] = [0.0]  # one is an array only if it depends on the step
 
     def call(body: Program, inputs: Sequence[Any]) -> list[Any]:

@@ -52,19 +52,19 @@ class Program(NamedTuple):
 
     @property
     def apply(self) -> Callable:
-        """The forward pass of a built-in task (`builtin.make_apply`)."""
+        """The forward pass of a built-in task's model."""
         assert isinstance(self.task.loss, builtin.Classification)
         return self.task.loss.apply
 
     def predict(self, params: PyTree, model_state: PyTree, image: jax.Array) -> jax.Array:
-        """The logits of a built-in task, as computed in evaluation."""
+        """Compute the logits of a built-in task, as evaluation does."""
         return self.apply(params, model_state, image, train=False)[0]
 
 
 def make_program(
     config: ml_collections.ConfigDict, dataset: data.Dataset, workers: Workers, num_steps: int, **overrides: Any
 ) -> Program:
-    """`program_of` the config's built-in model on `dataset`, which need not hold its examples."""
+    """Build the training program for the config's built-in model on `dataset`, which need not hold its examples."""
     return program_of(config, builtin.task_on(config, dataset, dataset), workers, num_steps, **overrides)
 
 
@@ -78,7 +78,9 @@ def program_of(
     learning_rate: jax.Array | None = None,
     optimizer: optax.GradientTransformation | None = None,
 ) -> Program:
-    """Builds the program without computing anything. Raises `ValueError` for settings that do not fit together.
+    """Build a task's algorithm, training step and shardings from a config, without computing anything.
+
+    Raises `ValueError` for settings that do not fit together.
 
     `task` is as `tasks.make_task` returns it. `seed` and `learning_rate` override the config's. They may be traced, so
     that one compiled program serves many runs. `optimizer` replaces the config's, with its schedule.
@@ -121,7 +123,7 @@ def program_of(
 
 @processes.busy_with("initializing the weights")
 def first_state(program: Program, workers: Workers) -> TrainState:
-    """All workers' state before the first step, with the task's pretrained variables."""
+    """Create all workers' state before the first step, with the task's pretrained variables."""
     given = program.task.pretrained
     if given is None:
         given = drawn_on_host(lambda: Variables(*program.init()[:2]), Variables(*program.shapes[:2]))
@@ -134,7 +136,7 @@ def first_state(program: Program, workers: Workers) -> TrainState:
 def pretrained_shapes(
     program: Program, workers: Workers, given: Variables | None = None
 ) -> dict[str, jax.ShapeDtypeStruct]:
-    """How the `given` or else the pretrained leaves lie on the devices while the first state is made, by name."""
+    """Return the shape and sharding in which each `given` or else pretrained leaf is loaded, by its name."""
     specs = {} if program.specs is None else variables.by_name(Variables(program.specs.params))
     mesh, shapes = mesh_of(workers), {}
     for name, leaf in variables.by_name(given or program.task.pretrained).items():
@@ -144,7 +146,7 @@ def pretrained_shapes(
 
 
 def state_loader(program: Program, workers: Workers, like: TrainState) -> jax.stages.Wrapped:
-    """The program that makes all workers' first state, placed as `like`, from the pretrained leaves."""
+    """Return the jitted function that makes all workers' first state, sharded as `like`, from pretrained leaves."""
 
     def copies(given: Mapping[str, jax.Array]) -> TrainState:  # as arguments: constants would be part of the program
         return cj.copies(partial(program.init, given), workers, specs=program.specs)
@@ -153,7 +155,7 @@ def state_loader(program: Program, workers: Workers, like: TrainState) -> jax.st
 
 
 def variable_specs(config: ml_collections.ConfigDict, task: Task, mesh: Mesh, shapes: Variables) -> Variables:
-    """A spec for each leaf inside a worker: the task's own, or large leaves over the axis "fsdp"."""
+    """Return each variable's PartitionSpec inside a worker: the task's own, or large leaves over "fsdp"."""
     given = task.specs_for(fsdp=mesh.shape.get("fsdp", 1), tensor=mesh.shape.get("tensor", 1))
     if given is None and config.inner.tensor > 1:
         raise ValueError(
@@ -181,7 +183,7 @@ def variable_specs(config: ml_collections.ConfigDict, task: Task, mesh: Mesh, sh
 
 
 def steps_of(config: ml_collections.ConfigDict, dataset: Sized) -> int:
-    """The number of steps of a run: `config.steps`, or `config.epochs` rounded to whole periods.
+    """Return the number of steps of a run: `config.steps`, or `config.epochs` rounded to whole periods.
 
     Raises `ValueError` if `config.steps` is not a multiple of the period.
     """
@@ -195,7 +197,7 @@ def steps_of(config: ml_collections.ConfigDict, dataset: Sized) -> int:
 
 
 def whole_steps(steps: float, round_up: bool) -> int:
-    """At least one step.
+    """Round a number of steps to an integer of at least one.
 
     >>> whole_steps(2.4, False), whole_steps(2.4, True), whole_steps(1.1 * 50, True)
     (2, 3, 55)
@@ -211,7 +213,7 @@ def train_batches(
     rollbacks: int = 0,
     partition: Partition | None = None,
 ) -> grain.DatasetIterator:
-    """This process's part of each batch, as numpy arrays `[local workers, local examples of each, ...]`.
+    """Iterate over this process's part of each batch, as numpy arrays `[local workers, local examples, ...]`.
 
     After each rollback from a loss that was not finite, the examples come in another order.
     """
@@ -229,12 +231,12 @@ def train_batches(
 
 
 def order_seed(seed: int, rollbacks: int) -> int:
-    """The seed of the examples' order."""
+    """Return the seed that shuffles the examples, which changes with each rollback."""
     return int(np.random.SeedSequence((seed, rollbacks)).generate_state(1)[0]) if rollbacks else seed
 
 
 def place_workers(config: ml_collections.ConfigDict, devices: Sequence[jax.Device]) -> Workers:
-    """A mesh of workers, several workers on each device, or their number if one device simulates them all.
+    """Assign workers to devices: return a mesh, shared devices, or their number if one device simulates all.
 
     A worker has `config.inner.fsdp` × `config.inner.tensor` devices, times a remaining factor for data parallelism.
     Axes of size one are left out. Raises `ValueError` if neither of the numbers of workers and devices divides
@@ -276,7 +278,7 @@ def place_workers(config: ml_collections.ConfigDict, devices: Sequence[jax.Devic
 
 
 def placements(workers: Workers, period: int = 1) -> tuple[Callable, Callable, Callable]:
-    """The part of `[workers, per worker]` that this process reads, and functions that place batches and the step."""
+    """Return functions that select this process's part of a batch, and put batches and step numbers on devices."""
 
     def together(batches: Sequence[PyTree]) -> PyTree:
         if period == 1:
@@ -299,12 +301,12 @@ def placements(workers: Workers, period: int = 1) -> tuple[Callable, Callable, C
 
 
 def batch_spec(mesh: Mesh, period: int) -> P:
-    """Sharding of one worker's batches `[period, per worker, ...]`, or of a single batch if the period is one step."""
+    """Return the sharding of a worker's batches `[period, examples, ...]`, or of one batch for a period of 1."""
     return P(batch_axes(mesh)) if period == 1 else P(None, batch_axes(mesh))
 
 
 def abstract_batch(config: ml_collections.ConfigDict, dataset: data.Split, workers: Workers) -> PyTree:
-    """Shapes and sharding of what `Program.place_batch` gives, to compile for without reading an example."""
+    """Return the shapes and shardings of a placed batch, to compile for without reading an example."""
     batch = data.batch_shapes(dataset, config.batch_size // config.num_workers)
     if config.period > 1:
         batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((config.period, *x.shape), x.dtype), batch)

@@ -1,6 +1,7 @@
-"""All that a worker of a mesh sends to the others, by its purpose: payload, without the headers of the network.
+"""Counts the bytes that a worker of a mesh sends to the others, by purpose and without network headers.
 
 The figures are computed from traces and shapes. So they are known before a run, and the same for simulated workers.
+An overlapped AllReduce counts as the blocking one, without the zeros that it sends before the first scanned layer.
 """
 
 import math
@@ -32,7 +33,7 @@ METRIC_BYTES = 32  # of one worker's step
 
 
 class Traffic(NamedTuple):
-    """The bytes of one worker."""
+    """The bytes that one worker sends during a run, by purpose."""
 
     exchange: np.ndarray  # in each step of the run
     evaluation: float  # in each but the last
@@ -43,30 +44,31 @@ class Traffic(NamedTuple):
     agrees_every: int | None = None  # evaluations wait for a multiple of so many steps
 
     def of_steps(self, start: int, stop: int) -> dict[str, float]:
-        """The bytes by purpose after step `start` and up to step `stop`, without evaluations."""
+        """Return the bytes sent after step `start` and up to step `stop`, by purpose and without evaluations."""
         sent = {"exchange": float(self.exchange[start:stop].sum()), "logging": (stop - start) * self.logging}
         if start == 0 < stop:
             sent["set_up"] = self.set_up
         return sent
 
     def of_evaluation(self, *, is_last: bool) -> dict[str, float]:
+        """Return the bytes that one evaluation sends, by purpose."""
         return {"end": self.end} if is_last else {"evaluation": self.evaluation}
 
     def of_run(self, config: ml_collections.ConfigDict, steps_per_epoch: float) -> dict[str, int]:
-        """The figures of the last row of a whole run."""
+        """Return the bytes that a whole run sends, as its last logged metrics will have them."""
         num_steps = len(self.exchange)
         intervals = np.arange(0, num_steps, self.agrees_every or config.period) // (config.eval_every * steps_per_epoch)
         evaluations = {"evaluation": int(np.count_nonzero(np.diff(intervals))) * self.evaluation, "end": self.end}
         return self.row(self.of_steps(0, num_steps) | evaluations)
 
     def row(self, sent: Mapping[str, float]) -> dict[str, int]:
-        """Bytes by purpose with the keys of `metrics.jsonl`."""
+        """Convert bytes by purpose to the entries of `metrics.jsonl`."""
         parts = {f"sent_bytes/{purpose}": round(sent.get(purpose, 0)) for purpose in PURPOSES}
         return {"sent_bytes/total": sum(parts.values()), **parts, "checkpoint_bytes": self.checkpoint}
 
 
 def traffic_of(config: ml_collections.ConfigDict, program: Program, evaluator: Evaluator, num_steps: int) -> Traffic:
-    """The traffic of a run of `num_steps`, with any algorithm."""
+    """Compute the bytes that a worker sends in a run of `num_steps`, with any algorithm."""
     state = program.shapes
     num_workers = config.num_workers
     checkpoint = sum(math.prod(leaf.shape) * leaf.dtype.itemsize for leaf in jax.tree.leaves(state))
@@ -94,7 +96,7 @@ def traffic_of(config: ml_collections.ConfigDict, program: Program, evaluator: E
 
 
 def described(row: Mapping[str, Any]) -> dict[str, str]:
-    """The bytes of a row as lines of a table; none for a row without them.
+    """Format the byte counts among logged metrics as lines of a table.
 
     >>> described({"sent_bytes/total": 3e6, "sent_bytes/exchange": 2e6, "sent_bytes/end": 1e6})
     {'sent per worker in all': '3.00 MB: exchange 2.00, last mean 1.00'}

@@ -38,13 +38,15 @@ VITAL = ("loss", "grad_norm", "update")  # a run cannot go on unless these metri
 
 
 class TrainState(NamedTuple):
+    """A worker's parameters, its model state such as BatchNorm statistics, and the state of its algorithm."""
+
     params: PyTree
     model_state: PyTree
     algorithm: PyTree
 
 
 def init_state(params: PyTree, model_state: PyTree, algorithm: Algorithm) -> TrainState:
-    """One worker's state before the first step."""
+    """Return one worker's state before the first step."""
     return TrainState(params, model_state, algorithm.init(params))
 
 
@@ -62,7 +64,7 @@ def train_step(
     conjugates: bool = True,
     overlap: OverlappedAllReduce | None = None,
 ) -> tuple[TrainState, PyTree]:
-    """One worker's step: gradients without communication, then the algorithm's update. Returns this worker's metrics.
+    """Run one worker's step, the gradient and then the algorithm's update, and return its state and metrics.
 
     `micro_batches` is the paper's communication interval: the batch is processed in this many equal parts, whose
     gradients are averaged before a single optimizer step and round. Dropout keys differ between workers, steps and
@@ -105,7 +107,7 @@ def train_step(
 
 
 def _with_writes(algorithm: Algorithm, state: TrainState, written: Mapping[str, jax.Array]) -> PyTree:
-    """The state's parameters, changed so that the algorithm's model has the `written` leaves."""
+    """Return the state's parameters, updated with the leaves that the loss has overwritten."""
     if not written or algorithm.model is params_as_they_are:
         return replaced(state.params, written)
     # Push-sum keeps a multiple of the model, so a change of the model is scaled by the same factor.
@@ -217,7 +219,7 @@ def _split_batch(batch: PyTree, micro_batches: int) -> PyTree:
 
 
 def _on_their_devices(parts: jax.Array) -> jax.Array:
-    """`[micro-batches, examples, ...]`, with the examples split over all axes of a worker but "tensor"."""
+    """Shard the examples of `[micro-batches, examples, ...]` over all axes of a worker but "tensor"."""
     mesh = jax.sharding.get_abstract_mesh()
     if not mesh.auto_axes:
         return parts
@@ -238,7 +240,7 @@ def make_train_step(
     conjugates: bool = True,
     overlap: OverlappedAllReduce | None = None,
 ) -> jax.stages.Wrapped:
-    """All workers' `(state, batch, step) -> (state, metrics)`, jitted; metrics stay per worker, `[workers]`.
+    """Build the jitted `(state, batch, step) -> (state, metrics)` of all workers; metrics are `[workers]`.
 
     With a `period`, one call makes that many steps, starting at `step`; metrics are `[workers, period, ...]`.
 
@@ -267,6 +269,7 @@ def make_train_step(
 
 
 def platform_of(workers: Workers) -> str:
+    """Return the platform that the workers' step is compiled for: "cpu", "gpu" or "tpu"."""
     if planned := PLANNED_DEVICE.get():
         return planned.platform
     mesh = mesh_of(workers)
@@ -280,7 +283,7 @@ class Diverged(Exception):
 def fetch(
     first_step: int, metrics: list[dict[str, jax.Array]], leaves: Sequence[str] | None = None
 ) -> dict[str, np.ndarray]:
-    """Metrics of consecutive steps as numpy arrays `[steps, workers]`, on every process.
+    """Copy the metrics of consecutive steps to every process, as numpy arrays `[steps, workers]`.
 
     Raises `Diverged` as `require_finite` does, for the `VITAL` ones. A task's own metrics may be anything.
     """
@@ -295,7 +298,7 @@ def fetch(
 def require_finite(
     first_step: int, metrics: Mapping[str, np.ndarray], names: Sequence[str], leaves: Sequence[str] | None = None
 ) -> None:
-    """Raise `Diverged`, naming the first step and worker at which one of these `[steps, workers]` is not finite.
+    """Raise `Diverged`, naming the first step and worker at which one of the named metrics is not finite.
 
     If `leaves` gives the names of a gradient's leaves, the error also names the first bad leaf.
     """

@@ -1,4 +1,4 @@
-"""Models of the experiments as pure functions: `build`, `apply` and `recalibrate`; and segments by module path.
+"""Offers the built-in models as pure functions: `build`, `apply` and `recalibrate`.
 
 Parameters and model state are plain nested dicts of arrays, without keys or counters, so every leaf can get a leading
 axis of workers. Parameter names are paths such as 'layer1/0/conv1/kernel'.
@@ -46,7 +46,7 @@ MODELS: dict[str, Callable[..., nnx.Module]] = {
 def build(
     name: str, *, num_classes: int, image_shape: Sequence[int], seed: int | jax.Array, **options: Any
 ) -> tuple[nnx.GraphDef, PyTree, PyTree]:
-    """One worker's `(graphdef, params, model_state)` of the model called `name` in `MODELS`.
+    """Initialize the model called `name` in `MODELS`, and return one worker's `(graphdef, params, model_state)`.
 
     `image_shape` is (height, width, channels), or (sequence,) for text; `options` go to the constructor. `params` and
     `model_state` are nested dicts of float32 arrays. `model_state` holds the BatchNorm statistics; it is empty for
@@ -57,14 +57,17 @@ def build(
 
 
 def weights_key(seed: int | jax.Array) -> jax.Array:
-    """A separate stream: drawn from the same bits, the first step's dropout masks would correlate with the weights."""
+    """Derive the random key that initializes the weights from a seed.
+
+    It is a separate stream: drawn from the same bits, the first step's dropout masks would correlate with the weights.
+    """
     return jax.random.fold_in(jax.random.key(seed), WEIGHTS)
 
 
 def build_from(
     name: str, *, key: jax.Array, num_classes: int, image_shape: Sequence[int], **options: Any
 ) -> tuple[nnx.GraphDef, PyTree, PyTree]:
-    """As `build`, from a random key."""
+    """Initialize a built-in model from a random key, and return its `(graphdef, params, model_state)`."""
     if name not in MODELS:
         raise ValueError(f"`name` must be one of {', '.join(MODELS)}, got {name!r}.")
     model = MODELS[name](num_classes=num_classes, image_shape=image_shape, rngs=nnx.Rngs(key), **options)
@@ -81,7 +84,7 @@ def apply(
     train: bool,
     key: jax.Array | None,
 ) -> tuple[jax.Array, PyTree]:
-    """Float32 logits `[batch, classes]` of one worker's images `[batch, height, width, channels]`, and its new state.
+    """Run a model on images `[batch, height, width, channels]`; return float32 logits and its new state.
 
     A decoder maps tokens `[batch, sequence]` to logits `[batch, sequence, classes]`.
 
@@ -97,7 +100,7 @@ def apply(
 
 
 def annotations(graphdef: nnx.GraphDef, params: PyTree, model_state: PyTree) -> PyTree | None:
-    """How the model's author would shard each parameter inside a worker; None if the model does not say.
+    """Return the PartitionSpecs with which a model annotates its parameters, or None if it has none.
 
     A tree like `params` of PartitionSpecs over the axes "fsdp" and "tensor". P() replicates a parameter on every
     device. The specs leave out the axis of workers, which comes first. The mesh need not have both axes, and the axes
@@ -114,7 +117,7 @@ def recalibrate(
     batches: Iterable[PyTree],
     momentum: PyTree = MOMENTUM,
 ) -> PyTree:
-    """Model state whose running statistics are those of each layer's inputs over all `batches` combined.
+    """Recompute BatchNorm's running statistics over all `batches` combined, and return the new model state.
 
     `forward` maps model state and images `[batch, height, width, channels]` to the state after a training step. All
     `batches` must have one size; they count equally and compile once. Variances are the mean of the batches' plus the

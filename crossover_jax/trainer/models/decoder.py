@@ -89,7 +89,7 @@ class Decoder(nnx.Module):
 
 
 def layer(x: jax.Array, p: dict[str, jax.Array]) -> jax.Array:
-    """One layer: x + attention(norm(x)), then x + mlp(norm(x)); `x` is `[batch, sequence, width]`."""
+    """Apply one layer to `x` `[batch, sequence, width]`: x + attention(norm(x)), then x + mlp(norm(x))."""
     p = {name: value if name.endswith("norm") else value.astype(x.dtype) for name, value in p.items()}
     batch, sequence, width = x.shape
     # With one axis of tokens, XLA:CPU transposes no activations for the gradients of the weights.
@@ -126,8 +126,9 @@ def rms_norm(x: jax.Array, scale: jax.Array) -> jax.Array:
 
 
 def rotated(x: jax.Array) -> jax.Array:
-    """Turn pairs (i, i + d/2) of a head's d features by position * 10000^(-2i/d): scores depend on distances alone.
+    """Apply rotary position embeddings, so that attention scores depend on distances alone.
 
+    The pair (i, i + d/2) of a head's d features is rotated by position * 10000^(-2i/d).
     `x` is `[batch, sequence, heads, d]`. Reference: Su et al., RoFormer, arXiv:2104.09864, equation 34.
     """
     _, sequence, _, size = x.shape
@@ -150,7 +151,7 @@ def decoder(
     remat: bool = False,
     dtype: DTypeLike = "float32",
 ) -> Decoder:
-    """Decoder for `num_classes` tokens. It accepts sequences of any length, because its positions are relative."""
+    """Build a decoder for `num_classes` tokens. It accepts any length, because its positions are relative."""
     del image_shape
     return Decoder(
         num_classes=num_classes,

@@ -55,5 +55,5 @@ def mlp(
     dropout: float = 0.0,
     dtype: DTypeLike = "float32",
 ) -> MLP:
-    """MLP from all values of an image to the classes; 784-256-10 for 28x28x1 images."""
+    """Build an MLP from all values of an image to the classes: by default 784-256-10 for 28x28x1 images."""
     return MLP((math.prod(image_shape), *hidden, num_classes), dropout=dropout, dtype=dtype, rngs=rngs)

@@ -48,6 +48,7 @@ class BatchNorm(nnx.Module):
         return self._normalize(parts, mean, var).reshape(x.shape).astype(x.dtype)
 
     def _part_size(self, batch: int) -> int:
+        """Return the number of examples in each group; raise `ValueError` if the groups do not divide the batch."""
         if batch % self.groups:
             raise ValueError(f"`bn_groups` must divide the worker's batch of {batch}, got {self.groups}.")
         return batch // self.groups
@@ -103,14 +104,17 @@ class GroupNorm(nnx.Module):
         return (centred * factor + _expand(self.bias[...], x.ndim)).astype(x.dtype)
 
     def _group_means(self, x: jax.Array) -> jax.Array:
-        """`[batch, 1, ..., features]`. Positions come first, because CPUs are slow with a last axis of a few values."""
+        """Average each example over its positions and each group of features, as `[batch, 1, ..., features]`.
+
+        Positions come first, because CPUs are slow with a last axis of a few values.
+        """
         feature_means = x.mean(tuple(range(1, x.ndim - 1)), keepdims=True)
         grouped = feature_means.reshape(len(x), self.groups, -1)
         return jnp.broadcast_to(grouped.mean(-1, keepdims=True), grouped.shape).reshape(feature_means.shape)
 
 
 def normalization(norm: str, *, bn_groups: int) -> Callable[..., nnx.Module]:
-    """The constructor `(features, scale=1.0) -> layer` of the normalisation called "batch", "frozen" or "group".
+    """Return the constructor `(features, scale=1.0) -> layer` of the norm called "batch", "frozen" or "group".
 
     Raises `ValueError` for another name, and if `bn_groups` is not 1 without BatchNorm.
     """

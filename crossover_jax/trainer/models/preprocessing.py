@@ -1,4 +1,7 @@
-"""What a classifier expects of its images. It travels with the weights: other pixels would cost accuracy silently."""
+"""Describes how a classifier's images are resized and normalized.
+
+This is stored with the weights, because another preprocessing would cost accuracy silently.
+"""
 
 import dataclasses
 
@@ -9,7 +12,7 @@ FILTERS = ("nearest", "box", "bilinear", "hamming", "bicubic", "lanczos")
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Preprocessing:
-    """From an image of any size to the model's input of `height` × `width` pixels.
+    """How an image of any size becomes the model's input of `height` × `width` pixels.
 
     The image is resized so that its shorter side is `shorter_side`, and its centre is cut out. With None, all of it is
     resized to the input, whatever its aspect ratio. `resample` names a filter of Pillow. `mean` and `std` are per
@@ -50,13 +53,13 @@ class Preprocessing:
         return self.height, self.width, self.channels
 
     def in_grey(self) -> "Preprocessing":
-        """The same for one channel."""
+        """Return this preprocessing for greyscale images."""
         mean = round(sum(self.mean) / self.channels, 4)
         std = round(sum(self.std) / self.channels, 4)
         return dataclasses.replace(self, mean=(mean,), std=(std,))
 
     def resized(self, size: int) -> "Preprocessing":
-        """The same for inputs of `size` × `size` pixels, which show the same part of an image.
+        """Return this preprocessing for inputs of `size` × `size` pixels that show the same part of an image.
 
         >>> Preprocessing(height=224, width=224, shorter_side=256).resized(112).shorter_side
         128
@@ -67,7 +70,7 @@ class Preprocessing:
         return dataclasses.replace(self, height=size, width=size, shorter_side=shorter_side)
 
     def describe(self) -> str:
-        """The geometry in words.
+        """Describe the colours, resizing and cropping in words.
 
         >>> Preprocessing(height=224, width=224, shorter_side=256).describe()
         'RGB, resized to a shorter side of 256 pixels (bilinear) and cut to the central 224 x 224'

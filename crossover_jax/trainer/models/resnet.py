@@ -19,6 +19,7 @@ from crossover_jax.trainer.models.norm import normalization
 
 
 def _conv(inputs: int, outputs: int, size: int, stride: int = 1, *, dtype: DTypeLike, rngs: nnx.Rngs) -> nnx.Conv:
+    """Build a square convolution with symmetric padding and no bias."""
     return nnx.Conv(
         inputs,
         outputs,
@@ -43,6 +44,7 @@ class Shortcut(nnx.Module):
 
 
 def _shortcut(inputs: int, outputs: int, stride: int, **layers: Callable) -> Shortcut | None:
+    """Build a block's projection shortcut, or return None if the block keeps the shape."""
     return None if (inputs, stride) == (outputs, 1) else Shortcut(inputs, outputs, stride, **layers)
 
 
@@ -63,7 +65,7 @@ class BasicBlock(nnx.Module):
 
 
 class Bottleneck(nnx.Module):
-    """1x1 to `width`, 3x3 with the stride and 1x1 to `4 * width`, with a skip connection."""
+    """A residual block of three convolutions: 1x1 to `width`, 3x3 with the stride, and 1x1 to `4 * width`."""
 
     expansion = 4
     strides_first = False
@@ -101,7 +103,7 @@ class Stem(nnx.Module):
 
 
 class ResNet(nnx.Module):
-    """`stem`, stages `layer1`, `layer2`, ... of `blocks[k]` blocks, and `fc` on the average over the image.
+    """A residual network: `stem`, stages `layer1`, `layer2`, ... of `blocks[k]` blocks, average pooling and `fc`.
 
     The stem is `width` wide, and stage `k` is `widths[k]` wide (None: `width * 2**k`). The first stage has the stride
     `first_stride`, and each later one halves height and width. Maps images `[batch, height, width, channels]` to
@@ -164,7 +166,7 @@ def small_resnet(
     zero_init: bool = False,
     dtype: DTypeLike = "float32",
 ) -> ResNet:
-    """ResNet of `depth = 6n + 2` layers for small images: 3x3 stem, three stages of n basic blocks, no max-pool.
+    """Build a ResNet of `depth = 6n + 2` for small images: 3x3 stem, three stages of n basic blocks, no max-pool.
 
     The shortcuts differ from He et al.: option B (projections), as in torchvision, instead of padding with zeros
     (ResNet-20 for CIFAR-10: 272,474 parameters, not 269,722). `stem_stride=2` makes it about four times cheaper. Raises
@@ -204,7 +206,7 @@ def imagenet_resnet(
     zero_init: bool = False,
     dtype: DTypeLike = "float32",
 ) -> ResNet:
-    """ResNet for ImageNet: 7x7 stem with stride 2, 3x3 max-pool with stride 2, four stages; torchvision's architecture.
+    """Build torchvision's ResNet for ImageNet: 7x7 stem with stride 2, 3x3 max-pool with stride 2, four stages.
 
     Raises `ValueError` for a depth other than 18, 34 and 50.
 

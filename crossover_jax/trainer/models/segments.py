@@ -1,4 +1,4 @@
-"""Segments by module path: the paper's "chromosomes" as two functions of a parameter's name.
+"""Assigns parameters to segments, the paper's "chromosomes", by their module paths.
 
 A name is the path of a leaf in the parameters, joined by '/': `jax.tree_util.keystr(path, simple=True, separator="/")`,
 such as 'layer1/0/conv1/kernel'. Both functions return a segment's label. Leaves with equal labels travel together; they
@@ -7,7 +7,7 @@ are adjacent in JAX's order of leaves.
 
 
 def fine(name: str) -> str:
-    """Segment label of a parameter, one per residual block: 18 for ResNet-50, 10 for ResNet-18.
+    """Return a parameter's segment label, one per residual block: 18 for ResNet-50, 10 for ResNet-18.
 
     Reference: Yeo et al., Crossover-SGD, arXiv:2012.15198.
 
@@ -19,7 +19,7 @@ def fine(name: str) -> str:
 
 
 def coarse(name: str) -> str:
-    """Segment label of a parameter, one per top-level module: 6 for ResNet-50.
+    """Return a parameter's segment label, one per top-level module: 6 for ResNet-50.
 
     Reference: Yeo et al., Crossover-SGD, arXiv:2012.15198.
 

@@ -56,7 +56,7 @@ FIXED = {
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Architecture:
-    """All that the mathematics of a model depends on, by the names of config.json where it has one."""
+    """The hyperparameters that define a language model, by their names in config.json where they have one."""
 
     vocab_size: int
     hidden_size: int
@@ -87,11 +87,12 @@ class Architecture:
     final_logit_softcapping: float | None = None
 
     def rope_for(self, window: int | None) -> Rope:
+        """Return the rotary embedding of layers with this sliding window, or of full attention for None."""
         return self.rope if window is None else self.sliding_rope or self.rope
 
 
 def read(values: Mapping[str, Any], source: str) -> Architecture:
-    """The architecture in the fields of a config.json, which messages call `source`. Raises `ValueError`."""
+    """Parse the fields of a config.json, which errors call `source`, into an architecture. Raises `ValueError`."""
     family = _family(Fields(values, source))
     given = {name: value for name, value in values.items() if value is not None or name in NULLABLE}
     config = Fields({**family.defaults, **given}, source)
@@ -127,7 +128,7 @@ def read(values: Mapping[str, Any], source: str) -> Architecture:
 
 
 def flops_per_token(architecture: Architecture, sequence: int, *, frozen: bool) -> float:
-    """The operations of the matrix products that training needs for a token, in a row of one document.
+    """Count the matmul FLOPs that training needs per token, in a sequence of one document.
 
     Recomputation, masked scores and adapters do not count. `frozen` weights need no gradient of their own.
     """
@@ -141,6 +142,7 @@ def flops_per_token(architecture: Architecture, sequence: int, *, frozen: bool) 
 
 
 def _family(config: Fields) -> Family:
+    """Look up the model family by `model_type`, and refuse multimodal models."""
     if config.get("text_config") is not None and config.get("vision_config") is not None:
         advice = "this model also reads images, so name a copy of its text model alone"
         config.refuse("model_type", f"one of {', '.join(FAMILIES)}", advice)
@@ -148,6 +150,7 @@ def _family(config: Fields) -> Family:
 
 
 def _refuse_other_models(config: Fields, family: Family) -> None:
+    """Raise `ValueError` for quantized models, custom code, other heads and unimplemented options."""
     if config.get("quantization_config") is not None:
         config.refuse("quantization_config", "absent", "use the model that was quantized")
     if config.get("auto_map"):
@@ -161,6 +164,7 @@ def _refuse_other_models(config: Fields, family: Family) -> None:
 
 
 def _heads(config: Fields, hidden_size: int) -> tuple[int, int, int]:
+    """Read and check the numbers of query heads and key-value heads, and their dimension."""
     heads = config.size("num_attention_heads")
     key_value_heads = config.integer("num_key_value_heads", heads)
     if heads % key_value_heads:
@@ -172,6 +176,7 @@ def _heads(config: Fields, hidden_size: int) -> tuple[int, int, int]:
 
 
 def _pad_token(config: Fields, vocab_size: int) -> int | None:
+    """Read the padding token's id as a non-negative index, or None if there is none."""
     if config.get("pad_token_id") is None:
         return None
     token = config.integer("pad_token_id", least=-vocab_size)

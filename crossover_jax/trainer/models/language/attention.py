@@ -37,7 +37,9 @@ def attend(
     scale: float | None = None,
     kernel: str = "blockwise",
 ) -> jax.Array:
-    """Arrays are `[rows, heads, sequence, head_dim]`; consecutive heads of queries share one of keys and values.
+    """Compute causal grouped-query attention on arrays `[rows, heads, sequence, head_dim]`.
+
+    Consecutive heads of queries share one head of keys and values.
 
     Scores are multiplied by `scale`, by default 1 / √head_dim. Attention weights are dropped with probability `dropout`
     unless `key` is None. Each device of a worker runs one of the `KERNELS` on its own rows and heads.
@@ -66,7 +68,7 @@ def attend(
 def _attend_to_cache(
     queries: jax.Array, keys: jax.Array, values: jax.Array, start: jax.Array, scale: float, window: int | None
 ) -> jax.Array:
-    """There are few queries, so all their scores fit into memory."""
+    """Compute the attention of new tokens to a KV cache. They are few, so all their scores fit into memory."""
     rows, _, length, head_dim = queries.shape
     grouped = queries.reshape(rows, keys.shape[1], -1, length, head_dim)
     scores = scale * jnp.einsum("bkgqd,bksd->bkgqs", grouped, keys, preferred_element_type=jnp.float32)

@@ -34,6 +34,8 @@ RESIDUAL = "attention"  # names what a policy of `jax.checkpoint` stores to save
 
 
 class Settings(NamedTuple):
+    """The static options of blockwise attention."""
+
     scale: float
     window: int | None
     dropout: float
@@ -41,7 +43,10 @@ class Settings(NamedTuple):
 
 
 class Blocks(NamedTuple):
-    """The heads of queries that share a head of keys lie one after the other, so that they make one product."""
+    """The inputs of attention, cut into blocks along the sequence.
+
+    The heads of queries that share a head of keys lie one after the other, so that they make one product.
+    """
 
     queries: jax.Array  # `[blocks, rows, heads of keys, group * size, head_dim]`
     keys: jax.Array  # `[blocks, rows, heads of keys, size, head_dim]`
@@ -62,7 +67,7 @@ def attend(
     dropout: float = 0.0,
     is_for_gpu: bool = False,
 ) -> jax.Array:
-    """`attention.attend` on one device."""
+    """Compute causal attention block by block on one device, with the shapes of `attention.attend`."""
     rows, heads, length, head_dim = queries.shape
     key_heads = keys.shape[1]
     count = math.ceil(length / np.clip(length / BLOCKS_PER_ROW, MIN_BLOCK, MAX_BLOCK))
@@ -81,10 +86,13 @@ def attend(
 
 @partial(jax.custom_vjp, nondiff_argnums=(0,))
 def _attend(settings: Settings, blocks: Blocks) -> jax.Array:
+    """Compute attention on inputs that are cut into blocks, with a custom backward pass."""
     return _forward(settings, blocks)[0]
 
 
 def _forward(settings: Settings, blocks: Blocks) -> tuple[jax.Array, tuple]:
+    """Compute attention by a running softmax, and return its outputs and the residuals for the backward pass."""
+
     def query_block(_: None, i: Any, first: Any, queries: jax.Array) -> tuple[None, tuple]:
         def add_key_block(j: jax.Array, running: tuple) -> tuple:
             old_peak, total, output = running
@@ -108,6 +116,7 @@ def _forward(settings: Settings, blocks: Blocks) -> tuple[jax.Array, tuple]:
 
 
 def _backward(settings: Settings, residuals: tuple, output_grads: jax.Array) -> tuple[Blocks]:
+    """Compute the gradients of queries, keys and values, recomputing each block's attention weights."""
     blocks, firsts, outputs, log_totals = residuals
     dtype = outputs.dtype
 
@@ -148,7 +157,7 @@ _attend.defvjp(_forward, _backward)
 def _over_query_blocks(
     settings: Settings, blocks: Blocks, firsts: jax.Array, body: Callable[..., tuple], carry: Any, arrays: Any
 ) -> tuple[Any, Any]:
-    """A scan of `body(carry, the block's number, its first block of keys, its part of arrays)`."""
+    """Scan `body(carry, index, first key block, slice of arrays)` over the blocks of queries."""
     count = len(firsts)
     if not settings.is_for_gpu or count > FEW_BLOCKS:
         return lax.scan(lambda carry, parts: body(carry, *parts), carry, (jnp.arange(count), firsts, arrays))
@@ -163,7 +172,7 @@ def _over_query_blocks(
 def _over_key_blocks(
     settings: Settings, blocks: Blocks, start: Any, stop: Any, body: Callable[..., tuple], carry: tuple
 ) -> tuple:
-    """`lax.fori_loop(start, stop, body, carry)`."""
+    """Run `lax.fori_loop` over blocks of keys; on GPUs, a long loop takes several blocks per iteration."""
     if not settings.is_for_gpu or _most_key_blocks(settings, blocks) <= BLOCKS_PER_TURN:
         return lax.fori_loop(start, stop, body, carry)
 
@@ -177,13 +186,13 @@ def _over_key_blocks(
 
 
 def _most_key_blocks(settings: Settings, blocks: Blocks) -> int:
-    """That one block of queries sees."""
+    """Return the largest number of key blocks that one block of queries can see."""
     count, _, size = blocks.segments.shape
     return count if settings.window is None else min(count, 1 + math.ceil((settings.window - 1) / size))
 
 
 def first_key_blocks(segments: jax.Array, window: int | None) -> jax.Array:
-    """For each block of `[blocks, rows, size]`, the first one that a query of any row may see.
+    """Find the first key block that each query block may see, from segment ids `[blocks, rows, size]`.
 
     >>> first_key_blocks(jnp.array([1, 1, 1, 2, 2, 2, 3, 0]).reshape(4, 1, 2), None).tolist()
     [0, 0, 1, 3]
@@ -201,17 +210,21 @@ def first_key_blocks(segments: jax.Array, window: int | None) -> jax.Array:
 
 @jax.custom_batching.custom_vmap
 def _least_of_workers(firsts: jax.Array) -> jax.Array:
-    """Simulated workers share their loops' bounds. Otherwise `vmap` would copy all gradients at every block."""
+    """Return `firsts`, or under `vmap` its minimum over the simulated workers.
+
+    Simulated workers share their loops' bounds. Otherwise `vmap` would copy all gradients at every block.
+    """
     return firsts
 
 
 @_least_of_workers.def_vmap
 def _least_along_batch(axis_size: int, is_batched: list[bool], firsts: jax.Array) -> tuple[jax.Array, bool]:
+    """Take the minimum over the mapped axis, as the `vmap` rule that gives all workers the same loop bounds."""
     return _least_of_workers(firsts.min(0)), False
 
 
 def _scores(settings: Settings, blocks: Blocks, queries: jax.Array, i: jax.Array, j: jax.Array) -> jax.Array:
-    """Of the queries of block `i` for the keys of block `j`."""
+    """Compute the masked attention scores of query block `i` for key block `j`."""
     size = blocks.segments.shape[-1]
     distance = (i - j) * size + jnp.arange(size)[None, :, None] - jnp.arange(size)[None, None, :]
     is_seen = (distance >= 0) & (blocks.segments[i][:, :, None] == blocks.segments[j][:, None, :])
@@ -222,6 +235,7 @@ def _scores(settings: Settings, blocks: Blocks, queries: jax.Array, i: jax.Array
 
 
 def _dropped(weights: jax.Array, settings: Settings, blocks: Blocks, i: jax.Array, j: jax.Array) -> jax.Array:
+    """Apply dropout to the attention weights of query block `i` and key block `j`."""
     if blocks.dropout_keys is None:
         return weights
 
@@ -233,10 +247,11 @@ def _dropped(weights: jax.Array, settings: Settings, blocks: Blocks, i: jax.Arra
 
 
 def _product(subscripts: str, left: jax.Array, right: jax.Array) -> jax.Array:
-    """A product of matrices for each row and head, in the dtype of `right`, summed in float32."""
+    """Multiply matrices for each row and head, in the dtype of `right` and with float32 accumulation."""
     product = partial(float32_einsum, subscripts)
     return jax.vmap(jax.vmap(product))(left.astype(right.dtype), right)
 
 
 def _added(sums: jax.Array, index: jax.Array, term: jax.Array) -> jax.Array:
+    """Add `term` to `sums[index]`."""
     return lax.dynamic_update_index_in_dim(sums, sums[index] + term, index, 0)

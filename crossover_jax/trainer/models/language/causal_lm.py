@@ -1,4 +1,4 @@
-"""All families as one model, with the names and layouts of their tensors in transformers.
+"""Implements all model families as one causal language model, with the tensor names and layouts of transformers.
 
 Layers are scanned, so that compile time does not grow with depth: each of their parameters is one array with a leading
 axis of layers, such as 'layers/self_attn/q_proj/weight' `[layers, outputs, inputs]`.
@@ -30,7 +30,9 @@ PyTree = Any
 
 
 class CausalLM(nnx.Module):
-    """Computes in `dtype`, whatever the type of its weights; norms, rotations, softmax and logits are float32.
+    """A decoder-only language model with scanned layers and optional LoRA adapters.
+
+    Computes in `dtype`, whatever the type of its weights; norms, rotations, softmax and logits are float32.
 
     For the gradient, each layer stores its input and the results of its matrix products; with `remat` only its input.
     """
@@ -64,34 +66,34 @@ class CausalLM(nnx.Module):
 
     @property
     def head(self) -> jax.Array:
-        """`[vocabulary, width]`."""
+        """The output projection `[vocabulary, width]`, which is the embedding if the two are tied."""
         return self.embed_tokens[...] if self.architecture.tie_word_embeddings else self.lm_head[...]
 
     @jax.named_scope(BY_ROW)
     def __call__(
         self, tokens: jax.Array, positions: jax.Array, segments: jax.Array, *, dropout_key: jax.Array | None = None
     ) -> jax.Array:
-        """The last hidden states `[rows, sequence, width]`. A token sees those before it that have its segment."""
+        """Compute the last hidden states `[rows, sequence, width]`. A token sees the earlier ones of its segment."""
         hidden, _ = self._hidden(tokens, positions, Visible(segments, None, None), dropout_key, None)
         return hidden
 
     def extend(self, tokens: jax.Array, start: jax.Array, cache: Cache) -> tuple[jax.Array, Cache]:
-        """The hidden states of `tokens` that follow the first `start` in `cache`, and the cache with them."""
+        """Append `tokens` to the KV cache at position `start`; return their hidden states and the new cache."""
         positions = start + lax.broadcasted_iota(jnp.int32, tokens.shape, 1)
         return self._hidden(tokens, positions, Visible(None, None, start), None, cache)
 
     def logits(self, hidden: jax.Array) -> jax.Array:
-        """Float32 `[..., vocabulary]`."""
+        """Project hidden states to float32 logits `[..., vocabulary]`."""
         logits = jnp.einsum("...w,vw->...v", hidden, self.head.astype(self.dtype), preferred_element_type=jnp.float32)
         return capped(logits, self.architecture.final_logit_softcapping)
 
     @jax.named_scope(BY_ROW)
     def cross_entropy(self, hidden: jax.Array, labels: jax.Array) -> tuple[jax.Array, jax.Array]:
-        """Minus each label's log-probability, and 1 where it is the likeliest token. It never holds all logits."""
+        """Return each token's loss, and 1 where its label is the likeliest, without holding all logits."""
         return cross_entropy(hidden, self.head, labels, self.architecture.final_logit_softcapping)
 
     def without_adapters(self) -> "CausalLM":
-        """The frozen base of LoRA, such as the reference of a loss. It shares this model's arrays."""
+        """Return the frozen base of LoRA, such as the reference of a loss. It shares this model's arrays."""
         base = nnx.clone(self)
         adapted = [node for _, node in nnx.iter_graph(base) if isinstance(node, Linear) and node.lora_scale is not None]
         if not adapted:
@@ -108,6 +110,7 @@ class CausalLM(nnx.Module):
     def _hidden(
         self, tokens: jax.Array, positions: jax.Array, visible: Visible, key: jax.Array | None, cache: Cache | None
     ) -> tuple[jax.Array, Any]:
+        """Run the embedding, all layers and the final norm; return the hidden states and the KV cache."""
         architecture = self.architecture
         windows = architecture.windows
         rotations = {
@@ -132,6 +135,7 @@ class CausalLM(nnx.Module):
         return normalized(architecture, x, self.norm), cache
 
     def _embedded(self, tokens: jax.Array) -> jax.Array:
+        """Look up the tokens' scaled embeddings. That of the padding token gets no gradient."""
         x = self.architecture.embedding_scale * look_up(self.embed_tokens[...], tokens, self.dtype)
         if self.architecture.pad_token_id is None:
             return x
@@ -139,10 +143,11 @@ class CausalLM(nnx.Module):
 
 
 def split(model: CausalLM) -> tuple[nnx.GraphDef, PyTree, PyTree]:
-    """The model's structure, its own weights and its adapters, as nested dicts."""
+    """Split a model into its graphdef, its base weights and its adapters, the last two as nested dicts."""
     graphdef, adapters, weights = nnx.split(model, nnx.LoRAParam, nnx.Param)
     return graphdef, nnx.to_pure_dict(weights), nnx.to_pure_dict(adapters)
 
 
 def merge(graphdef: nnx.GraphDef, weights: PyTree, adapters: PyTree) -> CausalLM:
+    """Rebuild a model from its graphdef, base weights and adapters."""
     return nnx.merge(graphdef, weights, adapters, copy=True)

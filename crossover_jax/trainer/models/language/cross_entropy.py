@@ -1,4 +1,4 @@
-"""The cross-entropy of each token, a chunk of tokens at a time: the logits of a batch are never held whole.
+"""Computes each token's cross-entropy in chunks of tokens, so that the logits of a batch are never held whole.
 
 A token's loss depends on its own hidden state alone. So the forward pass computes that gradient while it has the
 logits, and the backward pass only scales it. Logits are computed again just for the gradient of the head, which the
@@ -24,7 +24,7 @@ CHUNK_TOKENS = 256  # on each device; fewer would make the products slower
 def cross_entropy(
     hidden: jax.Array, head: jax.Array, labels: jax.Array, soft_cap: float | None = None
 ) -> tuple[jax.Array, jax.Array]:
-    """Float32 losses `[rows, sequence]` of the logits `hidden @ head.T`, and 1 where the label has the largest logit.
+    """Return float32 losses `[rows, sequence]` of the logits `hidden @ head.T`, and 1 where the label's is largest.
 
     `hidden` is `[rows, sequence, width]` and `head` `[vocabulary, width]`. Logits are `capped` by `soft_cap`.
     """
@@ -32,6 +32,7 @@ def cross_entropy(
 
 
 def capped(logits: jax.Array, soft_cap: float | None) -> jax.Array:
+    """Soft-cap logits by a scaled tanh, unless `soft_cap` is None."""
     return logits if soft_cap is None else soft_cap * jnp.tanh(logits / soft_cap)
 
 
@@ -41,6 +42,7 @@ def _cross_entropy(soft_cap: float | None, hidden: jax.Array, head: jax.Array, l
 
 
 def _forward(soft_cap: float | None, hidden: jax.Array, head: jax.Array, labels: jax.Array) -> tuple[tuple, tuple]:
+    """Compute the losses chunk by chunk, and save their gradients with respect to the hidden states."""
     matrix = sharding.gathered(head.astype(hidden.dtype), "lm_head")
 
     def one(chunk: tuple[jax.Array, jax.Array]) -> tuple[jax.Array, ...]:
@@ -54,6 +56,7 @@ def _forward(soft_cap: float | None, hidden: jax.Array, head: jax.Array, labels:
 
 
 def _backward(soft_cap: float | None, saved: tuple, cotangents: tuple) -> tuple[jax.Array, jax.Array, None]:
+    """Scale the saved gradients of the hidden states, and accumulate the head's gradient chunk by chunk."""
     hidden, head, matrix, labels, by_hidden = saved
     weights, _ = cotangents
     row_axes = sharding.row_axes(len(hidden))
@@ -77,7 +80,7 @@ _cross_entropy.defvjp(_forward, _backward)
 
 
 def _of_chunk(states: jax.Array, matrix: jax.Array, labels: jax.Array, soft_cap: float | None) -> tuple[jax.Array, ...]:
-    """The losses, whether the labels are predicted, and each loss's gradient by its logits before the cap."""
+    """Return a chunk's losses, whether its labels are predicted, and the gradients of its uncapped logits."""
     products = jnp.einsum("dtw,vw->dtv", states, matrix, preferred_element_type=jnp.float32)
     logits = capped(products, soft_cap)
     tokens = lax.broadcasted_iota(labels.dtype, logits.shape, 2)

@@ -1,4 +1,4 @@
-"""Looks tokens up in a table that the devices of a worker may share."""
+"""Looks tokens up in an embedding table that may be sharded over the devices of a worker."""
 
 import jax
 import jax.numpy as jnp
@@ -9,7 +9,7 @@ from crossover_jax.trainer.models.language import sharding
 
 
 def look_up(table: jax.Array, tokens: jax.Array, dtype: DTypeLike) -> jax.Array:
-    """`table[tokens]` in `dtype`, for a table `[vocabulary, width]` and tokens `[rows, sequence]`.
+    """Compute `table[tokens]` in `dtype`, for a table `[vocabulary, width]` and tokens `[rows, sequence]`.
 
     Inside a worker, XLA's partitioner aborts on a lookup in a sharded table. So each device looks the tokens up in its
     own part, and only the results travel.

@@ -16,7 +16,7 @@ SLIDING = "sliding_attention"
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Family:
-    """A family, as transformers defines it.
+    """A model family, such as Llama, as transformers defines it.
 
     Attributes:
       model_class: the name of its class there.
@@ -32,6 +32,7 @@ class Family:
 
 
 def _read_llama(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
+    """Read the fields of config.json that are specific to Llama."""
     _require_whole_heads(config, shared)
     return {
         **_attention_biases(config),
@@ -42,6 +43,7 @@ def _read_llama(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _read_mistral(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
+    """Read the fields of config.json that are specific to Mistral."""
     config.require("attention_bias", False)
     config.require("mlp_bias", False)
     windows = _windows(config, _window(config), [True] * shared["num_hidden_layers"])
@@ -49,15 +51,18 @@ def _read_mistral(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _read_qwen2(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
+    """Read the fields of config.json that are specific to Qwen2."""
     config.require("attention_bias", True)
     return {**_read_qwen(config, shared), "qkv_bias": True}
 
 
 def _read_qwen3(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
+    """Read the fields of config.json that are specific to Qwen3."""
     return {**_read_qwen(config, shared), **_attention_biases(config), "qk_norm": True}
 
 
 def _read_qwen(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
+    """Read the rotary embedding and sliding windows, which Qwen2 and Qwen3 configure alike."""
     config.require("mlp_bias", False)
     config.skip(("sliding_window",))
     window = _window(config) if config.switch("use_sliding_window", False) else None
@@ -67,6 +72,7 @@ def _read_qwen(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _read_gemma3(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
+    """Read the fields of config.json that are specific to Gemma 3."""
     _require_whole_heads(config, shared)
     config.require("use_bidirectional_attention", False)
     # Gemma 3 in transformers stores these two, and applies neither.
@@ -90,7 +96,10 @@ def _read_gemma3(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _gemma3_ropes(config: Fields, shared: Mapping[str, Any]) -> dict[str, rope.Rope]:
-    """Each kind of layer has its own. In the older spelling, `rope_scaling` is for those of full attention alone."""
+    """Read Gemma 3's two rotary embeddings, for layers of full and of sliding attention.
+
+    In the older spelling, `rope_scaling` is for those of full attention alone.
+    """
     by_kind = config.nested("rope_parameters")
     full = {"rope_theta": config.positive("rope_theta", 1_000_000.0), "rope_type": "default"}
     if by_kind.get(FULL) is not None:
@@ -176,6 +185,7 @@ def _attention_biases(config: Fields) -> dict[str, bool]:
 
 
 def _require_whole_heads(config: Fields, shared: Mapping[str, Any]) -> None:
+    """Raise `ValueError` unless the number of attention heads divides the hidden size."""
     if shared["hidden_size"] % shared["num_attention_heads"]:
         config.refuse("num_attention_heads", f"a divisor of hidden_size = {shared['hidden_size']}")
 
@@ -189,7 +199,7 @@ def _window(config: Fields) -> int | None:
 
 
 def _windows(config: Fields, window: int | None, slides: Sequence[bool]) -> tuple[int | None, ...]:
-    """The window of each layer, by `layer_types` or else by `slides`."""
+    """Return each layer's sliding window, or None for full attention, by `layer_types` or else by `slides`."""
     kinds = config.get("layer_types")
     if kinds is not None:
         allowed = [FULL] if window is None else [FULL, SLIDING]

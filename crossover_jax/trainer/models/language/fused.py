@@ -17,7 +17,7 @@ SPLASH_BLOCKS = (512, 256, 128)  # the first that divides a row is taken
 def cudnn(
     queries: jax.Array, keys: jax.Array, values: jax.Array, segments: jax.Array, *, scale: float, window: int | None
 ) -> jax.Array:
-    """`attention.attend` by cuDNN. JAX can tell it of documents only by a mask of length² for each row."""
+    """Compute causal attention with cuDNN. JAX can tell it of documents only by a mask of length² for each row."""
 
     def kernel(queries: jax.Array, keys: jax.Array, values: jax.Array, segments: jax.Array) -> jax.Array:
         mask = segments[:, :, None] == segments[:, None, :]
@@ -35,7 +35,10 @@ def cudnn(
 
 
 def _worker_by_worker(kernel: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
-    """Under `vmap`, `kernel` and its gradient run in a loop: JAX's rule for cuDNN fails on a mask that heads share."""
+    """Wrap an attention kernel so that `vmap` runs it and its gradient in a loop.
+
+    JAX's `vmap` rule for cuDNN fails on a mask that heads share.
+    """
 
     def with_pullback(queries: jax.Array, keys: jax.Array, values: jax.Array, segments: jax.Array) -> tuple:
         return jax.vjp(partial(kernel, segments=segments), queries, keys, values)
@@ -63,7 +66,7 @@ def splash(
     window: int | None,
     interpret: bool = False,
 ) -> jax.Array:
-    """`attention.attend` by the kernel of Pallas. With `interpret` it runs on any device, slowly."""
+    """Compute causal attention with Pallas's splash kernel. With `interpret` it runs on any device, slowly."""
     from jax.experimental.pallas.ops.tpu import splash_attention  # slow to import
 
     _, heads, length, _ = queries.shape
@@ -90,7 +93,7 @@ def splash(
 
 
 def _padded(x: jax.Array, *, axis: int, multiple: int) -> jax.Array:
-    """Padding comes last, so no query sees it."""
+    """Pad an axis with zeros to a multiple. The padding comes last, so no query sees it."""
     widths = [(0, 0)] * x.ndim
     widths[axis] = (0, -x.shape[axis] % multiple)
     return jnp.pad(x, widths)

@@ -1,4 +1,4 @@
-"""Which attention kernel a run takes. A fused one must first give the blockwise results on the run's own device."""
+"""Chooses a run's attention kernel. A fused one must first match the blockwise results on the run's own device."""
 
 import functools
 import timeit
@@ -28,7 +28,7 @@ class Choice(NamedTuple):
 def choose(
     option: str, architecture: Architecture, *, dtype: str, length: int, target: Target, is_present: bool
 ) -> Choice:
-    """The kernel for one of `OPTIONS`. Raises `ValueError` if a kernel that the option names cannot be used.
+    """Choose the attention kernel for one of `OPTIONS`. Raises `ValueError` if a named kernel cannot be used.
 
     `is_present` says that this process has a device like `target`, on which the kernel is then tried.
     """
@@ -48,7 +48,7 @@ def choose(
 
 
 def obstacle(kernel: str, architecture: Architecture, dtype: str, length: int, target: Target) -> str | None:
-    """What is known to keep a fused kernel from serving this model on this device."""
+    """Return a known reason why a fused kernel cannot serve this model on this device, or None."""
     head_dim = architecture.head_dim
     if FUSED.get(target.platform) != kernel:
         return f"does not run on a {target.platform.upper()}"
@@ -70,7 +70,7 @@ def obstacle(kernel: str, architecture: Architecture, dtype: str, length: int, t
 
 @functools.cache
 def failure(kernel: str, architecture: Architecture, dtype: str, length: int) -> str | None:
-    """How a kernel's output or gradients differ from the blockwise ones on this process's device, if they do."""
+    """Test a kernel against the blockwise one on this process's device; return what went wrong, or None."""
     arrays, segments = _trial_inputs(architecture, dtype, length)
     names = ("output", "gradient by queries", "gradient by keys", "gradient by values")
     for window in dict.fromkeys(architecture.windows):
@@ -88,7 +88,7 @@ def failure(kernel: str, architecture: Architecture, dtype: str, length: int) ->
 
 @functools.cache
 def _tracing_failure(architecture: Architecture, dtype: str) -> str | None:
-    """Why this JAX cannot trace cuDNN's kernel for a GPU that is not here, if it cannot."""
+    """Return why this JAX cannot trace cuDNN's kernel for an absent GPU, or None if it can."""
     function = _with_gradients(KERNELS["cudnn"], architecture.attention_scale, None)
     try:
         jax.eval_shape(function, *_trial_inputs(architecture, dtype, length=64))
@@ -98,12 +98,13 @@ def _tracing_failure(architecture: Architecture, dtype: str) -> str | None:
 
 
 def _cause(error: Exception) -> str:
+    """Summarize an exception as its type and the start of its first line."""
     first_line = str(error).strip().partition("\n")[0]
     return f"{type(error).__name__}: {first_line[:200]}"
 
 
 def cudnn_time_ratio(architecture: Architecture, dtype: str, length: int) -> float:
-    """The time of cuDNN's output and gradients on this process's device, over that of the blockwise kernel.
+    """Measure the time of cuDNN's forward and backward pass on this device, relative to the blockwise kernel.
 
     No choice depends on it: all processes, and a resumed run, must take the same kernel.
     """
@@ -117,7 +118,7 @@ def cudnn_time_ratio(architecture: Architecture, dtype: str, length: int) -> flo
 
 
 def _trial_inputs(architecture: Architecture, dtype: str, length: int) -> tuple[list[np.ndarray], np.ndarray]:
-    """Queries, keys, values and the output's gradient; and the segments."""
+    """Draw random queries, keys, values and output gradients, with segment ids, to test a kernel on."""
     rng = np.random.default_rng(0)
     key_heads = min(architecture.num_key_value_heads, 2)
     heads = key_heads * architecture.num_attention_heads // architecture.num_key_value_heads
@@ -134,12 +135,15 @@ def _trial_inputs(architecture: Architecture, dtype: str, length: int) -> tuple[
 def _results(
     kernel: str, scale: float, window: int | None, arrays: list[np.ndarray], segments: np.ndarray
 ) -> list[np.ndarray]:
+    """Run an attention kernel, and return its output and input gradients as float32 numpy arrays."""
     function = _with_gradients(KERNELS[kernel], scale, window)
     with jax.transfer_guard("allow"):
         return [np.asarray(result, np.float32) for result in function(arrays, segments)]
 
 
 def _with_gradients(kernel: Callable[..., jax.Array], scale: float, window: int | None) -> Callable[..., tuple]:
+    """Return a jitted function that computes a kernel's output and the gradients of its inputs."""
+
     @jax.jit
     def function(arrays: list[jax.Array], segments: jax.Array) -> tuple[jax.Array, ...]:
         *inputs, output_grads = arrays

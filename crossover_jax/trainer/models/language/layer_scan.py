@@ -21,7 +21,7 @@ def scan_layers(
     kinds: Sequence[Any],
     policy: Callable[..., bool] | None,
 ) -> PyTree:
-    """`state = apply(state, layer, number, kind)` for each layer, under `jax.checkpoint` with `policy`."""
+    """Run `state = apply(state, layer, number, kind)` for each layer, under `jax.checkpoint` with `policy`."""
 
     def checkpointed(body: Callable) -> Callable:
         # Inside a scan, the compiler does not merge repeated computations, so no barriers are needed.
@@ -60,7 +60,7 @@ def scan_layers(
 
 
 def period_of(kinds: Sequence[Any]) -> int:
-    """The fewest layers after which the kinds repeat. The last period may be cut short.
+    """Return the fewest layers after which the kinds repeat. The last period may be cut short.
 
     >>> period_of("aaaa"), period_of("aabaaba"), period_of("aabb")
     (1, 3, 4)
@@ -70,7 +70,7 @@ def period_of(kinds: Sequence[Any]) -> int:
 
 @jax.custom_vjp
 def _take(stack: jax.Array, sink: jax.Array, number: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """`stack[number]`, whose gradient is written into that of `sink`, in place. The value of `sink` is never read.
+    """Return `stack[number]`, whose gradient is written in place into that of `sink`, whose value is never read.
 
     Slicing the stack into periods would copy the model. Plain indexing would add a whole model's gradient per layer.
     """
@@ -78,10 +78,12 @@ def _take(stack: jax.Array, sink: jax.Array, number: jax.Array) -> tuple[jax.Arr
 
 
 def _take_forward(stack: jax.Array, sink: jax.Array, number: jax.Array) -> tuple[tuple, jax.Array]:
+    """Index the stack of layers, and save the index for the backward pass."""
     return (stack[number], sink), number
 
 
 def _take_backward(number: jax.Array, grads: tuple[jax.Array, jax.Array]) -> tuple[None, jax.Array, None]:
+    """Write one layer's gradient into the gradient of the whole stack."""
     layer_grad, stack_grad = grads
     return None, lax.dynamic_update_index_in_dim(stack_grad, layer_grad, number, 0), None
 

@@ -43,7 +43,7 @@ class Context(NamedTuple):
 
 
 class Linear(nnx.Module):
-    """x Wᵀ + b, and with an adapter + (alpha / rank) x Aᵀ Bᵀ (Hu et al., LoRA, arXiv:2106.09685, equation 3).
+    """A linear layer x Wᵀ + b, to which a LoRA adapter adds (alpha / rank) x Aᵀ Bᵀ (arXiv:2106.09685, equation 3).
 
     With `quantize`, W is held as `codes` and `scales`, which only a pretrained model can give.
     """
@@ -96,6 +96,7 @@ class Linear(nnx.Module):
         return checkpoint_name(y, PRODUCT).reshape(*x.shape[:-1], -1)
 
     def _matrix(self, dtype: DTypeLike) -> jax.Array:
+        """Return the weight matrix in `dtype`; a frozen one is all-gathered and, if need be, dequantized."""
         if self.quantize is None:
             matrix = self.weight[...].astype(dtype)
             # A trained one is left to the compiler, because its gradient would be made whole too.
@@ -166,7 +167,7 @@ class MLP(nnx.Module):
 
 
 class Layer(nnx.Module):
-    """`linear(name, inputs, outputs, bias=)` makes its projections."""
+    """A transformer layer of attention and MLP. `linear(name, inputs, outputs, bias=)` makes its projections."""
 
     def __init__(self, architecture: Architecture, linear: Callable[..., Linear]):
         self.architecture = architecture
@@ -198,7 +199,7 @@ class Layer(nnx.Module):
 
 
 def _in_chunks(function: Callable[[jax.Array], jax.Array], x: jax.Array, max_tokens: int) -> jax.Array:
-    """A function of each token, whose activations the gradient computes again for a chunk of tokens at a time.
+    """Apply a per-token function to chunks of tokens, each of which is recomputed in the backward pass.
 
     At the end of a layer that is computed again anyway, that adds no operations.
     """
@@ -210,10 +211,12 @@ def _in_chunks(function: Callable[[jax.Array], jax.Array], x: jax.Array, max_tok
 
 
 def norm_weight(architecture: Architecture, size: int) -> nnx.Param:
+    """Create the weight of an RMSNorm, initialized to a scale of one."""
     return nnx.Param(jnp.full(size, 1 - architecture.norm_offset, jnp.float32))
 
 
 def normalized(architecture: Architecture, x: jax.Array, weight: nnx.Param) -> jax.Array:
+    """Apply RMSNorm with the architecture's epsilon and weight offset."""
     return rms_norm(x, weight[...].astype(jnp.float32) + architecture.norm_offset, architecture.rms_norm_eps)
 
 

@@ -1,4 +1,4 @@
-"""The shape of low-rank adapters."""
+"""Describes LoRA adapters: their rank, their scale and the projections that have them."""
 
 import dataclasses
 

@@ -1,4 +1,4 @@
-"""Products of bfloat16 matrices whose sums stay float32."""
+"""Multiplies bfloat16 matrices with float32 accumulation."""
 
 from functools import partial
 
@@ -8,7 +8,10 @@ from jax import lax
 
 
 def float32_einsum(subscripts: str, left: jax.Array, right: jax.Array) -> jax.Array:
-    """On CPUs the factors are widened first, which gives the same: there XLA lacks this product for some layouts."""
+    """Compute an einsum of two arrays with a float32 result.
+
+    On CPUs the factors are widened first, which gives the same: there XLA lacks this matmul for some layouts.
+    """
     einsum = partial(jnp.einsum, subscripts, preferred_element_type=jnp.float32)
     if left.dtype == jnp.float32:
         return einsum(left, right)

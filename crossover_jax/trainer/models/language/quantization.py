@@ -1,4 +1,4 @@
-"""Frozen matrices in 8 or 4 bits: quantized on the host with numpy, and expanded on the device before each product.
+"""Quantizes frozen matrices to 8 or 4 bits on the host, and dequantizes them on the device before each matmul.
 
 "int8" has a scale for each row. "nf4" has one for each 64 values of a row, and two codes in a byte, the first in its
 high half. Reference: Dettmers et al., QLoRA, arXiv:2305.14314, section 3 and appendix E.
@@ -38,7 +38,7 @@ NF4_LEVELS = np.array(
 
 
 def shapes(kind: str, rows: int, columns: int) -> dict[str, jax.ShapeDtypeStruct]:
-    """Of the codes and the scales of a matrix."""
+    """Return the shapes and dtypes of a quantized matrix's codes and scales."""
     if kind == "int8":
         codes = jax.ShapeDtypeStruct((rows, columns), np.int8)
         blocks = 1
@@ -49,17 +49,18 @@ def shapes(kind: str, rows: int, columns: int) -> dict[str, jax.ShapeDtypeStruct
 
 
 def scale_dtype(kind: str, matrix_dtype: np.dtype) -> np.dtype:
-    """The narrowest that loses nothing: a scale of nf4 is one of the matrix's own values."""
+    """Return the narrowest dtype that holds the scales exactly: one of nf4 is a value of the matrix itself."""
     return matrix_dtype if kind == "nf4" and matrix_dtype.itemsize == 2 else np.dtype(np.float32)
 
 
 def scales_of(kind: str, matrix: np.ndarray) -> np.ndarray:
+    """Compute the quantization scale of each block of a matrix from its largest magnitude."""
     largest = np.abs(_in_blocks(kind, matrix)).max(-1)
     return largest / np.float32(127) if kind == "int8" else largest
 
 
 def codes_of(kind: str, matrix: np.ndarray) -> np.ndarray:
-    """The nearest level of each value."""
+    """Quantize each value of a matrix to the code of its nearest level."""
     scales = scales_of(kind, matrix)[..., None]
     scaled = (_in_blocks(kind, matrix) / np.where(scales == 0, 1, scales)).reshape(len(matrix), -1)
     if kind == "int8":
@@ -71,7 +72,7 @@ def codes_of(kind: str, matrix: np.ndarray) -> np.ndarray:
 
 
 def rounded(kind: str, matrix: np.ndarray) -> np.ndarray:
-    """The float32 matrix that `dequantize` makes of this one's codes and scales."""
+    """Quantize and dequantize a matrix on the host, which gives the float32 values that the model will use."""
     codes = codes_of(kind, matrix)
     scales = scales_of(kind, matrix)
     if kind == "int8":
@@ -96,7 +97,7 @@ def dequantize(kind: str, codes: jax.Array, scales: jax.Array, columns: int, dty
 
 
 def _in_blocks(kind: str, matrix: np.ndarray) -> np.ndarray:
-    """Float32 `[rows, blocks, values that share a scale]`, padded with zeros."""
+    """Reshape a matrix to float32 `[rows, blocks, values that share a scale]`, padded with zeros."""
     matrix = matrix.astype(np.float32, copy=False)
     if kind == "int8":
         return matrix[:, None, :]

@@ -21,7 +21,10 @@ class Rope(NamedTuple):
 
 
 def read(config: Fields, head_dim: int, max_positions: int) -> Rope:
-    """From `rope_theta` and `rope_scaling`, or from `rope_parameters`, with the precedence of transformers."""
+    """Read the rotary embedding's frequencies and amplitude from a config.json.
+
+    They come from `rope_theta` and `rope_scaling`, or from `rope_parameters`, with the precedence of transformers.
+    """
     config.skip(("rope_scaling", "rope_parameters"))
     name = "rope_scaling" if config.get("rope_scaling") else "rope_parameters"
     own = config.nested(name)
@@ -50,6 +53,7 @@ def read(config: Fields, head_dim: int, max_positions: int) -> Rope:
 
 
 def _kept_by_llama3(own: Fields, frequencies: np.ndarray, original: int) -> np.ndarray:
+    """Return the share of each frequency that Llama 3's RoPE scaling leaves unscaled."""
     low = own.positive("low_freq_factor")
     high = own.positive("high_freq_factor")
     if high <= low:
@@ -59,6 +63,8 @@ def _kept_by_llama3(own: Fields, frequencies: np.ndarray, original: int) -> np.n
 
 
 def _kept_by_yarn(own: Fields, theta: float, head_dim: int, original: int) -> np.ndarray:
+    """Return the share of each frequency that YaRN leaves unscaled."""
+
     def pair_with(turns: float) -> float:
         return head_dim * math.log(original / (turns * 2 * math.pi)) / (2 * math.log(theta))
 
@@ -75,6 +81,8 @@ def _kept_by_yarn(own: Fields, theta: float, head_dim: int, original: int) -> np
 
 
 def _amplitude_of_yarn(own: Fields, factor: float) -> float:
+    """Return the factor by which YaRN multiplies queries and keys."""
+
     def amplitude(slope: float) -> float:
         return 1 + 0.1 * slope * math.log(max(factor, 1))
 
@@ -85,13 +93,13 @@ def _amplitude_of_yarn(own: Fields, factor: float) -> float:
 
 
 def rotation(rope: Rope, positions: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Cosines and sines `[rows, 1, sequence, head_dim / 2]` for `positions` `[rows, sequence]`."""
+    """Compute RoPE's cosines and sines `[rows, 1, sequence, head_dim / 2]` for `positions` `[rows, sequence]`."""
     frequencies = np.asarray(rope.frequencies, np.float32).reshape(1, 1, 1, -1)
     angles = positions[:, None, :, None].astype(jnp.float32) * frequencies
     return rope.amplitude * jnp.cos(angles), rope.amplitude * jnp.sin(angles)
 
 
 def rotate(x: jax.Array, cos: jax.Array, sin: jax.Array) -> jax.Array:
-    """Turn the pairs (i, i + head_dim / 2) of `x` `[rows, heads, sequence, head_dim]`, in float32."""
+    """Rotate the feature pairs (i, i + head_dim / 2) of `x` `[rows, heads, sequence, head_dim]`, in float32."""
     first, second = jnp.split(x.astype(jnp.float32), 2, axis=-1)
     return jnp.concatenate([first * cos - second * sin, second * cos + first * sin], -1).astype(x.dtype)

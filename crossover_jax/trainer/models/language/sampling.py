@@ -32,7 +32,7 @@ def generate(
     sampling: Sampling,
     seed: int | None = None,
 ) -> Iterator[int]:
-    """The tokens after a prompt of at least one token, up to and including the first of `stop_ids`."""
+    """Yield the tokens that follow a non-empty prompt, up to and including the first of `stop_ids`."""
     if max(prompt) >= model.architecture.vocab_size:
         raise ValueError(
             f"The prompt's tokens must be below the model's vocab_size of {model.architecture.vocab_size}, got "
@@ -64,6 +64,7 @@ def generate(
 
 @partial(jax.jit, donate_argnames="cache")
 def _extend(model: CausalLM, tokens: jax.Array, start: jax.Array, last: jax.Array, cache: Cache) -> tuple:
+    """Append tokens to the KV cache, and return the logits at index `last` with the new cache."""
     # Without the model's own constraints, which need its mesh, XLA moves sharded weights for each token.
     mesh = jax.typeof(model.head).sharding.mesh
     with jax.sharding.use_abstract_mesh(mesh) if mesh.size > 1 else contextlib.nullcontext():
@@ -72,7 +73,7 @@ def _extend(model: CausalLM, tokens: jax.Array, start: jax.Array, last: jax.Arra
 
 
 def choose(logits: np.ndarray, earlier: Sequence[int], sampling: Sampling, rng: np.random.Generator) -> int:
-    """The next token from its logits `[vocabulary]`. Raises `ValueError` if they are not finite."""
+    """Sample the next token from its logits `[vocabulary]`. Raises `ValueError` if they are not finite."""
     if not np.isfinite(logits).all():
         raise ValueError("The model's logits are not finite: its weights are damaged, or its training diverged.")
     logits = logits.astype(np.float64)
@@ -84,7 +85,7 @@ def choose(logits: np.ndarray, earlier: Sequence[int], sampling: Sampling, rng: 
 
 
 def probabilities(logits: np.ndarray, sampling: Sampling) -> np.ndarray:
-    """The softmax at the temperature over the `top_k` likeliest tokens, then over the fewest that have `top_p` of it.
+    """Compute the sampling distribution: a softmax at the temperature, cut by `top_k` and then by `top_p`.
 
     >>> probabilities(np.log([0.1, 0.6, 0.2, 0.1]), Sampling(temperature=1.0, top_p=0.7))
     array([0.  , 0.75, 0.25, 0.  ])

@@ -1,4 +1,4 @@
-"""How the devices of a worker share a model's weights and activations.
+"""Shards a language model's weights and activations over the devices of a worker.
 
 "tensor" splits heads, the inner width of the MLP and the vocabulary (Shoeybi et al., Megatron-LM, arXiv:1909.08053,
 section 3). "fsdp" splits the weights until a product needs them. All axes but "tensor" split the rows of a batch.
@@ -18,7 +18,7 @@ Axes = tuple[str, ...]
 
 
 def specs(tree: PyTree, *, fsdp: int, tensor: int) -> PyTree:
-    """How a worker with such axes shards weights or adapters. An axis is left out where it does not divide a size."""
+    """Return the PartitionSpecs of trained weights or adapters, without axes that do not divide a size."""
     ways = {"fsdp": fsdp, "tensor": tensor}
 
     def spec(path: tuple, leaf: Any) -> P:
@@ -38,7 +38,7 @@ def specs(tree: PyTree, *, fsdp: int, tensor: int) -> PyTree:
 
 
 def frozen_specs(tree: PyTree, *, fsdp: int, tensor: int) -> PyTree:
-    """As `specs`, but "fsdp" splits the rows of each matrix that is gathered.
+    """Return the PartitionSpecs of frozen weights, in which "fsdp" splits the rows of each gathered matrix.
 
     To gather columns, XLA for GPUs keeps a transposed copy of all layers. Rows are also what a process can read from a
     file, and quantize, without the rest.
@@ -63,42 +63,44 @@ def frozen_specs(tree: PyTree, *, fsdp: int, tensor: int) -> PyTree:
 
 
 def matrix_axes(module: str) -> tuple[str, str]:
-    """The axes that split the outputs and the inputs of a module's matrix."""
+    """Return the mesh axes that split the outputs and the inputs of a module's matrix."""
     return ("fsdp", "tensor") if module in ("o_proj", "down_proj") else ("tensor", "fsdp")
 
 
 def inner_axes() -> Axes:
-    """The automatic axes inside the worker that is being traced; none if it is one device, or simulated."""
+    """Return the automatic mesh axes inside the worker being traced; none if it is one device, or simulated."""
     return jax.sharding.get_abstract_mesh().auto_axes
 
 
 def num_devices(axes: Axes) -> int:
+    """Return the number of devices along these axes of the current mesh."""
     return math.prod(jax.sharding.get_abstract_mesh().shape[name] for name in axes)
 
 
 def dividing(size: int, names: Sequence[str]) -> Axes:
-    """Those of the axes that the worker has, if together they divide `size`; else none."""
+    """Return those of the named mesh axes that the worker has, if together they divide `size`; else none."""
     axes = tuple(name for name in inner_axes() if name in names)
     return axes if size % num_devices(axes) == 0 else ()
 
 
 def row_axes(rows: int) -> Axes:
+    """Return the mesh axes over which a batch of so many rows is sharded."""
     return dividing(rows, [name for name in inner_axes() if name != "tensor"])
 
 
 def constrained(x: jax.Array, *axes: Axes) -> jax.Array:
-    """`x` with its first dimensions split over these axes, and whole along all others."""
+    """Shard the first dimensions of `x` over these mesh axes, and replicate it along all others."""
     return lax.with_sharding_constraint(x, P(*axes)) if inner_axes() else x
 
 
 def gathered(matrix: jax.Array, module: str) -> jax.Array:
-    """A module's matrix as a product needs it: split over "tensor" alone."""
+    """All-gather a module's matrix for a matmul, so that it is sharded over "tensor" alone."""
     sizes = zip(matrix.shape, matrix_axes(module), strict=True)
     return constrained(matrix, *(dividing(size, [axis]) if axis == "tensor" else () for size, axis in sizes))
 
 
 def per_device(function: Callable[..., Any], in_specs: tuple, out_specs: Any) -> Callable[..., Any]:
-    """`function` as each device of the worker calls it on its own part of the arguments."""
+    """Wrap `function` in a `shard_map` over the worker's devices, if it has several."""
     if not inner_axes():
         return function
     return jax.shard_map(
@@ -107,7 +109,7 @@ def per_device(function: Callable[..., Any], in_specs: tuple, out_specs: Any) ->
 
 
 def chunked(x: jax.Array, max_tokens: int) -> jax.Array:
-    """`[rows, sequence, ...]` as `[chunks, devices, tokens, ...]`, padded with zeros. Rows stay on their devices."""
+    """Cut `[rows, sequence, ...]` into zero-padded `[chunks, devices, tokens, ...]`. Rows stay on their devices."""
     rows, length, *rest = x.shape
     axes = row_axes(rows)
     devices = num_devices(axes)
@@ -118,6 +120,6 @@ def chunked(x: jax.Array, max_tokens: int) -> jax.Array:
 
 
 def joined(x: jax.Array, rows: int, length: int) -> jax.Array:
-    """The inverse of `chunked`."""
+    """Join `[chunks, devices, tokens, ...]` back into `[rows, sequence, ...]`, without the padding."""
     _, devices, _, *rest = x.shape
     return x.swapaxes(0, 1).reshape(devices, -1, *rest)[:, : rows // devices * length].reshape(rows, length, *rest)

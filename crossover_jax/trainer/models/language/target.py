@@ -14,6 +14,7 @@ class Target(NamedTuple):
 
     @classmethod
     def of(cls, device: Any) -> "Target":
+        """Read the platform and compute capability of a JAX device."""
         capability = str(getattr(device, "compute_capability", ""))  # AMD's is a name, such as "gfx942"
         return cls(device.platform, float(capability) if capability[:1].isdigit() else None)
 
@@ -28,7 +29,7 @@ _planned: contextvars.ContextVar[Target | None] = contextvars.ContextVar("planne
 
 @contextlib.contextmanager
 def planning(target: Target) -> Iterator[None]:
-    """Language tasks that are made in the block can be compiled for `target`, but not run: their weights are shapes.
+    """Return a context in which language tasks get abstract weights, to be compiled for `target` but not run.
 
     It is a context and no argument, so that it reaches through a user's function that calls `language_task`.
     """
@@ -40,13 +41,15 @@ def planning(target: Target) -> Iterator[None]:
 
 
 def is_planning() -> bool:
+    """Whether models are being built only to be compiled, inside `planning`."""
     return _planned.get() is not None
 
 
 def is_present() -> bool:
-    """Whether this process has a device like the `current` one."""
+    """Whether this process has the kind of device that models are being built for."""
     return _planned.get() in (None, Target.of(jax.local_devices()[0]))
 
 
 def current() -> Target:
+    """Return the kind of device that models are being built for: the planned one, or this process's own."""
     return _planned.get() or Target.of(jax.local_devices()[0])
