@@ -52,13 +52,13 @@ class InTurn:
         """Call `function(tree, *args)`, with a data dependency on the results of all earlier calls."""
         if not self._is_needed:
             return function(tree, *args)
-        result = function(jax.tree.map(self._delayed, tree), *args)
+        result = function(jax.tree.map(self._delay, tree), *args)
         for leaf in filter(_is_sent, jax.tree.leaves(result)):
             is_there = jnp.all((leaf == leaf) | jnp.isnan(leaf))
             self._has_ended = is_there if self._has_ended is None else self._has_ended & is_there
         return result
 
-    def _delayed(self, leaf: Any) -> Any:
+    def _delay(self, leaf: Any) -> Any:
         """Return `leaf` with a data dependency on the results of all earlier calls."""
         if self._has_ended is None or not _is_sent(leaf):
             return leaf

@@ -306,7 +306,7 @@ def _outer(
     wire: str | None,
     rounds: int,
     seed: int,
-    **of_reference: Any,
+    **reference_options: Any,
 ) -> cj.Algorithm:
     """Build local steps with an outer momentum optimizer, whose exchange is an all-reduce or gossip."""
     outer_optimizer = optax.sgd(learning_rate, momentum=momentum or None, nesterov=nesterov)
@@ -333,7 +333,7 @@ def _outer(
     else:
         _require_enough_parameters(params, "num_workers", topology.advised_pool_size(num_workers))
         exchange = cj.repeat(rounds, cj.crossover(num_workers, wire=wire, seed=seed, specs=specs))
-    return cj.outer(optimizer, outer_optimizer, exchange, 1 if stream else every, overlap=overlap, **of_reference)
+    return cj.outer(optimizer, outer_optimizer, exchange, 1 if stream else every, overlap=overlap, **reference_options)
 
 
 def _diloco(
@@ -384,8 +384,8 @@ def _noloco(
     """Build NoLoCo, in which random pairs of workers exchange the whole model."""
     del params
     pool = others.pairs(num_workers, pool_size, seed)
-    of_both = None if specs is None else (specs, specs)  # φ and φ − θ travel together
-    return others.noloco(optimizer, cj.gossip(pool, cj.whole(), topology.cycle, specs=of_both), **own)
+    pair_specs = None if specs is None else (specs, specs)  # φ and φ − θ travel together
+    return others.noloco(optimizer, cj.gossip(pool, cj.whole(), topology.cycle, specs=pair_specs), **own)
 
 
 def _des_loc(

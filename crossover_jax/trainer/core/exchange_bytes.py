@@ -104,8 +104,8 @@ def _cost_and_outputs(
             return carry
         if name == "cond":
             index, *operands = inputs
-            of_branches = jnp.stack([_cost_and_outputs(branch, operands, cost)[0] for branch in bodies(equation)])
-            costs.append(of_branches.max() if index is None else of_branches[index])
+            branch_costs = jnp.stack([_cost_and_outputs(branch, operands, cost)[0] for branch in bodies(equation)])
+            costs.append(branch_costs.max() if index is None else branch_costs[index])
         elif axes_of(equation) or bodies(equation):
             costs.append(total(equation, cost))
         elif is_known and not equation.effects:

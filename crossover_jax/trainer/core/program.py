@@ -88,19 +88,19 @@ def program_of(
     first = partial(variables.first_variables, task, config.seed if seed is None else seed)
     params, model_state, _ = jax.eval_shape(first)
     frozen = jax.tree.map(variables.shape_of, task.frozen)
-    of_params = None
+    param_specs = None
     if isinstance(workers, Mesh):
-        of_params, _, of_frozen = variable_specs(config, task, workers, Variables(params, frozen=frozen))
-        frozen = jax.tree.map(lambda x, spec: variables.shape_of(x, NamedSharding(workers, spec)), frozen, of_frozen)
+        param_specs, _, frozen_specs = variable_specs(config, task, workers, Variables(params, frozen=frozen))
+        frozen = jax.tree.map(lambda x, spec: variables.shape_of(x, NamedSharding(workers, spec)), frozen, frozen_specs)
     elif isinstance(workers, cj.SharedDevices):
         frozen = jax.tree.map(partial(variables.shape_of, sharding=NamedSharding(workers.mesh, P())), frozen)
     if optimizer is None:
         optimizer = make_optimizer(config, num_steps, learning_rate, task.roles)
-    algorithm = make_algorithm(config, optimizer, params, of_params, task)
+    algorithm = make_algorithm(config, optimizer, params, param_specs, task)
     shapes = jax.eval_shape(partial(init_state, algorithm=algorithm), params, model_state)
     specs = None
-    if of_params is not None:
-        specs = TrainState(of_params, P(), cj.state_specs(shapes.algorithm, params, of_params))
+    if param_specs is not None:
+        specs = TrainState(param_specs, P(), cj.state_specs(shapes.algorithm, params, param_specs))
     step = make_train_step(
         partial(training_loss, task),
         algorithm,
@@ -163,14 +163,14 @@ def variable_specs(config: ml_collections.ConfigDict, task: Task, mesh: Mesh, sh
             f"its layers, got {config.inner.tensor}."
         )
 
-    def of_part(specs: PyTree, part: PyTree) -> PyTree:
+    def complete_specs(specs: PyTree, part: PyTree) -> PyTree:
         if specs is None:
             return cj.fsdp_specs(part, mesh)
-        of_leaves = [spec or P() for spec in spec_of_each_leaf(specs, part)]
-        return cj.on_mesh(jax.tree.structure(part).unflatten(of_leaves), mesh)
+        leaf_specs = [spec or P() for spec in spec_of_each_leaf(specs, part)]
+        return cj.on_mesh(jax.tree.structure(part).unflatten(leaf_specs), mesh)
 
     given = given or Variables(None)
-    specs = Variables(of_part(given.params, shapes.params), frozen=of_part(given.frozen, shapes.frozen))
+    specs = Variables(complete_specs(given.params, shapes.params), frozen=complete_specs(given.frozen, shapes.frozen))
     for (name, leaf), spec in zip(variables.by_name(shapes).items(), jax.tree.leaves(specs), strict=True):
         for size, axes in zip(leaf.shape, spec, strict=False):
             ways = math.prod(mesh.shape[axis] for axis in jax.tree.leaves(axes))
@@ -280,7 +280,7 @@ def place_workers(config: ml_collections.ConfigDict, devices: Sequence[jax.Devic
 def placements(workers: Workers, period: int = 1) -> tuple[Callable, Callable, Callable]:
     """Return functions that select this process's part of a batch, and put batches and step numbers on devices."""
 
-    def together(batches: Sequence[PyTree]) -> PyTree:
+    def stack_period(batches: Sequence[PyTree]) -> PyTree:
         if period == 1:
             return batches[0]
         return jax.tree.map(lambda *x: np.stack(x, 1), *batches)  # [workers, period, per worker, ...]
@@ -289,13 +289,13 @@ def placements(workers: Workers, period: int = 1) -> tuple[Callable, Callable, C
     if mesh is None:
         return (
             lambda shape: (slice(0, shape[0]), slice(0, shape[1])),
-            lambda batches: jax.device_put(together(batches)),
+            lambda batches: jax.device_put(stack_period(batches)),
             lambda t: jax.device_put(np.int32(t)),
         )
     spec, everywhere = P(batch_axes(mesh)), NamedSharding(mesh, P())
     return (
         partial(cj.local_part, workers=mesh, spec=spec),
-        lambda batches: cj.from_local(together(batches), workers=mesh, spec=batch_spec(mesh, period)),
+        lambda batches: cj.from_local(stack_period(batches), workers=mesh, spec=batch_spec(mesh, period)),
         lambda t: processes.place(np.int32(t), everywhere),
     )
 

@@ -13,7 +13,7 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax import Algorithm, per_worker
-from crossover_jax import period as period_of
+from crossover_jax import period as make_period
 from crossover_jax._jaxpr.chunks import PLANNED_DEVICE
 from crossover_jax._jaxpr.convolutions import with_channels_last
 from crossover_jax.algorithms.algorithm import params_as_they_are
@@ -99,11 +99,13 @@ def train_step(
         squares = concatenate([_squared_norm(leaf) for leaf in jax.tree.leaves(grads)])
     bad = ~jnp.isfinite(squares)
     metrics = {**metrics, "grad_norm": jnp.sqrt(squares.sum()), "bad_leaves": bad.sum(), "first_bad": bad.argmax()}
-    params, own = algorithm.update(grads, state.algorithm, _with_writes(algorithm, state, written.params), step)
-    applied = [node.last_finite for node in jax.tree.leaves(own, is_leaf=is_tracker) if is_tracker(node)]
+    params, algorithm_state = algorithm.update(
+        grads, state.algorithm, _with_writes(algorithm, state, written.params), step
+    )
+    applied = [node.last_finite for node in jax.tree.leaves(algorithm_state, is_leaf=is_tracker) if is_tracker(node)]
     if applied:  # no other metric shows a skipped update, so report NaN, which `fetch` detects
         metrics["update"] = jnp.where(jnp.stack(applied).all(), 0.0, jnp.nan)
-    return TrainState(params, written.state, own), metrics
+    return TrainState(params, written.state, algorithm_state), metrics
 
 
 def _with_writes(algorithm: Algorithm, state: TrainState, written: Mapping[str, jax.Array]) -> PyTree:
@@ -251,7 +253,7 @@ def make_train_step(
 
     def steps(state: TrainState, batch: PyTree, step: jax.Array, frozen: PyTree = None) -> tuple[TrainState, PyTree]:
         loss = loss_fn if frozen is None else partial(loss_fn, frozen=frozen)
-        one = partial(
+        one_step = partial(
             train_step,
             loss_fn=loss,
             algorithm=algorithm,
@@ -262,7 +264,7 @@ def make_train_step(
             conjugates=conjugates,
             overlap=overlap,
         )
-        whole = one if period == 1 else period_of(one, period)
+        whole = one_step if period == 1 else make_period(one_step, period)
         return whole(state, batch, step)
 
     return per_worker(steps, workers, replicated=("step", "frozen"), out_specs=(specs, None))

@@ -117,7 +117,9 @@ class CausalLM(nnx.Module):
             window: rope.rotation(architecture.rope_for(window), positions) for window in dict.fromkeys(windows)
         }
 
-        def one(state: tuple, layer: Layer, number: jax.Array, window: int | None) -> tuple[jax.Array, Cache | None]:
+        def run_layer(
+            state: tuple, layer: Layer, number: jax.Array, window: int | None
+        ) -> tuple[jax.Array, Cache | None]:
             x, cache = state
             dropout_key = None
             if key is not None and architecture.attention_dropout:
@@ -131,10 +133,10 @@ class CausalLM(nnx.Module):
 
         # Without a policy, the scan would also store each weight converted to `dtype`.
         policy = None if self.remat else jax.checkpoint_policies.save_only_these_names(PRODUCT, RESIDUAL)
-        x, cache = scan_layers(one, (self._embedded(tokens), cache), self.layers, windows, policy)
+        x, cache = scan_layers(run_layer, (self._embed(tokens), cache), self.layers, windows, policy)
         return normalized(architecture, x, self.norm), cache
 
-    def _embedded(self, tokens: jax.Array) -> jax.Array:
+    def _embed(self, tokens: jax.Array) -> jax.Array:
         """Look up the tokens' scaled embeddings. That of the padding token gets no gradient."""
         x = self.architecture.embedding_scale * look_up(self.embed_tokens[...], tokens, self.dtype)
         if self.architecture.pad_token_id is None:

@@ -45,27 +45,27 @@ def _forward(soft_cap: float | None, hidden: jax.Array, head: jax.Array, labels:
     """Compute the losses chunk by chunk, and save their gradients with respect to the hidden states."""
     matrix = sharding.gathered(head.astype(hidden.dtype), "lm_head")
 
-    def one(chunk: tuple[jax.Array, jax.Array]) -> tuple[jax.Array, ...]:
+    def run_chunk(chunk: tuple[jax.Array, jax.Array]) -> tuple[jax.Array, ...]:
         states, wanted = chunk
-        loss, correct, by_logits = _of_chunk(states, matrix, wanted, soft_cap)
-        return loss, correct, by_logits.astype(matrix.dtype) @ matrix
+        loss, correct, logit_grads = _of_chunk(states, matrix, wanted, soft_cap)
+        return loss, correct, logit_grads.astype(matrix.dtype) @ matrix
 
-    chunks = lax.map(one, (chunked(hidden, CHUNK_TOKENS), chunked(labels, CHUNK_TOKENS)))
-    loss, correct, by_hidden = (joined(x, *labels.shape) for x in chunks)
-    return (loss, correct), (hidden, head, matrix, labels, by_hidden)
+    chunks = lax.map(run_chunk, (chunked(hidden, CHUNK_TOKENS), chunked(labels, CHUNK_TOKENS)))
+    loss, correct, hidden_grads = (joined(x, *labels.shape) for x in chunks)
+    return (loss, correct), (hidden, head, matrix, labels, hidden_grads)
 
 
 def _backward(soft_cap: float | None, saved: tuple, cotangents: tuple) -> tuple[jax.Array, jax.Array, None]:
     """Scale the saved gradients of the hidden states, and accumulate the head's gradient chunk by chunk."""
-    hidden, head, matrix, labels, by_hidden = saved
+    hidden, head, matrix, labels, hidden_grads = saved
     weights, _ = cotangents
     row_axes = sharding.row_axes(len(hidden))
     vocabulary_axes = sharding.dividing(len(head), ["tensor"])
 
     def add(totals: jax.Array, chunk: tuple[jax.Array, ...]) -> tuple[jax.Array, None]:
         states, wanted, weight = chunk
-        _, _, by_logits = _of_chunk(states, matrix, wanted, soft_cap)
-        weighted = (by_logits * weight[..., None]).astype(states.dtype)
+        _, _, logit_grads = _of_chunk(states, matrix, wanted, soft_cap)
+        weighted = (logit_grads * weight[..., None]).astype(states.dtype)
         totals += float32_einsum("dtv,dtw->dvw", weighted, states)
         return sharding.constrained(totals, row_axes, vocabulary_axes), None
 
@@ -73,7 +73,7 @@ def _backward(soft_cap: float | None, saved: tuple, cotangents: tuple) -> tuple[
     size = max(CHUNK_TOKENS, head.shape[1] // 4)
     chunks = (chunked(hidden, size), chunked(labels, size), chunked(weights, size))
     totals, _ = lax.scan(add, jnp.zeros((sharding.num_devices(row_axes), *head.shape), jnp.float32), chunks)
-    return (by_hidden * weights[..., None]).astype(hidden.dtype), totals.sum(0).astype(head.dtype), None
+    return (hidden_grads * weights[..., None]).astype(hidden.dtype), totals.sum(0).astype(head.dtype), None
 
 
 _cross_entropy.defvjp(_forward, _backward)
@@ -92,7 +92,7 @@ def _of_chunk(states: jax.Array, matrix: jax.Array, labels: jax.Array, soft_cap:
     # These read the logits unshifted: otherwise XLA for CPUs fuses the shift into the product, at half the speed.
     loss = jnp.log(total[..., 0]) + (peak[..., 0] - jnp.where(is_label, logits, 0).sum(-1))
     correct = jnp.where(products == largest, tokens, len(matrix)).min(-1) == labels  # argmax, but vectorized on CPUs
-    by_logits = exponentials / total - is_label
+    logit_grads = exponentials / total - is_label
     if soft_cap is not None:
-        by_logits *= 1 - jnp.square(logits / soft_cap)
-    return loss, correct.astype(jnp.float32), by_logits
+        logit_grads *= 1 - jnp.square(logits / soft_cap)
+    return loss, correct.astype(jnp.float32), logit_grads

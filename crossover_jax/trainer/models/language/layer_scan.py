@@ -40,13 +40,13 @@ def scan_layers(
     stacks = lax.stop_gradient(sinks)
 
     def equal_layers(carry: tuple, numbers: jax.Array, kind: Any) -> tuple:
-        def one(carry: tuple, number: jax.Array) -> tuple[tuple, None]:
+        def run_layer(carry: tuple, number: jax.Array) -> tuple[tuple, None]:
             state, sinks = carry
             taken = [_take(stack, sink, number) for stack, sink in zip(stacks, sinks, strict=True)]
             layer = structure.unflatten([leaf for leaf, _ in taken])
             return (apply(state, layer, number, kind), [sink for _, sink in taken]), None
 
-        return lax.scan(checkpointed(one), carry, numbers)[0]
+        return lax.scan(checkpointed(run_layer), carry, numbers)[0]
 
     def one_period(carry: tuple, first: jax.Array | int, length: int = period) -> tuple[tuple, None]:
         for kind, places in itertools.groupby(range(length), key=lambda place: kinds[place]):

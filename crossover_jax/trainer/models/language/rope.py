@@ -27,52 +27,52 @@ def read(config: Fields, head_dim: int, max_positions: int) -> Rope:
     """
     config.skip(("rope_scaling", "rope_parameters"))
     name = "rope_scaling" if config.get("rope_scaling") else "rope_parameters"
-    own = config.nested(name)
+    parameters = config.nested(name)
     config.require("partial_rotary_factor", 1.0)
-    own.require("partial_rotary_factor", 1.0)
+    parameters.require("partial_rotary_factor", 1.0)
 
-    theta = own.positive("rope_theta", config.positive("rope_theta", 10_000.0))
-    kind = own.choice("rope_type" if own.get("rope_type") else "type", KINDS, "default")
-    own.skip(("type",))
-    original = own.integer("original_max_position_embeddings", max_positions)
+    theta = parameters.positive("rope_theta", config.positive("rope_theta", 10_000.0))
+    kind = parameters.choice("rope_type" if parameters.get("rope_type") else "type", KINDS, "default")
+    parameters.skip(("type",))
+    original = parameters.integer("original_max_position_embeddings", max_positions)
     original = config.integer("original_max_position_embeddings", original)
 
     frequencies = theta ** (-np.arange(0, head_dim, 2) / head_dim)
     amplitude = 1.0
     if kind != "default":
-        factor = own.positive("factor", max_positions / original if kind == "yarn" else None)
+        factor = parameters.positive("factor", max_positions / original if kind == "yarn" else None)
         kept = np.zeros_like(frequencies)  # the share of each frequency that is not slowed down
         if kind == "llama3":
-            kept = _kept_by_llama3(own, frequencies, original)
+            kept = _kept_by_llama3(parameters, frequencies, original)
         if kind == "yarn":
-            kept = _kept_by_yarn(own, theta, head_dim, original)
-            amplitude = _amplitude_of_yarn(own, factor)
+            kept = _kept_by_yarn(parameters, theta, head_dim, original)
+            amplitude = _amplitude_of_yarn(parameters, factor)
         frequencies = frequencies * (kept + (1 - kept) / factor)
-    own.refuse_unread(f"use a model without it, or with rope_type {kind!r} alone")
+    parameters.refuse_unread(f"use a model without it, or with rope_type {kind!r} alone")
     return Rope(tuple(frequencies.tolist()), amplitude)
 
 
-def _kept_by_llama3(own: Fields, frequencies: np.ndarray, original: int) -> np.ndarray:
+def _kept_by_llama3(parameters: Fields, frequencies: np.ndarray, original: int) -> np.ndarray:
     """Return the share of each frequency that Llama 3's RoPE scaling leaves unscaled."""
-    low = own.positive("low_freq_factor")
-    high = own.positive("high_freq_factor")
+    low = parameters.positive("low_freq_factor")
+    high = parameters.positive("high_freq_factor")
     if high <= low:
-        own.refuse("high_freq_factor", f"above low_freq_factor = {low}")
+        parameters.refuse("high_freq_factor", f"above low_freq_factor = {low}")
     turns = original * frequencies / (2 * math.pi)
     return np.clip((turns - low) / (high - low), 0, 1)
 
 
-def _kept_by_yarn(own: Fields, theta: float, head_dim: int, original: int) -> np.ndarray:
+def _kept_by_yarn(parameters: Fields, theta: float, head_dim: int, original: int) -> np.ndarray:
     """Return the share of each frequency that YaRN leaves unscaled."""
 
     def pair_with(turns: float) -> float:
         return head_dim * math.log(original / (turns * 2 * math.pi)) / (2 * math.log(theta))
 
     if theta <= 1:
-        own.refuse("rope_theta", "above 1")
-    first = pair_with(own.positive("beta_fast", 32))
-    last = pair_with(own.positive("beta_slow", 1))
-    if own.switch("truncate", True):
+        parameters.refuse("rope_theta", "above 1")
+    first = pair_with(parameters.positive("beta_fast", 32))
+    last = pair_with(parameters.positive("beta_slow", 1))
+    if parameters.switch("truncate", True):
         first = math.floor(first)
         last = math.ceil(last)
     first = max(first, 0)
@@ -80,16 +80,16 @@ def _kept_by_yarn(own: Fields, theta: float, head_dim: int, original: int) -> np
     return 1 - np.clip((np.arange(head_dim // 2) - first) / (last - first or 0.001), 0, 1)
 
 
-def _amplitude_of_yarn(own: Fields, factor: float) -> float:
+def _amplitude_of_yarn(parameters: Fields, factor: float) -> float:
     """Return the factor by which YaRN multiplies queries and keys."""
 
     def amplitude(slope: float) -> float:
         return 1 + 0.1 * slope * math.log(max(factor, 1))
 
     default = amplitude(1)
-    if all([own.get("mscale"), own.get("mscale_all_dim")]):
-        default = amplitude(own.positive("mscale")) / amplitude(own.positive("mscale_all_dim"))
-    return own.positive("attention_factor", default)
+    if all([parameters.get("mscale"), parameters.get("mscale_all_dim")]):
+        default = amplitude(parameters.positive("mscale")) / amplitude(parameters.positive("mscale_all_dim"))
+    return parameters.positive("attention_factor", default)
 
 
 def rotation(rope: Rope, positions: jax.Array) -> tuple[jax.Array, jax.Array]:
