@@ -152,7 +152,9 @@ def export(
         _require_choice("dtype", dtype, EXPORT_DTYPES)
     if examples < 1:
         raise ValueError(f"`--examples` must be at least 1, got {examples}.")
-    request = _Request(None, _gatherer(roster, keys, plain_text), batch_norm, examples, merge, dtype, evaluate)
+    request = _Request(
+        None, _make_island_gatherer(roster, keys, plain_text), batch_norm, examples, merge, dtype, evaluate
+    )
     check_vacant(target)
 
     def export_step(number: int) -> Figures:
@@ -188,7 +190,7 @@ def _require_choice(flag: str, value: str, choices: Sequence[str]) -> None:
         raise ValueError(f"`--{flag}` must be one of {', '.join(choices)}, got {value!r}.")
 
 
-def _gatherer(roster: str | None, keys: str | None, plain_text: bool) -> Callable[..., PyTree] | None:
+def _make_island_gatherer(roster: str | None, keys: str | None, plain_text: bool) -> Callable[..., PyTree] | None:
     """Return a function that fetches the mean parameters of running islands, or None without a roster."""
     if (roster is not None) != bool(keys) + plain_text:
         raise ValueError(
@@ -207,10 +209,10 @@ def _export(
     task = stored_run.task_without_data(record, config, with_frozen=request.merge)
     stored = stored_models(workdir, record, config, task)
     row = row_at(workdir, record["step"])
-    recalibrates = _recalibrates(record, config, task, stored, request)
+    recalibrates = _should_recalibrate(record, config, task, stored, request)
     is_runs_model = request.worker is None and request.gather is None and not recalibrates
     metrics = mean_metrics(row) if is_runs_model else {}
-    evaluates = _evaluates(config, task, stored, request.evaluate, has_figures=bool(metrics))
+    evaluates = _should_evaluate(config, task, stored, request.evaluate, has_figures=bool(metrics))
     if evaluates or recalibrates:
         try:
             task = add_run_data(record, config, task)
@@ -226,13 +228,11 @@ def _export(
     computed = {}
     if held_out is not None and has_other_models and "eval/workers/loss" not in row:
         computed = held_out.workers_row(stored)  # first, so that each has left the memory when the mean is read
-    model = _read(stored, record, request)
-    statistics = _kept_statistics(model, config, task, request.worker)
+    model = _read_model(stored, record, request)
+    statistics = _describe_kept_statistics(model, config, task, request.worker)
     if task is not None and recalibrates:
-        if recalibrated := _with_new_statistics(model, task, stored.shapes.params, config, request.examples):
-            judge = held_out or HeldOut(
-                config, _with_fewer_held_out(task, config, request.examples), stored.shapes.params
-            )
+        if recalibrated := _recalibrate_batch_norm(model, task, stored.shapes.params, config, request.examples):
+            judge = held_out or HeldOut(config, _sample_eval_data(task, config, request.examples), stored.shapes.params)
             old, new = (_metrics_if_finite(judge, candidate) for candidate in (model, recalibrated[0]))
             del judge
             if objection := _objection(task, old, new):
@@ -254,7 +254,7 @@ def _export(
         del held_out  # with its frozen weights
     distance = row.get("consensus_distance", math.nan) if is_replica else model.consensus_distance
     figures = make_figures(record["step"], metrics, row, computed, distance)
-    if caveat := _caveat(request, evaluates, bool(metrics)):
+    if caveat := _describe_metrics_caveat(request, evaluates, bool(metrics)):
         how = "--evaluate=yes" if stored_run.is_available(config.task) else "Passing `task=`"
         processes.say(caveat if evaluates else f"{caveat} {how} evaluates it here.")
     if task is not None and request.dtype is None:
@@ -268,7 +268,7 @@ def _export(
     return figures
 
 
-def _recalibrates(
+def _should_recalibrate(
     record: Record, config: ml_collections.ConfigDict, task: Task | None, stored: StoredModels, request: _Request
 ) -> bool:
     """Decide whether the export recomputes the BatchNorm statistics."""
@@ -287,7 +287,7 @@ def _recalibrates(
     return True
 
 
-def _evaluates(
+def _should_evaluate(
     config: ml_collections.ConfigDict, task: Task | None, stored: StoredModels, choice: str, *, has_figures: bool
 ) -> bool:
     """Decide whether the export evaluates the model, by `--evaluate` and the model's size."""
@@ -310,7 +310,7 @@ def add_run_data(record: Record, config: ml_collections.ConfigDict, task: Task |
     return task
 
 
-def _read(stored: StoredModels, record: Record, request: _Request) -> Model:
+def _read_model(stored: StoredModels, record: Record, request: _Request) -> Model:
     """Read the requested model: one worker's, the workers' mean, or the mean of running islands."""
     dtype = None if request.dtype is None or request.merge else jnp.dtype(request.dtype)  # a sum is rounded only once
     if request.gather is None:
@@ -332,7 +332,9 @@ def _is_mean_of_islands(record: Record) -> bool:
     return len(record.get("mean_of") or ()) > 1
 
 
-def _kept_statistics(model: Model, config: ml_collections.ConfigDict, task: Task | None, worker: int | None) -> str:
+def _describe_kept_statistics(
+    model: Model, config: ml_collections.ConfigDict, task: Task | None, worker: int | None
+) -> str:
     """Return the card's sentence about a model state that was not recalibrated."""
     if not jax.tree.leaves(model.state):
         return "" if task is None or task.export else "The model has no BatchNorm."
@@ -344,7 +346,7 @@ def _kept_statistics(model: Model, config: ml_collections.ConfigDict, task: Task
     return f"BatchNorm has the running statistics of training{averaged}."
 
 
-def _with_new_statistics(
+def _recalibrate_batch_norm(
     model: Model, task: Task, shapes: PyTree, config: ml_collections.ConfigDict, examples: int
 ) -> tuple[Model, str] | None:
     """Recompute BatchNorm's statistics on training examples, and return the model and a sentence for its card."""
@@ -377,7 +379,7 @@ def _with_new_statistics(
     )
 
 
-def _with_fewer_held_out(task: Task, config: ml_collections.ConfigDict, examples: int) -> Task:
+def _sample_eval_data(task: Task, config: ml_collections.ConfigDict, examples: int) -> Task:
     """Reduce a task's held-out data to a sample, which is enough to compare two models."""
     unit = config.eval_batch_size if task.couples_examples else 1
     return dataclasses.replace(task, eval_data=sample_of(task.eval_data, examples, unit))
@@ -407,7 +409,7 @@ def _metrics_if_finite(held_out: HeldOut, model: Model) -> Row:
         return {}
 
 
-def _caveat(request: _Request, evaluates: bool, has_figures: bool) -> str:
+def _describe_metrics_caveat(request: _Request, evaluates: bool, has_figures: bool) -> str:
     """Say how the reported metrics differ from an evaluation of the exported files."""
     if not has_figures:
         return "This model was not evaluated."
@@ -417,7 +419,7 @@ def _caveat(request: _Request, evaluates: bool, has_figures: bool) -> str:
     return " ".join(sentences)
 
 
-def _what(record: Record, request: _Request) -> str:
+def _describe_model(record: Record, request: _Request) -> str:
     """Say whose model is exported, as the beginning of the card's first sentence."""
     if request.gather is not None or _is_mean_of_islands(record):
         return "The average of the models of all islands"
@@ -431,7 +433,7 @@ def _publish(
     out: RunPath, record: Record, task: Task | None, model: Model, figures: Figures, remarks: str, request: _Request
 ) -> None:
     """Write the model and its card, by the task's own `export` or as an orbax checkpoint."""
-    what = _what(record, request)
+    what = _describe_model(record, request)
     if record.get(single_replica.KEY) and "eval/workers/loss" not in figures.workers:
         record = record | {"num_workers": 1}  # the card then leaves out the workers' metrics, which are not known
     summary = summary_of(record, what, figures, remarks)

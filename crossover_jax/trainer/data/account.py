@@ -68,7 +68,7 @@ class Account:
     def lines(self, totals: Mapping[str, int] | None = None, describe: Callable[[Any], str] = str) -> list[str]:
         """Format one line per entry, the warnings last. `totals` are by unit, and `describe` formats a place."""
         entries = sorted(self, key=lambda entry: entry.is_warning)
-        return [one_line(_line(entry, (totals or {}).get(entry.unit), describe)) for entry in entries]
+        return [one_line(_format_entry(entry, (totals or {}).get(entry.unit), describe)) for entry in entries]
 
     def to_json(self) -> list[dict[str, Any]]:
         """Serialize the report for a cache, so that every start prints the same one."""
@@ -82,7 +82,7 @@ class Account:
         return account
 
 
-def _line(entry: Entry, total: int | None, describe: Callable[[Any], str]) -> str:
+def _format_entry(entry: Entry, total: int | None, describe: Callable[[Any], str]) -> str:
     is_single = total is None and entry.count == 1
     amount = f"{entry.count:,}" if total is None else f"{entry.count:,} of {total:,}"
     line = f"{amount} {entry.unit}{'' if is_single else 's'} {entry.fate}"

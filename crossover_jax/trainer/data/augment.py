@@ -70,7 +70,7 @@ def random_crops(
         draws.append((_open_down_to(box, content, whole, size), whole, box, mirrored))
     crops = []
     for image, whole, box, mirrored in draws:
-        crop = _resized(image, whole, box, size)
+        crop = _decode_and_resize(image, whole, box, size)
         if mirrored:
             crop = crop.transpose(Image.Transpose.FLIP_LEFT_RIGHT)  # ten times as fast as copying a reversed view
         crops.append(np.asarray(crop))
@@ -99,7 +99,7 @@ def central_crop(encoded: bytes, *, size: tuple[int, int]) -> np.ndarray:
     w, h = size[1] * scale, size[0] * scale
     box = ((width - w) / 2, (height - h) / 2, (width + w) / 2, (height + h) / 2)
     image = _open_down_to(box, encoded, (width, height), size)
-    return np.asarray(_resized(image, (width, height), box, size))
+    return np.asarray(_decode_and_resize(image, (width, height), box, size))
 
 
 def _open_down_to(box: Box, encoded: bytes, whole: tuple[int, int], size: tuple[int, int]) -> Image.Image:
@@ -118,7 +118,7 @@ def _open_down_to(box: Box, encoded: bytes, whole: tuple[int, int], size: tuple[
     return Image.open(io.BytesIO(encoded))
 
 
-def _resized(image: Image.Image, whole: tuple[int, int], box: Box, size: tuple[int, int]) -> Image.Image:
+def _decode_and_resize(image: Image.Image, whole: tuple[int, int], box: Box, size: tuple[int, int]) -> Image.Image:
     """Decode `image`, resize `box` of it to `size` (height, width), and free its pixels."""
     with contextlib.closing(image):
         if image.size != whole:

@@ -66,7 +66,7 @@ def train_batches(
                 places += epochs * len(dataset)
         return read_places(places, Draw(seed, step, rows, batch_size) if augment else None)
 
-    iterator = _prefetched(dataset, read, rows, None, num_threads)
+    iterator = _make_prefetching_iterator(dataset, read, rows, None, num_threads)
     iterator.set_state({"next_index": start_step})
     return iterator
 
@@ -85,7 +85,9 @@ def eval_batches(
     dataset: Split, *, batch_size: int, rows: np.ndarray | None = None, num_threads: int | None = None
 ) -> grain.DatasetIterator:
     """Iterate once over a split of dicts, in batches whose key "mask" is False for padding."""
-    return _in_order(dataset, batch_size, rows, num_threads, lambda examples, mask: {**examples, "mask": mask})
+    return _iterate_padded_batches(
+        dataset, batch_size, rows, num_threads, lambda examples, mask: {**examples, "mask": mask}
+    )
 
 
 def masked_batches(
@@ -97,7 +99,7 @@ def masked_batches(
     reads only `rows` of each batch, what its devices hold (None: all). `num_threads` and `close` are as in
     `train_batches`.
     """
-    return _in_order(dataset, batch_size, rows, num_threads, lambda examples, mask: (examples, mask))
+    return _iterate_padded_batches(dataset, batch_size, rows, num_threads, lambda examples, mask: (examples, mask))
 
 
 def whole_batches(
@@ -114,7 +116,7 @@ def whole_batches(
         places = span.start + positions % len(span)
         return dataset.read(places, None), positions < len(span), places.astype(np.int32)
 
-    return _prefetched(dataset, read, rows, -(-len(span) // batch_size), num_threads)
+    return _make_prefetching_iterator(dataset, read, rows, -(-len(span) // batch_size), num_threads)
 
 
 def spans_of(num_examples: int, batch_size: int) -> list[tuple[range, int]]:
@@ -127,7 +129,7 @@ def spans_of(num_examples: int, batch_size: int) -> list[tuple[range, int]]:
     return [(span, min(batch_size, len(span))) for span in (range(end), range(end, num_examples)) if span]
 
 
-def _in_order(
+def _iterate_padded_batches(
     dataset: Split,
     batch_size: int,
     rows: np.ndarray | None,
@@ -141,7 +143,7 @@ def _in_order(
 
     if rows is None:
         rows = np.arange(batch_size)
-    return _prefetched(dataset, read, rows, -(-len(dataset) // batch_size), num_threads)
+    return _make_prefetching_iterator(dataset, read, rows, -(-len(dataset) // batch_size), num_threads)
 
 
 def batch_shapes(dataset: Split, rows: int) -> Any:
@@ -159,7 +161,7 @@ def eval_arrays(dataset: Dataset) -> Arrays:
     return Arrays(*dataset.source)
 
 
-def _prefetched(
+def _make_prefetching_iterator(
     dataset: Split,
     read: Callable[[int, np.ndarray], Piece],
     rows: np.ndarray,
@@ -183,7 +185,7 @@ def shuffled(positions: Int[np.ndarray, "rows"], num_examples: int, seed: int) -
     examples = np.empty_like(within)
     for epoch in np.unique(epochs):
         with _DRAWING:
-            permutation = _permutation(num_examples, seed, int(epoch))
+            permutation = _draw_epoch_permutation(num_examples, seed, int(epoch))
         examples[epochs == epoch] = permutation[within[epochs == epoch]]
     return examples
 
@@ -205,7 +207,7 @@ def end_of_whole_epoch(position: int, num_examples: int) -> int:
 
 
 @functools.lru_cache(maxsize=2)  # a batch can span two epochs; drawing a permutation again takes 20 ms for 1.28 million
-def _permutation(num_examples: int, seed: int, epoch: int) -> np.ndarray:
+def _draw_epoch_permutation(num_examples: int, seed: int, epoch: int) -> np.ndarray:
     order = np.arange(num_examples, dtype=np.min_scalar_type(num_examples))  # half the memory of `permutation`
     np.random.default_rng((seed, augmentation.SHUFFLE, epoch)).shuffle(order)
     return order

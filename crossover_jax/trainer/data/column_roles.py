@@ -20,7 +20,7 @@ def parse(setting: str | None, roles: Collection[str]) -> dict[str, str]:
     """
     allowed = [*roles, IGNORE]
     mapping = {}
-    for given_column, given_role in _pairs(setting or ""):
+    for given_column, given_role in _parse_column_role_pairs(setting or ""):
         column = normalized(given_column)
         role = normalized(given_role)
         if role not in allowed:
@@ -54,7 +54,7 @@ def normalized(column: str) -> str:
     return column.strip(" \t\n\xa0\ufeff").lower()
 
 
-def _pairs(setting: str) -> list[tuple[str, str]]:
+def _parse_column_role_pairs(setting: str) -> list[tuple[str, str]]:
     malformed = ValueError(
         f"`config.dataset.columns` must be pairs COLUMN=ROLE with commas between them, or a JSON object, got "
         f"{setting!r}: write, for example, id=ignore,notes=ignore."

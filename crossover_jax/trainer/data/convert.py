@@ -35,7 +35,7 @@ def convert_builder(builder: tfds.core.DatasetBuilder, target: pathlib.Path) -> 
     partial.mkdir(parents=True)
     for split in builder.info.splits.values():
         for path, num_records in zip(map(pathlib.Path, split.filepaths), split.shard_lengths, strict=True):
-            _copy(path, partial / path.name.replace(".tfrecord-", ".array_record-"), num_records)
+            _convert_shard(path, partial / path.name.replace(".tfrecord-", ".array_record-"), num_records)
     for path in source.glob("*.*"):
         if ".tfrecord-" not in path.name:
             shutil.copy2(path, partial)
@@ -46,7 +46,7 @@ def convert_builder(builder: tfds.core.DatasetBuilder, target: pathlib.Path) -> 
     return target
 
 
-def _copy(old: pathlib.Path, new: pathlib.Path, num_records: int) -> None:
+def _convert_shard(old: pathlib.Path, new: pathlib.Path, num_records: int) -> None:
     writer = ArrayRecordWriter(os.fspath(new), "group_size:1")  # one record per group, so that each can be read alone
     copied = 0
     for record in read_tfrecord(old):

@@ -45,12 +45,12 @@ def _prepare_on_disk(name: str, data_dir: pathlib.Path, manual_dir: str | pathli
     with sources.writing(name, data_dir), tempfile.TemporaryDirectory(dir=data_dir, prefix=".") as scratch:
         (packed,) = sources.raw_files(name, data_dir, cache.raw_folder(name, manual_dir), pathlib.Path(scratch))
         unfinished = pathlib.Path(scratch) / path.name
-        unfinished.write_bytes(_unpacked(packed))
+        unfinished.write_bytes(_decompress(packed))
         os.replace(unfinished, path)
     return path
 
 
-def _unpacked(path: pathlib.Path) -> bytes:
+def _decompress(path: pathlib.Path) -> bytes:
     """Decompress a gzip or dictzip file, whose own checksum detects damage."""
     try:
         return gzip.decompress(path.read_bytes())

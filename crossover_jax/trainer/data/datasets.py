@@ -100,7 +100,7 @@ class Dataset:
         """Return the label of every image. Encoded ones are all read for it, but not decoded."""
         if self.in_memory:
             return self.source.label
-        return np.concatenate([self._records(place)[1] for place in np.arange(len(self))[:, None]])
+        return np.concatenate([self._read_records(place)[1] for place in np.arange(len(self))[:, None]])
 
     def shapes(self, rows: int) -> dict[str, jax.ShapeDtypeStruct]:
         """Return the shapes and dtypes of a batch of `rows` examples."""
@@ -117,8 +117,8 @@ class Dataset:
             image = self.source.image[places]
             label = self.source.label[places]
         elif self.is_encoded:
-            encoded, label = self._records(places)
-            image = [augment.central_crop(content, size=self._size) for content in encoded]
+            encoded, label = self._read_records(places)
+            image = [augment.central_crop(content, size=self._height_and_width) for content in encoded]
         else:
             image, label = self.source.read(places)
         return {"image": image, "label": label}
@@ -126,18 +126,18 @@ class Dataset:
     def _read_augmented(self, places: np.ndarray, draw: Draw) -> dict[str, Any]:
         how = dict(flip=self.flip, seed=draw.seed, step=draw.step, rows=draw.rows)
         if self.is_encoded:
-            encoded, label = self._records(places)
-            return {"image": augment.random_crops(encoded, size=self._size, **how), "label": label}
+            encoded, label = self._read_records(places)
+            return {"image": augment.random_crops(encoded, size=self._height_and_width, **how), "label": label}
         assert self.pad is not None  # data sets in memory are shifted, not cropped
         image = augment.shift_and_flip(self.source.image[places], pad=self.pad, batch_size=draw.batch_size, **how)
         return {"image": image, "label": self.source.label[places]}
 
     @property
-    def _size(self) -> tuple[int, int]:
+    def _height_and_width(self) -> tuple[int, int]:
         height, width, _ = self.image_shape
         return height, width
 
-    def _records(self, places: np.ndarray) -> tuple[list[bytes], np.ndarray]:
+    def _read_records(self, places: np.ndarray) -> tuple[list[bytes], np.ndarray]:
         """Read encoded images and their labels. TFDS would start a thread per shard, and parse records in Python."""
         images = []
         labels = []
@@ -149,7 +149,7 @@ class Dataset:
                     f"example {place} of {self.name}[{self.split}] cannot be read ({error}): copy or prepare the "
                     "data set again."
                 ) from error
-            image, label = _image_and_label(record, self.features)
+            image, label = _parse_image_and_label(record, self.features)
             if label < 0:
                 raise ValueError(
                     f"example {place} of {self.name}[{self.split}] must have a label, got {label}: name another split."
@@ -197,14 +197,18 @@ def load(name: str, split: str, *, data_dir: str | pathlib.Path, sequence: int =
     and `ValueError` for an unknown name or split. Data in a bucket, gs://…, are first copied to `cache.folder()`.
     """
     dataset = describe(name, sequence=sequence)
-    source, whole_splits = _windows(data_dir, sequence, split) if name == "text" else _prepared(name, split, data_dir)
+    source, whole_splits = (
+        _open_text_split(data_dir, sequence, split) if name == "text" else _open_image_split(name, split, data_dir)
+    )
     dataset = dataclasses.replace(dataset, split=split, source=source, whole_splits=whole_splits)
     if len(dataset) == 0:
         raise ValueError(f"`split` must hold at least one example, got {split!r}.")
     return dataset
 
 
-def _windows(data_dir: str | pathlib.Path, sequence: int, split: str) -> tuple[Arrays | text.OnDisk, dict[str, range]]:
+def _open_text_split(
+    data_dir: str | pathlib.Path, sequence: int, split: str
+) -> tuple[Arrays | text.OnDisk, dict[str, range]]:
     """Open a split of a text as windows of bytes, and also return the window offsets of each whole split."""
     text.require_enough(data_dir, sequence, [split])
     files = text.open_text(data_dir)
@@ -212,11 +216,11 @@ def _windows(data_dir: str | pathlib.Path, sequence: int, split: str) -> tuple[A
     infos = {name: tfds.core.SplitInfo(name, [len(first)], num_bytes=0) for name, first in starts.items()}
     if len(files) <= text.IN_MEMORY:
         windows = text.splits(data_dir, sequence)
-        return _sliced(split, infos, lambda name: Arrays(*windows[name])), starts
+        return _slice_splits(split, infos, lambda name: Arrays(*windows[name])), starts
     return text.OnDisk(files, sequence, tuple(overlap.select(split, starts))), starts
 
 
-def _prepared(name: str, split: str, data_dir: str | pathlib.Path) -> tuple[Any, dict[str, range]]:
+def _open_image_split(name: str, split: str, data_dir: str | pathlib.Path) -> tuple[Any, dict[str, range]]:
     """Open a split of a prepared image data set, and also return the index range of each whole split."""
     is_small = DATASETS[name].pad is not None
     builder = builders.find(name, data_dir, may_convert=is_small)
@@ -229,22 +233,22 @@ def _prepared(name: str, split: str, data_dir: str | pathlib.Path) -> tuple[Any,
     version_dir = builders.folder_on_disk(builder)
     on_disk = tfds.builder_from_directory(version_dir)
     if not is_small:
-        return _encoded(on_disk, split), overlap.numbered(on_disk)
+        return _open_encoded(on_disk, split), overlap.numbered(on_disk)
 
     def read(whole_split: str) -> Arrays:
         return _decode_split(name, version_dir, whole_split, _stamp(on_disk, whole_split))
 
-    return _sliced(split, on_disk.info.splits, read), overlap.numbered(on_disk)
+    return _slice_splits(split, on_disk.info.splits, read), overlap.numbered(on_disk)
 
 
-def _encoded(builder: "tfds.core.DatasetBuilder", split: str):
+def _open_encoded(builder: "tfds.core.DatasetBuilder", split: str):
     """Open a TFDS source whose images stay JPEG or PNG bytes. It keeps open every shard that it has read."""
     shards = sum(info.num_shards for info in builder.info.splits.values())
     allow_open_files(shards, f"the {shards} shards of {builder.name}")
     return builder.as_data_source(split=split, decoders={"image": tfds.decode.SkipDecoding()})
 
 
-def _sliced(split: str, infos: dict[str, "tfds.core.SplitInfo"], read: Callable[[str], Arrays]) -> Arrays:
+def _slice_splits(split: str, infos: dict[str, "tfds.core.SplitInfo"], read: Callable[[str], Arrays]) -> Arrays:
     """Select `split`, in TFDS' slicing notation, from the whole splits that `read` returns."""
     ranges = tfds.core.ReadInstruction.from_spec(split).to_absolute(infos)
     parts = [[a[r.from_ : r.to] for a in read(r.splitname)] for r in ranges]
@@ -256,13 +260,13 @@ def _decode_split(name: str, version_dir: str, split: str, stamp: str) -> Arrays
     """Decode a whole split, or read its cached arrays. They are read-only, because the process shares them."""
     builder = tfds.builder_from_directory(version_dir)
     kept = pathlib.Path(version_dir) / f"decoded-{split}.npz"
-    arrays = _kept(kept, stamp)
+    arrays = _read_cached_arrays(kept, stamp)
     if arrays is None:
         try:
             arrays = _decode_all(name, builder.info.splits[split])
         except (RuntimeError, OSError, ValueError) as error:  # ArrayRecord's hashes and libpng detect damaged data
             raise ValueError(f"{version_dir} is corrupt ({error}): delete it and prepare {name} again.") from error
-        _keep(kept, stamp, arrays)
+        _cache_arrays(kept, stamp, arrays)
     for array in arrays:
         array.flags.writeable = False
     return arrays
@@ -274,7 +278,7 @@ def _stamp(builder: "tfds.core.DatasetBuilder", split: str) -> str:
     return str([(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in files if file.exists()])
 
 
-def _kept(path: pathlib.Path, stamp: str) -> Arrays | None:
+def _read_cached_arrays(path: pathlib.Path, stamp: str) -> Arrays | None:
     """Read the arrays that an earlier process decoded from the same files, or return None."""
     try:
         with np.load(path) as found:
@@ -283,7 +287,7 @@ def _kept(path: pathlib.Path, stamp: str) -> Arrays | None:
         return None
 
 
-def _keep(path: pathlib.Path, stamp: str, arrays: Arrays) -> None:
+def _cache_arrays(path: pathlib.Path, stamp: str, arrays: Arrays) -> None:
     """Cache the arrays for the next process if the folder is writable; of several writers, the last one wins."""
     with contextlib.suppress(OSError), tempfile.TemporaryDirectory(dir=path.parent, prefix=".") as scratch:
         unfinished = pathlib.Path(scratch) / path.name
@@ -298,12 +302,12 @@ def _decode_all(name: str, split: "tfds.core.SplitInfo") -> Arrays:
             records += reader.read_all()
     if len(records) != split.num_examples:
         raise ValueError(f"it has {len(records)} of {split.num_examples} examples")
-    images, labels = zip(*map(_image_and_label, records), strict=True)
+    images, labels = zip(*map(_parse_image_and_label, records), strict=True)
     pixels = np.array(list(map(imagecodecs.png_decode, images)))  # Pillow takes five times as long for such small ones
     return Arrays(pixels.reshape(len(records), *DATASETS[name].image_shape), np.array(labels, np.int32))
 
 
-def _image_and_label(record: bytes, names: tuple[str, str] = FEATURES) -> tuple[bytes, int]:
+def _parse_image_and_label(record: bytes, names: tuple[str, str] = FEATURES) -> tuple[bytes, int]:
     # pyrefly: ignore[missing-attribute]  (protobuf makes its classes at run time)
     features = proto.tf_example_pb2.Example.FromString(record).features.feature
     image, label = names

@@ -74,7 +74,7 @@ class Examples:
         self._source = source
         self._name = name
         self._preprocess = preprocess
-        self._names, self._first, self._treedef = self._arrays(self._example(0), 0, None)
+        self._names, self._first, self._treedef = self._preprocess_and_flatten(self._read_example(0), 0, None)
         if not self._first:
             raise ValueError(f"an example of `{name}` must hold at least one array, got none.")
         self._random_names: set[str] = set()
@@ -107,13 +107,16 @@ class Examples:
 
     def detect_randomness(self) -> bool:
         """Test whether any array differs between two reads of an example. The digest then has only its shape."""
-        places = self._sample_places()
+        places = self._indices_to_hash()
         num_reads = math.ceil(DIGESTED / len(places))  # a few examples could be the same twice by chance
-        if all(self._sample_digest == self._digest_of(map(self._example, places), places) for _ in range(num_reads)):
+        if all(
+            self._sample_digest == self._hash_examples(map(self._read_example, places), places)
+            for _ in range(num_reads)
+        ):
             return self.is_random
         del self._sample_digest
         for place in places * num_reads:
-            once, again = (self._checked(self._example(place), place, None) for _ in range(2))
+            once, again = (self._to_checked_arrays(self._read_example(place), place, None) for _ in range(2))
             for name, first, second in zip(self._names, once, again, strict=True):
                 if first.tobytes() != second.tobytes():
                     self._random_names.add(name)
@@ -131,8 +134,8 @@ class Examples:
         """Read the examples at the indices `places` as one batch, augmented unless `draw` is None."""
         if self._table is not None and (columns := self._table.take(places)):
             with contextlib.suppress(ValueError):  # `stack` names the example that is wrong
-                return self._treedef.unflatten(map(self._whole_column, columns, self._first))
-        return self.stack(self._examples(places.tolist()), places, draw)
+                return self._treedef.unflatten(map(self._check_and_cast_column, columns, self._first))
+        return self.stack(self._read_examples(places.tolist()), places, draw)
 
     def stack(self, examples: Iterable[Any], places: np.ndarray, draw: Draw | None) -> PyTree:
         """Preprocess and check raw examples, and stack them into a batch."""
@@ -141,38 +144,38 @@ class Examples:
             rng = None
             if draw is not None and self._preprocess is not None:
                 rng = np.random.default_rng((draw.seed, draw.step, int(draw.rows[i])))
-            rows.append(self._checked(example, place, rng))
+            rows.append(self._to_checked_arrays(example, place, rng))
         return self._treedef.unflatten(np.stack(column) for column in zip(*rows, strict=True))
 
-    def _whole_column(self, column: np.ndarray, first: np.ndarray) -> np.ndarray:
+    def _check_and_cast_column(self, column: np.ndarray, first: np.ndarray) -> np.ndarray:
         if column.shape[1:] != first.shape:
             raise ValueError(f"examples must have the shape {first.shape}, got {column.shape[1:]}.")
-        return self._array(column, "", 0).astype(first.dtype, copy=False)
+        return self._to_array(column, "", 0).astype(first.dtype, copy=False)
 
-    def _sample_places(self) -> list[int]:
+    def _indices_to_hash(self) -> list[int]:
         return np.unique(np.linspace(0, len(self) - 1, DIGESTED).astype(np.int64)).tolist()
 
     @functools.cached_property
     def _sample_digest(self) -> str:
-        places = self._sample_places()
-        return self._digest_of(map(self._example, places), places)
+        places = self._indices_to_hash()
+        return self._hash_examples(map(self._read_example, places), places)
 
-    def _digest_of(self, examples: Iterable[Any], places: list[int]) -> str:
+    def _hash_examples(self, examples: Iterable[Any], places: list[int]) -> str:
         digest = hashlib.sha256()
         for place, example in zip(places, examples, strict=False):
-            for name, leaf in zip(self._names, self._checked(example, place, None), strict=True):
+            for name, leaf in zip(self._names, self._to_checked_arrays(example, place, None), strict=True):
                 digest.update(repr(leaf.shape).encode() if name in self._random_names else leaf.tobytes())
         return digest.hexdigest()[:12]
 
-    def _examples(self, places: list[int]) -> Iterable[Any]:
+    def _read_examples(self, places: list[int]) -> Iterable[Any]:
         if has_batched_read(self._source):
-            with contextlib.suppress(Exception):  # `_example` names the one that cannot be read
+            with contextlib.suppress(Exception):  # `_read_example` names the one that cannot be read
                 examples = self._source.__getitems__(places)
                 if isinstance(examples, list) and len(examples) == len(places):  # some give a collated batch
                     return examples
-        return map(self._example, places)
+        return map(self._read_example, places)
 
-    def _example(self, place: int) -> Any:
+    def _read_example(self, place: int) -> Any:
         try:
             return self._source[place]
         except Exception as error:  # from the user's source, which may raise anything
@@ -180,21 +183,21 @@ class Examples:
                 f"example {place} of `{self._name}` cannot be read: {type(error).__name__}: {error}"
             ) from error
 
-    def _checked(self, example: Any, place: int, rng: np.random.Generator | None) -> list[np.ndarray]:
+    def _to_checked_arrays(self, example: Any, place: int, rng: np.random.Generator | None) -> list[np.ndarray]:
         """Convert an example to arrays, and require the keys, shapes and dtypes of the first example."""
-        names, leaves, _ = self._arrays(example, place, rng)
+        names, leaves, _ = self._preprocess_and_flatten(example, place, rng)
         if names != self._names:
             raise ValueError(f"example {place} of `{self._name}` must have the keys {self._names}, got {names}.")
         for name, leaf, first in zip(names, leaves, self._first, strict=True):
             if leaf.shape != first.shape or not np.can_cast(leaf.dtype, first.dtype, "same_kind"):
                 raise ValueError(
-                    f"{self._describe(name, place)} must be {first.dtype}{list(first.shape)} like that of example 0, "
+                    f"{self._name_leaf(name, place)} must be {first.dtype}{list(first.shape)} like that of example 0, "
                     f"got {leaf.dtype}{list(leaf.shape)}: pad, crop or convert it in the task's `preprocess`."
                 )
         # Copies, because a source may reuse its arrays.
         return [leaf.astype(first.dtype) for leaf, first in zip(leaves, self._first, strict=True)]
 
-    def _arrays(
+    def _preprocess_and_flatten(
         self, example: Any, place: int, rng: np.random.Generator | None
     ) -> tuple[list[str], list[np.ndarray], Any]:
         if self._preprocess is not None:
@@ -203,9 +206,9 @@ class Examples:
             except ValueError as error:
                 raise ValueError(f"for example {place} of `{self._name}`, {error}") from error
         names, leaves, treedef = _flatten(example)
-        return names, [self._array(leaf, name, place) for name, leaf in zip(names, leaves, strict=True)], treedef
+        return names, [self._to_array(leaf, name, place) for name, leaf in zip(names, leaves, strict=True)], treedef
 
-    def _array(self, leaf: Any, name: str, place: int) -> np.ndarray:
+    def _to_array(self, leaf: Any, name: str, place: int) -> np.ndarray:
         """Convert a leaf to a numpy array in the dtype that it has on the devices."""
         try:
             array = np.asarray(leaf)
@@ -213,18 +216,18 @@ class Examples:
             array = np.empty((), object)
         if array.dtype.kind in "OSUMm":
             raise ValueError(
-                f"{self._describe(name, place)} must be numbers, got {type(leaf).__name__}: convert or drop it in the "
+                f"{self._name_leaf(name, place)} must be numbers, got {type(leaf).__name__}: convert or drop it in the "
                 "task's `preprocess`."
             )
         narrow = array.astype(jax.dtypes.canonicalize_dtype(array.dtype), copy=False)
         if narrow is not array and array.dtype.kind in "iu" and not np.array_equal(narrow, array):
             raise ValueError(
-                f"{self._describe(name, place)} must fit into {narrow.dtype}, got {array.min()} to {array.max()}: "
+                f"{self._name_leaf(name, place)} must fit into {narrow.dtype}, got {array.min()} to {array.max()}: "
                 "convert or drop it in the task's `preprocess`."
             )
         return narrow
 
-    def _describe(self, name: str, place: int) -> str:
+    def _name_leaf(self, name: str, place: int) -> str:
         example = f"example {place} of `{self._name}`"
         return f"{name!r} of {example}" if name else example
 

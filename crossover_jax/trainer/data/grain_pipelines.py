@@ -59,7 +59,11 @@ def as_in_version_2(source: Any, name: str) -> Any:
     stage = source
     while is_instance(stage, "grain", *PREFETCHES) or _only_stacks(stage):
         (stage,) = stage.parents
-    if not isinstance(stage, Pipeline) or not is_batched(stage) or _last_stage(stage, BATCHES, _parents) is not None:
+    if (
+        not isinstance(stage, Pipeline)
+        or not is_batched(stage)
+        or _last_stage(stage, BATCHES, _parent_stages) is not None
+    ):
         return stage
     processes.say(
         f"WARNING: this run began by taking each of grain's batches in `{name}` for one example, and goes on so. A run "
@@ -79,19 +83,21 @@ def examples_of(pipeline: Any, epoch: int) -> Iterator[Any]:
     for number, element in enumerate(pipeline):
         if batch_stage is not None and number == 0:
             _require_leading_batch(element, batch_stage)
-        yield from [element] if batch_stage is None else _unbatched(element)
+        yield from [element] if batch_stage is None else _unbatch(element)
 
 
 def _require_leading_batch(first_batch: Any, batch_stage: Any) -> None:
     sizes = _leading_sizes(first_batch)
-    if sizes != {(getattr(batch_stage, "_batch_size", None),)} and not sizes <= _leading_sizes(_first(batch_stage)):
+    if sizes != {(getattr(batch_stage, "_batch_size", None),)} and not sizes <= _leading_sizes(
+        _first_element(batch_stage)
+    ):
         raise ValueError(
             "the arrays of a batched grain pipeline must keep the batch as their first axis, got the shapes "
             f"{jax.tree.map(np.shape, first_batch)}: leave out `batch`, since the trainer makes the batches."
         )
 
 
-def _parents(stage: Any) -> Sequence[Any]:
+def _parent_stages(stage: Any) -> Sequence[Any]:
     return getattr(stage, "parents", ())
 
 
@@ -99,7 +105,7 @@ def _sources(stage: Any) -> Sequence[Any]:
     """Return the stages that feed a stage. Interleaved ones are no `parents`, and the first stands for all."""
     if is_instance(stage, "grain", "InterleaveIterDataset"):
         return list(itertools.islice(stage._datasets, 1))
-    return _parents(stage)
+    return _parent_stages(stage)
 
 
 def _last_stage(pipeline: Any, class_names: tuple[str, ...], sources: Callable = _sources) -> Any:
@@ -118,7 +124,7 @@ def _only_stacks(pipeline: Any) -> bool:
     return getattr(batch_fn, "__name__", "").endswith("make_batch") and batch_fn.__module__.startswith("grain.")
 
 
-def _first(pipeline: Pipeline) -> Any:
+def _first_element(pipeline: Pipeline) -> Any:
     return next(iter(pipeline), ())
 
 
@@ -126,6 +132,6 @@ def _leading_sizes(batch: Any) -> set[tuple[int, ...]]:
     return {np.shape(leaf)[:1] for leaf in jax.tree.leaves(batch)}
 
 
-def _unbatched(batch: Any) -> Iterator[Any]:
+def _unbatch(batch: Any) -> Iterator[Any]:
     columns, treedef = jax.tree.flatten(batch)  # grain stacks inside of lists too
     return map(treedef.unflatten, zip(*columns, strict=True))

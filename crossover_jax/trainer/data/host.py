@@ -18,7 +18,7 @@ def available_cores() -> int:
     """Count this process's cores, by its affinity, its container's quota and the other processes on its host."""
     on_host = os.cpu_count() or 1
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else on_host  # macOS has no affinity
-    processes = _processes_on_host()
+    processes = _count_processes_on_host()
     if cores == on_host:  # otherwise the launcher has given this process cores of its own
         cores = math.ceil(cores / processes)
     for quota in _quotas():
@@ -26,7 +26,7 @@ def available_cores() -> int:
     return cores
 
 
-def _processes_on_host() -> int:
+def _count_processes_on_host() -> int:
     for name in PROCESSES_ON_HOST:
         if number := re.match(r"[1-9]\d*", os.environ.get(name, "")):
             return int(number[0])
@@ -36,28 +36,32 @@ def _processes_on_host() -> int:
 def memory_limit() -> int:
     """Return the bytes that this process may use: the host's memory, or its container's or job's limit."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
-    for folder in _control_groups():
-        texts = (_read(folder / name).strip() for name in ("memory.max", "memory.limit_in_bytes"))
+    for folder in _list_cgroup_folders():
+        texts = (_read_text_or_empty(folder / name).strip() for name in ("memory.max", "memory.limit_in_bytes"))
         limits += [int(text) for text in texts if text.isdecimal()]
     return min(limits)
 
 
 def _quotas() -> Iterator[float]:
     """Yield the CPU limits, in cores, of this process's control group and of the groups that contain it."""
-    for folder in _control_groups():
-        of_version_1 = _read(folder / "cpu.cfs_quota_us") + " " + _read(folder / "cpu.cfs_period_us")
-        if found := re.match(r"(\d+)\s+(\d+)", _read(folder / "cpu.max") or of_version_1):  # not "max" or "-1"
+    for folder in _list_cgroup_folders():
+        of_version_1 = (
+            _read_text_or_empty(folder / "cpu.cfs_quota_us") + " " + _read_text_or_empty(folder / "cpu.cfs_period_us")
+        )
+        if found := re.match(
+            r"(\d+)\s+(\d+)", _read_text_or_empty(folder / "cpu.max") or of_version_1
+        ):  # not "max" or "-1"
             yield int(found[1]) / int(found[2])
 
 
-def _control_groups() -> Iterator[pathlib.Path]:
-    for line in _read(OWN_CGROUPS).splitlines():
+def _list_cgroup_folders() -> Iterator[pathlib.Path]:
+    for line in _read_text_or_empty(OWN_CGROUPS).splitlines():
         _, controllers, name = line.split(":", 2)
         group = pathlib.PurePosixPath(name.lstrip("/"))
         yield from (CGROUPS / controllers / level for level in (group, *group.parents))
 
 
-def _read(path: pathlib.Path) -> str:
+def _read_text_or_empty(path: pathlib.Path) -> str:
     try:
         return path.read_text()
     except OSError:

@@ -78,18 +78,20 @@ def select(location: str, revision: str | None = None, rules: Rules = LATEST_RUL
     hub.require_extra()
     source = repository.snapshot(repository_name, revision or revision_in_url or None, kind="dataset")
     names = [name for name in source.files if "/." not in f"/{name}"]
-    subsets = _subsets(source)
+    subsets = _read_subsets(source)
     if subsets and (not part or part in subsets):
         subset = subsets[part or _default_subset(location, subsets)]
-        if declared := _declared(subset, names):
-            return _by_splits(source, declared, names, rules.text_names)
+        if declared := _list_declared_files(subset, names):
+            return _choose_splits(source, declared, names, rules.text_names)
         part = str(subset.get("data_dir") or "").strip("/")
-    if rules.follows_datasets and (shards := _shards(part, names)):
-        return _by_splits(source, shards, names, rules.text_names)
-    if matches := _matches(part, names):
+    if rules.follows_datasets and (shards := _group_shards_by_split(part, names)):
+        return _choose_splits(source, shards, names, rules.text_names)
+    if matches := _match_names(part, names):
         return Selection(source, "" if glob.has_magic(part) else part, matches, {}, [])
     parts = list(dict.fromkeys([*subsets, *(name.partition("/")[0] for name in names)]))
-    raise ValueError(f"{location} must name a subset, folder or file of the data set: it has {_some(parts)}.")
+    raise ValueError(
+        f"{location} must name a subset, folder or file of the data set: it has {_join_first_names(parts)}."
+    )
 
 
 def snapshot(
@@ -104,7 +106,7 @@ def snapshot(
     return Snapshot(folder / selection.part, splits, skipped, files)
 
 
-def _subsets(source: repository.Snapshot) -> dict[str, Mapping[str, Any]]:
+def _read_subsets(source: repository.Snapshot) -> dict[str, Mapping[str, Any]]:
     """Read the subsets ("configs") that the YAML header of a data set's card declares."""
     if CARD not in source.files:
         return {}
@@ -126,23 +128,23 @@ def _default_subset(location: str, subsets: Mapping[str, Mapping[str, Any]]) -> 
         if subset.get("default") or name == "default" or len(subsets) == 1:
             return name
     raise ValueError(
-        f"{location} has the subsets {_some(list(subsets))}, and none is its default: name one, as in "
+        f"{location} has the subsets {_join_first_names(list(subsets))}, and none is its default: name one, as in "
         f"{location.rstrip('/')}/{next(iter(subsets))}."
     )
 
 
-def _declared(subset: Mapping[str, Any], names: Sequence[str]) -> dict[str, list[str]]:
+def _list_declared_files(subset: Mapping[str, Any], names: Sequence[str]) -> dict[str, list[str]]:
     """Return the files of each split that a subset declares in `data_files`."""
     declared: dict[str, list[str]] = {}
     for entry in _as_list(subset.get("data_files")):
         entry = entry if isinstance(entry, dict) else {"path": entry}
         for pattern in _as_list(entry.get("path")):
             path = pathlib.PurePosixPath(subset.get("data_dir") or "", pattern)
-            declared.setdefault(str(entry.get("split", "train")), []).extend(_matches(str(path), names))
+            declared.setdefault(str(entry.get("split", "train")), []).extend(_match_names(str(path), names))
     return declared
 
 
-def _shards(part: str, names: Sequence[str]) -> dict[str, list[str]]:
+def _group_shards_by_split(part: str, names: Sequence[str]) -> dict[str, list[str]]:
     shards: dict[str, list[str]] = {}
     prefix = f"{part}/" if part else ""
     for name in sorted(names):
@@ -151,7 +153,7 @@ def _shards(part: str, names: Sequence[str]) -> dict[str, list[str]]:
     return shards
 
 
-def _by_splits(
+def _choose_splits(
     source: repository.Snapshot, declared: Mapping[str, list[str]], names: Sequence[str], vocabulary: Vocabulary
 ) -> Selection:
     """Choose the files for training, validation and test. Of splits such as `train_sft` and `train_gen`, the first."""
@@ -167,7 +169,7 @@ def _by_splits(
     return Selection(source, "", sorted(chosen), splits, [name for name in names if name not in chosen])
 
 
-def _matches(pattern: str, names: Sequence[str]) -> list[str]:
+def _match_names(pattern: str, names: Sequence[str]) -> list[str]:
     """Return the names that equal `pattern`, lie in that folder, or match it as a glob."""
     if exact := [name for name in names if not pattern or f"{name}/".startswith(f"{pattern}/")]:
         return exact
@@ -182,5 +184,5 @@ def _as_list(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
-def _some(names: Sequence[str]) -> str:
+def _join_first_names(names: Sequence[str]) -> str:
     return ", ".join(names[:20]) + (", ..." if len(names) > 20 else "")

@@ -83,13 +83,13 @@ def load(keys: ConfigDict) -> tuple[Dataset, Dataset]:
         if description.pad is None:
             source = prepared.builder.as_data_source(split=split)
         else:
-            source = _decoded(records, description.image_shape)
+            source = _decode_records(records, description.image_shape)
         return dataclasses.replace(description, split=split, source=source)
 
     return load_split("train_split"), load_split("eval_split")
 
 
-def _decoded(records: Records, shape: Sequence[int]) -> Arrays:
+def _decode_records(records: Records, shape: Sequence[int]) -> Arrays:
     arrays = Arrays(np.empty((len(records), *shape), np.uint8), np.empty(len(records), np.int32))
     for index in range(len(records)):
         try:

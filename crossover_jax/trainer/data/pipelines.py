@@ -29,8 +29,8 @@ def training_split(source: Any, preprocess: Preprocess | None, *, batch_size: in
     name = "train_data"
     if isinstance(source, Split):
         return source
-    source = _unwrapped(source, name)
-    passes = _passes(source, name)
+    source = _unwrap(source, name)
+    passes = _make_stream_openers(source, name)
     if passes is None and not is_endless(source):
         read = Epochs if isinstance(source, grain.MapDataset) and len(source) else as_split
         return _with_randomness_check(read(source, name, preprocess), name)
@@ -53,15 +53,15 @@ def evaluation_split(source: Any, preprocess: Preprocess | None) -> Split:
     name = "eval_data"
     if isinstance(source, Split):
         return source
-    source = _unwrapped(source, name)
+    source = _unwrap(source, name)
     if is_endless(source):
         raise ValueError(f"`{name}` must end, got an endless pipeline: leave out `repeat()`, or take a slice of it.")
-    if (passes := _passes(source, name)) is not None:
+    if (passes := _make_stream_openers(source, name)) is not None:
         source = _HeldOut(passes.open(0))
     return _with_randomness_check(as_split(source, name, preprocess), name)
 
 
-def _unwrapped(source: Any, name: str) -> Any:
+def _unwrap(source: Any, name: str) -> Any:
     """Extract the data set from a data loader or batched pipeline, or the columns from a table."""
     note = f"note: the examples of `{name}` are batched anew, by the config's batch size"
     if isinstance(source, Pipeline):
@@ -90,10 +90,10 @@ def _is_plain_loader(loader: Any) -> bool:
     return is_uniform and len(sampler) == len(loader.dataset) and not getattr(sampler, "replacement", False)
 
 
-def _passes(source: Any, name: str) -> Passes | None:
+def _make_stream_openers(source: Any, name: str) -> Passes | None:
     """Return the functions that open a streaming source, or None if the source is no stream."""
 
-    def guarded(open_stream: Callable[[int], Iterable]) -> Callable[[int], Iterable]:
+    def with_error_location(open_stream: Callable[[int], Iterable]) -> Callable[[int], Iterable]:
         def examples(number: int) -> Iterator[Any]:
             with located(f"`{name}`"):
                 yield from open_stream(number)
@@ -102,7 +102,7 @@ def _passes(source: Any, name: str) -> Passes | None:
 
     if isinstance(source, Pipeline):
         is_indexed = grain_pipelines.has_random_access(source)
-        return None if is_indexed else Passes(guarded(partial(grain_pipelines.examples_of, source)))
+        return None if is_indexed else Passes(with_error_location(partial(grain_pipelines.examples_of, source)))
     if _is_indexed(source):
         return None
     if isinstance(source, Iterator):
@@ -111,12 +111,14 @@ def _passes(source: Any, name: str) -> Passes | None:
             "the function that makes it."
         )
     if isinstance(source, Iterable):
-        return Passes(guarded(partial(_at_epoch, source)))
+        return Passes(with_error_location(partial(_set_stream_epoch, source)))
     if not callable(source):
         return None
     if "start" in inspect.signature(source).parameters:
-        return Passes(guarded(lambda _: source(start=0)), seek=guarded(lambda start: source(start=start)))
-    return Passes(guarded(lambda _: source()))
+        return Passes(
+            with_error_location(lambda _: source(start=0)), seek=with_error_location(lambda start: source(start=start))
+        )
+    return Passes(with_error_location(lambda _: source()))
 
 
 def _is_indexed(source: Any) -> bool:
@@ -128,7 +130,7 @@ def _is_indexed(source: Any) -> bool:
     )
 
 
-def _at_epoch(source: Any, epoch: int) -> Iterable:
+def _set_stream_epoch(source: Any, epoch: int) -> Iterable:
     if hasattr(source, "set_epoch"):  # by which Hugging Face's streams shuffle anew
         source.set_epoch(epoch)
     return source

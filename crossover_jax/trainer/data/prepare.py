@@ -27,7 +27,7 @@ def main(argv: list[str] | None = None) -> int:
     arguments = parse(PREPARE, sys.argv[1:] if argv is None else argv)
     try:
         if arguments.name in CORPORA:
-            print(_text_of(arguments))
+            print(_prepare_corpus(arguments))
             return 0
         builder = prepare(**vars(arguments))
     except (BucketError, DataMissing, ValueError) as error:
@@ -38,7 +38,7 @@ def main(argv: list[str] | None = None) -> int:
     return 0
 
 
-def _text_of(arguments: argparse.Namespace) -> str:
+def _prepare_corpus(arguments: argparse.Namespace) -> str:
     """Prepare a corpus and report its path. Raises `ValueError` for arguments that apply to data sets only."""
     for name in ("from_tfrecord", "num_shards"):
         if (value := getattr(arguments, name)) is not None:

@@ -33,10 +33,10 @@ def parse_idx(data: bytes) -> UInt8[np.ndarray, "..."]:
 def idx_examples(images: bytes, labels: bytes) -> Examples:
     """Yield the examples of one split of MNIST or Fashion-MNIST."""
     for i, (image, label) in enumerate(zip(parse_idx(images), parse_idx(labels), strict=True)):
-        yield i, {"image": _png(image), "label": int(label)}
+        yield i, {"image": _encode_png(image), "label": int(label)}
 
 
-def _png(image: UInt8[np.ndarray, "..."]) -> bytes:
+def _encode_png(image: UInt8[np.ndarray, "..."]) -> bytes:
     """Encode an image as an uncompressed PNG: compressing would take longer than the rest of the preparation."""
     return bytes(imagecodecs.png_encode(np.ascontiguousarray(image), level=0, filter=imagecodecs.PNG.FILTER.NONE))
 
@@ -44,7 +44,7 @@ def _png(image: UInt8[np.ndarray, "..."]) -> bytes:
 def cifar10_files(archive: bytes) -> dict[str, bytes]:
     """Extract the files of cifar-10-binary.tar.gz (184 MB) into a dict by name."""
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-        return {pathlib.PurePath(m.name).name: _read(tar, m) for m in tar if m.isfile()}
+        return {pathlib.PurePath(m.name).name: _read_tar_member(tar, m) for m in tar if m.isfile()}
 
 
 def cifar10_examples(split: str, batches: list[bytes]) -> Examples:
@@ -52,7 +52,7 @@ def cifar10_examples(split: str, batches: list[bytes]) -> Examples:
     records = np.concatenate([np.frombuffer(batch, np.uint8).reshape(-1, 3073) for batch in batches])
     images = records[:, 1:].reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1)
     for i, (image, label) in enumerate(zip(images, records[:, 0], strict=True)):
-        yield i, {"id": f"{split}_{i:05d}".encode(), "image": _png(image), "label": int(label)}
+        yield i, {"id": f"{split}_{i:05d}".encode(), "image": _encode_png(image), "label": int(label)}
 
 
 def imagenet_train_examples(path: pathlib.Path) -> Examples:
@@ -62,10 +62,15 @@ def imagenet_train_examples(path: pathlib.Path) -> Examples:
             # Read through the outer file. Otherwise 150 MB per class would be copied into memory first.
             with tarfile.open(fileobj=outer.extractfile(member)) as inner:
                 for file in inner:
-                    yield file.name, _jpeg(file.name, _read(inner, file), member.name.removesuffix(".tar"))
+                    yield (
+                        file.name,
+                        _make_rgb_jpeg_example(
+                            file.name, _read_tar_member(inner, file), member.name.removesuffix(".tar")
+                        ),
+                    )
 
 
-def _read(tar: tarfile.TarFile, member: tarfile.TarInfo) -> bytes:
+def _read_tar_member(tar: tarfile.TarFile, member: tarfile.TarInfo) -> bytes:
     file = tar.extractfile(member)
     if file is None:
         raise ValueError(f"{member.name} of {tar.name} must be a file; copy or download the archive again.")
@@ -87,14 +92,14 @@ def imagenet_validation_examples(path: pathlib.Path) -> Examples:
     label_of = dict(zip(names, labels, strict=True))
     with tarfile.open(path) as tar:
         for file in tar:
-            yield file.name, _jpeg(file.name, _read(tar, file), label_of[file.name])
+            yield file.name, _make_rgb_jpeg_example(file.name, _read_tar_member(tar, file), label_of[file.name])
 
 
 # 22 training images are CMYK JPEGs, and one is a PNG with the wrong name. Decoders that expect RGB would fail on them.
 _NOT_RGB_JPEG = frozenset([*stock_imagenet.CMYK_IMAGES, *stock_imagenet.PNG_IMAGES])
 
 
-def _jpeg(name: str, data: bytes, label: str) -> dict:
+def _make_rgb_jpeg_example(name: str, data: bytes, label: str) -> dict:
     if name in _NOT_RGB_JPEG:
         buffer = io.BytesIO()
         Image.open(io.BytesIO(data)).convert("RGB").save(buffer, "JPEG", quality=100, subsampling=0)

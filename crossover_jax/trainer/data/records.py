@@ -17,7 +17,7 @@ def write_split(
 ) -> tfds.core.SplitInfo:
     """Write the shards of `split` into the builder's folder, in TFDS' order: by the salted hashes of the keys."""
     hasher = hashing.Hasher(salt=split)
-    by_hash = {hasher.hash_key(key): _serialized(example) for key, example in examples}
+    by_hash = {hasher.hash_key(key): _serialize_tf_example(example) for key, example in examples}
     if num_shards > len(by_hash):
         raise ValueError(f"`num_shards` must be at most the {len(by_hash)} examples of {split}, got {num_shards}.")
     shards = np.array_split(np.array(sorted(by_hash), object), num_shards)
@@ -35,7 +35,7 @@ def write_split(
     return tfds.core.SplitInfo(split, [len(shard) for shard in shards], num_bytes, filename_template=template)
 
 
-def _serialized(example: dict[str, int | bytes]) -> bytes:
+def _serialize_tf_example(example: dict[str, int | bytes]) -> bytes:
     # pyrefly: ignore[missing-attribute]  (protobuf makes its classes at run time)
     record = proto.tf_example_pb2.Example()
     for name, value in example.items():

@@ -33,13 +33,13 @@ def rules_of(version: int) -> Rules:
     return RULES[version]
 
 
-def _text_words_1(name: str) -> list[str]:
+def _split_text_file_name_v1(name: str) -> list[str]:
     return re.findall(r"[^\W\d_]+", re.sub(r"\d+-of-\d+.*", "", name.lower()))
 
 
-def _text_words_2(name: str) -> list[str]:
+def _split_text_file_name_v2(name: str) -> list[str]:
     words = []
-    for word in _text_words_1(re.sub(r"(h[eo]ld)[ _-]out", r"\1out", name.lower())):
+    for word in _split_text_file_name_v1(re.sub(r"(h[eo]ld)[ _-]out", r"\1out", name.lower())):
         stem = re.sub(r"(data)?(set)?s?$|^(split|part|shard|examples|samples)$", "", word)
         if stem in _VERSION_1.text_names.splits and word != f"{stem}s":
             words.append(stem)
@@ -48,13 +48,15 @@ def _text_words_2(name: str) -> list[str]:
     return words
 
 
-def _image_words_1(name: str) -> list[str]:
+def _split_image_folder_name_v1(name: str) -> list[str]:
     return re.findall("[a-z]+", name.lower())
 
 
-def _image_words_2(name: str) -> list[str]:
+def _split_image_folder_name_v2(name: str) -> list[str]:
     fillers = "(?:data|sets?|images?|imgs?|photos|pics|pictures|samples|files|split|dir|folder|labels?)*"
-    words = _image_words_1(name) + [word.lower() for word in re.findall(f"[A-Z][a-z]+(?=(?i:{fillers})$)", name)]
+    words = _split_image_folder_name_v1(name) + [
+        word.lower() for word in re.findall(f"[A-Z][a-z]+(?=(?i:{fillers})$)", name)
+    ]
     return words + [re.sub(f"^{fillers}|{fillers}$", "", word) for word in words]
 
 
@@ -66,16 +68,16 @@ _IMAGE_SPELLINGS_2 = {
     "test": "test testing holdout heldout tst",
 }
 _VERSION_2 = Rules(
-    text_names=Vocabulary(_TEXT_SPELLINGS, _text_words_2),
-    image_names=Vocabulary(_IMAGE_SPELLINGS_2, _image_words_2),
+    text_names=Vocabulary(_TEXT_SPELLINGS, _split_text_file_name_v2),
+    image_names=Vocabulary(_IMAGE_SPELLINGS_2, _split_image_folder_name_v2),
     follows_datasets=False,
     skips_linked_copies=False,
     labels_choices=False,
     renders_excerpts=False,
 )
 _VERSION_1 = _VERSION_2._replace(
-    text_names=Vocabulary(_TEXT_SPELLINGS, _text_words_1),
-    image_names=Vocabulary(_IMAGE_SPELLINGS_1, _image_words_1),
+    text_names=Vocabulary(_TEXT_SPELLINGS, _split_text_file_name_v1),
+    image_names=Vocabulary(_IMAGE_SPELLINGS_1, _split_image_folder_name_v1),
     has_column_roles=False,
     adapts_chats=False,
     drops_space_at_cuts=False,

@@ -138,13 +138,13 @@ def _find(name: str, scratch: pathlib.Path) -> tuple[list[pathlib.Path] | None, 
     Returns the files, or None, and the failed attempts.
     """
     tried = []
-    places: list[Callable[[str, pathlib.Path], str | pathlib.Path]] = [_installed]
+    places: list[Callable[[str, pathlib.Path], str | pathlib.Path]] = [_find_installed_package]
     if os.environ.get(OFFLINE, "").lower() not in ("", "0", "false", "no"):
-        places.append(_refused)
+        places.append(_refuse_download_offline)
     elif name == "fashion_mnist":
-        places += [_apt_get, _home]
+        places += [_download_debian_package, _home]
     else:
-        places.append(_apt_get)
+        places.append(_download_debian_package)
     for place in places:
         found = place(name, scratch)
         if isinstance(found, str):
@@ -158,18 +158,18 @@ def _find(name: str, scratch: pathlib.Path) -> tuple[list[pathlib.Path] | None, 
     return None, tried
 
 
-def _installed(name: str, scratch: pathlib.Path) -> str | pathlib.Path:
+def _find_installed_package(name: str, scratch: pathlib.Path) -> str | pathlib.Path:
     del scratch
     _, folder = DEBIAN[name]
     return folder if folder.is_dir() else f"{folder} does not exist."
 
 
-def _refused(name: str, scratch: pathlib.Path) -> str:
+def _refuse_download_offline(name: str, scratch: pathlib.Path) -> str:
     del name, scratch
     return f"Nothing is downloaded, because {OFFLINE} is set."
 
 
-def _apt_get(name: str, scratch: pathlib.Path) -> str | pathlib.Path:
+def _download_debian_package(name: str, scratch: pathlib.Path) -> str | pathlib.Path:
     if not (shutil.which("apt-get") and shutil.which("dpkg-deb")):
         return "apt-get is not on this machine."
     package, folder = DEBIAN[name]

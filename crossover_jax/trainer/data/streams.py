@@ -36,7 +36,7 @@ class Ordered(Examples):
     def digest(self) -> str:
         return f"{NAME}:stream:{self._sample_digest}"
 
-    def _sample_places(self) -> list[int]:
+    def _indices_to_hash(self) -> list[int]:
         return list(range(min(DIGESTED, len(self._source))))
 
 
@@ -44,7 +44,7 @@ class Stream(Ordered):
     """Examples that come one after the other, and again when they end. `read` knows only the first ones, for checks."""
 
     def __init__(self, passes: Passes, preprocess: Preprocess | None, epoch_size: int):
-        super().__init__(_head(passes.open(0)), preprocess, epoch_size)
+        super().__init__(_copy_first_examples(passes.open(0)), preprocess, epoch_size)
         self._passes = passes
         self.detect_randomness()
         if not self._has_same_examples(passes.open(0), start=0):
@@ -79,13 +79,13 @@ class Stream(Ordered):
 
         return lambda positions, draw: self.stack(map(example_at, positions.tolist()), positions, draw)
 
-    def _example(self, place: int) -> Any:
+    def _read_example(self, place: int) -> Any:
         return copy.deepcopy(self._source[place])  # `preprocess` may change it
 
     def _has_same_examples(self, examples: Iterable, start: int) -> bool:
-        places = self._sample_places()[start:]
-        expected = self._digest_of(map(self._example, places), places)
-        return self._digest_of(examples, places) == expected
+        places = self._indices_to_hash()[start:]
+        expected = self._hash_examples(map(self._read_example, places), places)
+        return self._hash_examples(examples, places) == expected
 
     def _examples_from(self, position: int) -> Iterator[Any]:
         """Yield the repeated stream from `position` on, by seeking if possible and else by skipping."""
@@ -95,9 +95,9 @@ class Stream(Ordered):
                 yield example
         if position > DIGESTED:
             processes.say(f"skipping the first {position:,} examples of the stream")
-        yield from itertools.islice(self._all_passes(), position, None)
+        yield from itertools.islice(self._repeat_forever(), position, None)
 
-    def _all_passes(self) -> Iterator[Any]:
+    def _repeat_forever(self) -> Iterator[Any]:
         for number in itertools.count():
             num_examples = 0
             for example in self._passes.open(number):
@@ -109,7 +109,7 @@ class Stream(Ordered):
                 processes.say(f"note: `{NAME}` ends after {num_examples:,} examples, and is then repeated")
 
 
-def _head(examples: Iterable) -> list[Any]:
+def _copy_first_examples(examples: Iterable) -> list[Any]:
     head = [copy.deepcopy(example) for example in itertools.islice(examples, DIGESTED)]  # a stream may reuse its arrays
     if not head:
         raise ValueError(f"`{NAME}` must hold at least one example, got none.")

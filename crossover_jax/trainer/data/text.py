@@ -31,7 +31,7 @@ class Files:
 
     def __init__(self, paths: Sequence[pathlib.Path]):
         self._paths = [path.absolute() for path in paths]
-        self._versions = [_version(path.stat()) for path in paths]
+        self._versions = [_size_and_mtime(path.stat()) for path in paths]
         self._starts = [0, *itertools.accumulate(size for size, _ in self._versions)]
 
     def __len__(self) -> int:
@@ -43,15 +43,15 @@ class Files:
         while start < stop:
             index = bisect.bisect_right(self._starts, start) - 1
             end = min(stop, self._starts[index + 1])
-            parts.append(self._read_one(index, start - self._starts[index], end - start))
+            parts.append(self._read_from_file(index, start - self._starts[index], end - start))
             start = end
         return b"".join(parts)
 
-    def _read_one(self, index: int, offset: int, size: int) -> bytes:
+    def _read_from_file(self, index: int, offset: int, size: int) -> bytes:
         path = self._paths[index]
         try:
             with open(path, "rb") as file:
-                if _version(os.fstat(file.fileno())) == self._versions[index]:
+                if _size_and_mtime(os.fstat(file.fileno())) == self._versions[index]:
                     file.seek(offset)
                     return file.read(size)
             reason = "it has changed"
@@ -60,7 +60,7 @@ class Files:
         raise ValueError(f"{path} must stay as it is while a run reads it ({reason}): put it back and start again.")
 
 
-def _version(status: os.stat_result) -> tuple[int, int]:
+def _size_and_mtime(status: os.stat_result) -> tuple[int, int]:
     return status.st_size, status.st_mtime_ns
 
 
@@ -96,7 +96,7 @@ class OnDisk:
         """Read the inputs and next-byte targets of the windows with these indices."""
         text = np.empty((len(places), self.sequence + 1), np.uint8)
         for row, place in zip(text, places.tolist(), strict=True):
-            start = self._start(place)
+            start = self._window_offset(place)
             row[:] = np.frombuffer(self.files.read(start, start + self.sequence + 1), np.uint8)
         return text[:, :-1], text[:, 1:].astype(np.int32)
 
@@ -109,7 +109,7 @@ class OnDisk:
                 text = self.files.read(starts[0], starts[-1] + self.sequence + 1)
                 yield windows(np.frombuffer(text, np.uint8), self.sequence)
 
-    def _start(self, place: int) -> int:
+    def _window_offset(self, place: int) -> int:
         for part in self.parts:
             if place < len(part):
                 return part[place]
@@ -125,11 +125,11 @@ def open_text(data_dir: str | pathlib.Path) -> Files:
             f"No text in {data_dir}: `--data_dir` must be a file, a folder, or a pattern such as "
             "'texts/**/*.txt'. English comes by `crossover-jax prepare gcide --data_dir data`."
         )
-    return _checked_files(tuple(paths), tuple((path.absolute(), _version(path.stat())) for path in paths))
+    return _check_and_open_files(tuple(paths), tuple((path.absolute(), _size_and_mtime(path.stat())) for path in paths))
 
 
 @functools.cache
-def _checked_files(paths: tuple[pathlib.Path, ...], _versions: tuple) -> Files:
+def _check_and_open_files(paths: tuple[pathlib.Path, ...], _versions: tuple) -> Files:
     for path in paths:
         _require_text(path)
     if structured := next(filter(_looks_structured, paths), None):
@@ -143,11 +143,11 @@ def _checked_files(paths: tuple[pathlib.Path, ...], _versions: tuple) -> Files:
 def require_enough(data_dir: str | pathlib.Path, sequence: int, splits: Sequence[str]) -> None:
     """Raises `ValueError` if the text is too short to give each of the `splits`, in TFDS' notation, a window."""
     size = len(open_text(data_dir))
-    if all(any(_parts(size, sequence, split)) for split in splits):
+    if all(any(_select_window_offsets(size, sequence, split)) for split in splits):
         return
 
     def is_enough(num_bytes: int) -> bool:
-        return all(all(_parts(num_bytes, sequence, split)) for split in splits)
+        return all(all(_select_window_offsets(num_bytes, sequence, split)) for split in splits)
 
     if is_enough(LARGEST):  # otherwise the fault is the split's
         needed = bisect.bisect_left(range(LARGEST), True, lo=size, key=is_enough)
@@ -157,7 +157,7 @@ def require_enough(data_dir: str | pathlib.Path, sequence: int, splits: Sequence
         )
 
 
-def _parts(num_bytes: int, sequence: int, split: str) -> list[range]:
+def _select_window_offsets(num_bytes: int, sequence: int, split: str) -> list[range]:
     """Return the byte offsets of the windows that each term of `split` selects."""
     from crossover_jax.trainer.data import overlap  # it imports TFDS, which is slow
 

@@ -60,7 +60,7 @@ def is_export(config: Mapping[str, Any]) -> bool:
 
 def read(folder: pathlib.Path, config: Mapping[str, Any]) -> Classifier:
     """Load the exported classifier that `config` describes. Raises `ValueError` for other models, and for damage."""
-    description = config if "preprocessing" in config else _description_of_built_in(folder, config)
+    description = config if "preprocessing" in config else _describe_built_in(folder, config)
     try:
         name = description["architecture"]
         classes = [str(each) for each in description["classes"]]
@@ -95,7 +95,7 @@ def preprocessing_of(dataset: data.Dataset) -> Preprocessing:
     return Preprocessing(height=height, width=width, shorter_side=shorter_side, mean=dataset.mean, std=dataset.std)
 
 
-def _description_of_built_in(folder: pathlib.Path, config: Mapping[str, Any]) -> dict[str, Any]:
+def _describe_built_in(folder: pathlib.Path, config: Mapping[str, Any]) -> dict[str, Any]:
     """Derive a classifier's architecture, classes and preprocessing from a run's config on built-in data."""
     name = str(config.get("dataset.name"))
     if config.get("task") or name not in (*BUILT_IN_CLASSES, "imagenet2012"):

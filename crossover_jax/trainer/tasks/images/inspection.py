@@ -34,11 +34,11 @@ def inspect_images(config: ml_collections.ConfigDict, sheet: pathlib.Path) -> in
         raise ValueError(f"`--sheet` must be a new file or an earlier sheet, got {sheet}: name another.")
     classifier, data = classifier_and_data(config)
     preprocessing = classifier.preprocessing
-    processes.say(_table(data))
-    processes.say(_sizes(data.train, preprocessing))
+    processes.say(_format_class_counts(data))
+    processes.say(_describe_image_sizes(data.train, preprocessing))
     processes.say(f"the model sees them as {preprocessing.describe()}")
-    classes = [data.classes[place] for place in _spread(len(data.classes), DRAWN)]
-    picture = _sheet(data, classes, preprocessing, config.seed if config.dataset.augment else None)
+    classes = [data.classes[place] for place in _pick_evenly(len(data.classes), DRAWN)]
+    picture = _draw_sheet(data, classes, preprocessing, config.seed if config.dataset.augment else None)
     mark = PngImagePlugin.PngInfo()
     mark.add_text("Software", SOFTWARE)
     try:
@@ -59,7 +59,7 @@ def _is_sheet(path: pathlib.Path) -> bool:
         return False
 
 
-def _table(data: images.Labelled) -> str:
+def _format_class_counts(data: images.Labelled) -> str:
     train = collections.Counter(data.train.classes)
     evaluation = collections.Counter(data.evaluation.classes)
     lines = ["", "training  evaluation  class"]
@@ -69,9 +69,9 @@ def _table(data: images.Labelled) -> str:
     return "\n".join([*lines, ""])
 
 
-def _sizes(examples: Examples, preprocessing: Preprocessing) -> str:
+def _describe_image_sizes(examples: Examples, preprocessing: Preprocessing) -> str:
     sizes = []
-    for index in examples.indices[_spread(len(examples), MEASURED)].tolist():
+    for index in examples.indices[_pick_evenly(len(examples), MEASURED)].tolist():
         file, _ = examples.source.open(index)
         with file:
             image = decoding.decode(file, channels=3, min_side=2**16, pixel_range=preprocessing.pixel_range)
@@ -83,14 +83,14 @@ def _sizes(examples: Examples, preprocessing: Preprocessing) -> str:
     return f"height x width of {len(sizes)} of the images: smallest {smallest}, median {median}, largest {largest}"
 
 
-def _sheet(
+def _draw_sheet(
     data: images.Labelled, classes: Sequence[str], preprocessing: Preprocessing, seed: int | None
 ) -> Image.Image:
     """Draw a contact sheet with one row of examples per class. With a `seed`, training images are augmented."""
     width = sum(COLUMNS.values()) * (TILE + GAP) + 5 * GAP
     sheet = Image.new("RGB", (width, CAPTION + len(classes) * (CAPTION + TILE) + GAP), "whitesmoke")
     pen = ImageDraw.Draw(sheet)
-    font = _font()
+    font = _load_font()
     left = GAP
     for (title, columns), examples in zip(COLUMNS.items(), (data.train, data.evaluation), strict=True):
         split = images.Images(examples, data.classes, preprocessing)
@@ -100,28 +100,28 @@ def _sheet(
             top = 2 * CAPTION + row * (CAPTION + TILE)
             places = np.flatnonzero(examples.classes == name)
             pen.text((left, top - 19), f"{one_line(name)[:70]} ({len(places):,})", "black", font)
-            places = places[_spread(len(places), columns)]
+            places = places[_pick_evenly(len(places), columns)]
             draw = Draw(seed or 0, row, np.arange(len(places)), columns) if is_augmented else None
             for column, pixels in enumerate(split.read(places, draw)["image"]):
-                sheet.paste(_tile(pixels), (left + column * (TILE + GAP), top))
+                sheet.paste(_scale_to_tile(pixels), (left + column * (TILE + GAP), top))
         left += columns * (TILE + GAP) + 4 * GAP
     return sheet
 
 
-def _tile(pixels: np.ndarray) -> Image.Image:
+def _scale_to_tile(pixels: np.ndarray) -> Image.Image:
     """Scale an image to a tile of the sheet. Enlarging does not smooth, so it shows how few pixels the model gets."""
     image = Image.fromarray(pixels[..., 0] if pixels.shape[-1] == 1 else pixels)
     method = Image.Resampling.NEAREST if max(image.size) <= TILE else Image.Resampling.LANCZOS
     return ImageOps.contain(image, (TILE, TILE), method)
 
 
-def _font() -> ImageFont.FreeTypeFont:
+def _load_font() -> ImageFont.FreeTypeFont:
     """Load matplotlib's font, because Pillow's own has no accents."""
     import matplotlib
 
     return ImageFont.truetype(os.path.join(matplotlib.get_data_path(), "fonts", "ttf", "DejaVuSans.ttf"), 14)
 
 
-def _spread(count: int, most: int) -> np.ndarray:
+def _pick_evenly(count: int, most: int) -> np.ndarray:
     """Pick up to `most` evenly spaced indices below `count`."""
     return np.linspace(0, count - 1, min(count, most)).round().astype(int)

@@ -54,7 +54,9 @@ def classify(model: str | os.PathLike, files: Sequence[str | os.PathLike]) -> li
     decoding.configure_pillow()
     found = []
     for start in range(0, len(files), BATCH):
-        images = np.stack([_pixels(pathlib.Path(file), preprocessing) for file in files[start : start + BATCH]])
+        images = np.stack(
+            [_read_image_file(pathlib.Path(file), preprocessing) for file in files[start : start + BATCH]]
+        )
         for row in jax.device_get(jax.nn.softmax(predictor(jax.device_put(images)))).tolist():
             probabilities = dict.fromkeys(predictor.classes, 0.0)
             for name, probability in zip(predictor.classes, row, strict=True):
@@ -63,7 +65,7 @@ def classify(model: str | os.PathLike, files: Sequence[str | os.PathLike]) -> li
     return found
 
 
-def _pixels(path: pathlib.Path, preprocessing: Preprocessing) -> np.ndarray:
+def _read_image_file(path: pathlib.Path, preprocessing: Preprocessing) -> np.ndarray:
     try:
         with decoding.open_file(path.expanduser()) as file:
             return crops.pixels(file, preprocessing)

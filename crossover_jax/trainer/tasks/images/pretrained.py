@@ -29,7 +29,7 @@ def find(name: str, options: Mapping[str, Any]) -> Classifier:
         raise ValueError(f"`--model` must be an export, got the run {name}: run `crossover-jax export` on it first.")
     config = {} if path is None else hub.read_json(path)
     if not exports.is_export(config):
-        return _of_hub(name, config).with_options(name, options, [SIZE, "dtype", "bn_groups", "norm"])
+        return _open_hub_resnet(name, config).with_options(name, options, [SIZE, "dtype", "bn_groups", "norm"])
     classifier = exports.read(hub.model_folder(name, weights=False), config)
     allowed = [option for option in options_of(str(classifier.architecture)) if option in WITHOUT_WEIGHTS]
     if classifier.architecture != "mlp":  # whose first layer has a weight for each pixel
@@ -37,7 +37,7 @@ def find(name: str, options: Mapping[str, Any]) -> Classifier:
     return classifier.with_options(name, options, allowed)
 
 
-def _of_hub(name: str, config: Mapping[str, Any]) -> Classifier:
+def _open_hub_resnet(name: str, config: Mapping[str, Any]) -> Classifier:
     of_timm = resnet.is_of_timm(config)
     if not of_timm and config.get("model_type") != "resnet":
         raise ValueError(
@@ -49,7 +49,7 @@ def _of_hub(name: str, config: Mapping[str, Any]) -> Classifier:
     if of_timm:
         preprocessing = resnet_processor.of_timm(name, config)
     else:
-        preprocessing = _preprocessing(name, folder / resnet_processor.FILE, architecture.num_channels)
+        preprocessing = _read_preprocessing(name, folder / resnet_processor.FILE, architecture.num_channels)
 
     def read(like: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
         if is_planning():
@@ -59,7 +59,7 @@ def _of_hub(name: str, config: Mapping[str, Any]) -> Classifier:
     return Classifier(architecture, {}, preprocessing, Weights(resnet.classes_of(config), read))
 
 
-def _preprocessing(name: str, path: pathlib.Path, channels: int) -> Preprocessing:
+def _read_preprocessing(name: str, path: pathlib.Path, channels: int) -> Preprocessing:
     if path.is_file():
         return resnet_processor.read(path, channels)
     processes.say(f"WARNING: {name} has no {path.name}: images are prepared as is usual for ImageNet.")

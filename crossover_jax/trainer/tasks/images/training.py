@@ -82,7 +82,7 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
         start = Variables(*weights.read((params, state)))
     processes.say(f"{name} begins with {origin}; images are {classifier.preprocessing.describe()}")
     return Task(
-        init=partial(_init, classifier, classes),
+        init=partial(_init_variables, classifier, classes),
         loss=Classification(partial(classifier.apply, graphdef), config.label_smoothing),
         train_data=images.Images(found.train, classes, classifier.preprocessing),
         eval_data=images.Images(found.evaluation, classes, classifier.preprocessing),
@@ -127,7 +127,7 @@ def fixed_norm(config: ml_collections.ConfigDict) -> str | None:
     return "frozen" if classifier.has_batch_norm else None
 
 
-def _init(classifier: Classifier, classes: Sequence[str], key: jax.Array) -> Variables:
+def _init_variables(classifier: Classifier, classes: Sequence[str], key: jax.Array) -> Variables:
     _, params, state = classifier.build(len(classes), key)
     if classifier.weights is not None:  # the gradients of a random head would disturb what the layers have learned
         params[HEAD] = jax.tree.map(jnp.zeros_like, params[HEAD])
