@@ -15,15 +15,15 @@ DEVICE_AXIS = "worker_device"
 LOCAL_AXIS = "worker_on_device"
 
 
-class Around(NamedTuple):
+class StepContext(NamedTuple):
     """What `per_worker` tells the exchanges in the step that it traces."""
 
     axes: tuple[str, ...]  # the named axes of the workers
     is_sharded: bool  # whether the state is sharded over a worker's devices
 
 
-OUTSIDE = Around(("worker",), False)  # the default, outside of any `per_worker`
-AROUND: contextvars.ContextVar[Around] = contextvars.ContextVar("around", default=OUTSIDE)
+OUTSIDE_STEP = StepContext(("worker",), False)  # the default, outside of any `per_worker`
+AROUND: contextvars.ContextVar[StepContext] = contextvars.ContextVar("around", default=OUTSIDE_STEP)
 
 
 @contextlib.contextmanager
@@ -100,17 +100,17 @@ def are_devices_shared() -> bool:
 
 def vary(x: jax.Array, axis: str) -> jax.Array:
     """Give a value the type of one that varies over `axis`, where `shard_map` checks such types (`check_vma=True`)."""
-    if checks_types(axis) and axis not in _varying(x):
+    if checks_types(axis) and axis not in _varying_axes(x):
         return lax.pcast(x, axis, to="varying")
     return x
 
 
 def checks_types(axis: str) -> bool:
     """Return whether the enclosing `shard_map` has `check_vma=True`. That of `per_worker` does not."""
-    return axis in _varying(lax.axis_index(axis))
+    return axis in _varying_axes(lax.axis_index(axis))
 
 
-def _varying(x: Any) -> frozenset[str]:
+def _varying_axes(x: Any) -> frozenset[str]:
     """Return the manual mesh axes over which a value varies, according to its type."""
     kind = jax.typeof(x)
     return kind.vma if hasattr(kind, "vma") else kind.manual_axis_type.varying  # `vma` until JAX 0.10.1
@@ -153,8 +153,8 @@ def same_on_all_workers(step: Any) -> Any:
     Workers that disagree about the round would overwrite one another's segments, or wait for each other forever.
     Raises `ValueError` if the types already say that the step differs.
     """
-    if differs := _varying(step):
-        raise ValueError(message_of_step(differs))
+    if differs := _varying_axes(step):
+        raise ValueError(describe_varying_step(differs))
     return _same_on_all_workers(step)
 
 
@@ -172,7 +172,7 @@ def _begin_equal(leaves: list[jax.Array]) -> None:
     del leaves
 
 
-def message_of_step(axes: frozenset[str]) -> str:
+def describe_varying_step(axes: frozenset[str]) -> str:
     """Return the error message for a step number that differs between workers."""
     return (
         f"`step` must be the same on all workers, but it varies over axis {', '.join(sorted(axes))!r}: pass one "

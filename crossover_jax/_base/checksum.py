@@ -16,8 +16,8 @@ def checksum_of_words(words: jax.Array) -> jax.Array:
     [2473557894, 2180579994]
     """
     for dimension in range(words.ndim):
-        words = _mixed(words) + lax.broadcasted_iota(jnp.uint32, words.shape, dimension)
-    return jnp.sum(_mixed(words), dtype=jnp.uint32)
+        words = _hash_words(words) + lax.broadcasted_iota(jnp.uint32, words.shape, dimension)
+    return jnp.sum(_hash_words(words), dtype=jnp.uint32)
 
 
 @jax.jit
@@ -31,6 +31,6 @@ def checksums(x: jax.Array) -> jax.Array:
     return jax.vmap(checksum_of_words)(words)
 
 
-def _mixed(words: jax.Array) -> jax.Array:
+def _hash_words(words: jax.Array) -> jax.Array:
     """Scramble the bits of each 32-bit word, one to one."""
     return (words ^ (words >> 16)) * jnp.uint32(FACTOR)

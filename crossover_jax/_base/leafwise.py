@@ -16,19 +16,19 @@ def stacked_results(function: Callable[..., jax.Array], *leaves: Sequence[Any]) 
     >>> stacked_results(jnp.sum, [jnp.ones(2), jnp.ones(3)]).tolist()
     [2.0, 3.0]
     """
-    results = [in_order(function(*arguments)) for arguments in zip(*leaves, strict=True)]
+    results = [wait_on_cpu(function(*arguments)) for arguments in zip(*leaves, strict=True)]
     starts = range(0, len(results), OPERANDS)
-    blocks = [in_order(_block(results[start : start + OPERANDS])) for start in starts]
-    return in_order(jnp.concatenate(blocks))
+    blocks = [wait_on_cpu(_stack_without_fusion(results[start : start + OPERANDS])) for start in starts]
+    return wait_on_cpu(jnp.concatenate(blocks))
 
 
 @jax.jit
-def _block(results: list[jax.Array]) -> jax.Array:
+def _stack_without_fusion(results: list[jax.Array]) -> jax.Array:
     # Under `jit`, XLA would otherwise fuse all leaves' work into one kernel, where it now shares one for each shape.
     return lax.optimization_barrier(jnp.stack(lax.optimization_barrier(results)))
 
 
-def in_order(result: jax.Array) -> jax.Array:
+def wait_on_cpu(result: jax.Array) -> jax.Array:
     """Wait for an array that lies on several CPU devices, so that the next program starts only after it.
 
     CPU devices run independent programs at once, and then their collectives can meet the wrong partner.

@@ -11,7 +11,7 @@ import optax
 from jax import lax
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from crossover_jax._base.axes import AROUND, OUTSIDE
+from crossover_jax._base.axes import AROUND, OUTSIDE_STEP
 
 PyTree = Any
 
@@ -60,10 +60,12 @@ def seal(tree: PyTree) -> PyTree:
     if "equinox" not in sys.modules or all(issubclass(x, arrays) for x in set(map(type, jax.tree.leaves(tree)))):
         return tree  # without a look at every node, which takes much longer
 
-    def sealed(leaf: Any) -> Any:
+    def wrap_leaf(leaf: Any) -> Any:
         return leaf if isinstance(leaf, arrays) else Constant(leaf)
 
-    return jax.tree.map(lambda node: jax.tree.map(sealed, node) if is_frozen(node) else node, tree, is_leaf=is_frozen)
+    return jax.tree.map(
+        lambda node: jax.tree.map(wrap_leaf, node) if is_frozen(node) else node, tree, is_leaf=is_frozen
+    )
 
 
 def unseal(tree: PyTree) -> PyTree:
@@ -88,7 +90,7 @@ def flatten(tree: PyTree) -> tuple[list[str], list[Any], Any]:
     names = []
     for path, node in jax.tree.leaves_with_path(tree, is_leaf=is_variable):
         inner = jax.tree.leaves_with_path(node) if is_variable(node) else [((), node)]
-        names += [_name(path) if len(inner) == 1 else _name(path + below) for below, _ in inner]
+        names += [_path_name(path) if len(inner) == 1 else _path_name(path + below) for below, _ in inner]
     leaves, treedef = jax.tree.flatten(tree)
     return names, leaves, treedef
 
@@ -101,8 +103,10 @@ def stacked(tree: PyTree) -> PyTree:
     tree = seal(tree)
     names, leaves, _ = flatten(tree)
     found = {np.shape(x)[:1]: f"{np.shape(x)} of leaf {name!r}" for name, x in zip(names, leaves, strict=True)}
-    around = AROUND.get()
-    in_step = around is not OUTSIDE and found.keys() != {(lax.psum(1, around.axes),)}  # else gathered, or a teacher
+    context = AROUND.get()
+    in_step = context is not OUTSIDE_STEP and found.keys() != {
+        (lax.psum(1, context.axes),)
+    }  # else gathered, or a teacher
     if len(found) > 1 or () in found or in_step:
         raise ValueError(
             f"all leaves must have one leading axis of workers, got shapes {', '.join(list(found.values())[:2])}: pass "
@@ -135,20 +139,20 @@ def on_automatic_axes(tree: PyTree) -> PyTree:
         return tree
 
     def place(x: Any) -> Any:
-        at = None if isinstance(x, jax.core.Tracer) else getattr(x, "sharding", None)
-        if not isinstance(at, NamedSharding) or AxisType.Explicit not in at.mesh.axis_types:
+        sharding = None if isinstance(x, jax.core.Tracer) else getattr(x, "sharding", None)
+        if not isinstance(sharding, NamedSharding) or AxisType.Explicit not in sharding.mesh.axis_types:
             return x
-        return put(x, NamedSharding(Mesh(at.mesh.devices, at.mesh.axis_names), at.spec))
+        return put(x, NamedSharding(Mesh(sharding.mesh.devices, sharding.mesh.axis_names), sharding.spec))
 
     return jax.tree.map(place, tree)
 
 
-def of_worker(x: jax.Array, worker: Any) -> jax.Array:
+def index_worker(x: jax.Array, worker: Any) -> jax.Array:
     """Return `x[worker]`, also where the type of `x` shards its workers."""
-    at = jax.typeof(x).sharding
-    if at.spec[0] is None:
+    sharding = jax.typeof(x).sharding
+    if sharding.spec[0] is None:
         return x[worker]
-    return x.at[jnp.full(1, worker)].get(out_sharding=at.update(spec=PartitionSpec(None, *at.spec[1:])))[0]
+    return x.at[jnp.full(1, worker)].get(out_sharding=sharding.update(spec=PartitionSpec(None, *sharding.spec[1:])))[0]
 
 
 def is_spec(x: Any) -> bool:
@@ -165,20 +169,20 @@ def spec_of_each_leaf(specs: PyTree, tree: PyTree) -> list[PartitionSpec | None]
     """Return the PartitionSpec of each leaf. `specs` may be a prefix of the tree, or have more leaves."""
     # By names, because an attribute of a module of flax.nnx is a key in its state. A Variable in `specs` stands for its
     # value, because an optimizer gets pure arrays.
-    of_names = {}
+    specs_by_name = {}
     for path, node in jax.tree.leaves_with_path(specs, is_leaf=lambda x: is_spec(x) or is_variable(x)):
         for below, spec in jax.tree.leaves_with_path(node, is_leaf=is_spec):
-            of_names[_name(path + below)] = of_names[_name(path + below[1:])] = as_spec(spec)
-    return [_nearest(of_names, _name(path)) for path, _ in jax.tree.leaves_with_path(tree)]
+            specs_by_name[_path_name(path + below)] = specs_by_name[_path_name(path + below[1:])] = as_spec(spec)
+    return [_find_nearest_spec(specs_by_name, _path_name(path)) for path, _ in jax.tree.leaves_with_path(tree)]
 
 
-def _nearest(of_names: dict[str, PartitionSpec | None], name: str) -> PartitionSpec | None:
+def _find_nearest_spec(specs_by_name: dict[str, PartitionSpec | None], name: str) -> PartitionSpec | None:
     """Return the PartitionSpec of a named leaf, or else that of its nearest ancestor."""
     keys = name.split("/")
-    above = [prefix for k in range(len(keys), -1, -1) if (prefix := "/".join(keys[:k])) in of_names]
+    above = [prefix for k in range(len(keys), -1, -1) if (prefix := "/".join(keys[:k])) in specs_by_name]
     if not above:
         raise ValueError(f"`specs` must have a PartitionSpec or None for every leaf, got none for {name!r}.")
-    return of_names[above[0]]
+    return specs_by_name[above[0]]
 
 
 @jax.jit
@@ -186,35 +190,37 @@ def averaged(tree: PyTree) -> PyTree:
     """Average floating-point leaves over the workers, and take all other leaves from the first worker."""
 
     def average(x: jax.Array) -> jax.Array:
-        return x.astype(widened(x.dtype)).mean(0).astype(x.dtype) if travels(x) else of_worker(x, 0)
+        return x.astype(widened(x.dtype)).mean(0).astype(x.dtype) if travels(x) else index_worker(x, 0)
 
     def average_node(node: Any) -> Any:  # metrics of nnx keep sums, and as integers how many numbers were summed
-        return jax.tree.map((lambda x: x.mean(0)) if _is_kind(node, "MetricState", "flax.") else average, node)
+        return jax.tree.map(
+            (lambda x: x.mean(0)) if _is_instance_by_name(node, "MetricState", "flax.") else average, node
+        )
 
     return jax.tree.map(average_node, tree, is_leaf=is_variable)
 
 
 def is_variable(node: Any) -> bool:
     """Return whether a node is a Variable of flax.nnx."""
-    return _is_kind(node, "Variable", "flax.")
+    return _is_instance_by_name(node, "Variable", "flax.")
 
 
 def is_parameter(node: Any) -> bool:
     """Return whether a node is a Param of flax.nnx."""
-    return _is_kind(node, "Param", "flax.")
+    return _is_instance_by_name(node, "Param", "flax.")
 
 
 def is_frozen(node: Any) -> bool:
     """Return whether a node is a module or a State of Equinox, which a step replaces and never changes in place."""
-    return _is_kind(node, "Module", "equinox.") or _is_kind(node, "State", "equinox.")
+    return _is_instance_by_name(node, "Module", "equinox.") or _is_instance_by_name(node, "State", "equinox.")
 
 
-def _is_kind(node: Any, name: str, package: str) -> bool:
+def _is_instance_by_name(node: Any, name: str, package: str) -> bool:
     """Test `isinstance` by the names of a class and its package, which the library does not import."""
     return any(kind.__name__ == name and kind.__module__.startswith(package) for kind in type(node).__mro__)
 
 
-def _name(path: tuple[Any, ...]) -> str:
+def _path_name(path: tuple[Any, ...]) -> str:
     """Join the keys of a tree path into a name such as "layers/0/kernel"."""
     return jax.tree_util.keystr(path, simple=True, separator="/")
 
@@ -254,9 +260,9 @@ def fold_in(keys: jax.Array, worker: Any, purpose: int = 0x776F726B) -> jax.Arra
     is_older = not jax.dtypes.issubdtype(keys.dtype, jax.dtypes.prng_key)
     typed = jax.random.wrap_key_data(keys) if is_older else keys
 
-    def folded(key: jax.Array) -> jax.Array:
+    def fold_in_worker(key: jax.Array) -> jax.Array:
         # The constant keeps worker i from drawing what the first draws in a loop that folds the step i into its key.
         return jax.random.fold_in(jax.random.fold_in(key, purpose), worker)
 
-    others = jax.vmap(folded)(typed.reshape(-1)).reshape(typed.shape)
+    others = jax.vmap(fold_in_worker)(typed.reshape(-1)).reshape(typed.shape)
     return jnp.where(worker == 0, keys, jax.random.key_data(others) if is_older else others)

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from crossover_jax._base.axes import AROUND, DEVICE_AXIS, OUTSIDE, is_bound, mark, vary
+from crossover_jax._base.axes import AROUND, DEVICE_AXIS, OUTSIDE_STEP, is_bound, mark, vary
 from crossover_jax._base.checksum import checksums
 from crossover_jax._base.leafwise import stacked_results
 from crossover_jax._base.leaves import PyTree, is_key, travels, widened
@@ -37,7 +37,7 @@ def highest(count: jax.Array) -> jax.Array:
     if (n := np.size(count)) > 1:
         raise ValueError(f"`state` must be of one worker, got {n}: call `copies` once, and the step by `per_worker`.")
     axes = AROUND.get().axes
-    count = _highest(count, tuple(filter(is_bound, axes)))
+    count = _max_marker(count, tuple(filter(is_bound, axes)))
     for name in jax.sharding.get_abstract_mesh().manual_axes:  # those of a `shard_map` of the user's own
         if name not in (DEVICE_AXIS, *axes) and is_bound(name):
             count = lax.pmax(count, name)
@@ -45,7 +45,7 @@ def highest(count: jax.Array) -> jax.Array:
 
 
 @mark(HIGHEST, static_argnames=("axes",))
-def _highest(count: jax.Array, axes: tuple[str, ...]) -> jax.Array:
+def _max_marker(count: jax.Array, axes: tuple[str, ...]) -> jax.Array:
     """Take the maximum of a counter over `axes`, in a named call that `per_worker` can move out of the step."""
     for name in axes:
         count = lax.pmax(count, name)
@@ -59,40 +59,40 @@ def agreed(tree: PyTree, axes: Sequence[str]) -> PyTree:
     axes = tuple(filter(is_bound, axes))
     if not values or not axes:
         return tree
-    if AROUND.get() is not OUTSIDE:
-        values = _agreed(values, axes)
+    if AROUND.get() is not OUTSIDE_STEP:
+        values = _equal_marker(values, axes)
     elif ALWAYS_COMPARES.get():
-        values = dict(zip(values, equalized(list(values.values()), axes), strict=True))
+        values = dict(zip(values, equalize(list(values.values()), axes), strict=True))
     return treedef.unflatten(values.get(i, leaf) for i, leaf in enumerate(leaves))
 
 
 @mark(AGREED, static_argnames=("axes",))
-def _agreed(values: dict[int, jax.Array], axes: tuple[str, ...]) -> dict[int, jax.Array]:
+def _equal_marker(values: dict[int, jax.Array], axes: tuple[str, ...]) -> dict[int, jax.Array]:
     """Copy the values, leaving a marker in the jaxpr that they must be equal along `axes`."""
     for name in axes:
         lax.axis_index(name)  # only so does the traced call name its axes
     return jax.tree.map(jnp.copy, values)
 
 
-def equalized(values: Sequence[jax.Array], axes: tuple[str, ...]) -> list[jax.Array]:
+def equalize(values: Sequence[jax.Array], axes: tuple[str, ...]) -> list[jax.Array]:
     """Make values equal on all workers if their checksums differ: average floats, and take the maximum of counters."""
 
-    def varying(x: jax.Array) -> jax.Array:
+    def cast_to_varying(x: jax.Array) -> jax.Array:
         for name in axes:
             x = vary(x, name)
         return x
 
-    def common(x: jax.Array) -> jax.Array:
+    def equalize_leaf(x: jax.Array) -> jax.Array:
         if not travels(x):
-            return varying(lax.pmax(x.astype(jnp.int32) if x.dtype == bool else x, axes).astype(x.dtype))
+            return cast_to_varying(lax.pmax(x.astype(jnp.int32) if x.dtype == bool else x, axes).astype(x.dtype))
         wide, is_finite = widened(x.dtype), jnp.isfinite(x)  # one worker's NaN must not reach the others
         total, count = lax.psum((jnp.where(is_finite, x, 0).astype(wide), is_finite.astype(wide)), axes)
         return jnp.where(count == 0, x, (total / count).astype(x.dtype))
 
-    values = [varying(jnp.asarray(x)) for x in values]
+    values = [cast_to_varying(jnp.asarray(x)) for x in values]
     digest = stacked_results(checksums, [x[None] for x in values]).sum(dtype=jnp.uint32)
     largest, inverted_least = lax.pmax(jnp.stack([digest, ~digest]), axes)
-    return lax.cond(largest == ~inverted_least, lambda: values, lambda: list(map(common, values)))
+    return lax.cond(largest == ~inverted_least, lambda: values, lambda: list(map(equalize_leaf, values)))
 
 
 def restarted(step: Any, fast: PyTree, slow: PyTree) -> PyTree:
@@ -100,11 +100,11 @@ def restarted(step: Any, fast: PyTree, slow: PyTree) -> PyTree:
 
     Weights may have been loaded since `init` copied them.
     """
-    return jax.tree.structure(slow).unflatten(_restarted(step, jax.tree.leaves(fast), jax.tree.leaves(slow)))
+    return jax.tree.structure(slow).unflatten(_reset_marker(step, jax.tree.leaves(fast), jax.tree.leaves(slow)))
 
 
 @mark(RESTARTED)
-def _restarted(step: jax.Array, fast: list[jax.Array], slow: list[jax.Array]) -> list[jax.Array]:
+def _reset_marker(step: jax.Array, fast: list[jax.Array], slow: list[jax.Array]) -> list[jax.Array]:
     """Reset the outer parameters at step 0, in a named call that `per_worker` can move out of the step."""
     return [jnp.where(step == 0, x.astype(y.dtype), y) for x, y in zip(fast, slow, strict=True)]
 
@@ -117,15 +117,15 @@ def always_true(flag: jax.Array) -> jax.Array:
 
 def successors(new: PyTree, old: PyTree) -> PyTree:
     """Mark `new` as the next value of `old`, which is equal on all workers wherever `old` was."""
-    if AROUND.get() is OUTSIDE:
+    if AROUND.get() is OUTSIDE_STEP:
         return new
     leaves, treedef = jax.tree.flatten(new)
     pairs = {i: pair for i, pair in enumerate(zip(leaves, jax.tree.leaves(old), strict=True)) if pair[0] is not pair[1]}
-    changed = _successors(pairs) if pairs else {}
+    changed = _successor_marker(pairs) if pairs else {}
     return treedef.unflatten(changed.get(i, leaf) for i, leaf in enumerate(leaves))
 
 
 @mark(SUCCESSORS)
-def _successors(pairs: dict[int, tuple[jax.Array, jax.Array]]) -> dict[int, jax.Array]:
+def _successor_marker(pairs: dict[int, tuple[jax.Array, jax.Array]]) -> dict[int, jax.Array]:
     """Copy the new values, leaving a marker in the jaxpr that pairs each with its old value."""
     return {i: jnp.copy(new) for i, (new, _) in pairs.items()}

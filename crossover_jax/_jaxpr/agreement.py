@@ -15,7 +15,7 @@ import jax.numpy as jnp
 
 from crossover_jax._base import marks
 from crossover_jax._jaxpr.evaluation import as_function
-from crossover_jax._jaxpr.guard import Differs, follow
+from crossover_jax._jaxpr.guard import Differs, propagate_labels
 from crossover_jax._jaxpr.reading import Equation, Program, axes_of, bodies, equations, jaxpr_of
 from crossover_jax._jaxpr.rewriting import replace
 
@@ -23,7 +23,7 @@ _COMPUTED = object()  # the label of a value that is not an argument itself
 _UNCHANGED = ("convert_element_type", "broadcast_in_dim", "sharding_constraint", "reshard", "pvary")
 
 
-class Shared(NamedTuple):
+class SharedLeaf(NamedTuple):
     """The positions of an argument that must be equal along `axes`, and of the result that replaces it."""
 
     argument: int
@@ -31,7 +31,7 @@ class Shared(NamedTuple):
     axes: tuple[str, ...]
 
 
-class Weights(NamedTuple):
+class WeightPair(NamedTuple):
     """The positions of a parameter leaf and of its outer parameter, among a step's arguments and results."""
 
     fast: int
@@ -41,54 +41,58 @@ class Weights(NamedTuple):
     step: int | None  # the argument that is the number of steps; None if the step itself restarts φ
 
 
-class Duties(NamedTuple):
+class SyncPlan(NamedTuple):
     """The leaves that a step's caller must synchronize between workers, because the step no longer does."""
 
-    counts: tuple[Shared, ...] = ()  # step counters
-    shared: tuple[Shared, ...] = ()  # all other state that must be equal
-    weights: tuple[Weights, ...] = ()
-    can_part: bool = False  # the step can make shared values differ, so it compares them itself
+    counts: tuple[SharedLeaf, ...] = ()  # step counters
+    shared: tuple[SharedLeaf, ...] = ()  # all other state that must be equal
+    weights: tuple[WeightPair, ...] = ()
+    may_diverge: bool = False  # the step can make shared values differ, so it compares them itself
 
 
-def duties_of(step: Program, numbers: Sequence[int | None], num_own: int, axes: tuple[str, ...]) -> Duties:
+def find_shared_state(
+    step: Program, caller_indices: Sequence[int | None], num_own: int, axes: tuple[str, ...]
+) -> SyncPlan:
     """Find the arguments of a traced step that must be equal on all workers.
 
     The step is that of one worker, and its first `num_own` arguments are per-worker.
 
     `caller_indices` has each argument's index among the caller's leaves, or None for one that is made for each worker.
     """
-    if not any(_name(equation) in (marks.HIGHEST, marks.AGREED, marks.RESTARTED) for equation in equations(step)):
-        return Duties()
-    flow = _Flow(step, numbers, num_own, axes)
-    counts, shared = flow.shared(marks.HIGHEST), flow.shared(marks.AGREED)
-    if counts is None or not flow.are_known(marks.HIGHEST, {count.argument for count in counts}):
+    if not any(_jit_name(equation) in (marks.HIGHEST, marks.AGREED, marks.RESTARTED) for equation in equations(step)):
+        return SyncPlan()
+    flow = _Dependencies(step, caller_indices, num_own, axes)
+    counts, shared = flow.find_shared_leaves(marks.HIGHEST), flow.find_shared_leaves(marks.AGREED)
+    if counts is None or not flow.depends_only_on(marks.HIGHEST, {count.argument for count in counts}):
         counts = ()
-    return Duties(counts, shared or (), flow.weights(), can_part=shared is None)
+    return SyncPlan(counts, shared or (), flow.find_weight_pairs(), may_diverge=shared is None)
 
 
-def with_duties_left(step: Program, duties: Duties, unbound_axes: Sequence[tuple[str, int]]) -> Program:
+def hoist_synchronization(step: Program, plan: SyncPlan, unbound_axes: Sequence[tuple[str, int]]) -> Program:
     """Remove from a traced step the synchronization that can run before the call.
 
     A step that can itself make shared values differ gets a comparison of them instead.
     """
     rules: dict[str | None, Callable[..., list[jax.Array]]] = {}
-    if duties.counts:
+    if plan.counts:
         rules[marks.HIGHEST] = lambda _, count: [jnp.copy(count)]
-    if any(weights.step is not None for weights in duties.weights):
+    if any(weights.step is not None for weights in plan.weights):
         rules[marks.RESTARTED] = lambda equation, *operands: list(map(jnp.copy, operands[-len(equation.outvars) :]))
-    if duties.can_part:
-        rules[marks.AGREED] = lambda equation, *values: marks.equalized(values, _axes_inside(equation))
+    if plan.may_diverge:
+        rules[marks.AGREED] = lambda equation, *values: marks.equalize(values, _axes_inside(equation))
     if not rules:
         return step
 
-    def rewritten(*arguments: jax.Array) -> list[jax.Array]:  # traced, because collectives need their axes bound
-        program = replace(step, lambda x: _name(x) in rules, lambda x, *operands: rules[_name(x)](x, *operands))
+    def run_rewritten_step(
+        *arguments: jax.Array,
+    ) -> list[jax.Array]:  # traced, because collectives need their axes bound
+        program = replace(step, lambda x: _jit_name(x) in rules, lambda x, *operands: rules[_jit_name(x)](x, *operands))
         return as_function(program)(*arguments)
 
-    return jax.make_jaxpr(rewritten, axis_env=unbound_axes)(*(x.aval for x in jaxpr_of(step).invars))
+    return jax.make_jaxpr(run_rewritten_step, axis_env=unbound_axes)(*(x.aval for x in jaxpr_of(step).invars))
 
 
-def _name(equation: Equation) -> str | None:
+def _jit_name(equation: Equation) -> str | None:
     """Return the name of the function that a `jit` equation calls, or None for any other equation."""
     return equation.params.get("name") if equation.primitive.name == "jit" else None
 
@@ -98,75 +102,83 @@ def _axes_inside(equation: Equation) -> tuple[str, ...]:
     return tuple(sorted({name for body in bodies(equation) for inner in equations(body) for name in axes_of(inner)}))
 
 
-def _kind(variable: Any) -> tuple[Any, Any]:
+def _shape_and_dtype(variable: Any) -> tuple[Any, Any]:
     return getattr(variable.aval, "shape", None), getattr(variable.aval, "dtype", None)
 
 
-class _Flow:
+class _Dependencies:
     """Records which arguments of a step its results, and the operands of its markers, depend on."""
 
-    def __init__(self, step: Program, numbers: Sequence[int | None], num_own: int, axes: tuple[str, ...]) -> None:
+    def __init__(
+        self, step: Program, caller_indices: Sequence[int | None], num_own: int, axes: tuple[str, ...]
+    ) -> None:
         self._axes = frozenset(axes)
-        self._own = frozenset(numbers[:num_own]) - {None}
-        self._kinds: Mapping[Any, Any] = dict(zip(numbers, map(_kind, jaxpr_of(step).invars), strict=True))
+        self._own = frozenset(caller_indices[:num_own]) - {None}
+        self._kinds: Mapping[Any, Any] = dict(
+            zip(caller_indices, map(_shape_and_dtype, jaxpr_of(step).invars), strict=True)
+        )
         self._visits: list[tuple[Equation, Sequence[Differs]]] = []
-        labels = [self._axes if number is None else frozenset({number}) for number in numbers]
+        labels = [self._axes if index is None else frozenset({index}) for index in caller_indices]
         self._results: dict[Any, dict[int, Differs]] = {}  # by shape and dtype
-        for position, result in enumerate(follow(step, labels, axes, self._rule)):
-            self._results.setdefault(_kind(jaxpr_of(step).outvars[position]), {})[position] = result
+        for position, result in enumerate(propagate_labels(step, labels, axes, self._propagate)):
+            self._results.setdefault(_shape_and_dtype(jaxpr_of(step).outvars[position]), {})[position] = result
 
-    def shared(self, mark: str) -> tuple[Shared, ...] | None:
+    def find_shared_leaves(self, mark: str) -> tuple[SharedLeaf, ...] | None:
         """Find the arguments that a marker requires to be equal on all workers.
 
         Returns None if the step can make the marked values, or the results that replace them, differ.
         """
-        found: dict[int, Shared] = {}
-        for equation, operands in self._visits_of(mark):
+        found: dict[int, SharedLeaf] = {}
+        for equation, operands in self._marker_calls(mark):
             axes = _axes_inside(equation)
             for variable, labels in zip(equation.invars, operands, strict=True):
-                if self._may_differ(labels, _kind(variable)):
+                if self._may_differ(labels, _shape_and_dtype(variable)):
                     return None
-                if (argument := self._argument(labels, variable)) in self._own:
-                    result = self._result(argument, taken=set())
-                    if result is not None and self._may_differ(self._results[_kind(variable)][result], _kind(variable)):
+                if (argument := self._find_argument(labels, variable)) in self._own:
+                    result = self._find_result(argument, taken=set())
+                    if result is not None and self._may_differ(
+                        self._results[_shape_and_dtype(variable)][result], _shape_and_dtype(variable)
+                    ):
                         return None
-                    found[argument] = Shared(argument, result, axes)
+                    found[argument] = SharedLeaf(argument, result, axes)
         return tuple(found.values())
 
-    def are_known(self, mark: str, arguments: set[int]) -> bool:
+    def depends_only_on(self, mark: str, arguments: set[int]) -> bool:
         """Return whether the marked values depend on no per-worker arguments other than these."""
-        return all(labels & self._own <= arguments for _, operands in self._visits_of(mark) for labels in operands)
+        return all(labels & self._own <= arguments for _, operands in self._marker_calls(mark) for labels in operands)
 
-    def weights(self) -> tuple[Weights, ...]:
+    def find_weight_pairs(self) -> tuple[WeightPair, ...]:
         """Pair each parameter among the step's arguments with its outer parameter.
 
         The pairs have a `step` only if the caller can reset all outer parameters.
         """
-        found: dict[int, Weights] = {}
+        found: dict[int, WeightPair] = {}
         taken: set[int | None] = set()
         are_all_known = True
-        for equation, operands in self._visits_of(marks.RESTARTED):
-            step, *arguments = map(self._argument, operands, equation.invars)
+        for equation, operands in self._marker_calls(marks.RESTARTED):
+            step, *arguments = map(self._find_argument, operands, equation.invars)
             count = len(equation.outvars)
             for fast, slow, labels in zip(arguments[:count], arguments[count:], operands[1 + count :], strict=True):
                 if not labels.isdisjoint(found):  # a later step of the same program
                     continue
                 are_all_known &= step is not None and {fast, slow} <= self._own
                 if fast in self._own and slow in self._own:
-                    found[slow] = Weights(fast, slow, self._result(fast, taken), self._result(slow, taken), step)
+                    found[slow] = WeightPair(
+                        fast, slow, self._find_result(fast, taken), self._find_result(slow, taken), step
+                    )
                     taken |= {found[slow].fast_result, found[slow].slow_result}
         return tuple(weights if are_all_known else weights._replace(step=None) for weights in found.values())
 
-    def _visits_of(self, mark: str) -> list[tuple[Equation, Sequence[Differs]]]:
+    def _marker_calls(self, mark: str) -> list[tuple[Equation, Sequence[Differs]]]:
         """Return each call of a marker in the step, with the dependencies of its operands."""
-        return [visit for visit in self._visits if _name(visit[0]) == mark]
+        return [visit for visit in self._visits if _jit_name(visit[0]) == mark]
 
-    def _argument(self, labels: Differs, variable: Any) -> Any:
+    def _find_argument(self, labels: Differs, variable: Any) -> Any:
         """Return the index of the step's argument of which a variable is an unchanged copy, or None."""
         label = next(iter(labels)) if len(labels) == 1 else None
-        return label if isinstance(label, int) and self._kinds[label] == _kind(variable) else None
+        return label if isinstance(label, int) and self._kinds[label] == _shape_and_dtype(variable) else None
 
-    def _result(self, argument: int, taken: set[int | None]) -> int | None:
+    def _find_result(self, argument: int, taken: set[int | None]) -> int | None:
         """Find the result that is an argument's next value: it has the same type, and the fewest other dependencies."""
         alike = self._results.get(self._kinds[argument], {})
         candidates = [position for position, labels in alike.items() if argument in labels and position not in taken]
@@ -177,12 +189,14 @@ class _Flow:
 
         It cannot if it comes from replicated values, and at most one per-worker argument of its shape and dtype.
         """
-        own = [self._kinds[number] for number in labels & self._own]
+        own = [self._kinds[index] for index in labels & self._own]
         return bool(labels & self._axes) or own not in ([], [kind])
 
-    def _rule(self, equation: Equation, operands: Sequence[Differs], default: Callable[[], list]) -> Sequence[Differs]:
+    def _propagate(
+        self, equation: Equation, operands: Sequence[Differs], default: Callable[[], list]
+    ) -> Sequence[Differs]:
         """Compute the dependencies of an equation's results, and record the equation if it is a marker."""
-        mark, primitive = _name(equation), equation.primitive.name
+        mark, primitive = _jit_name(equation), equation.primitive.name
         if mark == marks.SUCCESSORS:
             return operands[1::2]
         if mark in (marks.HIGHEST, marks.AGREED, marks.RESTARTED):

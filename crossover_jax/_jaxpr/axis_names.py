@@ -37,7 +37,7 @@ def with_aliases(function: Callable[[], Any], aliases: Collection[str], axis: st
     [3, 3, 3]
     """
 
-    def renamed(equation: Equation, *operands: Any) -> list[Any]:
+    def rename_axes(equation: Equation, *operands: Any) -> list[Any]:
         if bodies(equation):  # such as a function whose derivative is traced only later, without the aliases
             raise ValueError(
                 f"a collective inside the {equation.primitive.name} at {source_line(equation)} must name the axis "
@@ -49,8 +49,8 @@ def with_aliases(function: Callable[[], Any], aliases: Collection[str], axis: st
 
     if not aliases:
         return function()
-    rewrite = partial(replace, matches=partial(_needs_axes, aliases), replacement=renamed)
-    return _rewritten(function, dict.fromkeys(aliases, lax.axis_size(axis)), rewrite)
+    rewrite = partial(replace, matches=partial(_needs_axes, aliases), replacement=rename_axes)
+    return _trace_rewrite_and_call(function, dict.fromkeys(aliases, lax.axis_size(axis)), rewrite)
 
 
 def with_axis_of_one(function: Callable[[], Any], axis: str) -> Any:
@@ -59,19 +59,19 @@ def with_axis_of_one(function: Callable[[], Any], axis: str) -> Any:
     >>> jax.vmap(lambda x: with_axis_of_one(lambda: lax.psum(x, "i"), "i"), axis_name="i")(jax.numpy.arange(3)).tolist()
     [0, 1, 2]
     """
-    return _rewritten(function, {axis: 1}, partial(without_axes, names=[axis]))
+    return _trace_rewrite_and_call(function, {axis: 1}, partial(remove_unit_axes, names=[axis]))
 
 
-def without_axes(program: Program, names: Sequence[str]) -> Program:
+def remove_unit_axes(program: Program, names: Sequence[str]) -> Program:
     """Rewrite a jaxpr that was traced with named axes of size 1, so that it runs without them.
 
     Only its collectives run under `vmap`, which some operations cannot, such as `ragged_dot`.
     """
 
-    def alone(equation: Equation, *operands: Any) -> list[Any]:
+    def bind_under_axes(equation: Equation, *operands: Any) -> list[Any]:
         return under_axes(partial(bind, equation, *operands), names)
 
-    return replace(program, partial(_needs_axes, names), alone)
+    return replace(program, partial(_needs_axes, names), bind_under_axes)
 
 
 def under_axes(function: Callable[[], Any], names: Sequence[str]) -> Any:
@@ -88,7 +88,9 @@ def _needs_axes(names: Collection[str], equation: Equation) -> bool:
     return not is_transparent and contains(equation, lambda inner: not axes_of(inner).isdisjoint(names))
 
 
-def _rewritten(function: Callable[[], Any], sizes: dict[str, int], rewrite: Callable[[Program], Program]) -> Any:
+def _trace_rewrite_and_call(
+    function: Callable[[], Any], sizes: dict[str, int], rewrite: Callable[[Program], Program]
+) -> Any:
     """Trace `function` with named axes of these sizes, rewrite its jaxpr, and run the result."""
     program, shapes = jax.make_jaxpr(function, axis_env=list(sizes.items()), return_shape=True)()
     return jax.tree.unflatten(jax.tree.structure(shapes), as_function(rewrite(program))())

@@ -22,18 +22,18 @@ def by_platform(*arrays: jax.Array, default: Form, cpu: Form, tpu: Form | None =
     return _by_platform.bind(*arrays, default=default, cpu=cpu, tpu=tpu or default)
 
 
-def _form_of(platform: str) -> Form:
+def _select_form(platform: str) -> Form:
     """Return a function that calls the primitive's implementation for this platform."""
     return lambda *arrays, **forms: forms[platform](*arrays)
 
 
 _by_platform = Primitive("by_platform")
 _by_platform.multiple_results = True
-_by_platform.def_impl(_form_of("default"))
+_by_platform.def_impl(_select_form("default"))
 _by_platform.def_abstract_eval(lambda *types, default, **_: jax.make_jaxpr(default)(*types).out_avals)
-mlir.register_lowering(_by_platform, mlir.lower_fun(_form_of("default")))
-mlir.register_lowering(_by_platform, mlir.lower_fun(_form_of("cpu")), platform="cpu")
-mlir.register_lowering(_by_platform, mlir.lower_fun(_form_of("tpu")), platform="tpu")
+mlir.register_lowering(_by_platform, mlir.lower_fun(_select_form("default")))
+mlir.register_lowering(_by_platform, mlir.lower_fun(_select_form("cpu")), platform="cpu")
+mlir.register_lowering(_by_platform, mlir.lower_fun(_select_form("tpu")), platform="tpu")
 
 
 def _batching_rule(_axis_data: Any, arrays: Sequence[jax.Array], axes: Sequence[int | None], **forms: Form) -> tuple:

@@ -16,7 +16,7 @@ from jax.custom_batching import custom_vmap
 from crossover_jax._jaxpr.convolutions import channels_last, is_convolution
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import depends_on
-from crossover_jax._jaxpr.reading import Equation, Program, axes_of, bodies, contains, equations, last_uses_of
+from crossover_jax._jaxpr.reading import Equation, Program, axes_of, bodies, contains, equations, find_last_uses
 from crossover_jax._jaxpr.rewriting import call_equation, map_bodies, subprogram, with_equations
 
 CPU_ACTIVATION_BYTES = 1 << 25  # glibc maps larger blocks anew at every step, and the caches do not hold them
@@ -34,7 +34,7 @@ class Device(NamedTuple):
 PLANNED_DEVICE: contextvars.ContextVar[Device | None] = contextvars.ContextVar("planned_device", default=None)
 
 
-def in_chunks(step: Program, axes: tuple[str, ...], chunk_size: int | None = None) -> Program:
+def chunk_workers(step: Program, axes: tuple[str, ...], chunk_size: int | None = None) -> Program:
     """Rewrite a step so that, under `vmap` over `axes`, its matmuls and convolutions loop over chunks of workers.
 
     At most `chunk_size` workers compute at once. None: as many as suit the device.
@@ -42,33 +42,33 @@ def in_chunks(step: Program, axes: tuple[str, ...], chunk_size: int | None = Non
     num_workers = lax.axis_size(axes)
     device = PLANNED_DEVICE.get() or _default_device()
 
-    def rewritten(program: Program) -> Program:
-        program = with_equations(program, _with_long_stretches(program.eqns))
-        last_uses = last_uses_of(program)
+    def rewrite_program(program: Program) -> Program:
+        program = with_equations(program, _reorder_for_chunking(program.eqns))
+        last_uses = find_last_uses(program)
         old, new = program.eqns, []
         for is_local, stretch in itertools.groupby(enumerate(old), key=lambda pair: _is_local(pair[1])):
             positions = [position for position, _ in stretch]
-            costly = [position for position in positions if contains(old[position], _is_costly)]
+            costly = [position for position in positions if contains(old[position], _is_matmul_or_convolution)]
             if not costly:
                 new += [old[position] for position in positions]
             elif not is_local:  # such as a `jit` around the whole step
-                new += [map_bodies(rewritten, old[position]) for position in positions]
+                new += [map_bodies(rewrite_program, old[position]) for position in positions]
             else:
                 start, end = costly[0], costly[-1] + 1
                 results = [x for equation in old[start:end] for x in equation.outvars if last_uses.get(x, 0) >= end]
                 new += old[positions[0] : start]
-                new += chunked(subprogram(program, old[start:end], results))
+                new += loop_over_chunks(subprogram(program, old[start:end], results))
                 new += old[end : positions[-1] + 1]
         return with_equations(program, new)
 
-    def chunked(part: Program) -> Sequence[Equation]:
-        size = chunk_size or _chunk_size(part, device, num_workers)
+    def loop_over_chunks(part: Program) -> Sequence[Equation]:
+        size = chunk_size or _choose_chunk_size(part, device, num_workers)
         if size >= num_workers or not part.outvars:
             return part.eqns
         loop = _loop_equation(channels_last(part) if device.platform == "cpu" else part, axes, size)
         return part.eqns if loop is None else [loop]
 
-    return rewritten(step)
+    return rewrite_program(step)
 
 
 def _default_device() -> Device:
@@ -81,10 +81,10 @@ def _default_device() -> Device:
 
 def _is_local(equation: Equation) -> bool:
     """Return whether an equation needs no other worker, and has no side effect but to print."""
-    return not _is_callback(equation) and _may_only_print(equation) and not contains(equation, _uses_an_axis)
+    return not _is_callback(equation) and _may_only_print(equation) and not contains(equation, _uses_named_axis)
 
 
-def _uses_an_axis(equation: Equation) -> bool:
+def _uses_named_axis(equation: Equation) -> bool:
     return bool(axes_of(equation))
 
 
@@ -99,7 +99,7 @@ def _is_callback(equation: Equation) -> bool:
     return bool(equation.effects) and is_call_of_host and not equation.outvars
 
 
-def _with_long_stretches(old: Sequence[Equation]) -> list[Equation]:
+def _reorder_for_chunking(old: Sequence[Equation]) -> list[Equation]:
     """Move `axis_index` to the start, and host callbacks to the end, of each run of equations without collectives.
 
     In a loss they would part the forward from the backward pass, and all workers' activations would stay alive between.
@@ -112,11 +112,11 @@ def _with_long_stretches(old: Sequence[Equation]) -> list[Equation]:
     return [equation for _, stretch in stretches for equation in sorted(stretch, key=rank)]
 
 
-def _is_costly(equation: Equation) -> bool:
+def _is_matmul_or_convolution(equation: Equation) -> bool:
     return is_convolution(equation) or equation.primitive is lax.dot_general_p
 
 
-def _chunk_size(part: Program, device: Device, num_workers: int) -> int:
+def _choose_chunk_size(part: Program, device: Device, num_workers: int) -> int:
     """Choose how many simulated workers compute this part of the step at once."""
     if device.platform == "cpu" and any(map(is_convolution, equations(part))):
         return 1  # `vmap` would make grouped convolutions, which take up to three times as long
@@ -137,7 +137,7 @@ def _chunk_size(part: Program, device: Device, num_workers: int) -> int:
 
 def _activation_bytes(program: Program) -> int:
     """Estimate the peak memory of a jaxpr's intermediate values, if the compiler fused nothing."""
-    last_uses = last_uses_of(program)
+    last_uses = find_last_uses(program)
     freed = [0] * len(program.eqns)
     live = peak = 0
     for position, equation in enumerate(program.eqns):

@@ -22,7 +22,7 @@ def with_channels_last(function: Callable) -> Callable:
 
 def channels_last(program: Program) -> Program:
     """Rewrite a jaxpr so that its convolutions run in the NHWC layout, with transposes around them."""
-    return replace(program, lambda x: is_convolution(x) and not _is_sharded_explicitly(x), _convolution)
+    return replace(program, lambda x: is_convolution(x) and not _is_sharded_explicitly(x), _convolve_channels_last)
 
 
 def is_convolution(equation: Equation) -> bool:
@@ -33,7 +33,7 @@ def _is_sharded_explicitly(equation: Equation) -> bool:
     return any(any(variable.aval.sharding.spec) for variable in (*equation.invars, *equation.outvars))
 
 
-def _convolution(equation: Equation, images: jax.Array, filters: jax.Array) -> list[jax.Array]:
+def _convolve_channels_last(equation: Equation, images: jax.Array, filters: jax.Array) -> list[jax.Array]:
     """Run a convolution in the NHWC layout, and transpose its result back."""
     order = equation.params["dimension_numbers"]
     last = images.ndim - 1

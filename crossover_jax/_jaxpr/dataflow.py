@@ -41,16 +41,16 @@ def copied_arguments(program: Program) -> list[int | None]:
     >>> copied_arguments(jax.make_jaxpr(lambda x, y: (jax.checkpoint(lambda: y)(), x + y, x))(1.0, 2.0))
     [1, None, 0]
     """
-    arguments = [_Copy(i, tuple(range(len(_sizes(x))))) for i, x in enumerate(jaxpr_of(program).invars)]
-    results = evaluate(program, arguments, _results, lambda value, variable: None)
+    arguments = [_Copy(i, tuple(range(len(_squeezed_shape(x))))) for i, x in enumerate(jaxpr_of(program).invars)]
+    results = evaluate(program, arguments, _propagate_copies, lambda value, variable: None)
     return [copy.argument if copy and copy == arguments[copy.argument] else None for copy in results]
 
 
-def _sizes(variable: Any) -> list[int]:
+def _squeezed_shape(variable: Any) -> list[int]:
     return [size for size in getattr(variable.aval, "shape", ()) if size != 1]
 
 
-def _results(equation: Equation, *operands: _Copy | None) -> list[_Copy | None]:
+def _propagate_copies(equation: Equation, *operands: _Copy | None) -> list[_Copy | None]:
     """Return, for each result of an equation, which of the jaxpr's arguments it is a copy of, or None."""
     if equation.primitive.name == "transpose" and operands[0]:
         dimensions = [d for d, size in enumerate(equation.invars[0].aval.shape) if size != 1]
@@ -62,7 +62,7 @@ def _results(equation: Equation, *operands: _Copy | None) -> list[_Copy | None]:
 def _copied_operands(equation: Equation) -> list[int | None]:
     """Return, for each result of an equation, the index of the operand that it equals, or None."""
     name, params = equation.primitive.name, equation.params
-    if name in _COPIES and _sizes(equation.invars[0]) == _sizes(equation.outvars[0]):
+    if name in _COPIES and _squeezed_shape(equation.invars[0]) == _squeezed_shape(equation.outvars[0]):
         return [0]
     if name == "convert_element_type":  # weights of 4 bits may be kept in a wider dtype
         dtype = params["new_dtype"]
@@ -72,8 +72,8 @@ def _copied_operands(equation: Equation) -> list[int | None]:
         if not others and len(jaxpr_of(body).invars) == len(equation.invars):
             return copied_arguments(body)
     if name == "cond":
-        of_results = zip(*map(copied_arguments, bodies(equation)), strict=True)
-        return [None if None in sources or len(set(sources)) > 1 else 1 + sources[0] for sources in of_results]
+        branch_sources = zip(*map(copied_arguments, bodies(equation)), strict=True)
+        return [None if None in sources or len(set(sources)) > 1 else 1 + sources[0] for sources in branch_sources]
     if name == "while":
         num_read = params["body_nconsts"]
         sources = enumerate(copied_arguments(params["body_jaxpr"]), num_read)

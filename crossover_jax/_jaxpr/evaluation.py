@@ -5,7 +5,7 @@ from typing import Any
 
 from jax.extend import core
 
-from crossover_jax._jaxpr.reading import Equation, Program, is_literal, jaxpr_of, last_uses_of
+from crossover_jax._jaxpr.reading import Equation, Program, find_last_uses, is_literal, jaxpr_of
 
 
 def as_function(program: Program) -> Callable[..., list[Any]]:
@@ -38,7 +38,7 @@ def evaluate(
     def read(operand: Any) -> Any:
         return constant(operand.val, operand) if is_literal(operand) else values[operand]
 
-    last_uses = last_uses_of(jaxpr)
+    last_uses = find_last_uses(jaxpr)
     for position, equation in enumerate(jaxpr.eqns):
         values.update(zip(equation.outvars, apply(equation, *map(read, equation.invars)), strict=True))
         for operand in equation.invars:

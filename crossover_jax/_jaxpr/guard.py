@@ -10,7 +10,7 @@ from collections.abc import Set as AbstractSet
 from functools import partial
 from typing import Any, NamedTuple
 
-from crossover_jax._base.axes import BEGIN_EQUAL, SAME, message_of_step
+from crossover_jax._base.axes import BEGIN_EQUAL, SAME, describe_varying_step
 from crossover_jax._base.marks import ALWAYS_TRUE, RESTARTED
 from crossover_jax._jaxpr.evaluation import evaluate
 from crossover_jax._jaxpr.reading import (
@@ -47,18 +47,18 @@ def check_collectives(step: Program, differs: Sequence[Differs], axes: Iterable[
 
     `step` is that of one worker; `differs` tells along which axes each of its arguments differs.
     """
-    _flow(step, differs, _Walk(frozenset(axes)))
+    _propagate_jaxpr(step, differs, _Walk(frozenset(axes)))
 
 
-def follow(step: Program, labels: Sequence[Differs], axes: Iterable[str], rule: Rule) -> list[Differs]:
+def propagate_labels(step: Program, labels: Sequence[Differs], axes: Iterable[str], rule: Rule) -> list[Differs]:
     """Propagate sets of labels from a jaxpr's arguments to its results; `rule` may override any equation.
 
     It refuses nothing, so the step should have passed `check_collectives`.
     """
-    return _flow(step, labels, _Walk(frozenset(axes), rule))
+    return _propagate_jaxpr(step, labels, _Walk(frozenset(axes), rule))
 
 
-def origins_of_marked(step: Program, labels: Sequence[Differs], axes: Iterable[str]) -> set[Any]:
+def find_marked_origins(step: Program, labels: Sequence[Differs], axes: Iterable[str]) -> set[Any]:
     """Return the labels of the arguments from which a step computes the values that must start equal on all workers.
 
     These are the values that `must_begin_equal` has marked. The step should have passed `check_collectives`.
@@ -68,7 +68,7 @@ def origins_of_marked(step: Program, labels: Sequence[Differs], axes: Iterable[s
     marked: set[Any] = set()
 
     def rule(equation: Equation, operands: Sequence[Differs], default: Callable[[], list]) -> Sequence[Differs]:
-        if _is_mark(equation):
+        if _is_begin_equal_marker(equation):
             marked.update(*operands)
         if equation.params.get("name") == RESTARTED:  # φ takes θ only before the first step
             return operands[len(operands) - len(equation.outvars) :]
@@ -76,12 +76,12 @@ def origins_of_marked(step: Program, labels: Sequence[Differs], axes: Iterable[s
             return [SHARED]
         return default()
 
-    if any(map(_is_mark, equations(step))):
-        follow(step, labels, axes, rule)
+    if any(map(_is_begin_equal_marker, equations(step))):
+        propagate_labels(step, labels, axes, rule)
     return marked
 
 
-def _is_mark(equation: Equation) -> bool:
+def _is_begin_equal_marker(equation: Equation) -> bool:
     """Return whether an equation marks values that must start equal on all workers."""
     return equation.params.get("name") == BEGIN_EQUAL
 
@@ -99,38 +99,42 @@ def depends_on_arguments(program: Program, first: int = 0) -> list[bool]:
 def depends_on(program: Program, is_chosen: Sequence[bool]) -> list[bool]:
     """Return, for each result of a jaxpr, whether it depends on any of the chosen arguments."""
     differs = [frozenset({"argument"}) if chosen else SHARED for chosen in is_chosen]
-    return [bool(result) for result in _flow(program, differs, _Walk(SHARED))]
+    return [bool(result) for result in _propagate_jaxpr(program, differs, _Walk(SHARED))]
 
 
-def _flow(program: Program, arguments: Sequence[Differs], walk: _Walk) -> list[Differs]:
+def _propagate_jaxpr(program: Program, arguments: Sequence[Differs], walk: _Walk) -> list[Differs]:
     """Compute along which worker axes each result of a jaxpr may differ, given the same for its arguments.
 
     Literals and constants are the same on all workers.
     """
-    arguments = list(map(_held_by, arguments, jaxpr_of(program).invars))
-    return evaluate(program, arguments, partial(_results, walk), lambda _, variable: _held_by(SHARED, variable))
+    arguments = list(map(_as_label_set, arguments, jaxpr_of(program).invars))
+    return evaluate(
+        program, arguments, partial(_propagate_equation, walk), lambda _, variable: _as_label_set(SHARED, variable)
+    )
 
 
-def _held_by(differs: Differs, variable: Any) -> Differs:
+def _as_label_set(differs: Differs, variable: Any) -> Differs:
     """Return a variable's labels as a frozen set, or as a mutable one if the variable is a `jax.Ref`."""
     if not is_reference(variable):
         return frozenset(differs)
     return differs if isinstance(differs, set) else set(differs)
 
 
-def _results(walk: _Walk, equation: Equation, *operands: Differs) -> list[Differs]:
+def _propagate_equation(walk: _Walk, equation: Equation, *operands: Differs) -> list[Differs]:
     """Compute along which worker axes each result of an equation may differ."""
-    rule = {"cond": _cond, "while": _while, "scan": _scan}.get(equation.primitive.name, _any_other)
+    rule = {"cond": _propagate_cond, "while": _propagate_while, "scan": _propagate_scan}.get(
+        equation.primitive.name, _propagate_primitive
+    )
     default = partial(rule, equation, operands, walk)
     results = default() if walk.rule is None else walk.rule(equation, operands, default)
-    return list(map(_held_by, results, equation.outvars))
+    return list(map(_as_label_set, results, equation.outvars))
 
 
-def _any_other(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
+def _propagate_primitive(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
     """Compute along which worker axes the results may differ, for an equation that is no loop or conditional."""
     name, count = equation.primitive.name, len(equation.outvars)
     if equation.params.get("name") == SAME and operands[0] and walk.rule is None:
-        raise ValueError(message_of_step(frozenset(operands[0])))
+        raise ValueError(describe_varying_step(frozenset(operands[0])))
     if name == "optimization_barrier":  # it orders its operands, and mixes no values
         return list(operands)
     together = SHARED.union(*operands)
@@ -140,70 +144,73 @@ def _any_other(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> 
     inner = [jaxpr_of(body) for body in bodies(equation)]
     if len(inner) == 1 and len(inner[0].invars) == len(operands) and len(inner[0].outvars) == count:
         # `jit`, `checkpoint`, custom derivatives, a nested `shard_map`, or a loop that carries only references.
-        return _until_stable(lambda _: _flow(inner[0], operands, walk), [], operands)
+        return _iterate_to_fixed_point(lambda _: _propagate_jaxpr(inner[0], operands, walk), [], operands)
     for body in inner:  # an unknown operation: whatever its programs read may be any of its operands
-        together = together.union(*_flow(body, [together] * len(body.invars), walk))
+        together = together.union(*_propagate_jaxpr(body, [together] * len(body.invars), walk))
     if name != "get":
-        _write(together, operands)
+        _taint_references(together, operands)
     return [together] * count
 
 
-def _cond(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
+def _propagate_cond(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
     """Compute which results of a `cond` differ between workers, and refuse collectives that some might skip."""
     chosen, *operands = operands
-    _refuse(equation, chosen, walk, "a condition")
-    _write(chosen, operands)
-    results = [_flow(branch, operands, walk) for branch in equation.params["branches"]]
+    _check_uniform_control_flow(equation, chosen, walk, "a condition")
+    _taint_references(chosen, operands)
+    results = [_propagate_jaxpr(branch, operands, walk) for branch in equation.params["branches"]]
     return [SHARED.union(chosen, *each) for each in zip(*results, strict=True)]
 
 
-def _while(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
+def _propagate_while(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
     """Compute which results of a `while` differ between workers, and refuse collectives that some might skip."""
     params = equation.params
     first, second = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
 
-    def once(carry: list[Differs]) -> list[Differs]:
-        (again,) = _flow(params["cond_jaxpr"], [*operands[:first], *carry], walk)
-        _refuse(equation, again, walk, "a loop")
-        _write(again, operands)
-        return [result | again for result in _flow(params["body_jaxpr"], [*operands[first:second], *carry], walk)]
+    def run_body(carry: list[Differs]) -> list[Differs]:
+        (predicate,) = _propagate_jaxpr(params["cond_jaxpr"], [*operands[:first], *carry], walk)
+        _check_uniform_control_flow(equation, predicate, walk, "a loop")
+        _taint_references(predicate, operands)
+        return [
+            result | predicate
+            for result in _propagate_jaxpr(params["body_jaxpr"], [*operands[first:second], *carry], walk)
+        ]
 
-    return _until_stable(once, list(operands[second:]), operands)
+    return _iterate_to_fixed_point(run_body, list(operands[second:]), operands)
 
 
-def _scan(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
+def _propagate_scan(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
     """Compute along which worker axes each result of a `scan` may differ."""
     start, carried = scan_arguments(equation)
     end = start + carried
 
-    def once(carry: list[Differs]) -> list[Differs]:
-        return _flow(equation.params["jaxpr"], [*operands[:start], *carry, *operands[end:]], walk)
+    def run_body(carry: list[Differs]) -> list[Differs]:
+        return _propagate_jaxpr(equation.params["jaxpr"], [*operands[:start], *carry, *operands[end:]], walk)
 
-    return _until_stable(once, list(operands[start:end]), operands)
+    return _iterate_to_fixed_point(run_body, list(operands[start:end]), operands)
 
 
-def _write(differs: Differs, operands: Sequence[Differs]) -> None:
+def _taint_references(differs: Differs, operands: Sequence[Differs]) -> None:
     """Record that every `jax.Ref` among the operands may now also differ along these axes."""
     for reference in operands:
         if isinstance(reference, set):
             reference.update(differs)
 
 
-def _until_stable(once: Callable, carry: list[Differs], operands: Sequence[Differs]) -> list[Differs]:
+def _iterate_to_fixed_point(run_body: Callable, carry: list[Differs], operands: Sequence[Differs]) -> list[Differs]:
     """Propagate labels through a loop's body until they stop growing, and return those of its results.
 
     The carry comes first, followed by what a scan stacks.
     """
     while True:  # ends: each turn adds an axis or a label to the carry or to a reference
         before = [frozenset(operand) for operand in operands]
-        results = once(carry)
+        results = run_body(carry)
         wider = [old | new for old, new in zip(carry, results, strict=False)]
         if wider == carry and before == list(operands):
             return carry + results[len(carry) :]
         carry = wider
 
 
-def _refuse(equation: Equation, differs: Differs, walk: _Walk, what: str) -> None:
+def _check_uniform_control_flow(equation: Equation, differs: Differs, walk: _Walk, what: str) -> None:
     """Raise `ValueError` if a loop or conditional has a collective, and its predicate differs between workers."""
     if walk.rule is not None:
         return

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from crossover_jax._base import marks
-from crossover_jax._jaxpr.guard import SHARED, Differs, follow
+from crossover_jax._jaxpr.guard import SHARED, Differs, propagate_labels
 from crossover_jax._jaxpr.reading import Equation, Program, bodies, equations, jaxpr_of
 
 _SCALAR = object()  # the label of an array that repeats one value
@@ -37,21 +37,23 @@ def can_load_weights(step: Program, axes: tuple[str, ...]) -> bool:
         if equation.params.get("name") == marks.SUCCESSORS:
             return operands[1::2]
         if name == "cond":
-            branches = [follow(branch, operands[1:], axes, rule) for branch in bodies(equation)]
-            return [_chosen(cases) for cases in zip(*branches, strict=True)]
+            branches = [propagate_labels(branch, operands[1:], axes, rule) for branch in bodies(equation)]
+            return [_merge_branches(cases) for cases in zip(*branches, strict=True)]
         if name == "select_n":
-            is_whole = _SCALAR in operands[0] or _size(equation.invars[0]) == 1
-            return [_chosen(operands[1:]) if is_whole else SHARED.union(*operands[1:]) - {_SCALAR}]
-        if name == "broadcast_in_dim" and _size(equation.invars[0]) == 1:
+            is_whole = _SCALAR in operands[0] or _num_elements(equation.invars[0]) == 1
+            return [_merge_branches(operands[1:]) if is_whole else SHARED.union(*operands[1:]) - {_SCALAR}]
+        if name == "broadcast_in_dim" and _num_elements(equation.invars[0]) == 1:
             return [frozenset({_SCALAR})]
         if name == "sub":  # new − old is an update
             return [(operands[0] ^ operands[1]) - {_SCALAR}]
         if name == "optimization_barrier" or bodies(equation):
             return default()
-        sources = list(zip(operands, map(_size, equation.invars), strict=True))
-        return [SHARED.union(*(x for x, size in sources if size == _size(y))) - {_SCALAR} for y in equation.outvars]
+        sources = list(zip(operands, map(_num_elements, equation.invars), strict=True))
+        return [
+            SHARED.union(*(x for x, size in sources if size == _num_elements(y))) - {_SCALAR} for y in equation.outvars
+        ]
 
-    results = follow(step, [frozenset({i}) for i in range(len(jaxpr_of(step).invars))], axes, rule)
+    results = propagate_labels(step, [frozenset({i}) for i in range(len(jaxpr_of(step).invars))], axes, rule)
 
     def is_replaced(labels: Differs) -> bool:
         if any(isinstance(label, _Replaced) for label in labels):
@@ -63,11 +65,11 @@ def can_load_weights(step: Program, axes: tuple[str, ...]) -> bool:
     return any(is_replaced(fast) and not is_replaced(slow) for fast, slow in pairs)
 
 
-def _chosen(cases: Sequence[Differs]) -> Differs:
+def _merge_branches(cases: Sequence[Differs]) -> Differs:
     """Merge the dependencies of a conditional's branches, flagging arguments that only some of them use."""
     labels = SHARED.union(*cases) - {_SCALAR}
     return labels | {_Replaced(i) for i in labels if isinstance(i, int) and not all(i in case for case in cases)}
 
 
-def _size(variable: Any) -> int:
+def _num_elements(variable: Any) -> int:
     return math.prod(getattr(variable.aval, "shape", ()))

@@ -11,7 +11,7 @@ from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View
 from crossover_jax._jaxpr.weight_flow import Source, Value
 
 
-def remainders(value: Value, dimensions: Dimensions, *, is_mixed: bool) -> Iterator[View]:
+def find_remainders(value: Value, dimensions: Dimensions, *, is_mixed: bool) -> Iterator[View]:
     """Yield the weights that keep two or more axes after a matmul or a sum, and so may be stacks of matrices.
 
     Unless coefficients have mixed them, they count as modulated.
@@ -25,19 +25,19 @@ def remainders(value: Value, dimensions: Dimensions, *, is_mixed: bool) -> Itera
             yield View(view.argument, axes, is_modulated=not is_mixed, as_factor=(summed, kept))
 
 
-def after_sum(value: Value, ndim: int, summed: Collection[int]) -> Iterator[View]:
+def remainders_after_sum(value: Value, ndim: int, summed: Collection[int]) -> Iterator[View]:
     """Yield the weights that may still be stacks of matrices after a `reduce_sum`.
 
     A plain sum mixes with equal coefficients.
     """
     kept = [d for d in range(ndim) if d not in summed]
-    yield from remainders(value, Dimensions(list(summed), kept, [*kept]), is_mixed=True)
+    yield from find_remainders(value, Dimensions(list(summed), kept, [*kept]), is_mixed=True)
     for remainder in value.remainders:
         if not remainder.along(list(summed)):
             yield remainder._replace(axes=tuple(remainder.axes[d] for d in kept))
 
 
-def dimensions_of_gates(value: Value) -> set[int]:
+def gate_dimensions(value: Value) -> set[int]:
     """Return the dimensions that only the gates have, if the value is an elementwise product of gates and inputs."""
     for (gates, own), (inputs, other) in (value.terms, value.terms[::-1]) if value.terms else ():
         if gates.is_gate and not inputs.is_gate:
@@ -55,7 +55,7 @@ def are_coefficients(value: Value, dimensions: Dimensions) -> bool:
     return value.source == Source.FIXED and not dimensions.outputs
 
 
-def sides_of_stack(remainder: View, dimensions: Dimensions, other: Value) -> tuple[Axes, Axes] | None:
+def stack_matrix_axes(remainder: View, dimensions: Dimensions, other: Value) -> tuple[Axes, Axes] | None:
     """Return a weight's input and output axes if this matmul shows it to be a stack of matrices, or else None."""
     assert remainder.as_factor is not None
     summed, kept = remainder.as_factor

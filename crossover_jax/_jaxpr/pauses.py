@@ -48,17 +48,17 @@ def pauses(program: Program) -> bool:
     False
     """
     num_counters = len(jaxpr_of(program).invars)
-    following = _run(program, [_Is.COUNTED] * num_counters)[:num_counters]
+    following = _propagate_jaxpr(program, [_Is.COUNTED] * num_counters)[:num_counters]
     counters = [_Is.COUNTED | (_Is.CYCLIC if x & (_Is.CYCLIC | _Is.RESTARTED) else _NOTHING) for x in following]
-    return any(_Is.PAUSED in x for x in _run(program, counters)[num_counters:])
+    return any(_Is.PAUSED in x for x in _propagate_jaxpr(program, counters)[num_counters:])
 
 
-def _run(program: Program, arguments: list[_Is]) -> list[_Is]:
+def _propagate_jaxpr(program: Program, arguments: list[_Is]) -> list[_Is]:
     """Compute how each result of a jaxpr depends on the optimizer's step counters."""
-    return evaluate(program, arguments, _results, _constant)
+    return evaluate(program, arguments, _propagate_equation, _classify_constant)
 
 
-def _constant(value: Any, _: Any) -> _Is:
+def _classify_constant(value: Any, _: Any) -> _Is:
     """Classify a jaxpr's constant as zero, another scalar, or data."""
     if value is None or isinstance(value, jax.core.Tracer) or np.ndim(value):
         return _Is.DATA
@@ -66,16 +66,18 @@ def _constant(value: Any, _: Any) -> _Is:
     return _Is.ZERO if not isinstance(value, jax.Array) and value == 0 else _NOTHING
 
 
-def _results(equation: Equation, *operands: _Is) -> list[_Is]:
+def _propagate_equation(equation: Equation, *operands: _Is) -> list[_Is]:
     """Compute how each result of an equation depends on the optimizer's step counters."""
     name = equation.primitive.name
     is_quotient = equation.params.get("name") == "floor_divide"  # it only rounds by a remainder
     if name in (*CALLS, *CHECKPOINTS, *WITH_CUSTOM_DERIVATIVE) and not is_quotient:
-        return _run(bodies(equation)[0], list(operands))
+        return _propagate_jaxpr(bodies(equation)[0], list(operands))
     if name in ("cond", "select_n"):
-        cases = [_run(body, list(operands[1:])) for body in bodies(equation)] or [[x] for x in operands[1:]]
-        return [_chosen(operands[0], xs, travels(y.aval)) for y, *xs in zip(equation.outvars, *cases, strict=True)]
-    result = operands[0] if name in _COPIES else _any_of(operands) & _INHERITED
+        cases = [_propagate_jaxpr(body, list(operands[1:])) for body in bodies(equation)] or [[x] for x in operands[1:]]
+        return [
+            _propagate_select(operands[0], xs, travels(y.aval)) for y, *xs in zip(equation.outvars, *cases, strict=True)
+        ]
+    result = operands[0] if name in _COPIES else _union_flags(operands) & _INHERITED
     if name == "rem" and _Is.COUNTED in result:
         result |= _Is.CYCLIC
     if name == "convert_element_type" and _Is.CYCLIC in result and equation.invars[0].aval.dtype == bool:
@@ -83,16 +85,16 @@ def _results(equation: Equation, *operands: _Is) -> list[_Is]:
     return [result] * len(equation.outvars)
 
 
-def _chosen(condition: _Is, cases: list[_Is], is_real: bool) -> _Is:
+def _propagate_select(condition: _Is, cases: list[_Is], is_real: bool) -> _Is:
     """Compute the flags of a conditional's result, noting whether a step counter can make it zero."""
     # The index of a conditional is a converted flag too, but no factor.
-    result = (condition & _INHERITED & ~_Is.PAUSED) | (_any_of(cases) & ~_Is.ZERO)
-    if _Is.ZERO not in _any_of(cases):
+    result = (condition & _INHERITED & ~_Is.PAUSED) | (_union_flags(cases) & ~_Is.ZERO)
+    if _Is.ZERO not in _union_flags(cases):
         return result
     if is_real:
         return result | _Is.PAUSED if _Is.CYCLIC in condition else result
     return result | _Is.RESTARTED if _Is.DATA not in condition else result
 
 
-def _any_of(values: Iterable[_Is]) -> _Is:
+def _union_flags(values: Iterable[_Is]) -> _Is:
     return functools.reduce(operator.or_, values, _NOTHING)

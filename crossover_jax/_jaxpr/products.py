@@ -19,19 +19,19 @@ class Dimensions(NamedTuple):
     has_one_channel: bool = False  # whether each group has one input channel, as in a depthwise convolution
 
 
-def dimensions_of_product(equation: Equation) -> tuple[Dimensions, Dimensions]:
+def product_dimensions(equation: Equation) -> tuple[Dimensions, Dimensions]:
     """Return the contracted and the kept dimensions of both operands of a matmul or convolution."""
     name, params = equation.primitive.name, equation.params
     shapes = [operand.aval.shape for operand in equation.invars[:2]]
     if name == "conv_general_dilated":
         outputs, channels, *window = params["dimension_numbers"].rhs_spec
-        of_filter = Dimensions(
+        filter_dimensions = Dimensions(
             inputs=[channels, *window],
             outputs=[outputs],
             num_groups=params["feature_group_count"],
             has_one_channel=shapes[1][channels] == 1,
         )
-        return Dimensions([], []), of_filter
+        return Dimensions([], []), filter_dimensions
     if name == "dot_general":
         (summed, batched), groups = params["dimension_numbers"], ()
     else:
@@ -47,10 +47,10 @@ def dimensions_of_product(equation: Equation) -> tuple[Dimensions, Dimensions]:
     )
 
 
-def dimensions_of_sum(own: Shape, other: Shape, summed: Collection[int]) -> Dimensions:
+def multiply_sum_dimensions(own: Shape, other: Shape, summed: Collection[int]) -> Dimensions:
     """Return the contracted and the kept dimensions of the first operand of `(own * other).sum(summed)`.
 
-    >>> dimensions_of_sum((1, 4, 8), (5, 4, 1), summed=[1])[:2]
+    >>> multiply_sum_dimensions((1, 4, 8), (5, 4, 1), summed=[1])[:2]
     ([1], [2])
     """
     kept = [d for d in range(len(own)) if d not in summed]

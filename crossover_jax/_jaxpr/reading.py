@@ -95,7 +95,7 @@ def contains(equation: Equation, matches: Callable[[Equation], bool]) -> bool:
     return matches(equation) or any(matches(inner) for body in bodies(equation) for inner in equations(body))
 
 
-def last_uses_of(program: Program) -> dict[Any, int]:
+def find_last_uses(program: Program) -> dict[Any, int]:
     """Map each variable to the position of the last equation that reads it. Results are read after all equations."""
     readings = [*(equation.invars for equation in program.eqns), jaxpr_of(program).outvars]
     return {x: position for position, operands in enumerate(readings) for x in operands if not is_literal(x)}

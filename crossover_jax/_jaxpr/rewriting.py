@@ -25,14 +25,14 @@ from crossover_jax._jaxpr.reading import (
 
 def with_equations(program: Program, equations: Sequence[Equation]) -> Program:
     """Return a copy of a jaxpr with these equations in place of its own."""
-    jaxpr = jaxpr_of(program).replace(eqns=list(equations), effects=_effects(program, equations))
+    jaxpr = jaxpr_of(program).replace(eqns=list(equations), effects=_recompute_effects(program, equations))
     return core.ClosedJaxpr(jaxpr, program.consts) if isinstance(program, core.ClosedJaxpr) else jaxpr
 
 
-def _effects(whole: Program | Equation, parts: Sequence[Program | Equation]) -> frozenset[Any]:
+def _recompute_effects(whole: Program | Equation, parts: Sequence[Program | Equation]) -> frozenset[Any]:
     """Recompute the effects of a jaxpr or an equation whose new parts may use other named axes."""
-    of_axes = frozenset(effect for part in parts for effect in part.effects if is_axis_effect(effect))
-    return of_axes.union(itertools.filterfalse(is_axis_effect, whole.effects))
+    axis_effects = frozenset(effect for part in parts for effect in part.effects if is_axis_effect(effect))
+    return axis_effects.union(itertools.filterfalse(is_axis_effect, whole.effects))
 
 
 def subprogram(program: Program, equations: Sequence[Equation], results: Sequence[Any]) -> Program:
@@ -69,13 +69,13 @@ def map_bodies(rewrite: Callable[[Program], Program], equation: Equation) -> Equ
     if equation.primitive.name not in WITH_BODIES:
         return equation
 
-    def rewritten(value: Any) -> Any:
+    def rewrite_parameter(value: Any) -> Any:
         if type(value) is tuple:
-            return tuple(map(rewritten, value))
+            return tuple(map(rewrite_parameter, value))
         return rewrite(value) if is_program(value) else value
 
-    equation = equation.replace(params={name: rewritten(value) for name, value in equation.params.items()})
-    return equation.replace(effects=_effects(equation, bodies(equation)))
+    equation = equation.replace(params={name: rewrite_parameter(value) for name, value in equation.params.items()})
+    return equation.replace(effects=_recompute_effects(equation, bodies(equation)))
 
 
 def replace(
@@ -86,7 +86,7 @@ def replace(
     An equation that cannot be reached or replaced stays. A caller that needs it gone must look at the result.
     """
 
-    def replaced(equation: Equation) -> Equation:
+    def replace_equation(equation: Equation) -> Equation:
         if matches(equation):
             with equation.ctx.manager:
                 return call_equation(partial(replacement, equation), equation.invars, equation.outvars) or equation
@@ -94,7 +94,7 @@ def replace(
             return map_bodies(partial(replace, matches=matches, replacement=replacement), equation)
         return equation
 
-    return with_equations(program, [replaced(equation) for equation in program.eqns])
+    return with_equations(program, [replace_equation(equation) for equation in program.eqns])
 
 
 def without_dead_code(program: Program) -> tuple[Program, list[bool]]:

@@ -16,22 +16,38 @@ from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple
 
 from crossover_jax._jaxpr.evaluation import evaluate
-from crossover_jax._jaxpr.mixtures import after_sum, are_coefficients, dimensions_of_gates, remainders, sides_of_stack
-from crossover_jax._jaxpr.products import PRODUCTS, Dimensions, Shape, dimensions_of_product, dimensions_of_sum
+from crossover_jax._jaxpr.mixtures import (
+    are_coefficients,
+    find_remainders,
+    gate_dimensions,
+    remainders_after_sum,
+    stack_matrix_axes,
+)
+from crossover_jax._jaxpr.products import PRODUCTS, Dimensions, Shape, multiply_sum_dimensions, product_dimensions
 from crossover_jax._jaxpr.reading import Equation, Program, bodies, jaxpr_of, scan_arguments
-from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View, gathered, moved, reshaped, tiled, whole_view
+from crossover_jax._jaxpr.views import (
+    COPIES,
+    NO_AXES,
+    Axes,
+    View,
+    follow_reshape,
+    follow_tile,
+    gathered,
+    moved,
+    whole_view,
+)
 from crossover_jax._jaxpr.weight_flow import (
     Source,
     Value,
-    after_operation,
-    combined,
-    either,
-    is_whole,
-    of_argument,
-    of_constant,
-    shape_of,
-    with_axes,
-    without_scales,
+    classify_argument,
+    classify_constant,
+    ignore_scales,
+    is_plain_matrix,
+    map_axes,
+    merge_branches,
+    merge_operands,
+    propagate_operation,
+    variable_shape,
 )
 
 Kind = Literal["matrix", "head", "table", "elementwise", "unknown"]
@@ -78,11 +94,11 @@ def roles_of_arguments(program: Program, weights: Sequence[int]) -> Findings:
     [('table', (0,), (1,)), ('matrix', (0,), (1,)), ('head', (1,), (0,))]
     """
     variables = jaxpr_of(program).invars
-    arguments = [of_argument(variable) for variable in variables]
+    arguments = [classify_argument(variable) for variable in variables]
     for i in weights:
-        arguments[i] = Value(Source.WEIGHTS, frozenset({whole_view(i, len(shape_of(variables[i])))}))
-    uses = _Uses([shape_of(variable) for variable in variables])
-    uses.of_program(program, arguments)
+        arguments[i] = Value(Source.WEIGHTS, frozenset({whole_view(i, len(variable_shape(variables[i])))}))
+    uses = _WeightTracker([variable_shape(variable) for variable in variables])
+    uses.visit_program(program, arguments)
     roles = {i: uses.role(i) for i in weights}
     heads = [i for i in weights if roles[i].kind == "head" and i in uses.feeding_fixed]
     return Findings(roles, heads, [i for i in weights if roles[i].kind == "matrix" and uses.attending.get(i)])
@@ -103,23 +119,23 @@ class _Operand(NamedTuple):
     value: Value
     dimensions: Dimensions
 
-    def sides(self, view: View) -> tuple[Axes, Axes]:
+    def matrix_axes(self, view: View) -> tuple[Axes, Axes]:
         """Return the axes of a weight that the matmul contracts, and those that it keeps."""
         return view.along(self.dimensions.inputs), view.along(self.dimensions.outputs)
 
     def is_matrix(self, view: View) -> bool:
         """Return whether the matmul uses this weight as a matrix, with both input and output axes."""
-        inputs, outputs = self.sides(view)
+        inputs, outputs = self.matrix_axes(view)
         has_sides = bool(inputs or outputs) if view.as_factor else bool(inputs and outputs)
         return has_sides and not view.is_modulated and not inputs | outputs >= COPIES
 
-    def without_gates_of(self, other: "_Operand") -> "_Operand":
+    def drop_gate_dimensions(self, other: "_Operand") -> "_Operand":
         """Stop counting as inputs the dimensions that are contracted only with a mixture's gates.
 
         Against `gates[:, :, None] * x[:, None]`, these dimensions stack matrices.
         """
         pairs = zip(self.dimensions.inputs, other.dimensions.inputs, strict=False)
-        gates = dimensions_of_gates(other.value)
+        gates = gate_dimensions(other.value)
         inputs = [own for own, theirs in pairs if theirs not in gates]
         return self._replace(dimensions=self.dimensions._replace(inputs=inputs)) if inputs else self
 
@@ -145,7 +161,7 @@ class _Operand(NamedTuple):
         return is_dense and self.value.source == Source.FIXED and not self.value.is_one_hot
 
 
-class _Uses:
+class _WeightTracker:
     """An abstract interpreter of a loss's jaxpr, which records how each weight is used."""
 
     def __init__(self, shapes: Sequence[Shape]) -> None:
@@ -193,70 +209,70 @@ class _Uses:
             return self.merged.get(argument) or self.factors.get(argument)
         return matrix
 
-    def of_program(self, program: Program, arguments: Sequence[Value]) -> list[Value]:
+    def visit_program(self, program: Program, arguments: Sequence[Value]) -> list[Value]:
         """Follow the weights through a jaxpr, and return what each result is made of."""
         call = jaxpr_of(program), *arguments
         if call not in self._results:
-            self._results[call] = evaluate(program, arguments, self._of_equation, of_constant)
+            self._results[call] = evaluate(program, arguments, self._visit_equation, classify_constant)
         return self._results[call]
 
-    def _of_equation(self, equation: Equation, *operands: Value) -> list[Value]:
+    def _visit_equation(self, equation: Equation, *operands: Value) -> list[Value]:
         """Follow the weights through one equation, by the rule for its primitive."""
         name = equation.primitive.name
         if name in PRODUCTS:
-            left, right = map(_Operand, operands, dimensions_of_product(equation))
+            left, right = map(_Operand, operands, product_dimensions(equation))
             if not left.dimensions.inputs and not right.dimensions.inputs:
-                return [_multiplied(equation, [left, right])]
-            return [self._of_product(left.without_gates_of(right), right.without_gates_of(left))]
+                return [_visit_outer_product(equation, [left, right])]
+            return [self._visit_product(left.drop_gate_dimensions(right), right.drop_gate_dimensions(left))]
         if name == "reduce_sum" and (factors := _summed_factors(equation, operands[0])):
-            return [self._of_product(*factors)]
+            return [self._visit_product(*factors)]
         if name == "gather" or (name == "dynamic_slice" and any(x.source & Source.FIXED for x in operands[1:])):
-            return [self._of_indexing(equation, operands)]
+            return [self._visit_indexing(equation, operands)]
         if name == "scan":
-            return self._of_scan(equation, operands)
+            return self._visit_scan(equation, operands)
         if name == "while":
             read = operands[equation.params["cond_nconsts"] :]
-            return self._of_loop(equation.params["body_jaxpr"], read, equation.params["body_nconsts"], len(read))
+            return self._visit_loop(equation.params["body_jaxpr"], read, equation.params["body_nconsts"], len(read))
         if name == "cond":
-            branches = [self.of_program(branch, operands[1:]) for branch in bodies(equation)]
-            return [either(*results) for results in zip(*branches, strict=True)]
+            branches = [self.visit_program(branch, operands[1:]) for branch in bodies(equation)]
+            return [merge_branches(*results) for results in zip(*branches, strict=True)]
         if name == "jit" and equation.params["name"] == "_resize":  # the products of `jax.image.resize` interpolate
             return [operands[-1]._replace(terms=())]
         if body := _called_program(equation):
-            return self.of_program(body, operands)
+            return self.visit_program(body, operands)
         if name == "optimization_barrier":
             return list(operands)
-        return [self._of_other(equation, operands, result) for result in range(len(equation.outvars))]
+        return [self._visit_other(equation, operands, result) for result in range(len(equation.outvars))]
 
-    def _of_scan(self, equation: Equation, operands: Sequence[Value]) -> list[Value]:
+    def _visit_scan(self, equation: Equation, operands: Sequence[Value]) -> list[Value]:
         """Follow the weights through a `scan`, which slices the leading axis of stacked layers."""
         num_read, num_carried = scan_arguments(equation)
         end = num_read + num_carried
-        slices = [with_axes(x, lambda axes: axes[1:]) for x in operands[end:]]
-        results = self._of_loop(bodies(equation)[0], [*operands[:end], *slices], num_read, end)
-        return [*results[:num_carried], *(with_axes(x, lambda axes: (NO_AXES, *axes)) for x in results[num_carried:])]
+        slices = [map_axes(x, lambda axes: axes[1:]) for x in operands[end:]]
+        results = self._visit_loop(bodies(equation)[0], [*operands[:end], *slices], num_read, end)
+        return [*results[:num_carried], *(map_axes(x, lambda axes: (NO_AXES, *axes)) for x in results[num_carried:])]
 
-    def _of_loop(self, body: Program, arguments: Sequence[Value], start: int, end: int) -> list[Value]:
+    def _visit_loop(self, body: Program, arguments: Sequence[Value], start: int, end: int) -> list[Value]:
         """Follow the weights through a loop's body until its carry reaches a fixed point.
 
         The arguments from `start` to `end` are carried.
         """
         arguments = list(arguments)
         while True:
-            results = self.of_program(body, arguments)
-            carried = [either(*pair) for pair in zip(arguments[start:end], results, strict=False)]
+            results = self.visit_program(body, arguments)
+            carried = [merge_branches(*pair) for pair in zip(arguments[start:end], results, strict=False)]
             if carried == arguments[start:end]:
                 return [*carried, *results[end - start :]]
             arguments[start:end] = carried
 
-    def _of_indexing(self, equation: Equation, operands: Sequence[Value]) -> Value:
+    def _visit_indexing(self, equation: Equation, operands: Sequence[Value]) -> Value:
         """Follow the weights through a gather or dynamic slice, and record those used as embedding tables."""
         array, *indices = operands
-        before, after = shape_of(equation.invars[0]), shape_of(equation.outvars[0])
+        before, after = variable_shape(equation.invars[0]), variable_shape(equation.outvars[0])
         is_gather = equation.primitive.name == "gather"
         is_by_data = any(x.source & Source.FIXED for x in indices)
         # One index that no data decide takes a layer from a stack.
-        is_lookup = is_by_data or math.prod(shape_of(equation.invars[1])[:-1]) > 1
+        is_lookup = is_by_data or math.prod(variable_shape(equation.invars[1])[:-1]) > 1
         views = set()
         for view in array.views:
             if is_gather:
@@ -267,72 +283,72 @@ class _Uses:
                 part, indexed = view, view.along([d for d in range(len(before)) if before[d] != after[d]])
             views.add(part._replace(is_looked_up=view.is_looked_up or is_lookup))
             if is_lookup and array.is_weight:
-                self._note(self.tables, view, "table", *_sides_of_table(view, indexed))
-        value = combined(operands)._replace(views=frozenset(views), is_one_hot=array.is_one_hot)
+                self._record_role(self.tables, view, "table", *_table_axes(view, indexed))
+        value = merge_operands(operands)._replace(views=frozenset(views), is_one_hot=array.is_one_hot)
         takes_rows = is_gather and is_lookup and 0 in equation.params["dimension_numbers"].start_index_map
         for remainder in array.remainders if takes_rows else ():
             indexed = gathered(remainder, equation)[1]
             if indexed and not remainder.is_modulated:
-                self._note_stack(remainder, "table", indexed, NO_AXES.union(*remainder.axes) - indexed - COPIES)
+                self._record_stack(remainder, "table", indexed, NO_AXES.union(*remainder.axes) - indexed - COPIES)
         return value._replace(source=Source.ACTIVATION) if is_lookup and array.is_weight else value
 
-    def _of_product(self, left: _Operand, right: _Operand) -> Value:
+    def _visit_product(self, left: _Operand, right: _Operand) -> Value:
         """Follow the weights through a matmul or convolution, including mixtures of stacked matrices."""
-        value, kept = self._of_contraction(left, right), set()
+        value, kept = self._visit_contraction(left, right), set()
         for operand, other in [(left, right), (right, left)]:
-            kept.update(remainders(*operand, is_mixed=are_coefficients(*other)))
-            if stacks := self._stacks_in(operand, other):
+            kept.update(find_remainders(*operand, is_mixed=are_coefficients(*other)))
+            if stacks := self._find_stacks(operand, other):
                 self.feeding |= other.value.passed - stacks
                 value = value._replace(passed=value.passed | stacks)
         return value._replace(remainders=frozenset(kept))
 
-    def _stacks_in(self, operand: _Operand, other: _Operand) -> set[int]:
+    def _find_stacks(self, operand: _Operand, other: _Operand) -> set[int]:
         """Record and return the weights that this matmul shows to be mixtures of stacked matrices."""
         stacks = set()
         whole = {view.argument for view in operand.value.views if not view.as_factor}  # as in `w - w.mean(0)`
         for remainder in operand.value.remainders:
-            sides = sides_of_stack(remainder, operand.dimensions, other.value)
+            sides = stack_matrix_axes(remainder, operand.dimensions, other.value)
             is_with_input = remainder.is_modulated or other.claim < _Claim.MIXED_MATRIX
             if sides and is_with_input and remainder.argument not in whole:
-                self._note_stack(remainder, "matrix", *sides)
+                self._record_stack(remainder, "matrix", *sides)
                 stacks.add(remainder.argument)
         return stacks
 
-    def _note_stack(self, remainder: View, kind: Kind, inputs: Axes, outputs: Axes) -> None:
+    def _record_stack(self, remainder: View, kind: Kind, inputs: Axes, outputs: Axes) -> None:
         """Record that a weight is a stack of matrices or tables, with these input and output axes."""
         assert remainder.as_factor is not None
         is_clear = outputs and not inputs & outputs  # a reshape may have cut across the axes
         role = Role(kind, tuple(sorted(inputs)), tuple(sorted(outputs))) if is_clear else Role("unknown")
         self.stacks.setdefault(remainder.argument, (remainder.as_factor[0], role))
 
-    def _of_contraction(self, left: _Operand, right: _Operand) -> Value:
+    def _visit_contraction(self, left: _Operand, right: _Operand) -> Value:
         """Decide which operand of a matmul is the layer and which its input, and record the layer's weights."""
         if left.claim == right.claim == _Claim.MATRIX and left.dimensions.in_result is not None:
-            return self._of_factors(left, right)
-        value = combined([left.value, right.value])
+            return self._visit_weight_product(left, right)
+        value = merge_operands([left.value, right.value])
         layer, other = (left, right) if left.claim > right.claim else (right, left)
         if layer.claim <= _Claim.WEIGHT and (left.is_fixed_layer or right.is_fixed_layer):
-            self.feeding |= value.bent & value.adapters
-            self.feeding_fixed |= value.bent
+            self.feeding |= value.activated & value.adapters
+            self.feeding_fixed |= value.activated
             value = value._replace(is_after_fixed_layer=True)
         for operand in (left, right):
             for view in operand.value.views:
-                inputs, outputs = operand.sides(view)
+                inputs, outputs = operand.matrix_axes(view)
                 is_for_each_example = view.is_modulated and inputs and outputs and not inputs | outputs >= COPIES
                 if is_for_each_example and (operand is layer or layer.claim == _Claim.NONE):
                     self.lost.add(view.argument)
         if layer.claim == _Claim.NONE:
             if left.value.is_activation and right.value.is_activation:
                 for factor in (value.passed & self.last_factors) - self.feeding - value.adapters:
-                    self.attending.setdefault(factor, factor in value.bent)
+                    self.attending.setdefault(factor, factor in value.activated)
             return value
-        applied = self._apply(layer, other.value)
+        applied = self._record_layer(layer, other.value)
         value = value._replace(source=Source.ACTIVATION, passed=value.passed | applied)
         if layer.value.source == Source.MERGED:
             return value._replace(adapters=value.adapters | applied, is_after_fixed_layer=True)
         return value
 
-    def _apply(self, layer: _Operand, other: Value) -> frozenset[int]:
+    def _record_layer(self, layer: _Operand, other: Value) -> frozenset[int]:
         """Record the roles of a layer's weights, and which layers feed it. Returns the weights that are matrices."""
         applied = set()
         is_forward = bool(layer.dimensions.inputs)
@@ -347,11 +363,11 @@ class _Uses:
                 if len(outputs) > 1 and stacking:
                     outputs -= {stacking[0]}
                 elif layer.dimensions.has_one_channel:  # a depthwise filter only scales shifted inputs
-                    self._note(self.grouped, view, "elementwise", inputs, outputs)
+                    self._record_role(self.grouped, view, "elementwise", inputs, outputs)
                     return frozenset()
                 else:
                     self.lost.add(argument)
-                    self._note(self.grouped, view, "unknown", inputs, outputs)
+                    self._record_role(self.grouped, view, "unknown", inputs, outputs)
                     continue
             is_first_factor = False
             if view.as_factor and (inputs or outputs):
@@ -361,12 +377,12 @@ class _Uses:
                     self.last_factors.add(argument)
                 inputs, outputs = (kept, summed) if is_first_factor else (summed, kept)
             if other.is_one_hot and not view.is_looked_up and not view.as_factor:
-                self._note(self.tables, view, "table", inputs, outputs)
+                self._record_role(self.tables, view, "table", inputs, outputs)
                 continue
             if argument in self.tables and not view.is_looked_up:
                 continue  # tied to the head, and still a table
             roles = self.normalized if view.is_normalized else self.merged if view.as_factor else self.matrices
-            if self._note(roles, view, "matrix", inputs, outputs):
+            if self._record_role(roles, view, "matrix", inputs, outputs):
                 applied.add(argument)
                 if view.is_looked_up:
                     self.experts.add(argument)
@@ -381,17 +397,17 @@ class _Uses:
             self.recurrent |= other.passed & applied
         return frozenset(applied)
 
-    def _of_factors(self, left: _Operand, right: _Operand) -> Value:
+    def _visit_weight_product(self, left: _Operand, right: _Operand) -> Value:
         """Follow a matmul of two weights, such as LoRA's factors, whose result counts as a weight again."""
-        value = combined([left.value, right.value])
+        value = merge_operands([left.value, right.value])
         views, passed = set(), set(value.passed)
         for operand, other in [(left, right), (right, left)]:
             assert operand.dimensions.in_result is not None
             for view in filter(operand.is_matrix, operand.value.views):
-                summed, kept = operand.sides(view)
+                summed, kept = operand.matrix_axes(view)
                 axes = tuple(NO_AXES if d is None else view.axes[d] for d in operand.dimensions.in_result)
                 if view.as_factor is None:
-                    if self._note(self.factors, view, "matrix", summed, kept):
+                    if self._record_role(self.factors, view, "matrix", summed, kept):
                         views.add(view._replace(axes=axes, as_factor=(summed, kept)))
                         passed.add(view.argument)
                 elif kept:
@@ -400,17 +416,17 @@ class _Uses:
                     self.feeding.add(view.argument)
         return value._replace(views=frozenset(views), passed=frozenset(passed))
 
-    def _of_other(self, equation: Equation, operands: Sequence[Value], result: int) -> Value:
+    def _visit_other(self, equation: Equation, operands: Sequence[Value], result: int) -> Value:
         """Follow the weights' axes through an elementwise, reshaping, reducing or unknown operation."""
         name = equation.primitive.name
-        operands = without_scales(equation, operands)
+        operands = ignore_scales(equation, operands)
         views = []
         for i, operand in enumerate(operands):
             for view in operand.views:
                 if name == "reshape":
-                    new = reshaped(view, equation, self.shapes[view.argument])
+                    new = follow_reshape(view, equation, self.shapes[view.argument])
                 elif name == "tile":
-                    new = tiled(view, equation)
+                    new = follow_tile(view, equation)
                 else:
                     new = moved(view, equation, i, result)
                 if new is None:
@@ -424,10 +440,12 @@ class _Uses:
                 views.append((i, new))
         kept = {moved(view, equation, i, result) for i, x in enumerate(operands) for view in x.remainders}
         if name == "reduce_sum":
-            kept.update(after_sum(operands[0], len(shape_of(equation.invars[0])), equation.params["axes"]))
-        return after_operation(equation, operands, views)._replace(remainders=frozenset(filter(None, kept)))
+            kept.update(
+                remainders_after_sum(operands[0], len(variable_shape(equation.invars[0])), equation.params["axes"])
+            )
+        return propagate_operation(equation, operands, views)._replace(remainders=frozenset(filter(None, kept)))
 
-    def _note(self, roles: dict[int, Role], view: View, kind: Kind, inputs: Axes, outputs: Axes) -> bool:
+    def _record_role(self, roles: dict[int, Role], view: View, kind: Kind, inputs: Axes, outputs: Axes) -> bool:
         """Record a weight's role unless it has one. Returns False if these axes do not make it a matrix."""
         if not inputs - COPIES or not outputs - COPIES:
             return False
@@ -438,22 +456,22 @@ class _Uses:
         return True
 
 
-def _multiplied(equation: Equation, operands: Sequence[_Operand]) -> Value:
+def _visit_outer_product(equation: Equation, operands: Sequence[_Operand]) -> Value:
     """Follow the weights through a `dot_general` that contracts nothing, such as `einsum("io,o->io", w, gains)`."""
     terms, views = [], []
     for i, (value, dimensions) in enumerate(operands):
-        places, shape = dimensions.in_result or [], shape_of(equation.invars[i])
-        terms.append((_spread(value, places, NO_AXES), tuple(1 if d is None else shape[d] for d in places)))
-        views += [(i, view) for view in _spread(value, places, COPIES).views]
-    return after_operation(equation, [value for value, _ in terms], views)._replace(terms=tuple(terms))
+        places, shape = dimensions.in_result or [], variable_shape(equation.invars[i])
+        terms.append((_align_with_result(value, places, NO_AXES), tuple(1 if d is None else shape[d] for d in places)))
+        views += [(i, view) for view in _align_with_result(value, places, COPIES).views]
+    return propagate_operation(equation, [value for value, _ in terms], views)._replace(terms=tuple(terms))
 
 
-def _spread(value: Value, places: Sequence[int | None], new: Axes) -> Value:
+def _align_with_result(value: Value, places: Sequence[int | None], new: Axes) -> Value:
     """Move an operand's tracked axes to their places in a product's result, and fill the others with `new`."""
-    return with_axes(value, lambda axes: tuple(new if d is None else axes[d] for d in places))
+    return map_axes(value, lambda axes: tuple(new if d is None else axes[d] for d in places))
 
 
-def _sides_of_table(view: View, indexed: Axes) -> tuple[Axes, Axes]:
+def _table_axes(view: View, indexed: Axes) -> tuple[Axes, Axes]:
     """Return the axes along which an embedding table is indexed, and those of the rows that it gives.
 
     Of two factors of a table, one has the rows that are looked up, and the other is a matrix that they enter.
@@ -469,12 +487,12 @@ def _summed_factors(equation: Equation, value: Value) -> list[_Operand]:
     if not value.terms:
         return []
     operands = [
-        _Operand(factor, dimensions_of_sum(shape, other_shape, equation.params["axes"]))
+        _Operand(factor, multiply_sum_dimensions(shape, other_shape, equation.params["axes"]))
         for (factor, shape), (_, other_shape) in (value.terms, value.terms[::-1])
     ]
-    has_matrix = any(x.is_matrix(view) and is_whole(view) for x in operands for view in x.value.views)
+    has_matrix = any(x.is_matrix(view) and is_plain_matrix(view) for x in operands for view in x.value.views)
     has_stack = any(
-        sides_of_stack(remainder, x.dimensions, other.value)
+        stack_matrix_axes(remainder, x.dimensions, other.value)
         for x, other in (operands, operands[::-1])
         for remainder in x.value.remainders
     )
@@ -505,4 +523,4 @@ def _called_program(equation: Equation) -> Program | None:
 
 def _ranks(variables: Sequence[Any]) -> list[int]:
     """Return the number of dimensions of each jaxpr variable."""
-    return [len(shape_of(variable)) for variable in variables]
+    return [len(variable_shape(variable)) for variable in variables]

@@ -29,12 +29,12 @@ _HARMLESS = (
 )
 _CUMULATIVE = ("cumsum", "cumprod", "cummax", "cummin", "cumlogsumexp")
 # For those that move values along some dimensions, the parameter that names these.
-_ALONG = {
+_AXIS_PARAMS = {
     **dict.fromkeys((*_CUMULATIVE, "split", "top_k", "stack"), "axis"),
     **dict.fromkeys(("iota", "sort", "concatenate"), "dimension"),
     "rev": "dimensions",
 }
-_OF_ELEMENTWISE = {"accuracy", "y", "new_dtype", "weak_type", "sharding", "out_dtype", "rounding_method", "name"}
+_ELEMENTWISE_PARAMS = {"accuracy", "y", "new_dtype", "weak_type", "sharding", "out_dtype", "rounding_method", "name"}
 
 
 class Coupling(enum.IntEnum):
@@ -60,7 +60,7 @@ def coupling(first: Program, second: Program, sizes: tuple[int, int]) -> Couplin
     if [equation.primitive for equation in ones] != [equation.primitive for equation in others]:
         return Coupling.POSSIBLE
     constants = [[variable.aval.shape for variable in jaxpr_of(program).constvars] for program in (first, second)]
-    couplings = [_of_equation(one, other, sizes) for one, other in zip(ones, others, strict=True)]
+    couplings = [_equation_coupling(one, other, sizes) for one, other in zip(ones, others, strict=True)]
     has_own_code = len(ones) < len(first.eqns)  # whose constants may follow the batch
     return max([*couplings, Coupling.NONE if has_own_code or constants[0] == constants[1] else Coupling.POSSIBLE])
 
@@ -70,7 +70,7 @@ def _is_by_row(equation: Equation) -> bool:
     return BY_ROW in str(equation.source_info.name_stack)
 
 
-def _of_equation(one: Equation, other: Equation, sizes: tuple[int, int]) -> Coupling:
+def _equation_coupling(one: Equation, other: Equation, sizes: tuple[int, int]) -> Coupling:
     """Detect whether one equation, traced for two batch sizes, lets examples affect each other."""
     variables = [[*equation.invars, *equation.outvars] for equation in (one, other)]
     shapes, other_shapes = ([getattr(variable.aval, "shape", ()) for variable in each] for each in variables)
@@ -107,8 +107,8 @@ def _keeps_rows(equation: Equation, operands: list[list[int]], dimension: int) -
     result_shape = equation.outvars[0].aval.shape
     if name in _HARMLESS:
         return True
-    if name in _ALONG:
-        return dimension not in np.ravel(params.get(_ALONG[name], len(result_shape) - 1)) % len(result_shape)
+    if name in _AXIS_PARAMS:
+        return dimension not in np.ravel(params.get(_AXIS_PARAMS[name], len(result_shape) - 1)) % len(result_shape)
     if name == "reshape":  # examples may merge only with the dimensions behind them
         in_front = math.prod(shapes[0][: operands[0][0]])
         return params["dimensions"] is None and in_front == math.prod(result_shape[:dimension])
@@ -126,4 +126,4 @@ def _keeps_rows(equation: Equation, operands: list[list[int]], dimension: int) -
         return not any(params["padding_config"][dimension])
     if name in ("slice", "dynamic_slice", "dynamic_update_slice"):
         return all(shape[dimension] == result_shape[dimension] for shape in shapes if shape)
-    return params.keys() <= _OF_ELEMENTWISE and all(len(shape) in (0, len(result_shape)) for shape in shapes)
+    return params.keys() <= _ELEMENTWISE_PARAMS and all(len(shape) in (0, len(result_shape)) for shape in shapes)

@@ -39,27 +39,29 @@ def scalings(program: Program, arguments: Sequence[Any], labels: Sequence[int | 
     {Scaling(label=0, factor=6.0)}
     """
     counts: Counter[Scaling] = Counter()
-    _run(program, list(map(_known, arguments, labels)), counts)
+    _interpret_jaxpr(program, list(map(_as_lazy_value, arguments, labels)), counts)
     return set(+counts)
 
 
-def _known(array: Any, label: int | None = None) -> _Value:
+def _as_lazy_value(array: Any, label: int | None = None) -> _Value:
     """Wrap an existing array as a lazily computed value."""
     return _Value(lambda: array, label)
 
 
-def _run(program: Program, arguments: Sequence[_Value], counts: Counter[Scaling]) -> list[_Value]:
+def _interpret_jaxpr(program: Program, arguments: Sequence[_Value], counts: Counter[Scaling]) -> list[_Value]:
     """Interpret a jaxpr lazily, and add the scale factors that it applies to `counts`."""
-    return evaluate(program, arguments, partial(_results, counts), lambda value, variable: _known(value))
+    return evaluate(
+        program, arguments, partial(_interpret_equation, counts), lambda value, variable: _as_lazy_value(value)
+    )
 
 
-def _results(counts: Counter[Scaling], equation: Equation, *operands: _Value) -> list[_Value]:
+def _interpret_equation(counts: Counter[Scaling], equation: Equation, *operands: _Value) -> list[_Value]:
     """Interpret one equation lazily, and count its factor if it multiplies a tracked value by an untracked one."""
     name, programs = equation.primitive.name, bodies(equation)
     if name == "cond":
-        return _run(programs[int(operands[0].compute())], operands[1:], counts)
+        return _interpret_jaxpr(programs[int(operands[0].compute())], operands[1:], counts)
     if name not in ("scan", "while") and len(programs) == 1 and len(jaxpr_of(programs[0]).invars) == len(operands):
-        return _run(programs[0], operands, counts)
+        return _interpret_jaxpr(programs[0], operands, counts)
     compute = cache(lambda: bind(equation, *(operand.compute() for operand in operands)))
     results = [lambda i=i: compute()[i] for i in range(len(equation.outvars))]
     sources = operands[1:] if name == "select_n" else operands  # a count stays a count, whatever has chosen it

@@ -31,7 +31,7 @@ def trace_worker(function: Callable[..., Any], *args: Any, axes: dict[str, int])
     on_mesh = jax.shard_map(function, mesh=mesh, in_specs=P(), out_specs=P(), check_vma=False)
     # A mesh of the caller's (`set_mesh`) would be refused. What only repairs a state is no part of a step's costs.
     with jax.sharding.use_abstract_mesh(AbstractMesh((), ())), holding(marks.ARE_NEEDED, False):
-        outer = jax.make_jaxpr(on_mesh)(*jax.tree.map(_without_place, args))
+        outer = jax.make_jaxpr(on_mesh)(*jax.tree.map(_unsharded_shape, args))
     (eqn,) = outer.eqns
     # What the function closes over enters the body as arguments, which the outer jaxpr alone knows to be constants.
     values = dict(zip(jaxpr_of(outer).constvars, outer.consts, strict=True))
@@ -40,7 +40,7 @@ def trace_worker(function: Callable[..., Any], *args: Any, axes: dict[str, int])
     return core.ClosedJaxpr(eqn.params["jaxpr"].replace(constvars=[*held], invars=free), [*held.values()])
 
 
-def _without_place(x: Any) -> Any:
+def _unsharded_shape(x: Any) -> Any:
     """Replace an array by its shape and dtype, without its sharding."""
     if not hasattr(x, "sharding"):
         return x

@@ -62,11 +62,11 @@ def moved(view: View, equation: Equation, operand: int, result: int) -> View | N
     if name == "transpose":
         axes = [axes[dimension] for dimension in params["permutation"]]
     elif name == "squeeze" or (name == "reshape" and params["dimensions"] is None):
-        axes = _reshaped(axes, before, after)
+        axes = _reshape_axes(axes, before, after)
     elif name == "broadcast_in_dim":
         sources = {dimension: i for i, dimension in enumerate(params["broadcast_dimensions"])}
         axes = [axes[sources[d]] if d in sources else NO_AXES for d in range(len(after))]
-        axes = _repeated(axes, [before[sources[d]] if d in sources else 1 for d in range(len(after))], after)
+        axes = _mark_broadcasts(axes, [before[sources[d]] if d in sources else 1 for d in range(len(after))], after)
     elif name == "stack":
         axes.insert(params["axis"], NO_AXES)
     elif name == "unstack":
@@ -78,15 +78,15 @@ def moved(view: View, equation: Equation, operand: int, result: int) -> View | N
     elif not before:  # a scalar operand
         axes = [COPIES] * len(after)
     elif name not in _JOINING:
-        axes = _repeated(axes, before, after)
+        axes = _mark_broadcasts(axes, before, after)
     return view._replace(axes=tuple(axes)) if len(axes) == len(after) else None
 
 
-def reshaped(view: View, equation: Equation, argument_shape: tuple[int, ...]) -> View:
+def follow_reshape(view: View, equation: Equation, argument_shape: tuple[int, ...]) -> View:
     """Follow a weight's axes through a `reshape`. A flattened weight gets its own axes back with its shape."""
     before, after = equation.invars[0].aval.shape, equation.outvars[0].aval.shape
     order = equation.params["dimensions"] or range(len(before))
-    axes = _reshaped([view.axes[d] for d in order], tuple(before[d] for d in order), after)
+    axes = _reshape_axes([view.axes[d] for d in order], tuple(before[d] for d in order), after)
     is_in_order = all(d in axes[d] for d, size in enumerate(after) if size > 1)
     if after == argument_shape and is_in_order and view.as_factor is None:
         return view._replace(axes=whole_view(view.argument, len(after)).axes)
@@ -102,18 +102,18 @@ def gathered(view: View, equation: Equation) -> tuple[View, Axes]:
     return view._replace(axes=tuple(axes)), view.along(numbers.start_index_map)
 
 
-def tiled(view: View, equation: Equation) -> View:
+def follow_tile(view: View, equation: Equation) -> View:
     """Follow a weight's axes through `jnp.tile`, which broadcasts the dimensions of size 1."""
-    axes = _repeated(list(view.axes), equation.invars[0].aval.shape, equation.outvars[0].aval.shape)
+    axes = _mark_broadcasts(list(view.axes), equation.invars[0].aval.shape, equation.outvars[0].aval.shape)
     return view._replace(axes=tuple(axes))
 
 
-def _repeated(axes: list[Axes], before: tuple[int, ...] | list[int], after: tuple[int, ...]) -> list[Axes]:
+def _mark_broadcasts(axes: list[Axes], before: tuple[int, ...] | list[int], after: tuple[int, ...]) -> list[Axes]:
     """Mark the dimensions that grow from size 1 as holding copies of the weight."""
     return [COPIES if old == 1 != new else each for each, old, new in zip(axes, before, after, strict=False)]
 
 
-def _reshaped(axes: list[Axes], before: tuple[int, ...], after: tuple[int, ...]) -> list[Axes]:
+def _reshape_axes(axes: list[Axes], before: tuple[int, ...], after: tuple[int, ...]) -> list[Axes]:
     """Return the weight's axes that each dimension comes from after a reshape.
 
     A new dimension is made of the old ones whose range of strides overlaps its own.

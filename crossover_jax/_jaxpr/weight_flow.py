@@ -37,7 +37,7 @@ class Value(NamedTuple):
     source: Source = Source.NOTHING
     views: frozenset[View] = frozenset()  # the weights of which it is a rearranged or rescaled copy
     passed: frozenset[int] = frozenset()  # the matrices that it has come through
-    bent: frozenset[int] = frozenset()  # those of them that a nonlinear function has followed
+    activated: frozenset[int] = frozenset()  # those of them that a nonlinear function has followed
     adapters: frozenset[int] = frozenset()  # those of them that add to a fixed layer
     is_after_fixed_layer: bool = False
     is_one_hot: bool = False
@@ -56,7 +56,7 @@ class Value(NamedTuple):
         return self.source in (Source.WEIGHTS, Source.MERGED)
 
 
-def of_argument(variable: Any) -> Value:
+def classify_argument(variable: Any) -> Value:
     """Return the abstract value of an argument that is no weight: fixed data, unless it is a random key.
 
     So a weight with noise stays a weight.
@@ -64,18 +64,18 @@ def of_argument(variable: Any) -> Value:
     return Value(Source.NOTHING if is_key(variable.aval) else Source.FIXED)
 
 
-def of_constant(array: Any, variable: Any) -> Value:
+def classify_constant(array: Any, variable: Any) -> Value:
     """Return the abstract value of a constant: fixed data if it is a floating-point array, or else nothing.
 
     Integers and flags count as positions: a loop takes layers from a stack by them.
     """
     del array
-    if math.prod(shape_of(variable)) <= 1 or not travels(variable.aval):
+    if math.prod(variable_shape(variable)) <= 1 or not travels(variable.aval):
         return Value()
     return Value(Source.FIXED)
 
 
-def combined(operands: Sequence[Value]) -> Value:
+def merge_operands(operands: Sequence[Value]) -> Value:
     """Merge the operands' origins, and the layers that they have passed, into the abstract value of a result."""
     source = Source.NOTHING
     for operand in operands:
@@ -83,16 +83,16 @@ def combined(operands: Sequence[Value]) -> Value:
     return Value(
         source=source,
         passed=frozenset().union(*(x.passed for x in operands)),
-        bent=frozenset().union(*(x.bent for x in operands)),
+        activated=frozenset().union(*(x.activated for x in operands)),
         adapters=frozenset().union(*(x.adapters for x in operands)),
         is_after_fixed_layer=any(x.is_after_fixed_layer for x in operands),
     )
 
 
-def either(*values: Value) -> Value:
+def merge_branches(*values: Value) -> Value:
     """Merge the abstract values that a variable may have in different branches or loop iterations."""
     views = frozenset().union(*(x.views for x in values))
-    return combined(values)._replace(
+    return merge_operands(values)._replace(
         views=views,
         is_one_hot=all(x.is_one_hot for x in values),
         is_gate=all(x.is_gate for x in values),
@@ -100,7 +100,7 @@ def either(*values: Value) -> Value:
     )
 
 
-def with_axes(value: Value, change: Callable[[tuple[Axes, ...]], tuple[Axes, ...]]) -> Value:
+def map_axes(value: Value, change: Callable[[tuple[Axes, ...]], tuple[Axes, ...]]) -> Value:
     """Apply `change` to the axis mapping of every weight that a value holds."""
 
     def changed(views: frozenset[View]) -> frozenset[View]:
@@ -109,16 +109,16 @@ def with_axes(value: Value, change: Callable[[tuple[Axes, ...]], tuple[Axes, ...
     return value._replace(views=changed(value.views), remainders=changed(value.remainders), terms=())
 
 
-def without_scales(equation: Equation, operands: Sequence[Value]) -> list[Value]:
+def ignore_scales(equation: Equation, operands: Sequence[Value]) -> list[Value]:
     """Forget the origin of operands that only scale a weight: scalars, and results of the weight itself."""
-    weights = {view.argument for x in operands if x.is_weight for view in x.views if is_whole(view)}
+    weights = {view.argument for x in operands if x.is_weight for view in x.views if is_plain_matrix(view)}
     if not weights:
         return list(operands)
 
     def is_scale(operand: Value, variable: Any) -> bool:
         if operand.is_activation and operand.passed and operand.passed <= weights:
             return True
-        return not operand.is_weight and math.prod(shape_of(variable)) == 1
+        return not operand.is_weight and math.prod(variable_shape(variable)) == 1
 
     are_scales = [is_scale(*pair) for pair in zip(operands, equation.invars, strict=True)]
     is_normalized = any(x.is_activation for x in itertools.compress(operands, are_scales))
@@ -128,16 +128,18 @@ def without_scales(equation: Equation, operands: Sequence[Value]) -> list[Value]
     return [x._replace(views=frozenset(view._replace(is_normalized=True) for view in x.views)) for x in remaining]
 
 
-def after_operation(equation: Equation, operands: Sequence[Value], views: Sequence[tuple[int, View]]) -> Value:
+def propagate_operation(equation: Equation, operands: Sequence[Value], views: Sequence[tuple[int, View]]) -> Value:
     """Compute the abstract result of an operation that is no matmul and no lookup.
 
     `views` has the weights as they lie in the result, each with the index of its operand.
     """
     name = equation.primitive.name
-    arrays = [i for i, x in enumerate(equation.invars) if math.prod(shape_of(x)) > 1]
-    value = combined(operands)
+    arrays = [i for i, x in enumerate(equation.invars) if math.prod(variable_shape(x)) > 1]
+    value = merge_operands(operands)
     # A weight that is repeated along a fixed array is added to, or multiplies, a batch.
-    meets_batch = any(operands[i].source == Source.FIXED for i in arrays) and not any(is_whole(v) for _, v in views)
+    meets_batch = any(operands[i].source == Source.FIXED for i in arrays) and not any(
+        is_plain_matrix(v) for _, v in views
+    )
     activations = {i for i in arrays if operands[i].is_activation and travels(equation.invars[i].aval)}
     kept = set()
     for i, view in views:
@@ -152,9 +154,9 @@ def after_operation(equation: Equation, operands: Sequence[Value], views: Sequen
     if meets_batch and not value.is_activation:
         value = value._replace(source=Source.FIXED)
     if name in _NONLINEAR:
-        return value._replace(bent=value.passed)
+        return value._replace(activated=value.passed)
     if name == "stop_gradient" and value.is_activation:  # what follows does not train the matrices before it
-        return value._replace(passed=frozenset(), bent=frozenset(), adapters=frozenset())
+        return value._replace(passed=frozenset(), activated=frozenset(), adapters=frozenset())
     if name == "add":
         beside_layer = (
             x.passed - other.passed for x, other in (operands, operands[::-1]) if other.is_after_fixed_layer
@@ -162,17 +164,17 @@ def after_operation(equation: Equation, operands: Sequence[Value], views: Sequen
         return value._replace(adapters=value.adapters.union(*beside_layer))
     if name == "mul" and len(arrays) == 2:
         terms = zip(operands, equation.invars, strict=True)
-        return value._replace(terms=tuple((x._replace(terms=()), shape_of(variable)) for x, variable in terms))
+        return value._replace(terms=tuple((x._replace(terms=()), variable_shape(variable)) for x, variable in terms))
     if name == "transpose":
 
         def permuted(dimensions: tuple) -> tuple:
             return tuple(dimensions[d] for d in equation.params["permutation"])
 
-        return value._replace(terms=tuple((with_axes(x, permuted), permuted(shape)) for x, shape in operands[0].terms))
+        return value._replace(terms=tuple((map_axes(x, permuted), permuted(shape)) for x, shape in operands[0].terms))
     return value._replace(terms=operands[0].terms) if name == "convert_element_type" else value
 
 
-def is_whole(view: View) -> bool:
+def is_plain_matrix(view: View) -> bool:
     """Return whether a weight is still a matrix, or a factor of one, neither broadcast nor changed by activations."""
     is_repeated = NO_AXES.union(*view.axes) >= COPIES
     return (view.has_two_axes or view.as_factor is not None) and not view.is_modulated and not is_repeated
@@ -197,8 +199,8 @@ def _is_gate(equation: Equation, operands: Sequence[Value], arrays: Sequence[int
 
 def _keeps_axes(equation: Equation, operand: int) -> bool:
     """Return whether an equation only rearranges or rescales this operand."""
-    return moved(whole_view(0, len(shape_of(equation.invars[operand]))), equation, operand, 0) is not None
+    return moved(whole_view(0, len(variable_shape(equation.invars[operand]))), equation, operand, 0) is not None
 
 
-def shape_of(variable: Any) -> Shape:
+def variable_shape(variable: Any) -> Shape:
     return getattr(variable.aval, "shape", ())

@@ -22,7 +22,7 @@ from crossover_jax.backends.cpu_forms import unpack
 from crossover_jax.exchange.cuts import Cut, Packing
 from crossover_jax.exchange.lowering import permute, row_at, weighted_difference
 from crossover_jax.exchange.packing import pack
-from crossover_jax.exchange.wire import Seams, Wire, seams_of
+from crossover_jax.exchange.wire import Seams, Wire, find_seams
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table
 
@@ -160,7 +160,7 @@ class _RowCodec:
         starts = defaultdict(list)
         for start in itertools.accumulate(leaves[i].size for i in packing.leaves[:-1]):
             starts[start // self._row.size].append(start % self._row.size)
-        seams = seams_of([starts[segment] for segment in range(self._num_segments)])
+        seams = find_seams([starts[segment] for segment in range(self._num_segments)])
         self._seams = seams and seams.of(segments)
 
     def encode(self) -> Array:

@@ -25,7 +25,7 @@ from jaxtyping import Array, Bool, Float, UInt8
 
 from crossover_jax.backends.cpu_forms import add_rows, concatenate, split
 from crossover_jax.exchange.means import BUCKET_BYTES, buckets
-from crossover_jax.exchange.wire import Seams, Wire, seams_of
+from crossover_jax.exchange.wire import Seams, Wire, find_seams
 
 Rows = list[Array]  # `[rows, length]` for each bucket of leaves; the last axis alone for one row
 NORM_BYTES = 2  # each message of a change ends with its norm, as a bfloat16
@@ -59,7 +59,7 @@ class Codec:
         for members in buckets(leaves, BUCKET_BYTES):
             *starts, size = itertools.accumulate(leaves[i].size for i in members)
             length = max(1, -(-size // num_owners))
-            seams = seams_of([[at % length for at in starts if at // length == j] for j in range(num_owners)])
+            seams = find_seams([[at % length for at in starts if at // length == j] for j in range(num_owners)])
             self._buckets.append(_Bucket(members, jax.ShapeDtypeStruct((length,), leaves[members[0]].dtype), seams))
 
     @property
@@ -88,32 +88,36 @@ class Codec:
 
     def encode(self, row: Rows, owner: Any) -> UInt8[Array, " bytes"]:
         """Quantize the part of the model that worker `owner` averages, and return it as bytes."""
-        encoded = [self._wire_of(bucket, owner).encode(x) for bucket, x in zip(self._buckets, row, strict=True)]
+        encoded = [self._row_wire(bucket, owner).encode(x) for bucket, x in zip(self._buckets, row, strict=True)]
         return jnp.concatenate([values.view(jnp.uint8) for values in encoded])
 
     def decode(self, message: UInt8[Array, " bytes"], owner: Any) -> Rows:
         """Dequantize a message that holds worker `owner`'s part of the model."""
-        return [wire.decode(encoded, row).astype(row.dtype) for wire, encoded, row in self._split(message, owner)]
+        return [
+            wire.decode(encoded, row).astype(row.dtype) for wire, encoded, row in self._split_message(message, owner)
+        ]
 
     def largest(self, message: UInt8[Array, " bytes"], owner: Any) -> Float[Array, ""]:
         """Return the largest absolute value in a message, or infinity if any value is not finite.
 
         A plain maximum may drop NaN.
         """
-        sizes = [wire.magnitudes(encoded, row) for wire, encoded, row in self._split(message, owner)]
+        sizes = [wire.magnitudes(encoded, row) for wire, encoded, row in self._split_message(message, owner)]
         return jnp.stack([jnp.where(jnp.isfinite(x), x, jnp.inf).max().astype(jnp.float32) for x in sizes]).max()
 
-    def _split(self, message: UInt8[Array, " bytes"], owner: Any) -> Iterator[tuple[Wire, Array, jax.ShapeDtypeStruct]]:
+    def _split_message(
+        self, message: UInt8[Array, " bytes"], owner: Any
+    ) -> Iterator[tuple[Wire, Array, jax.ShapeDtypeStruct]]:
         """Split a message by bucket, and yield each bucket's encoding, encoded values and decoded shape."""
         start = 0
         for bucket in self._buckets:
-            wire = self._wire_of(bucket, owner)
-            encoded = jax.eval_shape(self._wire_of(bucket, 0).encode, bucket.row)
+            wire = self._row_wire(bucket, owner)
+            encoded = jax.eval_shape(self._row_wire(bucket, 0).encode, bucket.row)
             end = start + encoded.size * encoded.dtype.itemsize
             yield wire, message[start:end].view(encoded.dtype), bucket.row
             start = end
 
-    def _wire_of(self, bucket: _Bucket, owner: Any) -> Wire:
+    def _row_wire(self, bucket: _Bucket, owner: Any) -> Wire:
         """Return the quantizer for one row of a bucket, which knows where leaves begin in that row."""
         return self._wire._replace(seams=bucket.seams and bucket.seams.of(owner))
 
@@ -158,13 +162,13 @@ def average_changes(
     """
     changes = jax.vmap(codec.decode, in_axes=(0, None))(messages, owner)
     if own is not None:
-        changes = with_row(changes, *own)
+        changes = replace_row(changes, *own)
     if shares is not None:
         return [add_rows(x * shares[:, None].astype(x.dtype)) for x in changes]
     if is_accepted is None:
         is_accepted = jnp.ones(len(messages), bool)
     means = [add_rows(jnp.where(is_accepted[:, None], x, 0) / len(messages)) for x in changes]
-    return [over_accepted(mean, is_accepted) for mean in means]
+    return [rescale_to_accepted(mean, is_accepted) for mean in means]
 
 
 def encode_row(codec: Codec, row: Rows, owner: Any) -> tuple[UInt8[Array, " bytes"], Rows]:
@@ -208,7 +212,7 @@ def finite_values(weights: Array) -> Array:
     return jnp.where(jnp.isfinite(weights), weights, 0)
 
 
-def over_accepted(mean: Array, is_accepted: Bool[Array, " senders"]) -> Array:
+def rescale_to_accepted(mean: Array, is_accepted: Bool[Array, " senders"]) -> Array:
     """Rescale a mean in which rejected workers counted as zero to the mean of the accepted workers.
 
     If all are accepted, no bit changes.
@@ -217,7 +221,7 @@ def over_accepted(mean: Array, is_accepted: Bool[Array, " senders"]) -> Array:
     return jnp.where(is_accepted.all(), mean, mean * (len(is_accepted) / count).astype(mean.dtype))
 
 
-def with_row(rows: Rows, index: Any, row: Rows) -> Rows:
+def replace_row(rows: Rows, index: Any, row: Rows) -> Rows:
     """Replace row `index` of each array by the matching entry of `row`."""
     is_replaced = jnp.arange(len(rows[0]), dtype=jnp.int32)[:, None] == index
     return [jnp.where(is_replaced, new[None], old) for old, new in zip(rows, row, strict=True)]

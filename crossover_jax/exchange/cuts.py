@@ -83,7 +83,7 @@ class Cut:
 
     def _pack_equal(self, group: list[int], sizes: list[int], leaves: Sequence[Any]) -> Packing:
         """Lay out the leaves of one dtype in segments of equal length."""
-        split = {i: d for i in group if (d := self._dimension(np.shape(leaves[i]))) is not None}
+        split = {i: d for i in group if (d := self._split_dimension(np.shape(leaves[i]))) is not None}
         group = [i for i in group if i not in split]
         size, count = sum(sizes[i] for i in group), self.num_segments
         align = self.align if size >= 64 * count * self.align else 1
@@ -92,7 +92,7 @@ class Cut:
         parts = tuple((i, d, np.shape(leaves[i])[d] // count) for i, d in split.items())
         return Packing(tuple(group), bounds, parts)
 
-    def _dimension(self, shape: tuple[int, ...]) -> int | None:
+    def _split_dimension(self, shape: tuple[int, ...]) -> int | None:
         """Return the first dimension along which a leaf splits evenly into segments, or None to pack the leaf.
 
         Leaves of fewer than `align` elements per segment are always packed.
@@ -118,17 +118,17 @@ class Cut:
         """
         names, leaves, treedef = flatten(arrays_of(tree))
         segments = [np.full(np.shape(leaf), -1) for leaf in leaves]
-        moving = [i for i, leaf in enumerate(leaves) if travels(leaf)]
-        for packing in self.packings([names[i] for i in moving], [leaves[i] for i in moving]):
-            of_element = np.repeat(np.arange(self.num_segments), np.diff(packing.bounds))
+        sent = [i for i, leaf in enumerate(leaves) if travels(leaf)]
+        for packing in self.packings([names[i] for i in sent], [leaves[i] for i in sent]):
+            element_segments = np.repeat(np.arange(self.num_segments), np.diff(packing.bounds))
             start = 0
             for i in packing.leaves:
-                leaf = segments[moving[i]]
-                leaf[...] = of_element[start : start + leaf.size].reshape(leaf.shape)
+                leaf = segments[sent[i]]
+                leaf[...] = element_segments[start : start + leaf.size].reshape(leaf.shape)
                 start += leaf.size
             for i, d, part in packing.split:
-                of_row = np.repeat(np.arange(self.num_segments), part)
-                segments[moving[i]][...] = of_row.reshape(-1, *[1] * (segments[moving[i]].ndim - d - 1))
+                row_segments = np.repeat(np.arange(self.num_segments), part)
+                segments[sent[i]][...] = row_segments.reshape(-1, *[1] * (segments[sent[i]].ndim - d - 1))
         return treedef.unflatten(segments)
 
 
@@ -217,14 +217,14 @@ def by_module(tree: PyTree, depth: int | Callable[[str], str] = 1) -> Cut:
         at_least(1, depth=depth)
         levels = zip(*(name.split("/")[:-1] for name in names), strict=False)
         depth += len([*itertools.takewhile(lambda level: len(set(level)) == 1, levels)])
-    module_of = depth if callable(depth) else lambda name: "/".join(name.split("/")[:-1][:depth] or [name])
-    modules = {module: i for i, module in enumerate(dict.fromkeys(map(module_of, names)))}
+    module_name = depth if callable(depth) else lambda name: "/".join(name.split("/")[:-1][:depth] or [name])
+    modules = {module: i for i, module in enumerate(dict.fromkeys(map(module_name, names)))}
 
     def segment_of_name(name: str) -> int:
-        if module_of(name) not in modules:
+        if module_name(name) not in modules:
             raise ValueError(
                 f"leaf {name!r} is in none of the modules of this cut, {list(modules)}: cut the very tree that travels."
             )
-        return modules[module_of(name)]
+        return modules[module_name(name)]
 
     return Cut(len(modules), segment_of_name)

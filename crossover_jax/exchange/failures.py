@@ -46,11 +46,11 @@ def lossy_gossip(
     if not (pool.keeps_agreement and pool.keeps_mass):
         raise ValueError("`drop` needs weights whose rows and columns sum to 1, got others: choose another topology.")
     table = make_table(table, pool, whole())
-    fates = np.stack([_fates(pool, p) for p in range(pool.num_rounds)])
+    groups = np.stack([_failure_groups(pool, p) for p in range(pool.num_rounds)])
     fetches = []  # each replaces a worker's values by those of one peer
     for k in range(pool.num_peers):
-        is_heard = pool.share[:, 1 + k : 2 + k] > 0
-        one_peer = Pool.from_peers(pool.receive_from[:, k : k + 1], is_heard.astype(np.float64))
+        is_used = pool.share[:, 1 + k : 2 + k] > 0
+        one_peer = Pool.from_peers(pool.receive_from[:, k : k + 1], is_used.astype(np.float64))
         fetches.append(gossip(one_peer, whole(), table, axis, specs=specs, wire=wire))
     can_overlap = all(fetch.can_overlap for fetch in fetches)
 
@@ -60,15 +60,15 @@ def lossy_gossip(
         me = lax.axis_index(axis_or_default(axis))
         p = row_at(table, jnp.asarray(step))[0]
         key = jax.random.fold_in(jax.random.key(seed, impl="threefry2x32"), step)  # all workers draw the same
-        arrives = jax.random.uniform(key, (fates[0].size,), jnp.float32)[jnp.asarray(fates)[p, :, me]] >= drop
+        arrives = jax.random.uniform(key, (groups[0].size,), jnp.float32)[jnp.asarray(groups)[p, :, me]] >= drop
         shares = jnp.where(arrives, jnp.asarray(pool.share)[p, 1:, me], 0)
 
-        def average(x: Array, *of_peers: Array) -> Array:
+        def average(x: Array, *peer_values: Array) -> Array:
             if not jnp.issubdtype(jnp.result_type(x), jnp.inexact):
                 return x
             own = mixed = x.astype(widened(x.dtype))
-            for share, of_peer in zip(shares.astype(own.dtype), of_peers, strict=True):
-                mixed = mixed + jnp.where(share == 0, 0, share * (of_peer.astype(own.dtype) - own))
+            for share, peer_value in zip(shares.astype(own.dtype), peer_values, strict=True):
+                mixed = mixed + jnp.where(share == 0, 0, share * (peer_value.astype(own.dtype) - own))
             return mixed.astype(x.dtype)
 
         return jax.tree.map(average, tree, *received)
@@ -76,7 +76,7 @@ def lossy_gossip(
     return Mix(mix, axis, specs=specs, can_overlap=can_overlap, wires=(wire,))
 
 
-def _fates(pool: Pool, p: int) -> Int[np.ndarray, "peers workers"]:
+def _failure_groups(pool: Pool, p: int) -> Int[np.ndarray, "peers workers"]:
     """Assign each message of round `p` to a group whose messages arrive together or are lost together."""
     sources, shares = pool.receive_from[p], pool.share[p, 1:]
     workers = np.arange(pool.num_workers)

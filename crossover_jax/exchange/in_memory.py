@@ -37,7 +37,7 @@ class Run(NamedTuple):
     lane: int  # its offset in its first quantization block
 
 
-def applies(leaves: Sequence[Array], cut: Cut, wire: Wire, axis: str, is_channels: bool) -> bool:
+def is_applicable(leaves: Sequence[Array], cut: Cut, wire: Wire, axis: str, is_channels: bool) -> bool:
     """Return whether the fast path for workers in one process can, and should, exchange these leaves."""
     size = sum(leaf.size for leaf in leaves)
     if cut.by_rows or not SMALLEST_MEAN_LEAF * len(leaves) <= size <= LARGEST_INDEX // 2:
@@ -65,28 +65,28 @@ def exchange(
             return jax.vmap(mix)(segments, row_at(table, step))
         messages = jax.vmap(wire.rounded)(segments)
         peers = range(pool.receive_from.shape[1])
-        received = [jax.tree.map(partial(_arrivals, table, step, pool, peer, axis), messages) for peer in peers]
+        received = [jax.tree.map(partial(_receive_segments, table, step, pool, peer, axis), messages) for peer in peers]
         average = partial(average_rounded, pool=pool, axis=axis, may_skip=may_skip, is_rounded=True)
         return jax.vmap(average)(segments, messages, received, row_at(table, step))
 
     leaves = list(leaves)
     for packing in cut.packings(names, leaves, is_part=True):
-        runs = _runs({i: leaves[i].size for i in packing.leaves}, packing.bounds)
+        runs = _find_runs({i: leaves[i].size for i in packing.leaves}, packing.bounds)
         parts = [leaves[run.leaf].reshape(-1)[run.start : run.start + run.size] for run in runs]
         if runs and wire.has_blocks(parts[0]):
-            segments, sizes = _packed_apart(parts, runs, cut.num_segments)
+            segments, sizes = _pack_in_own_blocks(parts, runs, cut.num_segments)
             for step in steps:
                 segments = mix_segments(segments, step)
             parts = unpack(segments.reshape(-1), [(size,) for size in sizes])[1::2]
         else:
             for row in (row_at(table, step) for step in steps):
                 parts = [mix(part, row[run.segment]) for part, run in zip(parts, runs, strict=True)]
-        for i, of_leaf in itertools.groupby(zip(runs, parts, strict=True), key=lambda pair: pair[0].leaf):
-            leaves[i] = jnp.concatenate([part for _, part in of_leaf]).reshape(leaves[i].shape)
+        for i, leaf_runs in itertools.groupby(zip(runs, parts, strict=True), key=lambda pair: pair[0].leaf):
+            leaves[i] = jnp.concatenate([part for _, part in leaf_runs]).reshape(leaves[i].shape)
     return leaves
 
 
-def _runs(leaf_sizes: dict[int, int], bounds: tuple[int, ...]) -> list[Run]:
+def _find_runs(leaf_sizes: dict[int, int], bounds: tuple[int, ...]) -> list[Run]:
     """Split the concatenated leaves at the segments' bounds, and return where each piece lies."""
     runs, leaf_start = [], 0
     for leaf, size in leaf_sizes.items():
@@ -98,7 +98,7 @@ def _runs(leaf_sizes: dict[int, int], bounds: tuple[int, ...]) -> list[Run]:
     return runs
 
 
-def _packed_apart(parts: list[Array], runs: list[Run], num_segments: int) -> tuple[Array, list[int]]:
+def _pack_in_own_blocks(parts: list[Array], runs: list[Run], num_segments: int) -> tuple[Array, list[int]]:
     """Pack pieces of leaves as `[segments, length]`, padded so that no two share a quantization block.
 
     Also returns the sizes of the paddings and the pieces, alternately.
@@ -117,7 +117,7 @@ def _packed_apart(parts: list[Array], runs: list[Run], num_segments: int) -> tup
     return concatenate(pieces).reshape(num_segments, length), sizes
 
 
-def _arrivals(table: Table, step: Array, pool: Pool, peer: int, axis: str, messages: Array) -> Array:
+def _receive_segments(table: Table, step: Array, pool: Pool, peer: int, axis: str, messages: Array) -> Array:
     """Permute each segment along its round of this step, and return what arrives, `[segments, ...]`.
 
     A segment that is not sent gets an arbitrary message.

@@ -16,7 +16,7 @@ from crossover_jax.backends.cpu_hosts import tracing_conditional
 Step = Integer[Array, ""] | int | np.integer
 
 
-class Place:
+class PeriodPosition:
     """The position of the step that is being traced within a `period`, a program of several steps."""
 
     def __init__(self, step: Array, first: Step, length: int, is_last: bool) -> None:
@@ -24,32 +24,32 @@ class Place:
         self.was_asked = False  # whether `is_due` used the position, so that the last step needs its own trace
 
 
-_PLACE: contextvars.ContextVar[Place | None] = contextvars.ContextVar("place", default=None)
+_POSITION: contextvars.ContextVar[PeriodPosition | None] = contextvars.ContextVar("place", default=None)
 
 
-def tracing_at(place: Place) -> contextlib.AbstractContextManager[None]:
+def tracing_at(position: PeriodPosition) -> contextlib.AbstractContextManager[None]:
     """Return a context that tells `is_due` which step of a multi-step program is being traced."""
-    return holding(_PLACE, place)
+    return holding(_POSITION, position)
 
 
 def first_of_program(step: Step) -> Step:
     """Return the number of the first step of the multi-step program being traced, or `step` outside of one."""
-    place = _PLACE.get()
-    return place.first if place is not None and step is place.step else step
+    position = _POSITION.get()
+    return position.first if position is not None and step is position.step else step
 
 
 def is_due(step: Step, every: int) -> bool | None:
     """Return whether `step` is the last of an interval of `every` steps, or None if that is unknown while tracing."""
     if isinstance(step, int | np.integer):
         return bool(step % every == every - 1)
-    place = _PLACE.get()
+    position = _POSITION.get()
     # It must be the very step that `period` gave: nothing is known about a step that was computed from it.
-    if place is None or step is not place.step or every % place.length:
+    if position is None or step is not position.step or every % position.length:
         return None
-    if place.is_last and every != place.length:  # only the running program knows which period this is
+    if position.is_last and every != position.length:  # only the running program knows which period this is
         return None
-    place.was_asked = True
-    return place.is_last
+    position.was_asked = True
+    return position.is_last
 
 
 def after_each(

@@ -21,7 +21,7 @@ from crossover_jax._base.axes import checks_types
 from crossover_jax._base.leaves import widened
 from crossover_jax.backends import cpu_hosts, gpus
 from crossover_jax.backends.cpu_forms import LARGEST_INDEX
-from crossover_jax.exchange.wire import BLOCK, LARGEST, Rounded, Seams, Wire, seams_of
+from crossover_jax.exchange.wire import BLOCK, LARGEST, Rounded, Seams, Wire, find_seams
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table
 
@@ -37,33 +37,35 @@ Pieces = Sequence[tuple[int, tuple[int, ...]]]
 # A channel: a round and the segments that travel on it, (first, count); traced if the table decides at run time.
 Channels = Sequence[tuple[int, Sequence[tuple[Any, int]]]]
 # Returns the quantizer for a message of these segments.
-WireOf = Callable[[Sequence[tuple[Any, int]]], Wire]
+MakeWire = Callable[[Sequence[tuple[Any, int]]], Wire]
 
 
-def wire_of_message(
+def make_message_wire(
     wire: Wire, arrays: list[Array], pieces: Pieces, starts: tuple[int, ...], segments: Sequence[tuple[Any, int]]
 ) -> Wire:
     """Return the quantizer for a message of these segments, with a new scale wherever a leaf begins.
 
-    The message is the one that `_take` makes. `starts` says where leaves begin in the packed vector.
+    The message is the one that `_read_segments` makes. `starts` says where leaves begin in the packed vector.
     """
     if wire.name not in LARGEST or (len(arrays) == 1 and not starts):
         return wire
-    found, at = [], 0
+    seams, offset = [], 0
     for first, count in segments:
         is_static = isinstance(first, int)
         for i, (x, (d, bounds)) in enumerate(zip(arrays, pieces, strict=True)):
-            places = [_place(bounds, s, count) for s in ([first] if is_static else range(len(bounds) - 1))]
-            size = places[0][1] * math.prod(x.shape[:d] + x.shape[d + 1 :])
+            ranges = [_segment_range(bounds, s, count) for s in ([first] if is_static else range(len(bounds) - 1))]
+            size = ranges[0][1] * math.prod(x.shape[:d] + x.shape[d + 1 :])
             # Two segments have a seam between them also if they are adjacent, because a traced table cannot tell.
-            begins = (*starts, *bounds) if i == 0 and starts else ()
-            inside = [[at + p - start for p in begins if start < p < start + length] for start, length in places]
-            if size and (table := seams_of([[at, *positions] for positions in inside])):
-                found.append(table.of(0 if is_static else first))
-            at += size
-    if not found:
+            boundaries = (*starts, *bounds) if i == 0 and starts else ()
+            inside = [
+                [offset + p - start for p in boundaries if start < p < start + length] for start, length in ranges
+            ]
+            if size and (table := find_seams([[offset, *positions] for positions in inside])):
+                seams.append(table.of(0 if is_static else first))
+            offset += size
+    if not seams:
         return wire
-    return wire._replace(seams=Seams(*(jnp.concatenate(field) for field in zip(*found, strict=True))))
+    return wire._replace(seams=Seams(*(jnp.concatenate(field) for field in zip(*seams, strict=True))))
 
 
 def static_channels(row: np.ndarray) -> Channels:
@@ -83,8 +85,8 @@ def traced_channels(table: Table, step: Any) -> Channels:
     """
     segments = row_at(np.argsort(table, axis=1, kind="stable").astype(np.int32), step)  # in the order of their rounds
     rounds = np.sort(table[0])
-    travelling = np.unique(rounds[rounds >= 0]).tolist()
-    return [(p, [(segments[i], 1) for i in np.flatnonzero(rounds == p).tolist()]) for p in travelling]
+    used_rounds = np.unique(rounds[rounds >= 0]).tolist()
+    return [(p, [(segments[i], 1) for i in np.flatnonzero(rounds == p).tolist()]) for p in used_rounds]
 
 
 def exchange_by_channels(
@@ -93,7 +95,7 @@ def exchange_by_channels(
     channels: Channels,
     pool: Pool,
     axis: str,
-    wire_of: WireOf,
+    make_wire: MakeWire,
     in_flight: int | None,
     token: Array | None = None,
 ) -> list[Array]:
@@ -106,44 +108,50 @@ def exchange_by_channels(
     if in_flight is None and cpu_hosts.are_in_use():
         in_flight = 1  # hosts that send in different orders wait for each other
     shapes = [x.shape for x in arrays]
-    arrays, pieces = _numbered(arrays, pieces)
+    arrays, pieces = _reshape_for_int32(arrays, pieces)
     size = in_flight or len(channels) or 1
     for first in range(0, len(channels), size):
-        arrays = _exchange(arrays, pieces, channels[first : first + size], pool, axis, wire_of, token)
+        arrays = _exchange_group(arrays, pieces, channels[first : first + size], pool, axis, make_wire, token)
     return [x.reshape(shape) for x, shape in zip(arrays, shapes, strict=True)]
 
 
 def change_by_channels(
-    arrays: list[Array], pieces: Pieces, channels: Channels, pool: Pool, axis: str, wire_of: WireOf, token: Array | None
+    arrays: list[Array],
+    pieces: Pieces,
+    channels: Channels,
+    pool: Pool,
+    axis: str,
+    make_wire: MakeWire,
+    token: Array | None,
 ) -> list[Array]:
     """Send segments by static permutes, and return the update that gossip would add to the arrays.
 
     The update is Σ_k share[1 + k] (Q(x_j) − Q(x_i)), and needs only the messages.
     """
     shapes = [x.shape for x in arrays]
-    arrays, pieces = _numbered(arrays, pieces)
-    vectors = [_take(arrays, pieces, segments) for _, segments in channels]
-    wires = [wire_of(segments) for _, segments in channels]
+    arrays, pieces = _reshape_for_int32(arrays, pieces)
+    vectors = [_read_segments(arrays, pieces, segments) for _, segments in channels]
+    wires = [make_wire(segments) for _, segments in channels]
     sent = lax.optimization_barrier([wire.encode(x) for x, wire in zip(vectors, wires, strict=True)])
     received = [[*_send(message, pool, p, axis, token)] for message, (p, _) in zip(sent, channels, strict=True)]
     sent, received = lax.optimization_barrier((sent, received))
     changes = [jnp.zeros_like(x) for x in arrays]
-    for (p, segments), x, wire, message, of_peers in zip(channels, vectors, wires, sent, received, strict=True):
+    for (p, segments), x, wire, message, peer_messages in zip(channels, vectors, wires, sent, received, strict=True):
         wide = widened(x.dtype)
         own = wire.decode(gpus.after(token, message), x).astype(wide)
         change = jnp.zeros_like(own)
-        for share, of_peer in zip(_shares(pool, p, axis)[1:], of_peers, strict=bool(x.size)):
-            change += weighted_difference(share, wire.decode(of_peer, x).astype(wide), own)
-        changes = _put(changes, pieces, segments, change.astype(x.dtype))
+        for share, peer_message in zip(_mixing_weights(pool, p, axis)[1:], peer_messages, strict=bool(x.size)):
+            change += weighted_difference(share, wire.decode(peer_message, x).astype(wide), own)
+        changes = _write_segments(changes, pieces, segments, change.astype(x.dtype))
     return [x.reshape(shape) for x, shape in zip(changes, shapes, strict=True)]
 
 
 def weighted_difference(share: Any, values: Array, own: Array) -> Array:
     """Compute `share * (values - own)` without overflow. Equal infinities, as in a mask, give 0."""
-    return _select_value(values == own, 0, _scaled(share, values) - _scaled(share, own))
+    return _select_value(values == own, 0, _scale(share, values) - _scale(share, own))
 
 
-def _numbered(arrays: list[Array], pieces: Pieces) -> tuple[list[Array], Pieces]:
+def _reshape_for_int32(arrays: list[Array], pieces: Pieces) -> tuple[list[Array], Pieces]:
     """Give an array's equal segments a dimension of their own if their offsets would overflow int32."""
     arrays, new_pieces = list(arrays), list(pieces)
     for i, (dimension, bounds) in enumerate(pieces):
@@ -154,36 +162,44 @@ def _numbered(arrays: list[Array], pieces: Pieces) -> tuple[list[Array], Pieces]
     return arrays, new_pieces
 
 
-def _exchange(
-    arrays: list[Array], pieces: Pieces, channels: Channels, pool: Pool, axis: str, wire_of: WireOf, token: Array | None
+def _exchange_group(
+    arrays: list[Array],
+    pieces: Pieces,
+    channels: Channels,
+    pool: Pool,
+    axis: str,
+    make_wire: MakeWire,
+    token: Array | None,
 ) -> list[Array]:
     """Send a group of segments at once, average each with what arrives, and only then write them back.
 
     The barriers keep alive only what was sent and received. Without them the TPU compiler holds the arrays while
     messages arrive, and allocates the result before the last message is averaged (tests/exchange/test_memory.py).
     """
-    sent = lax.optimization_barrier([_take(arrays, pieces, segments) for _, segments in channels])
-    wires = [wire_of(segments) for _, segments in channels]
-    received = [_receive(x, pool, p, axis, wire, token) for x, wire, (p, _) in zip(sent, wires, channels, strict=True)]
+    sent = lax.optimization_barrier([_read_segments(arrays, pieces, segments) for _, segments in channels])
+    wires = [make_wire(segments) for _, segments in channels]
+    received = [
+        _send_and_decode(x, pool, p, axis, wire, token) for x, wire, (p, _) in zip(sent, wires, channels, strict=True)
+    ]
     sent, received = lax.optimization_barrier((sent, received))
-    shares = [_shares(pool, p, axis) for p, _ in channels]
+    shares = [_mixing_weights(pool, p, axis) for p, _ in channels]
     mixed = [
         _mix(x, wire.quantize(x), messages, share, pool)
         for x, wire, messages, share in zip(sent, wires, received, shares, strict=True)
     ]
-    leaving = sum(count for _, segments in channels for _, count in segments)
-    if leaving == len(pieces[0][1]) - 1:  # every segment has left: the old arrays are not needed any more
+    num_sent = sum(count for _, segments in channels for _, count in segments)
+    if num_sent == len(pieces[0][1]) - 1:  # every segment has left: the old arrays are not needed any more
         mixed = lax.optimization_barrier(mixed)
         arrays = [jnp.zeros_like(x) for x in arrays]
     for (_, segments), x in zip(channels, mixed, strict=True):
-        arrays = _put(arrays, pieces, segments, x)
+        arrays = _write_segments(arrays, pieces, segments, x)
     return arrays
 
 
-def _take(arrays: list[Array], pieces: Pieces, segments: Sequence[tuple[Any, int]]) -> Array:
+def _read_segments(arrays: list[Array], pieces: Pieces, segments: Sequence[tuple[Any, int]]) -> Array:
     """Concatenate the parts of all arrays that belong to these segments into one vector."""
     parts = [
-        _slice(x, *_place(bounds, first, count), d).reshape(-1)
+        _read_slice(x, *_segment_range(bounds, first, count), d).reshape(-1)
         for first, count in segments
         for x, (d, bounds) in zip(arrays, pieces, strict=True)
     ]
@@ -193,19 +209,19 @@ def _take(arrays: list[Array], pieces: Pieces, segments: Sequence[tuple[Any, int
     if size >= 64 * BLOCK and size % BLOCK:  # int8 would copy the vector to pad its last block
         parts.append(jnp.zeros_like(parts[0], shape=-size % BLOCK))
     # XLA:CPU would make an array of each part before it concatenates them; on TPUs filling a vector needs more memory.
-    return lax.platform_dependent(*parts, cpu=_fill, default=lambda *parts: jnp.concatenate(parts))
+    return lax.platform_dependent(*parts, cpu=_concatenate_by_writes, default=lambda *parts: jnp.concatenate(parts))
 
 
-def _fill(*parts: Array) -> Array:
+def _concatenate_by_writes(*parts: Array) -> Array:
     """Concatenate vectors by writing each into a preallocated one."""
-    vector, at = jnp.zeros_like(parts[0], shape=sum(part.size for part in parts)), 0
+    vector, offset = jnp.zeros_like(parts[0], shape=sum(part.size for part in parts)), 0
     for part in parts:
-        vector = _write(vector, part, at, 0)
-        at += part.size
+        vector = _write_slice(vector, part, offset, 0)
+        offset += part.size
     return vector
 
 
-def _write(x: Array, part: Array, start: Any, dimension: int) -> Array:
+def _write_slice(x: Array, part: Array, start: Any, dimension: int) -> Array:
     """Write `part` into `x` at `start` along a dimension, even at a static offset beyond int32."""
     if isinstance(start, int) and start > LARGEST_INDEX:  # JAX would wrap it
         before = lax.slice_in_dim(x, 0, start, axis=dimension)
@@ -214,27 +230,29 @@ def _write(x: Array, part: Array, start: Any, dimension: int) -> Array:
     return lax.dynamic_update_slice_in_dim(x, part, start, dimension)
 
 
-def _slice(x: Array, start: Any, length: int, dimension: int) -> Array:
+def _read_slice(x: Array, start: Any, length: int, dimension: int) -> Array:
     """Slice `x` along a dimension, from a static or a traced `start`."""
     if isinstance(start, int):
         return lax.slice_in_dim(x, start, start + length, axis=dimension)
     return lax.dynamic_slice_in_dim(x, start, length, dimension)
 
 
-def _put(arrays: list[Array], pieces: Pieces, segments: Sequence[tuple[Any, int]], vector: Array) -> list[Array]:
+def _write_segments(
+    arrays: list[Array], pieces: Pieces, segments: Sequence[tuple[Any, int]], vector: Array
+) -> list[Array]:
     """Write a vector of concatenated segments back to their places in the arrays."""
-    arrays, at = list(arrays), 0
+    arrays, offset = list(arrays), 0
     for first, count in segments:
         for i, (d, bounds) in enumerate(pieces):
-            start, length = _place(bounds, first, count)
+            start, length = _segment_range(bounds, first, count)
             shape = (*arrays[i].shape[:d], length, *arrays[i].shape[d + 1 :])
-            part = vector[at : at + math.prod(shape)].reshape(shape)
-            arrays[i] = _write(arrays[i], part, start, d)
-            at += part.size
+            part = vector[offset : offset + math.prod(shape)].reshape(shape)
+            arrays[i] = _write_slice(arrays[i], part, start, d)
+            offset += part.size
     return arrays
 
 
-def _place(bounds: tuple[int, ...], first: Any, count: int) -> tuple[Any, int]:
+def _segment_range(bounds: tuple[int, ...], first: Any, count: int) -> tuple[Any, int]:
     """Return the offset and total length of `count` consecutive segments.
 
     `first` may be traced only if all segments are equally long.
@@ -245,30 +263,30 @@ def _place(bounds: tuple[int, ...], first: Any, count: int) -> tuple[Any, int]:
 
 
 def exchange_by_switch(
-    arrays: list[Array], pieces: Pieces, row: Array, table: Table, pool: Pool, axis: str, wire_of: WireOf
+    arrays: list[Array], pieces: Pieces, row: Array, table: Table, pool: Pool, axis: str, make_wire: MakeWire
 ) -> list[Array]:
     """Average each segment with its peers, choosing its permute by a `lax.switch` at run time."""
 
     def mix_round(p: int, wire: Wire, x: Array) -> Array:
         if p < 0:
             return x
-        return _mix(x, wire.quantize(x), _receive(x, pool, p, axis, wire), _shares(pool, p, axis), pool)
+        return _mix(x, wire.quantize(x), _send_and_decode(x, pool, p, axis, wire), _mixing_weights(pool, p, axis), pool)
 
     in_turn = cpu_hosts.InTurn()
     mixed = []
     for s in range(table.shape[1]):
         rounds = np.unique(table[:, s])  # a segment's switch has only the rounds that it ever takes
-        wire = wire_of([(s, 1)])
+        wire = make_wire([(s, 1)])
         branches = [partial(mix_round, p, wire) for p in rounds.tolist()]
-        part = _take(arrays, pieces, [(s, 1)])
+        part = _read_segments(arrays, pieces, [(s, 1)])
         switch = partial(lax.switch, jnp.searchsorted(rounds.astype(np.int32), row[s]), branches)
         with cpu_hosts.tracing_conditional():
             mixed.append(in_turn(switch, part))
-    return _join(arrays, pieces, mixed)
+    return _join_segments(arrays, pieces, mixed)
 
 
 def exchange_by_index(
-    arrays: list[Array], pieces: Pieces, row: Array, pool: Pool, axis: str, wire_of: WireOf, may_skip: bool = True
+    arrays: list[Array], pieces: Pieces, row: Array, pool: Pool, axis: str, make_wire: MakeWire, may_skip: bool = True
 ) -> list[Array]:
     """Average segments between workers that one device simulates, by indexing the worker axis.
 
@@ -276,7 +294,7 @@ def exchange_by_index(
     """
 
     def mix_segment(segment: Any, part: Array) -> Array:
-        wire = wire_of([(segment, 1)])
+        wire = make_wire([(segment, 1)])
         message = wire.rounded(part)
         received = read_messages(message, row[segment], pool, axis)
         return average_rounded(part, message, received, row[segment], pool, axis, may_skip, wire.is_narrower(part))
@@ -285,7 +303,9 @@ def exchange_by_index(
     if len(arrays) == 1 and arrays[0].ndim == 1 and len(set(np.diff(bounds))) == 1:  # one kernel for all segments
         mixed = jax.vmap(mix_segment)(jnp.arange(len(row)), arrays[0].reshape(len(row), bounds[1]))
         return [mixed.reshape(-1)]
-    return _join(arrays, pieces, [mix_segment(s, _take(arrays, pieces, [(s, 1)])) for s in range(len(row))])
+    return _join_segments(
+        arrays, pieces, [mix_segment(s, _read_segments(arrays, pieces, [(s, 1)])) for s in range(len(row))]
+    )
 
 
 def read_messages(message: Rounded, round_: Array, pool: Pool, axis: str) -> list[Rounded]:
@@ -307,32 +327,32 @@ def average_rounded(
 ) -> Array:
     """Average a worker's values with its peers' quantized messages, in a round that is chosen at run time."""
     sent = message.values_like(x) if is_rounded else x
-    terms = of_peers = [each.values_like(x) for each in received]
+    terms = peer_values = [each.values_like(x) for each in received]
     # XLA copies the average into each leaf's kernel, so what is constant here shortens the compilation of all.
     if (pool.share != pool.share[:1, :, :1]).any():
         share = jnp.asarray(pool.share, widened(x.dtype))[jnp.maximum(round_, 0), :, lax.axis_index(axis)]
     else:
         share = pool.share[0, :, 0].tolist()
         if sent is x:  # XLA would turn x / 2 + y / 2 into (x + y) / 2, whose sum can overflow
-            terms = [-values for values in of_peers]
-            share = [share[0], *(-of_peer for of_peer in share[1:])]
-    mixed = _keep_agreed(_average(x, sent, terms, share), x, sent, of_peers, pool)
+            terms = [-values for values in peer_values]
+            share = [share[0], *(-weight for weight in share[1:])]
+    mixed = _keep_agreed(_weighted_average(x, sent, terms, share), x, sent, peer_values, pool)
     return jnp.where(round_ < 0, x, mixed) if may_skip else mixed
 
 
-def _join(arrays: list[Array], pieces: Pieces, vectors: list[Array]) -> list[Array]:
+def _join_segments(arrays: list[Array], pieces: Pieces, vectors: list[Array]) -> list[Array]:
     """Rebuild the arrays from one vector per segment."""
     parts: list[list[Array]] = [[] for _ in arrays]
     for s, vector in enumerate(vectors):
-        at = 0
+        offset = 0
         for i, (d, bounds) in enumerate(pieces):
             shape = (*arrays[i].shape[:d], bounds[s + 1] - bounds[s], *arrays[i].shape[d + 1 :])
-            parts[i].append(vector[at : at + math.prod(shape)].reshape(shape))
-            at += math.prod(shape)
-    return [jnp.concatenate(of_one, d) for of_one, (d, _) in zip(parts, pieces, strict=True)]
+            parts[i].append(vector[offset : offset + math.prod(shape)].reshape(shape))
+            offset += math.prod(shape)
+    return [jnp.concatenate(array_parts, d) for array_parts, (d, _) in zip(parts, pieces, strict=True)]
 
 
-def _receive(x: Array, pool: Pool, p: int, axis: str, wire: Wire, token: Array | None = None) -> list[Array]:
+def _send_and_decode(x: Array, pool: Pool, p: int, axis: str, wire: Wire, token: Array | None = None) -> list[Array]:
     """Encode `x`, send it along the permutations of round `p`, and return the peers' decoded values."""
     return [wire.decode(message, x) for message in _send(wire.encode(x), pool, p, axis, token)]
 
@@ -342,7 +362,7 @@ def _send(message: Array, pool: Pool, p: int, axis: str, token: Array | None) ->
 
     A permutation whose message no worker uses is skipped.
     """
-    for k in _peers(pool, p) if message.size else ():
+    for k in _active_peers(pool, p) if message.size else ():
         yield gpus.send_early(partial(permute, axis=axis, sources=pool.receive_from[p, k].tolist()), message, token)
 
 
@@ -378,7 +398,7 @@ def permute(message: Array, axis: str, sources: list[int]) -> Array:
 
 def _mix(x: Array, sent: Array, received: list[Array], share: Sequence[Any], pool: Pool) -> Array:
     """Average a worker's values with those of its peers, leaving values on which all agree unchanged."""
-    return _keep_agreed(_average(x, sent, received, share), x, sent, received, pool)
+    return _keep_agreed(_weighted_average(x, sent, received, share), x, sent, received, pool)
 
 
 def _keep_agreed(mixed: Array, x: Array, sent: Array, received: list[Array], pool: Pool) -> Array:
@@ -402,7 +422,7 @@ def _select_value(condition: Array, x: Any, mixed: Array) -> Array:
 _select_value.defjvp(lambda primals, tangents: (_select_value(*primals), tangents[2]))
 
 
-def _average(x: Array, sent: Array, received: list[Array], share: Sequence[Any] | Array) -> Array:
+def _weighted_average(x: Array, sent: Array, received: list[Array], share: Sequence[Any] | Array) -> Array:
     """Compute the weighted average of a worker's values and its peers' messages.
 
     x_i <- share[0] x_i + Σ_k share[1 + k] x_j, in float32 at least, returned in the dtype of `x`.
@@ -412,9 +432,9 @@ def _average(x: Array, sent: Array, received: list[Array], share: Sequence[Any] 
     """
     wide = widened(x.dtype)
     own = x.astype(wide)
-    mixed = _scaled(share[0], own) if sent is x else own - _scaled(1 - share[0], sent.astype(wide))
-    for message, of_message in zip(received, share[1:], strict=bool(x.size)):
-        mixed = mixed + _scaled(of_message, message.astype(wide))
+    mixed = _scale(share[0], own) if sent is x else own - _scale(1 - share[0], sent.astype(wide))
+    for message, weight in zip(received, share[1:], strict=bool(x.size)):
+        mixed = mixed + _scale(weight, message.astype(wide))
     if sent is not x:
         # If only one side was rounded up, the result may exceed the largest number of the dtype.
         largest = jnp.asarray(jnp.finfo(x.dtype).max, wide)
@@ -422,21 +442,21 @@ def _average(x: Array, sent: Array, received: list[Array], share: Sequence[Any] 
     return mixed.astype(x.dtype)
 
 
-def _peers(pool: Pool, p: int) -> list[int]:
+def _active_peers(pool: Pool, p: int) -> list[int]:
     """Return the indices of the peers to which any worker gives a nonzero weight in round `p`."""
     return np.flatnonzero(pool.share[p, 1:].any(-1)).tolist()
 
 
-def _shares(pool: Pool, p: int, axis: str) -> list[Any]:
+def _mixing_weights(pool: Pool, p: int, axis: str) -> list[Any]:
     """Return this worker's mixing weights in round `p`: its own, and then each peer's.
 
     A weight that is the same on all workers is a plain number.
     """
-    rows = [pool.share[p, k] for k in (0, *(1 + k for k in _peers(pool, p)))]
+    rows = [pool.share[p, k] for k in (0, *(1 + k for k in _active_peers(pool, p)))]
     return [row[0] if (row == row[0]).all() else jnp.asarray(row)[lax.axis_index(axis)] for row in rows]
 
 
-def _scaled(share: Any, x: Array) -> Array:
+def _scale(share: Any, x: Array) -> Array:
     """Multiply `x` by a mixing weight. A weight of 0 gives 0 even for the NaN of an unused message."""
     if isinstance(share, float) and share:
         return jnp.asarray(share, x.dtype) * x

@@ -12,7 +12,7 @@ from jaxtyping import Array
 from crossover_jax._base.axes import is_simulated, vary
 from crossover_jax._base.leaves import travels, widened
 from crossover_jax.backends.cpu_forms import add_rows, concatenate, split
-from crossover_jax.exchange.wire import Wire, seams_of
+from crossover_jax.exchange.wire import Wire, find_seams
 
 BUCKET_BYTES = 1 << 22  # leaves are sent together up to this size
 SIMULATED_BUCKET_BYTES = 1 << 16  # larger leaves take longer to pack than to average one by one
@@ -64,16 +64,16 @@ def _map_buckets(function: Callable[[Array, list[int]], tuple], parts: list[Arra
 
     The function also gets the offsets of all arrays in the bucket but the first.
     """
-    found = {}
-    for at in buckets(parts, limit):
-        if len(at) == 1:
-            found[at[0]] = function(parts[at[0]], [])
+    results = {}
+    for indices in buckets(parts, limit):
+        if len(indices) == 1:
+            results[indices[0]] = function(parts[indices[0]], [])
             continue
-        ends = np.cumsum([parts[i].size for i in at])[:-1]
-        bucket = concatenate([parts[i].reshape(-1) for i in at])
-        pieces = [split(y, [parts[i].size for i in at]) for y in function(bucket, ends.tolist())]
-        found |= {i: tuple(each[k].reshape(parts[i].shape) for each in pieces) for k, i in enumerate(at)}
-    return [found[i] for i in range(len(parts))]
+        ends = np.cumsum([parts[i].size for i in indices])[:-1]
+        bucket = concatenate([parts[i].reshape(-1) for i in indices])
+        pieces = [split(y, [parts[i].size for i in indices]) for y in function(bucket, ends.tolist())]
+        results |= {i: tuple(each[k].reshape(parts[i].shape) for each in pieces) for k, i in enumerate(indices)}
+    return [results[i] for i in range(len(parts))]
 
 
 def buckets(parts: Sequence[Any], limit: int) -> list[list[int]]:
@@ -82,16 +82,16 @@ def buckets(parts: Sequence[Any], limit: int) -> list[list[int]]:
     A larger array gets a bucket of its own. In a single bucket for all, the first array would wait for the last, and
     could not overlap with the gradient.
     """
-    found: list[list[int]] = []
+    groups: list[list[int]] = []
     sizes = [part.size * part.dtype.itemsize for part in parts]
     for i, part in enumerate(parts):
-        for at in reversed(found):
-            if parts[at[0]].dtype == part.dtype and sum(sizes[j] for j in at) + sizes[i] <= limit:
-                at.append(i)
+        for bucket in reversed(groups):
+            if parts[bucket[0]].dtype == part.dtype and sum(sizes[j] for j in bucket) + sizes[i] <= limit:
+                bucket.append(i)
                 break
         else:
-            found.append([i])
-    return found
+            groups.append([i])
+    return groups
 
 
 def _mean(leaf: Array, axis: str) -> Array:
@@ -113,7 +113,7 @@ def _rounded_mean(leaf: Array, starts: list[int], axis: str, wire: Wire) -> tupl
     n, wide = lax.axis_size(axis), widened(leaf.dtype)
     rows = jnp.pad(vary(leaf, axis).reshape(-1), (0, -leaf.size % n)).reshape(n, -1)
     length = rows.shape[1]
-    seams = seams_of([[start % length for start in starts if start // length == j] for j in range(n)])
+    seams = find_seams([[start % length for start in starts if start // length == j] for j in range(n)])
     own = wire._replace(seams=seams and seams.of(lax.axis_index(axis)))
     encode = jax.vmap(lambda row, seams: wire._replace(seams=seams).encode(row))
     decode = jax.vmap(lambda message, seams: wire._replace(seams=seams).decode(message, rows[0]).astype(wide))

@@ -273,10 +273,10 @@ def every(k: int, mix: AnyMix) -> Mix:
         return after_each(k, step, mix, tree, mix.axis)
 
     def stays(tree: PyTree, step: Step) -> PyTree:
-        return jax.tree.map(lambda x: x | (step % k != k - 1), _at_home(mix, tree, step // k))
+        return jax.tree.map(lambda x: x | (step % k != k - 1), _unsent_mask(mix, tree, step // k))
 
-    seldom = dataclasses.replace(mix, function=mix_sometimes, can_overlap=False, stays=stays, with_mean=None)
-    return mix if k == 1 else seldom
+    periodic_mix = dataclasses.replace(mix, function=mix_sometimes, can_overlap=False, stays=stays, with_mean=None)
+    return mix if k == 1 else periodic_mix
 
 
 def repeat(k: int, mix: AnyMix) -> Mix:
@@ -302,12 +302,12 @@ def repeat(k: int, mix: AnyMix) -> Mix:
         return tree
 
     def stays(tree: PyTree, step: Step) -> PyTree:
-        return _all([_at_home(mix, tree, k * step + i) for i in range(k)])
+        return _intersect_masks([_unsent_mask(mix, tree, k * step + i) for i in range(k)])
 
     return mix if k == 1 else dataclasses.replace(mix, function=mix_again, stays=mix.stays and stays, with_mean=None)
 
 
-def _at_home(mix: Mix, tree: PyTree, step: Step) -> PyTree:
+def _unsent_mask(mix: Mix, tree: PyTree, step: Step) -> PyTree:
     """Return a mask of the elements that an exchange does not send at this step."""
     if mix.stays is not None:
         return mix.stays(tree, step)
@@ -316,7 +316,7 @@ def _at_home(mix: Mix, tree: PyTree, step: Step) -> PyTree:
     return treedef.unflatten([jnp.full(x.shape, not moves) for x, moves in zip(leaves, travel, strict=True)])
 
 
-def _all(masks: list[PyTree]) -> PyTree:
+def _intersect_masks(masks: list[PyTree]) -> PyTree:
     return jax.tree.map(lambda *each: jnp.stack(each).all(0), *masks)
 
 
@@ -334,25 +334,25 @@ def chain(*mixes: AnyMix) -> Mix:
     >>> cj.per_worker(mix, 4, replicated=[1])(jnp.arange(4.0), 10).tolist()
     [11.5, 11.5, 11.5, 11.5]
     """
-    known = [as_mix(mix) for mix in mixes] or [Mix(lambda tree, step: tree)]
+    stages = [as_mix(mix) for mix in mixes] or [Mix(lambda tree, step: tree)]
 
     def mix(tree: PyTree, step: Step) -> PyTree:
         in_turn = InTurn(not can_overlap)
-        for one in known:
-            tree = in_turn(one, tree, step)
+        for stage in stages:
+            tree = in_turn(stage, tree, step)
         return tree
 
     def stays(tree: PyTree, step: Step) -> PyTree:
-        return _all([_at_home(one, tree, step) for one in known])
+        return _intersect_masks([_unsent_mask(stage, tree, step) for stage in stages])
 
-    choices = [one.leaves for one in known if one.leaves is not None]
-    chosen = (lambda name: any(choose(name) for choose in choices)) if len(choices) == len(known) else None
-    axes = {one.axis for one in known}
-    wires = tuple(wire for one in known for wire in one.wires)
+    choices = [stage.leaves for stage in stages if stage.leaves is not None]
+    chosen = (lambda name: any(choose(name) for choose in choices)) if len(choices) == len(stages) else None
+    axes = {stage.axis for stage in stages}
+    wires = tuple(wire for stage in stages for wire in stage.wires)
     axis = None if None in axes else tuple(sorted({name for axis in axes for name in all_axes(axis)}))
-    some_stay = all(one.stays or one.leaves for one in known)
-    can_overlap = all(one.can_overlap for one in known)
-    return Mix(mix, axis, chosen, known[0].specs, can_overlap, stays if some_stay else None, wires)
+    some_stay = all(stage.stays or stage.leaves for stage in stages)
+    can_overlap = all(stage.can_overlap for stage in stages)
+    return Mix(mix, axis, chosen, stages[0].specs, can_overlap, stays if some_stay else None, wires)
 
 
 def make_table(table: TableOrFunction, pool: Pool, cut: Cut) -> Table:

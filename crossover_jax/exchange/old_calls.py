@@ -8,20 +8,20 @@ from crossover_jax._base.old_calls import Function, warn
 from crossover_jax.exchange.cuts import Cut
 
 
-def gossip(today: Function, /, *args: Any, **kwargs: Any) -> Any:
+def gossip(function: Function, /, *args: Any, **kwargs: Any) -> Any:
     """Call `gossip`, also accepting version 0.1's order of arguments."""
-    return with_cut_at(1, today, args, kwargs)
+    return with_cut_at(1, function, args, kwargs)
 
 
-def exchange(today: Function, /, *args: Any, **kwargs: Any) -> Any:
+def exchange(function: Function, /, *args: Any, **kwargs: Any) -> Any:
     """Call `exchange`, also accepting version 0.1's defaults and order of arguments."""
     for position, name in enumerate(("leaves", "specs", "wire", "in_flight"), start=4):  # they had defaults
         if position >= len(args):
             kwargs.setdefault(name, None)
-    return with_cut_at(1, today, args, kwargs)
+    return with_cut_at(1, function, args, kwargs)
 
 
-def with_cut_at(position: int, today: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def with_cut_at(position: int, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Call a function, swapping its arguments `table` and `cut` if they are in version 0.1's order.
 
     Today the cut is at `position`, before the table.
@@ -29,18 +29,18 @@ def with_cut_at(position: int, today: Function, args: tuple[Any, ...], kwargs: d
     if len(args) == position + 1 and "cut" in kwargs:
         args = (*args, kwargs.pop("cut"))
     if len(args) > position + 1 and isinstance(args[position + 1], Cut):
-        warn(f"`{today.__name__}(..., table, cut)` is the order of version 0.1: pass the cut first.")
+        warn(f"`{function.__name__}(..., table, cut)` is the order of version 0.1: pass the cut first.")
         table, cut, *others = args[position:]
         args = (*args[:position], cut, table, *others)
-    return today(*args, **kwargs)
+    return function(*args, **kwargs)
 
 
-def every(today: Function, as_mix: Function, /, k: int, mix: Any, axis: str | None = None) -> Any:
+def every(function: Function, as_mix: Function, /, k: int, mix: Any, axis: str | None = None) -> Any:
     """Call `every`, also accepting version 0.1's argument `axis`."""
     if axis is not None:
         warn("`every(..., axis)` is of version 0.1: leave it out, or give it to a mix of your own, `Mix(mix, axis)`.")
         mix = completed(as_mix(mix), axis, specs=None)
-    return today(k, mix)
+    return function(k, mix)
 
 
 def completed(mix: Any, axis: str | None, specs: PyTree) -> Any:

@@ -72,7 +72,7 @@ class Owners:
         """Average pseudo-gradients; return the mean, this worker's quantization error, and the number rejected."""
         if self.num_workers == 1:  # nothing is sent
             return change, jax.tree.map(jnp.zeros_like, change), jnp.int32(0)
-        return self._on_devices(self._mean, change, squares, results=2)[:3]
+        return self._map_devices(self._mean, change, squares, results=2)[:3]
 
     def scatter(self, change: PyTree, squares: Array | None) -> tuple[PyTree, Array, Array]:
         """Reduce-scatter the pseudo-gradients, and keep this worker's part of the mean in its error buffer.
@@ -81,7 +81,7 @@ class Owners:
         """
         if self.num_workers == 1:
             return change, jnp.int32(0), jnp.bool_(False)
-        return self._on_devices(self._scatter, change, squares, gradient_token(), results=1)
+        return self._map_devices(self._scatter, change, squares, gradient_token(), results=1)
 
     def gather(self, error: PyTree) -> tuple[PyTree, ...]:
         """All-gather the mean that `scatter` left in the error buffers, and return it with the remaining error."""
@@ -97,12 +97,14 @@ class Owners:
         if self.num_workers == 1:
             return self.scatter(change, squares), self.gather(error)
         for_pairs = Owners(self.axes, self.wire, None if self.specs is None else (self.specs, self.specs), self.far_off)
-        (change_error, mean_error), (mean, _), *refusals = for_pairs._on_devices(
+        (change_error, mean_error), (mean, _), *refusals = for_pairs._map_devices(
             self._scatter_and_gather, (change, error), squares, gradient_token(), results=2
         )
         return (change_error, *refusals), (mean, mean_error)
 
-    def _on_devices(self, function: Callable, tree: PyTree, squares: Array | None, *others: Any, results: int) -> tuple:
+    def _map_devices(
+        self, function: Callable, tree: PyTree, squares: Array | None, *others: Any, results: int
+    ) -> tuple:
         """Run a collective `function` on each device's shards, and return its results with the count of rejections.
 
         `function(parts, squares, *others)` returns lists of parts and `Refusals`. The result has a tree for each list,
@@ -133,29 +135,33 @@ class Owners:
         if quantized:
             mean, error, refusals = self._quantized_mean(quantized, squares)
         else:
-            mean, error, refusals = [], [], self._refusals(squares, self._squares_by_all_reduce)
+            mean, error, refusals = [], [], self._find_outliers(squares, self._squares_by_all_reduce)
         is_accepted = refusals.is_accepted
-        exact = [_zero_unless(is_accepted[self._index()], part) for part in exact]
+        exact = [_zero_unless(is_accepted[self._worker_index()], part) for part in exact]
         for axis in self.axes:
             exact = means(exact, axis)
-        of_quantized = zip(mean, error, strict=True)
-        of_exact = ((changes.over_accepted(part, is_accepted), jnp.zeros_like(part)) for part in exact)
-        pairs = [next(of_quantized if flag else of_exact) for flag in is_quantized]
+        quantized_pairs = zip(mean, error, strict=True)
+        exact_pairs = ((changes.rescale_to_accepted(part, is_accepted), jnp.zeros_like(part)) for part in exact)
+        pairs = [next(quantized_pairs if flag else exact_pairs) for flag in is_quantized]
         return [[mean for mean, _ in pairs], [error for _, error in pairs]], refusals
 
     def _quantized_mean(self, parts: list[Array], squares: Array | None) -> tuple[list[Array], list[Array], Refusals]:
         """Average by a quantized all-to-all and all-gather; return the mean, the error and the rejections."""
-        me, own = self._index(), self._encode_change(parts, squares)
+        me, own = self._worker_index(), self._encode_change(parts, squares)
         codec = own.codec
         change, sent, own_mean, refusals = self._average_row(own, self._all_to_all(own.messages), squares)
         message, _ = changes.encode_row(codec, own_mean, me)
         mean = changes.decode_mean(codec, self._all_gather(message))
 
-        def error_of(change: Array, sent: Array, own_mean: Array, mean: Array) -> Array:
+        def quantization_error(change: Array, sent: Array, own_mean: Array, mean: Array) -> Array:
             # This is change − sent, by the roundings on which the bits of stored runs depend.
             return (change + (mean - sent)).at[me].add(self.num_workers * (own_mean - mean[me])) - mean
 
-        return codec.to_leaves(mean), codec.to_leaves(list(map(error_of, change, sent, own_mean, mean))), refusals
+        return (
+            codec.to_leaves(mean),
+            codec.to_leaves(list(map(quantization_error, change, sent, own_mean, mean))),
+            refusals,
+        )
 
     def _scatter(self, parts: list[Array], squares: Array | None, token: Array | None) -> tuple[list[list], Refusals]:
         """Reduce-scatter one device's shards of the pseudo-gradient, overlapped with the gradient computation."""
@@ -184,18 +190,18 @@ class Owners:
 
     def _encode_change(self, parts: list[Array], squares: Array | None) -> _Outgoing:
         """Quantize this worker's pseudo-gradient into one message for each worker."""
-        codec, me = Codec(parts, self.num_workers, self.wire), self._index()
-        change = codec.to_rows(self._varying(parts))
+        codec, me = Codec(parts, self.num_workers, self.wire), self._worker_index()
+        change = codec.to_rows(self._cast_to_varying(parts))
         own_row = [rows[me] for rows in change]
         messages, sent = changes.encode_change(codec, change, None if squares is None else jnp.sqrt(squares[0]))
         # Under `vmap`, JAX gives a wrong shape if all workers have the same operand, as in a loop's first step.
         # Inside `send_early`, XLA would move this select to the stream of the messages.
-        return _Outgoing(codec, me, change, own_row, _zero_unless(self._index() >= 0, messages), sent)
+        return _Outgoing(codec, me, change, own_row, _zero_unless(self._worker_index() >= 0, messages), sent)
 
     def _encode_mean(self, parts: list[Array]) -> _Outgoing:
         """Quantize this worker's part of the mean, which waits in its error buffer."""
-        codec, me = Codec(parts, self.num_workers, self.wire), self._index()
-        error = codec.to_rows(self._varying(parts))
+        codec, me = Codec(parts, self.num_workers, self.wire), self._worker_index()
+        error = codec.to_rows(self._cast_to_varying(parts))
         own_mean = [rows[me] / self.num_workers for rows in error]
         return _Outgoing(codec, me, error, own_mean, *changes.encode_row(codec, own_mean, me))
 
@@ -203,14 +209,14 @@ class Owners:
         """Average the received pseudo-gradients into the error buffer, and return it with the rejections."""
         change, sent, own_mean, refusals = self._average_row(own, received, squares)
         error = list(map(jnp.subtract, change, sent))
-        error = changes.with_row(error, self._index(), [self.num_workers * x for x in own_mean])
+        error = changes.replace_row(error, self._worker_index(), [self.num_workers * x for x in own_mean])
         return own.codec.to_leaves(error), refusals
 
     def _receive_means(self, own: _Outgoing, received: Array) -> tuple[list[Array], list[Array]]:
         """Decode the gathered mean, and return it with this worker's error buffer less what was sent."""
         mean = changes.decode_mean(own.codec, received)
         unsent = [self.num_workers * (x - y) for x, y in zip(own.own_row, own.sent, strict=True)]
-        error = changes.with_row(own.rows, own.worker, unsent)
+        error = changes.replace_row(own.rows, own.worker, unsent)
         return own.codec.to_leaves(mean), own.codec.to_leaves(error)
 
     def _average_row(self, own: _Outgoing, received: Array, squares: Array | None) -> tuple[Rows, Rows, Rows, Refusals]:
@@ -220,37 +226,37 @@ class Owners:
 
         A refused change is forgotten. Error feedback would send it again.
         """
-        refusals = self._refusals(squares, lambda _: jnp.square(changes.norms_in(received)))
+        refusals = self._find_outliers(squares, lambda _: jnp.square(changes.norms_in(received)))
         is_accepted, me = refusals.is_accepted, own.worker
         own_mean = changes.average_changes(own.codec, received, me, is_accepted, (me, own.own_row))
-        sent = changes.with_row(own.sent, me, own.own_row)
+        sent = changes.replace_row(own.sent, me, own.own_row)
         change, sent = jax.tree.map(partial(_zero_unless, is_accepted[me]), (own.rows, sent))
         return change, sent, own_mean, refusals
 
     def _squares_by_all_reduce(self, own: Array) -> Array:
         """Gather one squared norm from each worker, by an all-reduce of one-hot vectors."""
-        return lax.psum(_zero_unless(self._is_own(), own), self.axes)
+        return lax.psum(_zero_unless(self._one_hot_worker_index(), own), self.axes)
 
-    def _refusals(self, squares: Array | None, of_all_workers: Callable[[Array], Array]) -> Refusals:
+    def _find_outliers(self, squares: Array | None, gather_squares: Callable[[Array], Array]) -> Refusals:
         """Decide from their norms which workers' pseudo-gradients are rejected.
 
         `squares` are those of this device. Those of the worker's other devices are added here.
         """
         if squares is None:
             return Refusals(jnp.ones(self.num_workers, bool), jnp.bool_(False))
-        norms = jnp.sqrt(lax.psum(jnp.append(of_all_workers(squares[0]), squares[1:]), self._inner_axes))
-        of_changes = norms[:-2]
+        norms = jnp.sqrt(lax.psum(jnp.append(gather_squares(squares[0]), squares[1:]), self._inner_axes))
+        change_norms = norms[:-2]
         accepted = partial(changes.accepted, weights_norm=norms[-2], momentum_norm=norms[-1])
-        reduced = jnp.where(self._is_own(), of_changes / self.far_off, of_changes)
-        return Refusals(accepted(of_changes), ~accepted(reduced)[self._index()])
+        reduced = jnp.where(self._one_hot_worker_index(), change_norms / self.far_off, change_norms)
+        return Refusals(accepted(change_norms), ~accepted(reduced)[self._worker_index()])
 
-    def _is_own(self) -> Array:
-        return jnp.arange(self.num_workers, dtype=jnp.int32) == self._index()
+    def _one_hot_worker_index(self) -> Array:
+        return jnp.arange(self.num_workers, dtype=jnp.int32) == self._worker_index()
 
-    def _index(self) -> Array:
+    def _worker_index(self) -> Array:
         return lax.axis_index(self.axes)
 
-    def _varying(self, parts: list[Array]) -> list[Array]:
+    def _cast_to_varying(self, parts: list[Array]) -> list[Array]:
         """Mark the arrays as varying between workers, for `shard_map`'s type checks."""
         for axis in self.axes:
             parts = [vary(part, axis) for part in parts]

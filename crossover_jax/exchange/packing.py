@@ -14,7 +14,7 @@ from crossover_jax._base.leaves import PyTree, flatten, holds, is_masked, spec_o
 from crossover_jax._base.old_calls import renamed_arguments
 from crossover_jax.backends.cpu_forms import concatenate, unpack
 from crossover_jax.exchange.cuts import Cut
-from crossover_jax.exchange.shards import OnParts, has_inner_axes, on_parts
+from crossover_jax.exchange.shards import OnParts, needs_specs, on_parts
 
 Leaves = Callable[[str], bool] | None  # which leaves travel, by name; None: all that can
 
@@ -45,17 +45,17 @@ def map_packed_leaves(
     def on_packed(names: list[str], parts: list[Array], *replicated: PyTree) -> list[Array]:
         parts = [vary(part, axis) for part in parts]
         for packing in cut.packings(names, parts, is_part=holds(tree, is_masked)):
-            as_they_are = [i for i, *_ in packing.split]
+            split_leaves = [i for i, *_ in packing.split]
             packed = [pack([parts[i] for i in packing.leaves], packing.bounds[-1])] if packing.leaves else []
             # With a leading dimension of one, as in `per_worker`, XLA:CPU writes into a leaf in place. If the last
             # write also changed the shape, XLA:CPU would copy the leaf up to four times.
-            arrays = packed + [parts[i][None] for i in as_they_are]
+            arrays = packed + [parts[i][None] for i in split_leaves]
             starts = tuple(itertools.accumulate(parts[i].size for i in packing.leaves))[:-1]
             arrays = function(arrays, packing.pieces(), starts, *replicated)
             unpacked = unpack(arrays[0], [parts[i].shape for i in packing.leaves])
             for i, leaf in zip(packing.leaves, unpacked, strict=True):
                 parts[i] = leaf
-            for i, array in zip(as_they_are, arrays[len(packed) :], strict=True):
+            for i, array in zip(split_leaves, arrays[len(packed) :], strict=True):
                 parts[i] = array[0]
         return parts
 
@@ -78,17 +78,17 @@ def map_parts(
     none, and if `specs` are missing.
     """
     names, values, treedef = flatten(tree)
-    moving = moving_leaves(tree, leaves)
-    if specs is None and AROUND.get().is_sharded and has_inner_axes(axis):
+    sent = sent_leaf_indices(tree, leaves)
+    if specs is None and AROUND.get().is_sharded and needs_specs(axis):
         raise ValueError(
             "`specs` must tell how leaves lie inside a worker, whose state `per_worker(out_specs=...)` says is sharded "
             "there, got None: pass the same specs as to `copies`, or `PartitionSpec()` if these leaves lie whole."
         )
-    of_leaves = spec_of_each_leaf(specs, tree)
-    apply = partial(function, [names[i] for i in moving])
-    mixed = on_parts(apply, [values[i] for i in moving], [of_leaves[i] for i in moving], axis, replicated, results)
+    leaf_specs = spec_of_each_leaf(specs, tree)
+    apply = partial(function, [names[i] for i in sent])
+    mixed = on_parts(apply, [values[i] for i in sent], [leaf_specs[i] for i in sent], axis, replicated, results)
     trees = [list(values) for _ in range(results)]
-    for (each, i), leaf in zip(itertools.product(trees, moving), mixed, strict=True):
+    for (each, i), leaf in zip(itertools.product(trees, sent), mixed, strict=True):
         each[i] = leaf
     return tuple(map(treedef.unflatten, trees))
 
@@ -97,22 +97,22 @@ def moving_part(tree: PyTree, leaves: Leaves) -> PyTree:
     """Return the tree with None in place of every leaf that is not exchanged."""
     tree = jax.tree.map(jnp.asarray, tree)  # a Python number may be a parameter too
     values, treedef = jax.tree.flatten(tree)
-    moving = set(moving_leaves(tree, leaves))
-    return treedef.unflatten(x if i in moving else None for i, x in enumerate(values))
+    sent = set(sent_leaf_indices(tree, leaves))
+    return treedef.unflatten(x if i in sent else None for i, x in enumerate(values))
 
 
-def moving_leaves(tree: PyTree, leaves: Leaves) -> list[int]:
+def sent_leaf_indices(tree: PyTree, leaves: Leaves) -> list[int]:
     """Return the indices of the leaves that are exchanged.
 
     Raises `ValueError` if `leaves` chooses none of a whole tree.
     """
     names, values, _ = flatten(tree)
-    can_travel = [i for i, leaf in enumerate(values) if hasattr(leaf, "dtype") and travels(leaf)]
-    moving = [i for i in can_travel if leaves is None or leaves(names[i])]
-    if can_travel and not moving and not holds(tree, is_masked):
-        near = ", ".join(repr(names[i]) for i in can_travel[:4])
+    floating = [i for i, leaf in enumerate(values) if hasattr(leaf, "dtype") and travels(leaf)]
+    sent = [i for i in floating if leaves is None or leaves(names[i])]
+    if floating and not sent and not holds(tree, is_masked):
+        near = ", ".join(repr(names[i]) for i in floating[:4])
         raise ValueError(
-            f"`leaves` must choose at least one leaf by its name, but it chooses none of {len(can_travel)}: nothing "
-            f"would travel. The names are {near}{', …' if len(can_travel) > 4 else '.'}"
+            f"`leaves` must choose at least one leaf by its name, but it chooses none of {len(floating)}: nothing "
+            f"would travel. The names are {near}{', …' if len(floating) > 4 else '.'}"
         )
-    return moving
+    return sent

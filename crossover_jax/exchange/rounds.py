@@ -31,12 +31,12 @@ from crossover_jax.exchange.lowering import (
     exchange_by_channels,
     exchange_by_index,
     exchange_by_switch,
+    make_message_wire,
     row_at,
     static_channels,
     traced_channels,
-    wire_of_message,
 )
-from crossover_jax.exchange.packing import Leaves, map_packed_leaves, map_parts, moving_leaves
+from crossover_jax.exchange.packing import Leaves, map_packed_leaves, map_parts, sent_leaf_indices
 from crossover_jax.exchange.wire import Wire
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table
@@ -84,10 +84,10 @@ class Rounds:
                 tree = self._exchange_rows(tree, step, axis, collective, apply_change)
             return tree
         # Steps are arguments of the nested `shard_map`, which may not close over values that are traced outside.
-        traced = {i: same_on_all_workers(step) for i, step in enumerate(steps) if not _is_static(step)}
+        traced = {i: same_on_all_workers(step) for i, step in enumerate(steps) if not _is_static_step(step)}
         values = jax.tree.leaves(tree)
-        moving = [values[i] for i in moving_leaves(tree, self.leaves)]
-        if in_memory.applies(moving, self.cut, self.wire, axis, is_channels(self.table, self.cut)):
+        sent_leaves = [values[i] for i in sent_leaf_indices(tree, self.leaves)]
+        if in_memory.is_applicable(sent_leaves, self.cut, self.wire, axis, is_channels(self.table, self.cut)):
             numbers = [traced[i] if i in traced else jnp.int32(t % len(self.table)) for i, t in enumerate(steps)]
             exchange = partial(in_memory.exchange, self.pool, self.cut, self.table, self.wire, axis)
             return map_parts(exchange, tree, axis, self.leaves, self.specs, numbers)[0]
@@ -97,7 +97,7 @@ class Rounds:
             arrays: list[Array], pieces: Pieces, starts: tuple[int, ...], token: Array | None, traced: dict[int, Array]
         ) -> list[Array]:
             for i, step in enumerate(steps):
-                arrays = self._round(arrays, pieces, starts, traced.get(i, step), axis, token, in_turn)
+                arrays = self._run_round(arrays, pieces, starts, traced.get(i, step), axis, token, in_turn)
             return arrays
 
         return map_packed_leaves(all_rounds, tree, self.cut, axis, self.leaves, self.specs, gradient_token(), traced)
@@ -123,15 +123,15 @@ class Rounds:
         check_axis(axis, self.pool.num_workers)
         if collective := self._choose_collective(tree, axis):
             return self._exchange_rows(tree, step, axis, collective, lambda x, change: change)
-        fixed = self._fixed_row(step)
-        traced = same_on_all_workers(step) if fixed is None else None
+        static_row = self._static_row(step)
+        traced = same_on_all_workers(step) if static_row is None else None
 
         def changes(
             arrays: list[Array], pieces: Pieces, starts: tuple[int, ...], token: Array | None, step: Array | None
         ) -> list[Array]:
-            channels = traced_channels(self.table, step) if fixed is None else static_channels(fixed)
-            wire_of = partial(wire_of_message, self.wire, arrays, pieces, starts)
-            return change_by_channels(arrays, pieces, channels, self.pool, axis, wire_of, token)
+            channels = traced_channels(self.table, step) if static_row is None else static_channels(static_row)
+            make_wire = partial(make_message_wire, self.wire, arrays, pieces, starts)
+            return change_by_channels(arrays, pieces, channels, self.pool, axis, make_wire, token)
 
         return map_packed_leaves(changes, tree, self.cut, axis, self.leaves, self.specs, gradient_token(), traced)
 
@@ -140,7 +140,7 @@ class Rounds:
         if is_simulated(axis):
             return None
         values = jax.tree.leaves(tree)
-        dtypes = {values[i].dtype for i in moving_leaves(tree, self.leaves)}
+        dtypes = {values[i].dtype for i in sent_leaf_indices(tree, self.leaves)}
         # Two workers need only one permute, which takes half the memory of an all-to-all.
         has_several_permutes = self.pool.num_workers > 2 or len(dtypes) > 1
         would_stall = has_several_permutes and gradient_token() is not None and needs_single_collective()
@@ -160,18 +160,18 @@ class Rounds:
             packings = self.cut.packings(names, parts, is_part=holds(tree, is_masked))
             return list(map(combine, parts, exchange(parts, packings, step, token)))
 
-        if _is_constant(self.table):
+        if _are_rows_equal(self.table):
             step = 0
-        step = jnp.int32(step % len(self.table)) if _is_static(step) else same_on_all_workers(step)
+        step = jnp.int32(step % len(self.table)) if _is_static_step(step) else same_on_all_workers(step)
         return map_parts(on_device, tree, axis, self.leaves, self.specs, step, gradient_token())[0]
 
-    def _fixed_row(self, step: Step) -> np.ndarray | None:
+    def _static_row(self, step: Step) -> np.ndarray | None:
         """Return which permutation each segment takes at this step, or None if that is unknown while tracing."""
-        if _is_static(step):
+        if _is_static_step(step):
             return self.table[int(step) % len(self.table)]
-        return self.table[0] if _is_constant(self.table) else None
+        return self.table[0] if _are_rows_equal(self.table) else None
 
-    def _round(
+    def _run_round(
         self,
         arrays: list[Array],
         pieces: Pieces,
@@ -183,18 +183,18 @@ class Rounds:
     ) -> list[Array]:
         """Run one gossip round on packed arrays: by indexing, by static permutes, or by a `lax.switch`."""
         table, pool = self.table, self.pool
-        fixed = self._fixed_row(step)
-        wire_of = partial(wire_of_message, self.wire, arrays, pieces, starts)
+        static_row = self._static_row(step)
+        make_wire = partial(make_message_wire, self.wire, arrays, pieces, starts)
         if is_simulated(axis):
-            row = row_at(table, step) if fixed is None else jnp.asarray(fixed)
-            return exchange_by_index(arrays, pieces, row, pool, axis, wire_of, may_skip=bool(table.min() < 0))
-        if fixed is not None or is_channels(table, self.cut):
-            channels = traced_channels(table, step) if fixed is None else static_channels(fixed)
-            return exchange_by_channels(arrays, pieces, channels, pool, axis, wire_of, self.in_flight, token)
-        return in_turn(exchange_by_switch, arrays, pieces, row_at(table, step), table, pool, axis, wire_of)
+            row = row_at(table, step) if static_row is None else jnp.asarray(static_row)
+            return exchange_by_index(arrays, pieces, row, pool, axis, make_wire, may_skip=bool(table.min() < 0))
+        if static_row is not None or is_channels(table, self.cut):
+            channels = traced_channels(table, step) if static_row is None else static_channels(static_row)
+            return exchange_by_channels(arrays, pieces, channels, pool, axis, make_wire, self.in_flight, token)
+        return in_turn(exchange_by_switch, arrays, pieces, row_at(table, step), table, pool, axis, make_wire)
 
 
-def _is_static(step: Step) -> bool:
+def _is_static_step(step: Step) -> bool:
     return isinstance(step, int | np.integer)
 
 
@@ -208,8 +208,8 @@ def is_channels(table: Table, cut: Cut) -> bool:
     >>> [is_channels(table, by_size(8)) for table in (shuffle(8, 4), shuffle(8, 7), sample(8, 4))]
     [True, False, False]
     """
-    return _is_constant(table) or (cut.is_equal and _is_constant(np.sort(table, axis=1)))
+    return _are_rows_equal(table) or (cut.is_equal and _are_rows_equal(np.sort(table, axis=1)))
 
 
-def _is_constant(table: Table) -> bool:
+def _are_rows_equal(table: Table) -> bool:
     return bool((table == table[0]).all())

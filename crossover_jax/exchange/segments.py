@@ -10,7 +10,7 @@ from jax import lax
 from jaxtyping import Array
 
 from crossover_jax._base.leaves import PyTree, spec_of_each_leaf
-from crossover_jax.exchange.shards import on_shards
+from crossover_jax.exchange.shards import map_shards
 
 # With so many rows in a segment, whole rows waste little. They need no other layout, and no index beyond 32 bits.
 LEAST_ROWS = 64
@@ -35,11 +35,11 @@ class Segments(NamedTuple):
 
     def read(self, tree: PyTree, number: Any) -> PyTree:
         """Return segment `number` of a tree: an equal slice of every leaf."""
-        return self._map(self._read, number, tree)
+        return self._map_shards(self._read_leaf, number, tree)
 
     def write(self, tree: PyTree, number: Any, segment: PyTree) -> PyTree:
         """Return the tree with its segment `number` replaced by `segment`."""
-        return self._map(self._write, number, tree, segment)
+        return self._map_shards(self._write_leaf, number, tree, segment)
 
     def has_rows(self, shape: tuple[int, ...]) -> bool:
         """Return whether a leaf is cut into whole rows along its last axis, and not as one vector."""
@@ -51,30 +51,30 @@ class Segments(NamedTuple):
         start = jnp.clip(number * length, 0, size - length)
         return start, (number >= 0) & (start + jnp.arange(length, dtype=jnp.int32) >= number * length)
 
-    def _map(self, function: Callable[..., Array], number: Any, *trees: PyTree) -> PyTree:
+    def _map_shards(self, function: Callable[..., Array], number: Any, *trees: PyTree) -> PyTree:
         """Apply `function(*shards, number)` to each device's shards of the trees' leaves."""
         specs, lists = spec_of_each_leaf(self.specs, trees[0]), [jax.tree.leaves(tree) for tree in trees]
-        leaves = on_shards(function, lists, specs, self.axis, jnp.asarray(number, jnp.int32))
+        leaves = map_shards(function, lists, specs, self.axis, jnp.asarray(number, jnp.int32))
         return jax.tree.structure(trees[0]).unflatten(leaves)
 
-    def _read(self, leaf: Array, number: Array) -> Array:
+    def _read_leaf(self, leaf: Array, number: Array) -> Array:
         """Slice one segment out of a leaf, padded with zeros."""
         if not leaf.size:
             return leaf
-        rows, start, is_inside = self._window(leaf, number)
+        rows, start, is_inside = self._locate_segment(leaf, number)
         values = jnp.where(is_inside, lax.dynamic_slice_in_dim(rows, start, len(is_inside)), 0)
         return values.reshape((1,) * (leaf.ndim - 1) + (-1,) if leaf.ndim else ())
 
-    def _write(self, leaf: Array, segment: Array, number: Array) -> Array:
+    def _write_leaf(self, leaf: Array, segment: Array, number: Array) -> Array:
         """Overwrite one segment of a leaf."""
         if not leaf.size:
             return leaf
-        rows, start, is_inside = self._window(leaf, number)
+        rows, start, is_inside = self._locate_segment(leaf, number)
         old = lax.dynamic_slice_in_dim(rows, start, len(is_inside))
         new = jnp.where(is_inside, segment.reshape(old.shape).astype(leaf.dtype), old)
         return lax.dynamic_update_slice_in_dim(rows, new, start, 0).reshape(leaf.shape)
 
-    def _window(self, leaf: Array, number: Array) -> tuple[Array, Array, Array]:
+    def _locate_segment(self, leaf: Array, number: Array) -> tuple[Array, Array, Array]:
         """Reshape a leaf to rows or a vector, and return it with the start and the mask of a segment's slice."""
         has_rows = self.has_rows(leaf.shape)
         rows = leaf.reshape(-1, leaf.shape[-1]) if has_rows else leaf.reshape(-1)

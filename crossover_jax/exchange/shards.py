@@ -27,7 +27,7 @@ def inner_axes(axis: str) -> dict[str, int]:
     return {name: size for name, size in mesh.shape.items() if name not in mesh.manual_axes and size > 1}
 
 
-def has_inner_axes(axis: str) -> bool:
+def needs_specs(axis: str) -> bool:
     """Return whether the caller must pass PartitionSpecs: a worker has several devices, and no Explicit axes."""
     return bool(inner_axes(axis)) and AxisType.Explicit not in jax.sharding.get_abstract_mesh().axis_types
 
@@ -47,21 +47,21 @@ def on_parts(
     returns `results` times as many parts as it gets.
     """
     mesh, inner = jax.sharding.get_abstract_mesh(), inner_axes(axis)
-    if any(map(_names_single_device, leaves)):
-        mixed = on_parts(function, [_typed_over(inner, x) for x in leaves], specs, axis, replicated, results)
-        return list(map(_typed_like, mixed, results * leaves))
+    if any(map(_has_unit_mesh_axis, leaves)):
+        mixed = on_parts(function, [_reshard_to_axes(inner, x) for x in leaves], specs, axis, replicated, results)
+        return list(map(_reshard_like, mixed, results * leaves))
     if not inner:
         return function(leaves, *replicated)
     own = [jax.typeof(x).sharding.spec if spec is None else spec for x, spec in zip(leaves, specs, strict=True)]
     split = [_split_spec(leaf.shape, spec, inner) for leaf, spec in zip(leaves, own, strict=True)]
-    parts = [_enter(leaf, o, s, inner, mesh) for leaf, o, s in zip(leaves, own, split, strict=True)]
-    every = P(tuple(inner))
-    in_specs = ([every if s is None else s for s in split], *[P()] * len(replicated))
+    parts = [_shard_over_devices(leaf, o, s, inner, mesh) for leaf, o, s in zip(leaves, own, split, strict=True)]
+    flat_spec = P(tuple(inner))
+    in_specs = ([flat_spec if s is None else s for s in split], *[P()] * len(replicated))
     leaves, own, split = results * leaves, results * own, results * split
-    lying = {i: s for i, s in enumerate(split) if s is not None}
+    sharded_specs = {i: s for i, s in enumerate(split) if s is not None}
     flat: dict[Any, list[int]] = {}  # by dtype
     for i, leaf in enumerate(leaves):
-        if i not in lying:
+        if i not in sharded_specs:
             flat.setdefault(leaf.dtype, []).append(i)
 
     def on_device(parts: list[jax.Array], *replicated: Any):
@@ -69,20 +69,20 @@ def on_parts(
         parts = function(parts, *replicated)
         packed = [jnp.concatenate([parts[i] for i in group]) for group in flat.values()]
         # A TPU gathers only multiples of 1024 elements. Other parts it reduces, at twice the bytes.
-        return {i: parts[i] for i in lying}, [jnp.pad(x, (0, -x.size % 1024)) for x in packed]
+        return {i: parts[i] for i in sharded_specs}, [jnp.pad(x, (0, -x.size % 1024)) for x in packed]
 
-    out_specs = (lying, [every] * len(flat))
+    out_specs = (sharded_specs, [flat_spec] * len(flat))
     # Check types only if the outer `shard_map` does: otherwise the values that this one closes over have none.
     parts, packed = jax.shard_map(
         on_device, in_specs=in_specs, out_specs=out_specs, axis_names=set(inner), check_vma=checks_types(axis)
     )(parts, *replicated)
     for group, vector in zip(flat.values(), packed, strict=True):
-        rows = _place(vector, P(), mesh).reshape(math.prod(inner.values()), -1)
-        parts |= dict(zip(group, _leaves_of(rows, [leaves[i] for i in group]), strict=True))
-    return [_place(parts[i], o, mesh) for i, o in enumerate(own)]
+        rows = _constrain_sharding(vector, P(), mesh).reshape(math.prod(inner.values()), -1)
+        parts |= dict(zip(group, _unpack_gathered(rows, [leaves[i] for i in group]), strict=True))
+    return [_constrain_sharding(parts[i], o, mesh) for i, o in enumerate(own)]
 
 
-def on_shards(function: Callable, lists: Sequence[list], specs: Specs, axis: str, replicated: Any) -> list[jax.Array]:
+def map_shards(function: Callable, lists: Sequence[list], specs: Specs, axis: str, replicated: Any) -> list[jax.Array]:
     """Apply `function(*shards, replicated)` leaf by leaf to each device's shards of several lists of leaves.
 
     Leaves and results are sharded as `specs` say, and nothing moves between devices.
@@ -91,7 +91,7 @@ def on_shards(function: Callable, lists: Sequence[list], specs: Specs, axis: str
     def on_device(lists: Sequence[list], replicated: Any) -> list[jax.Array]:
         return [function(*shards, replicated) for shards in zip(*lists, strict=True)]
 
-    return _with_shards(on_device, lists, specs, axis, replicated, out_spec=None)
+    return _shard_map_in_worker(on_device, lists, specs, axis, replicated, out_spec=None)
 
 
 def sums_by_device(function: Callable, lists: Sequence[list], specs: Specs, axis: str) -> jax.Array:
@@ -100,35 +100,37 @@ def sums_by_device(function: Callable, lists: Sequence[list], specs: Specs, axis
     def on_device(lists: Sequence[list], _: None) -> jax.Array:
         return jnp.stack(list(map(function, *lists))).sum(0, keepdims=True)
 
-    return _with_shards(on_device, lists, specs, axis, None, out_spec=P(tuple(inner_axes(axis))))
+    return _shard_map_in_worker(on_device, lists, specs, axis, None, out_spec=P(tuple(inner_axes(axis))))
 
 
-def _with_shards(
+def _shard_map_in_worker(
     function: Callable, lists: Sequence[list], specs: Specs, axis: str, replicated: Any, out_spec: P | None
 ) -> Any:
     """Run `function(lists, replicated)` under a `shard_map` over the mesh axes inside a worker."""
     mesh, inner = jax.sharding.get_abstract_mesh(), inner_axes(axis)
-    if any(map(_names_single_device, lists[0])):
-        plain = [[_typed_over(inner, x) for x in leaves] for leaves in lists]
-        result = _with_shards(function, plain, specs, axis, replicated, out_spec)
-        return list(map(_typed_like, result, lists[0])) if out_spec is None else result
+    if any(map(_has_unit_mesh_axis, lists[0])):
+        plain = [[_reshard_to_axes(inner, x) for x in leaves] for leaves in lists]
+        result = _shard_map_in_worker(function, plain, specs, axis, replicated, out_spec)
+        return list(map(_reshard_like, result, lists[0])) if out_spec is None else result
     if not inner:
         return function(lists, replicated)
     own = [jax.typeof(x).sharding.spec if spec is None else spec for x, spec in zip(lists[0], specs, strict=True)]
-    own = [_over(inner, spec) for spec in own]
-    lists = [[_place(leaf, spec, mesh) for leaf, spec in zip(leaves, own, strict=True)] for leaves in lists]
+    own = [_restrict_spec(inner, spec) for spec in own]
+    lists = [
+        [_constrain_sharding(leaf, spec, mesh) for leaf, spec in zip(leaves, own, strict=True)] for leaves in lists
+    ]
     in_specs, out_specs = ([own] * len(lists), P()), own if out_spec is None else out_spec
     return jax.shard_map(
         function, in_specs=in_specs, out_specs=out_specs, axis_names=set(inner), check_vma=checks_types(axis)
     )(lists, replicated)
 
 
-def _over(inner: Collection[str], spec: P) -> P:
+def _restrict_spec(inner: Collection[str], spec: P) -> P:
     """Remove from a PartitionSpec all axes that are not in `inner`."""
     return P(*(tuple(name for name in jax.tree.leaves(part) if name in inner) or None for part in spec))
 
 
-def _leaves_of(rows: jax.Array, like: list[jax.Array]) -> list[jax.Array]:
+def _unpack_gathered(rows: jax.Array, like: list[jax.Array]) -> list[jax.Array]:
     """Rebuild leaves from an all-gathered array whose row j has device j's part of each leaf."""
     leaves, start = [], 0
     for leaf in like:
@@ -138,13 +140,15 @@ def _leaves_of(rows: jax.Array, like: list[jax.Array]) -> list[jax.Array]:
     return leaves
 
 
-def _enter(leaf: jax.Array, own: P, split: P | None, inner: dict[str, int], mesh: AbstractMesh) -> jax.Array:
+def _shard_over_devices(
+    leaf: jax.Array, own: P, split: P | None, inner: dict[str, int], mesh: AbstractMesh
+) -> jax.Array:
     """Shard a leaf over all devices of its worker: by the spec `split`, or flattened if that is None."""
-    leaf = _place(leaf, own, mesh)  # without this the split leaks into the compute before the exchange
+    leaf = _constrain_sharding(leaf, own, mesh)  # without this the split leaks into the compute before the exchange
     if split is not None:
-        return _place(leaf, split, mesh)
-    flat = _place(leaf, P(), mesh).reshape(-1)
-    return _place(jnp.pad(flat, (0, -flat.size % math.prod(inner.values()))), P(tuple(inner)), mesh)
+        return _constrain_sharding(leaf, split, mesh)
+    flat = _constrain_sharding(leaf, P(), mesh).reshape(-1)
+    return _constrain_sharding(jnp.pad(flat, (0, -flat.size % math.prod(inner.values()))), P(tuple(inner)), mesh)
 
 
 def _split_spec(shape: tuple[int, ...], own: P, inner: dict[str, int]) -> P | None:
@@ -152,7 +156,7 @@ def _split_spec(shape: tuple[int, ...], own: P, inner: dict[str, int]) -> P | No
 
     The missing inner axes go to the largest dimension that they divide.
     """
-    own = _over(inner, own)
+    own = _restrict_spec(inner, own)
     used = set(jax.tree.leaves(tuple(own)))
     missing = tuple(name for name in inner if name not in used)
     if not missing:
@@ -160,15 +164,15 @@ def _split_spec(shape: tuple[int, ...], own: P, inner: dict[str, int]) -> P | No
     if not used:
         return None
     entries = [*own, *[None] * (len(shape) - len(own))]
-    ways = math.prod(inner[name] for name in missing)
-    fits = [d for d, entry in enumerate(entries) if entry is None and shape[d] % ways == 0]
+    num_shards = math.prod(inner[name] for name in missing)
+    fits = [d for d, entry in enumerate(entries) if entry is None and shape[d] % num_shards == 0]
     if not fits:
         return None
     entries[max(fits, key=lambda d: shape[d])] = missing
     return P(*entries)
 
 
-def _place(x: jax.Array, spec: P, mesh: AbstractMesh) -> jax.Array:
+def _constrain_sharding(x: jax.Array, spec: P, mesh: AbstractMesh) -> jax.Array:
     """Shard `x` by `spec`, on a mesh with Auto axes, Explicit axes or both."""
     if not mesh.explicit_axes:
         return lax.with_sharding_constraint(x, spec)
@@ -178,12 +182,12 @@ def _place(x: jax.Array, spec: P, mesh: AbstractMesh) -> jax.Array:
     constrained: Any = jax.sharding.auto_axes(
         lambda x: lax.with_sharding_constraint(x, spec),
         axes=mesh.explicit_axes,
-        out_sharding=_over(mesh.explicit_axes, spec),
+        out_sharding=_restrict_spec(mesh.explicit_axes, spec),
     )
     return constrained(x)
 
 
-def _names_single_device(x: jax.Array) -> bool:
+def _has_unit_mesh_axis(x: jax.Array) -> bool:
     """Return whether an array's type names an Explicit mesh axis of size 1.
 
     That shards nothing, but JAX refuses to flatten such a leaf.
@@ -192,10 +196,10 @@ def _names_single_device(x: jax.Array) -> bool:
     return any(sharding.mesh.shape[name] == 1 for name in jax.tree.leaves(tuple(sharding.spec)))
 
 
-def _typed_over(axes: Collection[str], x: jax.Array) -> jax.Array:
+def _reshard_to_axes(axes: Collection[str], x: jax.Array) -> jax.Array:
     """Reshard `x` so that its type names no mesh axes other than `axes`."""
-    return jax.sharding.reshard(x, _over(axes, jax.typeof(x).sharding.spec))
+    return jax.sharding.reshard(x, _restrict_spec(axes, jax.typeof(x).sharding.spec))
 
 
-def _typed_like(x: jax.Array, like: jax.Array) -> jax.Array:
+def _reshard_like(x: jax.Array, like: jax.Array) -> jax.Array:
     return jax.sharding.reshard(x, jax.typeof(like).sharding.spec)

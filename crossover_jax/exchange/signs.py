@@ -30,8 +30,10 @@ def to_codes(blocks: Array, mask: Array, bits: int, keeps_zeros: bool = False) -
     magnitudes = _masked_mean(sizes, mask)
     if bits == 1 and keeps_zeros:
         has_zeros = jnp.any(mask & (sizes == 0), axis=1, keepdims=True)
-        sparse_codes, sparse_magnitudes = _with_one_sign(blocks, mask)
-        return jnp.where(has_zeros, sparse_codes, codes), jnp.where(has_zeros, sparse_magnitudes, _narrow(magnitudes))
+        sparse_codes, sparse_magnitudes = _quantize_sparse(blocks, mask)
+        return jnp.where(has_zeros, sparse_codes, codes), jnp.where(
+            has_zeros, sparse_magnitudes, _clip_to_bfloat16(magnitudes)
+        )
     if bits == 2:
         threshold = THRESHOLD * magnitudes
         is_nonzero = mask
@@ -42,10 +44,10 @@ def to_codes(blocks: Array, mask: Array, bits: int, keeps_zeros: bool = False) -
         is_large = mask & (sizes > threshold)
         codes = codes | (is_large.astype(jnp.uint8) << 1)
         magnitudes = jnp.concatenate([_masked_mean(sizes, is_nonzero & ~is_large), _masked_mean(sizes, is_large)], 1)
-    return codes, _narrow(magnitudes)
+    return codes, _clip_to_bfloat16(magnitudes)
 
 
-def _with_one_sign(blocks: Array, mask: Array) -> tuple[Array, Array]:
+def _quantize_sparse(blocks: Array, mask: Array) -> tuple[Array, Array]:
     """Quantize blocks with zeros to one bit: 0 stands for zero, and 1 for a value of the predominant sign.
 
     A negative magnitude marks such a block, and its last bit is that sign.
@@ -53,12 +55,12 @@ def _with_one_sign(blocks: Array, mask: Array) -> tuple[Array, Array]:
     is_negative = _masked_mean(blocks, mask) < 0
     values = jnp.where(is_negative, -blocks, blocks)
     is_sent = mask & (values > ZERO_THRESHOLD * _masked_mean(values, mask & (values > 0)))
-    bits = lax.bitcast_convert_type(_narrow(_masked_mean(values, is_sent)), jnp.uint16)
+    bits = lax.bitcast_convert_type(_clip_to_bfloat16(_masked_mean(values, is_sent)), jnp.uint16)
     bits = (bits >> 1 << 1) | is_negative.astype(jnp.uint16) | jnp.uint16(1 << 15)
     return is_sent.astype(jnp.uint8), lax.bitcast_convert_type(bits, jnp.bfloat16)
 
 
-def _narrow(magnitudes: Array) -> Array:
+def _clip_to_bfloat16(magnitudes: Array) -> Array:
     largest = jnp.asarray(jnp.finfo(jnp.bfloat16).max, magnitudes.dtype)
     return jnp.minimum(magnitudes, largest).astype(jnp.bfloat16)
 
@@ -75,8 +77,8 @@ def from_codes(codes: Array, magnitudes: Array) -> Array:
     if magnitudes.shape[1] == 2:
         return values
     is_negative = lax.bitcast_convert_type(magnitudes.astype(jnp.bfloat16), jnp.uint16) & 1 == 1
-    of_one_sign = jnp.where(codes == 1, jnp.where(is_negative, magnitudes, -magnitudes), 0)
-    return jnp.where(jnp.signbit(magnitudes), of_one_sign, values)
+    sparse_values = jnp.where(codes == 1, jnp.where(is_negative, magnitudes, -magnitudes), 0)
+    return jnp.where(jnp.signbit(magnitudes), sparse_values, values)
 
 
 def packed(codes: Array, magnitudes: Array, bits: int) -> Array:

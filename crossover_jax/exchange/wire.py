@@ -47,12 +47,12 @@ class Seams(NamedTuple):
         return Seams(jnp.asarray(self.block)[message], jnp.asarray(self.lane)[message])
 
 
-def seams_of(messages: Sequence[Iterable[int]]) -> Seams | None:
+def find_seams(messages: Sequence[Iterable[int]]) -> Seams | None:
     """Find the leaf boundaries inside quantization blocks, given where leaves begin in each message.
 
     Returns a table `[messages, seams]`, or None if there is no such boundary.
 
-    >>> seams = seams_of([[0, 256, 300], [10, 20]])
+    >>> seams = find_seams([[0, 256, 300], [10, 20]])
     >>> seams.block.tolist(), seams.lane.tolist()
     ([[1, 0], [0, 0]], [[44, 256], [10, 20]])
     """
@@ -67,13 +67,13 @@ def seams_of(messages: Sequence[Iterable[int]]) -> Seams | None:
     return seams
 
 
-def _before_seams(seams: Seams, num_blocks: int) -> Array:
+def _mask_before_seams(seams: Seams, num_blocks: int) -> Array:
     """Return a mask `[blocks, BLOCK]` of each quantization block's values before its first leaf boundary."""
     ends = jnp.full(num_blocks, BLOCK, jnp.int32).at[seams.block].min(seams.lane)
     return jnp.arange(BLOCK, dtype=jnp.int32)[None] < ends[:, None]
 
 
-def _after_seams(seams: Seams) -> Array:
+def _mask_after_seams(seams: Seams) -> Array:
     """Return a mask `[seams, BLOCK]` of the values from each leaf boundary to the next in its quantization block."""
     block, lane = seams.block[:, None], seams.lane[:, None]
     is_later = (block == block.T) & (lane < lane.T)
@@ -115,7 +115,7 @@ class Wire(NamedTuple):
         >>> Wire("int4").quantize(x).tolist(), (10 * Wire("int4").with_seams([1]).quantize(x)).round().tolist()
         ([700.0, 0.0, 0.0], [7000.0, 7.0, -2.0])
         """
-        table = seams_of([starts])
+        table = find_seams([starts])
         return self._replace(seams=table and Seams(table.block[0], table.lane[0]))
 
     def is_narrower(self, x: Array | jax.ShapeDtypeStruct) -> bool:
@@ -135,8 +135,8 @@ class Wire(NamedTuple):
         """Quantize `x` for an exchange in memory, without packing its integers and scales into one message."""
         if not self.has_blocks(x) or self.seams is not None:
             return Rounded(self.quantize(x))
-        most = LARGEST[str(self.name)]
-        return Rounded(*stored(lambda x: self._round(_finite_blocks(x), most), x))
+        max_int = LARGEST[str(self.name)]
+        return Rounded(*stored(lambda x: self._quantize_blocks(_finite_blocks(x), max_int), x))
 
     def encode(self, x: Array) -> Array:
         """Quantize the vector `x` into the message that is sent, or return `x` if that would save no bytes.
@@ -162,45 +162,51 @@ class Wire(NamedTuple):
             bits = bits - (jnp.abs(nearest) > jnp.abs(x)).astype(bits.dtype)
         return bits
 
-    def _encode_blocks(self, x: Array, most: int) -> Array:
+    def _encode_blocks(self, x: Array, max_int: int) -> Array:
         """Quantize a vector to int8 or int4 with a scale per block, and pack both into bytes."""
         blocks = _finite_blocks(x)
         if self.seams is None:
-            whole, scale = self._round(blocks, most)
+            integers, scale = self._quantize_blocks(blocks, max_int)
         else:
-            whole, scale = self._round(jnp.where(_before_seams(self.seams, len(blocks)), blocks, 0), most)
-            rest, of_rest = self._round(jnp.where(_after_seams(self.seams), blocks[self.seams.block], 0), most)
-            whole = whole.at[self.seams.block].add(rest)
-            scale = jnp.concatenate([scale, of_rest])
-        whole = whole.reshape(-1)[: x.size]
-        coded = (_halved(whole) if self.name == "int4" else whole, scale)
+            integers, scale = self._quantize_blocks(
+                jnp.where(_mask_before_seams(self.seams, len(blocks)), blocks, 0), max_int
+            )
+            rest, rest_scale = self._quantize_blocks(
+                jnp.where(_mask_after_seams(self.seams), blocks[self.seams.block], 0), max_int
+            )
+            integers = integers.at[self.seams.block].add(rest)
+            scale = jnp.concatenate([scale, rest_scale])
+        integers = integers.reshape(-1)[: x.size]
+        coded = (_pack_int4(integers) if self.name == "int4" else integers, scale)
         return jnp.concatenate([lax.bitcast_convert_type(y, jnp.uint8).reshape(-1) for y in coded])
 
-    def _round(self, blocks: Array, most: int) -> tuple[Array, Array]:
+    def _quantize_blocks(self, blocks: Array, max_int: int) -> tuple[Array, Array]:
         """Quantize each block to integers of at most `max_int` in magnitude, and return them with the scales."""
         wide = blocks.dtype
-        largest = jnp.minimum(largest_magnitudes(blocks) / most, jnp.asarray(jnp.finfo(jnp.float32).max / most, wide))
+        largest = jnp.minimum(
+            largest_magnitudes(blocks) / max_int, jnp.asarray(jnp.finfo(jnp.float32).max / max_int, wide)
+        )
         scale = largest.astype(jnp.float32)
         if self.toward_zero:
             scale = scale * jnp.float32(1 - 2**-22)  # `most` such scales do not exceed the largest magnitude
         parts = blocks / jnp.where(scale == 0, 1, scale)[:, None].astype(wide)
-        whole = jnp.clip(jnp.trunc(parts) if self.toward_zero else jnp.round(parts), -most, most)
+        integers = jnp.clip(jnp.trunc(parts) if self.toward_zero else jnp.round(parts), -max_int, max_int)
         if self.toward_zero:
-            too_large = jnp.abs(whole * scale[:, None].astype(wide)) > jnp.abs(blocks)
-            whole = jnp.where(too_large, whole - jnp.sign(whole), whole)
-        return whole.astype(jnp.int8), scale
+            too_large = jnp.abs(integers * scale[:, None].astype(wide)) > jnp.abs(blocks)
+            integers = jnp.where(too_large, integers - jnp.sign(integers), integers)
+        return integers.astype(jnp.int8), scale
 
     def _encode_signs(self, x: Array, bits: int) -> Array:
         """Quantize a vector to one or two bits per value, and pack it into bytes."""
         blocks = _finite_blocks(x)
-        is_value = _in_blocks(jnp.ones(x.shape, bool))  # padding would lower the mean magnitudes
+        is_value = _to_blocks(jnp.ones(x.shape, bool))  # padding would lower the mean magnitudes
         to_codes = partial(signs.to_codes, bits=bits, keeps_zeros=self.keeps_zeros)
         if self.seams is None:
             codes, magnitudes = to_codes(blocks, is_value)
         else:
             at = self.seams.block
-            codes, magnitudes = to_codes(blocks, is_value & _before_seams(self.seams, len(blocks)))
-            later_codes, later_magnitudes = to_codes(blocks[at], is_value[at] & _after_seams(self.seams))
+            codes, magnitudes = to_codes(blocks, is_value & _mask_before_seams(self.seams, len(blocks)))
+            later_codes, later_magnitudes = to_codes(blocks[at], is_value[at] & _mask_after_seams(self.seams))
             codes = codes.at[at].add(later_codes)
             magnitudes = jnp.concatenate([magnitudes, later_magnitudes])
         return signs.packed(codes.reshape(-1)[: x.size], magnitudes, bits)
@@ -208,13 +214,13 @@ class Wire(NamedTuple):
     def _decode_signs(self, message: Array, x: Array | jax.ShapeDtypeStruct, bits: int) -> Array:
         """Dequantize a message of one or two bits per value."""
         codes, magnitudes = signs.unpacked(message, x.size, bits)
-        codes = _in_blocks(codes)
+        codes = _to_blocks(codes)
         magnitudes = magnitudes.astype(widened(x.dtype))
         values = signs.from_codes(codes, magnitudes[: len(codes)])
         if self.seams is not None:
             at = self.seams.block
-            later = jnp.where(_after_seams(self.seams), signs.from_codes(codes[at], magnitudes[len(codes) :]), 0)
-            values = jnp.where(_before_seams(self.seams, len(codes)), values, 0).at[at].add(later)
+            later = jnp.where(_mask_after_seams(self.seams), signs.from_codes(codes[at], magnitudes[len(codes) :]), 0)
+            values = jnp.where(_mask_before_seams(self.seams, len(codes)), values, 0).at[at].add(later)
         return values.reshape(-1)[: x.size]
 
     def decode(self, message: Array, x: Array | jax.ShapeDtypeStruct) -> Array:
@@ -231,15 +237,15 @@ class Wire(NamedTuple):
         if self.name not in LARGEST:
             return lax.bitcast_convert_type(message, jnp.dtype(self.name))
         size = -(-x.size // 2) if self.name == "int4" else x.size
-        whole = lax.bitcast_convert_type(message[:size], jnp.int8)
-        whole = (_whole(whole)[: x.size] if self.name == "int4" else whole).astype(widened(x.dtype))
-        scale = lax.bitcast_convert_type(message[size:].reshape(-1, 4), jnp.float32).astype(whole.dtype)
-        blocks = _in_blocks(whole)
+        integers = lax.bitcast_convert_type(message[:size], jnp.int8)
+        integers = (_unpack_int4(integers)[: x.size] if self.name == "int4" else integers).astype(widened(x.dtype))
+        scale = lax.bitcast_convert_type(message[size:].reshape(-1, 4), jnp.float32).astype(integers.dtype)
+        blocks = _to_blocks(integers)
         if self.seams is None:
             return (blocks * scale[:, None]).reshape(-1)[: x.size]
         count = len(blocks)
-        values = jnp.where(_before_seams(self.seams, count), blocks, 0) * scale[:count, None]
-        rest = jnp.where(_after_seams(self.seams), blocks[self.seams.block], 0) * scale[count:, None]
+        values = jnp.where(_mask_before_seams(self.seams, count), blocks, 0) * scale[:count, None]
+        rest = jnp.where(_mask_after_seams(self.seams), blocks[self.seams.block], 0) * scale[count:, None]
         return values.at[self.seams.block].add(rest).reshape(-1)[: x.size]
 
     def magnitudes(self, message: Array, x: Array | jax.ShapeDtypeStruct) -> Array:
@@ -256,23 +262,23 @@ class Wire(NamedTuple):
         return self.decode(self.encode(x), x) if self.is_narrower(x) else x
 
 
-def _in_blocks(x: Array) -> Array:
+def _to_blocks(x: Array) -> Array:
     """Pad a vector with zeros, and reshape it to quantization blocks `[blocks, BLOCK]`."""
     return jnp.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK)
 
 
 def _finite_blocks(x: Array) -> Array:
     """Reshape a vector to quantization blocks, in float32 or wider, with zeros for NaN and infinities."""
-    blocks = _in_blocks(x).astype(widened(x.dtype))
+    blocks = _to_blocks(x).astype(widened(x.dtype))
     # One number that is not finite must not spoil the scale of the 255 around it.
     return jnp.where(jnp.isfinite(blocks), blocks, 0)
 
 
-def _halved(whole: Array) -> Array:
+def _pack_int4(integers: Array) -> Array:
     """Pack two integers from −8 to 7 into each int8, with the vector's second half in the upper bits."""
-    lower, upper = jnp.pad(whole, (0, whole.size % 2)).reshape(2, -1)
+    lower, upper = jnp.pad(integers, (0, integers.size % 2)).reshape(2, -1)
     return (lower & 15) | (upper << 4)
 
 
-def _whole(halved: Array) -> Array:
-    return jnp.concatenate([(halved << 4) >> 4, halved >> 4])  # a shift of an int8 to the right keeps its sign
+def _unpack_int4(packed: Array) -> Array:
+    return jnp.concatenate([(packed << 4) >> 4, packed >> 4])  # a shift of an int8 to the right keeps its sign

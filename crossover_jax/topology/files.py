@@ -12,8 +12,8 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Float
 
-from crossover_jax.topology.formats import refusal_of_format
-from crossover_jax.topology.matrices import MAX_WORKERS, ROUNDING, as_rounds, metropolis, rounding_of
+from crossover_jax.topology.formats import describe_unsupported_format
+from crossover_jax.topology.matrices import MAX_WORKERS, ROUNDING, as_rounds, estimate_rounding, metropolis
 from crossover_jax.topology.pool import Pool
 
 MAX_BYTES = 2**28
@@ -68,16 +68,16 @@ def read_with_summary(path: str | os.PathLike, num_workers: int) -> tuple[Pool, 
     """
     file = pathlib.Path(path).expanduser()
     try:
-        graph = _graph_in(file, num_workers)
+        graph = _parse_graph_file(file, num_workers)
         rounds = as_rounds(graph.matrix)
         _require_size(rounds.shape[-1], num_workers)
     except OSError as error:
         raise ValueError(f"the graph {path} cannot be read: {error.strerror}.") from None
     except (ValueError, EOFError, csv.Error) as error:
-        raise ValueError(f"in {path}, {refusal_of_format(file) or error}") from None
+        raise ValueError(f"in {path}, {describe_unsupported_format(file) or error}") from None
 
     is_adjacency = bool(np.isin(graph.matrix, (0, 1)).all())
-    summary = _summary(graph, rounds, is_adjacency)
+    summary = _summarize_graph(graph, rounds, is_adjacency)
     try:
         pool = Pool.from_matrix([metropolis(links) for links in rounds] if is_adjacency else graph.matrix)
     except ValueError as error:
@@ -90,7 +90,7 @@ def read_with_summary(path: str | os.PathLike, num_workers: int) -> tuple[Pool, 
     return pool, summary
 
 
-def _summary(graph: Graph, rounds: Float[np.ndarray, "pool workers workers"], is_adjacency: bool) -> str:
+def _summarize_graph(graph: Graph, rounds: Float[np.ndarray, "pool workers workers"], is_adjacency: bool) -> str:
     """Describe in one line how a graph file was read: its kind, direction, number of links and header."""
     links = (rounds > 0) & ~np.eye(rounds.shape[-1], dtype=bool)
     is_directed = not np.allclose(rounds, rounds.swapaxes(1, 2))
@@ -102,7 +102,7 @@ def _summary(graph: Graph, rounds: Float[np.ndarray, "pool workers workers"], is
     return ", ".join([*parts, graph.header] if graph.header else parts)
 
 
-def _graph_in(path: pathlib.Path, num_workers: int) -> Graph:
+def _parse_graph_file(path: pathlib.Path, num_workers: int) -> Graph:
     """Parse a text or `.npy` file as a matrix or an edge list."""
     if (size := path.stat().st_size) > MAX_BYTES:
         raise ValueError(f"a graph must take at most {MAX_BYTES >> 20} MiB, got {size >> 20}: save its edge list.")
@@ -113,26 +113,26 @@ def _graph_in(path: pathlib.Path, num_workers: int) -> Graph:
             return Graph(array)
         rows = array.T if array.shape[0] == 2 < array.shape[1] else array  # the `edge_index` of graph networks
         lines = [Line(number, list(map(str, row))) for number, row in enumerate(rows.tolist(), start=1)]
-        return Graph(_matrix_of_edges(_without_header(lines), num_workers), is_edge_list=True)
-    lines = _lines(unicodedata.normalize("NFKC", _decoded(content)))
+        return Graph(_parse_edge_list(_strip_header(lines), num_workers), is_edge_list=True)
+    lines = _split_into_cells(unicodedata.normalize("NFKC", _decode_text(content)))
     if not lines:
         raise ValueError(f"there must be {FORMATS}, got nothing.")
-    if (matrix := _matrix_of_table(lines)) is not None:
-        return Graph(matrix, _header_above(lines, len(matrix)))
-    edges = _without_header(lines)
-    header = _header_above(lines, len(edges))
+    if (matrix := _parse_matrix(lines)) is not None:
+        return Graph(matrix, _describe_header(lines, len(matrix)))
+    edges = _strip_header(lines)
+    header = _describe_header(lines, len(edges))
     if edges == lines and edges[0].cells == ["0", "1"]:  # pandas writes that header for columns without names
-        header += f" (line {edges[0].number}, {_shown(edges[0])}, is a link)"
-    return Graph(_matrix_of_edges(edges, num_workers), header, is_edge_list=True)
+        header += f" (line {edges[0].number}, {_quote_line(edges[0])}, is a link)"
+    return Graph(_parse_edge_list(edges, num_workers), header, is_edge_list=True)
 
 
-def _header_above(lines: list[Line], num_rows: int) -> str:
+def _describe_header(lines: list[Line], num_rows: int) -> str:
     """Describe the header line that was skipped above the last `num_rows` lines, if there is one."""
     above = lines[: len(lines) - num_rows]
-    return f"below the header {_shown(above[-1])} in line {above[-1].number}" if above else "no header"
+    return f"below the header {_quote_line(above[-1])} in line {above[-1].number}" if above else "no header"
 
 
-def _shown(line: Line) -> str:
+def _quote_line(line: Line) -> str:
     """Quote a line for a message, shortened to 40 characters."""
     text = ",".join(line.cells)
     return repr(text if len(text) <= 40 else f"{text[:37]}...")
@@ -147,7 +147,7 @@ def _require_size(size: int, num_workers: int) -> None:
 # From bytes to cells
 
 
-def _decoded(content: bytes) -> str:
+def _decode_text(content: bytes) -> str:
     """Decode a file as UTF-16, UTF-8 or cp1252. Raises `ValueError` for binary files and XML."""
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return content.decode("utf-16")
@@ -159,7 +159,7 @@ def _decoded(content: bytes) -> str:
         return content.decode("cp1252", errors="replace")
 
 
-def _lines(text: str) -> list[Line]:
+def _split_into_cells(text: str) -> list[Line]:
     """Split text into lines of cells, detecting the separator, and skipping comments and empty lines."""
     texts = {number: re.split(COMMENT, line)[0] for number, line in enumerate(text.splitlines(), start=1)}
     texts = {number: line for number, line in texts.items() if line.strip(' \t,;|"\x1a')}
@@ -182,7 +182,7 @@ def _lines(text: str) -> list[Line]:
     return [Line(line.number, line.cells[margin:]) for line in lines]
 
 
-def _number(cell: str) -> float | None:
+def _parse_number(cell: str) -> float | None:
     """Parse a number such as 0.25, 0,25 or 1/4. Returns None for other text."""
     numerator, _, denominator = {"true": "1", "false": "0"}.get(cell.lower(), cell).replace(",", ".").partition("/")
     try:
@@ -193,13 +193,13 @@ def _number(cell: str) -> float | None:
 
 def _is_text(line: Line) -> bool:
     """Return whether no cell of a line is a number."""
-    return all(_number(cell) is None for cell in line.cells)
+    return all(_parse_number(cell) is None for cell in line.cells)
 
 
 # Matrices
 
 
-def _matrix_of_table(lines: list[Line]) -> Float[np.ndarray, "workers workers"] | None:
+def _parse_matrix(lines: list[Line]) -> Float[np.ndarray, "workers workers"] | None:
     """Parse lines as a square matrix, skipping any header and column of names. Returns None for an edge list."""
     width = len(lines[-1].cells)
     if any(map(_edge_columns, lines)):
@@ -208,7 +208,7 @@ def _matrix_of_table(lines: list[Line]) -> Float[np.ndarray, "workers workers"] 
         above, body = lines[:-size], lines[-size:]
         if size < 2 or len(body) < size or any(len(line.cells) != width for line in body):
             continue
-        values = [[_number(cell) for cell in line.cells[-size:]] for line in body]
+        values = [[_parse_number(cell) for cell in line.cells[-size:]] for line in body]
         if any(None in row for row in values) or _could_be_edges(np.array(values)):
             continue
         row_names = [line.cells[0] for line in body]
@@ -222,10 +222,10 @@ def _matrix_of_table(lines: list[Line]) -> Float[np.ndarray, "workers workers"] 
             return np.array(values)
         if sorted(set(row_names)) == sorted(column_names):
             return np.array(values)[:, [column_names.index(name) for name in row_names]]
-        if row_names in counts or all(_number(name) is None for name in row_names):
+        if row_names in counts or all(_parse_number(name) is None for name in row_names):
             return np.array(values)
     if width > 3 + (not lines[0].cells[0]):  # edges may follow the index of a data frame, whose header is empty
-        raise ValueError(_fault_of_table(lines))
+        raise ValueError(_describe_table_error(lines))
     return None
 
 
@@ -241,14 +241,14 @@ def _require_ascending(column_names: list[str]) -> None:
         )
 
 
-def _fault_of_table(lines: list[Line]) -> str:
+def _describe_table_error(lines: list[Line]) -> str:
     """Explain why these lines are no square matrix of numbers."""
     rows = [line for line in lines if not _is_text(line)]
-    has_names = all(_number(line.cells[0]) is None for line in rows)
+    has_names = all(_parse_number(line.cells[0]) is None for line in rows)
     has_numbered_header = bool(rows) and rows[0] == lines[0] and rows[0].cells[:2] in (["", "0"], ["", "1"])
     for number, cells in rows[has_numbered_header:]:
         for column, cell in enumerate(cells[has_names:], start=1 + has_names):
-            if _number(cell) is None:
+            if _parse_number(cell) is None:
                 return f"a matrix must hold only numbers, got {cell[:30]!r} in line {number}, column {column}."
     widths = " or ".join(map(str, sorted({len(line.cells) - has_names for line in rows}))) or "no"
     return f"there must be {FORMATS}, got {len(rows)} lines of {widths} numbers."
@@ -272,37 +272,37 @@ def _edge_columns(line: Line) -> list[int]:
     return [places[0] for places in columns if places] if columns[0] and columns[1] else []
 
 
-def _without_header(lines: list[Line]) -> list[Line]:
+def _strip_header(lines: list[Line]) -> list[Line]:
     """Remove an edge list's header and index, leaving lines of source, target and any weight."""
-    has_numbers = _number(lines[-1].cells[0]) is not None
+    has_numbers = _parse_number(lines[-1].cells[0]) is not None
     for place, line in enumerate(lines):
         columns = _edge_columns(line)
         if columns and (has_numbers or len(line.cells[columns[0]]) > 1):  # u and v may be nodes
             body = lines[place + 1 :]
             return [Line(number, [cells[i] if i < len(cells) else "" for i in columns]) for number, cells in body]
-    while len(lines) > 1 and _is_above_edges(lines[0], lines[-1]):
+    while len(lines) > 1 and _is_header(lines[0], lines[-1]):
         header, *lines = lines
         if not header.cells[0]:  # above the index of a data frame
             lines = [Line(number, cells[1:]) for number, cells in lines]
     return lines
 
 
-def _is_above_edges(line: Line, last: Line) -> bool:
+def _is_header(line: Line, last: Line) -> bool:
     """Return whether a line is a title or a header. pandas numbers the columns that have no names."""
     if line.cells[:3] == ["", "0", "1"]:
         return True
-    if line.cells == ["0", "1", "2"] and 0 < (_number(last.cells[-1]) or 0) < 1:  # no mixing weight is 2
+    if line.cells == ["0", "1", "2"] and 0 < (_parse_number(last.cells[-1]) or 0) < 1:  # no mixing weight is 2
         return True
-    if len(line.cells) == 1 or _number(last.cells[0]) is not None:
+    if len(line.cells) == 1 or _parse_number(last.cells[0]) is not None:
         return _is_text(line)
     return line.cells[:2] == ["0", "1"]
 
 
-def _matrix_of_edges(lines: list[Line], num_workers: int) -> Float[np.ndarray, "workers workers"]:
+def _parse_edge_list(lines: list[Line], num_workers: int) -> Float[np.ndarray, "workers workers"]:
     """Convert an edge list to an adjacency matrix, or to a mixing matrix if the edges have weights."""
     edges: dict[tuple[str, str], float] = {}
     for line in lines:
-        source, target, weight = _edge(line)
+        source, target, weight = _parse_edge(line)
         if edges.get((source, target), edges.get((target, source), weight)) != weight:
             raise ValueError(f"line {line.number} gives {source} and {target} a second weight: save a mixing matrix.")
         edges[source, target] = weight
@@ -314,13 +314,13 @@ def _matrix_of_edges(lines: list[Line], num_workers: int) -> Float[np.ndarray, "
             f"an edge list must be undirected, got {' '.join(twice)} in both directions and {' '.join(one_way[0])} in "
             "one: list each link once, or save a directed graph as a mixing matrix."
         )
-    worker_of = _workers({node for pair in edges for node in pair}, num_workers)
+    worker_of = _number_nodes({node for pair in edges for node in pair}, num_workers)
     weights = np.zeros((num_workers, num_workers))
     for (source, target), weight in links.items():
         weights[worker_of[source], worker_of[target]] = weights[worker_of[target], worker_of[source]] = weight
     if set(links.values()) <= {0, 1}:
         return weights
-    rounding = rounding_of(np.array(list(edges.values())))
+    rounding = estimate_rounding(np.array(list(edges.values())))
     for node, worker in worker_of.items():
         total = weights[worker].sum()
         tolerance = ROUNDING + rounding * (1 + np.count_nonzero(weights[worker]))
@@ -332,14 +332,14 @@ def _matrix_of_edges(lines: list[Line], num_workers: int) -> Float[np.ndarray, "
     return weights + np.diag(np.maximum(1 - weights.sum(1), 0))
 
 
-def _edge(line: Line) -> tuple[str, str, float]:
+def _parse_edge(line: Line) -> tuple[str, str, float]:
     """Parse a line of an edge list as source, target and weight."""
     refusal = f"line {line.number} is neither an edge nor a row of a square matrix"
     if len(line.cells) not in (2, 3) or not all(line.cells):
         raise ValueError(f"{refusal}: an edge is two workers and perhaps a weight, got {line.cells[:5]}.")
     nodes = []
     for cell in line.cells[:2]:
-        number = _number(cell)
+        number = _parse_number(cell)
         if (number is not None and not number.is_integer()) or re.match(SPREADSHEET_ERROR, cell):
             raise ValueError(f"{refusal}: {cell} is no worker.")
         nodes.append(cell if number is None else str(int(number)))
@@ -349,12 +349,12 @@ def _edge(line: Line) -> tuple[str, str, float]:
             weight = str(ast.literal_eval(re.sub(r"np\.\w+\(", "(", weight)).get("weight", 1))
         except (ValueError, SyntaxError, AttributeError):
             raise ValueError(f"{refusal}: leave out the attributes, by `data=False` in networkx.") from None
-    if (number := _number(weight)) is None or not np.isfinite(number):
+    if (number := _parse_number(weight)) is None or not np.isfinite(number):
         raise ValueError(f"{refusal}: {weight} is no weight.")
     return nodes[0], nodes[1], number
 
 
-def _workers(nodes: set[str], num_workers: int) -> dict[str, int]:
+def _number_nodes(nodes: set[str], num_workers: int) -> dict[str, int]:
     """Assign a worker index to each node name of an edge list."""
     if num_workers > MAX_WORKERS:
         raise ValueError(f"a graph must have at most {MAX_WORKERS} workers, got {num_workers}.")

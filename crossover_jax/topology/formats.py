@@ -14,36 +14,40 @@ class Format(NamedTuple):
     array: str  # Python that makes a matrix or an edge list of such a file
 
 
-def _of_graph(code: str) -> str:
+def _matrix_code(code: str) -> str:
     """Wrap Python code that loads a networkx graph in code that converts the graph to a matrix."""
     return f"nx.to_numpy_array({code})"
 
 
 FORMATS = (
-    Format("a compressed file", rb"\x1f\x8b|BZh\d", (), _of_graph("nx.read_edgelist(FILE)")),
+    Format("a compressed file", rb"\x1f\x8b|BZh\d", (), _matrix_code("nx.read_edgelist(FILE)")),
     Format("a zip archive, such as .npz", rb"PK\x03\x04", (), "scipy.sparse.load_npz(FILE).toarray()"),
-    Format("a pickle", rb"\x80[\x02-\x05]", (), _of_graph("pickle.load(open(FILE, 'rb'))")),
+    Format("a pickle", rb"\x80[\x02-\x05]", (), _matrix_code("pickle.load(open(FILE, 'rb'))")),
     Format("MATLAB's format", rb"MATLAB ", (), "scipy.io.loadmat(FILE)[NAME]"),
     Format("Matrix Market", rb"%%MatrixMarket", (), "scipy.io.mmread(FILE).toarray()"),
-    Format("GraphML", rb"(?s)<.*graphml", (), _of_graph("nx.read_graphml(FILE)")),
-    Format("GEXF", rb"(?s)<.*gexf", (), _of_graph("nx.read_gexf(FILE)")),
-    Format("JSON of neighbours", rb'(?s)\{.*"adjacency"', (), _of_graph("nx.adjacency_graph(json.load(open(FILE)))")),
-    Format("JSON of Cytoscape", rb'(?s)\{.*"elements"', (), _of_graph("nx.cytoscape_graph(json.load(open(FILE)))")),
-    Format("JSON", rb'\{\s*"', (), _of_graph("nx.node_link_graph(json.load(open(FILE)))")),
+    Format("GraphML", rb"(?s)<.*graphml", (), _matrix_code("nx.read_graphml(FILE)")),
+    Format("GEXF", rb"(?s)<.*gexf", (), _matrix_code("nx.read_gexf(FILE)")),
+    Format(
+        "JSON of neighbours", rb'(?s)\{.*"adjacency"', (), _matrix_code("nx.adjacency_graph(json.load(open(FILE)))")
+    ),
+    Format("JSON of Cytoscape", rb'(?s)\{.*"elements"', (), _matrix_code("nx.cytoscape_graph(json.load(open(FILE)))")),
+    Format("JSON", rb'\{\s*"', (), _matrix_code("nx.node_link_graph(json.load(open(FILE)))")),
     Format("JSON of a list", rb"\[\s*\[", (), "json.load(open(FILE))"),
-    Format("GML", rb"(Creator.*\n|Version.*\n)*graph\s*\[", (".gml",), _of_graph("nx.read_gml(FILE)")),
-    Format("DOT", rb"(strict\s+)?(di)?graph\b.*\{", (".dot", ".gv"), _of_graph("nx.nx_pydot.read_dot(FILE)")),
-    Format("Pajek", rb"(?i)\*(network|vertices)", (".net",), _of_graph("nx.read_pajek(FILE)")),
-    Format("LEDA", rb"(#.*\n)*LEDA\.GRAPH", (), _of_graph("nx.read_leda(FILE)")),
-    Format("graph6", rb">>graph6<<", (".g6",), _of_graph("nx.read_graph6(FILE)")),
-    Format("sparse6", rb">>sparse6<<", (".s6",), _of_graph("nx.read_sparse6(FILE)")),
-    Format("a multiline adjacency list", rb"(?s)#[^\n]*\n# GMT .*\{", (), _of_graph("nx.read_multiline_adjlist(FILE)")),
-    Format("an adjacency list", rb"#.*\n# GMT ", (".adjlist",), _of_graph("nx.read_adjlist(FILE)")),
+    Format("GML", rb"(Creator.*\n|Version.*\n)*graph\s*\[", (".gml",), _matrix_code("nx.read_gml(FILE)")),
+    Format("DOT", rb"(strict\s+)?(di)?graph\b.*\{", (".dot", ".gv"), _matrix_code("nx.nx_pydot.read_dot(FILE)")),
+    Format("Pajek", rb"(?i)\*(network|vertices)", (".net",), _matrix_code("nx.read_pajek(FILE)")),
+    Format("LEDA", rb"(#.*\n)*LEDA\.GRAPH", (), _matrix_code("nx.read_leda(FILE)")),
+    Format("graph6", rb">>graph6<<", (".g6",), _matrix_code("nx.read_graph6(FILE)")),
+    Format("sparse6", rb">>sparse6<<", (".s6",), _matrix_code("nx.read_sparse6(FILE)")),
+    Format(
+        "a multiline adjacency list", rb"(?s)#[^\n]*\n# GMT .*\{", (), _matrix_code("nx.read_multiline_adjlist(FILE)")
+    ),
+    Format("an adjacency list", rb"#.*\n# GMT ", (".adjlist",), _matrix_code("nx.read_adjlist(FILE)")),
 )
 SIGNATURE_BYTES = 2**16
 
 
-def refusal_of_format(path: pathlib.Path) -> str | None:
+def describe_unsupported_format(path: pathlib.Path) -> str | None:
     """Return an error message with advice on conversion if a graph file has a known unsupported format, else None."""
     with path.open("rb") as file:
         beginning = file.read(SIGNATURE_BYTES).removeprefix(b"\xef\xbb\xbf").lstrip()

@@ -143,12 +143,12 @@ def base(num_workers: int, peers: int = 1) -> Pool:
     array([2., 2., 2., 2., 2.])
     """
     at_least(1, num_workers=num_workers, peers=peers)
-    factors, rest = _factors(num_workers, peers + 1)
+    factors, rest = _factorize(num_workers, peers + 1)
     rounds = _simple_base(num_workers, peers)
     # Where n = rest · (small factors), averaging in groups of `rest` workers and then across the groups is exact too,
     # and often shorter: 6 workers take 4 rounds in groups and 5 as one.
     if 1 < rest < num_workers:
-        inside = [this.in_groups(num_workers // rest) for this in _simple_base(rest, peers)]
+        inside = [round_.in_groups(num_workers // rest) for round_ in _simple_base(rest, peers)]
         across = _hyper_hypercube(num_workers, [rest, *factors], peers, first=1)
         rounds = min(rounds, inside + across, key=len)
     return Pool.from_peers(np.stack([r.receive_from for r in rounds]), np.stack([r.share for r in rounds]))
@@ -198,7 +198,7 @@ class _Round:
         return copy
 
 
-def _factors(number: int, largest: int) -> tuple[list[int], int]:
+def _factorize(number: int, largest: int) -> tuple[list[int], int]:
     """Return the factors of `number` from 2 to `largest`, in ascending order, and the quotient that remains."""
     factors = []
     # Large factors first: each one is a round, and 6 = 2 · 3 takes one with five peers instead of two.
@@ -215,12 +215,12 @@ def _hyper_hypercube(num_workers: int, factors: list[int], peers: int, *, first:
     A clique's workers differ in that factor's digit. The factors before `first` are skipped.
     """
     rounds = [_Round(num_workers, peers) for _ in range(first, max(1, len(factors)))]
-    for j, this in enumerate(rounds, start=first):
-        this.average(np.arange(num_workers), factors, j)
+    for j, round_ in enumerate(rounds, start=first):
+        round_.average(np.arange(num_workers), factors, j)
     return rounds
 
 
-def _blocks(workers: Int[np.ndarray, "workers"], base: int) -> list[Int[np.ndarray, "parts size"]]:
+def _split_into_blocks(workers: Int[np.ndarray, "workers"], base: int) -> list[Int[np.ndarray, "parts size"]]:
     """Split the workers into one block for each nonzero digit of their count in this base, largest first.
 
     The digit is the number of the block's parts.
@@ -241,36 +241,36 @@ def _simple_base(num_workers: int, peers: int) -> list[_Round]:
 
     Every block averages; each passes down to all later ones; every part of a block averages.
     """
-    factors, rest = _factors(num_workers, peers + 1)
+    factors, rest = _factorize(num_workers, peers + 1)
     if rest == 1:  # n is a product of small numbers, and one digit after the other is exact
         return _hyper_hypercube(num_workers, factors, peers)
-    blocks = _blocks(np.arange(num_workers), peers + 1)
-    whole = [_factors(block.size, peers + 1)[0] for block in blocks]
-    within = [_factors(block.shape[1], peers + 1)[0] or factors for block, factors in zip(blocks, whole, strict=True)]
+    blocks = _split_into_blocks(np.arange(num_workers), peers + 1)
+    whole = [_factorize(block.size, peers + 1)[0] for block in blocks]
+    within = [_factorize(block.shape[1], peers + 1)[0] or factors for block, factors in zip(blocks, whole, strict=True)]
     # First, every block averages by itself.
     first = [_Round(num_workers, peers) for _ in whole[0]]
-    for j, this in enumerate(first):
+    for j, round_ in enumerate(first):
         for block, factors in zip(blocks, whole, strict=True):
-            this.average(block.ravel(), factors, j)
+            round_.average(block.ravel(), factors, j)
     # Then one block after another exchanges with all later workers. After that, the mean over the later workers is that
     # of all workers. So is the mean over each part of the block, though its workers have different values: averaging
     # inside the parts, beside the rounds that follow, is enough.
     second = [_Round(num_workers, peers) for _ in range(len(within[0]) + 1)]
-    for m, this in enumerate(second):
+    for m, round_ in enumerate(second):
         for l, block in enumerate(blocks):
             if m == l < len(blocks) - 1:
-                _pass_down(this, block, np.arange(block[-1, -1] + 1, num_workers))
+                _pass_down(round_, block, np.arange(block[-1, -1] + 1, num_workers))
             elif m > l:
-                this.average(block.ravel(), within[l], m - l - 1)
+                round_.average(block.ravel(), within[l], m - l - 1)
     return first + second
 
 
-def _pass_down(this: _Round, block: Int[np.ndarray, "parts size"], later: Int[np.ndarray, "later"]) -> None:
+def _pass_down(round_: _Round, block: Int[np.ndarray, "parts size"], later: Int[np.ndarray, "later"]) -> None:
     """Link each `later` worker with one worker of each part of a block, so that it gets the average of both groups."""
     # The whole block holds its average b. So a later worker takes b with the block's share of both, in equal parts from
     # each part. A part has at least as many workers as come later, because its size is a higher power.
     weight = block.size / (block.size + len(later)) / len(block)
     for k, part in enumerate(block):
         partners = part[: len(later)]
-        this.receive_from[k, later], this.receive_from[k, partners] = partners, later
-        this.share[k, later] = this.share[k, partners] = weight
+        round_.receive_from[k, later], round_.receive_from[k, partners] = partners, later
+        round_.share[k, later] = round_.share[k, partners] = weight

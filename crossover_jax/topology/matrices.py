@@ -23,7 +23,7 @@ def metropolis(adjacency: ArrayLike) -> Float[np.ndarray, "workers workers"]:
            [0.33, 0.33, 0.33],
            [0.  , 0.33, 0.67]])
     """
-    links = _square("adjacency", adjacency, ranks=(2,)) != 0
+    links = _as_square_matrix("adjacency", adjacency, ranks=(2,)) != 0
     np.fill_diagonal(links, False)
     for i, j in np.argwhere(links & ~links.T)[:1]:
         raise ValueError(
@@ -37,7 +37,7 @@ def metropolis(adjacency: ArrayLike) -> Float[np.ndarray, "workers workers"]:
 
 def as_rounds(matrix: ArrayLike) -> Float[np.ndarray, "pool workers workers"]:
     """Validate one or several mixing matrices, stack them, and correct row sums that miss 1 only by rounding."""
-    rounds = _square("matrix", matrix, ranks=(2, 3))
+    rounds = _as_square_matrix("matrix", matrix, ranks=(2, 3))
     rounds = rounds.reshape(-1, *rounds.shape[-2:])
     diagonal = np.arange(rounds.shape[1])
     rounds[(rounds < 0) & (rounds > -1e-12)] = 0  # what float64 leaves of 1 minus the other weights
@@ -52,10 +52,10 @@ def as_rounds(matrix: ArrayLike) -> Float[np.ndarray, "pool workers workers"]:
     return rounds
 
 
-def rounding_of(weights: np.ndarray) -> float:
+def estimate_rounding(weights: np.ndarray) -> float:
     """Estimate the rounding error of weights that were saved with two to six significant digits; else return 0.
 
-    >>> rounding_of(np.array([0.333, 0.0833, 0.5])), rounding_of(np.array([1 / 3]))
+    >>> estimate_rounding(np.array([0.333, 0.0833, 0.5])), estimate_rounding(np.array([1 / 3]))
     (0.0005, 0.0)
     """
     positive = weights[weights > 1e-12]
@@ -66,17 +66,17 @@ def rounding_of(weights: np.ndarray) -> float:
     return 0.0
 
 
-def unrounded(weights: Float[np.ndarray, "workers workers"]) -> Float[np.ndarray, "workers workers"]:
+def restore_sums(weights: Float[np.ndarray, "workers workers"]) -> Float[np.ndarray, "workers workers"]:
     """Rescale a mixing matrix whose columns, and perhaps rows, miss the sum 1 only by rounding. Others stay.
 
     Scaling adds no link, and a symmetric matrix stays symmetric.
 
-    >>> unrounded(np.full((3, 3), 0.33))[0].round(6)
+    >>> restore_sums(np.full((3, 3), 0.33))[0].round(6)
     array([0.333333, 0.333333, 0.333333])
     """
     if np.abs(weights.sum(0) - 1).max() <= ROUNDING:
         return weights
-    error = rounding_of(weights) * (weights > 0)
+    error = estimate_rounding(weights) * (weights > 0)
     has_columns, has_rows = ((np.abs(weights.sum(axis) - 1) <= error.sum(axis) + ROUNDING).all() for axis in (0, 1))
     if not has_columns:
         return weights
@@ -140,7 +140,7 @@ def _hops_from_first(hears: Bool[np.ndarray, "workers workers"]) -> Int[np.ndarr
     return hops
 
 
-def _square(name: str, values: ArrayLike, ranks: tuple[int, ...]) -> np.ndarray:
+def _as_square_matrix(name: str, values: ArrayLike, ranks: tuple[int, ...]) -> np.ndarray:
     """Convert values to square float64 matrices. Raises `ValueError` for another shape or dtype."""
     array = np.asarray(values)
     if array.dtype.kind not in "biufV" or array.dtype.names:  # bfloat16 is of the kind V

@@ -6,7 +6,9 @@ import numpy as np
 from jaxtyping import Bool, Int
 
 
-def permutations_of(hears: Bool[np.ndarray, "workers workers"], num_peers: int) -> Int[np.ndarray, "peers workers"]:
+def split_into_permutations(
+    hears: Bool[np.ndarray, "workers workers"], num_peers: int
+) -> Int[np.ndarray, "peers workers"]:
     """Decompose a directed graph into `num_peers` permutations of the workers that cover all its links.
 
     Worker i receives from j at least once wherever `hears[i, j]`, whose diagonal is False.
@@ -16,7 +18,7 @@ def permutations_of(hears: Bool[np.ndarray, "workers workers"], num_peers: int) 
     points, which send nothing. Only a worker that sends and receives unequally many needs messages to fill up.
 
     >>> path = np.array([[0, 1, 0], [1, 0, 1], [0, 1, 0]], bool)
-    >>> sorted(permutations_of(path, 2).tolist())
+    >>> sorted(split_into_permutations(path, 2).tolist())
     [[0, 2, 1], [1, 0, 2]]
     """
     workers = np.arange(len(hears))
@@ -42,7 +44,7 @@ def _perfect_matching(sources: list[collections.Counter[int]]) -> list[int]:
     sender_of = [-1] * len(sources)
     receiver_of: dict[int, int] = {}
     for newcomer in range(len(sources)):
-        sender, wanted_by = _free_sender(newcomer, sources, receiver_of)
+        sender, wanted_by = _find_augmenting_path(newcomer, sources, receiver_of)
         while sender >= 0:  # each receiver on the path takes another sender, and frees its own for the one before
             receiver = wanted_by[sender]
             receiver_of[sender] = receiver
@@ -50,7 +52,7 @@ def _perfect_matching(sources: list[collections.Counter[int]]) -> list[int]:
     return sender_of
 
 
-def _free_sender(
+def _find_augmenting_path(
     newcomer: int, sources: list[collections.Counter[int]], receiver_of: dict[int, int]
 ) -> tuple[int, dict[int, int]]:
     """Search breadth-first for the nearest unmatched sender, and return it with each visited sender's predecessor."""

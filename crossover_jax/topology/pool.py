@@ -6,8 +6,8 @@ import numpy as np
 from jaxtyping import Float, Int
 from numpy.typing import ArrayLike
 
-from crossover_jax.topology.matrices import MAX_PEERS, as_rounds, require_consensus, unrounded
-from crossover_jax.topology.permutations import permutations_of
+from crossover_jax.topology.matrices import MAX_PEERS, as_rounds, require_consensus, restore_sums
+from crossover_jax.topology.permutations import split_into_permutations
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -81,14 +81,14 @@ class Pool:
         """
         rounds = as_rounds(matrix)
         if strict:
-            rounds = np.stack([unrounded(weights) for weights in rounds])
+            rounds = np.stack([restore_sums(weights) for weights in rounds])
             require_consensus(rounds)
         workers = np.arange(rounds.shape[1])
         hears = (rounds > 0) & (workers[:, None] != workers)
         num_peers = int(max(hears.sum(1).max(), hears.sum(2).max(), 1))
         if num_peers > MAX_PEERS:
             raise ValueError(f"a worker must have at most {MAX_PEERS} peers, got {num_peers}: use a sparser graph.")
-        receive_from = np.stack([permutations_of(links, num_peers) for links in hears])
+        receive_from = np.stack([split_into_permutations(links, num_peers) for links in hears])
         share = np.empty((len(rounds), 1 + num_peers, len(workers)))
         for p, unsent in enumerate(rounds):
             for k, sources in enumerate([workers, *receive_from[p]]):

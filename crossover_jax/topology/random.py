@@ -107,7 +107,9 @@ def symmetric(num_workers: int, pool_size: int, slices: int, *, seed: int = 0) -
     if num_workers == 1:
         return ring(1)
     rng = np.random.default_rng([seed, num_workers, pool_size])
-    return Pool.from_peers(np.stack([[_alike(rng, slices, num_workers // slices)] for _ in range(pool_size)]), 0.5)
+    return Pool.from_peers(
+        np.stack([[_draw_symmetric(rng, slices, num_workers // slices)] for _ in range(pool_size)]), 0.5
+    )
 
 
 def balanced(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
@@ -158,11 +160,13 @@ def pull(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
     # Of the workers that want the same one, the k-th gets it in permutation k: each permutation asks it only once.
     copy = np.stack([_rank_among_equals(row) for row in wanted])
     heard = copy[:, None] == np.arange(copy.max() + 1)[:, None]
-    receive_from = [[_completed(row, this) for this in those] for row, those in zip(wanted, heard, strict=True)]
+    receive_from = [
+        [_complete_permutation(row, this) for this in those] for row, those in zip(wanted, heard, strict=True)
+    ]
     return Pool.from_peers(np.array(receive_from), 0.5 * heard)
 
 
-def _alike(rng: np.random.Generator, slices: int, size: int) -> Int[np.ndarray, "workers"]:
+def _draw_symmetric(rng: np.random.Generator, slices: int, size: int) -> Int[np.ndarray, "workers"]:
     """Draw a uniform permutation without fixed points that has the same pattern in every TPU slice."""
     # Rejection keeps the law exactly uniform, and at least one draw of e has no fixed point, whatever the size.
     while True:
@@ -198,7 +202,9 @@ def _rank_among_equals(values: Int[np.ndarray, "workers"]) -> Int[np.ndarray, "w
     return rank[np.argsort(order)]
 
 
-def _completed(source: Int[np.ndarray, "workers"], wanted: Bool[np.ndarray, "workers"]) -> Int[np.ndarray, "workers"]:
+def _complete_permutation(
+    source: Int[np.ndarray, "workers"], wanted: Bool[np.ndarray, "workers"]
+) -> Int[np.ndarray, "workers"]:
     """Extend the `wanted` entries of `source` to a full permutation, with as few extra messages as possible."""
     everyone = np.arange(len(source))
     result = np.where(wanted, source, -1)

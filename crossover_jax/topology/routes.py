@@ -19,7 +19,7 @@ class Route(NamedTuple):
         return bool((self.receive_from == np.arange(len(self.receive_from))).all())
 
 
-def routes(sources: Sequence[int], num_devices: int) -> list[Route]:
+def plan_routes(sources: Sequence[int], num_devices: int) -> list[Route]:
     """Decompose a permutation of workers into permutes between devices that each hold consecutive workers.
 
     Worker i gets the message of `sources[i]`.
@@ -27,7 +27,7 @@ def routes(sources: Sequence[int], num_devices: int) -> list[Route]:
     Every message travels once, and none is padding. Each device sends as many messages as it receives, so they always
     fall into permutations (König's theorem): two for a shift, and at most as many as a device has workers.
 
-    >>> [(route.receive_from.tolist(), route.senders[0].tolist()) for route in routes([5, 0, 1, 2, 3, 4], 2)]
+    >>> [(route.receive_from.tolist(), route.senders[0].tolist()) for route in plan_routes([5, 0, 1, 2, 3, 4], 2)]
     [([1, 0], [2]), ([0, 1], [0, 1])]
     """
     per_device = len(sources) // num_devices
@@ -40,7 +40,7 @@ def routes(sources: Sequence[int], num_devices: int) -> list[Route]:
 
     found = []
     while counts.any():
-        receive_from = _matching(counts)
+        receive_from = _match_devices(counts)
         width = counts[devices, receive_from].min()
         counts[devices, receive_from] -= width
         places = np.array([[waiting[to][at].pop(0) for _ in range(width)] for to, at in enumerate(receive_from)])
@@ -48,7 +48,7 @@ def routes(sources: Sequence[int], num_devices: int) -> list[Route]:
     return sorted(found, key=lambda route: route.receivers[0, 0])
 
 
-def _matching(counts: np.ndarray) -> np.ndarray:
+def _match_devices(counts: np.ndarray) -> np.ndarray:
     """Match each device to a distinct source from which it awaits a message.
 
     The result is a shift if one fits, and is otherwise found by augmenting paths.

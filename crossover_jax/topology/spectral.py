@@ -61,8 +61,8 @@ def contraction(pool: Pool) -> Contraction:
     # squared, over the number of rounds. Its eigenvalue problem would need E[WᵀW], which is dense.
     back, rounds = pool.transpose(), range(pool.num_rounds)
     worst = _largest_singular_value(
-        lambda x: np.stack([_centred(pool.apply(p, x)) for p in rounds]),
-        lambda y: _centred(np.sum([back.apply(p, y[p]) for p in rounds], axis=0)),
+        lambda x: np.stack([_subtract_mean(pool.apply(p, x)) for p in rounds]),
+        lambda y: _subtract_mean(np.sum([back.apply(p, y[p]) for p in rounds], axis=0)),
         pool.num_workers,
     )
     squares = [_squared_disagreement(pool, back, p) for p in rounds]
@@ -89,7 +89,7 @@ def product(pool: Pool, rounds: Rounds) -> Float[np.ndarray, "workers workers"]:
     >>> product(exponential(4), [0, 1])[0]
     array([0.25, 0.25, 0.25, 0.25])
     """
-    return _run(pool, rounds, np.eye(pool.num_workers))
+    return _apply_rounds(pool, rounds, np.eye(pool.num_workers))
 
 
 def decay(pool: Pool, rounds: Rounds) -> Iterator[float]:
@@ -107,16 +107,18 @@ def decay(pool: Pool, rounds: Rounds) -> Iterator[float]:
             left = left if p < 0 else left * np.abs(eigenvalues[p, 1:])
             yield float(left.max(initial=0.0))  # one worker has no modes of disagreement
     elif pool.num_workers <= _DENSE:
-        state = _centred(np.eye(pool.num_workers))
+        state = _subtract_mean(np.eye(pool.num_workers))
         for p in rounds:
-            state = _run(pool, [p], state)
-            yield float(np.linalg.norm(_centred(state), ord=2))
+            state = _apply_rounds(pool, [p], state)
+            yield float(np.linalg.norm(_subtract_mean(state), ord=2))
     else:
         back, done = pool.transpose(), []
         for p in rounds:
             done.append(p)
             yield _largest_singular_value(
-                lambda x: _centred(_run(pool, done, x)), lambda y: _centred(_run(back, done[::-1], y)), pool.num_workers
+                lambda x: _subtract_mean(_apply_rounds(pool, done, x)),
+                lambda y: _subtract_mean(_apply_rounds(back, done[::-1], y)),
+                pool.num_workers,
             )
 
 
@@ -201,7 +203,7 @@ def modes(pool: Pool) -> Complex[np.ndarray, "pool workers"] | None:
     return np.fft.fft(kernel)
 
 
-def _centred(x: Float[np.ndarray, "workers *rest"]) -> Float[np.ndarray, "workers *rest"]:
+def _subtract_mean(x: Float[np.ndarray, "workers *rest"]) -> Float[np.ndarray, "workers *rest"]:
     return x - x.mean(0)
 
 
@@ -216,7 +218,9 @@ def _squared_disagreement(pool: Pool, back: Pool, p: int) -> float:
     return entries - (rows @ rows + columns @ columns) / len(ones) + (rows.sum() / len(ones)) ** 2
 
 
-def _run(pool: Pool, rounds: Rounds, x: Float[np.ndarray, "workers *rest"]) -> Float[np.ndarray, "workers *rest"]:
+def _apply_rounds(
+    pool: Pool, rounds: Rounds, x: Float[np.ndarray, "workers *rest"]
+) -> Float[np.ndarray, "workers *rest"]:
     """Apply the mixing matrices of `rounds` to `x` in sequence, skipping rounds of −1."""
     for p in rounds:
         x = x if p < 0 else pool.apply(p, x)
@@ -233,7 +237,7 @@ def _largest_singular_value(
     # Power iteration is too slow: the largest singular values of a well mixing pool lie close together. Lanczos reaches
     # every eigenvalue of a symmetric operator in n − 1 steps, from a start that has a part in all directions.
     steps = min(num_workers - 1, 300)
-    start = _centred(np.random.default_rng(0).standard_normal(num_workers))
+    start = _subtract_mean(np.random.default_rng(0).standard_normal(num_workers))
     basis = np.zeros((steps + 1, num_workers))
     basis[0] = start / np.linalg.norm(start)
     projected = np.zeros((steps, steps))
@@ -260,9 +264,9 @@ def _disagreement_left(pool: Pool, in_turn: bool) -> Iterator[float]:
     """
     eigenvalues = modes(pool)
     if eigenvalues is None and pool.num_workers > _DENSE:
-        yield from _left_of_probes(pool, in_turn)
+        yield from _sample_disagreement_left(pool, in_turn)
     back, gains = pool.transpose(), None if eigenvalues is None else np.abs(eigenvalues[:, 1:]) ** 2
-    disagreement = _centred(np.eye(pool.num_workers)) if gains is None else 1.0
+    disagreement = _subtract_mean(np.eye(pool.num_workers)) if gains is None else 1.0
     # gram[p] is E (W_t…W_1)ᵀ(W_t…W_1) with round p first: W_pᵀ (what follows) W_p, by its eigenvalues for shifts.
     gram = np.array([np.eye(pool.num_workers)] * pool.num_rounds) if gains is None else np.ones_like(gains)
     while True:
@@ -274,11 +278,11 @@ def _disagreement_left(pool: Pool, in_turn: bool) -> Iterator[float]:
         yield float(np.sum(gram * disagreement) / pool.num_rounds)
 
 
-def _left_of_probes(pool: Pool, in_turn: bool, probes: int = 64) -> Iterator[float]:
+def _sample_disagreement_left(pool: Pool, in_turn: bool, probes: int = 64) -> Iterator[float]:
     """Estimate the workers' squared disagreement after 1, 2, … rounds, by mixing random vectors."""
     # E|M (I−J)|²_F is what M leaves, on average, of white noise. A phase drawn for each probe stands for all phases.
     rng = np.random.default_rng(0)
-    states = [_centred(x) for x in rng.standard_normal((probes, pool.num_workers))]
+    states = [_subtract_mean(x) for x in rng.standard_normal((probes, pool.num_workers))]
     scale = (pool.num_workers - 1) / sum(x @ x for x in states)
     phase = rng.integers(pool.num_rounds, size=probes)
     while True:

@@ -22,7 +22,7 @@ def shuffle(num_segments: int, pool_size: int, period: int = 1024, *, seed: int 
     """
     at_least(1, num_segments=num_segments, pool_size=pool_size, period=period)
     rng = np.random.default_rng([seed, num_segments, pool_size])
-    return _shuffled(rng, period, num_segments, pool_size)
+    return _draw_balanced_rows(rng, period, num_segments, pool_size)
 
 
 def rotate(num_segments: int, pool_size: int) -> Table:
@@ -82,11 +82,11 @@ def stream(num_segments: int, pool_size: int, every: int, *, period: int = 1024,
     for phase in range(min(every, num_segments)):
         # Segments of one phase are sent together, so these must share the rounds evenly.
         travellers = len(range(phase, num_segments, every))
-        table[phase::every, phase::every] = _shuffled(rng, passes, travellers, pool_size)
+        table[phase::every, phase::every] = _draw_balanced_rows(rng, passes, travellers, pool_size)
     return table
 
 
-def _shuffled(rng: np.random.Generator, period: int, num_segments: int, pool_size: int) -> Table:
+def _draw_balanced_rows(rng: np.random.Generator, period: int, num_segments: int, pool_size: int) -> Table:
     """Draw random assignments of gossip rounds to segments, each using all rounds equally often, up to one."""
     # Rows that list all rounds in random orders, one order after the other, use them equally often up to one.
     passes = -(-num_segments // pool_size)

@@ -74,7 +74,7 @@ class Roles:
         if both := self._replicated & self._split:
             raise ValueError(f"`split` must not name a `replicated` argument, got {max(map(str, both))!r} in both.")
 
-    def options_of_jit(self, donate: bool | Arguments) -> dict[str, Any]:
+    def jit_options(self, donate: bool | Arguments) -> dict[str, Any]:
         """Return the options of `jax.jit` that name the donated and the static arguments.
 
         Only what has a leading axis of workers can be donated.
@@ -95,7 +95,7 @@ class Roles:
         return (*named, *(key for key in keys if isinstance(key, int)))
 
 
-def parameters_of(step: Callable[..., Any], kinds: Sequence[Any] = BY_POSITION) -> list[str]:
+def parameter_names(step: Callable[..., Any], kinds: Sequence[Any] = BY_POSITION) -> list[str]:
     """Return the names of a function's parameters of these kinds; none if it has no signature."""
     try:
         parameters = inspect.signature(step).parameters.values()
@@ -104,7 +104,7 @@ def parameters_of(step: Callable[..., Any], kinds: Sequence[Any] = BY_POSITION) 
     return [p.name for p in parameters if p.kind in kinds]
 
 
-def takes(step: Callable[..., Any], keywords: dict[str, Any]) -> bool:
+def accepts_keywords(step: Callable[..., Any], keywords: dict[str, Any]) -> bool:
     """Return whether the step can be called with these keywords, and perhaps more."""
     try:
         inspect.signature(step).bind_partial(**keywords)

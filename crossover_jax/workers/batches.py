@@ -25,11 +25,15 @@ Step = Callable[[PyTree, PyTree], PyTree]  # (a worker's own arguments by their 
 ABOUT_SHARDING = re.compile(r"[Ss]harding|Spec|Auto|Explicit|mesh")  # JAX exports no class for these errors
 
 
-def shared_inside(batch: PyTree, axis: str, dimension: int) -> PyTree:
+def shard_within_worker(batch: PyTree, axis: str, dimension: int) -> PyTree:
     """Shard one worker's examples over its devices, along as many Auto axes as divide them evenly."""
 
     def share(x: jax.Array) -> jax.Array:
-        inner = () if is_simulated(axis) else _dividing(x.shape[dimension], jax.sharding.get_abstract_mesh().auto_axes)
+        inner = (
+            ()
+            if is_simulated(axis)
+            else _axes_dividing_batch(x.shape[dimension], jax.sharding.get_abstract_mesh().auto_axes)
+        )
         spec: list[Any] = [P.UNCONSTRAINED] * x.ndim  # other dimensions may be sharded too, as long sequences are
         spec[dimension] = inner
         return lax.with_sharding_constraint(x, P(*spec)) if inner else x
@@ -37,7 +41,7 @@ def shared_inside(batch: PyTree, axis: str, dimension: int) -> PyTree:
     return unseal(jax.tree.map(share, seal(batch)))
 
 
-def over_workers(batch: PyTree, mesh: Mesh, axes: tuple[str, ...], dimension: int) -> PyTree:
+def reshard_over_workers(batch: PyTree, mesh: Mesh, axes: tuple[str, ...], dimension: int) -> PyTree:
     """Reshard a global batch over the workers' axes if its type shards the examples over other axes.
 
     It could otherwise not be cut into the workers' parts.
@@ -50,12 +54,12 @@ def over_workers(batch: PyTree, mesh: Mesh, axes: tuple[str, ...], dimension: in
         names = tuple(jax.tree.leaves(jax.typeof(x).sharding.spec[dimension]))
         if not names or names[: len(axes)] == axes:
             return x
-        return jax.sharding.reshard(x, NamedSharding(mesh, _with_entry(x, dimension, axes)))
+        return jax.sharding.reshard(x, NamedSharding(mesh, _replace_spec_entry(x, dimension, axes)))
 
     return jax.tree.map(place, batch)
 
 
-def with_shared_batches(step: Step, dimensions: Mapping[Place, int], own: PyTree, shared: PyTree) -> PyTree:
+def call_with_sharded_batches(step: Step, dimensions: Mapping[Place, int], own: PyTree, shared: PyTree) -> PyTree:
     """Call a worker's step with its batches sharded over its devices, in the first way that JAX's types allow.
 
     `dimensions` has the batch dimension of each batch among `own`.
@@ -64,48 +68,50 @@ def with_shared_batches(step: Step, dimensions: Mapping[Place, int], own: PyTree
     inner = tuple(name for name in mesh.axis_names if name not in mesh.manual_axes)
     named = _axes_in_types((own, shared))
     if not mesh.explicit_axes:
-        return _on_automatic_axes(step, inner, own, shared)
+        return _call_on_auto_axes(step, inner, own, shared)
     if _axes_in_types([own[place] for place in dimensions]):  # the caller has chosen
         return step(own, shared)
 
     wide = tuple(name for name in mesh.explicit_axes if mesh.shape[name] > 1)
     free = tuple(name for name in wide if name not in named)
     choices = [free, *((name,) for name in free or wide)]  # with FSDP, weights and examples lie along one axis
-    ways = [partial(_with_types, step, dimensions, axes) for axes in dict.fromkeys(choices) if axes]
+    strategies = [partial(_call_on_explicit_axes, step, dimensions, axes) for axes in dict.fromkeys(choices) if axes]
     if not named:
-        ways.insert(0, partial(_on_automatic_axes, step, inner))
+        strategies.insert(0, partial(_call_on_auto_axes, step, inner))
     elif free:
-        ways.append(partial(_on_automatic_axes, step, free))
-    refusals = []
-    for way in ways:
+        strategies.append(partial(_call_on_auto_axes, step, free))
+    errors = []
+    for strategy in strategies:
         try:
-            return way(own, shared)
+            return strategy(own, shared)
         except Exception as error:
             if not ABOUT_SHARDING.search(f"{type(error).__name__}: {error}"):
                 raise
-            refusals.append(str(error).partition("\n")[0])
+            errors.append(str(error).partition("\n")[0])
     result = step(own, shared)
     if free:
         warn_caller(
             f"all devices along {', '.join(free)} get their worker's whole batch, because JAX refuses the step with a "
-            f"shared one. Add an `out_sharding`, or take the automatic axes of `make_mesh`: {refusals[0]}"
+            f"shared one. Add an `out_sharding`, or take the automatic axes of `make_mesh`: {errors[0]}"
         )
     return result
 
 
-def _with_types(
+def _call_on_explicit_axes(
     step: Step, dimensions: Mapping[Place, int], axes: tuple[str, ...], own: PyTree, shared: PyTree
 ) -> PyTree:
     """Call the step with its batches resharded over these Explicit axes."""
 
     def share(x: jax.Array, dimension: int) -> jax.Array:
-        return jax.sharding.reshard(x, _with_entry(x, dimension, _dividing(x.shape[dimension], axes)))
+        return jax.sharding.reshard(
+            x, _replace_spec_entry(x, dimension, _axes_dividing_batch(x.shape[dimension], axes))
+        )
 
     batches = {place: jax.tree.map(partial(share, dimension=at), own[place]) for place, at in dimensions.items()}
     return step(own | batches, shared)
 
 
-def _on_automatic_axes(step: Step, axes: tuple[str, ...], own: PyTree, shared: PyTree) -> PyTree:
+def _call_on_auto_axes(step: Step, axes: tuple[str, ...], own: PyTree, shared: PyTree) -> PyTree:
     """Call the step with these mesh axes made Auto. Along the others, arguments and results keep their sharding."""
     mesh = jax.sharding.get_abstract_mesh()
     if set(mesh.explicit_axes) <= set(axes):
@@ -121,7 +127,7 @@ def _on_automatic_axes(step: Step, axes: tuple[str, ...], own: PyTree, shared: P
     return on_current_mesh(result)
 
 
-def _dividing(num_examples: int, axes: tuple[str, ...]) -> tuple[str, ...]:
+def _axes_dividing_batch(num_examples: int, axes: tuple[str, ...]) -> tuple[str, ...]:
     """Return the longest prefix of the mesh `axes` whose devices divide the examples evenly."""
     while num_examples % math.prod(jax.sharding.get_abstract_mesh().shape[name] for name in axes):
         axes = axes[:-1]
@@ -133,7 +139,7 @@ def _axes_in_types(tree: PyTree) -> set[str]:
     return {name for x in jax.tree.leaves(tree) for name in jax.tree.leaves(tuple(jax.typeof(x).sharding.spec))}
 
 
-def _with_entry(x: jax.Array, dimension: int, axes: tuple[str, ...]) -> P:
+def _replace_spec_entry(x: jax.Array, dimension: int, axes: tuple[str, ...]) -> P:
     """Return the PartitionSpec of `x`, with one dimension sharded over `axes` instead."""
     spec = list(jax.typeof(x).sharding.spec)
     spec[dimension] = axes or None

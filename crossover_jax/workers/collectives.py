@@ -27,7 +27,7 @@ from crossover_jax._jaxpr.reading import (
 )
 from crossover_jax._jaxpr.rewriting import replace
 from crossover_jax.backends.cpu_forms import add_rows
-from crossover_jax.topology.routes import routes
+from crossover_jax.topology.routes import plan_routes
 
 LARGE_SUM = 4096  # elements, from which a loop over a device's workers is faster on CPUs than a reduction
 
@@ -37,7 +37,7 @@ def worker_index() -> jax.Array:
     return lax.axis_index(DEVICE_AXIS) * lax.axis_size(LOCAL_AXIS) + lax.axis_index(LOCAL_AXIS)
 
 
-def on_two_axes(step: Program, axis: str) -> Program:
+def rewrite_collectives(step: Program, axis: str) -> Program:
     """Replace a jaxpr's collectives over `axis` by collectives between devices and between a device's workers.
 
     Raises `ValueError` for a collective that cannot be replaced.
@@ -55,7 +55,7 @@ def on_two_axes(step: Program, axis: str) -> Program:
 
     def replacement(equation: Equation, *operands: jax.Array) -> list[jax.Array]:
         if is_high_level(equation):
-            return as_function(on_two_axes(expanded(equation, {axis: num_workers}), axis))(*operands)
+            return as_function(rewrite_collectives(expanded(equation, {axis: num_workers}), axis))(*operands)
         return [_RULES[equation.primitive.name](equation, axis, *operands)]
 
     num_workers = lax.axis_size((DEVICE_AXIS, LOCAL_AXIS))
@@ -90,7 +90,7 @@ def _all_to_all(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
 
     JAX traces it as tiled: the parts of `split_axis` arrive along `concat_axis`.
     """
-    parts = lax.all_to_all(_by_receiver(x, equation.params["split_axis"]), DEVICE_AXIS, 0, 0)
+    parts = lax.all_to_all(_split_by_receiver(x, equation.params["split_axis"]), DEVICE_AXIS, 0, 0)
     parts = lax.all_to_all(parts, LOCAL_AXIS, 1, 1)
     parts = parts.reshape(-1, *parts.shape[2:])
     return jnp.moveaxis(parts, 0, equation.params["concat_axis"]).reshape(equation.outvars[0].aval.shape)
@@ -98,11 +98,11 @@ def _all_to_all(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
 
 def _reduce_scatter(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
     """Sum over each device's workers, reduce-scatter over the devices, and return this worker's part."""
-    parts = lax.psum(_by_receiver(x, equation.params["scatter_dimension"]), LOCAL_AXIS)
+    parts = lax.psum(_split_by_receiver(x, equation.params["scatter_dimension"]), LOCAL_AXIS)
     return lax.psum_scatter(parts, DEVICE_AXIS)[lax.axis_index(LOCAL_AXIS)].reshape(equation.outvars[0].aval.shape)
 
 
-def _by_receiver(x: jax.Array, dimension: int) -> jax.Array:
+def _split_by_receiver(x: jax.Array, dimension: int) -> jax.Array:
     """Split `x` along a dimension into one part per worker: `[devices, workers per device, ...]`."""
     sizes = (lax.axis_size(DEVICE_AXIS), lax.axis_size(LOCAL_AXIS))
     parts = x.reshape(*x.shape[:dimension], *sizes, x.shape[dimension] // np.prod(sizes), *x.shape[dimension + 1 :])
@@ -116,7 +116,7 @@ def _permute(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
     # In a partial permutation, those that send nothing are paired with those that get zeros.
     silent = iter(sorted(set(range(num_workers)) - set(source_of.values())))
     sources = [source_of[i] if i in source_of else next(silent) for i in range(num_workers)]
-    received = _on_rows(partial(_permute_rows, sources), x)
+    received = _apply_to_local_workers(partial(_permute_rows, sources), x)
     if len(source_of) == num_workers:
         return received
     has_source = jnp.asarray(np.isin(np.arange(num_workers), list(source_of)))[worker_index()]
@@ -125,7 +125,7 @@ def _permute(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
 
 def _permute_rows(sources: list[int], rows: jax.Array) -> jax.Array:
     """Permute messages `[workers per device, ...]` between all workers, by `ppermute`s between their devices."""
-    all_routes = routes(sources, lax.axis_size(DEVICE_AXIS))
+    all_routes = plan_routes(sources, lax.axis_size(DEVICE_AXIS))
     arrivals = []
     for route in all_routes:
         messages = _take_rows(rows, route.senders)
@@ -146,7 +146,7 @@ def _take_rows(rows: jax.Array, table: np.ndarray) -> jax.Array:
     return jnp.take(rows, jnp.asarray(table, jnp.int32)[lax.axis_index(DEVICE_AXIS)], axis=0, mode="clip")
 
 
-def _on_rows(function: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
+def _apply_to_local_workers(function: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
     """Apply `function` to the stacked `x` of all workers on this device, and return this worker's row."""
 
     @custom_vmap

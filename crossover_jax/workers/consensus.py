@@ -74,9 +74,9 @@ def first_difference(tree: PyTree) -> tuple[str, int] | None:
     Random keys do not count.
     """
     names, leaves, _ = flatten(stacked(tree))
-    alike = [(name, leaf) for name, leaf in zip(names, leaves, strict=True) if not is_key(leaf, leading=1)]
-    firsts = workers_that_differ([leaf for _, leaf in alike])
-    return next(((name, first) for (name, _), first in zip(alike, firsts, strict=True) if first), None)
+    compared = [(name, leaf) for name, leaf in zip(names, leaves, strict=True) if not is_key(leaf, leading=1)]
+    workers = workers_that_differ([leaf for _, leaf in compared])
+    return next(((name, first) for (name, _), first in zip(compared, workers, strict=True) if first), None)
 
 
 def are_values_on_host() -> bool:

@@ -20,9 +20,9 @@ import jax.numpy as jnp
 
 from crossover_jax._base.axes import holding
 from crossover_jax._base.checks import warn_caller
-from crossover_jax._base.leafwise import in_order
+from crossover_jax._base.leafwise import wait_on_cpu
 from crossover_jax._base.leaves import PyTree, travels, widened
-from crossover_jax._jaxpr.agreement import Duties, Shared, Weights
+from crossover_jax._jaxpr.agreement import SharedLeaf, SyncPlan, WeightPair
 from crossover_jax._jaxpr.tracing import is_tracing
 from crossover_jax.backends.placement import placed_like
 from crossover_jax.workers import old_loads
@@ -34,28 +34,28 @@ class Signature:
     """The synchronization plan for one tree structure of a step's arguments, and one value of the static ones."""
 
     def __init__(self) -> None:
-        self.duties: Duties | None = None
-        self.is_unanimous = True  # whether all traces had the same plan
+        self.plan: SyncPlan | None = None
+        self.has_single_plan = True  # whether all traces had the same plan
         self.has_warned = False  # about replaced parameters; further checks would make the host wait
 
-    def accepted(self, duties: Duties) -> Duties:
+    def register_plan(self, plan: SyncPlan) -> SyncPlan:
         """Record a trace's synchronization plan, and return the plan that this trace may rely on.
 
         A later trace, for other shapes, happens when the arguments are prepared already. If its plan differs from the
         first, its step must synchronize by itself.
         """
-        if self.duties is None:
-            self.duties = duties
-        if duties == self.duties:
-            return duties
-        self.is_unanimous = False
-        return Duties(can_part=duties.can_part or bool(duties.shared))
+        if self.plan is None:
+            self.plan = plan
+        if plan == self.plan:
+            return plan
+        self.has_single_plan = False
+        return SyncPlan(may_diverge=plan.may_diverge or bool(plan.shared))
 
 
 SIGNATURE: contextvars.ContextVar[Signature] = contextvars.ContextVar("signature")  # of the step that is being traced
 
 # The arrays that a step returned equal on all workers, by their `id` and the axes along which they are equal.
-_EQUAL: weakref.WeakValueDictionary[tuple[int, tuple[str, ...]], jax.Array] = weakref.WeakValueDictionary()
+_KNOWN_EQUAL: weakref.WeakValueDictionary[tuple[int, tuple[str, ...]], jax.Array] = weakref.WeakValueDictionary()
 
 
 class _NewSignature(Exception):
@@ -71,7 +71,7 @@ def require_signature() -> None:
         raise _NewSignature
 
 
-class _Count(NamedTuple):
+class _CounterPaths(NamedTuple):
     """The paths to a step counter of `as_optax` in a step's arguments and results: a child's index at each level."""
 
     argument: list[int]
@@ -79,16 +79,16 @@ class _Count(NamedTuple):
     axes: tuple[str, ...]
 
 
-def _path_to(leaf: int, treedef: Any) -> list[int]:
+def _path_to_leaf(leaf: int, treedef: Any) -> list[int]:
     """Return the child indices that lead from the root of a tree to the leaf with this flat index."""
     for i, child in enumerate(treedef.children()):
         if leaf < child.num_leaves:
-            return [i, *_path_to(leaf, child)]
+            return [i, *_path_to_leaf(leaf, child)]
         leaf -= child.num_leaves
     return []
 
 
-def _at(path: list[int], tree: PyTree) -> Any:
+def _follow_path(path: list[int], tree: PyTree) -> Any:
     """Return the node of a tree at a path of child indices, or None if there is none."""
     for i in path:
         children: Any = tree
@@ -98,7 +98,9 @@ def _at(path: list[int], tree: PyTree) -> Any:
     return tree
 
 
-def without_static(roles: Roles, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[PyTree, tuple[Any, ...]]:
+def split_static_arguments(
+    roles: Roles, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> tuple[PyTree, tuple[Any, ...]]:
     """Split a call's arguments into the traced ones and the static ones.
 
     The former have the leaves that a compiled step takes. The latter come with their positions or names.
@@ -109,7 +111,7 @@ def without_static(roles: Roles, args: tuple[Any, ...], kwargs: Mapping[str, Any
     return (positional, {name: x for name, x in kwargs.items() if name not in static}), tuple(static.items())
 
 
-class Handover:
+class SynchronizedStep:
     """Wraps a jitted step of all workers, and synchronizes their shared state before a call if it may differ."""
 
     def __init__(self, run: Any, roles: Roles, sizes: Mapping[str, int]) -> None:
@@ -117,71 +119,71 @@ class Handover:
         self._roles = roles
         self._sizes = sizes
         self._signatures: dict[Any, Signature] = {}
-        self._counts: list[_Count] | None = None  # set if only counters need synchronization
+        self._counts: list[_CounterPaths] | None = None  # set if only counters need synchronization
         self.clear_cache = run.clear_cache
         self._cache_size = run._cache_size
 
     def __call__(self, *args: Any, **kwargs: Any) -> PyTree:
         """Run the step, after synchronizing any shared state that no step has returned."""
-        traced = without_static(self._roles, args, kwargs)[0] if kwargs else (args, kwargs)
-        if self._counts is not None and self._is_ready(traced, self._counts):
+        traced = split_static_arguments(self._roles, args, kwargs)[0] if kwargs else (args, kwargs)
+        if self._counts is not None and self._can_skip_sync(traced, self._counts):
             with contextlib.suppress(_NewSignature):
                 result = self._run(*args, **kwargs)
                 for count in self._counts:
-                    leaf = _at(count.result, result)
-                    _EQUAL[id(leaf), count.axes] = leaf
+                    leaf = _follow_path(count.result, result)
+                    _KNOWN_EQUAL[id(leaf), count.axes] = leaf
                 return result
-        return self._call_with_duties(*without_static(self._roles, args, kwargs), args, kwargs)
+        return self._trace_and_call(*split_static_arguments(self._roles, args, kwargs), args, kwargs)
 
     @staticmethod
-    def _is_ready(traced: PyTree, counts: list[_Count]) -> bool:
+    def _can_skip_sync(traced: PyTree, counts: list[_CounterPaths]) -> bool:
         """Return whether the step counters are known to be equal, so that the jitted step can be called directly.
 
         A look at every leaf would cost the host half as much as that call.
         """
         if is_tracing() or jax.debug_nans.value or jax.debug_infs.value:  # these run a step again after donating
             return False
-        return all((id(_at(count.argument, traced)), count.axes) in _EQUAL for count in counts)
+        return all((id(_follow_path(count.argument, traced)), count.axes) in _KNOWN_EQUAL for count in counts)
 
-    def _call_with_duties(
+    def _trace_and_call(
         self, traced: PyTree, static: tuple[Any, ...], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> PyTree:
         """Trace the step if necessary to learn which state is shared, synchronize that state, and run the step."""
-        signature = self._signature(traced, static)
+        signature = self._lookup_signature(traced, static)
 
         def run(*positional: Any, **named: Any) -> PyTree:
             positional = tuple(dict(static).get(i, x) for i, x in enumerate(positional))
             return self._run(*positional, **{**kwargs, **named})
 
         with holding(SIGNATURE, signature):
-            if signature.duties is None:
+            if signature.plan is None:
                 self._run.trace(*args, **kwargs)
-            result = _call(run, traced, signature, self._sizes)
-        duties = signature.duties
-        if len(self._signatures) == 1 and signature.is_unanimous and duties and not (duties.shared or duties.weights):
-            self._counts = _paths_of_counts(duties.counts, traced, result)
+            result = _synchronize_and_call(run, traced, signature, self._sizes)
+        plan = signature.plan
+        if len(self._signatures) == 1 and signature.has_single_plan and plan and not (plan.shared or plan.weights):
+            self._counts = _find_counter_paths(plan.counts, traced, result)
         return result
 
     def trace(self, *args: Any, **kwargs: Any) -> Any:
         """Trace the step, as the method of `jax.jit` does."""
-        return self._staged(self._run.trace, args, kwargs)
+        return self._make_stage(self._run.trace, args, kwargs)
 
     def lower(self, *args: Any, **kwargs: Any) -> Any:
         """Lower the step, as the method of `jax.jit` does."""
-        return self._staged(self._run.lower, args, kwargs)
+        return self._make_stage(self._run.lower, args, kwargs)
 
     def eval_shape(self, *args: Any, **kwargs: Any) -> PyTree:
-        with holding(SIGNATURE, self._signature(*without_static(self._roles, args, kwargs))):
+        with holding(SIGNATURE, self._lookup_signature(*split_static_arguments(self._roles, args, kwargs))):
             return self._run.eval_shape(*args, **kwargs)
 
-    def _staged(self, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def _make_stage(self, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Trace or lower the step, and wrap the result so that its calls synchronize shared state too."""
-        signature = self._signature(*without_static(self._roles, args, kwargs))
+        signature = self._lookup_signature(*split_static_arguments(self._roles, args, kwargs))
         with holding(SIGNATURE, signature):
             stage = method(*args, **kwargs)
-        return stage if signature.duties == Duties() else _Stage(stage, signature, self._sizes)
+        return stage if signature.plan == SyncPlan() else _Stage(stage, signature, self._sizes)
 
-    def _signature(self, traced: PyTree, static: tuple[Any, ...]) -> Signature:
+    def _lookup_signature(self, traced: PyTree, static: tuple[Any, ...]) -> Signature:
         """Return the cached synchronization record for this structure of arguments, or a new one."""
         self._counts = None  # a trace may follow
         try:
@@ -190,14 +192,16 @@ class Handover:
             return Signature()
 
 
-def _paths_of_counts(counts: tuple[Shared, ...], arguments: PyTree, results: PyTree) -> list[_Count] | None:
+def _find_counter_paths(
+    counts: tuple[SharedLeaf, ...], arguments: PyTree, results: PyTree
+) -> list[_CounterPaths] | None:
     """Locate the step counters in a step's arguments and results. Returns None unless the step returns them all."""
     paths = []
     for argument, result, axes in counts:
         if result is None:
             return None
-        in_arguments = _path_to(argument, jax.tree.structure(arguments))
-        paths.append(_Count(in_arguments, _path_to(result, jax.tree.structure(results)), axes))
+        in_arguments = _path_to_leaf(argument, jax.tree.structure(arguments))
+        paths.append(_CounterPaths(in_arguments, _path_to_leaf(result, jax.tree.structure(results)), axes))
     return paths
 
 
@@ -223,66 +227,68 @@ class _Stage:
         return _Stage(self._stage.compile(*args, **options), self._signature, self._sizes)
 
     def __call__(self, *args: Any, **kwargs: Any) -> PyTree:
-        return _call(self._stage, (args, kwargs), self._signature, self._sizes)
+        return _synchronize_and_call(self._stage, (args, kwargs), self._signature, self._sizes)
 
 
-def _call(run: Callable[..., PyTree], arguments: PyTree, signature: Signature, sizes: Mapping[str, int]) -> PyTree:
+def _synchronize_and_call(
+    run: Callable[..., PyTree], arguments: PyTree, signature: Signature, sizes: Mapping[str, int]
+) -> PyTree:
     """Make the shared state equal on all workers, run the step, and record which results are known to be equal."""
-    duties = signature.duties
-    if duties is None or not (duties.counts or duties.shared or duties.weights):
+    plan = signature.plan
+    if plan is None or not (plan.counts or plan.shared or plan.weights):
         return run(*arguments[0], **arguments[1])
     given, treedef = jax.tree.flatten(arguments)
     leaves = list(given)
-    counts = _unknown(duties.counts, leaves)
+    counts = _select_unverified(plan.counts, leaves)
     if are_values_on_host() and not is_tracing():  # elsewhere a comparison would make the host wait for its devices
-        counts = _differing(counts, leaves)
+        counts = _select_differing(counts, leaves)
     _equalize(counts, leaves, sizes)
-    replaced, problem = old_loads.follow_weights(duties, leaves, is_checked=not signature.has_warned)
+    replaced, problem = old_loads.copy_loaded_weights(plan, leaves, is_checked=not signature.has_warned)
     if problem:
         warn_caller(problem)
         signature.has_warned = True
     if not is_tracing():  # in a program of the caller's, a comparison would be part of every step
-        _equalize(_differing(_unknown(duties.shared, leaves), leaves), leaves, sizes)
+        _equalize(_select_differing(_select_unverified(plan.shared, leaves), leaves), leaves, sizes)
     if any(new is not old for new, old in zip(leaves, given, strict=True)):
         arguments = treedef.unflatten(leaves)
     del given, leaves  # what was replaced need not outlive the step
     result = run(*arguments[0], **arguments[1])
-    if signature.is_unanimous and not is_tracing():
-        _remember(duties, jax.tree.leaves(result), replaced)
+    if signature.has_single_plan and not is_tracing():
+        _record_equal_results(plan, jax.tree.leaves(result), replaced)
     return result
 
 
-def _unknown(shared: tuple[Shared, ...], leaves: list[Any]) -> list[Shared]:
+def _select_unverified(shared: tuple[SharedLeaf, ...], leaves: list[Any]) -> list[SharedLeaf]:
     """Return the shared leaves that no step has returned, and that may therefore differ between workers."""
-    return [x for x in shared if (id(leaves[x.argument]), x.axes) not in _EQUAL]
+    return [x for x in shared if (id(leaves[x.argument]), x.axes) not in _KNOWN_EQUAL]
 
 
-def _remember(duties: Duties, results: list[jax.Array], replaced: set[Weights]) -> None:
+def _record_equal_results(plan: SyncPlan, results: list[jax.Array], replaced: set[WeightPair]) -> None:
     """Record a step's shared results as equal on all workers, so that the next call need not compare them."""
-    for shared in (*duties.counts, *duties.shared):
+    for shared in (*plan.counts, *plan.shared):
         if shared.result is not None:
-            _EQUAL[id(results[shared.result]), shared.axes] = results[shared.result]
-    old_loads.remember(duties, results, replaced)
+            _KNOWN_EQUAL[id(results[shared.result]), shared.axes] = results[shared.result]
+    old_loads.record_returned_weights(plan, results, replaced)
 
 
-def _differing(shared: list[Shared], leaves: list[Any]) -> list[Shared]:
+def _select_differing(shared: list[SharedLeaf], leaves: list[Any]) -> list[SharedLeaf]:
     """Return the shared leaves whose values differ between workers."""
     others = workers_that_differ([leaves[x.argument] for x in shared])
     return [x for x, other in zip(shared, others, strict=True) if other]
 
 
-def _equalize(shared: list[Shared], leaves: list[Any], sizes: Mapping[str, int]) -> None:
+def _equalize(shared: list[SharedLeaf], leaves: list[Any], sizes: Mapping[str, int]) -> None:
     """Replace the shared entries of `leaves`, in place, by values that are equal on all workers."""
     for x in shared:
         dimensions = tuple(i for i, name in enumerate(sizes) if name in x.axes)
-        common = placed_like(leaves[x.argument], _common, static=(1, 2))
-        leaves[x.argument] = in_order(common(leaves[x.argument], tuple(sizes.values()), dimensions))
+        common = placed_like(leaves[x.argument], _equalize_leaf, static=(1, 2))
+        leaves[x.argument] = wait_on_cpu(common(leaves[x.argument], tuple(sizes.values()), dimensions))
 
 
-def _common(leaf: jax.Array, sizes: tuple[int, ...], dimensions: tuple[int, ...]) -> jax.Array:
+def _equalize_leaf(leaf: jax.Array, sizes: tuple[int, ...], dimensions: tuple[int, ...]) -> jax.Array:
     """Give all workers the mean of a floating-point leaf, or the maximum of a counter.
 
-    This does to stacked values what `marks.equalized` does inside a step. Equal values keep their bits.
+    This does to stacked values what `marks.equalize` does inside a step. Equal values keep their bits.
     """
     x = leaf.reshape(*sizes, *leaf.shape[1:])
     largest = x.max(dimensions, keepdims=True)

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from crossover_jax._base.leaves import PyTree
-from crossover_jax.workers.arguments import parameters_of, takes
+from crossover_jax.workers.arguments import accepts_keywords, parameter_names
 
 
 def in_place(step: Callable[..., Any]) -> Callable[..., tuple[PyTree, Any]]:
@@ -34,10 +34,10 @@ class InPlace(NamedTuple):
 
     step: Callable[..., Any]
 
-    def behind(self, state: PyTree) -> list[str]:
+    def remaining_parameters(self, state: PyTree) -> list[str]:
         """Return the names of the step's parameters that `state` does not fill."""
-        names = parameters_of(self.step)
-        if isinstance(state, dict) and (not names or takes(self.step, state)):
+        names = parameter_names(self.step)
+        if isinstance(state, dict) and (not names or accepts_keywords(self.step, state)):
             return [name for name in names if name not in state]
         if not isinstance(state, tuple | list):
             raise ValueError(
@@ -50,5 +50,5 @@ class InPlace(NamedTuple):
         """Call the step with the objects in `state`, and return them beside its result."""
         if not isinstance(state, dict):
             return state, self.step(*state, *args, **kwargs)
-        others = [name for name in self.behind(state) if name not in kwargs][: len(args)]
+        others = [name for name in self.remaining_parameters(state) if name not in kwargs][: len(args)]
         return state, self.step(**state, **dict(zip(others, args, strict=True)), **kwargs)

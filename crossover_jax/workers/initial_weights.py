@@ -7,7 +7,7 @@ import jax
 
 from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leaves import PyTree, flatten, is_key, travels
-from crossover_jax._jaxpr.guard import origins_of_marked
+from crossover_jax._jaxpr.guard import find_marked_origins
 from crossover_jax._jaxpr.reading import Program
 from crossover_jax.workers.arguments import Place
 from crossover_jax.workers.consensus import first_difference
@@ -24,13 +24,13 @@ class Weight(NamedTuple):
     leaf: int
 
 
-def weights_in(step: Program, arguments: Sequence[Any], num_own: int, axes: tuple[str, ...]) -> list[int]:
+def find_parameter_inputs(step: Program, arguments: Sequence[Any], num_own: int, axes: tuple[str, ...]) -> list[int]:
     """Find which of a traced step's first `num_own` arguments hold the parameters that AllReduce trains.
 
     Warns if it draws them from a worker's own random key.
     """
     labels = [{*axes} if is_key(x) else {i} if i < num_own else set() for i, x in enumerate(arguments)]
-    origins = origins_of_marked(step, [frozenset(label) for label in labels], axes)
+    origins = find_marked_origins(step, [frozenset(label) for label in labels], axes)
     if not origins.isdisjoint(axes):
         warn_caller(
             f"{_PROBLEM} this step draws its parameters from a key or an index that differs between workers. Draw them "

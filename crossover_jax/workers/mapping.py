@@ -13,15 +13,15 @@ from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base.axes import DEVICE_AXIS, LOCAL_AXIS, Axis
 from crossover_jax._base.leaves import PyTree
-from crossover_jax._jaxpr.axis_names import without_axes
-from crossover_jax._jaxpr.chunks import in_chunks
+from crossover_jax._jaxpr.axis_names import remove_unit_axes
+from crossover_jax._jaxpr.chunks import chunk_workers
 from crossover_jax._jaxpr.reading import Program
 from crossover_jax._jaxpr.tracing import is_tracing
 from crossover_jax.backends.auto_axes import with_inner_auto_axes
 from crossover_jax.backends.placement import without_set_mesh
 from crossover_jax.workers.arguments import Place
-from crossover_jax.workers.batches import with_shared_batches
-from crossover_jax.workers.collectives import on_two_axes, worker_index
+from crossover_jax.workers.batches import call_with_sharded_batches
+from crossover_jax.workers.collectives import rewrite_collectives, worker_index
 from crossover_jax.workers.mesh import SharedDevices
 
 ChunkSize = int | Literal["auto"] | None
@@ -39,49 +39,49 @@ class Binding(NamedTuple):
 OneWorker = Callable[[Binding, PyTree, PyTree], PyTree]
 
 
-def on_mesh(
+def map_over_mesh(
     step: OneWorker, own: PyTree, shared: PyTree, axes: tuple[str, ...], mesh: Mesh, batches: Mapping[Place, int]
 ) -> PyTree:
     """Run one worker's step on all workers of a mesh, by `shard_map`.
 
     A worker's devices share the arguments in `batches`, along the dimensions given there.
     """
-    one: Any = partial(with_inner_auto_axes, step, Binding(partial(lax.axis_index, axes)))
+    worker_step: Any = partial(with_inner_auto_axes, step, Binding(partial(lax.axis_index, axes)))
     axis = axes if len(axes) > 1 else axes[0]
-    own = _reshard(own, mesh, axis)
+    own = _shard_leading_axis(own, mesh, axis)
     if batches:
-        one = partial(with_shared_batches, one, batches)
+        worker_step = partial(call_with_sharded_batches, worker_step, batches)
 
-    def alone(own, shared):
-        result = one(jax.tree.map(lambda x: x[0], own), shared)
+    def without_worker_axis(own, shared):
+        result = worker_step(jax.tree.map(lambda x: x[0], own), shared)
         return jax.tree.map(lambda x: jnp.expand_dims(x, 0), result)
 
-    return _shard_map(alone, mesh, axis, set(axes))(own, shared)
+    return _shard_map(without_worker_axis, mesh, axis, set(axes))(own, shared)
 
 
-def on_one_device(
+def map_on_one_device(
     step: OneWorker, own: PyTree, shared: PyTree, axes: tuple[str, ...], sizes: tuple[int, ...], chunk_size: ChunkSize
 ) -> PyTree:
     """Run one worker's step for all workers on a single device, by `vmap`."""
     if math.prod(sizes) == 1 and not jax.debug_nans.value:  # which runs the step again, with its axes
-        return _single_worker(step, own, shared, axes)
-    one = partial(step, Binding(partial(lax.axis_index, axes), partial(_in_chunks, axes, chunk_size)))
+        return _run_single_worker(step, own, shared, axes)
+    worker_step = partial(step, Binding(partial(lax.axis_index, axes), partial(_apply_chunk_size, axes, chunk_size)))
     for name, size in reversed(list(zip(axes, sizes, strict=True))):
-        one = jax.vmap(one, axis_name=name, axis_size=size, in_axes=(0, None))
+        worker_step = jax.vmap(worker_step, axis_name=name, axis_size=size, in_axes=(0, None))
     own = jax.tree.map(lambda x: x.reshape(*sizes, *x.shape[1:]), own)
-    return jax.tree.map(lambda x: x.reshape(math.prod(sizes), *x.shape[len(sizes) :]), one(own, shared))
+    return jax.tree.map(lambda x: x.reshape(math.prod(sizes), *x.shape[len(sizes) :]), worker_step(own, shared))
 
 
-def on_shared_devices(
+def map_on_shared_devices(
     step: OneWorker, own: PyTree, shared: PyTree, axis: str, workers: SharedDevices, chunk_size: ChunkSize
 ) -> PyTree:
     """Run one worker's step for several workers on each device, by `vmap` inside `shard_map`."""
 
     def adapt(program: Program) -> Program:
-        return _in_chunks((LOCAL_AXIS,), chunk_size, on_two_axes(program, axis))
+        return _apply_chunk_size((LOCAL_AXIS,), chunk_size, rewrite_collectives(program, axis))
 
-    one = partial(step, Binding(worker_index, adapt, ((axis, workers.num_workers),)))
-    block = jax.vmap(one, axis_name=LOCAL_AXIS, axis_size=workers.per_device, in_axes=(0, None))
+    worker_step = partial(step, Binding(worker_index, adapt, ((axis, workers.num_workers),)))
+    block = jax.vmap(worker_step, axis_name=LOCAL_AXIS, axis_size=workers.per_device, in_axes=(0, None))
     # Under the workers' own name, a collective that was not replaced would run, and silently miss most of them.
     mesh = Mesh(workers.mesh.devices, (DEVICE_AXIS,))
     # A program with cuDNN's attention or a callback may have only one mesh with devices: that of its arguments. So this
@@ -101,21 +101,21 @@ def without_callers_mesh(step: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def _single_worker(step: OneWorker, own: PyTree, shared: PyTree, axes: tuple[str, ...]) -> PyTree:
+def _run_single_worker(step: OneWorker, own: PyTree, shared: PyTree, axes: tuple[str, ...]) -> PyTree:
     """Run the step of a sole worker, with only its collectives under `vmap`.
 
     So the step may have operations that `vmap` refuses, such as `ragged_dot`.
     """
-    binding = Binding(lambda: 0, partial(without_axes, names=axes), tuple((name, 1) for name in axes))
+    binding = Binding(lambda: 0, partial(remove_unit_axes, names=axes), tuple((name, 1) for name in axes))
     result = step(binding, jax.tree.map(lambda x: x[0], own), shared)
     return jax.tree.map(lambda x: jnp.expand_dims(x, 0), result)
 
 
-def _in_chunks(axes: tuple[str, ...], chunk_size: ChunkSize, step: Program) -> Program:
+def _apply_chunk_size(axes: tuple[str, ...], chunk_size: ChunkSize, step: Program) -> Program:
     """Rewrite a traced step so that simulated workers compute in chunks, unless `chunk_size` is None."""
     if chunk_size is None:
         return step
-    return in_chunks(step, axes, None if chunk_size == "auto" else chunk_size)
+    return chunk_workers(step, axes, None if chunk_size == "auto" else chunk_size)
 
 
 def _shard_map(function: Callable, mesh: Mesh | AbstractMesh, axis: Axis, names: set[str]) -> Callable:
@@ -127,7 +127,7 @@ def _shard_map(function: Callable, mesh: Mesh | AbstractMesh, axis: Axis, names:
     )
 
 
-def _reshard(tree: PyTree, mesh: Mesh, axis: Axis) -> PyTree:
+def _shard_leading_axis(tree: PyTree, mesh: Mesh, axis: Axis) -> PyTree:
     """Shard the leading axis of each leaf over the workers, if the mesh has Explicit axes.
 
     On Explicit axes an argument's type must say where its workers lie, and the type of a numpy array does not.

@@ -61,13 +61,13 @@ def on_devices(num_workers: int, devices: Sequence[jax.Device] | None = None, *,
     if num_workers % len(devices):
         raise ValueError(
             f"`num_workers` must be a multiple of the {len(devices)} devices, got {num_workers}: "
-            f"{_fewer_devices(num_workers, devices)}, or give each worker several devices by `make_mesh`."
+            f"{_suggest_devices(num_workers, devices)}, or give each worker several devices by `make_mesh`."
         )
     mesh = make_mesh(len(devices), devices=devices, axis=axis)
     return mesh if num_workers == len(devices) else SharedDevices(mesh, num_workers)
 
 
-def _fewer_devices(num_workers: int, devices: Sequence[jax.Device]) -> str:
+def _suggest_devices(num_workers: int, devices: Sequence[jax.Device]) -> str:
     """Return advice for an error message: the most devices that divide the workers evenly.
 
     A mesh needs equally many on every host.
@@ -121,61 +121,61 @@ def make_mesh(
     at_least(1, num_workers=num_workers, **inner)
     if axis in inner:
         raise ValueError(f"`inner` must name axes other than {axis!r}, got {inner}.")
-    each = math.prod(inner.values())
-    _check_count(num_workers, each, len(devices))
-    devices = sorted(devices, key=lambda d: (_slice(d), d.process_index, d.id))
-    _check_cuts(num_workers, each, devices)
+    worker_size = math.prod(inner.values())
+    _check_device_count(num_workers, worker_size, len(devices))
+    devices = sorted(devices, key=lambda d: (_tpu_slice_index(d), d.process_index, d.id))
+    _check_host_boundaries(num_workers, worker_size, devices)
     # The shapes that `jax.experimental.mesh_utils` orders as rings.
-    is_ring = each <= 8 or each == max(inner.values()) == 16
-    if is_ring and devices[0].platform == "tpu" and len(set(map(_slice, devices))) == num_workers:
-        slices = [devices[start : start + each] for start in range(0, len(devices), each)]
-        devices = [device for chips in slices for device in next(_rings([], chips), chips)]
+    is_ring = worker_size <= 8 or worker_size == max(inner.values()) == 16
+    if is_ring and devices[0].platform == "tpu" and len(set(map(_tpu_slice_index, devices))) == num_workers:
+        slices = [devices[start : start + worker_size] for start in range(0, len(devices), worker_size)]
+        devices = [device for chips in slices for device in next(_find_rings([], chips), chips)]
     shape = (num_workers, *inner.values())
     return Mesh(np.asarray(devices).reshape(shape), (axis, *inner), axis_types=(AxisType.Auto,) * len(shape))
 
 
-def _slice(device: jax.Device) -> int:
+def _tpu_slice_index(device: jax.Device) -> int:
     return getattr(device, "slice_index", 0) or 0  # the devices of a single slice have none
 
 
-def _rings(path: list[jax.Device], remaining: list[jax.Device]) -> Iterator[list[jax.Device]]:
+def _find_rings(path: list[jax.Device], remaining: list[jax.Device]) -> Iterator[list[jax.Device]]:
     """Yield the rings of directly linked TPU chips that continue `path`, and pass through each host once.
 
     JAX's own ring returns to hosts, so that a process would hold no single block of a batch.
     """
-    if not remaining and _hops(path[-1], path[0]) <= 1:
+    if not remaining and _chip_distance(path[-1], path[0]) <= 1:
         yield path
     on_same_host = [chip for chip in remaining if path and chip.process_index == path[-1].process_index]
     for chip in on_same_host or remaining:
-        if not path or _hops(path[-1], chip) <= 1:
-            yield from _rings([*path, chip], [other for other in remaining if other is not chip])
+        if not path or _chip_distance(path[-1], chip) <= 1:
+            yield from _find_rings([*path, chip], [other for other in remaining if other is not chip])
 
 
-def _hops(first: jax.Device, second: jax.Device) -> int:
+def _chip_distance(first: jax.Device, second: jax.Device) -> int:
     """Return the Manhattan distance between two TPU chips."""
     return sum(abs(a - b) for a, b in zip(first.coords, second.coords, strict=True))
 
 
-def _check_count(num_workers: int, each: int, found: int) -> None:
+def _check_device_count(num_workers: int, worker_size: int, found: int) -> None:
     """Raise `ValueError` unless the workers use exactly the available devices."""
-    needed = num_workers * each
+    needed = num_workers * worker_size
     if needed > found:
         raise ValueError(
-            f"`num_workers` = {num_workers} with {each} device(s) each needs {needed} devices, got {found}: put "
+            f"`num_workers` = {num_workers} with {worker_size} device(s) each needs {needed} devices, got {found}: put "
             f"several on each by `on_devices({num_workers})`, or on CPU set `jax.config.update('jax_num_cpu_devices', "
             f"{needed})` before the first use of JAX. On several hosts, first call `jax.distributed.initialize()`."
         )
     if needed < found:
         raise ValueError(
-            f"`num_workers` = {num_workers} with {each} device(s) each leaves {found - needed} of {found} devices "
-            "idle: pass `inner`, or the `devices` to use."
+            f"`num_workers` = {num_workers} with {worker_size} device(s) each leaves {found - needed} of {found} "
+            "devices idle: pass `inner`, or the `devices` to use."
         )
 
 
-def _check_cuts(num_workers: int, each: int, devices: list[jax.Device]) -> None:
+def _check_host_boundaries(num_workers: int, worker_size: int, devices: list[jax.Device]) -> None:
     """Raise `ValueError` if the workers would divide hosts or TPU slices unevenly."""
-    per_host = set(collections.Counter((_slice(d), d.process_index) for d in devices).values())
-    per_slice = set(collections.Counter(map(_slice, devices)).values())
+    per_host = set(collections.Counter((_tpu_slice_index(d), d.process_index) for d in devices).values())
+    per_slice = set(collections.Counter(map(_tpu_slice_index, devices)).values())
     if len(per_host) > 1 or len(per_slice) > 1:
         raise ValueError(
             f"`devices` must be equally many on every host and slice, got {sorted(per_host)} per host and "
@@ -183,14 +183,16 @@ def _check_cuts(num_workers: int, each: int, devices: list[jax.Device]) -> None:
         )
     (host,), (slice_,) = per_host, per_slice
 
-    def fits(each: int) -> bool:
-        return host % each == 0 or (each % host == 0 and (slice_ % each == 0 or each % slice_ == 0))
+    def fits(worker_size: int) -> bool:
+        return host % worker_size == 0 or (
+            worker_size % host == 0 and (slice_ % worker_size == 0 or worker_size % slice_ == 0)
+        )
 
-    if not fits(each):
+    if not fits(worker_size):
         counts = [n for n in range(1, len(devices) + 1) if len(devices) % n == 0 and fits(len(devices) // n)]
         raise ValueError(
             f"`num_workers` must not cut hosts of {host} or slices of {slice_} devices unevenly, got {num_workers} "
-            f"workers of {each}; these counts work: {', '.join(map(str, counts))}."
+            f"workers of {worker_size}; these counts work: {', '.join(map(str, counts))}."
         )
 
 

@@ -15,9 +15,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from crossover_jax._base.checks import warn_caller
-from crossover_jax._base.leafwise import in_order, stacked_results
+from crossover_jax._base.leafwise import stacked_results, wait_on_cpu
 from crossover_jax._base.leaves import on_automatic_axes
-from crossover_jax._jaxpr.agreement import Duties, Weights
+from crossover_jax._jaxpr.agreement import SyncPlan, WeightPair
 from crossover_jax._jaxpr.loads import can_load_weights
 from crossover_jax._jaxpr.reading import Program
 from crossover_jax._jaxpr.tracing import is_tracing
@@ -49,9 +49,9 @@ def warn_of_loads_inside(step: Program, axes: tuple[str, ...]) -> None:
         warn_caller(f"`step` can replace the parameters by others. After the first step, {HOW_TO_LOAD}")
 
 
-def remember(duties: Duties, results: list[jax.Array], replaced: set[Weights]) -> None:
+def record_returned_weights(plan: SyncPlan, results: list[jax.Array], replaced: set[WeightPair]) -> None:
     """Record the parameters that a step returned, so that the next call can tell whether they were replaced."""
-    for weights in duties.weights:
+    for weights in plan.weights:
         if weights.fast_result is not None and weights.slow_result is not None:
             fast, slow = results[weights.fast_result], results[weights.slow_result]
             if fast is not slow:  # it would keep itself alive
@@ -59,7 +59,7 @@ def remember(duties: Duties, results: list[jax.Array], replaced: set[Weights]) -
                 _RETURNED[id(slow)] = _Returned(reference, fast, weights in replaced)
 
 
-def follow_weights(duties: Duties, leaves: list[Any], *, is_checked: bool) -> tuple[set[Weights], str | None]:
+def copy_loaded_weights(plan: SyncPlan, leaves: list[Any], *, is_checked: bool) -> tuple[set[WeightPair], str | None]:
     """Copy weights that were loaded or edited between steps into the outer parameters among `leaves`.
 
     Returns the weights that no step returned, and a warning.
@@ -67,12 +67,12 @@ def follow_weights(duties: Duties, leaves: list[Any], *, is_checked: bool) -> tu
     As a change, an edit would be quantized and enter the outer momentum. One that precedes every step, as a projection
     does, is part of the inner step, and stays a change.
     """
-    records = [_RETURNED.get(id(leaves[weights.slow])) for weights in duties.weights]
+    records = [_RETURNED.get(id(leaves[weights.slow])) for weights in plan.weights]
     returned = {id(record.fast) for record in records if record is not None}
-    shared = {x.argument for x in duties.shared}
-    is_first_step = functools.cache(lambda step: _is_zero(leaves[step]))
+    shared = {x.argument for x in plan.shared}
+    is_first_step = functools.cache(lambda step: _is_step_zero(leaves[step]))
     replaced, unexplained, successions = set(), [], []
-    for weights, record in zip(duties.weights, records, strict=True):
+    for weights, record in zip(plan.weights, records, strict=True):
         fast, slow = leaves[weights.fast], leaves[weights.slow]
         if record is None:
             before, is_due = slow, weights.step is not None and is_first_step(weights.step)
@@ -87,24 +87,24 @@ def follow_weights(duties: Duties, leaves: list[Any], *, is_checked: bool) -> tu
         else:
             continue
         if is_due is not False:
-            needs_all = (duties.can_part or weights.slow in shared) and not is_tracing()  # it takes a collective
-            with_edits = placed_like(slow, _with_edits, static=(4,))
+            needs_all = (plan.may_diverge or weights.slow in shared) and not is_tracing()  # it takes a collective
+            with_edits = placed_like(slow, _apply_edits, static=(4,))
             with jax.transfer_guard_host_to_device("allow"):  # `is_due` may be a Python bool
-                leaves[weights.slow] = in_order(with_edits(slow, before, fast, is_due, needs_all))
+                leaves[weights.slow] = wait_on_cpu(with_edits(slow, before, fast, is_due, needs_all))
     if not is_checked or is_tracing() or not (successions or unexplained):
         return replaced, None
     with without_set_mesh():
-        return replaced, _problem(successions, unexplained)
+        return replaced, _describe_load(successions, unexplained)
 
 
-def _problem(successions: list[tuple[jax.Array, Any]], unexplained: list[tuple[Any, Any]]) -> str | None:
+def _describe_load(successions: list[tuple[jax.Array, Any]], unexplained: list[tuple[Any, Any]]) -> str | None:
     """Return a warning if the parameters seem to have been replaced without `load_weights`, or else None.
 
     `successions` are θ as it was returned and as it is now; `unexplained` are θ and φ of a copied state.
     """
     if any(before.is_deleted() for before, _ in successions):
         return f"the parameters that the last step returned were freed or donated. If these are others, {HOW_TO_LOAD}"
-    if not all(jax.device_get(_are_equal(*pair)) for pair in on_automatic_axes(successions)):
+    if not all(jax.device_get(_are_arrays_equal(*pair)) for pair in on_automatic_axes(successions)):
         return f"the parameters were replaced between two steps: {HOW_TO_LOAD}"
     if _seem_loaded(unexplained):
         return (
@@ -115,7 +115,7 @@ def _problem(successions: list[tuple[jax.Array, Any]], unexplained: list[tuple[A
 
 
 @jax.jit
-def _are_equal(before: jax.Array, fast: jax.Array) -> jax.Array:
+def _are_arrays_equal(before: jax.Array, fast: jax.Array) -> jax.Array:
     return jnp.array_equal(before, fast.astype(before.dtype), equal_nan=True)
 
 
@@ -127,20 +127,20 @@ def _seem_loaded(pairs: list[tuple[Any, Any]]) -> bool:
     if not pairs or len(pairs[0][0]) == 1:
         return False
     fast, slow = on_automatic_axes([*map(list, zip(*pairs, strict=True))])
-    distances, norms = jax.device_get(stacked_results(_squares, fast, slow)).T
+    distances, norms = jax.device_get(stacked_results(_squared_norms, fast, slow)).T
     are_equal = np.equal(workers_that_differ(fast), 0)
     # Single leaves may be equal because only their weight decay has moved them.
     return distances[are_equal].sum() > (0 if are_equal.all() else FAR**2 * norms.sum())
 
 
 @jax.jit
-def _squares(fast: jax.Array, slow: jax.Array) -> jax.Array:
+def _squared_norms(fast: jax.Array, slow: jax.Array) -> jax.Array:
     """Return the squared distance from the parameters to the outer parameters, and the latter's squared norm."""
     both = (jnp.abs(x).astype(jnp.float32) for x in (fast.astype(slow.dtype) - slow, slow))
     return jnp.stack([jnp.square(x).sum(where=jnp.isfinite(x)) for x in both])
 
 
-def _is_zero(step: Any) -> Any:
+def _is_step_zero(step: Any) -> Any:
     """Return whether the step number is 0 on all workers: a bool, or a tracer under the caller's `jit`."""
     is_zero = _all_zero(step) if isinstance(step, jax.Array) else not np.any(step)
     return is_zero if isinstance(is_zero, jax.core.Tracer) else bool(jax.device_get(is_zero))
@@ -151,7 +151,7 @@ def _all_zero(step: jax.Array) -> jax.Array:
     return (step == 0).all()
 
 
-def _with_edits(slow: jax.Array, before: jax.Array, fast: jax.Array, is_due: jax.Array, needs_all: bool) -> jax.Array:
+def _apply_edits(slow: jax.Array, before: jax.Array, fast: jax.Array, is_due: jax.Array, needs_all: bool) -> jax.Array:
     """Copy the edited elements of a parameter leaf into the outer parameters.
 
     An edit of only some workers may be a fault, which a mean must refuse.

@@ -6,9 +6,9 @@ from typing import Any
 
 import jax
 
-from crossover_jax._base.axes import AROUND, Around, holding, is_simulated
+from crossover_jax._base.axes import AROUND, StepContext, holding, is_simulated
 from crossover_jax._base.leaves import PyTree, fold_in, is_frozen, is_key, seal, unseal
-from crossover_jax._jaxpr.agreement import duties_of, with_duties_left
+from crossover_jax._jaxpr.agreement import find_shared_state, hoist_synchronization
 from crossover_jax._jaxpr.dataflow import copied_arguments
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import SHARED, check_collectives, collectives
@@ -16,15 +16,15 @@ from crossover_jax._jaxpr.reading import Program, jaxpr_of
 from crossover_jax.backends.gpus import warn_of_queued_messages, with_late_batch
 from crossover_jax.workers import old_loads
 from crossover_jax.workers.handover import SIGNATURE
-from crossover_jax.workers.initial_weights import weights_in
+from crossover_jax.workers.initial_weights import find_parameter_inputs
 from crossover_jax.workers.mapping import Binding
 
 
 def run_passes(
     step: Callable[[PyTree, PyTree], PyTree],
-    around: Around,
+    context: StepContext,
     note_weights: Callable[[list[int]], None],
-    numbers: list[int | None],
+    caller_indices: list[int | None],
     binding: Binding,
     own: PyTree,
     shared: PyTree,
@@ -33,9 +33,9 @@ def run_passes(
 
     `caller_indices` are the indices of the leaves of `own` and `shared` among those of the caller's arguments.
     """
-    leaves, treedef = jax.tree.flatten((own, _with_own_keys(shared, binding.index())))
-    num_own, axes = len(jax.tree.leaves(own)), around.axes
-    flat_step = partial(_with_unreturned_writes, step, around, treedef)
+    leaves, treedef = jax.tree.flatten((own, _fold_worker_into_keys(shared, binding.index())))
+    num_own, axes = len(jax.tree.leaves(own)), context.axes
+    flat_step = partial(_call_and_collect_writes, step, context, treedef)
     program, shapes = jax.make_jaxpr(flat_step, axis_env=binding.unbound_axes, return_shape=True)(*leaves)
 
     _check_kept(jaxpr_of(program), len(jax.tree.leaves(shapes[0])))
@@ -43,32 +43,32 @@ def run_passes(
     _check_processes_meet(program, axes)
     old_loads.warn_of_loads_inside(program, axes)
     warn_of_queued_messages(jaxpr_of(program))
-    numbers = [None if is_key(x) else number for number, x in zip(numbers, leaves, strict=True)]
-    duties = SIGNATURE.get().accepted(duties_of(program, numbers, num_own, axes))
-    note_weights([] if duties.can_part else weights_in(program, leaves, num_own, axes))
+    caller_indices = [None if is_key(x) else index for index, x in zip(caller_indices, leaves, strict=True)]
+    plan = SIGNATURE.get().register_plan(find_shared_state(program, caller_indices, num_own, axes))
+    note_weights([] if plan.may_diverge else find_parameter_inputs(program, leaves, num_own, axes))
     # With this option JAX runs a failed step again, one operation at a time, which the traced program would hide.
     if jax.debug_nans.value and not binding.unbound_axes:
         return flat_step(*leaves)[0]
 
-    program = with_duties_left(program, duties, binding.unbound_axes)
+    program = hoist_synchronization(program, plan, binding.unbound_axes)
     program = binding.adapt(program)
     leaves = with_late_batch(jaxpr_of(program), leaves, num_own)
     return jax.tree.unflatten(jax.tree.structure(shapes), as_function(program)(*leaves))[0]
 
 
-def _with_own_keys(shared: PyTree, worker: Any) -> PyTree:
+def _fold_worker_into_keys(shared: PyTree, worker: Any) -> PyTree:
     """Give each worker different random keys in the replicated arguments."""
     return jax.tree.map(lambda x: fold_in(x, worker) if is_key(x) else x, shared)
 
 
-def _with_unreturned_writes(step: Callable[..., PyTree], around: Around, treedef: Any, *leaves: Any) -> PyTree:
+def _call_and_collect_writes(step: Callable[..., PyTree], context: StepContext, treedef: Any, *leaves: Any) -> PyTree:
     """Call the step, and return its result with the arrays that it wrote into its arguments but did not return."""
     own, shared = unseal(jax.tree.unflatten(treedef, leaves))
-    objects = _objects((own, shared))
+    objects = _find_mutable_objects((own, shared))
     before = {id(x) for x in jax.tree.leaves(objects)}
-    with holding(AROUND, around):
+    with holding(AROUND, context):
         result = step(own, shared)
-    returned = _returned(result) | before
+    returned = _result_leaf_ids(result) | before
     return seal((result, [x for x in jax.tree.leaves(objects) if id(x) not in returned]))
 
 
@@ -87,13 +87,13 @@ def _check_processes_meet(program: Program, axes: tuple[str, ...]) -> None:
         )
 
 
-def _objects(tree: PyTree) -> list[Any]:
+def _find_mutable_objects(tree: PyTree) -> list[Any]:
     """Return the nodes of a tree that a step may change in place, such as nnx modules, but no Python containers."""
     nodes = jax.tree.leaves(tree, is_leaf=lambda x: not isinstance(x, dict | list | tuple))
     return [x for x in nodes if not is_frozen(x) and not jax.tree_util.all_leaves([x])]
 
 
-def _returned(result: PyTree) -> set[int]:
+def _result_leaf_ids(result: PyTree) -> set[int]:
     """Return the `id` of each leaf of a step's result. Raises `ValueError` if it has none."""
     returned = {id(x) for x in jax.tree.leaves(result)}
     if not returned:

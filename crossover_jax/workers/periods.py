@@ -9,7 +9,7 @@ from jax import lax
 
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, seal, unseal
-from crossover_jax.exchange.intervals import Place, Step, tracing_at
+from crossover_jax.exchange.intervals import PeriodPosition, Step, tracing_at
 
 OneStep = Callable[[PyTree, PyTree, Step], tuple[PyTree, PyTree]]
 
@@ -42,34 +42,34 @@ def period(step: OneStep, length: int) -> OneStep:
     """
     at_least(1, length=length)
 
-    def run(state: PyTree, batches: PyTree, first: Step) -> tuple[PyTree, PyTree]:
+    def run_period(state: PyTree, batches: PyTree, first: Step) -> tuple[PyTree, PyTree]:
         _check_length(batches, length)
         if isinstance(first, int) and first % length:
             raise ValueError(f"`first` must be a multiple of `length` = {length}, got {first}.")
         was_asked = False
         given, state = state, seal(state)  # functions in Equinox modules are no leaves for JAX
 
-        def at(is_last: bool, state: PyTree, own: tuple[PyTree, jax.Array]) -> tuple[PyTree, PyTree]:
+        def run_step(is_last: bool, state: PyTree, inputs: tuple[PyTree, jax.Array]) -> tuple[PyTree, PyTree]:
             nonlocal was_asked
-            batch, i = own
+            batch, i = inputs
             t = first + i
-            place = Place(t, first, length, is_last)
-            with tracing_at(place):
+            position = PeriodPosition(t, first, length, is_last)
+            with tracing_at(position):
                 state, outputs = step(unseal(state), batch, t)
-            was_asked |= place.was_asked
+            was_asked |= position.was_asked
             return seal((state, outputs))
 
         numbers = jnp.arange(length, dtype=jnp.result_type(first))
-        all_own = (batches, numbers)
-        before, last = jax.tree.map(lambda x: x[:-1], all_own), jax.tree.map(lambda x: x[-1], all_own)
-        jax.eval_shape(partial(at, False), state, last)
-        state, outputs = lax.scan(partial(at, False), state, before if was_asked else all_own)
+        all_inputs = (batches, numbers)
+        before, last = jax.tree.map(lambda x: x[:-1], all_inputs), jax.tree.map(lambda x: x[-1], all_inputs)
+        jax.eval_shape(partial(run_step, False), state, last)
+        state, outputs = lax.scan(partial(run_step, False), state, before if was_asked else all_inputs)
         if was_asked:  # otherwise every step is the same program
-            state, of_last = at(True, state, last)
-            outputs = jax.tree.map(lambda xs, x: jnp.concatenate([xs, jnp.asarray(x)[None]]), outputs, of_last)
+            state, last_outputs = run_step(True, state, last)
+            outputs = jax.tree.map(lambda xs, x: jnp.concatenate([xs, jnp.asarray(x)[None]]), outputs, last_outputs)
         return jax.tree.map(lambda _, x: unseal(x), given, state), outputs
 
-    return run
+    return run_period
 
 
 def _check_length(batches: PyTree, length: int) -> None:

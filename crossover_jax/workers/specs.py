@@ -31,12 +31,12 @@ def fsdp_specs(params: PyTree, mesh: Mesh, axis: str = "fsdp", *, min_size: int 
     >>> specs["kernel"] == P(None, "fsdp"), specs["bias"] == P()
     (True, True)
     """
-    ways = mesh.shape.get(axis, 1)
+    num_shards = mesh.shape.get(axis, 1)
 
     def spec(leaf: Any) -> P:
         shape = np.shape(leaf)
-        fits = [d for d, length in enumerate(shape) if length and length % ways == 0]
-        if ways == 1 or np.prod(shape) < min_size or not fits:
+        fits = [d for d, length in enumerate(shape) if length and length % num_shards == 0]
+        if num_shards == 1 or np.prod(shape) < min_size or not fits:
             return P()
         return P(*[None] * max(fits, key=lambda d: (shape[d], -d)), axis)
 
@@ -51,14 +51,14 @@ def on_mesh(specs: PyTree, mesh: Mesh) -> PyTree:
     True
     """
 
-    def restricted(spec: P) -> P:
+    def drop_missing_axes(spec: P) -> P:
         entries = [entry if isinstance(entry, tuple) else (entry,) for entry in spec]
         entries = [tuple(name for name in names if name in mesh.shape) for names in entries]
         while entries and not entries[-1]:
             entries.pop()
         return P(*entries)
 
-    return jax.tree.map(restricted, specs, is_leaf=lambda x: isinstance(x, P))
+    return jax.tree.map(drop_missing_axes, specs, is_leaf=lambda x: isinstance(x, P))
 
 
 def state_specs(state: PyTree, params: PyTree, specs: PyTree) -> PyTree:
@@ -82,8 +82,8 @@ def state_specs(state: PyTree, params: PyTree, specs: PyTree) -> PyTree:
     True
     """
     names, leaves, _ = flatten(params)
-    of_leaves = zip(names, leaves, spec_of_each_leaf(specs, params), strict=True)
-    known = {(name, np.shape(x)): spec or P() for name, x, spec in of_leaves}
+    named_specs = zip(names, leaves, spec_of_each_leaf(specs, params), strict=True)
+    known = {(name, np.shape(x)): spec or P() for name, x, spec in named_specs}
 
     def spec(name: str, leaf: Any) -> P:
         parts = name.split("/")

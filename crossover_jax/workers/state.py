@@ -17,9 +17,9 @@ from crossover_jax._base.leaves import (
     averaged,
     flatten,
     fold_in,
+    index_worker,
     is_key,
     is_variable,
-    of_worker,
     on_automatic_axes,
     put,
     seal,
@@ -56,13 +56,13 @@ def copies(
     >>> copies({"w": jnp.ones(3)}, 4)["w"].shape
     (4, 3)
     """
-    stack = partial(_stack, num_workers=math.prod(axis_sizes(workers, axis)))
+    stack = partial(_broadcast_to_workers, num_workers=math.prod(axis_sizes(workers, axis)))
     mesh = mesh_of(workers)
     shardings = None if mesh is None else shardings_of(workers, specs, axis)
-    if make := _function(tree):
-        return jax.jit(lambda: stack(_checked(make())), out_shardings=shardings)()
+    if make := _as_initializer(tree):
+        return jax.jit(lambda: stack(_validate_state(make())), out_shardings=shardings)()
     everywhere = None if mesh is None else NamedSharding(mesh, P())
-    tree = jax.tree.map(lambda x: put(x, everywhere), _checked(tree))
+    tree = jax.tree.map(lambda x: put(x, everywhere), _validate_state(tree))
     return jax.jit(stack, out_shardings=shardings)(tree)
 
 
@@ -86,7 +86,10 @@ def abstract_copies(
     >>> abstract_copies({"w": jax.ShapeDtypeStruct((3,), jnp.bfloat16)}, 4)["w"].shape
     (4, 3)
     """
-    stack, make = partial(_stack, num_workers=math.prod(axis_sizes(workers, axis))), _function(tree)
+    stack, make = (
+        partial(_broadcast_to_workers, num_workers=math.prod(axis_sizes(workers, axis))),
+        _as_initializer(tree),
+    )
     shapes = jax.eval_shape(lambda: stack(seal(make()))) if make else jax.eval_shape(stack, seal(tree))
     shardings = jnp.zeros(()).sharding if mesh_of(workers) is None else shardings_of(workers, specs, axis)
 
@@ -96,12 +99,12 @@ def abstract_copies(
     return jax.tree.map(place, shardings, shapes)
 
 
-def _function(tree: Any) -> Callable[[], PyTree] | None:
+def _as_initializer(tree: Any) -> Callable[[], PyTree] | None:
     """Return `tree` if it is a function that makes a tree, or else None. A callable module counts as a tree."""
     return tree if callable(tree) and jax.tree_util.all_leaves([tree]) else None
 
 
-def _stack(tree: PyTree, num_workers: int) -> PyTree:
+def _broadcast_to_workers(tree: PyTree, num_workers: int) -> PyTree:
     """Repeat every leaf along a new leading axis of workers, giving each worker its own random keys."""
 
     @partial(jax.jit, inline=True)  # leaves of one shape are traced once
@@ -116,7 +119,7 @@ def _stack(tree: PyTree, num_workers: int) -> PyTree:
     return jax.tree.map(stack, tree)
 
 
-def _checked(tree: PyTree) -> PyTree:
+def _validate_state(tree: PyTree) -> PyTree:
     """Check that a state has only arrays and no tied weights, and return it with Equinox's non-arrays made static."""
     _check_untied(tree)
     tree = seal(tree)
@@ -169,20 +172,20 @@ def split(batch: PyTree, workers: Workers, spec: P | None = None, *, axis: Axis 
     >>> split({"image": np.zeros((32, 28, 28))}, 8)["image"].shape
     (8, 4, 28, 28)
     """
-    dealt = deal_out(batch, math.prod(axis_sizes(workers, axis)))
+    parts = deal_out(batch, math.prod(axis_sizes(workers, axis)))
     if mesh_of(workers) is None:
-        return jax.device_put(dealt)
-    at = shardings_of(workers, spec, axis)
+        return jax.device_put(parts)
+    sharding = shardings_of(workers, spec, axis)
 
     def place(x):
         is_local = isinstance(x, np.ndarray) or (not isinstance(x, jax.core.Tracer) and x.is_fully_addressable)
-        if isinstance(x, jax.Array) and (at.is_fully_addressable or not is_local):
-            return jax.device_put(x, at)
+        if isinstance(x, jax.Array) and (sharding.is_fully_addressable or not is_local):
+            return jax.device_put(x, sharding)
         # Copies only the parts that lie here. `device_put` would gather the arrays of all processes to compare them.
-        return jax.make_array_from_callback(x.shape, at, np.asarray(x).__getitem__)
+        return jax.make_array_from_callback(x.shape, sharding, np.asarray(x).__getitem__)
 
     with jax.transfer_guard_host_to_device("allow"):  # these transfers are intended
-        return jax.tree.map(place, dealt)
+        return jax.tree.map(place, parts)
 
 
 def deal_out(batch: PyTree, num_workers: int, dimension: int = 0, argument: str = "`batch`") -> PyTree:
@@ -197,9 +200,9 @@ def deal_out(batch: PyTree, num_workers: int, dimension: int = 0, argument: str 
                 f"{dimension}, got shape {shape}: drop the remainder, name another dimension as in `split={{'x': 1}}`, "
                 "or pass what has no examples as another argument."
             )
-        at = dimension % len(shape)
-        dealt = leaf.reshape(*shape[:at], num_workers, shape[at] // num_workers, *shape[at + 1 :])
-        parts.append(jnp.moveaxis(dealt, at, 0) if at else dealt)
+        axis = dimension % len(shape)
+        reshaped = leaf.reshape(*shape[:axis], num_workers, shape[axis] // num_workers, *shape[axis + 1 :])
+        parts.append(jnp.moveaxis(reshaped, axis, 0) if axis else reshaped)
     return treedef.unflatten(parts)
 
 
@@ -311,7 +314,7 @@ def one_worker(tree: PyTree, i: int) -> PyTree:
     if not 0 <= i < num_workers:
         raise ValueError(f"`i` must be from 0 to {num_workers - 1}, got {i}.")
     with jax.transfer_guard_host_to_device("allow"):
-        return unseal(_worker(tree, i))
+        return unseal(_select_worker(tree, i))
 
 
-_worker = jax.jit(lambda tree, i: jax.tree.map(lambda x: of_worker(x, i), tree))
+_select_worker = jax.jit(lambda tree, i: jax.tree.map(lambda x: index_worker(x, i), tree))

@@ -11,15 +11,15 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
-from crossover_jax._base.axes import Around, Axis, all_axes
+from crossover_jax._base.axes import Axis, StepContext, all_axes
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, as_spec, flatten, is_key, is_spec, seal
 from crossover_jax._base.old_calls import renamed_arguments
 from crossover_jax.backends.gpus import JitWithOverlap, compiler_options
 from crossover_jax.workers import mapping
-from crossover_jax.workers.arguments import BY_NAME, Arguments, Batches, Place, Role, Roles, parameters_of
-from crossover_jax.workers.batches import over_workers, shared_inside
-from crossover_jax.workers.handover import Handover, require_signature, without_static
+from crossover_jax.workers.arguments import BY_NAME, Arguments, Batches, Place, Role, Roles, parameter_names
+from crossover_jax.workers.batches import reshard_over_workers, shard_within_worker
+from crossover_jax.workers.handover import SynchronizedStep, require_signature, split_static_arguments
 from crossover_jax.workers.in_place_steps import InPlace, in_place  # noqa: F401  # for callers
 from crossover_jax.workers.initial_weights import Weight, warn_if_unequal
 from crossover_jax.workers.mapping import ChunkSize
@@ -97,7 +97,7 @@ def per_worker(
     if set(axes) & set(getattr(getattr(step, "step", step), "axes_of_workers", ())):
         raise ValueError("`step` must be that of one worker, got one that `per_worker` made: call `per_worker` once.")
     roles_for = partial(Roles, replicated=replicated, split=split, static=static)
-    declared = roles_for(parameters_of(step))
+    declared = roles_for(parameter_names(step))
     # The result needs the sharding of the given state: otherwise no buffer is reused, and the next call compiles again.
     shardings = None if mesh_of(workers) is None else shardings_of(workers, out_specs, axis)
     is_sharded = any(any(as_spec(spec) or ()) for spec in jax.tree.leaves(out_specs, is_leaf=is_spec))
@@ -109,17 +109,19 @@ def per_worker(
         given: dict[Place, Any] = {**dict(enumerate(args)), **kwargs}
         roles = declared
         if isinstance(step, InPlace):  # only its state tells which parameters are left for the other arguments
-            roles = roles_for(["state", *step.behind(args[0] if args else kwargs.get("state"))])
-        roles.check(keywords=[*kwargs, *parameters_of(getattr(step, "step", step), BY_NAME)])
+            roles = roles_for(["state", *step.remaining_parameters(args[0] if args else kwargs.get("state"))])
+        roles.check(keywords=[*kwargs, *parameter_names(getattr(step, "step", step), BY_NAME)])
         _check_static(given, roles, declared)
         batches = {place: roles.dimension(place) for place in given if roles.of(place) is Role.SPLIT}
         if isinstance(workers, Mesh):
-            given |= {place: over_workers(given[place], workers, axes, at) for place, at in batches.items()}
+            given |= {place: reshard_over_workers(given[place], workers, axes, at) for place, at in batches.items()}
         own, shared = _traced_arguments(given, roles, math.prod(sizes))
 
         def call(own, shared):
             values = {**given, **own, **shared}
-            values |= {place: shared_inside(own[place], axes[0], batches[place]) for place in own if place in batches}
+            values |= {
+                place: shard_within_worker(own[place], axes[0], batches[place]) for place in own if place in batches
+            }
             return step(*(values[i] for i in range(len(args))), **{name: values[name] for name in kwargs})
 
         def note_weights(positions: list[int]) -> None:
@@ -128,19 +130,23 @@ def per_worker(
             ]
             weights[:] = [leaves[position] for position in positions if roles.of(leaves[position].place) is Role.OWN]
 
-        by_identity = {id(x): i for i, x in enumerate(jax.tree.leaves(without_static(declared, args, kwargs)[0]))}
-        numbers = [by_identity.get(id(x)) for x in jax.tree.leaves((own, shared))]
-        one = partial(run_passes, call, Around(axes, is_sharded), note_weights, numbers)
+        by_identity = {
+            id(x): i for i, x in enumerate(jax.tree.leaves(split_static_arguments(declared, args, kwargs)[0]))
+        }
+        caller_indices = [by_identity.get(id(x)) for x in jax.tree.leaves((own, shared))]
+        worker_step = partial(run_passes, call, StepContext(axes, is_sharded), note_weights, caller_indices)
         if isinstance(workers, Mesh):
-            return mapping.on_mesh(one, own, shared, axes, workers, batches)
+            return mapping.map_over_mesh(worker_step, own, shared, axes, workers, batches)
         if isinstance(workers, SharedDevices):
-            return mapping.on_shared_devices(one, own, shared, axes[0], workers, chunk_size)
-        return mapping.on_one_device(one, own, shared, axes, sizes, chunk_size)
+            return mapping.map_on_shared_devices(worker_step, own, shared, axes[0], workers, chunk_size)
+        return mapping.map_on_one_device(worker_step, own, shared, axes, sizes, chunk_size)
 
-    jit = partial(jax.jit, all_workers, out_shardings=shardings, **declared.options_of_jit(donate))
+    jit = partial(jax.jit, all_workers, out_shardings=shardings, **declared.jit_options(donate))
     options = compiler_options(workers) if isinstance(workers, Mesh) else {}
-    run = Handover(JitWithOverlap(jit, options) if options else jit(), declared, dict(zip(axes, sizes, strict=True)))
-    return _sealed(run, declared, axes, weights, shares_devices=isinstance(workers, SharedDevices))
+    run = SynchronizedStep(
+        JitWithOverlap(jit, options) if options else jit(), declared, dict(zip(axes, sizes, strict=True))
+    )
+    return _wrap_compiled_step(run, declared, axes, weights, shares_devices=isinstance(workers, SharedDevices))
 
 
 def _check_static(given: dict[Place, Any], roles: Roles, declared: Roles) -> None:
@@ -171,7 +177,7 @@ def _traced_arguments(given: dict[Place, Any], roles: Roles, num_workers: int) -
     return own, shared
 
 
-def _sealed(
+def _wrap_compiled_step(
     run: Any, roles: Roles, axes: tuple[str, ...], weights: list[Weight], *, shares_devices: bool = False
 ) -> jax.stages.Wrapped:
     """Wrap a jitted step so that it accepts Equinox modules, and checks the initial weights at its first call.
@@ -182,7 +188,7 @@ def _sealed(
     def seal_traced(place, arg):
         return arg if roles.of(place) is Role.STATIC else seal(arg)
 
-    def sealed(method):
+    def accept_equinox_modules(method):
         def call(*args, **kwargs):
             if "equinox" not in sys.modules:
                 return method(*args, **kwargs)
@@ -194,7 +200,7 @@ def _sealed(
 
     is_checked = False
 
-    def checked_once(*args, **kwargs):
+    def check_weights_once_and_run(*args, **kwargs):
         nonlocal is_checked
         if not is_checked:  # before the call, which donates them
             run.trace(*args, **kwargs)
@@ -202,10 +208,12 @@ def _sealed(
             is_checked = True
         return run(*args, **kwargs)
 
-    wrapped: Any = sealed(mapping.without_callers_mesh(checked_once) if shares_devices else checked_once)
+    wrapped: Any = accept_equinox_modules(
+        mapping.without_callers_mesh(check_weights_once_and_run) if shares_devices else check_weights_once_and_run
+    )
     wrapped.axes_of_workers = axes
     for name in ("trace", "lower", "eval_shape", "clear_cache", "_cache_size"):
-        setattr(wrapped, name, sealed(getattr(run, name)))
+        setattr(wrapped, name, accept_equinox_modules(getattr(run, name)))
     if shares_devices:
         wrapped.lower = mapping.without_callers_mesh(wrapped.lower)
     return wrapped
@@ -226,8 +234,10 @@ def _check_leading_axis(tree: PyTree, num_workers: int, what: str) -> None:
             advice = "name the argument in `replicated`, and every worker gets a key of its own. "
             advice += "If the step returns it, it is state instead: pass it through `copies`."
         elif shape and shape[0] and shape[0] % num_workers == 0:
-            dealt = [num_workers, shape[0] // num_workers, *shape[1:]]
-            advice = f"name a batch of all workers in `split`, which makes {dealt}; stack a state with `copies`, or "
+            split_shape = [num_workers, shape[0] // num_workers, *shape[1:]]
+            advice = (
+                f"name a batch of all workers in `split`, which makes {split_shape}; stack a state with `copies`, or "
+            )
             advice += f"`resize` it if it is of {shape[0]} workers."
         elif shape:
             advice = f"stack a state with `copies`; a batch needs a multiple of {num_workers} examples, and its name "

@@ -35,7 +35,9 @@ def on_mesh():
 @pytest.mark.parametrize("name", MIXES)
 def test_the_values_are_those_of_a_mesh(name, monkeypatch):
     calls = []
-    monkeypatch.setattr(in_memory, "_runs", lambda *args, runs=in_memory._runs: calls.append(args) or runs(*args))
+    monkeypatch.setattr(
+        in_memory, "_find_runs", lambda *args, runs=in_memory._find_runs: calls.append(args) or runs(*args)
+    )
     with jax.enable_x64(True):  # so that no tie is rounded in another direction
         expected = cj.per_worker(MIXES[name](), on_mesh(), 1, donate=False)(tree(), 3)
         assert not calls

@@ -158,7 +158,7 @@ def test_nothing_runs_beside_a_step_that_gets_what_it_returned(monkeypatch):
     state, targets = first_state(tx), jnp.asarray(TARGETS)
     with jax.transfer_guard("disallow"):
         state = step(state, targets)
-    for name in ("handover.placed_like", "old_loads._is_zero", "consensus._first_that_differs"):
+    for name in ("handover.placed_like", "old_loads._is_step_zero", "consensus._first_that_differs"):
         monkeypatch.delattr(f"crossover_jax.workers.{name}")
     state = step(step(state, targets), targets)
     assert step._cache_size() == 1
@@ -443,5 +443,5 @@ def test_a_period_still_sends_phi_before_its_loop():
             sent.append("loop" in operands[0])
         return [labels | {"loop"} for labels in default()] if equation.primitive.name == "scan" else default()
 
-    guard.follow(program, [frozenset()] * len(program.jaxpr.invars), (), rule)
+    guard.propagate_labels(program, [frozenset()] * len(program.jaxpr.invars), (), rule)
     assert sent == [False] * 3
