@@ -33,7 +33,7 @@ COMMAND = Command(
 
 def run(args: argparse.Namespace) -> str:
     """Return the report on a topology as text or JSON, and draw it if `--plot` is given."""
-    pool = _pool(args)
+    pool = _make_topology(args)
     report = describe(pool, hosts=args.hosts, slices=args.slices)
     if summary := summary_of_file(args.name, args.workers):
         report["file"] = summary
@@ -42,7 +42,7 @@ def run(args: argparse.Namespace) -> str:
     return json.dumps({"name": args.name} | report, indent=2) if args.json else as_text(args.name, report)
 
 
-def _pool(args: argparse.Namespace) -> topology.Pool:
+def _make_topology(args: argparse.Namespace) -> topology.Pool:
     """Build the topology that the flags name, after checking its options and its size."""
     taken = options_of(args.name)
     given = {name: getattr(args, name) for name in ("peers", "seed", "pool_size") if getattr(args, name) is not None}

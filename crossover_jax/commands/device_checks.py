@@ -113,59 +113,61 @@ class Trial(NamedTuple):
     turns: int
 
     @property
-    def n(self) -> int:
+    def num_workers(self) -> int:
         return self.mesh.shape["worker"]
 
     def size(self, kind: Kind, megabytes: float) -> int:
         """Return the number of elements in a model of about `megabytes`, divisible by all devices and segments."""
-        unit = 1024 * self.mesh.size // self.n * kind.cut.num_segments
+        unit = 1024 * self.mesh.size // self.num_workers * kind.cut.num_segments
         return unit * max(1, round(megabytes * 1e6 / 4 / unit))
 
-    def placed(self, x: Any) -> jax.Array:
+    def place(self, x: Any) -> jax.Array:
         """Put an array on the mesh, split over the workers, or replicated if it is a scalar."""
         sharding = NamedSharding(self.mesh, P("worker") if np.ndim(x) else P())
         return jax.make_array_from_callback(np.shape(x), sharding, lambda at: np.asarray(x)[at])
 
-    def compiled(self, step: Callable, *shapes: tuple[int, ...]) -> tuple[jax.stages.Compiled, list[jax.Array]]:
+    def compile_step(self, step: Callable, *shapes: tuple[int, ...]) -> tuple[jax.stages.Compiled, list[jax.Array]]:
         """Compile a step for all workers, and return it with inputs of these shapes."""
         at = NamedSharding(self.mesh, P("worker"))
-        state = jax.jit(lambda: [jnp.ones((self.n, *shape)) for shape in shapes], out_shardings=at)()
+        state = jax.jit(lambda: [jnp.ones((self.num_workers, *shape)) for shape in shapes], out_shardings=at)()
         run = per_worker(step, self.mesh, replicated=(1,))
-        return run.lower(state, self.placed(np.int32(0))).compile(), state
+        return run.lower(state, self.place(np.int32(0))).compile(), state
 
-    def seconds(self, run: jax.stages.Compiled, state: Any) -> float:
+    def time_call(self, run: jax.stages.Compiled, state: Any) -> float:
         """Measure the seconds of one call of a compiled exchange."""
-        t = self.placed(np.int32(0))
+        t = self.place(np.int32(0))
         return seconds_per_call(lambda state: run(state, t), state, self.turns)
 
     def link(self, megabytes: float, num_hosts: int) -> plan.Link:
         """Measure the bandwidth and latency between workers by timing a small and a large message."""
-        shift = max(1, self.n // num_hosts) % self.n or 1  # a host away, where there are several
-        kind = Kind("permute", Pool.from_peers((np.arange(self.n)[None, None] - shift) % self.n, 0.5))
+        shift = max(1, self.num_workers // num_hosts) % self.num_workers or 1  # a host away, where there are several
+        kind = Kind(
+            "permute", Pool.from_peers((np.arange(self.num_workers)[None, None] - shift) % self.num_workers, 0.5)
+        )
         sizes = np.cumsum([self.size(kind, size) for size in (megabytes / 64, megabytes)]).tolist()  # never equal
-        small, large = (self.seconds(*self.compiled(kind.mix(), (size,))) for size in sizes)
+        small, large = (self.time_call(*self.compile_step(kind.mix(), (size,))) for size in sizes)
         rate = 4 * (sizes[1] - sizes[0]) / max(large - small, 1e-9)
         return plan.Link(rate, max(0.0, small - 4 * sizes[0] / rate))
 
     def examine(self, kind: Kind, megabytes: float, link: plan.Link) -> Report:
         """Check one exchange against numpy, time it, and count the collectives in its compiled program."""
         small, large = self.size(kind, 0.0), self.size(kind, megabytes)
-        x, off = np.random.default_rng(0).random((self.n, small), np.float32), np.zeros(self.n)
+        x, off = np.random.default_rng(0).random((self.num_workers, small), np.float32), np.zeros(self.num_workers)
         distance = jax.jit(_largest_errors, out_shardings=NamedSharding(self.mesh, P()))
-        run, _ = self.compiled(kind.mix(), (small,))
+        run, _ = self.compile_step(kind.mix(), (small,))
         for step in (0, 1):
-            wanted = kind.expected(x, step, self.mesh.size // self.n).astype(np.float32)
-            got = run([self.placed(x)], self.placed(np.int32(step)))
-            off = np.maximum(off, distance(*got, self.placed(wanted)))
-        run, state = self.compiled(kind.mix(), (large,))
+            wanted = kind.expected(x, step, self.mesh.size // self.num_workers).astype(np.float32)
+            got = run([self.place(x)], self.place(np.int32(step)))
+            off = np.maximum(off, distance(*got, self.place(wanted)))
+        run, state = self.compile_step(kind.mix(), (large,))
         text = run.as_text() or ""
         return {
             "name": kind.name,
             "error": off.max().item(),  # NaN is the largest
             "worker": off.argmax().item(),
             "allowed": kind.allowed,
-            "seconds": self.seconds(run, state),
-            "planned": kind.planned(large, link, self.n),
+            "seconds": self.time_call(run, state),
+            "planned": kind.planned(large, link, self.num_workers),
             "permutes": kind.permutes(),
             "compiled": {name: len(re.findall(rf"[\])}}] {name}\(", text)) for name in COUNTED},
         }
@@ -194,13 +196,13 @@ def examine(
     True
     """
     trial = Trial(mesh, turns)
-    if trial.n < 2:
-        raise ValueError(f"`mesh` must have at least 2 workers, got {trial.n}: on a CPU pass `--devices 8`.")
-    report = _layout(mesh.devices.reshape(trial.n, -1).tolist())
+    if trial.num_workers < 2:
+        raise ValueError(f"`mesh` must have at least 2 workers, got {trial.num_workers}: on a CPU pass `--devices 8`.")
+    report = _describe_layout(mesh.devices.reshape(trial.num_workers, -1).tolist())
     begin_stage("the link")
     link = trial.link(megabytes, len(set(report["hosts"])))
     exchanges = []
-    for kind in kinds(trial.n):
+    for kind in kinds(trial.num_workers):
         begin_stage(f"`{kind.name}`")
         exchanges.append(trial.examine(kind, megabytes, link))
     return report | {"link": link._asdict(), "exchanges": exchanges}
@@ -219,10 +221,10 @@ def examine_simulated(device: jax.Device, num_workers: int) -> Report:
         off = np.abs([got[step] - kind.expected(x, step, 1) for step in (0, 1)]).max((0, 2))
         found = {"name": kind.name, "error": off.max().item(), "worker": off.argmax().item(), "allowed": kind.allowed}
         exchanges.append(found | dict.fromkeys(("seconds", "planned", "permutes", "compiled")))
-    return _layout([[device]] * num_workers) | {"link": None, "exchanges": exchanges}
+    return _describe_layout([[device]] * num_workers) | {"link": None, "exchanges": exchanges}
 
 
-def _layout(rows: list[list[jax.Device]]) -> Report:
+def _describe_layout(rows: list[list[jax.Device]]) -> Report:
     """Describe the platform, the hosts and each worker's devices for the report."""
     device = rows[0][0]
     return {
@@ -260,7 +262,7 @@ def advice(report: Report) -> Iterator[str]:
     for x in exchanges:
         name, found, times = f"`{x['name']}`", x["compiled"], x["seconds"] / x["planned"]
         gathers = found["all-gather"] + found["all-reduce"] if len(workers[0]) == 1 else 0
-        if x["permutes"] is not None and (_permutes(x) < x["permutes"] or found["conditional"] or gathers):
+        if x["permutes"] is not None and (_count_permutes(x) < x["permutes"] or found["conditional"] or gathers):
             yield f"{name} should be {x['permutes']} permutes alone, but is {found}: put this into a bug report"
         if "int8" in x["name"]:
             if (times := x["seconds"] / exchanges[0]["seconds"]) > 1:
@@ -270,7 +272,7 @@ def advice(report: Report) -> Iterator[str]:
             yield f"{name} takes {times:.1f} times what `plan` expects: {advice}"
 
 
-def _permutes(x: Report) -> int:
+def _count_permutes(x: Report) -> int:
     """Count the permutes and sends in an exchange's compiled program."""
     return sum(x["compiled"][name] for name in COUNTED[:3])
 
@@ -284,10 +286,16 @@ def as_text(report: Report) -> str:
 def measurements(report: Report) -> str:
     """Format the measured link, and a table of each exchange's error and time."""
     rows = [
-        (x["name"], f"{x['error']:.1g}", f"{1e3 * x['seconds']:.3g} ms", f"{1e3 * x['planned']:.3g} ms", _permutes(x))
+        (
+            x["name"],
+            f"{x['error']:.1g}",
+            f"{1e3 * x['seconds']:.3g} ms",
+            f"{1e3 * x['planned']:.3g} ms",
+            _count_permutes(x),
+        )
         for x in report["exchanges"]
     ]
-    gbps, us = _link(report)
+    gbps, us = _format_link(report)
     table = as_table(("exchange", "error", "measured", "plan", "permutes"), rows)
     return f"""{report["title"]}
 link of a worker: {gbps} Gbit/s, {us} µs
@@ -297,14 +305,14 @@ link of a worker: {gbps} Gbit/s, {us} µs
 
 def what_to_take(report: Report) -> str:
     """Format the `plan` command that recommends an algorithm for the measured link."""
-    gbps, us = _link(report)
+    gbps, us = _format_link(report)
     flags = f"--workers {len(report['workers'])} --dcn-gbps {gbps} --dcn-us {us}"
     if report.get("verdict") and report["verdict"]["overlap"] == "not hidden":
         flags += " --after"
     return f"What to take: python -m crossover_jax plan {flags} --params P --compute-ms T"
 
 
-def _link(report: Report) -> list[str]:
+def _format_link(report: Report) -> list[str]:
     """Format the measured bandwidth in Gbit/s and the latency in µs."""
     return [f"{scale * report['link'][key]:.4g}" for scale, key in ((8e-9, "rate"), (1e6, "latency"))]
 

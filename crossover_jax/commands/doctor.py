@@ -51,10 +51,10 @@ def run(args: argparse.Namespace, check_resume: ResumeCheck) -> int:
     for folder in filter(None, (args.profile, args.workdir)):
         pathlib.Path(folder).mkdir(parents=True, exist_ok=True)  # fail now, not after minutes
     out = writable("--out", args.out) if args.out else None
-    with Checkup(args.timeout, out, args.process or 0, has_peers=_is_joined(args)) as checkup:
-        checkup.run("devices", partial(_start, args, checkup), is_needed=True)
+    with Checkup(args.timeout, out, args.process or 0, has_peers=_is_distributed(args)) as checkup:
+        checkup.run("devices", partial(_start_jax, args, checkup), is_needed=True)
         if checkup.report["checks"][-1]["result"] != "FAILED":
-            examine(_mesh(args.workers, checkup.report["hosts"]), args, checkup, check_resume)
+            examine(_make_checked_mesh(args.workers, checkup.report["hosts"]), args, checkup, check_resume)
         return checkup.finish()
 
 
@@ -119,7 +119,7 @@ def _describe_times(report: device_checks.Report, megabytes: float) -> Outcome:
     return Outcome("warning", found, "overlap saves little here: `--profile` records what the devices wait for")
 
 
-def _is_joined(args: argparse.Namespace) -> bool:
+def _is_distributed(args: argparse.Namespace) -> bool:
     """Return whether the flags ask for a run with several processes."""
     return bool(args.coordinator or args.distributed)
 
@@ -129,14 +129,14 @@ def _check_flags(args: argparse.Namespace) -> None:
     require("timeout", args.timeout, 0 < args.timeout <= LONGEST_TIMEOUT, "be positive, and at most a day")
     require("devices", args.devices, args.devices is None or args.devices > 0, "be positive")
     for flag, value in (("processes", args.processes), ("process", args.process)):
-        require(flag, value, _is_joined(args) or value is None, "stand beside `--coordinator`")
+        require(flag, value, _is_distributed(args) or value is None, "stand beside `--coordinator`")
     if args.processes is not None and args.process is not None:
         require("process", args.process, 0 <= args.process < args.processes, f"be from 0 to {args.processes - 1}")
     if args.workdir and "://" in args.workdir:
         raise ValueError(f"`--workdir` must be a folder that all hosts mount, got {args.workdir}: mount the bucket.")
 
 
-def _start(args: argparse.Namespace, checkup: Checkup) -> Outcome:
+def _start_jax(args: argparse.Namespace, checkup: Checkup) -> Outcome:
     """Join the other processes and start JAX, which is where a driver or a network first fails."""
     report = checkup.report
     report["versions"] = machine.versions()
@@ -144,7 +144,7 @@ def _start(args: argparse.Namespace, checkup: Checkup) -> Outcome:
     if args.devices is not None:
         jax.config.update("jax_platforms", "cpu")
         jax.config.update("jax_num_cpu_devices", args.devices)
-    if _is_joined(args):
+    if _is_distributed(args):
         checkup.begin_stage("joining the other processes")
         jax.config.update("jax_cpu_collectives_implementation", "gloo")  # of CPU devices; others have their own
         later = int(args.timeout) + 2 * GRACE_SECONDS  # JAX's own time-outs abort the process without our table
@@ -192,7 +192,7 @@ def choose_num_workers(devices: Sequence[jax.Device], host_names: Sequence[str])
     return len(devices)
 
 
-def _mesh(num_workers: int | None, host_names: Sequence[str]) -> Mesh:
+def _make_checked_mesh(num_workers: int | None, host_names: Sequence[str]) -> Mesh:
     """Make the mesh of all devices, with the given or a suitable number of workers."""
     found = jax.device_count()
     workers = choose_num_workers(jax.devices(), host_names) if num_workers is None else num_workers

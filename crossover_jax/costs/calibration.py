@@ -22,9 +22,9 @@ class Fit(NamedTuple):
 
     def predict(self, rows: Sequence[Row]) -> np.ndarray:
         """Predict the step time of each measurement, in seconds."""
-        exchange = _cost(rows) @ (self.latency, self.slowdown)
+        exchange = _make_cost_matrix(rows) @ (self.latency, self.slowdown)
         compute = _column(rows, "compute_s")
-        return np.where(_is_during(rows), np.maximum(compute, exchange), compute + exchange)
+        return np.where(_is_overlapped(rows), np.maximum(compute, exchange), compute + exchange)
 
     def errors(self, rows: Sequence[Row]) -> tuple[float, float]:
         """Return the median relative errors of the predicted step times and exchange times.
@@ -35,8 +35,8 @@ class Fit(NamedTuple):
         """
         predicted, measured, compute = self.predict(rows), _column(rows, "step_s"), _column(rows, "compute_s")
         sends = _column(rows, "payload_bytes") > 0
-        shows = sends & ~_is_during(rows)
-        of_exchanges = (predicted - compute)[shows], (measured - compute)[shows]
+        is_blocking = sends & ~_is_overlapped(rows)
+        of_exchanges = (predicted - compute)[is_blocking], (measured - compute)[is_blocking]
         return _median_error(predicted[sends], measured[sends]), _median_error(*of_exchanges)
 
 
@@ -47,8 +47,8 @@ def fit(rows: Sequence[Row]) -> Fit:
     time does not show. Neither value is below 0. Raises `ValueError` if the measurements do not tell the two apart:
     they need exchanges of several sizes or link rates.
     """
-    cost, measured = _cost(rows), _column(rows, "step_s")
-    used = ~_is_during(rows) & (cost[:, 1] > 0)
+    cost, measured = _make_cost_matrix(rows), _column(rows, "step_s")
+    used = ~_is_overlapped(rows) & (cost[:, 1] > 0)
     relative = cost[used] / measured[used][:, None]
     # One column counts messages, the other seconds. Without a common scale the rank would see the larger one only.
     if np.linalg.matrix_rank(relative / relative.max(0, initial=1e-300)) < 2:
@@ -62,7 +62,7 @@ def fit(rows: Sequence[Row]) -> Fit:
 
 def as_text(found: Fit, rows: Sequence[Row]) -> str:
     """Format measured and predicted step times as a table, followed by the fit and its errors."""
-    of_steps, of_exchanges = found.errors(rows)
+    step_error, of_exchanges = found.errors(rows)
     lines = [
         (row["algorithm"], row["hosts"], row["rate"], row["compute_s"], row["step_s"], f"{predicted:.4g}")
         for row, predicted in zip(rows, found.predict(rows), strict=True)
@@ -70,7 +70,7 @@ def as_text(found: Fit, rows: Sequence[Row]) -> str:
     return (
         as_table(("algorithm", "hosts", "rate", "compute, s", "step, s", "predicted, s"), lines)
         + f"\n\nlatency {1e6 * found.latency:.3g} µs, {found.slowdown:.3f} times the transfer at the nominal rate; "
-        f"median error of steps {100 * of_steps:.1f} %, of exchanges {100 * of_exchanges:.1f} %"
+        f"median error of steps {100 * step_error:.1f} %, of exchanges {100 * of_exchanges:.1f} %"
     )
 
 
@@ -101,15 +101,15 @@ def bits_per_second(rate: str) -> float:
     raise ValueError(f"a rate must end with one of {', '.join(UNITS)}, got {rate!r}.")
 
 
-def _cost(rows: Sequence[Row]) -> np.ndarray:
+def _make_cost_matrix(rows: Sequence[Row]) -> np.ndarray:
     """Return each measurement's number of latencies, and its transfer time at the nominal bandwidth."""
     payload = _column(rows, "payload_bytes")
-    waits = np.array([_waits(row["algorithm"], int(row["hosts"])) for row in rows])
+    waits = np.array([_count_latencies(row["algorithm"], int(row["hosts"])) for row in rows])
     rates = np.array([bits_per_second(row["rate"]) for row in rows])
     return np.stack([waits * (payload > 0), 8 * payload / rates], axis=1)
 
 
-def _waits(algorithm: str, hosts: int) -> int:
+def _count_latencies(algorithm: str, hosts: int) -> int:
     """Count the messages that an algorithm sends one after the other in a step.
 
     Gloo averages along a ring, not in log2 n turns as `plan` assumes.
@@ -117,7 +117,7 @@ def _waits(algorithm: str, hosts: int) -> int:
     return 2 * (hosts - 1) if algorithm.startswith("allreduce") else 1
 
 
-def _is_during(rows: Sequence[Row]) -> np.ndarray:
+def _is_overlapped(rows: Sequence[Row]) -> np.ndarray:
     """Return for each measurement whether its exchange overlaps with compute."""
     return np.array(["during" in row["algorithm"] for row in rows])
 

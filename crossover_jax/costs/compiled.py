@@ -66,13 +66,13 @@ def collectives(text: str) -> collections.Counter:
     >>> collectives("  ROOT p = f32[2]{0} collective-permute(x), channel_id=1")
     Counter({'collective-permute': 1})
     """
-    found = collections.Counter()
+    counts = collections.Counter()
     for line in text.splitlines():
         match = _DEFINITION.match(line)
         name = match.group(1).removesuffix("-start") if match else ""
         if name in _COLLECTIVES or name == "conditional":
-            found[name] += 1
-    return found
+            counts[name] += 1
+    return counts
 
 
 def schedule(text: str) -> list[str]:
@@ -114,17 +114,17 @@ def in_flight(text: str) -> int | None:
     40
     """
     buffers: dict[str, dict[str, int]] = {}  # by name, of each start that is not done yet
-    found = None
+    most_bytes = None
     for line in text[text.index("ENTRY") :].splitlines():
         if line.startswith("}"):
             break
         if not (match := _OPERATION.match(line)):
             continue
         name, result, operation, operands = match.groups()
-        size = sum(_bytes(dtype, shape) for dtype, shape in _SHAPE.findall(result) if shape)  # skip contexts
+        size = sum(_count_bytes(dtype, shape) for dtype, shape in _SHAPE.findall(result) if shape)  # skip contexts
         if operation == "while":
             alive = {key: size for own in buffers.values() for key, size in own.items()}
-            found = max(found or 0, sum(alive.values()))
+            most_bytes = max(most_bytes or 0, sum(alive.values()))
         elif operation in ("send", "recv", "collective-permute-start"):
             size //= 2 if operation == "collective-permute-start" else 1  # its result lists the outgoing buffer too
             what = operands.split(",")[0] if operation == "send" else operands  # the other operand of a send is a token
@@ -134,7 +134,7 @@ def in_flight(text: str) -> int | None:
             buffers[name] = {name: size}  # its result lists the outgoing buffer too; an all-reduce has only one
         elif operation.endswith("-done"):
             buffers.pop(operands, None)
-    return found
+    return most_bytes
 
 
 class Traffic(NamedTuple):
@@ -167,23 +167,23 @@ def traffic(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> li
     >>> traffic(" a = (f32[4]{0}, f32[8]{0}) all-gather-start(b), replica_groups={{0,1}}", mesh)[0].bytes_per_chip
     16.0
     """
-    places = _places(mesh, (axis,) if isinstance(axis, str) else axis)
+    places = _locate_devices(mesh, (axis,) if isinstance(axis, str) else axis)
     names = np.array(mesh.axis_names)
     counts: collections.Counter = collections.Counter()
     sent: dict = collections.defaultdict(lambda: np.zeros(mesh.size))
     left: dict = collections.defaultdict(lambda: np.zeros(mesh.size))  # of each worker, by its number
-    for operation, edges, times in _messages(text, list(mesh.devices.flat)):
+    for operation, edges, times in _parse_messages(text, list(mesh.devices.flat)):
         if not edges:
             continue
         source, target, num_bytes = (np.array(column) for column in zip(*edges, strict=True))
         crosses = places.mesh[source] != places.mesh[target]
         crosses = np.column_stack([crosses, places.slice[source] != places.slice[target]])
         # At 16,384 chips there are half a million messages: a loop over them takes seconds, one over kinds does not.
-        kinds, kind_of = np.unique(crosses, axis=0, return_inverse=True)
+        kinds, kind_indices = np.unique(crosses, axis=0, return_inverse=True)
         for i, (*differs, over_dcn) in enumerate(kinds.tolist()):
             kind = (operation, tuple(names[differs].tolist()), "DCN" if over_dcn else "ICI")
-            of_kind = kind_of.reshape(-1) == i
-            s, t, size = source[of_kind], target[of_kind], times * num_bytes[of_kind]
+            is_this_kind = kind_indices.reshape(-1) == i
+            s, t, size = source[is_this_kind], target[is_this_kind], times * num_bytes[is_this_kind]
             counts[kind] += times
             # `sent[kind][s] += size` would count a device only once, however many messages it sends.
             np.add.at(sent[kind], s, size)
@@ -194,7 +194,7 @@ def traffic(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> li
     ]
 
 
-class _Places(NamedTuple):
+class _DeviceLocations(NamedTuple):
     """The position of each device of a mesh."""
 
     mesh: np.ndarray  # its coordinates [devices, axes]
@@ -202,12 +202,12 @@ class _Places(NamedTuple):
     slice: np.ndarray  # the number of its slice, or of its host: the devices that it reaches over ICI
 
 
-def _places(mesh: Mesh, axes: tuple[str, ...]) -> _Places:
+def _locate_devices(mesh: Mesh, axes: tuple[str, ...]) -> _DeviceLocations:
     """Find the mesh coordinates, the worker and the slice or host of each device."""
     coordinates = np.stack(np.unravel_index(np.arange(mesh.size), mesh.devices.shape), axis=-1)
-    of_workers = coordinates[:, [mesh.axis_names.index(name) for name in axes]]
-    worker = np.unique(of_workers, axis=0, return_inverse=True)[1].reshape(-1)
-    return _Places(coordinates, worker, np.array([_slice_or_host(device) for device in mesh.devices.flat]))
+    worker_coordinates = coordinates[:, [mesh.axis_names.index(name) for name in axes]]
+    worker = np.unique(worker_coordinates, axis=0, return_inverse=True)[1].reshape(-1)
+    return _DeviceLocations(coordinates, worker, np.array([_slice_or_host(device) for device in mesh.devices.flat]))
 
 
 def _slice_or_host(device: jax.Device) -> int:
@@ -218,30 +218,30 @@ def _slice_or_host(device: jax.Device) -> int:
     return (getattr(device, "slice_index", 0) or 0) if device.platform == "tpu" else device.process_index
 
 
-def _messages(text: str, devices: list[jax.Device]) -> Iterator[tuple[str, list[Edge], int]]:
+def _parse_messages(text: str, devices: list[jax.Device]) -> Iterator[tuple[str, list[Edge], int]]:
     """Yield each collective of an HLO text: its name, its messages (source, target, bytes), and how often it runs.
 
     Devices are named by their positions in the mesh. The text of permutes and groups uses these too, but sends between
     slices name devices by `id`.
     """
     place = {device.id: i for i, device in enumerate(devices)}
-    for line, times in _lines(text):
-        if not (found := _COLLECTIVE_LINE.search(line)):
+    for line, times in _count_line_runs(text):
+        if not (match := _COLLECTIVE_LINE.search(line)):
             continue
-        operation = found["operation"]
-        sizes = [_bytes(dtype, shape) for dtype, shape in _SHAPE.findall(found["result"])]
+        operation = match["operation"]
+        sizes = [_count_bytes(dtype, shape) for dtype, shape in _SHAPE.findall(match["result"])]
         if operation == "send" and (ids := re.findall(r"\{(\d+)->(\d+)\}", line)):
             yield operation, [(place[int(s)], place[int(t)], sizes[0]) for s, t in ids], times
         elif operation == "send":
-            yield *_collective_by_sends(line, sizes[0], devices), times
+            yield *_parse_multislice_collective(line, sizes[0], devices), times
         elif operation == "collective-permute":
             pairs = re.search(r"source_target_pairs=\{(.*?)\}\}", line)
             ids = re.findall(r"(\d+),(\d+)", pairs[1]) if pairs else []
-            size = _permuted_bytes(found, sizes)
+            size = _permuted_bytes(match, sizes)
             yield operation, [(int(s), int(t), size) for s, t in ids if s != t], times
         else:
             groups = [group for group in replica_groups(line, len(devices)) if len(group) > 1]
-            yield operation, _rings(groups, functools.partial(_ring_bytes, found, sizes)), times
+            yield operation, _list_ring_messages(groups, functools.partial(_ring_bytes, match, sizes)), times
 
 
 def _permuted_bytes(match: re.Match, sizes: list[int]) -> int:
@@ -258,7 +258,7 @@ def _permuted_bytes(match: re.Match, sizes: list[int]) -> int:
     return sum(sizes[: len(_SHAPE.findall(operands))])
 
 
-def _rings(groups: list[list[int]], num_bytes: Callable[[int], float]) -> list[Edge]:
+def _list_ring_messages(groups: list[list[int]], num_bytes: Callable[[int], float]) -> list[Edge]:
     """List the messages of a ring in each group: every member sends `num_bytes(group size)` to the next."""
     return [
         (source, target, num_bytes(len(group)))
@@ -267,52 +267,52 @@ def _rings(groups: list[list[int]], num_bytes: Callable[[int], float]) -> list[E
     ]
 
 
-def _ring_bytes(found: re.Match, sizes: list[int], group_size: int) -> float:
+def _ring_bytes(match: re.Match, sizes: list[int], group_size: int) -> float:
     """Compute the bytes that each member of a collective's group sends, from the sizes of its results."""
     result = float(sum(sizes))
-    if found["operation"] == "all-gather" and found["start"]:
+    if match["operation"] == "all-gather" and match["start"]:
         result *= group_size / (group_size + 1)  # the result lists the operands too, 1/g of the gathered bytes
-    if found["operation"] == "reduce-scatter" and found["start"]:
+    if match["operation"] == "reduce-scatter" and match["start"]:
         result /= group_size + 1  # here the operands are g times the scattered bytes
-    if found["operation"] == "all-to-all" and found["start"]:
+    if match["operation"] == "all-to-all" and match["start"]:
         result /= 2
-    if found["operation"] == "all-reduce" and found["start"] and found["result"].startswith("(("):
+    if match["operation"] == "all-reduce" and match["start"] and match["result"].startswith("(("):
         result /= 2  # only newer versions of XLA list the operands
-    return result * _RING[found["operation"]](group_size)
+    return result * _RING[match["operation"]](group_size)
 
 
-def _collective_by_sends(line: str, size: int, devices: list[jax.Device]) -> tuple[str, list[Edge]]:
+def _parse_multislice_collective(line: str, size: int, devices: list[jax.Device]) -> tuple[str, list[Edge]]:
     """Parse the name and the messages of a collective between TPU slices, which HLO shows as a send."""
     kind, target = (
-        found[1] if (found := re.search(rf'_xla_megascale_{name}="(.*?)"', line)) else ""
+        match[1] if (match := re.search(rf'_xla_megascale_{name}="(.*?)"', line)) else ""
         for name in ("transfer_type", "target")
     )
     if kind not in _SENT:
         raise ValueError(f"`traffic` knows sends between slices that are {', '.join(_SENT)}, got {kind!r}.")
-    edges = _rings(_groups_of_slices(target, devices), lambda g: size * _SENT[kind](g))
+    edges = _list_ring_messages(_parse_multislice_groups(target, devices), lambda g: size * _SENT[kind](g))
     return f"{kind.lower().replace('_', '-')} by send", edges
 
 
-def _groups_of_slices(target: str, devices: list[jax.Device]) -> list[list[int]]:
+def _parse_multislice_groups(target: str, devices: list[jax.Device]) -> list[list[int]]:
     """Parse the device groups of a collective between TPU slices.
 
     "{1,2,3}x{0:7}" lists slices, counted from 1, and the first and last device that take part in each.
     """
     slices, first, last = re.findall(r"^\{([\d,]+)\}x\{(\d+):(\d+)\}$", target)[0]
-    of_slice = collections.defaultdict(list)
+    by_slice = collections.defaultdict(list)
     for i, device in enumerate(devices):
-        of_slice[_slice_or_host(device)].append((device.id, i))
-    members = [sorted(of_slice[int(s) - 1]) for s in slices.split(",")]
+        by_slice[_slice_or_host(device)].append((device.id, i))
+    members = [sorted(by_slice[int(s) - 1]) for s in slices.split(",")]
     return [[member[d][1] for member in members] for d in range(int(first), int(last) + 1)]
 
 
-def _lines(text: str) -> Iterator[tuple[str, int]]:
+def _count_line_runs(text: str) -> Iterator[tuple[str, int]]:
     """Yield each line of an HLO text, with how often it runs."""
     bodies: dict[str, list[str]] = {"": []}  # by computation; "" holds the lines outside of any
     name = ""
     for line in text.splitlines():
-        if found := _COMPUTATION.match(line):
-            name = found[1]
+        if match := _COMPUTATION.match(line):
+            name = match[1]
             bodies[name] = []
         bodies[name].append(line)
         name = "" if line.startswith("}") else name
@@ -341,8 +341,8 @@ def trip_count(line: str, bodies: dict[str, list[str]]) -> int:
 
     It is what XLA notes, or else the bound with which the loop's condition compares a counter.
     """
-    if found := re.search(r'"known_trip_count":\{"n":"(\d+)"\}', line):
-        return int(found[1])
+    if match := re.search(r'"known_trip_count":\{"n":"(\d+)"\}', line):
+        return int(match[1])
     # The counters of `scan` and `fori_loop` start at 0 and grow by one, so the bound is the number of iterations.
     condition = re.search(r"condition=%?([\w.\-]+)", line)
     lines = "\n".join(bodies.get(condition[1], [])) if condition else ""
@@ -369,12 +369,12 @@ def replica_groups(line: str, num_devices: int) -> list[list[int]]:
     """
     if match := _MESH_GROUPS.search(line):
         return _groups_along_axes(match)
-    if found := re.search(r"replica_groups=\[([\d,]+)\]<=\[([\d,]+)\](?:T\(([\d,]+)\))?", line):
-        shape, source, order = ([int(x) for x in (part or "").split(",") if x] for part in found.groups())
+    if match := re.search(r"replica_groups=\[([\d,]+)\]<=\[([\d,]+)\](?:T\(([\d,]+)\))?", line):
+        shape, source, order = ([int(x) for x in (part or "").split(",") if x] for part in match.groups())
         iota = np.arange(math.prod(source)).reshape(source)
         return (iota.transpose(order) if order else iota).reshape(shape).tolist()
-    if found := re.search(r"replica_groups=\{(\{.*?\})\}", line):
-        return [[int(x) for x in group.split(",")] for group in re.findall(r"\{([\d,]+)\}", found[1])]
+    if match := re.search(r"replica_groups=\{(\{.*?\})\}", line):
+        return [[int(x) for x in group.split(",")] for group in re.findall(r"\{([\d,]+)\}", match[1])]
     if "replica_groups=" in line and "replica_groups={}" not in line:
         raise ValueError(f"`replica_groups` cannot be read from {line.partition('replica_groups=')[2][:80]!r}.")
     return [list(range(num_devices))]
@@ -399,7 +399,7 @@ def _groups_along_axes(match: re.Match) -> list[list[int]]:
     return devices[np.add.outer(firsts, offsets)].tolist()
 
 
-def _bytes(dtype: str, shape: str) -> int:
+def _count_bytes(dtype: str, shape: str) -> int:
     """Return the size in bytes of an array with this HLO dtype and shape."""
     bits = 8 if dtype == "pred" else int(re.findall(r"\d+", dtype)[0])
     return math.prod(int(x) for x in shape.split(",") if x) * bits // 8

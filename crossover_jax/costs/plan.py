@@ -110,7 +110,7 @@ class _Gossip(NamedTuple):
 _LEAST_GOSSIP = _Gossip(STREAMS[-1][0], stream=STREAMS[-1][1], max_slowdown=DOUBLED)
 
 
-def _gossip_choices(workers: int, *, overlap: bool, from_scratch: bool) -> list[_Gossip]:
+def _list_gossip_choices(workers: int, *, overlap: bool, from_scratch: bool) -> list[_Gossip]:
     """List the gossip settings to consider where AllReduce is too slow, the most accurate first.
 
     docs/algorithms.md has the thresholds.
@@ -174,8 +174,8 @@ def recommend(
     reason = f"{_describe_allreduce(fastest)} would make a step {fastest.step / work:.3g} times as long as its compute"
 
     gossip_overlaps = overlap and workers <= MAX_ALL_PAIRS_WORKERS
-    choices = _gossip_choices(workers, overlap=gossip_overlaps, from_scratch=from_scratch)
-    gossips = [_for_gossip(choice, params, workers, work, link, gossip_overlaps, reason) for choice in choices]
+    choices = _list_gossip_choices(workers, overlap=gossip_overlaps, from_scratch=from_scratch)
+    gossips = [_advise_gossip(choice, params, workers, work, link, gossip_overlaps, reason) for choice in choices]
     fitting = [each for choice, each in zip(choices, gossips, strict=True) if each.step <= choice.max_slowdown * work]
     if fitting:
         advice = fitting[0]
@@ -236,8 +236,8 @@ def for_least_gossip(params: float, workers: int, compute: float, link: Link, *,
     """
     reason = "No exchange at each step is much faster"
     overlap = overlap and workers <= MAX_ALL_PAIRS_WORKERS
-    choices = _gossip_choices(workers, overlap=overlap, from_scratch=False)
-    *others, least = (_for_gossip(choice, params, workers, compute, link, overlap, reason) for choice in choices)
+    choices = _list_gossip_choices(workers, overlap=overlap, from_scratch=False)
+    *others, least = (_advise_gossip(choice, params, workers, compute, link, overlap, reason) for choice in choices)
     return _prefer_accuracy(least, others, compute, link, overlap)
 
 
@@ -281,7 +281,7 @@ def for_diloco(
     return Advice.of(workers, "int2", step, reason, stream=parts, every=every, overlaps=stream, is_diloco=True)
 
 
-def _for_gossip(
+def _advise_gossip(
     choice: _Gossip, params: float, workers: int, work: float, link: Link, overlap: bool, reason: str
 ) -> Advice:
     """Predict the step time of one gossip setting, and return it as an `Advice`."""

@@ -41,11 +41,11 @@ def waiting_share(profile: Any) -> float | None:
                 messages[device].append(span)
             elif not (COLLECTIVE.match(event.name) or CONTROL_FLOW.match(event.name)):
                 compute[device].append(span)
-    busy = sum(_covered(own + compute[device]) for device, own in messages.items())
-    return 1 - sum(_covered(compute[device]) for device in messages) / busy if busy else None
+    busy = sum(_measure_union(own + compute[device]) for device, own in messages.items())
+    return 1 - sum(_measure_union(compute[device]) for device in messages) / busy if busy else None
 
 
-def _covered(spans: Iterable[Span]) -> float:
+def _measure_union(spans: Iterable[Span]) -> float:
     """Return the length of the union of time intervals."""
     total = reached = 0.0
     for start, end in sorted(spans):

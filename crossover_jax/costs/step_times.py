@@ -40,7 +40,7 @@ class Way(NamedTuple):
     step: float  # seconds of a step
 
 
-def _overlapped_step(work: float, transfer: float, workers: int, can_queue: bool = True) -> float:
+def _overlapped_gossip_step(work: float, transfer: float, workers: int, can_queue: bool = True) -> float:
     """Predict the seconds of a step whose gossip overlaps with its compute.
 
     Too many workers for one all-to-all send permutes, which queue. Compute waits for all but the last of these, and
@@ -101,34 +101,36 @@ def ways(
         raise ValueError(f"`micro_batches` must be at least 1, got {micro_batches}.")
     # Transfers beside the backward pass can start when it starts.
     forward = (1 - BACKWARD) * compute
-    found, work = [], compute + inside
+    predictions, work = [], compute + inside
     for wire in ("float32", "bfloat16"):
         model = BYTES[wire] * params
         sent, seconds = 2 * (workers - 1) / workers * model, allreduce_seconds(model, workers, link)
-        found.append(Way("allreduce", wire, sent, seconds, work + seconds))
+        predictions.append(Way("allreduce", wire, sent, seconds, work + seconds))
         beside = max(compute, forward + inside + seconds)
-        found.append(Way(IDEAL_ALLREDUCE, wire, sent, seconds, beside))
+        predictions.append(Way(IDEAL_ALLREDUCE, wire, sent, seconds, beside))
         seconds = ALLREDUCE_BUCKETS * allreduce_seconds(model / ALLREDUCE_BUCKETS, workers, link)
         step = inside + overlapped_allreduce_step(compute, seconds, micro_batches)
-        found.append(Way(OVERLAPPED_ALLREDUCE, wire, sent, seconds, step))
+        predictions.append(Way(OVERLAPPED_ALLREDUCE, wire, sent, seconds, step))
     for wire, each in BYTES.items():
         model = each * params
         for rounds in (1, 3) if wire == "int8" else (1,):
             name = "crossover" if rounds == 1 else f"crossover, {rounds} rounds"
             sent, seconds = rounds * model, gossip_seconds(model, link, rounds)
-            found.append(Way(name, wire, sent, seconds, work + seconds))
+            predictions.append(Way(name, wire, sent, seconds, work + seconds))
             first = seconds / rounds  # later rounds wait for the gradient
-            step = _overlapped_step(work, first, workers, can_queue) + (seconds - first)
-            found.append(Way(f"{name}, during", wire, sent, seconds, step))
+            step = _overlapped_gossip_step(work, first, workers, can_queue) + (seconds - first)
+            predictions.append(Way(f"{name}, during", wire, sent, seconds, step))
         if wire == "int8" and (peers := min(OVERLAP_PEERS, workers - 1)) > 1:
             seconds = gossip_seconds(peers * model, link)
-            step = _overlapped_step(work, seconds, workers, can_queue)
-            found.append(Way(f"crossover, {peers} peers, during", wire, peers * model, seconds, step))
+            step = _overlapped_gossip_step(work, seconds, workers, can_queue)
+            predictions.append(Way(f"crossover, {peers} peers, during", wire, peers * model, seconds, step))
         # If an exchange takes longer than the work of a step, each step sends only a part of the model.
         if work and (parts := math.ceil(gossip_seconds(model, link) / work)) > 1:
             name, seconds = f"crossover, streamed over {parts} steps", gossip_seconds(model / parts, link)
-            found.append(Way(name, wire, model / parts, seconds, _overlapped_step(work, seconds, workers, can_queue)))
-    return sorted(found, key=lambda way: (way.step, way.sent))
+            predictions.append(
+                Way(name, wire, model / parts, seconds, _overlapped_gossip_step(work, seconds, workers, can_queue))
+            )
+    return sorted(predictions, key=lambda way: (way.step, way.sent))
 
 
 def outer_ways(
@@ -139,22 +141,22 @@ def outer_ways(
     An "overlapped" exchange overlaps with all these steps (`outer(..., overlap=True)` in a `period`). `ways` has none
     of these: they exchange less, which costs accuracy (docs/results.md). Raises `ValueError` for `every` < 1.
     """
-    found, work = [], compute + inside
+    predictions, work = [], compute + inside
     for k in every:
         if k < 1:
             raise ValueError(f"`every` must be at least 1, got {k}.")
         sent, seconds = 2 * (workers - 1) / workers * 4 * params, allreduce_seconds(4 * params, workers, link)
-        found.append(Way(f"DiLoCo, every {k}", "float32", sent / k, seconds, work + seconds / k))
+        predictions.append(Way(f"DiLoCo, every {k}", "float32", sent / k, seconds, work + seconds / k))
         for name, parts in ((f"DiLoCo, every {k}", 1), (f"DiLoCo, every {k}, streamed and overlapped", k)):
             step = diloco_step(params, workers, work, link, k, stream=parts > 1, overlap=True)
             seconds = diloco_seconds(params / parts, workers, link)
-            found.append(Way(name, "int2", sent * INT2_BYTES / 4 / k, seconds, step))
+            predictions.append(Way(name, "int2", sent * INT2_BYTES / 4 / k, seconds, step))
         for wire, each in ALL_BYTES.items():
             sent, seconds = each * params, gossip_seconds(each * params, link)
-            found.append(Way(f"gossip outer, every {k}", wire, sent / k, seconds, work + seconds / k))
-            step = _overlapped_step(work, seconds / k, workers)
-            found.append(Way(f"gossip outer, every {k}, overlapped", wire, sent / k, seconds, step))
-    return sorted(found, key=lambda way: (way.step, way.sent))
+            predictions.append(Way(f"gossip outer, every {k}", wire, sent / k, seconds, work + seconds / k))
+            step = _overlapped_gossip_step(work, seconds / k, workers)
+            predictions.append(Way(f"gossip outer, every {k}, overlapped", wire, sent / k, seconds, step))
+    return sorted(predictions, key=lambda way: (way.step, way.sent))
 
 
 def where_it_pays(
@@ -169,8 +171,8 @@ def where_it_pays(
 
     def saves(rate: float) -> bool:
         """Return whether gossip saves 5 % of AllReduce's step time at this bandwidth."""
-        found = ways(params, workers, compute, link._replace(rate=rate), inside, micro_batches=micro_batches)
-        by_name = {way.name: way.step for way in found if way.wire == "float32"}
+        predictions = ways(params, workers, compute, link._replace(rate=rate), inside, micro_batches=micro_batches)
+        by_name = {way.name: way.step for way in predictions if way.wire == "float32"}
         return by_name["crossover, during"] < 0.95 * min(by_name["allreduce"], by_name[OVERLAPPED_ALLREDUCE])
 
     # Found by trying: steps are maxima of sums, and a formula would need a case for each order of their terms.
@@ -214,12 +216,12 @@ def groups(
     bytes per parameter in each of the `rounds`; then the members gather the whole. Only the first round overlaps
     with compute.
     """
-    found = []
+    predictions = []
     for members in (m for m in range(workers // 2, 0, -1) if workers % m == 0):
         averaging = allreduce_seconds(4 * params, members, link)  # 0 for one
         gathering = averaging / 2
         one_round = gossip_seconds(each * params / members, link)
-        step = _overlapped_step(compute + inside, one_round, workers // members)
+        step = _overlapped_gossip_step(compute + inside, one_round, workers // members)
         step = step + (rounds - 1) * one_round + averaging + gathering
-        found.append(Groups(workers // members, members, averaging, step))
-    return found
+        predictions.append(Groups(workers // members, members, averaging, step))
+    return predictions

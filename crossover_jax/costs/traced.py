@@ -42,10 +42,10 @@ def operations(function: Callable[..., Any], *args: Any, axes: dict[str, int] | 
     >>> operations(lambda x: x @ x, jnp.zeros((10, 10)))
     2000.0
     """
-    return sum((total(eqn, _multiplications) for eqn in trace_worker(function, *args, axes=axes or {}).eqns), 0.0)
+    return sum((total(eqn, _count_flops) for eqn in trace_worker(function, *args, axes=axes or {}).eqns), 0.0)
 
 
-def _multiplications(eqn: Equation) -> float:
+def _count_flops(eqn: Equation) -> float:
     """Count the floating-point operations of a matmul or convolution; any other equation has 0."""
     params = eqn.params
     if eqn.primitive.name == "dot_general":

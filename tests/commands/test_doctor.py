@@ -79,7 +79,7 @@ def test_a_link_s_rate_and_latency_are_those_of_the_messages(megabytes, monkeypa
     def seconds(self, run, state):
         return 3e-4 + state[0].nbytes / 4 / 2e8
 
-    monkeypatch.setattr(device_checks.Trial, "seconds", seconds)
+    monkeypatch.setattr(device_checks.Trial, "time_call", seconds)
     link = device_checks.Trial(cj.make_mesh(4, devices=jax.devices()[:4]), 1).link(megabytes, 1)
     assert link == pytest.approx(plan.Link(2e8, 3e-4), rel=1e-3)
 

@@ -215,7 +215,7 @@ def traced_programs(devices):
         params = jax.eval_shape(lambda: decoder.initial_params(training.WIDTH))
         state = placed((params, jax.eval_shape(algorithm.init, params)))
         tokens = placed(decoder.tokens(0, 1, training.ROWS))
-        return training.step_of(algorithm, workers).trace(state, tokens, number)
+        return training.make_step(algorithm, workers).trace(state, tokens, number)
 
     def trace_sharded_step(model, algorithm):
         weights = jax.ShapeDtypeStruct(model.shape, np.float32)
@@ -233,13 +233,13 @@ def traced_programs(devices):
     change = placed(jax.ShapeDtypeStruct((codes.SIZE,), np.float32))
     yield "codes", cj.per_worker(codes.mean_and_error, workers, donate=False).trace(change)
     for method in training.METHODS:
-        yield method.name, step(method.around(method.optimizer, n))
+        yield method.name, step(method.make_algorithm(method.optimizer, n))
     sharded = cj.make_mesh(n // 2, {"device": 2}, devices=devices) if len(devices) > 1 else n
     model = step_times.make_model(sharded, 64, "gpu")._replace(micro_batches=4)
     for name, algorithm in step_times.make_algorithms(model).items():
         yield f"timed: {name}", trace_sharded_step(model, algorithm)
-    inputs, sharding = outer_step.inputs_for(len(devices)), outer_step.sharding_over(devices)
-    programs = outer_step.Programs(outer_step.segmentation_of(inputs), outer_step.SETTINGS, (sharding,))
+    inputs, sharding = outer_step.make_inputs(len(devices)), outer_step.make_sharding(devices)
+    programs = outer_step.Programs(outer_step.make_segmentation(inputs), outer_step.SETTINGS, (sharding,))
     traced = programs.traced([jax.ShapeDtypeStruct(inputs.slow.shape, jnp.float32, sharding=sharding)], donate=True)
     yield from ((name, traced[name]) for name in ("read", "encode", "step", "write"))
     rows = [x.update(sharding=programs.sharding) for x in traced["read"].out_info]

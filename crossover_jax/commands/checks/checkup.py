@@ -54,7 +54,7 @@ class Checkup:
         try:
             outcome = check()
             if self.has_peers:
-                outcome = _worst([Outcome(*each) for each in hosts.from_each_process(outcome)])
+                outcome = _pick_worst([Outcome(*each) for each in hosts.from_each_process(outcome)])
         except Exception as error:
             traceback.print_exc()
             first_line = str(error).strip().partition("\n")[0][:300].rstrip(".")
@@ -62,7 +62,7 @@ class Checkup:
             outcome = Outcome("FAILED", type(error).__name__, f"{first_line}: {advice}")
             if is_needed or self.has_peers:  # the others are in a collective that this process has left
                 self._abort(outcome)
-        self._note(outcome)
+        self._record_outcome(outcome)
 
     def begin_stage(self, stage: str) -> None:
         """Restart the time-out for the next stage of a check, which a time-out's message will name."""
@@ -77,12 +77,12 @@ class Checkup:
         """Print and write the report, if this is the first process. Returns the exit code."""
         self._stop_timer()
         if self.process == 0:
-            self._tell()
+            self._print_report()
         else:
             print(f"process {self.process} is done; the first one tells.")
         return FAILED if summary.failed(self.report) else 0
 
-    def _note(self, outcome: Outcome) -> None:
+    def _record_outcome(self, outcome: Outcome) -> None:
         """Add the current check's outcome and duration to the report, and print it."""
         seconds = round(time.perf_counter() - self._began, 1)
         with self._lock:
@@ -110,20 +110,20 @@ class Checkup:
         """
         with self._lock:
             try:
-                self._note(outcome)
-                self._tell()
+                self._record_outcome(outcome)
+                self._print_report()
             except OSError as error:
                 print(error, file=sys.stderr, flush=True)
             os._exit(FAILED)
 
-    def _tell(self) -> None:
+    def _print_report(self) -> None:
         """Print the report, and write it as JSON if `--out` is given."""
         print(f"\n{summary.as_text(self.report)}", file=self._terminal, flush=True)
         if self._out is not None and self.process == 0:
             self._out.write_text(json.dumps(self.report, indent=1))
 
 
-def _worst(outcomes: list[Outcome]) -> Outcome:
+def _pick_worst(outcomes: list[Outcome]) -> Outcome:
     """Return the most severe of the processes' outcomes, and name the processes unless all share it."""
     for result in ("FAILED", "warning"):
         if processes := [i for i, outcome in enumerate(outcomes) if outcome.result == result]:

@@ -50,11 +50,11 @@ def loss(params: Params, tokens: jax.Array) -> jax.Array:
     """Compute the decoder's mean cross-entropy of the next token."""
     query, key, value, out, up, down = params["hidden"]
     x = params["embedding"][tokens[:, :-1]]
-    heads = [(_normalized(x) @ matrix).reshape(*x.shape[:2], NUM_HEADS, -1) for matrix in (query, key, value)]
+    heads = [(_rms_norm(x) @ matrix).reshape(*x.shape[:2], NUM_HEADS, -1) for matrix in (query, key, value)]
     x += jax.nn.dot_product_attention(*heads, is_causal=True).reshape(x.shape) @ out
-    x += jax.nn.gelu(_normalized(x) @ up) @ down
-    return optax.softmax_cross_entropy_with_integer_labels(_normalized(x) @ params["head"], tokens[:, 1:]).mean()
+    x += jax.nn.gelu(_rms_norm(x) @ up) @ down
+    return optax.softmax_cross_entropy_with_integer_labels(_rms_norm(x) @ params["head"], tokens[:, 1:]).mean()
 
 
-def _normalized(x: jax.Array) -> jax.Array:
+def _rms_norm(x: jax.Array) -> jax.Array:
     return x * jax.lax.rsqrt(jnp.square(x).mean(-1, keepdims=True) + 1e-6)

@@ -33,7 +33,7 @@ class Inputs(NamedTuple):
     change: np.ndarray
 
 
-def inputs_for(num_devices: int) -> Inputs:
+def make_inputs(num_devices: int) -> Inputs:
     """Draw random weights, momentum and a pseudo-gradient, with one shard for each device.
 
     Two bits hold the pseudo-gradient exactly, so any device must find the same codes.
@@ -46,19 +46,19 @@ def inputs_for(num_devices: int) -> Inputs:
     return Inputs(*(x.astype(np.float32) for x in (rng.normal(size=shape), momentum, change)))
 
 
-def sharding_over(devices: Sequence[jax.Device]) -> NamedSharding:
+def make_sharding(devices: Sequence[jax.Device]) -> NamedSharding:
     """Return the sharding that splits an array's first axis over `devices`."""
     return NamedSharding(Mesh(np.array(devices), ("fsdp",)), P("fsdp"))
 
 
-def segmentation_of(inputs: Inputs) -> Segmentation:
+def make_segmentation(inputs: Inputs) -> Segmentation:
     """Split the test's weights into the segments that an island synchronizes in turn."""
     return Segmentation((jax.ShapeDtypeStruct(inputs.slow.shape, np.float32),), SETTINGS.every, SETTINGS.wire)
 
 
 def run(inputs: Inputs, sharding: NamedSharding | None) -> dict[str, np.ndarray]:
     """Run the outer steps of a single island on `inputs`, and return the intermediate and final arrays by name."""
-    segmentation = segmentation_of(inputs)
+    segmentation = make_segmentation(inputs)
     programs = Programs(segmentation, SETTINGS, (sharding,))
 
     def for_each_part(value: Any, dtype: Any) -> jax.Array:
@@ -90,7 +90,7 @@ def run(inputs: Inputs, sharding: NamedSharding | None) -> dict[str, np.ndarray]
     return {name: np.stack(parts) for name, parts in found.items()} | {"weights": np.asarray(leaves[-1][0])}
 
 
-def by_numpy(inputs: Inputs) -> np.ndarray:
+def compute_weights_in_numpy(inputs: Inputs) -> np.ndarray:
     """Compute in numpy the weights after the outer Nesterov steps.
 
     A fault that the CPU shares with the devices shows only here.
@@ -104,8 +104,8 @@ def by_numpy(inputs: Inputs) -> np.ndarray:
 
 def check(devices: Sequence[jax.Device]) -> Outcome:
     """Check that outer steps on `devices` equal the CPU's bit for bit, and numpy's up to rounding."""
-    inputs = inputs_for(len(devices))
-    found = run(inputs, sharding_over(devices))
+    inputs = make_inputs(len(devices))
+    found = run(inputs, make_sharding(devices))
     with jax.default_device(hosts.cpu()):
         expected = run(inputs, None)
     for name, values in found.items():
@@ -113,7 +113,7 @@ def check(devices: Sequence[jax.Device]) -> Outcome:
         if count := np.count_nonzero(values.view(bits) != expected[name].view(bits)):
             cause = f"{count:,} of {values.size:,} values of the {name} differ from the CPU's, so islands would part"
             return Outcome("FAILED", f"other bits in the {name}", f"{cause}: {REPORT_IT}")
-    errors = np.abs(found["weights"] - by_numpy(inputs))
+    errors = np.abs(found["weights"] - compute_weights_in_numpy(inputs))
     if count := np.count_nonzero(~(errors <= ALLOWED)):
         cause = f"{count:,} of {errors.size:,} weights are up to {errors.max():.2g} off numpy's, on the CPU too"
         return Outcome("FAILED", "wrong codes or arithmetic", f"{cause}: {REPORT_IT}")

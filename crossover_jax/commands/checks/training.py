@@ -25,7 +25,7 @@ class Method(NamedTuple):
     """An algorithm and optimizer to check, with the tolerance for its weights."""
 
     name: str
-    around: Callable[[optax.GradientTransformation, int], Algorithm]  # of an optimizer, for so many workers
+    make_algorithm: Callable[[optax.GradientTransformation, int], Algorithm]  # of an optimizer, for so many workers
     optimizer: optax.GradientTransformation
     # The distance of a worker's weights from the CPU's, as a share of the way that they have come. It allows for
     # products of bfloat16, as on TPUs. These flip some of diloco's two-bit codes, which then differ by a whole level.
@@ -54,20 +54,20 @@ class Trained(NamedTuple):
     losses: np.ndarray  # `[steps, workers]`
 
 
-def _step_of_one(algorithm: Algorithm) -> Callable:
+def _make_worker_step(algorithm: Algorithm) -> Callable:
     """Make the decoder's training step for one worker."""
 
     def step(state: Any, tokens: jax.Array, t: jax.Array) -> tuple[Any, jax.Array]:
-        params, of_algorithm = state
+        params, algorithm_state = state
         value, grads = jax.value_and_grad(decoder.loss)(params, tokens)
-        return algorithm.update(grads, of_algorithm, params, t), value
+        return algorithm.update(grads, algorithm_state, params, t), value
 
     return step
 
 
-def step_of(algorithm: Algorithm, workers: Workers) -> jax.stages.Wrapped:
+def make_step(algorithm: Algorithm, workers: Workers) -> jax.stages.Wrapped:
     """Make the jitted training step `(state, tokens, t) -> (state, losses)` of all workers."""
-    return per_worker(_step_of_one(algorithm), workers, replicated=["t"])
+    return per_worker(_make_worker_step(algorithm), workers, replicated=["t"])
 
 
 def initial_state(algorithm: Algorithm, workers: Workers) -> Any:
@@ -83,8 +83,8 @@ def initial_state(algorithm: Algorithm, workers: Workers) -> Any:
 def train(method: Method, workers: Workers) -> Trained:
     """Train the decoder for a few steps on the devices under test."""
     (n,) = axis_sizes(workers, "worker")
-    algorithm = method.around(method.optimizer, n)
-    return _run(step_of(algorithm, workers), algorithm, workers)
+    algorithm = method.make_algorithm(method.optimizer, n)
+    return _run_training(make_step(algorithm, workers), algorithm, workers)
 
 
 def reference(method: Method, num_workers: int) -> Trained:
@@ -92,23 +92,23 @@ def reference(method: Method, num_workers: int) -> Trained:
 
     It uses a plain `vmap`, since `per_worker` refuses to simulate workers in one of several processes.
     """
-    algorithm = method.around(method.optimizer, num_workers)
-    step = jax.jit(jax.vmap(_step_of_one(algorithm), in_axes=(0, 0, None), axis_name="worker"))
+    algorithm = method.make_algorithm(method.optimizer, num_workers)
+    step = jax.jit(jax.vmap(_make_worker_step(algorithm), in_axes=(0, 0, None), axis_name="worker"))
     with jax.default_device(hosts.cpu()), jax.default_matmul_precision("highest"):
-        return _run(step, algorithm, num_workers)
+        return _run_training(step, algorithm, num_workers)
 
 
-def _run(step: Callable, algorithm: Algorithm, workers: Workers) -> Trained:
+def _run_training(step: Callable, algorithm: Algorithm, workers: Workers) -> Trained:
     """Run the training loop with `step`, and collect its weights and losses on the host."""
     (n,) = axis_sizes(workers, "worker")
     state, losses = initial_state(algorithm, workers), []
-    initial = _as_rows(hosts.on_host(state[0]), n)
+    initial = _flatten_per_worker(hosts.on_host(state[0]), n)
     for t in range(NUM_STEPS):
         state, loss = jax.block_until_ready(step(state, split(decoder.tokens(t, n, ROWS), workers), np.int32(t)))
         losses.append(loss)
-    params, of_algorithm = state
-    slow = _as_rows(hosts.on_host(of_algorithm.slow), n) if is_diloco_state(of_algorithm) else None
-    return Trained(initial, _as_rows(hosts.on_host(params), n), slow, np.stack(hosts.on_host(losses)))
+    params, algorithm_state = state
+    slow = _flatten_per_worker(hosts.on_host(algorithm_state.slow), n) if is_diloco_state(algorithm_state) else None
+    return Trained(initial, _flatten_per_worker(hosts.on_host(params), n), slow, np.stack(hosts.on_host(losses)))
 
 
 def check(method: Method, workers: Workers) -> Outcome:
@@ -135,6 +135,6 @@ def compare(trained: Trained, expected: Trained, allowed: float) -> Outcome:
     return Outcome("FAILED", found, f"{cause}: {REPORT_IT}")
 
 
-def _as_rows(tree: Any, num_workers: int) -> np.ndarray:
+def _flatten_per_worker(tree: Any, num_workers: int) -> np.ndarray:
     """Flatten a tree of all workers' arrays into one matrix, `[workers, parameters]`."""
     return np.concatenate([leaf.reshape(num_workers, -1) for leaf in jax.tree.leaves(tree)], axis=1)
