@@ -18,7 +18,7 @@ from tests.gpus import gpu_devices
 from tests.launches import advice_with_overlap, compile_and_read_launches, hides_its_only_message
 
 pytestmark = [pytest.mark.gpus, pytest.mark.full_compilation]
-IN_CI = ('crossover_sgd(opt, 6, peers=3, wire="int8", overlap=True)', "mix_during(opt, crossover(2))")
+IN_CI = ('crossover_sgd(opt, 6, peers=1, wire="int8", overlap=True)', "mix_during(opt, crossover(2))")
 
 
 @pytest.fixture
